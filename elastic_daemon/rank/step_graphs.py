@@ -268,7 +268,10 @@ def _agree_and_settle(
         uniform = None
         options["need_eager"] = options.get("need_eager", False) or graphs.all_end
     wanted, agreed = _agree(graphs, requests, tokens, uniform, *arguments, **options)
-    return graphs.settle(wanted, requests), agreed
+    settled = graphs.settle(wanted, requests)
+    if agreed is not None and settled.num_tokens != wanted.num_tokens:  # pieces come in other sizes than whole steps
+        agreed.num_tokens_across_dp.fill_(settled.num_tokens)
+    return settled, agreed
 
 
 def install() -> None:

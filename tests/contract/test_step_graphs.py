@@ -180,6 +180,18 @@ def test_steps_with_prompts_hold_collectives_only_where_pieces_end(graphs: StepG
     assert len(group.replays) == graphs.all_end
 
 
+@pytest.mark.parametrize("graphs", ["pieces-stay"], indirect=True)
+def test_ranks_know_the_size_of_pieces_that_take_the_place_of_a_whole_step(
+    graphs: StepGraphs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two requests with two drafts each. Expert layers exchange as many tokens as was agreed on."""
+    wanted = BatchExecutionDescriptor(FULL, 6, 2, uniform_token_count=3)
+    agreed = SimpleNamespace(num_tokens_across_dp=torch.tensor([6, 6]))
+    monkeypatch.setattr(step_graphs, "_agree", lambda *_, **__: (wanted, agreed))
+    settled, told = step_graphs._agree_and_settle(graphs, 2, 6, 3)
+    assert (settled, told.num_tokens_across_dp.tolist()) == (MIXED, [8, 8])
+
+
 def test_no_rank_replays_what_another_could_not_capture(graphs: StepGraphs, group: Group) -> None:
     group.others_can = False
     assert FULL not in serve(graphs, DECODE, 3 * FIRST_CAPTURE)
