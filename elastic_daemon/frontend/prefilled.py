@@ -40,6 +40,8 @@ class RemoteBlocks(msgspec.Struct, frozen=True):
     pp_size: Count = 1
     remote_num_tokens: int | None = None
     remote_blocks_expiry_time: float | None = None
+    remote_lease_extension: float | None = None
+    remote_registration_generation: int = 0
 
 
 class BadTransfer(GracefulHTTPError):

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import structlog
+from vllm.v1.outputs import KVConnectorOutput
 
 from elastic_daemon.controller.protocol import RankStored
 from elastic_daemon.errors import ConfigError, ControlClosed, PeerLost, StartError
@@ -101,7 +102,14 @@ class Stored:
     report: RankStored
 
 
-Word = Alive | Done | Faulted | Pong | Stored
+@dataclass(frozen=True)
+class Moved:
+    """Its part of blocks of the KV cache has come to host memory, or back."""
+
+    report: KVConnectorOutput
+
+
+Word = Alive | Done | Faulted | Pong | Stored | Moved
 
 
 class Followers:
@@ -111,6 +119,7 @@ class Followers:
         self._connections = [Connection(descriptor) for descriptor in descriptors]
         self._answers: list[queue.SimpleQueue[Done]] = [queue.SimpleQueue() for _ in descriptors]
         self._heard = [True for _ in descriptors]
+        self._moved: queue.SimpleQueue[KVConnectorOutput] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self.on_fault: Callable[[str], None] = lambda error: log.warning("follower_faulted", error=error)
         """Called in a thread of its own with the error of a follower that has lost a peer."""
@@ -162,6 +171,10 @@ class Followers:
         self.start(name, *arguments)
         return self.answers()
 
+    def moved(self) -> list[KVConnectorOutput]:
+        """What they have said of blocks since the last call."""
+        return [self._moved.get() for _ in range(self._moved.qsize())]
+
     def _watch(self) -> None:
         missed, pings = 0, [pickle.dumps(Ping())] * len(self)
         while missed < MISSED:
@@ -196,6 +209,8 @@ class Followers:
                 case Stored(report):
                     with contextlib.suppress(ControlClosed):  # which ends this process
                         self.on_stored(report)
+                case Moved(moved):
+                    self._moved.put(moved)
                 case Done():
                     self._answers[index].put(word)
         _end()

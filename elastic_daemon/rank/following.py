@@ -22,6 +22,7 @@ from typing import Any
 import structlog
 from torch.distributed import Store
 from vllm.config import VllmConfig
+from vllm.v1.outputs import ModelRunnerOutput
 
 from elastic_daemon.controller.protocol import Identity, RankStored
 from elastic_daemon.errors import ConfigError, ElasticError, PeerLost, StartError
@@ -40,6 +41,7 @@ from elastic_daemon.rank.followers import (
     Do,
     Done,
     Faulted,
+    Moved,
     Order,
     Ping,
     Pong,
@@ -54,6 +56,7 @@ from elastic_daemon.rank.heartbeat import NoPage
 from elastic_daemon.rank.process import CPU_NICENESS
 from elastic_daemon.rank.worker import ElasticWorker, executor_worker
 from elastic_daemon.telemetry.logs import bind_process, configure_logging
+from elastic_daemon.vllm_compat import offloading
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, rank_plan
 from elastic_daemon.wire.rank_messages import FromRank, Rendezvous
 from elastic_daemon.wire.zygote_messages import ForkRank
@@ -161,9 +164,11 @@ class Follower:
     def _carry_out(self, order: Run | Do) -> Any:
         if isinstance(order, Do):
             return getattr(self, order.name)(*order.arguments)
-        result = self._executor.collective_rpc(order.method, args=order.arguments, kwargs=order.named)
+        (result,) = self._executor.collective_rpc(order.method, args=order.arguments, kwargs=order.named)
         if order.method == "sample_tokens":
-            self._sampled = result[0].sampled_token_ids
+            self._sampled = result.sampled_token_ids
+        if isinstance(result, ModelRunnerOutput) and (moved := result.kv_connector_output) and not moved.is_empty():
+            self.say(Moved(moved))
         return None
 
     def _lose_peer(self, error: Exception) -> None:
@@ -247,6 +252,9 @@ class Follower:
 
     def forget_requests(self) -> None:
         self._own.forget_requests()
+
+    def drop_moves(self, jobs: set[int]) -> None:
+        offloading.drop_moves(jobs)
 
     def leave(self) -> None:
         if self._storing is not None:

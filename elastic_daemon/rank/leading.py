@@ -12,6 +12,7 @@ import numpy as np
 from torch.distributed import Store
 from vllm.config import VllmConfig
 from vllm.v1.core.sched.output import GrammarOutput
+from vllm.v1.outputs import ModelRunnerOutput
 
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.host.expert_copies import HostCopies
@@ -23,7 +24,9 @@ from elastic_daemon.rank.experts.tiers import Loaded, TierLoad
 from elastic_daemon.rank.followers import Do, Followers, Run
 from elastic_daemon.rank.groups.epoch_groups import EpochConnections
 from elastic_daemon.rank.heartbeat import Page
+from elastic_daemon.rank.moved_blocks import MovedBlocks
 from elastic_daemon.rank.worker import ElasticWorker, executor_worker
+from elastic_daemon.vllm_compat.offloading import ElasticOffloadingConnector
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, rank_plan
 from elastic_daemon.wire.rank_messages import Rendezvous
 
@@ -33,6 +36,7 @@ class LeadingExecutor(LocalExecutor):
 
     def __init__(self, vllm_config: VllmConfig) -> None:
         self.followers = Followers(rank_plan(vllm_config).followers)
+        self._moved: MovedBlocks | None = None
         super().__init__(vllm_config)
         worker = executor_worker(self)
         assert isinstance(worker, LeadingWorker)
@@ -49,7 +53,17 @@ class LeadingExecutor(LocalExecutor):
     ) -> Any:
         assert isinstance(method, str), "followers know methods by name"
         self.followers.tell(Run(method, args, kwargs or {}))
-        return super().collective_rpc(method, timeout, args, kwargs, non_block, single_value)
+        result = super().collective_rpc(method, timeout, args, kwargs, non_block, single_value)
+        if self._moved is None or not isinstance(output := result.result() if non_block else result, ModelRunnerOutput):
+            return result
+        together: Future[ModelRunnerOutput] = Future()
+        together.set_result(self._moved.of_all(output))
+        return together if non_block else together.result()
+
+    def init_kv_output_aggregator(self, connector: ElasticOffloadingConnector) -> None:
+        """Called by vLLM with the scheduler's half of the connector, if there is one."""
+        self._moved = MovedBlocks(self.followers)
+        connector.drop_elsewhere = self._moved.drop
 
     def determine_available_memory(self) -> list[int]:
         """For the KV cache, which has as many blocks in each process: where there is least."""

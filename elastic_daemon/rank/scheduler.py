@@ -192,8 +192,7 @@ class ElasticScheduler(Scheduler):
         self._drain_deferred_frees()
         if self.connector.loads_go_on:
             return
-        self.finished_recving_kv_req_ids.clear()
-        self.failed_recving_kv_req_ids.clear()
+        VLLM.forget_loads(self)
         for request in tuple(self.requests.values()):
             if request.is_finished():  # it was aborted, and kept until its blocks are there
                 self._free_blocks(request)
@@ -230,7 +229,7 @@ class ElasticScheduler(Scheduler):
         remember_output(request)
         request.num_in_flight_tokens = 0
         request.num_stale_output_tokens = 0
-        request.num_output_placeholders = 0
+        VLLM.expect_no_output(request)
         request.drop_stale_output = False
 
     def add_request(self, request: Request) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import importlib
 from argparse import Namespace
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -61,9 +62,30 @@ class Vllm032:
         """No request goes on from it."""
         scheduler.prev_step_scheduled_req_ids.clear()
 
+    def expect_no_output(self, request: Request) -> None:
+        """No step in flight samples for it."""
+        request.num_output_placeholders = 0
+
     def follow_parameters(self, request: Request) -> None:
         """They have changed, and with them how much of the prefix cache it may read."""
         request.skip_reading_prefix_cache = request.get_skip_reading_prefix_cache()
+
+    def offloading_alone(self, parallel: Any) -> Any:
+        """What the connector that offloads blocks knows of the processes of a rank, as if there were one."""
+        return replace(parallel, world_size=1)
+
+    def offloading_jobs(self, books: Any) -> dict[int, Any]:
+        """Its moves that are under way, by number."""
+        return books._jobs
+
+    def fail_store(self, manager: Any, job: Any, context: Any) -> None:
+        """The blocks of this move will never be in host memory."""
+        manager.complete_store(job.keys, context, success=False)
+
+    def forget_loads(self, scheduler: Scheduler) -> None:
+        """No request waits for blocks from host memory any more."""
+        scheduler.finished_recving_kv_req_ids.clear()
+        scheduler.failed_recving_kv_req_ids.clear()
 
 
 class Vllm035(Vllm032):
@@ -98,8 +120,27 @@ class Vllm035(Vllm032):
     def forget_last_step(self, _: Scheduler) -> None:
         pass
 
+    def expect_no_output(self, request: Request) -> None:
+        request.num_output_placeholders = request.num_output_placeholder_steps = 0
+
     def follow_parameters(self, request: Request) -> None:
         request.prefix_cache_hit_limit = request.get_prefix_cache_hit_limit()
+
+    def offloading_alone(self, parallel: Any) -> Any:
+        return replace(parallel, world_size=1, local_world_size=1)
+
+    def offloading_jobs(self, books: Any) -> dict[int, Any]:
+        return books._job_statuses
+
+    def fail_store(self, manager: Any, job: Any, context: Any) -> None:
+        manager.complete_store(job.keys, context, trigger=job.trigger, success=False)
+
+    def forget_loads(self, scheduler: Scheduler) -> None:
+        super().forget_loads(scheduler)
+        scheduler._aborted_kv_loads.clear()
+        scheduler._kv_transfer_req_ids.clear()
+        for request in tuple(scheduler._parked_reservations):
+            scheduler._unreserve_parked(request)
 
 
 VLLM: Vllm032 = {V0_32: Vllm032, V0_35: Vllm035}[release(vllm.__version__)]()

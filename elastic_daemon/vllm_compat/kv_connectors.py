@@ -27,8 +27,6 @@ from vllm.v1.kv_offload.factory import OffloadingSpecFactory
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat import offloading
-from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.versions import V0_32
 
 log = structlog.get_logger(__name__)
 
@@ -138,14 +136,15 @@ def settle(args: Namespace, device: str, *, experimental: bool = False) -> None:
             log.warning("flag_replaced", flag=f"{flag} {SIMPLE}", instead="OffloadingConnector", reason=reason)
         if reads_remotely(transfer):
             _settle_reading(args, device, experimental=experimental)
-    if not VLLM.has_runner_v1:
-        raise ConfigError(f"{flag}: blocks that move beside steps can be taken back with vLLM {V0_32} only")
-    if args.tensor_parallel_size != 1:
-        raise ConfigError(f"{flag} with --tensor-parallel-size: blocks in parts of a rank are not tried")
 
 
 def _settle_reading(args: Namespace, device: str, *, experimental: bool) -> None:
     name = args.kv_transfer_config.kv_connector
+    if args.tensor_parallel_size != 1:
+        raise ConfigError(
+            f"--kv-transfer-config with {name} and --tensor-parallel-size: other servers would have to meet each "
+            "process of a rank, which is not tried"
+        )
     unproven = {
         "on GPUs": device != "cpu",
         "with --speculative-config": args.speculative_config is not None,

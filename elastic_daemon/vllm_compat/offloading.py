@@ -3,15 +3,31 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
+import structlog
 from vllm.config import KVTransferConfig
-from vllm.distributed.kv_transfer import get_kv_transfer_group
+from vllm.distributed.kv_transfer import get_kv_transfer_group, kv_transfer_state
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.common import OffloadingWorkerMetadata
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
+from vllm.v1.kv_offload.config import OffloadingConfig
+from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.changed import changed
+
+log = structlog.get_logger(__name__)
+
+BYTES: Final = "cpu_bytes_to_use"
+
+LEFT_OUT: Final = {
+    "sync_load_budget_bytes": "blocks that are loaded within a step would count as complete if a fault cuts it",
+    "async_init": "a rank sets its memory up before it joins: a fault could cut the one step that says it is ready",
+}
+"""Options of vLLM's connector that only save time, and why they are not followed."""
 
 COPIES_ON_CPU: Final = {"spec_name": "CopyingSpec", "spec_module_path": "elastic_daemon.vllm_compat.offloading_cpu"}
 
@@ -19,46 +35,70 @@ SHARED_MEMORY: Final = "/dev/shm"
 """Where vLLM keeps blocks of GPUs."""
 
 
+class ShardSpec(CPUOffloadingSpec):
+    """Each process of a rank keeps its part of the blocks in memory of its own, as a rank of one process does. vLLM
+    would have them meet at one file, over a group that they do not have yet."""
+
+    def __init__(self, config: OffloadingConfig) -> None:
+        shards, extra = config.parallel.world_size, config.extra_config
+        if shards > 1:
+            share = {**extra, BYTES: int(extra.get(BYTES) or 0) // shards}
+            config = replace(config, extra_config=share, parallel=VLLM.offloading_alone(config.parallel))
+        super().__init__(config)
+
+
 class ElasticOffloadingConnector(OffloadingConnector):
-    """One half belongs to the scheduler, the other to the worker, and both are in the process of the rank."""
+    """One half belongs to the scheduler, and one to each worker of the rank."""
 
     loads_go_on = False
+    supports_transfer_polling = False
+    """Else the model runner would hold back word of moves, also of those that are taken back."""
+    drop_elsewhere: Callable[[set[int]], None] | None = None
+    """Has the other processes of the rank do as `drop_moves`."""
 
     def void(self) -> None:
         """Called in the scheduler's half: all that is under way is as if it had never begun. Complete blocks stay."""
         books, manager = self.scheduler, self.scheduler.manager
-        moving = get_kv_transfer_group()
-        assert isinstance(moving, ElasticOffloadingConnector)
-        moving.drop_moves(set(books._jobs))
-        for job in books._jobs.values():
+        jobs = VLLM.offloading_jobs(books)
+        drop_moves(set(jobs))
+        if self.drop_elsewhere is not None:
+            self.drop_elsewhere(set(jobs))
+        for job in jobs.values():
             context = books._req_status[job.req_id].req_context
             if job.is_store:
-                manager.complete_store(job.keys, context, success=False)
+                VLLM.fail_store(manager, job, context)
             else:
                 manager.complete_load(job.keys, context)
+        jobs.clear()  # no worker will speak of them
         with changed(manager, reset_cache=lambda: None):  # the rest of what vLLM does when it forgets all
             books.reset_cache()
         books._current_batch_jobs_to_flush.clear()
 
-    def drop_moves(self, jobs: set[int]) -> None:
-        """Called in the worker's half: begin none that waits, and let the others end. `jobs`: all of them."""
-        assert self.connector_worker is not None and self.connector_worker.worker is not None
-        moves = self.connector_worker
-        moves._unsubmitted_store_jobs.clear()
-        moves._load_jobs.clear()
-        moves.worker.wait(jobs)
-        moves.worker.get_finished()
-        moves._connector_worker_meta = OffloadingWorkerMetadata()
+
+def drop_moves(jobs: set[int]) -> None:
+    """Have the worker of this process begin no move that waits, and let the others end. `jobs`: all of them."""
+    moves = get_kv_transfer_group().connector_worker
+    moves._unsubmitted_store_jobs.clear()
+    moves._load_jobs.clear()
+    moves.worker.wait(jobs)
+    moves.worker.get_finished()
+    moves._connector_worker_meta = OffloadingWorkerMetadata()
 
 
 def install(transfer: KVTransferConfig, device: str) -> None:
     """Have ranks use the connector that can be taken back. Raises ConfigError."""
     transfer.kv_connector = ElasticOffloadingConnector.__name__
     transfer.kv_connector_module_path = __name__
+    extra = transfer.kv_connector_extra_config
+    for option, reason in LEFT_OUT.items():
+        if extra.pop(option, None):
+            log.warning("flag_without_effect", flag=f"--kv-transfer-config {option}", reason=reason)
+    kv_transfer_state._sync_engine_id_across_tp = lambda _: None  # it names the memory, and each process has its own
     if device == "cpu":
-        transfer.kv_connector_extra_config.update(COPIES_ON_CPU)
+        extra.update(COPIES_ON_CPU)
     else:
-        _check_room(int(transfer.kv_connector_extra_config.get("cpu_bytes_to_use") or 0))
+        extra.update(spec_name=ShardSpec.__name__, spec_module_path=__name__)
+        _check_room(int(extra.get(BYTES) or 0))
 
 
 def _check_room(wanted: int) -> None:

@@ -13,10 +13,11 @@ from vllm.v1.kv_offload.base import (
     OffloadingWorker,
     TransferResult,
 )
-from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
+
+from elastic_daemon.vllm_compat.offloading import ShardSpec
 
 
-class CopyingSpec(CPUOffloadingSpec):
+class CopyingSpec(ShardSpec):
     """vLLM's books of what is offloaded, with copies of our own."""
 
     def get_worker(self, kv_caches: CanonicalKVCaches) -> OffloadingWorker:

@@ -75,6 +75,8 @@ class RemoteBlocks(NixlBaseConnector):
     """One half belongs to the scheduler, the other to the worker, and both are in the process of the rank."""
 
     loads_go_on = True
+    supports_transfer_polling = False
+    """Else the model runner would hold back word of reads, and bring it when it has been told again."""
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
@@ -131,11 +133,18 @@ class ReadingScheduler(NixlPullConnectorScheduler):
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> NixlConnectorMetadata:
         metadata = super().build_connector_meta(scheduler_output)
         if metadata.heartbeat_by_engine:
-            now, wanted = time.monotonic(), self._heartbeat_req_engine
-            in_time = {name: now - asked <= self._silence_s for name, asked in self._asked.items() if name in wanted}
-            self._asked = {name: now if early else self._asked[name] for name, early in in_time.items()}
+            self._note_asking(metadata.heartbeat_by_engine)
         reading().planned.append(metadata)
         return metadata
+
+    def _note_asking(self, by_server: dict[str, Any]) -> None:
+        """A step asks other servers to keep the blocks of these requests, which may be only some of them."""
+        now, wanted = time.monotonic(), self._heartbeat_req_engine
+        self._asked = {name: asked for name, asked in self._asked.items() if name in wanted}
+        for name, asked in self._asked.items():
+            server, known_as = wanted[name]
+            if now - asked <= self._silence_s and server in by_server and known_as in by_server[server].req_ids:
+                self._asked[name] = now
 
     def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
         super().update_connector_output(connector_output)

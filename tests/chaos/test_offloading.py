@@ -89,11 +89,13 @@ def test_tokens_that_are_drafted_stay_right(drafting: dict[str, object], cache: 
         assert loaded_tokens(cluster.url) > 0
 
 
-def test_steps_are_cut_while_blocks_come_and_go(socket_dir: Path) -> None:
+@pytest.mark.parametrize("shards", [1, 2])
+def test_steps_are_cut_while_blocks_come_and_go(shards: int, socket_dir: Path) -> None:
     """Connections break again and again, and no rank dies."""
     tasks = long_tasks(24)
     fault = {"ELASTIC_FAULT_LINKS": json.dumps({"rank": 1, "every_s": 0.2, "after_steps": 6})}
-    options = ("--data-parallel-size", "2", *CACHE, "--kv-offloading-size", "0.1")
+    parts = ("--tensor-parallel-size", str(shards), "--kv-cache-memory-bytes", str((3 << 20) // shards))
+    options = ("--data-parallel-size", "2", *CACHE, *parts, "--kv-offloading-size", "0.1")
     with Cluster(socket_dir / "run", *options, env=fault) as cluster:
         for _ in range(2):
             for part in (tasks[:8], tasks[8:16], tasks[16:]):

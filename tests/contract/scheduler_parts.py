@@ -25,9 +25,14 @@ def attention(block: int) -> Any:
 
 
 def sliding(block: int, window: int) -> Any:
-    """The same of a layer that looks back so many tokens, in vLLM 0.32."""
+    """The same of a layer that looks back so many tokens."""
     layout = {"block_size": block, "num_kv_heads": 1, "head_size": 8, "dtype": torch.float32}
-    return interface.KVCacheGroupSpec(["sliding"], interface.SlidingWindowSpec(**layout, sliding_window=window))
+    if VLLM.has_runner_v1:
+        return interface.KVCacheGroupSpec(["sliding"], interface.SlidingWindowSpec(**layout, sliding_window=window))
+    from vllm.v1.core.single_type_kv_cache_manager import SlidingWindowManager
+
+    layer = SlidingWindowManager.layer_config(interface.AttentionSpec(**layout), sliding_window=window)
+    return interface.KVCacheGroup.from_layers({"sliding": layer})
 
 
 def recurrent(block: int, page_bytes: int) -> Any:

@@ -59,7 +59,13 @@ class Nixl:
     def get_xfer_descs(self, blocks: Any, kind: str) -> np.ndarray[Any, Any]:
         return np.asarray(blocks)
 
-    def prep_xfer_dlist(self, agent: str, blocks: np.ndarray[Any, Any]) -> int:
+    def prep_xfer_dlist(self, agent: str, blocks: np.ndarray[Any, Any], mem_type: str = "") -> int:
+        """Rows are address, length and device of a block, or of the first of several, with their stride and count."""
+        if blocks.shape[1] == 5:
+            rows = blocks.tolist()
+            blocks = np.array(
+                [(at + n * stride, size, on) for at, size, on, stride, count in rows for n in range(count)]
+            )
         number = next(self._numbers)
         self._lists[number] = agent, blocks
         return number

@@ -19,16 +19,12 @@ from vllm.v1.structured_output import StructuredOutputManager
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.vllm_compat import kv_connectors, offloading
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import parse_flags
 from elastic_daemon.vllm_compat.offloading_cpu import CopyingWorker
 from tests.contract.moving_blocks import World
 from tests.contract.scheduler_parts import attention, cache, page_bytes, sliding
 
-pytestmark = [
-    pytest.mark.contract,
-    pytest.mark.skipif(not VLLM.has_runner_v1, reason="offloaded blocks are taken back with vLLM 0.32 only"),
-]
+pytestmark = pytest.mark.contract
 
 BLOCK, BLOCKS, KEPT = 16, 17, 30
 """Tokens of a block; blocks of the cache, and of host memory."""
@@ -54,7 +50,8 @@ class OffloadingWorld(World):
         tensor = CanonicalKVCacheTensor(self.cache, page_bytes(layers))
         refs = [[CanonicalKVCacheRef(0, page_bytes(layers))] for _ in groups]
         assert self.worker.connector_worker is not None
-        self.worker.connector_worker.worker = CopyingWorker(CanonicalKVCaches([tensor], refs), KEPT)
+        moves, caches = self.worker.connector_worker, CanonicalKVCaches([tensor], refs)
+        moves.worker, moves._kv_caches = CopyingWorker(caches, KEPT), caches
         monkeypatch.setattr(offloading, "get_kv_transfer_group", lambda: self.worker)
 
 
@@ -108,7 +105,6 @@ def test_connectors_are_taken_for_what_they_can_do(
     ("flags", "why"),
     [
         (["--kv-offloading-size", "1", "--kv-offloading-backend", "lmcache"], "in another process"),
-        (["--kv-offloading-size", "1", "--tensor-parallel-size", "2"], "in parts of a rank"),
         (["--kv-transfer-config.kv_connector=ExampleConnector", "--kv-transfer-config.kv_role=kv_both"], "unfinished"),
     ],
 )
@@ -127,6 +123,7 @@ READS = ["--kv-transfer-config", '{"kv_connector": "NixlConnector", "kv_role": "
         ([], "cuda", "not proven on GPUs: --experimental"),
         (["--enable-lora"], "cpu", "not proven with --enable-lora: --experimental"),
         (["--speculative-config", '{"method": "ngram"}'], "cpu", "not proven with --speculative-config"),
+        (["--tensor-parallel-size", "2"], "cpu", "meet each process of a rank"),
         (["--kv-offloading-size", "1"], "cpu", "vLLM would forget the connector"),
     ],
 )
@@ -156,7 +153,7 @@ def test_a_connector_that_writes_files_offers_what_is_half_written(tmp_path: Pat
     """Why vLLM's ExampleConnector is refused. Its names for files also say nothing of model or type."""
     from vllm.distributed.kv_transfer.kv_connector.v1.example_connector import ExampleConnector
 
-    files: Any = SimpleNamespace(_storage_path=str(tmp_path), _block_size=BLOCK)
+    files: Any = SimpleNamespace(_storage_path=str(tmp_path), _block_size=BLOCK, _num_hash_lookahead_tokens=0)
     for name in ("_generate_foldername_debug", "_generate_filename_debug"):
         setattr(files, name, getattr(ExampleConnector, name).__get__(files))
     prompt = list(range(40))

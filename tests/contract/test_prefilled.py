@@ -77,6 +77,8 @@ def test_a_request_that_moves_does_not_read_them() -> None:
         ({"do_remote_prefill": True, "remote_block_ids": [[1]]}, "missing required field `remote_engine_id`"),
         (BLOCKS | {"remote_port": "5600"}, "Expected `int`"),
         (BLOCKS | {"remote_block_ids": [[-1]]}, ">= 0"),
+        (BLOCKS | {"remote_lease_extension": "long"}, "Expected `float"),
+        (BLOCKS | {"remote_registration_generation": None}, "Expected `int`"),
         (BLOCKS | {"tp_size": 1 << 30}, "<= 1024"),
     ],
 )

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -24,16 +25,12 @@ from vllm.v1.structured_output import StructuredOutputManager
 from elastic_daemon.errors import StartError
 from elastic_daemon.rank.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.vllm_compat import kv_connectors, remote_blocks
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.rank_plan import RankPlan
 from tests.contract.moving_blocks import World, held
 from tests.contract.scheduler_parts import attention, cache
 from tests.contract.stand_in_nixl import Gone, Network, Nixl
 
-pytestmark = [
-    pytest.mark.contract,
-    pytest.mark.skipif(not VLLM.has_runner_v1, reason="blocks of other servers are read with vLLM 0.32 only"),
-]
+pytestmark = pytest.mark.contract
 
 BLOCK, BLOCKS = 32, 24
 
@@ -98,7 +95,7 @@ class ConnectedWorld(World):
         self.network = Network(self.random)
         names = (f"agent {number}" for number in itertools.count())
         monkeypatch.setattr(base_worker, "NixlWrapper", lambda *_: Nixl(self.network, next(names)))
-        monkeypatch.setattr(base_worker, "nixl_agent_config", dict)
+        monkeypatch.setattr(base_worker, "nixl_agent_config", SimpleNamespace)
         monkeypatch.setattr(base_worker, "get_tensor_model_parallel_rank", lambda: 0)
         monkeypatch.setattr(base_worker, "get_tensor_model_parallel_world_size", lambda: 1)
         transfer = KVTransferConfig(kv_connector="NixlConnector", kv_role=role)

@@ -84,6 +84,16 @@ def test_requests_keep_what_came_back_and_nothing_else(
     assert list(kept.output_token_ids) == [1, 2, 3]
 
 
+def test_void_steps_do_not_count_towards_the_last_token(config: VllmConfig) -> None:
+    """vLLM plans no step behind those that are sure to end a request."""
+    scheduler = make(ElasticAsyncScheduler, config)
+    scheduler.add_request(kept := request("kept"))
+    complete(scheduler, scheduler.schedule(), 1)
+    for _ in range(kept.max_tokens):
+        assert [scheduler.schedule().total_num_scheduled_tokens for _ in range(2)] == [1, 1]
+        scheduler.void_steps()
+
+
 @pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
 def test_the_cache_offers_nothing_of_a_void_prefill(kind: type[ElasticScheduler], config: VllmConfig) -> None:
     scheduler = make(kind, config)

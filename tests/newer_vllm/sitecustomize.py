@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import sys
+from dataclasses import replace
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from pathlib import Path
@@ -19,7 +20,32 @@ def need_less(forkable: ModuleType) -> None:
     forkable.NEEDED_LATER = tuple(name for name in forkable.NEEDED_LATER if name not in gone)
 
 
-CHANGED = {"elastic_daemon.vllm_compat.versions": take_all_versions, "elastic_daemon.rank.forkable": need_less}
+def copy_by_blocks(offloading: ModuleType) -> None:
+    """Our copies on CPU take numbers of blocks, and not their addresses."""
+    offloading.resolve_device_pointers = lambda blocks, _: blocks
+
+
+def hurry(interpreter: ModuleType) -> None:
+    """Triton's interpreter would replace each function of its language for each call, and check each sum."""
+    patch, patched = interpreter._patch_lang, set()
+
+    def once(kernel):
+        if kernel.__module__ not in patched:
+            patched.add(kernel.__module__)
+            patch(kernel)
+        return interpreter._LangPatchScope()
+
+    interpreter._patch_lang = once
+    builder = interpreter.interpreter_builder
+    builder.options = replace(builder.options, sanitize_overflow=False)
+
+
+CHANGED = {
+    "elastic_daemon.vllm_compat.versions": take_all_versions,
+    "elastic_daemon.rank.forkable": need_less,
+    "triton.runtime.interpreter": hurry,
+    "vllm.distributed.kv_transfer.kv_connector.v1.offloading.worker": copy_by_blocks,
+}
 REPLACED = {"elastic_daemon.rank.runner_v1.cpu": Path(__file__).with_name("cpu_runner.py")}
 
 

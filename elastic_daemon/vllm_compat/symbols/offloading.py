@@ -2,43 +2,54 @@
 
 from __future__ import annotations
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, until_0_32
+from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35
+from elastic_daemon.vllm_compat.versions import V0_35
 
 _TRANSFER = "vllm.distributed.kv_transfer"
 _CONNECTORS = f"{_TRANSFER}.kv_connector.v1"
 _KEPT = "vllm.v1.kv_offload"
 _SCHEDULER = "vllm.v1.core.sched.scheduler.Scheduler"
 
-TAKEN_BACK = (
+OFFLOADING = (
     ReliedOn(
         f"{_CONNECTORS}.offloading_connector.OffloadingConnector",
         "base of ElasticOffloadingConnector, which takes back moves",
         attributes=("connector_worker", "scheduler"),
     ),
-    ReliedOn(
-        f"{_CONNECTORS}.offloading.scheduler.OffloadingConnectorScheduler",
-        "has the books of all moves",
-        attributes=("_current_batch_jobs_to_flush", "_jobs", "_req_status", "manager"),
+    *since_0_35(
+        ReliedOn(
+            f"{_CONNECTORS}.offloading.scheduler.OffloadingConnectorScheduler",
+            "has the books of all moves",
+            attributes=("_current_batch_jobs_to_flush", "_jobs", "_req_status", "manager"),
+        ),
+        attributes=("_current_batch_jobs_to_flush", "_job_statuses", "_req_status", "manager"),
     ),
     ReliedOn(
         f"{_CONNECTORS}.offloading.scheduler.OffloadingConnectorScheduler.reset_cache",
         "forgets what is under way, and has the manager forget all, which ours does not",
         ("self",),
     ),
-    ReliedOn(
-        f"{_CONNECTORS}.offloading.scheduler.TransferJobStatus",
-        "says what a move is about",
-        attributes=("is_store", "keys", "req_id"),
+    *since_0_35(
+        ReliedOn(
+            f"{_CONNECTORS}.offloading.scheduler.TransferJobStatus",
+            "says what a move is about",
+            attributes=("is_store", "keys", "req_id"),
+        ),
+        symbol=f"{_CONNECTORS}.offloading.common.TransferJobStatus",
+        attributes=("is_store", "keys", "req_id", "trigger"),
     ),
     ReliedOn(
         f"{_CONNECTORS}.offloading.worker.OffloadingConnectorWorker",
         "has moves that wait, and those that are over",
         attributes=("_connector_worker_meta", "_load_jobs", "_unsubmitted_store_jobs", "worker"),
     ),
-    ReliedOn(
-        f"{_KEPT}.cpu.manager.CPUOffloadingManager.complete_store",
-        "a block is there, or never will be",
-        ("self", "keys", "req_context", "success"),
+    *since_0_35(
+        ReliedOn(
+            f"{_KEPT}.cpu.manager.CPUOffloadingManager.complete_store",
+            "a block is there, or never will be",
+            ("self", "keys", "req_context", "success"),
+        ),
+        parameters=("self", "keys", "req_context", "trigger", "success"),
     ),
     ReliedOn(f"{_KEPT}.cpu.spec.CPUOffloadingSpec", "keeps blocks in the memory of a rank", attributes=("num_chunks",)),
     ReliedOn(
@@ -56,11 +67,29 @@ TAKEN_BACK = (
     ReliedOn(f"{_SCHEDULER}._drain_deferred_frees", "no step writes to these blocks any more", ("self",)),
     ReliedOn(f"{_SCHEDULER}._free_blocks", "of a request that ended while its blocks were loaded", ("self", "request")),
     ReliedOn(f"{_SCHEDULER}._set_kv_fetch_stage", "counts who waits for blocks", ("self", "request", "stage")),
-)
-"""On 0.32 only: the daemon refuses to offload on others."""
-
-OFFLOADING = (
-    *until_0_32(TAKEN_BACK),
+    ReliedOn(
+        _SCHEDULER,
+        "counts loads, and keeps room for them",
+        attributes=("_aborted_kv_loads", "_kv_transfer_req_ids", "_parked_reservations"),
+        since=V0_35,
+    ),
+    ReliedOn(f"{_SCHEDULER}._unreserve_parked", "its load is taken back", ("self", "request"), since=V0_35),
+    ReliedOn(f"{_CONNECTORS}.base.KVConnectorBase_V1.supports_transfer_polling", "ours do not", since=V0_35),
+    ReliedOn(
+        f"{_TRANSFER}.kv_transfer_state._sync_engine_id_across_tp",
+        "replaced: each process of a rank has its own memory",
+        ("vllm_config",),
+    ),
+    ReliedOn(
+        f"{_TRANSFER}.kv_connector.utils.KVOutputAggregator.aggregate",
+        "counts the words of all processes of a rank, over several steps",
+        ("self", "outputs", "output_rank"),
+    ),
+    ReliedOn(
+        "vllm.v1.executor.abstract.Executor.init_kv_output_aggregator",
+        "tells of the scheduler's half",
+        ("self", "connector"),
+    ),
     ReliedOn(
         "vllm.v1.worker.gpu.kv_connector.KVConnector.set_disabled",
         "stays disabled where a step without requests is cut",

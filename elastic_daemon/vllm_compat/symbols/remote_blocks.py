@@ -2,55 +2,45 @@
 
 from __future__ import annotations
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, until_0_32
+from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35
 
 _NIXL = "vllm.distributed.kv_transfer.kv_connector.v1.nixl"
 _SCHEDULER = f"{_NIXL}.pull_scheduler.NixlPullConnectorScheduler"
 _WORKER = f"{_NIXL}.pull_worker.NixlPullConnectorWorker"
+_FAILED = ("self", "req_id", "handle", "failed_req_ids", "record_failed_transfer")
 
-REMOTE_BLOCKS = tuple(
-    until_0_32(
-        (
-            ReliedOn(
-                f"{_NIXL}.connector.NixlBaseConnector",
-                "base of RemoteBlocks, which brings halves of its own",
-                ("vllm_config", "role", "kv_cache_config"),
-                ("connector_scheduler", "connector_worker", "engine_id"),
-            ),
-            ReliedOn(
-                _SCHEDULER,
-                "base of the half that says what is to be read",
-                ("vllm_config", "engine_id", "kv_cache_config"),
-                ("_heartbeat_req_engine",),
-            ),
-            ReliedOn(
-                f"{_SCHEDULER}._stop_heartbeat", "the other server need not keep these blocks", ("self", "req_id")
-            ),
-            ReliedOn(
-                f"{_SCHEDULER}.set_xfer_handshake_metadata", "begins to listen for other servers", ("self", "metadata")
-            ),
-            ReliedOn(
-                _WORKER,
-                "base of the half that reads",
-                ("vllm_config", "engine_id", "kv_cache_config"),
-                ("_recv_failures", "_remote_agents", "block_size", "device_type", "nixl_wrapper", "transfer_topo"),
-            ),
-            ReliedOn(f"{_WORKER}.start_load_kv", "told what a step has planned", ("self", "metadata")),
-            ReliedOn(
-                f"{_WORKER}._read_blocks_for_req",
-                "begins to read; ours has what cannot be read computed here",
-                ("self", "req_id", "meta"),
-            ),
-            ReliedOn(
-                f"{_WORKER}._handle_failed_transfer",
-                "this request is to be computed here",
-                ("self", "req_id", "handle", "failed_req_ids", "record_failed_transfer"),
-            ),
-            ReliedOn(f"{_WORKER}.get_transfer_results", "tells once what has ended", ("self",)),
-            ReliedOn(f"{_WORKER}.get_block_ids_with_load_errors", "tells once what has failed", ("self",)),
-            ReliedOn(
-                f"{_NIXL}.metadata.ReqMeta", "says whether a request waits for its blocks", attributes=("awaiting_kvs",)
-            ),
-        )
-    )
+REMOTE_BLOCKS = (
+    ReliedOn(
+        f"{_NIXL}.connector.NixlBaseConnector",
+        "base of RemoteBlocks, which brings halves of its own",
+        ("vllm_config", "role", "kv_cache_config"),
+        ("connector_scheduler", "connector_worker", "engine_id"),
+    ),
+    ReliedOn(
+        _SCHEDULER,
+        "base of the half that says what is to be read",
+        ("vllm_config", "engine_id", "kv_cache_config"),
+        ("_heartbeat_req_engine",),
+    ),
+    ReliedOn(f"{_SCHEDULER}._stop_heartbeat", "the other server need not keep these blocks", ("self", "req_id")),
+    ReliedOn(f"{_SCHEDULER}.set_xfer_handshake_metadata", "begins to listen for other servers", ("self", "metadata")),
+    ReliedOn(
+        _WORKER,
+        "base of the half that reads",
+        ("vllm_config", "engine_id", "kv_cache_config"),
+        ("_recv_failures", "_remote_agents", "block_size", "device_type", "nixl_wrapper", "transfer_topo"),
+    ),
+    ReliedOn(f"{_WORKER}.start_load_kv", "told what a step has planned", ("self", "metadata")),
+    ReliedOn(
+        f"{_WORKER}._read_blocks_for_req",
+        "begins to read; ours has what cannot be read computed here",
+        ("self", "req_id", "meta"),
+    ),
+    *since_0_35(
+        ReliedOn(f"{_WORKER}._handle_failed_transfer", "this request is to be computed here", _FAILED),
+        parameters=(*_FAILED, "error"),
+    ),
+    ReliedOn(f"{_WORKER}.get_transfer_results", "tells once what has ended", ("self",)),
+    ReliedOn(f"{_WORKER}.get_block_ids_with_load_errors", "tells once what has failed", ("self",)),
+    ReliedOn(f"{_NIXL}.metadata.ReqMeta", "says whether a request waits for its blocks", attributes=("awaiting_kvs",)),
 )

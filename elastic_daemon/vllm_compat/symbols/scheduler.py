@@ -10,6 +10,12 @@ _GRAMMARS = "vllm.v1.structured_output"
 
 SCHEDULER = (
     ReliedOn(
+        "vllm.v1.request.Request",
+        "counts steps in flight that sample for it",
+        attributes=("num_output_placeholder_steps",),
+        since=V0_35,
+    ),
+    ReliedOn(
         f"{_SCHED}.scheduler.Scheduler",
         "base of ElasticScheduler, which takes back steps",
         attributes=(
