@@ -34,6 +34,8 @@ cp "$installed"/vllm/*.so "$folder/vllm/vllm/"
 sed -i "s/^Version: $version\$/Version: $version+cpu/" "$folder/vllm/vllm-$version.dist-info/METADATA"
 sed -i '0,/^    if HAS_TRITON:$/s//    if HAS_TRITON and not current_platform.is_cpu():/' \
   "$folder/vllm/vllm/v1/sample/ops/topk_topp_sampler.py"
+# As on a GPU, a step is planned while the one before is under way.
+sed -i '/^        scheduler_config.async_scheduling = False$/d' "$folder/vllm/vllm/platforms/cpu.py"
 
 "$python" -m pip install --quiet --no-deps --upgrade --target "$folder/packages" "${needed[@]}"
 rm -rf "$folder/packages/triton/backends/cpu"

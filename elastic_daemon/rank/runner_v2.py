@@ -5,20 +5,39 @@ from __future__ import annotations
 from typing import Any
 
 from vllm.v1.worker.gpu.model_runner import GPUModelRunner
+from vllm.v1.worker.gpu.spec_decode.speculator import DraftModelSpeculator
 
+from elastic_daemon.rank.speculator import make_elastic
 from elastic_daemon.rank.step_graphs import StepGraphs
 from elastic_daemon.rank.worker import ElasticModelRunner
 from elastic_daemon.vllm_compat.changed import changed
 
 
 class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
+    @property
+    def _drafts_by_model(self) -> bool:
+        return isinstance(self.speculator, DraftModelSpeculator)
+
     def load_model(self, load_dummy_weights: bool = False, *_: Any, **__: Any) -> None:
         with self.jit_warmup_registry.activate():
             model = self.load_elastic_model()
+        if self._drafts_by_model:
+            make_elastic(self.speculator, self.vllm_config, self._load_drafting)
         with changed(self.parallel_config, enable_eplb=False):  # ours takes the place of vLLM's
             super().load_model(model=model)
         self.balance()
         self.eplb._has_registered_models = True
+        if self._drafts_by_model:
+            self.speculator.set_eplb_state(self.eplb_state)
+
+    def sample_tokens(self, grammar_output: Any) -> Any:
+        """vLLM hands out the tokens of a step while the device still drafts. But the step must not count before that is
+        done: drafting has collectives too, and fills its part of the same blocks."""
+        output = super().sample_tokens(grammar_output)
+        if output is not None and self._drafts_by_model and self.parallel_config.enable_eplb:
+            self.output_copy_stream.wait_stream(self.main_stream)
+            output.copy_event.record(self.output_copy_stream)
+        return output
 
     def sample(self, *arguments: Any, **options: Any) -> Any:
         """The next step may be queued already, and look up what this one samples. In a void one logits may be NaN, and
@@ -32,6 +51,8 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
 
     def take_position(self, position: int) -> None:
         self._forget_graphs()  # or this rank would count other steps than those that it joins
+        if self._drafts_by_model:
+            self.speculator.dp_size, self.speculator.dp_rank = self.parallel_config.data_parallel_size, position
 
     def _forget_graphs(self) -> None:
         """Those that end with a group."""

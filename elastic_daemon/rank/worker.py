@@ -16,7 +16,7 @@ import numpy as np
 import structlog
 import torch
 from torch.distributed import Store
-from vllm.config import ParallelConfig, VllmConfig, set_current_vllm_config
+from vllm.config import ModelConfig, ParallelConfig, VllmConfig, set_current_vllm_config
 from vllm.distributed.parallel_state import get_pcp_group, get_tp_group
 from vllm.model_executor.layers.fused_moe.all2all_utils import maybe_make_prepare_finalize
 from vllm.model_executor.layers.fused_moe.config import FusedMoEConfig, FusedMoEParallelConfig
@@ -32,7 +32,7 @@ from elastic_daemon.placement import IntArray, Placement, SlotLoad, initial
 from elastic_daemon.rank.adapters import RankAdapters
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
-from elastic_daemon.rank.experts.loading import load_elastic
+from elastic_daemon.rank.experts.loading import load_drafting, load_elastic
 from elastic_daemon.rank.experts.moe_layers import resize
 from elastic_daemon.rank.experts.proof import prove_step
 from elastic_daemon.rank.experts.respread import Mover
@@ -77,6 +77,10 @@ class ElasticModelRunner:
         """The model with the experts of this rank's planned column."""
         self._loaded = load_elastic(self.vllm_config)
         return self._loaded.models[0]
+
+    def _load_drafting(self, config: VllmConfig, model_config: ModelConfig, prefix: str) -> torch.nn.Module:
+        self._loaded = load_drafting(config, model_config, prefix, self._loaded)
+        return self._loaded.models[-1]
 
     def load_lora_model(self, model: torch.nn.Module, vllm_config: VllmConfig, device: torch.device) -> torch.nn.Module:
         """Called by vLLM's runners where adapters are served."""

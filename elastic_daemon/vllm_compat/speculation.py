@@ -2,39 +2,49 @@
 
 from __future__ import annotations
 
+import copy
 import os
 from argparse import Namespace
+from collections.abc import Callable
+from dataclasses import replace
 from typing import Final
 
 import structlog
+import torch
 from vllm import envs
-from vllm.config import VllmConfig
+from vllm.config import ModelConfig, VllmConfig
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.versions import V0_32
 
 log = structlog.get_logger(__name__)
 
 METHODS: Final = ("ngram", "mtp", "eagle", "eagle3", "draft_model")
 """Their state is of requests alone, or in a model whose experts can move."""
 
+INEXACT: Final = {"synthetic": "at random", "fly": "that the model would not have said"}
+"""Ways to verify drafts, and which ones they accept: tokens would depend on where a step begins."""
+
 WHAT: Final = "drafts can be taken back"
 
 RUNNER_VARIABLE: Final = "VLLM_USE_V2_MODEL_RUNNER"
 
+LoadDrafting = Callable[[VllmConfig, ModelConfig, str], torch.nn.Module]
+"""Called with the prefix of the names of its layers, too, which must differ from those of the other model."""
+
 
 def settle(args: Namespace, device: str) -> None:
-    """Before vLLM makes its configuration: what holds for all devices has been tested with one step at a time, on model
-    runner V1. Raises ConfigError where another one is asked for."""
-    if (args.speculative_config, args.spec_method, args.spec_model) == (None, None, None) or device == "cpu":
+    """Before vLLM makes its configuration. One that has model runner V1 drafts on that, a step at a time, as on CPU.
+
+    Raises ConfigError where the other one is asked for.
+    """
+    drafts = (args.speculative_config, args.spec_method, args.spec_model) != (None, None, None)
+    if not drafts or device == "cpu" or not VLLM.has_runner_v1:
         return
-    if not VLLM.has_runner_v1:
-        raise ConfigError(
-            f"--speculative-config: {WHAT} on model runner V1 only, which this vLLM lacks: install {V0_32}"
-        )
     if envs.VLLM_USE_V2_MODEL_RUNNER:
-        raise ConfigError(f"--speculative-config with {RUNNER_VARIABLE}=1: {WHAT} on model runner V1 only; unset it")
+        raise ConfigError(
+            f"--speculative-config with {RUNNER_VARIABLE}=1: with this vLLM {WHAT} on model runner V1 only; unset it"
+        )
     os.environ[RUNNER_VARIABLE] = "0"
     step_by_step(args, f"{WHAT} of one step at a time")
 
@@ -58,10 +68,15 @@ def check(config: VllmConfig, ranks: int) -> None:
             f"--speculative-config: method {speculative.method!r} is not supported: it is not known whether its drafts "
             f"can be taken back after a loss; those of {', '.join(METHODS)} can"
         )
-    if speculative.rejection_sample_method == "synthetic":
+    if (way := speculative.rejection_sample_method) in INEXACT:
         raise ConfigError(
-            "--speculative-config: rejection_sample_method 'synthetic' is not supported: it accepts drafts at random, "
-            "so that a request would not go on as it began"
+            f"--speculative-config: rejection_sample_method {way!r} is not supported: it accepts drafts "
+            f"{INEXACT[way]}, so that a request would not go on as it began"
+        )
+    if speculative.enable_adaptive_verification:
+        raise ConfigError(
+            "--speculative-config: enable_adaptive_verification is not supported: it goes by the times of steps that a "
+            "rank measures while it starts, alone; leave it out"
         )
     if speculative.num_speculative_tokens_per_batch_size is not None and ranks > 1:
         speculative.num_speculative_tokens_per_batch_size = None  # as vLLM does where it knows of several ranks
@@ -71,3 +86,21 @@ def check(config: VllmConfig, ranks: int) -> None:
             instead=f"num_speculative_tokens {speculative.num_speculative_tokens}",
             reason="ranks have to draft alike, whatever batch each has",
         )
+
+
+def drafting_config(config: VllmConfig, attention: object) -> VllmConfig:
+    """`config` with what the speculative one changes for the model that drafts. `attention`: its backend.
+
+    vLLM makes a new one of it, which would be validated again: for a device that it believes cannot balance experts.
+    """
+    drafting, speculative = copy.copy(config), config.speculative_config
+    assert speculative is not None
+    drafting.attention_config = replace(config.attention_config, backend=attention)
+    if speculative.moe_backend is not None:
+        drafting.kernel_config = replace(config.kernel_config, moe_backend=speculative.moe_backend)
+    if speculative.kv_cache_dtype is not None:
+        drafting.cache_config = replace(config.cache_config, cache_dtype=speculative.kv_cache_dtype)
+    if speculative.method == "draft_model":
+        drafting.quant_config = None
+        drafting.model_config = speculative.draft_model_config
+    return drafting

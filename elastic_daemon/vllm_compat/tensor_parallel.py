@@ -41,11 +41,12 @@ PROVEN_OF_TRANSFORMERS = frozenset({"Dots1ForCausalLM", "SolarOpenForCausalLM"})
 
 
 def settle(args: Namespace, device: str) -> None:
-    """Before vLLM makes its configuration: what the processes of a rank can do together on GPUs."""
-    if args.tensor_parallel_size == 1 or device == "cpu":
+    """Before vLLM makes its configuration: what the processes of a rank can do together."""
+    if args.tensor_parallel_size == 1:
         return
     step_by_step(args, "processes of a rank compare their tokens after each step")
-    args.distributed_executor_backend = "mp"  # or vLLM would count GPUs, which ranks may share; ours takes its place
+    if device != "cpu":  # or vLLM would count GPUs, which ranks may share; ours takes the place of this one
+        args.distributed_executor_backend = "mp"
 
 
 def check(config: VllmConfig, *, experimental: bool) -> None:

@@ -11,7 +11,7 @@ import pytest
 from bench.exposition import samples_of
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests import nursery
-from tests.e2e.cluster import PROMPTS, Cluster, assert_same, run_streams
+from tests.e2e.cluster import PROMPTS, Cluster, assert_right, assert_same, run_streams
 
 pytestmark = pytest.mark.chaos
 
@@ -56,13 +56,19 @@ def test_all_drafts_stay_right(tmp_path: Path) -> None:
 
 def test_multi_token_prediction(tmp_path: Path) -> None:
     """The layer that drafts is part of the checkpoint, and some of its drafts are right. Ranks have two processes."""
-    model = str(tmp_path / "model")
-    nursery.answer("tests.contract.drafting_models", model, timeout_s=60)
-    drafting = {"method": "mtp", "num_speculative_tokens": 2}
-    ranks = ("--data-parallel-size", "2", "--tensor-parallel-size", "2")
-    arguments = (*ranks, "--dtype", "float32", "--served-model-name", "tiny-moe")
-    more = ("--speculative-config", json.dumps(drafting))
-    with Cluster(tmp_path / "run", model, *arguments, *more, env={"ELASTIC_RESTORE": "auto"}) as cluster:
+    drafting = nursery.answer("tests.contract.drafting_models", "mtp", str(tmp_path / "model"), timeout_s=60)
+    arguments = ("--data-parallel-size", "2", "--tensor-parallel-size", "2", "--served-model-name", "tiny-moe")
+    with Cluster(tmp_path / "run", *arguments, *drafting, env={"ELASTIC_RESTORE": "auto"}) as cluster:
         survive(cluster, 2)
         told = drafts(cluster)
         assert 0 < told["accepted"] < told["draft"]
+
+
+def test_a_head_drafts_while_blocks_are_offloaded(tmp_path: Path) -> None:
+    """As it is published for gpt-oss. Few tokens, since `make test-newer` interprets each kernel of a step."""
+    drafting = nursery.answer("tests.contract.drafting_models", "eagle3", str(tmp_path / "head"), timeout_s=60)
+    options = ("--data-parallel-size", "2", "--kv-offloading-size", "0.1", "--block-size", "32", *drafting)
+    with Cluster(tmp_path / "run", *options, "--max-num-batched-tokens", "256") as cluster:
+        assert_right(cluster, lambda: cluster.kill(0), prompts=PROMPTS[:2])
+        assert cluster.health()["last_shrink"]["requests"]["replayed"] > 0
+        assert drafts(cluster)["draft"] > 0

@@ -40,7 +40,7 @@ from elastic_daemon.vllm_compat.resume import drop_repeated, restore_output
 CONTEXT = 256
 TOKENS = 24
 FLAGS = ("--dtype", "float32", "--max-model-len", str(CONTEXT), "--max-num-seqs", "256",
-         "--kv-cache-memory-bytes", str(256 << 20))  # fmt: skip
+         "--kv-cache-memory-bytes", str(256 << 20), "--no-async-scheduling")  # fmt: skip
 
 UNSURE = "the tokens of this one are drawn: "
 SURE = "0 1 2 3 4 5 6 7 "

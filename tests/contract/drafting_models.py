@@ -1,6 +1,6 @@
 """Tiny models that draft tokens for others.
 
-python -m tests.contract.drafting_models DIRECTORY: writes one of GLM-4.5 that drafts for itself.
+python -m tests.contract.drafting_models METHOD DIRECTORY: writes what the method needs, and prints the flags for it.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 from safetensors.torch import load_file, save_file
 
+from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests.contract.families import write
 
 STRENGTH = 1.0
@@ -75,6 +76,17 @@ def write_eagle_head(directory: Path, target: Path) -> Path:
     return directory
 
 
+def drafting_flags(method: str, directory: Path) -> tuple[str, ...]:
+    """Have two tokens drafted for the bundled model, or with `mtp` for one that can. Writes what that needs."""
+    drafting, served = {"method": method, "num_speculative_tokens": 2}, ()
+    if method == "mtp":
+        served = ("--model", str(add_prediction_layer(write("glm4_moe", directory))), "--dtype", "float32")
+    elif method == "ngram":
+        drafting["prompt_lookup_max"] = 2
+    else:
+        drafting["model"] = str(write_eagle_head(directory, BUNDLED_MODEL) if method == "eagle3" else BUNDLED_MODEL)
+    return (*served, "--speculative-config", json.dumps(drafting))
+
+
 if __name__ == "__main__":
-    add_prediction_layer(write("glm4_moe", Path(sys.argv[1])))
-    print("{}")
+    print(json.dumps(drafting_flags(sys.argv[1], Path(sys.argv[2]))))

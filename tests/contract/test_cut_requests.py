@@ -82,7 +82,6 @@ def test_a_cut_changes_nothing(seen: dict[str, Any], feature: str) -> None:
     assert same(seen["void"][feature], undisturbed), "each step was computed twice, and counted once"
 
 
-@pytest.mark.skipif(not VLLM.has_runner_v1, reason="nothing is drafted on model runner V2")
 @pytest.mark.parametrize("feature", CERTAIN)
 def test_drafts_change_nothing(seen: dict[str, Any], drafted: dict[str, Any], feature: str) -> None:
     """Steps give up to four tokens then, so that chunks differ, and nothing else does."""

@@ -23,7 +23,7 @@ needs_runner_v1 = pytest.mark.skipif(not VLLM.has_runner_v1, reason="this vLLM h
 
 def configured(adapters: object = None, **fields: Any) -> Any:
     speculative = {"method": "mtp", "rejection_sample_method": "standard", "num_speculative_tokens": 2}
-    speculative |= {"num_speculative_tokens_per_batch_size": None, **fields}
+    speculative |= {"num_speculative_tokens_per_batch_size": None, "enable_adaptive_verification": False, **fields}
     return SimpleNamespace(lora_config=adapters, speculative_config=SimpleNamespace(**speculative))
 
 
@@ -42,6 +42,8 @@ def test_without_drafts_nothing_is_said() -> None:
         ({"method": "suffix"}, "method 'suffix' is not supported"),
         ({"method": "medusa"}, "method 'medusa' is not supported"),
         ({"rejection_sample_method": "synthetic"}, "accepts drafts at random"),
+        ({"rejection_sample_method": "fly"}, "that the model would not have said"),
+        ({"enable_adaptive_verification": True}, "measures while it starts"),
         ({"adapters": "some"}, "with --enable-lora"),
     ],
 )
@@ -60,11 +62,13 @@ def test_ranks_draft_alike(ranks: int, replaced: bool) -> None:
     assert [line["event"] for line in logs] == ["flag_replaced"] * replaced
 
 
-def test_without_a_runner_that_can_take_drafts_back_none_are_made(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_with_runner_v2_alone_steps_overlap_as_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(VLLM, "has_runner_v1", False)
-    with pytest.raises(ConfigError, match=r"--speculative-config.*0\.32\.0"):
-        settle(parse_flags(FLAGS), "cuda")
-    settle(parse_flags([]), "cuda")
+    monkeypatch.delenv(RUNNER_VARIABLE, raising=False)
+    args = parse_flags([*FLAGS, "--async-scheduling"])
+    settle(args, "cuda")
+    assert args.async_scheduling
+    assert RUNNER_VARIABLE not in os.environ
 
 
 @needs_runner_v1

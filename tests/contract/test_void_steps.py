@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import json
-import subprocess
-import sys
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -15,7 +12,10 @@ from vllm.v1.worker.gpu.model_runner import GPUModelRunner
 from elastic_daemon.rank.finite_blocks import AT_ONCE, FiniteBlocks
 from elastic_daemon.rank.runner_v2 import ElasticRunnerV2
 from elastic_daemon.vllm_compat.by_version import VLLM
+from tests import nursery
+from tests.contract.drafting_models import drafting_flags
 from tests.contract.void_steps import PROMPTS, TOKENS
+from tests.e2e.cluster import right_answers
 
 pytestmark = pytest.mark.contract
 
@@ -68,8 +68,11 @@ def test_a_void_step_samples_tokens_of_the_vocabulary(monkeypatch: pytest.Monkey
 
 @pytest.mark.skipif(VLLM.has_runner_v1, reason="on a CPU, this vLLM has one step under way, which is computed anew")
 @pytest.mark.timeout(300)
-def test_requests_go_on_behind_what_is_no_number(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "tests.contract.void_steps", str(tmp_path)]
-    said = json.loads(subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()[-1])
+@pytest.mark.parametrize("method", [None, "ngram", "draft_model", "eagle3", "mtp"])
+def test_requests_go_on_behind_what_is_no_number(method: str | None, tmp_path: Path) -> None:
+    flags = drafting_flags(method, tmp_path / "model") if method else ()
+    said = nursery.answer("tests.contract.void_steps", str(tmp_path), *flags, timeout_s=280)
     assert [len(tokens) for tokens in said["undisturbed"]] == [TOKENS] * len(PROMPTS)
     assert said["void"] == said["undisturbed"]
+    if method != "mtp":  # of the bundled model
+        assert said["void"] == [answer.token_ids for answer in right_answers(PROMPTS, TOKENS)]

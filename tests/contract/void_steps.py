@@ -1,7 +1,9 @@
-"""Requests of a rank whose steps are void again and again: `python -m ... SCRATCH_DIR`.
+"""Requests of a rank whose steps are void again and again: `python -m ... SCRATCH_DIR [FLAG ...]`.
 
 Steps are cut as late as they can be, with all that a device may have under way, and compute what is no number, as after
 a collective that was aborted: logits, and all that they have written to the KV cache.
+
+With flags for vLLM the rank is built as one that may get peers.
 
 Prints one JSON object: the tokens of each prompt, undisturbed and with void steps.
 """
@@ -26,6 +28,7 @@ from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 
 FLAGS = (
     *("--enforce-eager", "--max-model-len", "256", "--kv-cache-memory-bytes", str(16 << 20)),
+    *("--max-num-batched-tokens", "256", "--max-num-seqs", "8"),
     *("--gpu-memory-utilization", "0.05"),  # others may use the GPU
 )
 PROMPTS = prompts_for(4)
@@ -34,13 +37,12 @@ EVERY = 3
 """Steps from one void one to the next: requests have to get on in between."""
 
 
-def make_engine(scratch: str) -> Any:
+def make_engine(scratch: str, *flags: str) -> Any:
     device = current_platform.device_type
-    deployment = configure(["--model", str(BUNDLED_MODEL), *FLAGS], 1, 0, device)
+    deployment = configure(
+        ["--model", str(BUNDLED_MODEL), *FLAGS, *flags], 1, 0, device, max_ranks=2 if flags else 1, experimental=True
+    )
     config = for_rank(deployment.config, RankPlan(0, (0,), deployment.slots, scratch))
-    if device == "cpu":  # plans as far ahead as a GPU, and computes at once
-        config.scheduler_config.async_scheduling = True
-        config.scheduler_config.scheduler_cls = "elastic_daemon.rank.scheduler.ElasticAsyncScheduler"
     engine = LLMEngine(config, LocalExecutor, log_stats=False)
     if device == "cpu":  # what its worker does on a GPU
         core = engine.engine_core.engine_core
@@ -57,14 +59,17 @@ def void_steps(core: Any) -> None:
     layers = worker.vllm_config.compilation_config.static_forward_context.values()
     caches = [layer.kv_cache for layer in layers if isinstance(getattr(layer, "kv_cache", None), torch.Tensor)]
     before = [cache.clone() for cache in caches]
-    weight = worker.model_runner.get_model().model.norm.weight
-    intact = weight.clone()
-    weight.fill_(float("nan"))
+    models = worker.model_runner._loaded.models  # one that drafts, too
+    norms = [weight for model in models for name, weight in model.named_parameters() if name.endswith(".norm.weight")]
+    intact = [weight.clone() for weight in norms]
+    for weight in norms:
+        weight.fill_(float("nan"))
     for _ in range(core.batch_queue_size):
         planned = core.scheduler.schedule()
         if core.model_executor.execute_model(planned) is None:
             core.model_executor.sample_tokens(core.scheduler.get_grammar_bitmask(planned))
-    weight.copy_(intact)
+    for weight, old in zip(norms, intact, strict=True):
+        weight.copy_(old)
     for cache, old in zip(caches, before, strict=True):
         cache.masked_fill_(cache != old, float("nan"))
     core.batch_queue.clear()
@@ -88,8 +93,8 @@ def tokens(engine: Any, *, disturbed: bool) -> list[list[int]]:
     return [ended[str(number)] for number in range(len(PROMPTS))]
 
 
-def main(scratch: str) -> None:
-    engine = make_engine(scratch)
+def main(scratch: str, *flags: str) -> None:
+    engine = make_engine(scratch, *flags)
     with torch.inference_mode():
         print(json.dumps({"undisturbed": tokens(engine, disturbed=False), "void": tokens(engine, disturbed=True)}))
 

@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from elastic_daemon.vllm_compat.by_version import VLLM
+from tests.contract.drafting_models import drafting_flags
 from tests.contract.void_steps import PROMPTS, TOKENS
 
 pytestmark = [
@@ -22,9 +23,18 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("runner", ["0", "1"] if VLLM.has_runner_v1 else ["1"])
-def test_requests_go_on_behind_what_is_no_number(tmp_path: Path, runner: str) -> None:
-    command = [sys.executable, "-m", "tests.contract.void_steps", str(tmp_path)]
+CELLS = (
+    [("0", None), ("1", None)]
+    if VLLM.has_runner_v1
+    else [("1", method) for method in (None, "ngram", "draft_model", "eagle3", "mtp")]
+)
+"""Whether the model runner is the second one, and how tokens are drafted."""
+
+
+@pytest.mark.parametrize(("runner", "method"), CELLS)
+def test_requests_go_on_behind_what_is_no_number(tmp_path: Path, runner: str, method: str | None) -> None:
+    flags = drafting_flags(method, tmp_path / "model") if method else ()
+    command = [sys.executable, "-m", "tests.contract.void_steps", str(tmp_path), *flags]
     environment = {**os.environ, "VLLM_USE_V2_MODEL_RUNNER": runner}
     ended = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
     assert ended.returncode == 0, ended.stderr[-4000:]

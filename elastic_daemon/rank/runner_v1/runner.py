@@ -5,10 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from vllm.config import ModelConfig, VllmConfig
 from vllm.v1.core.sched.output import GrammarOutput, SchedulerOutput
 
-from elastic_daemon.rank.experts.loading import load_drafting
 from elastic_daemon.rank.runner_v1 import seeds
 from elastic_daemon.rank.runner_v1.drafting import load_by
 from elastic_daemon.rank.worker import ElasticModelRunner
@@ -28,10 +26,6 @@ class ElasticRunnerV1(ElasticModelRunner):
         if hasattr(self, "drafter"):
             load_by(self.drafter, self.vllm_config, self._load_drafting)
         return model
-
-    def _load_drafting(self, config: VllmConfig, model_config: ModelConfig, prefix: str) -> torch.nn.Module:
-        self._loaded = load_drafting(config, model_config, prefix, self._loaded)
-        return self._loaded.models[-1]
 
     def balance(self) -> None:
         super().balance()
