@@ -11,7 +11,7 @@
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup drill serve quick test check format chaos install uninstall clean distclean
+.PHONY: help setup drill serve quick test test-newer check format chaos install uninstall clean distclean
 
 # Exported as they came (empty is the same as unset to the scripts).
 export PYTHON TORCH_INDEX_URL STAGES PYTEST_ARGS REQUIRE_TOOLS PREFIX SYSCONFDIR DESTDIR VENV
@@ -34,6 +34,9 @@ quick: setup ## lint, and the unit tests that take no time, in a minute
 
 test: setup ## run the checks and the tests, stage by stage
 	@bash scripts/test.sh --with-checks
+
+test-newer: setup ## test what differs with vLLM 0.35, whose Python code runs on CPU for that
+	@bash scripts/test_newer.sh
 
 check: setup ## lint, check the layout and the types
 	@bash scripts/check.sh

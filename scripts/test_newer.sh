@@ -1,0 +1,18 @@
+#!/usr/bin/env bash
+# Tests what the daemon does otherwise with the vLLM that has no build for CPUs: scripts/newer_vllm.sh makes it run.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+folder=.venv/newer-vllm
+if [[ ! "$folder/env.sh" -nt scripts/newer_vllm.sh ]]; then
+  rm -rf "$folder"
+  bash scripts/newer_vllm.sh "$folder" >/dev/null
+fi
+.venv/bin/python scripts/vllm_symbols.py "$folder/vllm"
+source "$folder/env.sh"
+
+read -ra pytest_args <<<"${PYTEST_ARGS:-}"
+python -m tests.warm_pytest -n 2 --dist loadfile "${pytest_args[@]}" \
+  tests/chaos/test_drafting.py::test_a_head_drafts_while_blocks_are_offloaded \
+  'tests/contract/test_void_steps.py::test_requests_go_on_behind_what_is_no_number[mtp]' \
+  tests/contract/test_{by_version,engine_fence,offloading,remote_blocks,schedulers,step_graphs}.py
