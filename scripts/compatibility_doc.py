@@ -39,8 +39,8 @@ What the daemon was built for, what of it was run, and what was not. Other combi
 | C compiler | one, for the simulated driver and vLLM's kernels | |
 
 vLLM is pinned, since the daemon takes its engine apart: `elastic_daemon/vllm_compat/symbols/` lists the symbols it
-relies on, and tests fail when another version lacks one. All packages of the CPU build are pinned in
-`requirements/cpu.txt`. The extras of `pyproject.toml` are `cpu`, `cuda` and, for vLLM 0.35.0, `cuda-experimental`.
+relies on, and tests fail when another version lacks one. The extras of `pyproject.toml` are `cpu`, `cuda` and, for vLLM
+0.35.0, `cuda-experimental`. `requirements/` has a lock of the same name for each, which pins all its packages.
 
 ## GPUs
 

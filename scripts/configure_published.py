@@ -1,7 +1,7 @@
 """Has vLLM's build for CUDA configure the commands of docs/compatibility.md, each with its model's real configuration.
 
     python3.12 -m venv FOLDER
-    FOLDER/bin/pip install '.[cuda]' -r requirements/nixl.txt
+    FOLDER/bin/pip install '.[cuda]' -c requirements/cuda.txt -r requirements/nixl.txt
     FOLDER/bin/python scripts/configure_published.py [MODEL ...]
 
 It takes no GPU, a C compiler, 10 GB of disk and some minutes. NVML is the simulated driver with eight H200, and CUDA's
@@ -137,6 +137,7 @@ def configure_one(published: Published, scratch: Path) -> int:
     from elastic_daemon.frontend.app_rehearsal import rehearse
     from elastic_daemon.supervisor.start_policy import question_of
     from elastic_daemon.vllm_compat.configure import configure
+    from elastic_daemon.vllm_compat.versions import unproven_on_gpus
     from elastic_daemon.zygote import refuse_forks_with_cuda
 
     outcome = published.outcome()
@@ -146,7 +147,7 @@ def configure_one(published: Published, scratch: Path) -> int:
         asked = question_of(published.settings(scratch))
         deployment = configure(
             *(asked.arguments, asked.ranks, asked.survive_losses, asked.device, asked.ranks_per_gpu, asked.max_ranks),
-            experimental="--experimental" in outcome,
+            experimental="--experimental" in outcome or unproven_on_gpus() is not None,
             one_host=asked.one_host,
         )
         rehearse(deployment)

@@ -100,7 +100,8 @@ remove_documents() {
 
 make_venv() {
   "$PYTHON" -I -m venv "$DESTDIR$OWN_VENV"
-  "$DESTDIR$OWN_VENV/bin/python" -I -m pip --disable-pip-version-check --no-input install ".[cuda]"
+  "$DESTDIR$OWN_VENV/bin/python" -I -m pip --disable-pip-version-check --no-input install \
+    -c requirements/cuda.txt ".[cuda]"
 }
 
 remove_drop_in() {
