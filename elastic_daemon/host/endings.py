@@ -6,6 +6,12 @@ import os
 import signal
 from pathlib import Path
 
+KILLED = ("killed by SIGKILL", "killed by SIGTERM", "exited with 0", "already reaped")
+"""How a rank ends for which no request is to blame, in the words of the process that reaps it."""
+
+PROBE_OVERDUE = "killed by SIGALRM"
+"""How a rank ends whose device hangs when it is probed: nobody returns from such a call."""
+
 
 def exit_status(status: int) -> str:
     """`status`: as waitpid(2) gives it."""

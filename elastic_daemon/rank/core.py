@@ -317,6 +317,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         column = as_column(self.worker.column())
         if isinstance(self.worker, LeadingWorker):  # all have loaded their models
             self.worker.followers.watch()
+            self._page.name_followers(self.worker.followers.pids)
         gpu = uuid_of(self.worker.model_runner.device)
         self._control.introduce(p.RankReady(*self._identity, len(column), column, gpu))
         self.park()

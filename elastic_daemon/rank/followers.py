@@ -3,7 +3,8 @@
 They do what the core's own worker does, in the same order, and are told over sockets that they have inherited. The core
 waits for no word after a step: its own part ends with a collective that needs theirs. `following.py` is the other end.
 
-The core and its followers end together. A socket that closes tells each side of the other's end.
+The core and its followers end together. A socket that closes tells each side of the other's end. The core passes
+on how a follower has ended: that decides whether its GPU is suspect, or the requests that it computed.
 """
 
 from __future__ import annotations
@@ -12,10 +13,11 @@ import contextlib
 import os
 import pickle
 import queue
+import signal
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -24,8 +26,10 @@ import structlog
 from vllm.v1.outputs import KVConnectorOutput
 
 from elastic_daemon.controller.protocol import RankStored
-from elastic_daemon.errors import ConfigError, ControlClosed, PeerLost, StartError
+from elastic_daemon.errors import ConfigError, ControlClosed, PeerLost
+from elastic_daemon.host.endings import KILLED, PROBE_OVERDUE, ending_of
 from elastic_daemon.host.lifeline import follow
+from elastic_daemon.rank.failure import Failure
 from elastic_daemon.rank.heartbeat import get_beating
 
 log = structlog.get_logger(__name__)
@@ -62,7 +66,7 @@ class BreakFree:
 
 @dataclass(frozen=True)
 class Ping:
-    """Answered by `Pong`, unless the follower hangs."""
+    """Answered by `Pong`, whatever the follower's main thread does."""
 
 
 Order = Run | Do | BreakFree | Ping
@@ -72,20 +76,21 @@ Order = Run | Do | BreakFree | Ping
 class Alive:
     """The first word. `lifeline`: the file by which the follower's death is noticed at once, if there is one."""
 
+    pid: int
     lifeline: str | None
 
 
 @dataclass(frozen=True)
 class Done:
-    """The answer to a `Do`: its result, or the error that it ended with. A start that fails is answered unasked."""
+    """The answer to a `Do`: its result, or the error that it ended with."""
 
     result: Any = None
-    error: PeerLost | ConfigError | StartError | None = None
+    error: PeerLost | ConfigError | None = None
 
 
 @dataclass(frozen=True)
 class Faulted:
-    """A peer was lost in a step. The core may not have noticed: it may wait for this very follower."""
+    """A step has lost a peer, or stands still. The core may not have noticed: it may wait for this very follower."""
 
     error: str
 
@@ -109,13 +114,18 @@ class Moved:
     report: KVConnectorOutput
 
 
-Word = Alive | Done | Faulted | Pong | Stored | Moved
+Word = Alive | Done | Failure | Faulted | Pong | Stored | Moved
 
 
 class Followers:
     """Orders go to all of them. Belongs to the main thread, but for `break_free`."""
 
-    def __init__(self, descriptors: Sequence[int]) -> None:
+    def __init__(self, descriptors: Sequence[int], on_failure: Callable[[Failure], None]) -> None:
+        """`on_failure`: called in a thread of its own when one cannot go on. This process ends when it returns."""
+        self._on_failure = on_failure
+        self._ending = threading.Lock()  # never released: the first reason counts
+        self.pids = [0 for _ in descriptors]
+        """Known once they have answered anything."""
         self._connections = [Connection(descriptor) for descriptor in descriptors]
         self._answers: list[queue.SimpleQueue[Done]] = [queue.SimpleQueue() for _ in descriptors]
         self._heard = [True for _ in descriptors]
@@ -131,7 +141,7 @@ class Followers:
             threading.Thread(target=self._listen, args=(index,), name=f"follower-{index + 1}", daemon=True).start()
 
     def watch(self) -> None:
-        """From now on, end with a follower that hangs. It would keep this rank waiting, and with it all others."""
+        """From now on, end with a follower that says nothing. A watchdog sees sooner that one is stopped."""
         threading.Thread(target=self._watch, name="followers", daemon=True).start()
 
     def __len__(self) -> int:
@@ -184,7 +194,7 @@ class Followers:
                 self._lock.release()
             time.sleep(PULSE_S)
             missed = 0 if all(self._heard) else missed + 1
-        _end("hangs")
+        self._end(self._heard.index(False) if False in self._heard else 0, "does not answer")
 
     def _send(self, lines: Sequence[bytes]) -> None:
         with self._lock:
@@ -192,18 +202,19 @@ class Followers:
 
     def _write(self, lines: Sequence[bytes]) -> None:
         for connection, line in zip(self._connections, lines, strict=True):
-            try:
+            with contextlib.suppress(OSError):  # it has ended, which `_listen` sees too
                 connection.send_bytes(line)
-            except OSError:
-                _end()
 
     def _listen(self, index: int) -> None:
         for word in words(self._connections[index]):
             self._heard[index] = True
             match word:
-                case Alive(lifeline):
+                case Alive(pid, lifeline):
+                    self.pids[index] = pid
                     if lifeline is not None:
-                        follow(Path(lifeline), _end)
+                        follow(Path(lifeline), lambda: self._has_ended(index))
+                case Failure():
+                    self._end(index, word.error, word)
                 case Faulted(error):
                     self.on_fault(error)
                 case Stored(report):
@@ -213,7 +224,22 @@ class Followers:
                     self._moved.put(moved)
                 case Done():
                     self._answers[index].put(word)
-        _end()
+        self._has_ended(index)
+
+    def _has_ended(self, index: int) -> None:
+        ending = ending_of(self.pids[index]) or "for no known reason"
+        because = f"process ended: {ending}"
+        self._end(index, because, None if ending in KILLED else Failure(because, by_device=ending == PROBE_OVERDUE))
+
+    def _end(self, index: int, because: str, failure: Failure | None = None) -> None:
+        """The rank cannot go on without a follower. Without a `failure` it ends as if it were killed from outside."""
+        self._ending.acquire()
+        log.warning("follower_lost", shard=index + 1, because=because)
+        if failure is None:
+            signal.raise_signal(signal.SIGKILL)
+        else:
+            self._on_failure(replace(failure, shard=index + 1))
+        os._exit(1)
 
 
 def words(connection: Connection) -> Iterator[Any]:
@@ -223,9 +249,3 @@ def words(connection: Connection) -> Iterator[Any]:
             yield connection.recv()
         except (EOFError, OSError):
             return
-
-
-def _end(because: str = "has ended") -> None:
-    """The rank cannot go on without a follower: the supervisor sees the end of its core."""
-    log.warning("follower_lost", because=because)
-    os._exit(1)

@@ -25,16 +25,16 @@ from vllm.config import VllmConfig
 from vllm.v1.outputs import ModelRunnerOutput
 
 from elastic_daemon.controller.protocol import Identity, RankStored
-from elastic_daemon.errors import ConfigError, ElasticError, PeerLost, StartError
+from elastic_daemon.errors import ConfigError, ElasticError, PeerLost
 from elastic_daemon.host.expert_copies import HostCopies
-from elastic_daemon.host.lifeline import hold
 from elastic_daemon.placement import IntArray, Placement, SlotLoad
 from elastic_daemon.rank.core import connect_store
-from elastic_daemon.rank.device_errors import one_line
+from elastic_daemon.rank.device_errors import one_line, speaks_against_device
 from elastic_daemon.rank.experts.background import open_copies
 from elastic_daemon.rank.experts.expert_slots import SlotContent
 from elastic_daemon.rank.experts.storing import Storing
 from elastic_daemon.rank.experts.tiers import Loaded
+from elastic_daemon.rank.failure import Failure
 from elastic_daemon.rank.followers import (
     Alive,
     BreakFree,
@@ -53,7 +53,8 @@ from elastic_daemon.rank.followers import (
 from elastic_daemon.rank.groups.epoch_groups import EpochConnections
 from elastic_daemon.rank.groups.host_group import peer_fault
 from elastic_daemon.rank.heartbeat import NoPage
-from elastic_daemon.rank.process import CPU_NICENESS
+from elastic_daemon.rank.probe import probe
+from elastic_daemon.rank.process import CPU_NICENESS, device_of, hold_lifeline
 from elastic_daemon.rank.worker import ElasticWorker, executor_worker
 from elastic_daemon.telemetry.logs import bind_process, configure_logging
 from elastic_daemon.vllm_compat import offloading
@@ -186,11 +187,18 @@ class Follower:
                     if self._worker is not None:
                         self._worker.abort()
                 case Ping():
-                    if not self._stepping or time.monotonic() < self._pulse.at + HANGS_S:
-                        self.say(Pong())
+                    self.say(Pong())
+                    self._tell_of_standstill()
                 case _:
                     self._orders.put((order, self._breaks))
         os._exit(0)
+
+    def _tell_of_standstill(self) -> None:
+        """To wait for a GPU that waits for others looks the same as to hang. The fence that follows tells them apart:
+        it frees all who only wait, and a rank that does not answer it is given up."""
+        if self._stepping and time.monotonic() >= self._pulse.at + HANGS_S:
+            self._pulse.beat()
+            self.say(Faulted(f"a process of this rank has stood still in a step for {HANGS_S:g} s"))
 
     @property
     def _own(self) -> ElasticWorker:
@@ -293,21 +301,14 @@ def run_follower(config: VllmConfig, order: ForkRank, descriptor: int) -> None:
     shard = rank_plan(config).shard
     bind_process(rank=order.rank, shard=shard)
     follower = Follower(Connection(descriptor), (order.rank, order.incarnation), order.host_copies_dir)
-    lifeline = Path(order.scratch_dir, f"lifeline-{order.incarnation}-{shard}")
+    follower.say(Alive(os.getpid(), hold_lifeline(Path(order.scratch_dir), f"{order.incarnation}-{shard}")))
+    probed = False
     try:
-        hold(lifeline)
-        follower.say(Alive(str(lifeline)))
-    except OSError as error:
-        log.warning("lifeline_missing", file=str(lifeline), error=str(error))
-    try:
+        probe(device_of(config))
+        probed = True
         follower.build(config)
-    except Exception as error:
-        log.error("follower_failed", error=one_line(error), exc_info=not isinstance(error, ElasticError))
-        kind = ConfigError if isinstance(error, ConfigError) else StartError
-        follower.say(Done(error=kind(str(error) if isinstance(error, ElasticError) else one_line(error))))
-        threading.Event().wait()  # for the end of the core, which tells the supervisor
-    try:
         follower.follow()
     except Exception as error:
-        log.exception("follower_failed", error=one_line(error))
-        os._exit(1)
+        log.error("follower_failed", error=one_line(error), exc_info=not isinstance(error, ElasticError))
+        follower.say(Failure.of(error, by_device=not probed or speaks_against_device(error)))
+        threading.Event().wait()  # for the end of the core, which tells the supervisor

@@ -9,7 +9,7 @@ from __future__ import annotations
 import mmap
 import queue
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -42,6 +42,7 @@ class Page(Protocol):
     def complete(self, kind: int) -> None: ...
     def add_times(self, worked: int, waited: int, starved: int, timed: int) -> None: ...
     def report_async_error(self, code: int) -> None: ...
+    def name_followers(self, pids: Sequence[int]) -> None: ...
     def close(self) -> None: ...
 
 
@@ -72,6 +73,9 @@ class NoPage:
         pass
 
     def report_async_error(self, code: int) -> None:
+        pass
+
+    def name_followers(self, pids: Sequence[int]) -> None:
         pass
 
     def close(self) -> None:

@@ -35,7 +35,8 @@ class LeadingExecutor(LocalExecutor):
     """Has the followers call each method of vLLM's worker that it calls."""
 
     def __init__(self, vllm_config: VllmConfig) -> None:
-        self.followers = Followers(rank_plan(vllm_config).followers)
+        plan = rank_plan(vllm_config)
+        self.followers = Followers(plan.followers, plan.on_failure)
         self._moved: MovedBlocks | None = None
         super().__init__(vllm_config)
         worker = executor_worker(self)

@@ -8,7 +8,7 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +18,12 @@ from vllm.config import VllmConfig
 from vllm.v1.engine.utils import EngineZmqAddresses
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError
+from elastic_daemon.errors import ControlClosed, ElasticError
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.host.lifeline import hold
 from elastic_daemon.rank.core import ElasticEngineCore
 from elastic_daemon.rank.device_errors import one_line, speaks_against_device
+from elastic_daemon.rank.failure import Failure
 from elastic_daemon.rank.heartbeat import Page, Steps, open_page
 from elastic_daemon.rank.probe import probe
 from elastic_daemon.rank.stream_counters import StreamCounters
@@ -45,14 +46,14 @@ READING_S = 5.0
 """Between two words that weights are being read."""
 
 
-def _device(config: VllmConfig) -> torch.device:
+def device_of(config: VllmConfig) -> torch.device:
     kind = config.device_config.device_type
     return torch.device(kind) if kind == "cpu" else torch.device(kind, rank_plan(config).gpu)
 
 
-def _hold_lifeline(directory: Path, incarnation: int) -> str | None:
+def hold_lifeline(directory: Path, name: str) -> str | None:
     """Where it is; None: the end of this process will be seen a little later."""
-    path = directory / f"lifeline-{incarnation}"
+    path = directory / f"lifeline-{name}"
     try:
         hold(path)
     except OSError as error:
@@ -68,11 +69,11 @@ def run_rank(config: VllmConfig, order: ForkRank) -> None:
     identity = rank, incarnation = order.rank, order.incarnation
     bind_process(rank=rank)
     control = ControlClient(order.control)
-    device = _device(config)
+    device = device_of(config)
     if device.type == "cpu":
         os.nice(CPU_NICENESS)
     try:
-        lifeline = _hold_lifeline(Path(order.scratch_dir), incarnation)
+        lifeline = hold_lifeline(Path(order.scratch_dir), str(incarnation))
         control.introduce(RankHello(rank, incarnation, lifeline))
         with telling_why(control, identity, speaks_against_device):
             counters = StreamCounters(device) if device.type == "cuda" else None
@@ -102,8 +103,12 @@ def _make_core(
 ) -> ElasticEngineCore:
     """With the weights of the checkpoint that the daemon serves, and no other. Raises CheckpointChanged."""
     plan = rank_plan(config)
-    checkpoint = plan.checkpoint
-    config.additional_config = replace(plan, on_read=_telling_progress(control, (plan.rank, order.incarnation)))
+    checkpoint, identity = plan.checkpoint, (plan.rank, order.incarnation)
+    config.additional_config = replace(
+        plan,
+        on_read=_telling_progress(control, identity),
+        on_failure=lambda failure: _report(control, identity, failure),
+    )
     if checkpoint is not None:
         checkpoint.require_all()
     core = StartingCore(
@@ -147,9 +152,11 @@ def telling_why(control: ControlClient, identity: p.Identity, by_device: Callabl
         raise
     except Exception as error:
         log.error("rank_failed", error=one_line(error), exc_info=not isinstance(error, ElasticError))
-        told = str(error) if isinstance(error, ElasticError) else one_line(error)
-        refused = isinstance(error, ConfigError)
-        shard = error.shard if isinstance(error, ElasticError) else 0
-        control.introduce(p.RankFailed(*identity, told, by_device(error), refused, shard))
-        time.sleep(KILLED_WITHIN_S)
+        _report(control, identity, Failure.of(error, by_device(error)))
         raise
+
+
+def _report(control: ControlClient, identity: p.Identity, failure: Failure) -> None:
+    """And wait to be killed. From any thread."""
+    control.introduce(p.RankFailed(*identity, **asdict(failure)))
+    time.sleep(KILLED_WITHIN_S)

@@ -11,6 +11,7 @@ import structlog
 from elastic_daemon.api.access import access_rules
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.membership import Status
+from elastic_daemon.host.endings import KILLED
 from elastic_daemon.settings.settings import Settings
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics
@@ -31,9 +32,6 @@ log = structlog.get_logger(__name__)
 
 ADOPT_TIMEOUT_S = 10.0
 """A front end that has not adopted new settings after this long is not waited for."""
-
-KILLED = ("killed by SIGKILL", "killed by SIGTERM", "exited with 0", "already reaped")
-"""How a rank ends for which no request is to blame, in the words of the process that reaps it."""
 
 
 class FrontendLink:

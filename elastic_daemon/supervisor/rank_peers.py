@@ -8,15 +8,13 @@ from dataclasses import replace
 from typing import Any
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.host.endings import PROBE_OVERDUE
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.supervisor.frontend_link import FrontendLink
 from elastic_daemon.supervisor.hosts import Hosts
 from elastic_daemon.telemetry.metrics import Metrics
 from elastic_daemon.wire.control_server import RankPeer
 from elastic_daemon.wire.rank_messages import Introduction, LogLevel, RankAction, RankNews, Rendezvous
-
-PROBE_OVERDUE = "killed by SIGALRM"
-"""How a rank ends whose device hangs when it is probed: nobody returns from such a call."""
 
 
 class RankPeers:

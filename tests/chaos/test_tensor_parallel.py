@@ -30,6 +30,7 @@ def test_a_process_that_is_stopped_takes_its_rank(tmp_path: Path) -> None:
         _, follower = cluster.health()["ranks"][1]["pids"]
         assert_right(cluster, during=lambda: os.kill(follower, signal.SIGSTOP))
         assert cluster.health()["last_shrink"]["ranks"] == [1]
+        assert "one of its processes is stopped" in cluster.events("rank_excluded")[0]["reason"]
         cluster.wait_for(lambda: whole(cluster), 60)
         cluster.verify_experts()
 

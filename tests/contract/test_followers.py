@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import pickle
+import signal
+import subprocess
 import threading
 from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection
@@ -12,7 +14,9 @@ from typing import Any
 import pytest
 
 from elastic_daemon.errors import ConfigError, PeerLost
-from elastic_daemon.rank.followers import BreakFree, Do, Done, Followers, Order, Ping, Pong, Run, Word
+from elastic_daemon.rank import following
+from elastic_daemon.rank.failure import Failure
+from elastic_daemon.rank.followers import Alive, BreakFree, Do, Done, Faulted, Followers, Order, Ping, Pong, Run, Word
 from elastic_daemon.rank.following import Follower
 from tests.contract.group_ranks import SPAWN
 
@@ -59,6 +63,9 @@ class NotingFollower(Follower):
         done: list[str] = self._worker.done
         return done
 
+    def lose_patience(self) -> None:
+        following.HANGS_S = 0
+
     def lose_a_peer(self) -> None:
         raise PeerLost("nobody is there")
 
@@ -102,6 +109,16 @@ def test_steps_that_were_ordered_before_a_fence_are_void(follower: Connection) -
     assert hear(follower).result == ["first", "second", "left", "of the next epoch"]
 
 
+def test_who_waits_for_long_asks_for_a_fence_and_goes_on(follower: Connection) -> None:
+    """On GPUs all followers of all ranks do so when one GPU hangs: none may end its rank for that."""
+    tell(follower, Do("lose_patience"), step("long", waits=True))
+    assert isinstance(hear(follower), Pong)
+    tell(follower, Ping())
+    assert [type(hear(follower)) for _ in range(2)] == [Pong, Faulted]
+    tell(follower, BreakFree(), Do("leave"), Do("done", answered=True))
+    assert hear(follower).result == ["long", "left"]
+
+
 def test_errors_of_peers_are_answered(follower: Connection) -> None:
     tell(follower, Do("lose_a_peer", answered=True), Ping())
     heard = [hear(follower), hear(follower)]
@@ -113,7 +130,7 @@ def _lead() -> None:
     """A core, which would end with its followers: so it has a process of its own."""
     pairs = [SPAWN.Pipe() for _ in range(2)]
     (_, first), (_, second) = pairs
-    followers = Followers([ours.fileno() for ours, _ in pairs])
+    followers = Followers([ours.fileno() for ours, _ in pairs], print)
     first.send_bytes(pickle.dumps(Done(error=ConfigError("not with this model"))))
     second.send_bytes(pickle.dumps(Done(1)))
     with pytest.raises(ConfigError, match="not with this model"):
@@ -135,18 +152,37 @@ def test_a_core_hears_of_an_error_when_all_have_answered() -> None:
     assert process.exitcode == ALL_WELL
 
 
-def test_a_core_ends_with_a_follower() -> None:
-    ours, theirs = SPAWN.Pipe()
-    process = SPAWN.Process(target=_wait_with, args=(ours,))
-    process.start()
+ECC = "CUDA error: uncorrectable ECC error encountered"
+
+
+@pytest.mark.parametrize(
+    ("end", "told"),
+    [
+        (signal.SIGKILL, None),
+        (signal.SIGTERM, None),
+        (signal.SIGUSR2, Failure("process ended: killed by SIGUSR2", by_device=False, shard=1)),
+        (signal.SIGALRM, Failure("process ended: killed by SIGALRM", by_device=True, shard=1)),
+        (Failure(ECC, by_device=True), Failure(ECC, by_device=True, shard=1)),
+    ],
+)
+def test_a_core_ends_as_its_follower_has(end: signal.Signals | Failure, told: Failure | None) -> None:
+    """Requests of a rank that was killed are no suspects, and a GPU that fails is named."""
+    (ours, theirs), (hearing, telling) = SPAWN.Pipe(), SPAWN.Pipe()
+    core = SPAWN.Process(target=_wait_with, args=(ours, telling))
+    core.start()
     ours.close()
-    assert theirs.recv() == "here"
-    theirs.close()
-    process.join(PATIENCE_S)
-    assert process.exitcode == 1
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[theirs.fileno()]) as follower:
+        theirs.send(Alive(follower.pid, None))
+        if isinstance(end, Failure):
+            theirs.send(end)
+        else:
+            follower.send_signal(end)
+        theirs.close()
+        core.join(PATIENCE_S)
+    assert core.exitcode == (1 if told else -signal.SIGKILL)
+    assert (hearing.recv() if hearing.poll() else None) == told
 
 
-def _wait_with(connection: Connection) -> None:
-    connection.send("here")
-    Followers([connection.fileno()])
+def _wait_with(connection: Connection, supervisor: Connection) -> None:
+    Followers([connection.fileno()], supervisor.send)
     threading.Event().wait()

@@ -56,6 +56,7 @@ def test_a_killed_process_takes_its_rank_and_no_request(cluster: Cluster, rank: 
     assert report["ranks"] == [rank]
     assert report["requests"]["lost"] == 0
     assert report["requests"]["replayed"] > 0
+    assert {line["suspect"] for line in cluster.logged("request_readmitted")} == {False}
     cluster.verify_experts()
 
     cluster.wait_for(lambda: cluster.health()["status"] == "ok", 60)

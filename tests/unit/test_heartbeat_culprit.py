@@ -316,3 +316,12 @@ def test_a_torn_page_of_a_stopped_writer_is_hung() -> None:
     pages = [page(0, **WAITING), page(1, sequence=41, torn=True, process=ProcessState.STOPPED, **BEHIND)]
     [finding] = observe(HeartbeatJudge(), pages, 3.0)
     assert (finding.kind, finding.rank, finding.evidence["torn"]) == (FindingKind.HUNG, 1, True)
+
+
+@pytest.mark.parametrize("state", [ProcessState.FOLLOWER_STOPPED, ProcessState.STOPPED])
+def test_a_rank_whose_follower_waits_for_a_stopped_process_is_not_blamed(state: ProcessState) -> None:
+    """It seems to be behind, since collectives within a rank are not counted."""
+    pages = [page(0, followers=(7,), **BEHIND), page(1, followers=(8,), process=state, **WAITING)]
+    assert not observe(HeartbeatJudge(), pages, 0.8)
+    [finding] = observe(HeartbeatJudge(), pages, 3.0)
+    assert (finding.kind, finding.rank, finding.confirmed) == (FindingKind.HUNG, 1, True)

@@ -196,6 +196,7 @@ class _Group:
         self._looked_up = looked_up
         self._confirm_s = confirm_s
         self._waiting = [track for track in tracks if track.page.in_collective]
+        self._any_stopped = any(track.stopped for track in tracks)
 
     def limit_s(self, track: Track) -> float:
         return self._limits.limit_s(track.page.phase)
@@ -213,6 +214,10 @@ class _Group:
         limit = self.limit_s(track)
         if track.page.process is ProcessState.STOPPED and min(track.halted_s, track.silent_s) >= limit:
             return self._stopped_reason(track), track.silent_s
+        if track.page.process is ProcessState.FOLLOWER_STOPPED and track.halted_s >= limit:
+            return Reason.FOLLOWER_STOPPED, track.halted_s  # the first process beats as it waits for that one
+        if track.page.followers and self._any_stopped:
+            return None  # it may wait for a process of its own, which waits for the stopped one
         if track.page.in_collective:
             return self._blame_inside(track, limit)
         if track.page.phase is Phase.IDLE:

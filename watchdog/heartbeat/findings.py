@@ -26,6 +26,7 @@ class Reason(StrEnum):
     SILENT_IN_COLLECTIVE = "it stopped inside a collective, while its peers wait"
     SILENT_IDLE = "its idle main loop does not turn"
     STOPPED = "its process is stopped"
+    FOLLOWER_STOPPED = "one of its processes is stopped"
     SILENT_SLOW_PHASE = "it is silent for longer than its phase may last"
     UNHEARD = "the group stands still, and NCCL does not hear its process alone"
     SLOW = "its peers wait for it again and again"

@@ -32,6 +32,7 @@ reserved one may be put to use if its 0 then reads as "not known".
       32   256      async error      any one other thread: NCCL's code, 0 for none
       33   264      async error at   "  CLOCK_MONOTONIC, ns
       34   272      reserved, 0
+      40   320      followers        main thread: pids of up to 24 other processes of the rank, then 0
 
 Counters start at 0 in each epoch, since ranks of one epoch take part in the same collectives: only then they compare.
 """
@@ -58,6 +59,7 @@ ENTERED, COMPLETED = 16, 20
 WORKED, WAITED, TIMED, STARVED = 24, 25, 26, 27
 STATE_ELSEWHERE = 28
 ASYNC_ERROR, ASYNC_ERROR_AT = 32, 33
+FOLLOWERS = 40
 
 WORDS = struct.Struct("@64Q")
 
@@ -113,9 +115,11 @@ class ProcessState(StrEnum):
     """State D: in the kernel, often in a driver, where not even SIGKILL reaches it."""
     GONE = "gone"
     """No such process, a zombie, or its pid now belongs to a process that started at another time."""
+    FOLLOWER_STOPPED = "follower stopped"
+    """It runs, and another process of its rank is stopped."""
 
 
-STATES = (ProcessState.RUNNING, ProcessState.STOPPED, ProcessState.UNINTERRUPTIBLE, ProcessState.GONE)
+STATES = tuple(ProcessState)
 """In the order of their numbers on a page."""
 
 
@@ -152,6 +156,7 @@ class Snapshot:
     process: ProcessState = ProcessState.RUNNING
     elsewhere: ProcessState | None = None
     """What the kernel of another host says, where the process is there."""
+    followers: tuple[int, ...] = ()
 
     @property
     def entered_total(self) -> int:

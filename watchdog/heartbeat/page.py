@@ -16,7 +16,7 @@ from __future__ import annotations
 import contextlib
 import mmap
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from time import monotonic_ns
 
@@ -188,6 +188,11 @@ class HeartbeatWriter:
         """NCCL's asynchronous error of the group, 0 for none. From one thread of any kind; not part of an update."""
         self._words[layout.ASYNC_ERROR_AT] = monotonic_ns()
         self._words[layout.ASYNC_ERROR] = code
+
+    def name_followers(self, pids: Sequence[int]) -> None:
+        """The other processes of this rank, as far as there is room. They are reaped after this one."""
+        for word, pid in zip(range(layout.FOLLOWERS, layout.USED_BYTES // 8), pids, strict=False):
+            self._words[word] = pid
 
     def close(self) -> None:
         """Say that this rank ends on purpose, and unmap the page. The file stays until the supervisor removes it."""

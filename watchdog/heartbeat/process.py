@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from watchdog.heartbeat.layout import ProcessState
 
 _STATES = {
@@ -32,6 +34,19 @@ def process_state(pid: int, started: int) -> ProcessState:
     if int(fields[19]) != started:
         return ProcessState.GONE
     return _STATES.get(fields[0], ProcessState.RUNNING)
+
+
+def rank_state(pid: int, started: int, followers: Iterable[int]) -> ProcessState:
+    """The same of a rank, which may have other processes."""
+    state = process_state(pid, started)
+    return ProcessState.FOLLOWER_STOPPED if state is ProcessState.RUNNING and any(map(_stopped, followers)) else state
+
+
+def _stopped(pid: int) -> bool:
+    try:
+        return _STATES.get(_stat_after_name(pid)[0]) is ProcessState.STOPPED
+    except OSError:
+        return False
 
 
 def _stat_after_name(pid: int) -> list[bytes]:

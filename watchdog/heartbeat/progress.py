@@ -32,8 +32,12 @@ class Track:
     disturbed: bool = False
 
     @property
+    def stopped(self) -> bool:
+        return self.page.process in (ProcessState.STOPPED, ProcessState.FOLLOWER_STOPPED)
+
+    @property
     def halted(self) -> bool:
-        return self.page.process in (ProcessState.STOPPED, ProcessState.UNINTERRUPTIBLE)
+        return self.stopped or self.page.process is ProcessState.UNINTERRUPTIBLE
 
 
 class ReaderClock:
@@ -72,7 +76,7 @@ class Progress:
             for rank in sorted(newest)
         }
         tracks = list(self._tracks.values())
-        if any(track.page.process is ProcessState.STOPPED for track in tracks):
+        if any(track.stopped for track in tracks):
             self.disturb()
         return tracks
 

@@ -18,7 +18,7 @@ from types import TracebackType
 from watchdog.heartbeat import layout
 from watchdog.heartbeat.errors import HeartbeatError, PageCorrupt, PageInvalid, PageMissing, PageVersionMismatch
 from watchdog.heartbeat.layout import HEADER_BYTES, PAGE_BYTES, STATES, USED_BYTES, WORDS, Granularity, Phase, Snapshot
-from watchdog.heartbeat.process import process_state
+from watchdog.heartbeat.process import rank_state
 
 ATTEMPTS = 8
 """Readings before a page counts as torn. An update takes under a microsecond, so more than two are rare."""
@@ -85,7 +85,8 @@ class PageReader:
         self.close()
 
     def _with_process(self, snapshot: Snapshot) -> Snapshot:
-        return replace(snapshot, process=snapshot.elsewhere or process_state(snapshot.pid, snapshot.pid_start))
+        state = snapshot.elsewhere or rank_state(snapshot.pid, snapshot.pid_start, snapshot.followers)
+        return replace(snapshot, process=state)
 
     def _pread(self) -> bytes:
         page = os.pread(self._fd, USED_BYTES, 0)
@@ -144,6 +145,7 @@ class PageReader:
             async_error=words[layout.ASYNC_ERROR],
             async_error_ns=words[layout.ASYNC_ERROR_AT],
             torn=torn,
+            followers=tuple(filter(None, words[layout.FOLLOWERS :])),
             elsewhere=None if not (state := words[layout.STATE_ELSEWHERE]) else STATES[(state - 1) % len(STATES)],
         )
 

@@ -12,14 +12,15 @@ from pathlib import Path
 from watchdog.heartbeat import layout
 from watchdog.heartbeat.layout import PAGE_BYTES, STATES, USED_BYTES, WORDS
 from watchdog.heartbeat.page import page_path
-from watchdog.heartbeat.process import process_state
+from watchdog.heartbeat.process import rank_state
 
 
 def read_page(runtime_dir: Path, incarnation: int) -> bytes:
     """The words of a page on this host, with the state of its process. Raises OSError when it is not there."""
     with open(page_path(runtime_dir, incarnation), "rb", buffering=0) as page:
         words = list(WORDS.unpack(page.read(USED_BYTES)))
-    words[layout.STATE_ELSEWHERE] = 1 + STATES.index(process_state(words[layout.PID], words[layout.PID_START]))
+    state = rank_state(words[layout.PID], words[layout.PID_START], filter(None, words[layout.FOLLOWERS :]))
+    words[layout.STATE_ELSEWHERE] = 1 + STATES.index(state)
     return WORDS.pack(*words)
 
 
