@@ -6,7 +6,8 @@ answers rank 1 is killed in the middle of a step, and rank 0 goes on alone.
 Prints a line of JSON for each that was `asked` for: what stock vLLM says to the prompts of each rank, what each process
 says to those of its own (`together`), and of each survivor what it says to all of them afterwards (`alone`), whether it
 took its error for the loss of a peer (`peer_fault`), how long after the fence it had it (`freed_s`), and how many
-functions torch has compiled in its steps (`compiled`, of the bundled model).
+functions torch has compiled in its steps (`compiled`, of the bundled model). `lone`: what each process of a rank that
+never has peers says to all prompts, and whether its layers share the tokens out.
 """
 
 from __future__ import annotations
@@ -134,11 +135,19 @@ class Process:
     """Shard `shard` of `rank`."""
 
     def __init__(
-        self, model: str, scratch: Path, store: Any, rank: int, shard: int, shards: int, more: Sequence[str] = ()
+        self,
+        model: str,
+        scratch: Path,
+        store: Any,
+        rank: int,
+        shard: int,
+        shards: int,
+        more: Sequence[str] = (),
+        ranks: int = RANKS,
     ) -> None:
         flags = ["--model", model, "--dtype", dtype(model), "--tensor-parallel-size", str(shards), *FLAGS, *more]
-        deployment = configure(flags, RANKS, 1, "cpu")
-        members, adapters = tuple(range(RANKS)), deployment.adapters
+        deployment = configure(flags, ranks, ranks - 1, "cpu")
+        members, adapters = tuple(range(ranks)), deployment.adapters
         plan = RankPlan(rank, members, deployment.slots, str(scratch), adapters=adapters, shard=shard, shards=shards)
         self.core: Any = EngineCore(for_rank(deployment.config, plan), LocalExecutor, False)
         self.worker = executor_worker(self.core.model_executor)
@@ -200,6 +209,16 @@ def serve(model: str, scratch: Path, place: Any, rank: int, shard: int, shards: 
     return found
 
 
+def serve_alone(model: str, scratch: Path, place: Any, shard: int, shards: int) -> dict[str, Any]:
+    torch._dynamo.config.disable = True
+    process = Process(model, scratch, connect_store(place), 0, shard, shards, ranks=1)
+    process.join(3, (0,))
+    return {
+        "said": [generate(process.core, prompts(rank)) for rank in range(RANKS)],
+        "shares_out": any(layer.moe_config.sp_size > 1 for layer in process.worker.model_runner._moe_model.moe_layers),
+    }
+
+
 def answers(family: str, shards: int, scratch: Path) -> dict[str, Any]:
     """Of all processes, `shards` in each rank, and of stock vLLM, or the error of one of them."""
     model = str(scratch / family)
@@ -237,7 +256,9 @@ def _answers_of_ranks(model: str, shards: int, scratch: Path, place: Rendezvous,
     fence.fence(2)
     survivors = [forks[0, shard].answer() for shard in range(shards)]
     together = [json.loads(path.read_text()) for path in said.values()]
-    return {"together": together, "survivors": survivors}
+    alone = partial(serve_alone, scratch=scratch, place=place, shards=shards)
+    lone = [Fork(partial(alone, shard=shard), model, scratch / f"lone-{shard}.log") for shard in range(shards)]
+    return {"together": together, "survivors": survivors, "lone": [fork.answer() for fork in lone]}
 
 
 def tell(answers: Callable[[str, int, Path], dict[str, Any]], directory: str, *families: str) -> None:

@@ -14,7 +14,7 @@ import pytest
 from elastic_daemon.vllm_compat.tensor_parallel import PROVEN, PROVEN_OF_TRANSFORMERS
 from tests import nursery
 from tests.contract.families import FAMILIES
-from tests.contract.sharded_ranks import BUNDLED, RANKS, Said
+from tests.contract.sharded_ranks import BUNDLED, RANKS, Said, dtype
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
 
@@ -23,6 +23,9 @@ SHARDS = 2
 COMPARED = [BUNDLED, *(SERVED if "ALL_FAMILIES" in os.environ else ["glm4_moe", "glm4_moe_lite", "solar_open"])]
 """Each takes ten seconds. After a change of groups or layers: ALL_FAMILIES=1."""
 REFUSED = "jamba:2"
+ROUNDING = 0.03
+"""Of a logprob in bfloat16, where each process rounds its part of a sum. Weights that differ in their last bit change
+it by as much, and half of a sum that is missing by 0.5."""
 FREE_WITHIN_S = 10.0
 """A collective whose connections nobody breaks waits for ten minutes."""
 
@@ -38,10 +41,10 @@ def answers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     return {answer["asked"]: answer for answer in found}
 
 
-def assert_same(said: Said, expected: Said) -> None:
+def assert_same(said: Said, expected: Said, within: float = 1e-4) -> None:
     for tokens, wanted in zip(said, expected, strict=True):
         assert [token for token, _ in tokens] == [token for token, _ in wanted]
-        assert [logprob for _, logprob in tokens] == pytest.approx([logprob for _, logprob in wanted], abs=1e-4)
+        assert [logprob for _, logprob in tokens] == pytest.approx([logprob for _, logprob in wanted], abs=within)
 
 
 def test_all_that_is_served_can_be_compared() -> None:
@@ -68,6 +71,15 @@ def test_the_processes_of_a_rank_come_free_and_go_on_when_the_other_rank_is_kill
         assert survivor["freed_s"] < FREE_WITHIN_S
         for said, expected in zip(survivor["alone"], found["stock"], strict=True):
             assert_same(said, expected)
+
+
+@pytest.mark.parametrize("family", COMPARED)
+def test_a_rank_that_never_has_peers_says_the_same_with_fewer_collectives(answers: dict[str, Any], family: str) -> None:
+    found = answers[f"{family}:{SHARDS}"]
+    assert [process.get("shares_out", process) for process in found["lone"]] == [False] * SHARDS
+    for process in found["lone"]:
+        for said, expected in zip(process["said"], found["stock"], strict=True):
+            assert_same(said, expected, 1e-4 if dtype(family) == "float32" else ROUNDING)
 
 
 def test_what_torch_compiles_is_compiled_before_a_rank_serves(answers: dict[str, Any]) -> None:

@@ -150,11 +150,11 @@ def _load(
 def _splitting_sequences(parallel: ParallelConfig) -> Iterator[None]:
     """Have the shards of a rank share its tokens out before an expert layer, whatever group the rank is built for.
 
-    vLLM's models decide it once, and do it only beside other ranks. These may come later.
+    vLLM's models decide it once, and do it only beside other ranks. These may come later. A rank that never has any
+    keeps all tokens in all shards, which takes two collectives in a layer instead of four.
     """
-    with changed(
-        parallel, data_parallel_size=max(parallel.data_parallel_size, 1 + (parallel.tensor_parallel_size > 1))
-    ):
+    splits = parallel.tensor_parallel_size > 1 and parallel.elastic_ep_max_dp_size > 1
+    with changed(parallel, data_parallel_size=max(parallel.data_parallel_size, 1 + splits)):
         yield
 
 
