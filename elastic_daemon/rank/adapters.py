@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from vllm.config import VllmConfig
 from vllm.distributed.parallel_state import get_tp_group
-from vllm.lora.layers import LoRAMapping
+from vllm.lora.layers import BaseLayerWithLoRA, LoRAMapping
 from vllm.lora.layers.base_linear import BaseLinearLayerWithLoRA
 from vllm.lora.lora_model import LoRAModel
 from vllm.lora.model_manager import LRUCacheLoRAModelManager
@@ -168,6 +168,15 @@ def _renames(model: torch.nn.Module) -> Any:
 def _skipped(model: torch.nn.Module) -> list[str]:
     """Beginnings of names: parts of a checkpoint that vLLM does not load."""
     return list(getattr(model, "lora_skip_prefixes", None) or ())
+
+
+def leave_unadapted(drafting: torch.nn.Module) -> None:
+    """A head that drafts shares layers with the model, such as the embedding. Adapters know the tokens of the model's
+    step, and the head has others."""
+    for parent in list(drafting.modules()):
+        for name, layer in parent.named_children():
+            if isinstance(layer, BaseLayerWithLoRA):
+                setattr(parent, name, layer.base_layer)
 
 
 class DenseLayers(LRUCacheLoRAModelManager):

@@ -29,7 +29,7 @@ from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.placement import IntArray, Placement, SlotLoad, initial
-from elastic_daemon.rank.adapters import RankAdapters
+from elastic_daemon.rank.adapters import RankAdapters, leave_unadapted
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
 from elastic_daemon.rank.experts.loading import load_drafting, load_elastic
@@ -116,6 +116,8 @@ class ElasticModelRunner:
     def balance(self) -> None:
         """Set up expert slots and load balancing over what is loaded."""
         self._moe_model = self._loaded.experts
+        for drafting in self._loaded.models[1:]:
+            leave_unadapted(drafting)
         modules = (module for model in self._loaded.models for module in model.modules())
         self._step_state = StepState([*modules, *(layer.shared_experts for layer in self._moe_model.moe_layers)])
         compilation = self.vllm_config.compilation_config

@@ -191,7 +191,7 @@ def configure(
             f"the model's weights are quantized ({unproven}) in a format that is not proven on GPUs: use a checkpoint "
             f"in one of {', '.join(sorted(PROVEN_FORMATS))}, or take this one as it is with --experimental"
         )
-    speculation.check(config, max_ranks or ranks)
+    speculation.check(config, max_ranks or ranks, experimental=experimental)
     kv_connectors.install(config, device)
     adapters = read_adapters(args, config.lora_config, config.model_config)
     tensor_parallel.check(config, experimental=experimental)

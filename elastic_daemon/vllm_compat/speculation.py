@@ -56,13 +56,16 @@ def step_by_step(args: Namespace, reason: str) -> None:
     args.async_scheduling = False
 
 
-def check(config: VllmConfig, ranks: int) -> None:
+def check(config: VllmConfig, ranks: int, *, experimental: bool = False) -> None:
     """Raises ConfigError for what would be wrong after a loss. `ranks`: the most that may come to serve."""
     speculative = config.speculative_config
     if speculative is None:
         return
-    if config.lora_config is not None:
-        raise ConfigError("--speculative-config with --enable-lora is not supported: drafts for adapters are not tried")
+    if config.lora_config is not None and config.device_config.device_type != "cpu":
+        feature = "--speculative-config with --enable-lora"
+        if not experimental:
+            raise ConfigError(f"{feature} is not proven on GPUs: --experimental takes it as it is")
+        log.warning("experimental", feature=feature)
     if speculative.method not in METHODS:
         raise ConfigError(
             f"--speculative-config: method {speculative.method!r} is not supported: it is not known whether its drafts "

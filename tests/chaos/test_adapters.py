@@ -17,6 +17,7 @@ import pytest
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests import nursery
 from tests.adapters import merge, write_adapter
+from tests.chaos.test_drafting import drafts
 from tests.e2e.cluster import PROMPTS, Cluster, Stream, run_streams
 
 pytestmark = pytest.mark.chaos
@@ -139,3 +140,16 @@ def test_ranks_of_two_processes(expected: dict[str, list[list[int]]], tmp_path: 
             assert not set(cluster.health()["ranks"][rank]["pids"]) & set(lost)
             assert_right(cluster, expected)
             cluster.verify_experts()
+
+
+@pytest.mark.parametrize("method", ["ngram", "eagle3"])
+def test_tokens_are_drafted(method, expected: dict[str, list[list[int]]], tmp_path: Path) -> None:
+    """Some drafts of the first are accepted. The second shares the embedding with the model."""
+    modules = [f"{name}={path}" for name, path in write_all(tmp_path).items()]
+    drafting = nursery.answer("tests.contract.drafting_models", method, str(tmp_path / "drafting"), timeout_s=60)
+    flags = ("--data-parallel-size", "2", "--enable-lora", "--max-loras", "3", *drafting)
+    with Cluster(tmp_path / "run", *flags, "--lora-modules", *modules) as cluster:
+        assert_right(cluster, expected, during=lambda: cluster.kill(1), at_tokens=len(ASKED) * 4)
+        assert cluster.health()["last_shrink"]["requests"]["replayed"] > 0
+        told = drafts(cluster)
+        assert told["draft"] > told["accepted"] >= (method == "ngram")

@@ -24,7 +24,11 @@ needs_runner_v1 = pytest.mark.skipif(not VLLM.has_runner_v1, reason="this vLLM h
 def configured(adapters: object = None, **fields: Any) -> Any:
     speculative = {"method": "mtp", "rejection_sample_method": "standard", "num_speculative_tokens": 2}
     speculative |= {"num_speculative_tokens_per_batch_size": None, "enable_adaptive_verification": False, **fields}
-    return SimpleNamespace(lora_config=adapters, speculative_config=SimpleNamespace(**speculative))
+    return SimpleNamespace(
+        device_config=SimpleNamespace(device_type="cuda"),
+        lora_config=adapters,
+        speculative_config=SimpleNamespace(**speculative),
+    )
 
 
 @pytest.mark.parametrize("method", METHODS)
@@ -44,7 +48,7 @@ def test_without_drafts_nothing_is_said() -> None:
         ({"rejection_sample_method": "synthetic"}, "accepts drafts at random"),
         ({"rejection_sample_method": "fly"}, "that the model would not have said"),
         ({"enable_adaptive_verification": True}, "measures while it starts"),
-        ({"adapters": "some"}, "with --enable-lora"),
+        ({"adapters": "some"}, "with --enable-lora is not proven on GPUs"),
     ],
 )
 def test_others_are_refused(fields: dict[str, Any], said: str) -> None:

@@ -116,7 +116,8 @@ def _load(
     in_layout = contextlib.ExitStack()  # until vLLM has brought the weights into the layout of their kernels
 
     def load_weights(model: torch.nn.Module, model_config: Any) -> None:
-        require_fit(config, model)
+        if not before:  # a model that drafts gets no adapters
+            require_fit(config, model)
         experts = moe_model(model) if expert_layers(model) or not before else None
         layers = routed_layers(experts) if experts is not None else []
         number = _number_of_experts(experts, before)
