@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final
 
-from elastic_daemon.cli.failure_rates import MTBF_HOURS, RECOVERY_S, REPAIR_HOURS
+from elastic_daemon.cli.failure_rates import MTBF_HOURS, RECOVERY_S, REPAIR_HOURS, START_BYTES_PER_S
 from elastic_daemon.model_size import ModelSize
 from elastic_daemon.placement import PlacementError, minimum_ranks, slots_per_rank, survivable_losses
 
@@ -81,6 +81,21 @@ class Option:
         return self.unavailability * HOURS_PER_YEAR * 3600
 
 
+@dataclass(frozen=True)
+class Restart:
+    """What becomes of a rank without peers that loses a GPU. `gpus`: on so many of the others it starts again, None:
+    it needs a spare one. `seconds`: an estimate of that start."""
+
+    gpus: int | None
+    seconds: float
+
+
+def restart(model: ModelSize, gpu_bytes: float, shards: int) -> Restart:
+    weights = model.bytes_with(model.experts)
+    gpus = max(_narrower(weights, shards, gpu_bytes), default=None)
+    return Restart(gpus, math.ceil(weights / (gpus or shards) / START_BYTES_PER_S))
+
+
 def options(model: ModelSize, ranks: int, gpu_bytes: float, failures: Failures, shards: int = 1) -> list[Option]:
     """One option for each number of slots, from no redundancy on to the first that no longer fits a GPU.
 
@@ -113,7 +128,7 @@ def _option(model: ModelSize, ranks: int, slots: int, gpu_bytes: float, failures
     losses = survivable_losses(model.experts, ranks, slots)
     needed = minimum_ranks(model.experts, slots) * shards  # GPUs of lost ranks make up new ones
     if ranks == 1:
-        needed = _fewest(weights * shards, shards, gpu_bytes)
+        needed = min(_narrower(weights * shards, shards, gpu_bytes), default=shards)
     no_capacity, pauses = downtime(ranks * shards, needed, failures)
     return Option(
         survive_losses=losses,
@@ -128,12 +143,10 @@ def _option(model: ModelSize, ranks: int, slots: int, gpu_bytes: float, failures
     )
 
 
-def _fewest(rank_bytes: float, shards: int, gpu_bytes: float) -> int:
-    """Over how many GPUs a rank that is alone can be split at the least: a divisor of those it was meant to have."""
-    fitting = (count for count in range(1, shards) if shards % count == 0)
-    return next(
-        (count for count in fitting if rank_bytes / count < (MEMORY_UTILIZATION - KV_SHARE) * gpu_bytes), shards
-    )
+def _narrower(rank_bytes: float, shards: int, gpu_bytes: float) -> list[int]:
+    """Over how many GPUs a rank that is alone can be split instead: divisors of those it was meant to have."""
+    room = (MEMORY_UTILIZATION - KV_SHARE) * gpu_bytes
+    return [count for count in range(1, shards) if shards % count == 0 and rank_bytes / count < room]
 
 
 def downtime(gpus: int, needed: int, failures: Failures) -> tuple[float, float]:

@@ -14,3 +14,7 @@ REPAIR_HOURS: Final = 24.0
 
 RECOVERY_S: Final = 1.0
 """Pause of a shrink or a rejoin. An assumption on the safe side: `elastic-daemon drill` measures yours."""
+
+START_BYTES_PER_S: Final = 1.8e9
+"""Weights that a GPU gets in each second of a start, with the checkpoint in the page cache: a rank with 31 GB served
+again 17 s after its SIGKILL (docs/measured.md)."""

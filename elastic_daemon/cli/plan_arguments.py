@@ -14,7 +14,7 @@ examples:
   elastic-daemon plan ./model --data-parallel-size 72 --gpu-memory 141 --mtbf-hours 20000 --repair-hours 72
   elastic-daemon plan --experts 256 --layers 58 --expert-bytes 44e6 --other-bytes 17e9 \\
                       --data-parallel-size 16 --gpu-memory 80 --json
-  elastic-daemon plan ./model --data-parallel-size 1 --tensor-parallel-size 8 --gpu-memory 80 --recovery-seconds 300
+  elastic-daemon plan ./model --data-parallel-size 1 --tensor-parallel-size 8 --gpu-memory 80
 exit status: 0 if something can be recommended, 1 if nothing fits, 2 for bad arguments
 """
 
@@ -50,9 +50,8 @@ def add_plan_command(commands: argparse._SubParsersAction[argparse.ArgumentParse
     plan.add_argument(
         "--recovery-seconds",
         type=_amount,
-        default=RECOVERY_S,
         metavar="S",
-        help="pause of a recovery; drill measures it (default: %(default)s)",
+        help=f"pause of a recovery; drill measures it (default: {RECOVERY_S}; with one rank, an estimate of its start)",
     )
     plan.add_argument("--json", action="store_true", help="print one JSON object with all numbers")
 

@@ -13,8 +13,9 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from elastic_daemon.cli.capacity_plan import GIB, Failures, Option, options, recommended
+from elastic_daemon.cli.capacity_plan import GIB, Failures, Option, Restart, options, recommended, restart
 from elastic_daemon.cli.console import age, make_console
+from elastic_daemon.cli.failure_rates import RECOVERY_S
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.model_size import ModelSize, read_model_size
 from elastic_daemon.placement import PlacementError
@@ -31,16 +32,21 @@ def plan(arguments: argparse.Namespace) -> int:
     gpu_bytes = arguments.gpu_memory * GIB
     try:
         model = model_size(arguments)
-        failures = Failures(arguments.mtbf_hours, arguments.repair_hours, arguments.recovery_seconds)
         ranks, shards = arguments.data_parallel_size, arguments.tensor_parallel_size
+        alone = restart(model, gpu_bytes, shards) if ranks == 1 and shards > 0 else None
+        if (recovery_s := arguments.recovery_seconds) is None:
+            recovery_s = alone.seconds if alone else RECOVERY_S
+        failures = Failures(arguments.mtbf_hours, arguments.repair_hours, recovery_s)
         found = options(model, ranks, gpu_bytes, failures, shards)
     except PlacementError as error:
         raise ConfigError(str(error)) from error
     best = recommended(found, gpu_bytes)
     if arguments.json:
-        print(json.dumps(as_json(model, failures, found, best), indent=2))
+        print(
+            json.dumps(as_json(model, failures, found, best) | ({"restart": asdict(alone)} if alone else {}), indent=2)
+        )
     else:
-        make_console().print(plan_view(model, ranks, failures, found, best, shards))
+        make_console().print(plan_view(model, ranks, failures, found, best, shards, alone))
     return 0 if best else 1
 
 
@@ -77,7 +83,13 @@ def as_json(model: ModelSize, failures: Failures, found: Sequence[Option], best:
 
 
 def plan_view(
-    model: ModelSize, ranks: int, failures: Failures, found: Sequence[Option], best: Option | None, shards: int = 1
+    model: ModelSize,
+    ranks: int,
+    failures: Failures,
+    found: Sequence[Option],
+    best: Option | None,
+    shards: int = 1,
+    alone: Restart | None = None,
 ) -> Group:
     size = (
         f"{model.experts} experts in {model.layers} layers, {model.expert_bytes / MIB:,.3g} MiB each, "
@@ -88,12 +100,19 @@ def plan_view(
         f"a recovery takes {failures.recovery_s:g} s"
     )
     lines = [Text(size), Text(rates)]
-    if ranks == 1:
-        lines.append(
-            Text("one rank has no peers: after each failure it loads its weights again, which is the recovery")
-        )
-        return Group(*lines, _table(found, best))
+    if alone is not None:
+        return Group(*lines, _table(found, best), *map(Text, _fate(alone, shards, failures.recovery_s)))
+    if shards > 1:
+        lines.append(Text(f"a GPU that fails takes its rank of {shards} GPUs along: losses are those of ranks"))
     return Group(*lines, _table(found, best), _verdict(best))
+
+
+def _fate(alone: Restart, shards: int, recovery_s: float) -> list[str]:
+    where = f"or else on {alone.gpus} of its {shards}" if alone.gpus else "and without one it is down until the repair"
+    return [
+        f"one rank has no peers: when a GPU fails it starts again with a spare one, {where}",
+        f"that takes about {recovery_s:g} s; requests go on afterwards if --hold-timeout is longer",
+    ]
 
 
 def _table(found: Sequence[Option], best: Option | None) -> Table:

@@ -101,12 +101,17 @@ class Capacity:
     def on_standby(self, row: Rank, gpu: str | None) -> None:
         """It has started. `gpu`: the one that it says it is on."""
         core = self._core
+        took_s = core.now - row.since
         core.ranks.move(row.rank, RankState.STANDBY, core.now)
         core.deadlines.disarm(Wait.RANK_START, row.rank)
         self._loaded.discard(row.identity)
         if gpu is not None:
             self.gpus.locate(row.rank, gpu)
         core.record("rank_standby", rank=row.rank, incarnation=row.incarnation)
+        indispensable = not core.holds_all(len(self.wanted) - 1)
+        if indispensable and 0 < core.policy.hold_timeout_s < took_s and not core.ranks.where(RankState.STARTING):
+            hint = "no other rank can take over, and requests would not be held until it is back: raise --hold-timeout"
+            core.record("start_outlasts_hold", rank=row.rank, seconds=round(took_s), hint=hint)
 
     def lateness(self, row: Rank) -> tuple[str, bool]:
         """Why a rank is given up that has not started in time, and whether its device is to blame.

@@ -40,6 +40,7 @@ LEVELS: Final[Mapping[str, Level]] = {
             "reload_failed",
             "runtime_dir_lost",
             "spread_late",
+            "start_outlasts_hold",
             "supervisor_replaced",
             "supervisor_stalled",
             "target_ignored",

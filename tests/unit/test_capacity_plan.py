@@ -338,3 +338,19 @@ def test_plan_refuses_what_makes_no_sense(
 ) -> None:
     assert run(*arguments) == 2
     assert message in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("memory", "gpus", "seconds", "said"),
+    [(141, None, 47, "down until the repair"), (282, 4, 94, "on 4 of its 8"), (1100, 4, 94, "on 4 of its 8")],
+)
+def test_one_rank_is_told_where_it_starts_again_and_how_long_that_takes(
+    memory: int, gpus: int | None, seconds: int, said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    alone = [*BY_HAND, "--data-parallel-size", "1", "--tensor-parallel-size", "8", "--gpu-memory", str(memory)]
+    assert run(*alone, "--json") == 0
+    found = json.loads(capsys.readouterr().out)
+    assert (found["restart"], found["failures"]["recovery_s"]) == ({"gpus": gpus, "seconds": seconds}, seconds)
+    assert run(*alone, "--recovery-seconds", "300") == 0
+    text = " ".join(capsys.readouterr().out.split())
+    assert said in text and "about 300 s" in text

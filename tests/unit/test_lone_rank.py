@@ -78,3 +78,14 @@ def test_only_the_gpu_is_barred_on_which_its_process_keeps_failing() -> None:
     shell.tick()
     assert [event["gpu"] for event in events("gpu_barred", shell.actions)] == ["GPU-c"]
     assert shell.start_of(0).gpus == ("GPU-a", "GPU-b")
+
+
+@pytest.mark.parametrize(
+    ("policy", "took_s", "warned"),
+    [(ALONE, 59, []), (ALONE, 200, [200]), (POLICY, 200, []), (replace(ALONE, hold_timeout_s=0), 200, [])],
+)
+def test_the_first_start_tells_whether_requests_would_be_held_through_the_next(policy, took_s, warned) -> None:
+    shell = Shell(replace(policy, start_timeout_s=300))
+    shell.now += took_s
+    shell.ready(*range(policy.target))
+    assert [event["seconds"] for event in events("start_outlasts_hold", shell.actions)] == warned
