@@ -91,6 +91,9 @@ script](contributing.md#configure-for-gpus-without-one) repeats that. Nothing wa
 was large enough. `--experimental` takes what is [not proven](limits.md#experimental). [flags.md](flags.md#refused) has
 the reason for each flag that is refused. Of a command for several hosts, it is the one for the first host.
 
+The table is for vLLM 0.32. With 0.35, which takes `--experimental`, the same commands pass, and the one that vLLM 0.32
+refuses itself.
+
 The last columns are what [`elastic-daemon plan`](planning.md#the-plan-command) computes: the weights on each GPU, with
 the copies of experts that the daemon adds; how many ranks may be lost at once; and the smallest of H100, H200 and B200
 that has a twentieth of its memory left beside the weights and what vLLM leaves free.

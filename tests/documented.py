@@ -26,8 +26,7 @@ RUN = (
     )),
     "elastic-daemon plan ./model --data-parallel-size 4 --gpu-memory 80",
     "elastic-daemon plan ./model --data-parallel-size 16 --gpu-memory 80",
-    "elastic-daemon plan ./model --data-parallel-size 1 --tensor-parallel-size 8 --gpu-memory 80 "
-    "--recovery-seconds 300",
+    "elastic-daemon plan ./model --data-parallel-size 1 --tensor-parallel-size 8 --gpu-memory 80",
     "elastic-daemon plan ./model --data-parallel-size 72 --gpu-memory 141 --mtbf-hours 20000 --repair-hours 72",
     "elastic-daemon plan --experts 256 --layers 58 --expert-bytes 44e6 --other-bytes 17e9 --data-parallel-size 16 "
     "--gpu-memory 80",
@@ -130,6 +129,7 @@ SMALLEST = {
     "bench.control_plane": ("--help",),
     "bench.frontend_restart": ("--help",),
     "bench.supervisor_restart": ("--help",),
+    "bench.tensor_parallel": ("--help",),
     "bench.gpu.aborts": ("--help",),
     "bench.gpu.formats": ("--help",),  # a minute for each format
     "bench.gpu.checkpoint": ("--help",),  # gigabytes
@@ -151,6 +151,7 @@ EXCEPTIONS = (
     (r"systemd-(sysusers|tmpfiles) ", "root: it makes a user and directories of the machine"),
     (r"\.venv/bin/python -m pip install --no-deps -r requirements/nixl\.txt", "the network, and 59 MB of it"),
     (r"pip install '\.\[cuda(-experimental)?\]'", "the network, and gigabytes of it"),
+    (r"uv pip compile ", "the network, and uv"),
     (r"hf download ", "the network, and gigabytes of it"),
     (r"bash scripts/newer_vllm\.sh ", "a package of half a gigabyte"),
     (r"FOLDER/bin/python (-m pip install '\.\[cuda\]'|scripts/configure_published\.py)", "vLLM's build for CUDA"),

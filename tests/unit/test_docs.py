@@ -196,8 +196,18 @@ NAMED_FLAGS_OF_VLLM = {
     "--otlp-traces-endpoint",
 }
 """Further flags of vLLM that documents speak of; that it has them is checked in tests/contract or by its own parser."""
-FLAGS_OF_OTHERS = {"--create", "--durations", "--from-file", "--hypothesis-profile", "--local-dir", "--no-deps"}
-"""Of systemd-tmpfiles, pytest, kubectl, hf and pip."""
+FLAGS_OF_OTHERS = {
+    "--create",
+    "--durations",
+    "--from-file",
+    "--hypothesis-profile",
+    "--local-dir",
+    "--no-deps",
+    "--extra",
+    "--no-annotate",
+    "--python-version",
+}
+"""Of systemd-tmpfiles, pytest, kubectl, hf, pip and uv."""
 
 
 @document

@@ -67,7 +67,7 @@ def test_it_parses(command: Command) -> None:
         if line in {*RUN, *ENDLESS, *WATCHDOGS, *OVER_TLS} or ("--" in line and not line.endswith("--help")):
             parse_command(line)
     elif program == "make":
-        targets = re.findall(r"^([a-z]+):", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)
+        targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)
         assert words[1] in targets
     elif (bench := re.match(BENCHES, line)) and bench[2] in SMALLEST and words[3:]:
         module = importlib.import_module(bench[2])

@@ -58,6 +58,7 @@ MAKES = {
     'make serve ARGS="…"': ["setup.sh", "elastic-daemon serve …"],
     "make chaos": ["setup.sh", "python -m bench.chaos"],
     'make chaos ARGS="--seed 5"': ["setup.sh", "python -m bench.chaos --seed 5"],
+    "make test-newer": ["setup.sh", "test_newer.sh"],
     "make test": staged("unit", "contract", "e2e"),
     'make test STAGES="unit contract"': staged("unit", "contract"),
     'make test PYTEST_ARGS="-k test_placement"': staged("unit", "contract", "e2e", more=" -k test_placement"),
@@ -74,7 +75,8 @@ def tree(tmp_path: Path) -> Path:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     noted = 'echo "$(basename "$0")" "$@" ${REQUIRE_TOOLS:+with all tools} >> calls\n'
-    (tmp_path / "scripts" / "setup.sh").write_text('echo "$(basename "$0")" >> calls\n')
+    for script in ("setup.sh", "test_newer.sh"):
+        (tmp_path / "scripts" / script).write_text('echo "$(basename "$0")" >> calls\n')
     for program in ("python", "elastic-daemon"):
         (path := tmp_path / ".venv" / "bin" / program).parent.mkdir(parents=True, exist_ok=True)
         path.write_text(f"#!/bin/sh\n{noted}")
