@@ -20,7 +20,6 @@ from typing import Any, assert_never
 
 import msgspec
 import structlog
-from torch.distributed import PrefixStore, Store, TCPStore
 from vllm.config import VllmConfig
 from vllm.logging_utils.dump_input import dump_engine_exception
 from vllm.v1.core.sched.output import SchedulerOutput
@@ -38,6 +37,7 @@ from elastic_daemon.rank.experts.proof import Held, prove, prove_step
 from elastic_daemon.rank.experts.tiers import Loaded
 from elastic_daemon.rank.faults import break_links
 from elastic_daemon.rank.groups.host_group import HostProcessGroup, peer_fault
+from elastic_daemon.rank.groups.store_client import StoreClient
 from elastic_daemon.rank.heartbeat import BeatingQueue, Page, Steps, get_beating
 from elastic_daemon.rank.idle_steps import IdleSteps
 from elastic_daemon.rank.leading import LeadingExecutor, LeadingWorker
@@ -62,11 +62,6 @@ CULPRIT_S = 0.05
 """How long a rank that has lost a peer waits for others to speak of it."""
 
 
-def connect_store(place: Rendezvous) -> Store:
-    """This rank's client of the rendezvous store."""
-    return PrefixStore(place.prefix, TCPStore(place.host, place.port, is_master=False, wait_for_workers=False))
-
-
 class ElasticEngineCore(DPEngineCoreProc):
     """A data-parallel engine core without coordinator, whose group changes with every epoch."""
 
@@ -88,7 +83,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._addresses = addresses
         self._control = control
         self._fence = fence
-        self._store: Store
+        self._store: StoreClient
         self._instructions: queue.SimpleQueue[Instruction] = queue.SimpleQueue()
         self._page = page
         self._steps = steps
@@ -262,7 +257,7 @@ class ElasticEngineCore(DPEngineCoreProc):
                     self.worker.log_from(message.level)
                     continue
                 if isinstance(message, Rendezvous):
-                    self._store = connect_store(message)
+                    self._store = StoreClient(message)
                     self.worker.meet_at(message)
                     continue
                 if isinstance(message, p.Fence):
@@ -370,6 +365,10 @@ class ElasticEngineCore(DPEngineCoreProc):
     def _regroup(self, plan: p.Regroup) -> bool:
         epoch, placement = plan.epoch, plan.placement
         bind_process(epoch=epoch)
+
+        def is_void() -> bool:
+            return self._fence.epoch > epoch
+
         try:
             started = time.monotonic()
             loaded = self._load_slots(plan.loads)
@@ -377,7 +376,7 @@ class ElasticEngineCore(DPEngineCoreProc):
             self._page.set_phase(Phase.REGROUPING)
             position, members = placement.ranks.index(self.plan.rank), len(placement.ranks)
             connections = self.worker.connect(
-                self._store, f"epoch/{epoch}", position, members, lambda: self._fence.epoch > epoch, self._page
+                self._store.store(is_void), f"epoch/{epoch}", position, members, is_void, self._page
             )
             self.worker.join_group(connections, placement, plan.hosts)
             self.dp_group = connections.host

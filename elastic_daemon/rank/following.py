@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Any
 
 import structlog
-from torch.distributed import Store
 from vllm.config import VllmConfig
 from vllm.v1.outputs import ModelRunnerOutput
 
@@ -28,7 +27,6 @@ from elastic_daemon.controller.protocol import Identity, RankStored
 from elastic_daemon.errors import ConfigError, ElasticError, PeerLost
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.placement import IntArray, Placement, SlotLoad
-from elastic_daemon.rank.core import connect_store
 from elastic_daemon.rank.device_errors import one_line, speaks_against_device
 from elastic_daemon.rank.experts.background import open_copies
 from elastic_daemon.rank.experts.expert_slots import SlotContent
@@ -52,6 +50,7 @@ from elastic_daemon.rank.followers import (
 )
 from elastic_daemon.rank.groups.epoch_groups import EpochConnections
 from elastic_daemon.rank.groups.host_group import peer_fault
+from elastic_daemon.rank.groups.store_client import StoreClient
 from elastic_daemon.rank.heartbeat import NoPage
 from elastic_daemon.rank.probe import probe
 from elastic_daemon.rank.process import CPU_NICENESS, device_of, hold_lifeline
@@ -102,7 +101,7 @@ class Follower:
         self._sampled: Any = None
         self._executor: LocalExecutor
         self._worker: ElasticWorker | None = None
-        self._store: Store
+        self._store: StoreClient
         self._connections: EpochConnections | None = None
         self._rehearsal: contextlib.ExitStack | None = None
         threading.Thread(target=self._listen, name="orders", daemon=True).start()
@@ -244,11 +243,12 @@ class Follower:
         self._own.log_from(level)
 
     def meet_at(self, place: Rendezvous) -> None:
-        self._store = connect_store(place)
+        self._store = StoreClient(place)
 
     def connect(self, prefix: str, position: int, members: int) -> None:
         """Raises PeerLost."""
-        self._connections = self._own.connect(self._store, prefix, position, members, self._is_void, self._pulse)
+        store = self._store.store(self._is_void)
+        self._connections = self._own.connect(store, prefix, position, members, self._is_void, self._pulse)
 
     def join(self, placement: Placement, hosts: Sequence[int], random_state: tuple[Any, ...]) -> None:
         """`random_state`: of the core. A void step may have drawn from one of them, and not from the other."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import random
@@ -14,6 +15,8 @@ import pytest
 
 from bench.exposition import samples_of
 from tests.e2e.cluster import Cluster, assert_right, under_load
+from watchdog.heartbeat.layout import Phase
+from watchdog.heartbeat.reader import PageDirectory
 
 pytestmark = pytest.mark.chaos
 
@@ -80,3 +83,24 @@ def test_the_supervisor_is_killed(tmp_path: Path) -> None:
         assert_right(cluster, during=lambda: os.kill(after["ranks"][0]["pids"][1], signal.SIGKILL))
         cluster.wait_for(lambda: whole(cluster), 60)
         cluster.verify_experts()
+
+
+def test_the_supervisor_is_killed_while_a_rank_warms_up(tmp_path: Path) -> None:
+    """The rank reads only afterwards where that one wanted it to meet others. A follower that is stopped holds it."""
+    with (
+        Cluster(tmp_path / "run", *OPTIONS, "--data-parallel-size", "2") as cluster,
+        contextlib.closing(PageDirectory(cluster.runtime_dir)) as pages,
+    ):
+        old = cluster.health()["ranks"][1]["pids"]
+        cluster.kill(1)
+        core, follower = cluster.wait_for(
+            lambda: [pid for pid in cluster.health()["ranks"][1]["pids"] if pid not in old], 60
+        )
+        os.kill(follower, signal.SIGSTOP)
+        cluster.wait_for(lambda: (core, Phase.COMPILING) in [(page.pid, page.phase) for page in pages.read()[0]], 60)
+        os.kill(cluster.supervisor_pid, signal.SIGKILL)
+        cluster.wait_for(lambda: cluster.events("supervisor_replaced"), 30)
+        os.kill(follower, signal.SIGCONT)
+        cluster.wait_for(lambda: whole(cluster), 90)
+        assert [event["reason"] for event in cluster.events("rank_excluded")[1:]] == []
+        assert cluster.pid(1) == core

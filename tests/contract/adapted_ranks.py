@@ -22,8 +22,8 @@ from safetensors.torch import save_file
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.rank import adapters
 from elastic_daemon.rank.adapter_layers import Layers, Size
-from elastic_daemon.rank.core import connect_store
 from elastic_daemon.rank.experts import loading
+from elastic_daemon.rank.groups.store_client import connect_store
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests.adapters import PREFIX
 from tests.contract.family_ranks import Fork, checkpoint

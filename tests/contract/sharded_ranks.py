@@ -36,9 +36,9 @@ from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.placement import initial
-from elastic_daemon.rank.core import connect_store
 from elastic_daemon.rank.cpu_rotary import rotate_all_heads
 from elastic_daemon.rank.groups.host_group import peer_fault
+from elastic_daemon.rank.groups.store_client import connect_store
 from elastic_daemon.rank.heartbeat import NoPage
 from elastic_daemon.rank.worker import executor_worker
 from elastic_daemon.settings.settings import BUNDLED_MODEL

@@ -26,6 +26,11 @@ def run_leavable(work: Callable[[], T], is_void: Callable[[], bool], name: str) 
     """
     if is_void():
         raise PeerLost("void before it began")
+    return outcome_of(begin(work, name), is_void)
+
+
+def begin(work: Callable[[], T], name: str) -> Future[T]:
+    """In a thread of this name, which the end of the process does not wait for."""
 
     def run(outcome: Future[T]) -> None:
         try:
@@ -37,6 +42,11 @@ def run_leavable(work: Callable[[], T], is_void: Callable[[], bool], name: str) 
 
     outcome: Future[T] = Future()
     threading.Thread(target=run, args=(outcome,), name=name, daemon=True).start()
+    return outcome
+
+
+def outcome_of(outcome: Future[T], is_void: Callable[[], bool]) -> T:
+    """Raises as `run_leavable` does."""
     try:
         while True:
             try:
