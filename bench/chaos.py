@@ -80,6 +80,9 @@ class Chaos(Report):
         found += self.examples[:5]
         return [*found, f"do the same again with --seed {self.seed}"] if found else []
 
+    def needs_log(self) -> bool:
+        return bool(self.wrong())
+
     def tables(self) -> list[Table | str]:
         tables: list[Table | str] = []
         for title, counts in (("requests", vars(self.accounts)), ("faults", self.faults)):
@@ -192,6 +195,9 @@ def parser() -> argparse.ArgumentParser:
         metavar="JSON",
         help="vLLM's --speculative-config; requests are then those for which nothing is drawn at random",
     )
+    parser.add_argument(
+        "--tensor-parallel-size", type=positive, default=1, metavar="T", help="processes of each rank (%(default)s)"
+    )
     return parser
 
 
@@ -202,7 +208,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     name = f"{chaos.minutes:g} minutes with seed {seed}"
     kinds = [kind for kind in KINDS if kind.suits_drafts] if options.drafting else KINDS
     drafting = ("--speculative-config", options.drafting) if options.drafting else ()
-    flags = (*WATCHDOG, *SERVE_FLAGS, *BALANCING, *drafting)
+    flags = (
+        *WATCHDOG,
+        *SERVE_FLAGS,
+        *BALANCING,
+        *drafting,
+        "--tensor-parallel-size",
+        str(options.tensor_parallel_size),
+    )
     return conduct(
         chaos, live(chaos, name, RANKS, partial(disturb, chaos, options.clients, kinds), flags), options.json
     )

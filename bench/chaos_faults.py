@@ -9,7 +9,7 @@ import random
 import resource
 import signal
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
@@ -18,7 +18,7 @@ from bench.command import say
 from bench.footprint import descendants
 from bench.soak_noise import burn, stall
 from bench.supervisor_restart import supervisor_of
-from elastic_daemon.cli.drill.daemon import Daemon, victims_of
+from elastic_daemon.cli.drill.daemon import Daemon, Victim
 from elastic_daemon.errors import ConfigError, DaemonUnreachable
 from watchdog.simulator import Simulator
 
@@ -78,7 +78,7 @@ class Faults:
             Fault.KILL: lambda rows: self._signal(rows[:1], signal.SIGKILL),
             Fault.KILL_TWO: lambda rows: self._signal(rows[:2], signal.SIGKILL),
             Fault.HANG: lambda rows: self._signal(rows[:1], signal.SIGSTOP),
-            Fault.STALL: lambda rows: stall(rows[0]["pids"][0]),
+            Fault.STALL: lambda rows: stall(self._one_of(rows[0]["pids"])),
             Fault.BURN: lambda _: burn(self.drawn.uniform(2, 5)),
             Fault.GPU: lambda rows: self._lose_gpu(rows[0]),
             Fault.SCALE: lambda _: self._scale(),
@@ -90,7 +90,7 @@ class Faults:
             fault = self.drawn.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
             with contextlib.suppress(DaemonUnreachable, ConfigError):  # the latter: the rank has gone meanwhile
                 health = await self.daemon.health()
-                rows = [row for row in health["ranks"] if row["state"] in ("active", "suspect")]
+                rows = [row for row in health["ranks"] if row["state"] in ("active", "suspect") and row["pids"]]
                 away = self.ranks - len(rows)
                 self.drawn.shuffle(rows)
                 struck = STRUCK.get(fault, 0)
@@ -103,18 +103,22 @@ class Faults:
         return time.monotonic() < self.excused.get(rank, 0.0)
 
     async def _signal(self, rows: list[dict[str, Any]], number: signal.Signals) -> None:
-        ranks = [row["rank"] for row in rows]
-        with victims_of(await self.daemon.health(), ranks) as victims:
-            for victim in victims:
+        for row in rows:
+            with contextlib.closing(Victim(row["rank"], [self._one_of(row["pids"])])) as victim:
                 self.excused[victim.rank] = time.monotonic() + EXCUSED_S
                 victim.send(number)
 
+    def _one_of(self, parts: Sequence[Any]) -> Any:
+        """Of the processes or GPUs of a rank."""
+        return self.drawn.choice(parts) if len(parts) > 1 else parts[0]
+
     async def _lose_gpu(self, row: dict[str, Any]) -> None:
         self.excused[row["rank"]] = time.monotonic() + EXCUSED_S
+        gpu = self._one_of(row["gpus"])
         with Simulator.open(self.daemon.control.runtime_dir) as simulator:
-            simulator.lose(row["gpu"])
+            simulator.lose(gpu)
             await asyncio.sleep(self.drawn.uniform(*REPLACED_S))
-            simulator.replace(row["gpu"])
+            simulator.replace(gpu)
 
     async def _scale(self) -> None:
         """One fewer, and back."""

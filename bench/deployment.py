@@ -54,7 +54,7 @@ async def live(
             async with own_daemon(ranks, display, options) as daemon:
                 daemon.keep_log = True
                 await body(daemon)
-                daemon.keep_log = bool(report.problems or report.outcome.wrong())
+                daemon.keep_log = report.needs_log()
     except ERRORS as error:
         report.problems.append(f"{name}: {type(error).__name__}: {error}")
         say(f"  {report.problems[-1]}")

@@ -84,6 +84,10 @@ class Report:
         """Why it has failed. Bars are printed, and count only where a benchmark says so: machines differ."""
         return [*self.problems, *self.outcome.wrong()]
 
+    def needs_log(self) -> bool:
+        """Whether a daemon has done anything wrong so far."""
+        return bool(self.problems or self.outcome.wrong())
+
     def bars(self) -> Iterable[Bar]:
         return ()
 
