@@ -70,10 +70,11 @@ def test_names(tmp_path: Path) -> None:
         configured("--lora-modules", f"a={path}")
 
 
-def test_not_with_drafts() -> None:
+def test_with_drafts() -> None:
     drafts = json.dumps({"method": "ngram", "num_speculative_tokens": 2})
-    with pytest.raises(ConfigError, match="--speculative-config with --enable-lora is not supported"):
-        configured("--enable-lora", "--speculative-config", drafts)
+    config = configured("--enable-lora", "--speculative-config", drafts).config
+    assert config.lora_config is not None
+    assert config.speculative_config.method == "ngram"
 
 
 def test_float32_on_a_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
