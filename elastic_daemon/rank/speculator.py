@@ -10,7 +10,6 @@ from vllm.config import CUDAGraphMode, VllmConfig
 from vllm.v1.worker.gpu.spec_decode.eagle import utils as heads
 from vllm.v1.worker.gpu.spec_decode.eagle.speculator import EagleSpeculator
 from vllm.v1.worker.gpu.spec_decode.mtp.speculator import MTPSpeculator
-from vllm.v1.worker.gpu.spec_decode.multi_module_mtp.speculator import MultiModuleMTPSpeculator
 from vllm.v1.worker.gpu.spec_decode.speculator import DraftModelSpeculator
 from vllm.v1.worker.gpu.spec_decode.standalone_ar.speculator import StandaloneARSpeculator
 
@@ -18,7 +17,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.changed import changed
 from elastic_daemon.vllm_compat.speculation import LoadDrafting, drafting_config
 
-KNOWN = (EagleSpeculator, MTPSpeculator, MultiModuleMTPSpeculator, StandaloneARSpeculator)
+KNOWN = (EagleSpeculator, MTPSpeculator, StandaloneARSpeculator)
 """They load their models where `_load_by` expects it."""
 
 
