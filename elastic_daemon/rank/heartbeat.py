@@ -99,11 +99,16 @@ def open_page(
 
 
 def get_beating(source: queue.Queue[T] | queue.SimpleQueue[T], beat: Callable[[], None]) -> T:
-    """The next item of a queue, however long it takes; `beat` is called meanwhile."""
+    """The next item of a queue, however long it takes; `beat` is called meanwhile.
+
+    Also for each item: they may come for seconds without a pause, as while an idle rank copies experts to host memory.
+    """
     while True:
         try:
             return source.get(timeout=BEAT_S)
         except queue.Empty:
+            continue
+        finally:
             beat()
 
 

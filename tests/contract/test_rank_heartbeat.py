@@ -85,7 +85,16 @@ def test_other_ways_to_read_the_queue_are_as_ever() -> None:
     with pytest.raises(queue.Empty):
         source.get(timeout=0.01)
     source.put(1)
-    assert source.get() == 1
+    assert source.get_nowait() == 1
+
+
+def test_an_idle_loop_that_is_woken_without_a_pause_beats():
+    """As for each few experts that it copies to host memory, of thousands."""
+    beats = []
+    source = BeatingQueue(lambda: beats.append(None))
+    for number in range(3):
+        source.put(number)
+        assert (source.get(), len(beats)) == (number, number + 1)
 
 
 def scheduled(tokens: dict[str, int], new: int = 0, drafts: dict[str, list[int]] | None = None) -> SchedulerOutput:
