@@ -18,6 +18,7 @@ from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.groups import epoch_groups as groups
 from elastic_daemon.rank.groups.host_group import HostGroup
 from elastic_daemon.rank.groups.mesh import TOKEN_BYTES, Mesh
+from elastic_daemon.rank.groups.sharded import ShardedCommunicator
 from elastic_daemon.rank.heartbeat import NoPage
 from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
 from tests.contract.group_ranks import MEETING_TIMEOUT_S, RankProcess, Ranks, all_do, build, checked, running
@@ -323,6 +324,25 @@ def test_expert_ids_that_a_broken_gather_has_left_are_ids_of_experts(monkeypatch
     group.experts = 4
     assert group.device_communicator.dispatch(*tensors)[2].tolist() == [[3, 3], [groups.NO_EXPERT, 3]] * 2
     assert ids.tolist() == [[3, 1 << 30], [-7, 4]], "those of its own tokens stay for the router"
+
+
+def test_ids_are_bounded_too_where_each_process_of_a_rank_has_all_its_tokens(monkeypatch):
+    monkeypatch.setattr(groups, "get_forward_context", lambda: SimpleNamespace(dp_metadata=None))
+    own = groups.EpochGroups(*(groups.EpochGroup(name, 0, 2, torch.device("cpu")) for name in ("dp", "ep", "eplb")))
+    own.bound_ids(4)
+    tensors = (torch.randn((1, HIDDEN)), torch.rand((1, TOP_K)), torch.tensor([[1, 1 << 30]], dtype=torch.int32))
+    with own.rehearsal(0, 2):
+        assert ShardedCommunicator(own.ep, own.dp).dispatch(*tensors)[2].tolist() == [[1, 3]] * 2
+
+
+def test_tensors_that_are_gathered_side_by_side_are_whole_and_aligned():
+    group = groups.EpochGroup("ep", 0, 3, torch.device("cpu"))
+    group.bind(*[groups.RehearsalProcessGroup(3, 0)] * 2)
+    tensors = [torch.randn((5, 7)).bfloat16(), torch.rand((3, 5)).t(), torch.arange(5)]
+    gathered = group.device_communicator._gather_alike(tensors)
+    for found, own in zip(gathered, tensors, strict=True):
+        assert torch.equal(found, torch.cat([own] * 3))
+        assert (found.data_ptr() - gathered[0].data_ptr()) % groups.ALIGNMENT == 0
 
 
 def test_a_group_of_one_keeps_its_tokens(ranks: Ranks) -> None:

@@ -61,6 +61,9 @@ class PlannedProcessGroup:
 NO_EXPERT = -1
 """What vLLM has for expert id where a batch is only padded; kernels pass over it."""
 
+ALIGNMENT = 512
+"""Bytes, of tensors that share an allocation: kernels expect what torch's allocator gives."""
+
 
 @dataclass(frozen=True)
 class RehearsalProcessGroup(PlannedProcessGroup):
@@ -78,6 +81,11 @@ class RehearsalProcessGroup(PlannedProcessGroup):
 
     def _allgather_base(self, output: torch.Tensor, tensor: torch.Tensor) -> Done:
         output.view(self.members, *tensor.shape).copy_(tensor.expand(self.members, *tensor.shape))
+        return Done()
+
+    def allgather_each(self, outputs: Sequence[torch.Tensor], tensors: Sequence[torch.Tensor]) -> Done:
+        for output, tensor in zip(outputs, tensors, strict=True):
+            self._allgather_base(output, tensor)
         return Done()
 
     def alltoall_base(
@@ -132,6 +140,8 @@ class EpochCommunicator:
         rows = max(counts)
         if rows == 0:
             return list(tensors)  # on every rank alike: nobody waits for a collective
+        if tensors[0].is_cuda and min(counts) == rows:
+            return self._gather_alike(tensors)
         flat = [t.reshape(t.shape[0], math.prod(t.shape[1:])).contiguous().view(torch.uint8) for t in tensors]
         widths = [t.shape[1] for t in flat]
         packed = flat[0].new_zeros((rows, sum(widths)))
@@ -150,15 +160,28 @@ class EpochCommunicator:
             start += width
         return outputs
 
-    def reduce_scatterv(self, tensor: torch.Tensor, counts: list[int]) -> torch.Tensor:
-        """Sum [total rows, width] over ranks; returns this rank's rows."""
+    def _gather_alike(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Where all ranks have as many rows, as in each CUDA graph: two kernels, and nothing is packed or unpacked."""
+        sizes = [self.world_size * tensor.nbytes for tensor in tensors]
+        rooms = [size + -size % ALIGNMENT for size in sizes]
+        memory = tensors[0].new_zeros(sum(rooms), dtype=torch.uint8)  # what is left if it is aborted
+        parts = [room[:size] for room, size in zip(memory.split_with_sizes(rooms), sizes, strict=True)]
+        self._group.device_group.allgather_each(parts, [_bytes(tensor.contiguous()) for tensor in tensors]).wait()
+        return [part.view(t.dtype).view(-1, *t.shape[1:]) for part, t in zip(parts, tensors, strict=True)]
+
+    def reduce_scatterv(
+        self, tensor: torch.Tensor, counts: list[int], into: torch.Tensor | None = None
+    ) -> torch.Tensor:
+        """Sum [total rows, width] over ranks; returns this rank's rows. `into`: memory that it may use for them."""
         if not any(counts):
             return tensor
         if self._group.by_host is not None:
             return self._group.by_host.reduce(self._group.device_group, tensor, counts)
         own = counts[self._group.rank_in_group]
         if tensor.is_cuda and len(set(counts)) == 1:  # one kernel, where the other way takes three
-            summed = tensor.new_zeros((own, tensor.shape[1]))  # or NaN of old memory might be sampled after an abort
+            if into is None or into.dtype != tensor.dtype or not into.is_contiguous():
+                into = tensor.new_empty((own, tensor.shape[1]))
+            summed = into.zero_()  # or NaN of old memory might be sampled after an abort
             self._group.device_group._reduce_scatter_base(summed, tensor.contiguous()).wait()
             return summed
         received = tensor.new_zeros((self.world_size * own, tensor.shape[1]))  # or NaN of old memory might be sampled
@@ -184,18 +207,21 @@ class EpochCommunicator:
         head = tuple(tensors[:3])
         return head if extra_tensors is None else (*head, tensors[3:])
 
-    def combine(self, hidden_states: torch.Tensor, is_sequence_parallel: bool = False) -> torch.Tensor:
+    def combine(
+        self, hidden_states: torch.Tensor, is_sequence_parallel: bool = False, into: torch.Tensor | None = None
+    ) -> torch.Tensor:
         """Bring each token's partial expert outputs back to its rank and add them."""
         partial = partial_sums.take(hidden_states)
         if self.world_size > 1:
             counts = self._token_counts(hidden_states.shape[0] // self.world_size)
-            partial = self.reduce_scatterv(partial, counts)
+            partial = self.reduce_scatterv(partial, counts, into)
         return partial.to(hidden_states.dtype)
 
     def combine_into_output(
         self, hidden_states: torch.Tensor, output: torch.Tensor, is_sequence_parallel: bool = False
     ) -> torch.Tensor:
-        return output.copy_(self.combine(hidden_states, is_sequence_parallel))
+        combined = self.combine(hidden_states, is_sequence_parallel, output)
+        return output if combined is output else output.copy_(combined)
 
     def allocate_combine_input(self, *args: Any, **kwargs: Any) -> torch.Tensor | None:
         return None
@@ -360,6 +386,10 @@ class EpochGroups:
         self.current = connections
         for member in (self.dp, self.ep, self.eplb):
             member.bind(connections.host, connections.device)
+
+    def bound_ids(self, experts: int) -> None:
+        """All ranks have so many physical experts. Where they have several processes, either group may dispatch."""
+        self.dp.experts = self.ep.experts = experts
 
     def locate(self, hosts: Sequence[int]) -> None:
         """Where the ranks of the group that is bound now are; empty: all on one host."""

@@ -225,6 +225,18 @@ class NcclProcessGroup:
     def _allgather_base(self, output: torch.Tensor, tensor: torch.Tensor) -> NcclWork:
         return self._start("_allgather_base", output, tensor, _on_this_stream(AllgatherOptions()))
 
+    def allgather_each(self, outputs: Sequence[torch.Tensor], tensors: Sequence[torch.Tensor]) -> NcclWork:
+        """In one kernel of NCCL, which counts as one collective."""
+
+        def gather() -> None:
+            options = _on_this_stream(AllgatherOptions())
+            self._group._group_start()
+            for output, tensor in zip(outputs, tensors, strict=True):
+                self._group._allgather_base(output, tensor, options)
+            self._group._group_end()
+
+        return self._counted(Collective.DISPATCH, gather)
+
     def alltoall_base(
         self, output: torch.Tensor, tensor: torch.Tensor, output_splits: list[int], input_splits: list[int]
     ) -> NcclWork:
@@ -236,12 +248,14 @@ class NcclProcessGroup:
         return self._start("_reduce_scatter_base", output, tensor, _on_this_stream(ReduceScatterOptions()))
 
     def _start(self, name: str, *arguments: Any) -> NcclWork:
-        kind = KINDS[name]
+        return self._counted(KINDS[name], lambda: getattr(self._group, name)(*arguments))
+
+    def _counted(self, kind: Collective, start: Callable[[], Any]) -> NcclWork:
         with self._abort.in_use():
             if self._count is not None:
                 self._count.enter(kind)
             try:
-                work = getattr(self._group, name)(*arguments)
+                work = start()
             except RuntimeError as error:
                 self._leave_nccl_group()
                 raise PeerLost(str(error)) from error

@@ -122,10 +122,12 @@ class ShardedCommunicator(EpochCommunicator):
         found: tuple[Any, ...] = self._ranks.device_communicator.dispatch(*tensors)
         return found
 
-    def combine(self, hidden_states: torch.Tensor, is_sequence_parallel: bool = False) -> torch.Tensor:
+    def combine(
+        self, hidden_states: torch.Tensor, is_sequence_parallel: bool = False, into: torch.Tensor | None = None
+    ) -> torch.Tensor:
         if is_sequence_parallel:
-            return super().combine(hidden_states, is_sequence_parallel)
-        combined: torch.Tensor = self._ranks.device_communicator.combine(hidden_states)
+            return super().combine(hidden_states, is_sequence_parallel, into)
+        combined: torch.Tensor = self._ranks.device_communicator.combine(hidden_states, into=into)
         return combined
 
 
