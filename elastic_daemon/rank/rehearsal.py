@@ -1,8 +1,8 @@
 """Which steps a rank rehearses while it starts, so that no kernel is compiled for the first time after a death.
 
 Kernels of the expert layers are chosen and compiled by how many tokens a group brings together, by how many expert
-slots it has, and by whether numbers that follow from these are multiples of 16. A group that has lost a rank differs in
-all of them, and its first step is the one that clients wait for.
+slots it had at the start (`experts/kernel_view.py`), and by whether numbers that follow from these are multiples of 16.
+A group that has lost a rank has other numbers of tokens, and its first step is the one that clients wait for.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ def group_sizes(members: int, fewest: int) -> tuple[int, ...]:
 
 def step_tokens(members: int, most: int, experts: int, chosen: int) -> tuple[int, ...]:
     """Tokens of all `members` ranks together, `most` of each at most, on both sides of each of TOKENS, and between two
-    of these with each alignment, of any steps and of those that are graphs. `experts`: slots of the group; `chosen`:
-    experts of a token."""
+    of these with each alignment, of any steps and of those that are graphs. `experts`: slots that kernels know of;
+    `chosen`: experts of a token."""
     found, last = {members * each for each in FEW}, 0
     for total in TOKENS:
         steps = range(last + 1, total + 1)

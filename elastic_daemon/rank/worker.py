@@ -32,6 +32,7 @@ from elastic_daemon.placement import IntArray, Placement, SlotLoad, initial
 from elastic_daemon.rank.adapters import RankAdapters, leave_unadapted
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
+from elastic_daemon.rank.experts.kernel_view import KernelView, Place
 from elastic_daemon.rank.experts.loading import load_drafting, load_elastic
 from elastic_daemon.rank.experts.moe_layers import resize
 from elastic_daemon.rank.experts.proof import prove_step
@@ -168,7 +169,7 @@ class ElasticWorker:
         else:
             shard = Shard(plan.shard, plan.shards)
             self.groups = ShardedGroups.install_shard(plan.position, len(plan.members), shard, device)
-        self.groups.ep.experts = plan.slots * len(plan.members)
+        self.groups.bound_ids(plan.slots * len(plan.members))
 
     def rehearse(self) -> None:
         """Run the model alone for this group and those after a loss or two. Experts stay where they are, so that what
@@ -185,7 +186,7 @@ class ElasticWorker:
             position = min(plan.position, members - 1)
             with self.groups.rehearsal(position, members):
                 self.adopt_group(initial(experts, layers, range(members), plan.slots))
-                for tokens in step_tokens(members, most, members * plan.slots, chosen):
+                for tokens in step_tokens(members, most, len(plan.members) * plan.slots, chosen):
                     own = math.ceil(tokens / members)
                     with self.groups.rehearsal(position, members, missing=own * members - tokens):
                         runner._dummy_run(own, skip_eplb=True)
@@ -321,13 +322,16 @@ class ElasticWorker:
             )
             config.hidden_dim = runner.moe_config.hidden_dim
             config.intermediate_size_per_partition = runner.moe_config.intermediate_size_per_partition
+            view = KernelView.of(runner.routed_experts) if self.parallel_config.enable_eplb else None
             runner._set_moe_config(config)
+            if view is not None:
+                view.follow(Place.of(runner.routed_experts))
             _let_dispatch(runner, config)
             maps = runner.routed_experts.expert_map_manager
             if maps._expert_map is None:  # a group of one has none, and vLLM's update wants one to start from
                 maps._expert_map = torch.empty(0, dtype=torch.int32, device=self.model_runner.device)
         resize(moe, physical, placement.slots_per_rank // rank_plan(self.vllm_config).shards)
-        self.groups.ep.experts = physical
+        self.groups.bound_ids(physical)
 
     def _moe_parallel_config(self, sequence_parts: int) -> FusedMoEParallelConfig:
         return FusedMoEParallelConfig.make(

@@ -22,7 +22,7 @@ def test_a_rank_steps_as_in_smaller_groups_and_is_as_before(tmp_path: Path) -> N
     expected = [
         [members, tokens, members * found["slots"]]
         for members in (4, 3, 2)
-        for tokens in step_tokens(members, 256, members * found["slots"], CHOSEN)
+        for tokens in step_tokens(members, 256, 4 * found["slots"], CHOSEN)
     ]
     assert found["steps"] == expected
     assert found["unchanged"]
@@ -40,12 +40,12 @@ def test_no_step_after_a_loss_needs_a_kernel_for_the_first_time(
     rehearsed = {
         kernel
         for size in sizes
-        for tokens in step_tokens(size, TOKENS[-1], size * slots, chosen)
-        for kernel in kernels(tokens, size * slots, chosen, quantized)
+        for tokens in step_tokens(size, TOKENS[-1], members * slots, chosen)
+        for kernel in kernels(tokens, members * slots, chosen, quantized)
     }
     for size in sizes[1:]:
         for tokens in range(size, TOKENS[-1] + 1):
-            needed = set(kernels(tokens, size * slots, chosen, quantized))
+            needed = set(kernels(tokens, members * slots, chosen, quantized))
             assert needed <= rehearsed, f"{size} ranks with {tokens} tokens in all"
 
 

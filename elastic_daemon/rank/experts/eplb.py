@@ -127,8 +127,10 @@ class ElasticEplbState(EplbState):
         """Slots of the rank at dense `position` have been filled. The table says so at once: the regroup that they
         were filled for may still fail, and the next plan starts from what is really there."""
         (state,) = self.model_states.values()
+        table = state.physical_to_logical_map.cpu()  # on a device each entry would be a call of its own
         for content in contents:
-            state.physical_to_logical_map[content.layer, position * slots + content.slot] = content.expert
+            table[content.layer, position * slots + content.slot] = content.expert
+        state.physical_to_logical_map.copy_(table)
 
     def layers_unlike(self, table: IntArray) -> tuple[int, ...]:
         """Layers in which ranks hold anything else than in `table` [layers, N * S]. The same answer on all ranks.

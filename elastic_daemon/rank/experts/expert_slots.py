@@ -108,6 +108,7 @@ def _scratch_layer(layer: RoutedExperts, slots: int) -> RoutedExperts:
     shared = {name: p for name, p in layer._parameters.items() if p is None or p.data_ptr() not in own}
     scratch = copy.copy(layer)
     scratch.__dict__ = {**layer.__dict__, "_parameters": shared, "_buffers": dict(layer._buffers), "_modules": {}}
+    scratch._buffers["_expert_map"] = None  # it is of the layer's slots, and some kernels hold it against these
     config = replace(layer.moe_config, num_local_experts=slots)
     config.hidden_dim = layer.hidden_size
     config.intermediate_size_per_partition = layer.intermediate_size_per_partition
@@ -147,6 +148,8 @@ class ExpertSlots:
         self._runners: list[MoERunner] = []
         self._layers: list[RoutedExperts] = []
         self._homes: list[LayerHome] = []
+        # Threads of a recovery ask twice for each expert, and hold the GIL meanwhile.
+        self._weights = functools.cache(lambda layer: _per_slot(self._layers[layer]))
 
     def add(
         self,
@@ -223,10 +226,7 @@ class ExpertSlots:
 
     def holds(self, content: SlotContent, weights: Mapping[str, torch.Tensor]) -> bool:
         """Whether a slot has exactly these weights, in host memory."""
-        held = self.snapshot(content.layer, content.slot)
-        return held.keys() == weights.keys() and all(
-            torch.equal(as_bytes(held[name]), as_bytes(weights[name])) for name in held
-        )
+        return _equal(self.snapshot(content.layer, content.slot), weights)
 
     def kind(self, layer: int) -> tuple[object, ...]:
         """The same for layers that treat their experts alike."""
@@ -234,7 +234,7 @@ class ExpertSlots:
         return type(self._layers[layer].quant_method), type(self._homes[layer].model), *weights
 
     def _row(self, layer: int, slot: int) -> dict[str, torch.Tensor]:
-        return {name: weights[slot] for name, weights in _per_slot(self._layers[layer]).items()}
+        return _row_of(self._weights(layer), slot)
 
     def digests(self) -> list[list[str]]:
         """One digest per layer and slot over all weights of the expert in it, in kernel layout."""
@@ -243,11 +243,11 @@ class ExpertSlots:
     def wrong_slots(self, column: IntArray) -> list[SlotContent]:
         """Slots whose bytes differ from a fresh load of the expert that `column` [layers, S] says they hold."""
         wrong = []
-        held = self.digests()
         for index in range(len(self._layers)):
             contents = [SlotContent(index, slot, int(e)) for slot, e in enumerate(column[index]) if e >= 0]
             rows, canonical = self._fresh(index, contents)
-            wrong += [c for c in contents if held[index][c.slot] != _digest(canonical, rows[c.expert])]
+            held = _per_slot(self._layers[index])
+            wrong += [c for c in contents if not _equal(_row_of(held, c.slot), _row_of(canonical, rows[c.expert]))]
         return wrong
 
     def _fresh(self, index: int, contents: Iterable[SlotContent]) -> tuple[dict[int, int], dict[str, torch.Tensor]]:
@@ -285,6 +285,15 @@ def _per_slot(layer: RoutedExperts) -> dict[str, torch.Tensor]:
     """
     moved = {weights.data_ptr() for weights in layer.get_expert_weights()}
     return {name: p.data for name, p in layer.named_parameters() if p.numel() and p.data_ptr() in moved}
+
+
+def _row_of(weights: Mapping[str, torch.Tensor], row: int) -> dict[str, torch.Tensor]:
+    return {name: rows[row] for name, rows in weights.items()}
+
+
+def _equal(one: Mapping[str, torch.Tensor], other: Mapping[str, torch.Tensor]) -> bool:
+    """Byte for byte, on the device that has both."""
+    return one.keys() == other.keys() and all(torch.equal(as_bytes(one[name]), as_bytes(other[name])) for name in one)
 
 
 def _digest(weights: Mapping[str, torch.Tensor], row: int) -> str:

@@ -4,7 +4,8 @@ A model that a device lacks a kernel for is built all the same. The first reques
 
 A recovery moves experts by three ways: from a peer, from a copy in host memory, from the checkpoint. All are right only
 if everything that makes an expert lies in its slot, and if each way brings all of it. So one expert of each kind of
-layer is taken through them, and has to compute elsewhere what it computed in its place.
+layer is taken through them, and has to compute elsewhere what it computed in its place. It has to do so, too, when
+its rank has another place in the group, as after the loss of a rank before it.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from __future__ import annotations
 import time
 import traceback
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import structlog
@@ -24,6 +25,7 @@ from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.placement import IntArray
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
+from elastic_daemon.rank.experts.kernel_view import KernelView, Place
 
 log = structlog.get_logger(__name__)
 
@@ -76,6 +78,8 @@ def prove(config: VllmConfig, held: Held) -> None:
             if kind not in proven:
                 proven[kind] = index
                 _prove_layer(held, index, layer)
+                if config.parallel_config.elastic_ep_max_dp_size > 1:
+                    _prove_other_place(held, layer)
     log.info("experts_proven", layers=list(proven.values()), seconds=round(time.monotonic() - started, 3))
 
 
@@ -105,13 +109,31 @@ def _prove_layer(held: Held, index: int, layer: RoutedExperts) -> None:
         slots.fill(place, before[1])
 
 
+def _prove_other_place(held: Held, layer: RoutedExperts) -> None:
+    view, place = KernelView.of(layer), Place.of(layer)
+    computed = _output(held, layer, 0)
+    view.follow(place.neighbour)
+    try:
+        own, foreign = _output(replace(held, first=place.neighbour.first), layer, 0), _output(held, layer, 0)
+    finally:
+        view.follow(place)
+    if not _same(own, computed) or foreign.any():
+        kernel = type(layer.quant_method.moe_kernel.fused_experts).__name__
+        raise ConfigError(
+            f"{layer.layer_name}: its kernel ({kernel}) would compute the wrong experts after a change of the group; "
+            "choose another one with --moe-backend"
+        )
+
+
 def _output(held: Held, layer: RoutedExperts, slot: int) -> torch.Tensor:
     """What the expert in a slot makes of some tokens, always the same."""
     device = next(layer.parameters()).device
     random = torch.Generator().manual_seed(0)  # of its own: others may rely on the state of the common one
     hidden = torch.randn(TOKENS, layer.hidden_size, generator=random).to(device, layer.moe_config.in_dtype)
-    ids = torch.full((TOKENS, layer.top_k), held.first + slot, device=device, dtype=torch.int32)
-    weights = torch.full((TOKENS, layer.top_k), 1 / layer.top_k, device=device)
+    # Some kernels drop an expert that a token names twice. So it names others beside this one, without a weight.
+    chosen = list(dict.fromkeys([held.first + slot, *range(layer.top_k)]))[: layer.top_k]
+    ids = torch.tensor([chosen] * TOKENS, device=device, dtype=torch.int32)
+    weights = (ids == chosen[0]).float()
     result = layer.forward_modular(hidden, weights, ids)
     assert isinstance(result, torch.Tensor)
     return result.float().clone()

@@ -52,6 +52,20 @@ EXPERTS = (
         ("self", "input", "output", "topk_ids", "expert_map"),
     ),
     ReliedOn(
+        f"{_MOE}.modular_kernel.FusedMoEKernelModularImpl._fused_experts",
+        "wrapped in each layer, and called by keywords: all that a kernel hears of its group in a step",
+        (
+            *("self", "in_dtype", "a1q", "a1q_scale", "w1", "w2", "topk_weights", "topk_ids", "activation"),
+            *("global_num_experts", "local_num_experts", "expert_map", "apply_router_weight_on_input"),
+            *("expert_tokens_meta", "output_alias"),
+        ),
+    ),
+    ReliedOn(
+        "vllm.v1.worker.workspace.WorkspaceManager",
+        "has the scratch memory of kernels, which is replaced when the group grows",
+        attributes=("_current_workspaces", "is_locked"),
+    ),
+    ReliedOn(
         f"{_MOE}.all2all_utils.maybe_make_prepare_finalize",
         "makes the dispatch of a rank that began alone",
         (

@@ -1,0 +1,90 @@
+"""An expert kernel never learns that its group has changed.
+
+Many kernels note which physical experts are theirs when they are made, and pass over vLLM's map: FlashInfer's all do.
+Others size their scratch memory by the group, or are compiled and tuned for it. After a loss a rank has another place
+in a smaller group, and such a kernel would compute the tokens of a neighbour's experts with its own weights.
+
+So a kernel stays in the group that it was made for, and the ids of experts are translated for it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import Any
+
+import torch
+from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
+
+from elastic_daemon.rank.groups.epoch_groups import NO_EXPERT
+
+
+@dataclass(frozen=True)
+class Place:
+    """The `slots` of a process have the ids from `first` on, among the `physical` experts of its group."""
+
+    first: int
+    slots: int
+    physical: int
+
+    @classmethod
+    def of(cls, layer: RoutedExperts) -> Place:
+        config = layer.moe_config
+        return cls(config.ep_rank * config.num_local_experts, config.num_local_experts, config.num_experts)
+
+    @property
+    def own(self) -> slice:
+        return slice(self.first, self.first + self.slots)
+
+    @property
+    def neighbour(self) -> Place:
+        """The next place. A group of one gets a second member for it."""
+        physical = max(self.physical, 2 * self.slots)
+        return replace(self, first=self.own.stop % physical, physical=physical)
+
+
+@dataclass(frozen=True)
+class _Translation:
+    """`ids`: what a kernel is told for each id of the group; the last is for NO_EXPERT. `slots`: of each of these."""
+
+    ids: torch.Tensor
+    slots: torch.Tensor
+
+
+@lru_cache(maxsize=4)  # all layers ask for the same, while clients wait
+def _translation(made: Place, now: Place, device: torch.device) -> _Translation:
+    # Experts of others are not NO_EXPERT, for which some kernels leave their output undefined.
+    ids = torch.full((now.physical + 1,), made.neighbour.first, dtype=torch.int32)
+    ids[now.own] = torch.arange(made.own.start, made.own.stop)
+    ids[NO_EXPERT] = NO_EXPERT
+    slots = torch.full((made.neighbour.physical,), NO_EXPERT, dtype=torch.int32)
+    slots[made.own] = torch.arange(made.slots)
+    return _Translation(ids.to(device), slots.to(device))
+
+
+class KernelView:
+    """Stands between the dispatch of a layer and its kernel."""
+
+    def __init__(self, layer: RoutedExperts) -> None:
+        self._compute = layer.quant_method.moe_kernel.impl._fused_experts
+        self._made = Place.of(layer)
+        self._device = next(layer.parameters()).device
+        self._translation: _Translation | None = None
+
+    @classmethod
+    def of(cls, layer: RoutedExperts) -> KernelView:
+        """The first call has to find the layer in the group that it was made for."""
+        kernel = layer.quant_method.moe_kernel.impl
+        if not isinstance(kernel._fused_experts, cls):
+            kernel._fused_experts = cls(layer)
+        return kernel._fused_experts
+
+    def follow(self, place: Place) -> None:
+        """Tokens come with the ids of a group in which this process has `place`."""
+        self._translation = None if place == self._made else _translation(self._made, place, self._device)
+
+    def __call__(self, *, topk_ids: torch.Tensor, **given: Any) -> Any:
+        if (translation := self._translation) is not None:
+            topk_ids = translation.ids[topk_ids].to(topk_ids.dtype)
+            given.update(global_num_experts=len(translation.slots), expert_map=translation.slots)
+        return self._compute(topk_ids=topk_ids, **given)

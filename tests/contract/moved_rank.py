@@ -1,0 +1,84 @@
+"""A rank takes each place of groups of all sizes: `python -m ... SCRATCH_DIR MEMBERS KERNEL [FLAG ...]`.
+
+It is made as the last of MEMBERS. KERNEL is `vllm` for the one that vLLM chooses, or one of `STAND_INS`, for CPUs.
+
+Prints one JSON object: the `kernel`, why the rank was `refused`, and the places, as [position, members], in which an id
+gave anything but what the expert in its slot computes, or zero for that of another rank (`wrong`).
+"""
+
+import json
+import sys
+
+import torch
+from vllm.config import set_current_vllm_config
+from vllm.forward_context import set_forward_context
+from vllm.platforms import current_platform
+from vllm.v1.engine.core import EngineCore
+
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.placement import initial
+from elastic_daemon.rank.experts.proof import Held, _output, _same, prove
+from elastic_daemon.rank.worker import executor_worker
+from elastic_daemon.settings.settings import BUNDLED_MODEL
+from elastic_daemon.vllm_compat.configure import configure, for_rank
+from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
+
+MOST_RANKS, MOST_TOKENS = 4, 256
+FLAGS = (
+    *("--model", str(BUNDLED_MODEL), "--max-model-len", "64", "--max-num-seqs", "4"),
+    *("--max-num-batched-tokens", str(MOST_TOKENS), "--kv-cache-memory-bytes", str(16 << 20)),
+    *("--gpu-memory-utilization", "0.05"),  # others may use the GPU
+)
+STAND_INS = {
+    "noting": lambda slot, slots: slot.where((slot >= 0) & (slot < slots), -1),  # as FlashInfer's kernels do
+    "greedy": lambda slot, slots: slot % slots,  # takes each expert for one of its own
+}
+
+
+def pass_over_map(experts, slot_of):
+    """Have a kernel go by the place that it was made for."""
+    apply, slots = experts.apply, experts.moe_config.num_local_experts
+    own_map = slot_of(torch.arange(MOST_RANKS * slots) - experts.moe_config.ep_rank * slots, slots)
+    experts.apply = lambda **given: apply(**{**given, "expert_map": own_map})
+
+
+def outputs(worker, held, members):
+    """Of each physical id. In a rehearsal all members seem to compute the same."""
+    config, layer = worker.vllm_config, held.layers[0]
+    with set_current_vllm_config(config), set_forward_context(None, config), torch.inference_mode():
+        return [_output(held, layer, one - held.first) / members for one in range(members * layer.local_num_experts)]
+
+
+def main(scratch, made_for, kernel, *flags):
+    made_for, device = int(made_for), current_platform.device_type
+    deployment = configure([*FLAGS, *flags], made_for, made_for - 1, device, max_ranks=MOST_RANKS, experimental=True)
+    plan = RankPlan(made_for - 1, tuple(range(made_for)), deployment.slots, scratch)
+    worker = executor_worker(EngineCore(for_rank(deployment.config, plan), LocalExecutor, False).model_executor)
+    layers = [layer.routed_experts for layer in worker.model_runner._moe_model.moe_layers]
+    experts = layers[0].quant_method.moe_kernel.fused_experts
+    if kernel in STAND_INS:
+        pass_over_map(experts, STAND_INS[kernel])
+    held = Held(layers, worker.model_runner.expert_slots, worker.column(), plan.position * plan.slots)
+    found = {"kernel": type(experts).__name__, "refused": None, "wrong": []}
+    with worker.rehearsal():
+        try:
+            prove(worker.vllm_config, held)
+        except ConfigError as error:
+            found["refused"] = str(error)
+        own = outputs(worker, held, made_for)[held.first :]
+    assert all(output.any() for output in own)
+    for members in (1, 2, MOST_RANKS):  # sums over as many are exact
+        if device == "cuda":
+            worker._workspace.make_room(members)
+        for position in range(members):
+            with worker.groups.rehearsal(position, members):
+                worker.adopt_group(initial(deployment.experts, len(layers), range(members), plan.slots))
+                expected = [output * (member == position) for member in range(members) for output in own]
+                if not all(map(_same, outputs(worker, held, members), expected)):
+                    found["wrong"].append([position, members])
+                worker.model_runner._dummy_run(MOST_TOKENS, skip_eplb=True)
+    print(json.dumps(found))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,24 @@
+"""An expert kernel computes the right experts wherever its rank is, also one that notes its place when it is made."""
+
+import pytest
+
+from tests import nursery
+
+pytestmark = pytest.mark.contract
+
+
+def moved(scratch, members, kernel):
+    return nursery.answer("tests.contract.moved_rank", str(scratch), str(members), kernel, timeout_s=180)
+
+
+@pytest.mark.parametrize("kernel", ["vllm", "noting"])
+@pytest.mark.parametrize("members", [1, 2])
+def test_a_kernel_is_right_in_each_place_of_smaller_and_larger_groups(tmp_path, members, kernel):
+    found = moved(tmp_path, members, kernel)
+    assert (found["refused"], found["wrong"]) == (None, [])
+
+
+def test_a_kernel_that_would_be_wrong_is_refused(tmp_path):
+    found = moved(tmp_path, 1, "greedy")
+    assert found["wrong"]
+    assert "would compute the wrong experts" in found["refused"]
