@@ -8,7 +8,11 @@ from typing import Any
 
 import torch
 from torch.distributed import Store
+from vllm.model_executor.warmup.kernel_warmup import flashinfer_autotune
+from vllm.platforms import current_platform
+from vllm.utils.flashinfer import flashinfer_get_hybrid_num_tokens_buckets, has_flashinfer
 from vllm.v1.worker.gpu_worker import Worker
+from vllm.v1.worker.workspace import current_workspace_manager
 
 from elastic_daemon.rank.experts import exact_sums
 from elastic_daemon.rank.finite_blocks import FiniteBlocks
@@ -18,11 +22,14 @@ from elastic_daemon.rank.groups.sharded import ShardedConnections, ShardedGroups
 from elastic_daemon.rank.heartbeat import Page
 from elastic_daemon.rank.leading import LeadingWorker
 from elastic_daemon.rank.worker import ElasticModelRunner, ElasticWorker, alone
+from elastic_daemon.rank.workspace import Workspace
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
 
 PREPARED_S = 5.0
 """How long the memory of the group that prepares NCCL is waited for. It took 0.5 s."""
+HOPPER = 90
+"""The compute capability from which vLLM has FlashInfer tune its kernels."""
 
 
 class ElasticGPUWorker(ElasticWorker, Worker):
@@ -67,13 +74,29 @@ class ElasticGPUWorker(ElasticWorker, Worker):
             self.model_runner.clear_blocks_by(cleaner)
 
     def compile_or_warm_up_model(self) -> Any:
+        self._tune()
         self.rehearse()  # before vLLM captures graphs and begins to complain of kernels that are compiled
         with ElasticWorker.rehearsal(self):
-            return super().compile_or_warm_up_model()
+            times = super().compile_or_warm_up_model()
+        self._workspace = Workspace(current_workspace_manager(), len(rank_plan(self.vllm_config).members))
+        return times
+
+    def _tune(self) -> None:
+        """Have FlashInfer choose its kernels, earlier than vLLM would, and run each. Where it finds its choices in its
+        cache, it compiles one only when a step needs it, which takes seconds."""
+        wanted = self.vllm_config.kernel_config.enable_flashinfer_autotune is not False
+        if not (wanted and current_platform.has_device_capability(HOPPER) and has_flashinfer()):
+            return
+        members, most = len(rank_plan(self.vllm_config).members), self.scheduler_config.max_num_batched_tokens
+        with ElasticWorker.rehearsal(self):
+            flashinfer_autotune(self.model_runner)
+            for tokens in flashinfer_get_hybrid_num_tokens_buckets(members * most):
+                self.model_runner._dummy_run(max(1, tokens // members), skip_eplb=True)
 
     def connect(
         self, store: Store, prefix: str, position: int, members: int, is_void: Callable[[], bool], page: Page
     ) -> EpochConnections:
+        self._workspace.make_room(members)
         count = self.counters.count() if self.counters is not None else None
         if not isinstance(self.groups, ShardedGroups):
             return NcclGroup(store, prefix, position, members, self.device, is_void, page, count)

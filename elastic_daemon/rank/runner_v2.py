@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from vllm.v1.sample.ops.topk_topp_sampler import register_top_k_top_p_warmups
 from vllm.v1.worker.gpu.model_runner import GPUModelRunner
 from vllm.v1.worker.gpu.spec_decode.speculator import DraftModelSpeculator
 
@@ -21,6 +22,8 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
     def load_model(self, load_dummy_weights: bool = False, *_: Any, **__: Any) -> None:
         with self.jit_warmup_registry.activate():
             model = self.load_elastic_model()
+            if self.parallel_config.enable_eplb and self.device.type == "cuda":
+                register_top_k_top_p_warmups()  # they are compiled by the size of the batch, which a loss changes
         if self._drafts_by_model:
             make_elastic(self.speculator, self.vllm_config, self._load_drafting)
         with changed(self.parallel_config, enable_eplb=False):  # ours takes the place of vLLM's

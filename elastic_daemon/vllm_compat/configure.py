@@ -16,6 +16,7 @@ from typing import Any
 
 import structlog
 import torch
+from vllm import envs
 from vllm.config import VllmConfig
 from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.platforms import current_platform
@@ -318,7 +319,14 @@ def _make_elastic(config: VllmConfig, ranks: int, max_ranks: int, redundant: int
     parallel.all2all_backend = "allgather_reducescatter"
     parallel.disable_nccl_for_dp_synchronization = True  # what hosts agree on stays off the device
     parallel.worker_cls = WORKERS[device]
-    config.kernel_config.enable_flashinfer_autotune = False  # it tunes by timing, alone: never the same on two ranks
+    if envs.VLLM_BATCH_INVARIANT and config.kernel_config.enable_flashinfer_autotune:
+        config.kernel_config.enable_flashinfer_autotune = False
+        log.info(
+            "flag_replaced",
+            flag="--enable-flashinfer-autotune",
+            instead="--no-enable-flashinfer-autotune",
+            reason="each rank would choose kernels by its own timing, and VLLM_BATCH_INVARIANT asks for equal sums",
+        )
     parallel.distributed_executor_backend = LocalExecutor
     kind = "ElasticAsyncScheduler" if config.scheduler_config.async_scheduling else "ElasticScheduler"
     config.scheduler_config.scheduler_cls = f"elastic_daemon.rank.scheduler.{kind}"
