@@ -98,7 +98,7 @@ class _OnDemand(CudaGraphManager):
         self._all_able: bool | None = None
 
     def capture(self, create_forward_fn: Any, *arguments: Any, **options: Any) -> None:
-        """Called while the rank starts, alone: a step is tried once, and not kept."""
+        """Called while the rank starts, alone: steps of all sizes warm up, and one is captured as a trial."""
         if self._max_full_descs_to_capture is not None:  # vLLM measures what graphs will take
             super().capture(create_forward_fn, *arguments, **options)
             return
@@ -111,12 +111,12 @@ class _OnDemand(CudaGraphManager):
         if not whole:
             return
         self._prepare = create_forward_fn
-        before = []
+        ending = whole
         if self.all_end:
             self._keep_pool()
-            # The first one to run gets memory for its output that all others share. Pieces may be larger than steps.
-            before = [max((step for steps in own.values() for step in steps), key=lambda step: step.num_tokens)]
-        self.able = self._captured(whole[0], *before)
+            ending = [step for steps in own.values() for step in steps]
+        # The first one to run gets memory for its output that all others share. Pieces may be larger than steps.
+        self.able = self._captured(whole[0], *sorted(ending, key=lambda step: -step.num_tokens))
         self.forget()
 
     def ready(self) -> bool:
@@ -135,7 +135,8 @@ class _OnDemand(CudaGraphManager):
         All ranks come to the same."""
         whole = wanted.cg_mode == CUDAGraphMode.FULL
         ends = whole or (self.all_end and wanted.cg_mode == CUDAGraphMode.PIECEWISE)
-        way = self._schedule.next(ends and self.ready() and self._group() is not None, wanted in self._collectives)
+        able = ends and self.ready() and self._group() is not None
+        way = self._schedule.next(wanted, able, wanted in self._collectives)
         self._next = None
         if not ends:
             return wanted
@@ -181,11 +182,11 @@ class _OnDemand(CudaGraphManager):
         return captured
 
     def _captured(self, wanted: BatchExecutionDescriptor, *before: BatchExecutionDescriptor) -> bool:
-        """Whether there is a graph for such a step now. Runs it once first, and steps as `before`. Raises PeerLost."""
+        """Whether there is a graph for such a step now. Runs steps as `before` first. Raises PeerLost."""
         started, group = time.monotonic(), self._group()
         alone: contextlib.AbstractContextManager[list[int]] = contextlib.nullcontext([])
         try:
-            for step in (*before, wanted):
+            for step in before:
                 VLLM.prepared(self._prepare, step, warmup=True)(CUDAGraphMode.NONE)
             with group.capturing() if group is not None else alone as collectives:
                 if wanted.cg_mode == CUDAGraphMode.FULL:
@@ -198,7 +199,11 @@ class _OnDemand(CudaGraphManager):
         except RuntimeError as error:
             log.warning("step_not_captured", tokens=wanted.num_tokens, error=str(error).splitlines()[0][:300])
             return False
-        log.info("step_captured", tokens=wanted.num_tokens, seconds=round(time.monotonic() - started, 3))
+        seconds = round(time.monotonic() - started, 3)
+        if group is None:
+            log.info("steps_warmed_up", sizes=len(before), seconds=seconds)
+        else:
+            log.info("step_captured", tokens=wanted.num_tokens, graphs=wanted.cg_mode.name, seconds=seconds)
         return True
 
     @contextlib.contextmanager
@@ -213,10 +218,10 @@ class _OnDemand(CudaGraphManager):
 
     def _capture_whole(self, forward: Callable[[CUDAGraphMode], None]) -> torch.cuda.CUDAGraph:
         graph = torch.cuda.CUDAGraph()
-        with self._aside():
+        with self._aside(), _garbage_left():
             graph.capture_begin(pool=self.pool, capture_error_mode=OTHER_THREADS_GO_ON)
             try:
-                forward(CUDAGraphMode.NONE)
+                forward(VLLM.whole_step_mode)
                 get_offloader().join_after_forward()
             finally:
                 graph.capture_end()

@@ -5,12 +5,13 @@ All ranks of a group count the same steps, and so decide alike without a word.
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Hashable
 from enum import Enum, auto
 
-FIRST_CAPTURE = 32
-"""Steps of an epoch before the first capture: after a fault clients get tokens first."""
-BETWEEN_CAPTURES = 4
-"""Steps from one capture to the next: each makes clients wait for tens of milliseconds."""
+SEEN = 1
+"""So many steps of a size run without a graph, and an epoch's first: after a fault clients get a token first, and many
+a size comes once. They are also the warm-up that a capture needs with this group."""
 PIECES_EVERY = 2048
 """Of so many steps two run without a graph that holds collectives: `device_times` measures one between them, up to the
 next. These two take as long as twenty others."""
@@ -28,16 +29,14 @@ class StepSchedule:
 
     def __init__(self) -> None:
         self._steps = 0
-        self._next_capture = FIRST_CAPTURE
+        self._seen: Counter[Hashable] = Counter()
 
-    def next(self, whole: bool, captured: bool) -> Way:
-        """How the next step is to run. `whole`: it could be a graph; `captured`: there is one for it."""
+    def next(self, size: Hashable, whole: bool, captured: bool) -> Way:
+        """How the next step is to run. `whole`: it could be a graph; `captured`: there is one for this `size`."""
         self._steps += 1
         if not whole or self._steps % PIECES_EVERY < 2:
             return Way.PIECES
         if captured:
             return Way.REPLAY
-        if self._steps < self._next_capture:
-            return Way.PIECES
-        self._next_capture = self._steps + BETWEEN_CAPTURES
-        return Way.CAPTURE
+        self._seen[size] += 1
+        return Way.CAPTURE if self._seen[size] > SEEN else Way.PIECES

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import vllm
 from vllm.compilation.breakable_cudagraph import is_breakable_cudagraph_enabled
-from vllm.config import CompilationConfig, VllmConfig
+from vllm.config import CompilationConfig, CUDAGraphMode, VllmConfig
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.engine import EngineCoreRequest
 from vllm.v1.request import Request
@@ -33,6 +33,8 @@ class Vllm032:
     has_runner_v1 = True
     compiles_each_grammar_by_its_own_library = False
     """Else by the one that the first request of all asked for."""
+    whole_step_mode = CUDAGraphMode.NONE
+    """What a model is told while a whole step is captured. Sparse attention takes shortcuts in other steps."""
 
     def __init__(self) -> None:
         found = importlib.import_module(self.flags)
@@ -94,6 +96,7 @@ class Vllm035(Vllm032):
     flags = "vllm.entrypoints.common.cli_args"
     has_runner_v1 = False
     compiles_each_grammar_by_its_own_library = True
+    whole_step_mode = CUDAGraphMode.FULL
 
     def settle_memory(self, args: Namespace) -> None:
         # By default it would take what is free after the warm-up, but for half a gigabyte.

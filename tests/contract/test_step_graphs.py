@@ -19,12 +19,14 @@ from vllm.v1.worker.gpu.cudagraph_utils import BatchExecutionDescriptor
 from elastic_daemon.rank import step_graphs
 from elastic_daemon.rank.groups.sharded import Shard, ShardedConnections
 from elastic_daemon.rank.step_graphs import StepGraphs
-from elastic_daemon.rank.step_schedule import FIRST_CAPTURE
+from elastic_daemon.rank.step_schedule import SEEN
 from elastic_daemon.vllm_compat.by_version import VLLM
 
 pytestmark = pytest.mark.contract
 
 FULL, PIECEWISE, NONE = CUDAGraphMode.FULL, CUDAGraphMode.PIECEWISE, CUDAGraphMode.NONE
+FIRST_CAPTURE = SEEN + 2
+"""The step of an epoch that is captured first, where all are of one size."""
 CONFIG = SimpleNamespace(
     scheduler_config=SimpleNamespace(max_num_seqs=8),
     parallel_config=SimpleNamespace(tensor_parallel_size=1),
@@ -145,7 +147,7 @@ def serve(graphs: StepGraphs, wanted: BatchExecutionDescriptor, steps: int) -> l
 def test_a_rank_tries_a_whole_step_as_it_starts_and_keeps_none(graphs: StepGraphs) -> None:
     assert graphs.able
     ran = graphs.ran  # type: ignore[attr-defined]
-    assert [each for each in ran if each[0] == FULL][-2:] == [(FULL, NONE), (FULL, NONE)]
+    assert [each for each in ran if each[0] == FULL][-2:] == [(FULL, NONE), (FULL, VLLM.whole_step_mode)]
     assert ((PIECEWISE, PIECEWISE) in ran) != graphs.all_end, "graphs of pieces outlive groups, or end with them"
     assert not graphs.graphs
 
@@ -160,7 +162,7 @@ def test_the_largest_step_runs_first_whose_output_has_room_for_all(graphs: StepG
         return lambda mode: ran.append(wanted)
 
     step_graphs._OnDemand.capture(graphs, prepare)
-    assert ran == [large, DECODE, DECODE]
+    assert (ran[0], set(ran[1:3]), ran[3:]) == (large, {DECODE, MIXED}, [DECODE])
 
 
 def test_a_group_serves_and_then_captures_and_replays(graphs: StepGraphs, group: Group) -> None:
