@@ -54,6 +54,7 @@ Strike = Callable[[Life, Deployment, int], Awaitable[dict[str, Any]]]
 async def disturbed(life: Life, findings: Findings) -> AsyncIterator[Deployment]:
     """Under load; then all streams are judged, and all experts looked at."""
     before, loads = await life.expert_bytes(), len(life.logged_events("experts_loaded"))
+    moves, captures = len(life.logged_events("experts_respread")), len(life.logged_events("step_captured"))
     async with life.under_load() as (deployment, judged):
         try:
             yield deployment
@@ -64,9 +65,14 @@ async def disturbed(life: Life, findings: Findings) -> AsyncIterator[Deployment]
         "streams": judged.counts(),
         # With another supervisor they are counted anew.
         "bytes of experts by source": {name: max(0, now - before.get(name, 0)) for name, now in taken_in.items()},
-        "GB/s of a rank by source": speeds(life.logged_events("experts_loaded")[loads:]),
+        "GB/s of a rank by source": speeds(
+            life.logged_events("experts_loaded")[loads:], life.logged_events("experts_respread")[moves:]
+        ),
         "changes": judged.told(),
     }
+    if shares := [trial["share"] for trial in findings.trials if trial.get("share") is not None]:
+        findings.figures["least share of the speed while a rank loads"] = round(min(shares), 2)
+    findings.spread_of("capture", [one["seconds"] for one in life.logged_events("step_captured")[captures:]])
     findings.problems += [
         *map(str, judged.changes[:3]),
         *(judged.examples[:3] if judged.lost or judged.refused else []),
@@ -79,8 +85,9 @@ async def disturbed(life: Life, findings: Findings) -> AsyncIterator[Deployment]
     ]
 
 
-def speeds(loads: Sequence[Mapping[str, Any]]) -> dict[str, list[float]]:
-    """Of each load of experts in a recovery, slowest first."""
+def speeds(loads: Sequence[Mapping[str, Any]], moves: Sequence[Mapping[str, Any]]) -> dict[str, list[float]]:
+    """Of each load of experts in a recovery, and each move between steps, slowest first."""
+    loads = [*loads, *({"gb_per_s": {"peer": move["gb_per_s"]}} for move in moves if move["bytes"])]
     sources = sorted({source for load in loads for source in load["gb_per_s"]})
     return {name: sorted(load["gb_per_s"][name] for load in loads if name in load["gb_per_s"]) for name in sources}
 

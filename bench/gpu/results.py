@@ -39,6 +39,10 @@ class Findings:
         for trial in self.trials:
             if (value := trial.get(f"{name}_s")) is not None:
                 values += value if isinstance(value, Sequence) else [value]
+        return self.spread_of(name, values)
+
+    def spread_of(self, name: str, values: Sequence[float]) -> float | None:
+        """The same for any seconds."""
         if not values:
             return None
         self.figures[f"{name} ms"] = {"p50": ms(percentile(values, 0.5)), "max": ms(max(values)), "n": len(values)}

@@ -1,0 +1,115 @@
+"""What the paths can do by which experts reach a GPU, to hold the figures of `bench.gpu_drill` against.
+
+Bytes alone move, unchecked and in no layout. Files are read by all processors into pinned memory, from which the device
+takes them meanwhile: those of a checkpoint, and others in memory, as copies of experts are. Two peers exchange theirs
+over NCCL, with a GPU each if there are two. The best pass counts, so that a checkpoint is in the page cache.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.distributed import FileStore
+
+from bench import members
+from bench.command import make_parser, write_json
+from bench.gpu.life import GPU_ENVIRONMENT
+from elastic_daemon.host.launcher import CHILD_ENVIRONMENT
+
+PIECE, PIECES = 8 << 20, 256
+EXCHANGED = 256 << 20
+PASSES = 3
+PEERS_S = 120.0
+
+
+def gb_per_s(size: int, move: Callable[[], object]) -> float:
+    taken = []
+    for _ in range(PASSES):
+        torch.cuda.synchronize()
+        started = time.perf_counter()
+        move()
+        torch.cuda.synchronize()
+        taken.append(time.perf_counter() - started)
+    return round(size / min(taken) / 1e9, 1)
+
+
+def from_pinned() -> float:
+    pinned = torch.zeros(EXCHANGED, dtype=torch.uint8, pin_memory=True)
+    return gb_per_s(EXCHANGED, lambda: pinned.cuda(non_blocking=True))
+
+
+def from_files(paths: Sequence[Path]) -> float:
+    pieces = [(path, number * PIECE) for path in paths for number in range(path.stat().st_size // PIECE)][:PIECES]
+    lanes = len(os.sched_getaffinity(0))
+    pinned = torch.zeros((lanes, PIECE), dtype=torch.uint8, pin_memory=True)
+    there, streams = pinned.cuda(), [torch.cuda.Stream() for _ in range(lanes)]
+
+    def bring(lane: int) -> None:
+        with torch.cuda.stream(streams[lane]):
+            for path, offset in pieces[lane::lanes]:
+                with path.open("rb", buffering=0) as file:
+                    os.preadv(file.fileno(), [memoryview(pinned[lane].numpy())], offset)
+                there[lane].copy_(pinned[lane], non_blocking=True)
+
+    with ThreadPoolExecutor(lanes) as threads:
+        return gb_per_s(len(pieces) * PIECE, lambda: list(threads.map(bring, range(lanes))))
+
+
+def be_peer(orders: Connection, _: Any, store: str, position: int) -> None:
+    from elastic_daemon.rank.groups.nccl import NcclProcessGroup  # builds of torch for CPUs have no NCCL
+
+    device = torch.device("cuda", position % torch.cuda.device_count())
+    torch.cuda.set_device(device)
+    group = NcclProcessGroup(FileStore(store), position, 2, device)
+    sent, received = torch.zeros((2, EXCHANGED), dtype=torch.uint8, device=device)
+    splits = [EXCHANGED * (member != position) for member in range(2)]
+    orders.send(gb_per_s(EXCHANGED, lambda: group.alltoall_base(received, sent, splits, splits).wait()))
+    orders.recv()  # the other one may still need this one
+
+
+def from_peer(store: Path) -> float:
+    for name, value in {**CHILD_ENVIRONMENT, **GPU_ENVIRONMENT}.items():
+        os.environ.setdefault(name, value)
+    peers = [members.start(be_peer, str(store), position) for position in range(2)]
+    try:
+        return min(float(peer.said(PEERS_S)) for peer in peers)
+    finally:
+        for peer in peers:
+            peer.kill()
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = make_parser("gpu.paths", __doc__)
+    parser.add_argument("model", type=Path, metavar="DIR", help="a checkpoint of some gigabytes")
+    chosen = parser.parse_args(arguments)
+    if not (checkpoint := [path for path in chosen.model.glob("*.safetensors") if path.stat().st_size >= PIECE]):
+        parser.error(f"{chosen.model} has no safetensors file of {PIECE >> 20} MiB or more")
+    if not torch.cuda.is_available():
+        parser.error("torch finds no GPU")
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        copies = [Path(directory, str(number)) for number in range(PIECES)]
+        for path in copies:
+            path.write_bytes(bytes(PIECE))
+        speeds = {
+            "pinned memory": from_pinned(),
+            "host": from_files(copies),
+            "checkpoint": from_files(checkpoint),
+            "peer": from_peer(Path(directory, "store")),
+        }
+    for source, speed in speeds.items():
+        print(f"{source:14} {speed:7.1f} GB/s")
+    write_json(chosen.json, {"gb_per_s": speeds})
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
