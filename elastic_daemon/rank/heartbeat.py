@@ -34,6 +34,8 @@ class Page(Protocol):
 
     granularity: Granularity
 
+    @property
+    def phase(self) -> Phase: ...
     def begin_epoch(self, epoch: int, phase: Phase = Phase.IDLE) -> None: ...
     def set_phase(self, phase: Phase) -> None: ...
     def beat(self) -> None: ...
@@ -50,6 +52,7 @@ class NoPage:
     """For a rank that nobody watches."""
 
     granularity = Granularity.COLLECTIVE
+    phase = Phase.IDLE
 
     def begin_epoch(self, epoch: int, phase: Phase = Phase.IDLE) -> None:
         pass

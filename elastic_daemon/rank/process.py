@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import faulthandler
 import os
-import signal
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, replace
@@ -21,6 +19,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ControlClosed, ElasticError
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.host.lifeline import hold
+from elastic_daemon.rank.compilers import Compilers, show_stacks_on_request
 from elastic_daemon.rank.core import ElasticEngineCore
 from elastic_daemon.rank.device_errors import one_line, speaks_against_device
 from elastic_daemon.rank.failure import Failure
@@ -43,7 +42,7 @@ KILLED_WITHIN_S = 5.0
 """After a rank has said that it cannot go on. If nobody kills it, it ends by itself."""
 
 READING_S = 5.0
-"""Between two words that weights are being read."""
+"""Between two words that a start gets on."""
 
 
 def device_of(config: VllmConfig) -> torch.device:
@@ -64,7 +63,7 @@ def hold_lifeline(directory: Path, name: str) -> str | None:
 
 def run_rank(config: VllmConfig, order: ForkRank) -> None:
     """Be the rank of `order` until the process ends. Called in a fresh fork of the zygote."""
-    faulthandler.register(signal.SIGUSR1)  # the supervisor asks for the stacks of a rank before it gives it up
+    show_stacks_on_request()
     configure_logging(order.log_level)  # a reload may have changed it since the zygote's start
     identity = rank, incarnation = order.rank, order.incarnation
     bind_process(rank=rank)
@@ -95,7 +94,14 @@ class StartingCore(ElasticEngineCore):
     def _initialize_kv_caches(self, vllm_config: VllmConfig) -> Any:
         """What comes first once the weights have been read."""
         self._control.send(p.RankLoaded(*self._identity))
+        self._compilers = Compilers(self._page, self.plan.on_read)
+        self._compilers.watch(serves=False)
         return super()._initialize_kv_caches(vllm_config)
+
+    def prove_model(self) -> None:
+        """What comes last before it is ready."""
+        super().prove_model()
+        self._compilers.watch(serves=True)
 
 
 def _make_core(
@@ -128,7 +134,7 @@ def _make_core(
 
 
 def _telling_progress(control: ControlClient, identity: p.Identity) -> Callable[[], None]:
-    """Say now and then that the weights are being read. A function: vLLM copies its configuration, and so this."""
+    """Say now and then that the start gets on. A function: vLLM copies its configuration, and so this."""
     said = time.monotonic()
 
     def on_read() -> None:

@@ -115,6 +115,10 @@ class HeartbeatWriter:
         self._end_update()
         self._mark = now
 
+    @property
+    def phase(self) -> Phase:
+        return Phase(self._words[PHASE])
+
     def set_phase(self, phase: Phase) -> None:
         """The main thread goes over to something else. Also a beat."""
         words = self._words

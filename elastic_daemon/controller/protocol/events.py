@@ -16,7 +16,7 @@ from elastic_daemon.placement import Placement
 
 @dataclass(frozen=True)
 class RankReading:
-    """It reads its weights, and has got on with it lately. Said every five seconds at the most."""
+    """It reads its weights or compiles kernels, and has got on lately. Said every five seconds at the most."""
 
     rank: int
     incarnation: int

@@ -1,0 +1,84 @@
+"""A rank says when it compiles a kernel, so that nobody takes it for one that hangs.
+
+No rehearsal covers all kernels: a request may need one on a single rank, whose peers then wait for seconds.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import functools
+import pkgutil
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable
+from typing import Any
+
+import structlog
+
+from elastic_daemon.rank.heartbeat import Page
+from watchdog.heartbeat.layout import Phase
+
+log = structlog.get_logger(__name__)
+
+ENTRIES = (
+    ("triton.runtime.jit:JITFunction", "_do_compile"),
+    ("cutlass.base_dsl.compiler:CompileCallable", "_compile"),
+    ("flashinfer.jit.core:JitSpec", "build_and_load"),
+    ("torch._dynamo.convert_frame:", "_compile"),
+)
+"""What each compiler calls only for code that this process does not have yet."""
+
+NOTICED_S = 0.1
+"""What takes less came from a cache."""
+
+
+def show_stacks_on_request() -> None:
+    """The supervisor asks for them before it gives a rank up. Triton's LLVM takes the signal when it compiles."""
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # or one that comes between the next two lines would end the rank
+    faulthandler.unregister(signal.SIGUSR1)
+    faulthandler.register(signal.SIGUSR1)
+
+
+class Compilers:
+    """Those of this process. `on_progress`: called after each kernel that is compiled before the rank serves."""
+
+    def __init__(self, page: Page, on_progress: Callable[[], None]) -> None:
+        self._page = page
+        self._on_progress = on_progress
+        self._unwatched = set(ENTRIES)
+        self._serves = False
+
+    def watch(self, *, serves: bool) -> None:
+        """All that are imported by now."""
+        self._serves = serves
+        show_stacks_on_request()
+        for path, name in [entry for entry in self._unwatched if entry[0].partition(":")[0] in sys.modules]:
+            self._unwatched.remove((path, name))
+            compiler = path.partition(".")[0]
+            try:
+                owner = pkgutil.resolve_name(path)
+                setattr(owner, name, self._announced(compiler, getattr(owner, name)))
+            except AttributeError as error:  # another version than that of the lock
+                log.warning("compiler_not_watched", compiler=compiler, error=str(error))
+
+    def _announced(self, compiler: str, work: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(work)
+        def announced(*arguments: Any, **options: Any) -> Any:
+            if threading.current_thread() is not threading.main_thread():  # the page has one writer
+                return work(*arguments, **options)
+            before, started = self._page.phase, time.monotonic()
+            self._page.set_phase(Phase.COMPILING)
+            try:
+                compiled = work(*arguments, **options)
+            finally:
+                self._page.set_phase(before)
+                show_stacks_on_request()
+            if not self._serves:
+                self._on_progress()
+            elif (seconds := time.monotonic() - started) >= NOTICED_S and before is not Phase.COMPILING:
+                log.warning("compiled_while_serving", compiler=compiler, seconds=round(seconds, 2))
+            return compiled
+
+        return announced
