@@ -326,7 +326,7 @@ class Controller:
         if ranks := due(Wait.QUIESCE, now):
             self.planned.on_quiesce_overdue(ranks)
         if ranks := due(Wait.FENCE, now):
-            why = f"not parked {policy.fence_timeout_s:g} s after it was fenced"
+            why = f"not parked {self.group.fence_timeout_s:g} s after it was fenced"
             self.group.lose(dict.fromkeys(ranks, why), kill=True)
         if ranks := due(Wait.REGROUP, now):
             # One hung rank keeps all others waiting: silence alone does not say which is at fault. The next fence

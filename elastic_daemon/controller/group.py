@@ -181,6 +181,11 @@ class Group:
             core.deadlines.arm(Wait.QUIESCE, core.now + core.policy.quiesce_timeout_s, row.rank)
             core.emit(p.Quiesce(row.rank, core.epoch))
 
+    @property
+    def fence_timeout_s(self) -> float:
+        policy = self._core.policy
+        return policy.fence_timeout_s + policy.fence_layer_s * (self._experts.layers or 0)
+
     def new_epoch(self, hold: bool = True) -> None:
         """Void the current epoch and fence every member in the next. The world stops here.
 
@@ -198,7 +203,7 @@ class Group:
         epoch = core.ranks.next_epoch()
         core.publish()
         for row in core.ranks.members:
-            parks = max(core.now, self.loading.get(row.rank, core.now)) + core.policy.fence_timeout_s
+            parks = max(core.now, self.loading.get(row.rank, core.now)) + self.fence_timeout_s
             at = promised.get(row.rank, parks)
             core.deadlines.arm(Wait.FENCE, at, row.rank)
             core.emit(p.Fence(row.rank, epoch))

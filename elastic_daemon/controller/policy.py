@@ -36,6 +36,7 @@ class Policy:
     fault_grace_s: float = 0.5  # a fault is often the first sign of a death: how long to wait for the second
     quiesce_timeout_s: float = 1.0
     fence_timeout_s: float = 3.0
+    fence_layer_s: float = 0.0  # more for each expert layer, whose collectives a device may have queued
     regroup_timeout_s: float = 3.0
     load_timeout_s: float = 2.0  # for each expert that a rank loads first, for which it cannot be interrupted
     max_regroup_failures: int = 5  # in a row, with the same members

@@ -16,6 +16,8 @@ from elastic_daemon.wire.zygote_messages import Configure, Judged
 
 REGROUP_TIMEOUT_S = {Device.CPU: 3.0, Device.CUDA: 15.0}
 """NCCL connects in a third of a second when it is warm, and in seconds when ranks share a GPU and have just started."""
+FENCE_LAYER_S = {Device.CPU: 0.0, Device.CUDA: 0.06}
+"""Each kernel of NCCL that is queued takes up to 7 ms to see an abort. A layer has up to four, in each of two steps."""
 
 
 @dataclass(frozen=True)
@@ -77,6 +79,7 @@ def configuration(judged: Judged, settings: Settings, target: int) -> Configured
         max_ranks=settings.most_ranks,
         experts=judged.experts,
         slots=judged.slots,
+        fence_layer_s=FENCE_LAYER_S[settings.device],
         regroup_timeout_s=REGROUP_TIMEOUT_S[settings.device],
         # A rank that is always alone reads the checkpoint when it starts again, and has nobody to regroup with.
         host_copies=settings.stores_experts and settings.most_ranks > 1,

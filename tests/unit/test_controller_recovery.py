@@ -92,6 +92,15 @@ def test_a_member_that_does_not_park_is_killed_and_not_waited_for() -> None:
     assert shell.exited(2) == [], "known to be gone"
 
 
+def test_a_model_of_more_layers_has_longer_to_park():
+    shell = Shell(replace(POLICY, fence_layer_s=0.5)).serve()
+    shell.exited(1)
+    shell.fenced(0, 3)
+    limit_s = 3.0 + 0.5 * shell.first_placement().layers
+    assert of(p.KillRank, shell.tick()) == [p.KillRank(2, 3, f"not parked {limit_s:g} s after it was fenced")]
+    assert shell.now == limit_s
+
+
 def test_nobody_is_late_while_the_supervisor_stands_still() -> None:
     """It may not even have sent the fences. Who stays silent afterwards still gets 3 s in all."""
     shell = Shell().serve()
