@@ -36,6 +36,7 @@ class Slots(ExpertSlots):
     """Real slots, of layers that have nothing but parameters. "From the checkpoint" they get the expert's number."""
 
     def __init__(self, column: Any) -> None:
+        super().__init__()
         self._layers: Any = [Layer() for _ in column]
         for layer, row in zip(self._layers, column, strict=True):
             layer.w = torch.nn.Parameter(torch.tensor(row).float()[:, None].expand(-1, 8).contiguous())

@@ -18,6 +18,8 @@ from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
 
 LANES = 12
 """At most: each keeps a core busy, and memory is busy with these."""
+FEWEST_LANES = 4
+"""However many ranks there are: not all are on this host, and not all load."""
 PINNED_BYTES = 512 << 20
 """For all lanes of a rank, and for one at least."""
 
@@ -47,8 +49,10 @@ class _Lane:
 class Staging:
     """Belongs to a rank on a GPU for as long as it lives: to pin memory takes longer than to fill it."""
 
-    def __init__(self, expert_bytes: int, device: torch.device) -> None:
-        lanes = min(LANES, len(os.sched_getaffinity(0)), max(1, PINNED_BYTES // (2 * expert_bytes)))
+    def __init__(self, expert_bytes: int, device: torch.device, processes: int) -> None:
+        """`processes`: of all ranks. They load at once, and more lanes than cores slow all of them down."""
+        cores = len(os.sched_getaffinity(0))
+        lanes = min(LANES, cores, max(FEWEST_LANES, cores // processes), max(1, PINNED_BYTES // (2 * expert_bytes)))
         pinned = torch.empty((lanes, 2, expert_bytes), dtype=torch.uint8, pin_memory=True)
         self._lanes = [_Lane(pieces, device) for pieces in pinned]
         self._device = device

@@ -10,6 +10,7 @@ from functools import cache
 
 import structlog
 import torch
+from vllm.distributed.parallel_state import get_ep_group
 
 from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.host.expert_copies import HostCopies
@@ -90,7 +91,7 @@ def _load_copies(
 @cache
 def staging(slots: ExpertSlots) -> Staging:
     """Made once for a rank on a GPU."""
-    return Staging(slots.expert_bytes, slots.device)
+    return Staging(slots.expert_bytes, slots.device, get_ep_group().world_size)
 
 
 def prepare(slots: ExpertSlots) -> None:
