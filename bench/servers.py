@@ -13,9 +13,10 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 from pathlib import Path
 
 import httpx
@@ -23,7 +24,7 @@ import httpx
 from bench import stock_shim
 from bench.footprint import descendants, title
 from elastic_daemon.cli.client_tls import verification
-from elastic_daemon.cli.drill.daemon import Display, own_daemon
+from elastic_daemon.cli.drill.daemon import Daemon, Display, own_daemon
 from elastic_daemon.errors import StartError
 from elastic_daemon.host.launcher import child_environment
 from elastic_daemon.settings.settings import BUNDLED_FLAGS, BUNDLED_MODEL, BUNDLED_NAME, key_header
@@ -178,16 +179,22 @@ def client(url: str, timeout_s: float = 10.0) -> httpx.AsyncClient:
     )
 
 
+async def recoveries(daemon: Daemon) -> list[str]:
+    """The causes of all since it serves. Clients do not notice them, and so a benchmark would not."""
+    return [event["cause"] for event in await daemon.events() if event["event"] == "recovery_started"]
+
+
 @dataclass
 class Running:
     """A server that has answered a first completion. `start_s`: from the start of its process until then. `longest`:
-    tokens of a prompt and its completion together, at most."""
+    tokens of a prompt and its completion together, at most. `recoveries`: asks a daemon for the causes of its own."""
 
     url: str
     model: str
     pid: int
     start_s: float = 0.0
     longest: int = 0
+    recoveries: Callable[[], Awaitable[list[str]]] | None = None
 
 
 @contextlib.asynccontextmanager
@@ -216,7 +223,7 @@ async def _ours(side: Side, setting: Setting, log: Path, display: Display) -> As
         options += ["--served-model-name", setting.served_name]
     async with own_daemon(setting.ranks, display, options, log, setting.start_timeout_s) as daemon:
         assert daemon.process is not None
-        yield Running(daemon.url, setting.served_name, daemon.process.pid)
+        yield Running(daemon.url, setting.served_name, daemon.process.pid, recoveries=partial(recoveries, daemon))
 
 
 @contextlib.asynccontextmanager

@@ -111,6 +111,8 @@ async def under(
             one.kill()
     if errors := [error for _, some in said for error in some]:
         raise ElasticError(f"{len(errors)} of {load.clients} clients failed: {errors[0]}")
+    if server.recoveries is not None and (causes := await server.recoveries()):
+        raise ElasticError(f"its group has changed, so that the figures of {load} do not count: {causes[0]}")
     came = [one for some, _ in said for one in some]
     return Figures.of(came, window, {name: after[name] - before.get(name, 0.0) for name in after})
 

@@ -20,7 +20,7 @@ from bench.deployment import MANY_EXCLUSIONS, Deployment
 from bench.exposition import samples_of
 from bench.gpu.tokens import Judged
 from bench.load import Window
-from bench.servers import client, tail
+from bench.servers import client, recoveries, tail
 from elastic_daemon.cli.drill.daemon import Daemon, Display, own_daemon
 from elastic_daemon.cli.drill.report import StreamResult
 from elastic_daemon.errors import ElasticError, StartError
@@ -184,6 +184,8 @@ async def lived(
             if setting.model is not None:  # the bundled one is copied within a second
                 await life.until_copied()
             await life.undisturbed()
+            if causes := await recoveries(daemon):
+                raise ElasticError(f"its group has changed before anything was done to it: {causes[0]}")
             yield life
     except StartError as error:
         if REFUSED_STATUS in str(error):
