@@ -190,6 +190,8 @@ def rejoined(rank: int) -> Callable[[Sequence[Event]], bool]:
     def true(events: Sequence[Event]) -> bool:
         ready = [n for n, event in enumerate(events) if event["event"] == "rank_standby" and event["rank"] == rank]
         later = events[ready[0] :] if ready else []
-        return any(event["event"] == "recovery_done" and event["kind"] == "grow" for event in later)
+        # The return of a rank that nobody could stand in for ends the recovery that its loss began.
+        alone = any(event["event"] == "regrouping" and event.get("members") == [rank] for event in later)
+        return any(event["event"] == "recovery_done" and (alone or event["kind"] == "grow") for event in later)
 
     return true

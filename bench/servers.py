@@ -181,7 +181,8 @@ def client(url: str, timeout_s: float = 10.0) -> httpx.AsyncClient:
 
 async def recoveries(daemon: Daemon) -> list[str]:
     """The causes of all since it serves. Clients do not notice them, and so a benchmark would not."""
-    return [event["cause"] for event in await daemon.events() if event["event"] == "recovery_started"]
+    causes = [event["cause"] for event in await daemon.events() if event["event"] == "recovery_started"]
+    return [cause for cause in causes if cause != "start"]
 
 
 @dataclass

@@ -153,7 +153,7 @@ def test_wrong_arguments_are_refused(arguments: list[str], capsys: pytest.Captur
 ANSWER = HEAD + b"".join(chunk(count) for count in range(1, 5)) + TAIL
 
 
-async def _served(seconds: float, answer: bytes) -> Figures:
+async def _served(seconds: float, answer: bytes, recoveries=None) -> Figures:
     """Real client processes, at a server that knows one answer."""
     answering: set[asyncio.Task[Any] | None] = set()
 
@@ -170,7 +170,9 @@ async def _served(seconds: float, answer: bytes) -> Figures:
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        running: Any = Namespace(url=f"http://127.0.0.1:{port}", model="m", longest=100, pid=os.getpid())
+        running: Any = Namespace(
+            recoveries=recoveries, url=f"http://127.0.0.1:{port}", model="m", longest=100, pid=os.getpid()
+        )
         try:
             return await steady.under(Load(64, 2), running, 4, seconds, 100)
         finally:
@@ -186,3 +188,11 @@ def test_client_processes_begin_and_stop_when_told() -> None:
 def test_a_client_that_is_refused_is_an_error() -> None:
     with pytest.raises(ElasticError, match="clients failed: HTTP/1"):
         asyncio.run(_served(0.1, b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n"))
+
+
+def test_figures_of_a_daemon_that_has_recovered_do_not_count():
+    async def recoveries():
+        return ["rank 1: hung"]
+
+    with pytest.raises(ElasticError, match="do not count: rank 1: hung"):
+        asyncio.run(_served(0.1, ANSWER, recoveries))
