@@ -136,8 +136,8 @@ def configure_one(published: Published, scratch: Path) -> int:
     from elastic_daemon.errors import ElasticError
     from elastic_daemon.frontend.app_rehearsal import rehearse
     from elastic_daemon.supervisor.start_policy import question_of
+    from elastic_daemon.vllm_compat.by_version import VLLM
     from elastic_daemon.vllm_compat.configure import configure
-    from elastic_daemon.vllm_compat.versions import unproven_on_gpus
     from elastic_daemon.zygote import refuse_forks_with_cuda
 
     outcome = published.outcome()
@@ -147,7 +147,7 @@ def configure_one(published: Published, scratch: Path) -> int:
         asked = question_of(published.settings(scratch))
         deployment = configure(
             *(asked.arguments, asked.ranks, asked.survive_losses, asked.device, asked.ranks_per_gpu, asked.max_ranks),
-            experimental="--experimental" in outcome or unproven_on_gpus() is not None,
+            experimental="--experimental" in outcome or not VLLM.packed_weights_proven,
             one_host=asked.one_host,
         )
         rehearse(deployment)

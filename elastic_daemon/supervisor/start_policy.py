@@ -11,7 +11,6 @@ from elastic_daemon.placement import minimum_ranks
 from elastic_daemon.settings.settings import Device, Respread, Restore, Settings
 from elastic_daemon.supervisor.target_store import load_target, start_target
 from elastic_daemon.telemetry.events import EventLog
-from elastic_daemon.vllm_compat.versions import unproven_on_gpus
 from elastic_daemon.wire.zygote_messages import Configure, Judged
 
 REGROUP_TIMEOUT_S = {Device.CPU: 3.0, Device.CUDA: 15.0}
@@ -63,8 +62,6 @@ async def configure(zygote: Zygote, settings: Settings, events: EventLog) -> Con
         events.record("experimental", {"feature": "tensor parallelism on GPUs"})
     if judged.weights:
         events.record("experimental", {"feature": f"weights in {judged.weights} on GPUs"})
-    if settings.device is Device.CUDA and (engine := unproven_on_gpus()) is not None:
-        events.record("experimental", {"feature": f"vLLM {engine} on GPUs"})
     min_ranks = minimum_ranks(judged.experts, judged.slots)
     start = start_target(settings, load_target(settings), min_ranks, settings.most_ranks)
     if start.event is not None:

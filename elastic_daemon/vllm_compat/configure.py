@@ -46,7 +46,7 @@ from elastic_daemon.vllm_compat.complaints import complaint, complaint_of
 from elastic_daemon.vllm_compat.graph_modes import keep_graphs_of_pieces, keep_graphs_that_end, settle_graphs
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from elastic_daemon.vllm_compat.server_flags import judge
-from elastic_daemon.vllm_compat.versions import check_version
+from elastic_daemon.vllm_compat.versions import V0_32, check_version
 
 log = structlog.get_logger(__name__)
 
@@ -121,7 +121,7 @@ def configure(
     Raises:
         ConfigError: with one line that names the flag or model and what to do.
     """
-    check_version(device, experimental=experimental)
+    check_version(device)
     if not current_platform.device_type:
         raise ConfigError(f"--device {device}: vLLM finds nothing to compute on: see whether `nvidia-smi` lists GPUs")
     if current_platform.device_type != device:
@@ -188,9 +188,11 @@ def configure(
         raise ConfigError(f"{args.model} is a dense model: without experts there is nothing to shrink")
     unproven = _unproven_format(config, device)
     if unproven and not experimental:
+        others = f"a checkpoint in one of {', '.join(sorted(PROVEN_FORMATS))}"
+        instead = f"vLLM {V0_32}, with which it is" if unproven in PROVEN_FORMATS else others
         raise ConfigError(
-            f"the model's weights are quantized ({unproven}) in a format that is not proven on GPUs: use a checkpoint "
-            f"in one of {', '.join(sorted(PROVEN_FORMATS))}, or take this one as it is with --experimental"
+            f"the model's weights are quantized ({unproven}) in a format that is not proven on GPUs: use {instead}, or "
+            "take this one as it is with --experimental"
         )
     speculation.check(config, max_ranks or ranks, experimental=experimental)
     kv_connectors.install(config, device)
@@ -249,12 +251,13 @@ def _unproven_format(config: VllmConfig, device: str) -> str:
         raise ConfigError(
             f"the model's weights are quantized ({method}): that its experts can be repaired is not proven on CPU"
         )
-    if config.model_config.model_arch_config.quantization_config is None:
+    if (stored := config.model_config.model_arch_config.quantization_config) is None:
         raise ConfigError(
             f"--quantization {method}: vLLM would quantize the weights while it loads them, and an expert that is "
             "loaded again might come out different; use a checkpoint that is quantized already"
         )
-    return "" if method in PROVEN_FORMATS else method
+    whole_bytes = method == "fp8" or stored.get("format") in ("float-quantized", "int-quantized")
+    return "" if method in PROVEN_FORMATS and (whole_bytes or VLLM.packed_weights_proven) else method
 
 
 def slots_of(experts: int, ranks: int, survive_losses: int, redundant: int) -> int:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from importlib.metadata import PackageNotFoundError, version
-
 from elastic_daemon.errors import ConfigError, engine_missing
 
 V0_32 = "0.32.0"
@@ -12,18 +10,14 @@ V0_35 = "0.35.0"
 VERSIONS = {"cpu": (V0_32,), "cuda": (V0_32, V0_35)}
 """By the value of `--device`."""
 
-UNPROVEN = (V0_35,)
-"""Those that no GPU has proven yet: `--experimental` takes them."""
-
 
 def release(version: str) -> str:
     """Builds for one device carry it as a local version: 0.32.0+cpu."""
     return version.partition("+")[0]
 
 
-def check_version(device: str | None = None, *, experimental: bool = False) -> None:
-    """Raises ConfigError when the vLLM in this environment is missing, or none that we know, on `device` if given.
-    `experimental`: take one that is only not proven there."""
+def check_version(device: str | None = None) -> None:
+    """Raises ConfigError when the vLLM in this environment is missing, or none that we know, on `device` if given."""
     known = sorted({version for one, its in VERSIONS.items() if device in (None, one) for version in its})
     needed = f"vLLM {' or '.join(known)} is needed"
     try:
@@ -33,16 +27,3 @@ def check_version(device: str | None = None, *, experimental: bool = False) -> N
     if release(found) not in known:
         on = f" with --device {device}" if device is not None else ""
         raise ConfigError(f"{needed}{on} for its internals, this environment has {found}")
-    if device == "cuda" and release(found) in UNPROVEN and not experimental:
-        raise ConfigError(
-            f"vLLM {found} is not proven on GPUs yet: install vLLM {V0_32}, or take it as it is with --experimental"
-        )
-
-
-def unproven_on_gpus() -> str | None:
-    """The version that is installed for GPUs, if it is only not proven. Does not import it."""
-    try:
-        found = release(version("vllm"))
-    except PackageNotFoundError:
-        return None
-    return found if found in UNPROVEN else None

@@ -17,6 +17,7 @@ import torch
 from bench.gpu import encodings
 from bench.gpu.format_checkpoints import FORMATS, SHAPE
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import _unproven_format
 from tests import nursery
 
@@ -66,6 +67,23 @@ def model(method: str | None, block: list[int] | None = None, *, in_checkpoint: 
 )
 def test_formats_that_no_gpu_has_proven_are_named(weights: Any, unproven: str) -> None:
     assert _unproven_format(weights, "cuda") == unproven
+
+
+@pytest.mark.parametrize("proven", [True, False])
+@pytest.mark.parametrize(
+    ("method", "layout", "packed"),
+    [
+        ("fp8", None, False),
+        ("compressed-tensors", "int-quantized", False),
+        ("compressed-tensors", "pack-quantized", True),
+        ("mxfp4", None, True),
+    ],
+)
+def test_packed_weights_are_proven_for_each_vllm(monkeypatch, proven, method, layout, packed):
+    monkeypatch.setattr(VLLM, "packed_weights_proven", proven)
+    weights = model(method)
+    weights.model_config.model_arch_config.quantization_config["format"] = layout
+    assert _unproven_format(weights, "cuda") == (method if packed and not proven else "")
 
 
 def test_weights_that_cannot_be_served_are_refused() -> None:

@@ -117,15 +117,12 @@ def test_a_build_for_one_device_is_fine(monkeypatch: pytest.MonkeyPatch) -> None
     check_version()
 
 
-def test_one_that_no_gpu_has_proven_is_taken_as_an_experiment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_latest_one_is_taken_for_gpus_alone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(vllm, "__version__", "0.35.0+cu130")
     check_version()
-    check_version("cuda", experimental=True)
-    with pytest.raises(ConfigError, match=r"0\.35\.0\+cu130 is not proven .* 0\.32\.0, .*--experimental"):
-        check_version("cuda")
-    for experimental in (False, True):
-        with pytest.raises(ConfigError, match=r"vLLM 0\.32\.0 is needed with --device cpu"):
-            check_version("cpu", experimental=experimental)
+    check_version("cuda")
+    with pytest.raises(ConfigError, match=r"vLLM 0\.32\.0 is needed with --device cpu"):
+        check_version("cpu")
 
 
 def test_a_missing_vllm_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
