@@ -178,6 +178,7 @@ NAMED_FLAGS_OF_VLLM = {
     "--dp-sync-interval",
     "--per-request-spec-decode-metrics",
     "--moe-backend",
+    "--no-enable-flashinfer-autotune",
     "--hf-token",
     "--kv-offloading-backend",
     "--kv-transfer-config",
