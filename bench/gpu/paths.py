@@ -7,6 +7,7 @@ over NCCL, with a GPU each if there are two. The best pass counts, so that a che
 
 from __future__ import annotations
 
+import argparse
 import os
 import sys
 import tempfile
@@ -16,9 +17,6 @@ from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
-
-import torch
-from torch.distributed import FileStore
 
 from bench import members
 from bench.command import make_parser, write_json
@@ -32,6 +30,8 @@ PEERS_S = 120.0
 
 
 def gb_per_s(size: int, move: Callable[[], object]) -> float:
+    import torch
+
     taken = []
     for _ in range(PASSES):
         torch.cuda.synchronize()
@@ -43,11 +43,15 @@ def gb_per_s(size: int, move: Callable[[], object]) -> float:
 
 
 def from_pinned() -> float:
+    import torch
+
     pinned = torch.zeros(EXCHANGED, dtype=torch.uint8, pin_memory=True)
     return gb_per_s(EXCHANGED, lambda: pinned.cuda(non_blocking=True))
 
 
 def from_files(paths: Sequence[Path]) -> float:
+    import torch
+
     pieces = [(path, number * PIECE) for path in paths for number in range(path.stat().st_size // PIECE)][:PIECES]
     lanes = len(os.sched_getaffinity(0))
     pinned = torch.zeros((lanes, PIECE), dtype=torch.uint8, pin_memory=True)
@@ -65,11 +69,13 @@ def from_files(paths: Sequence[Path]) -> float:
 
 
 def be_peer(orders: Connection, _: Any, store: str, position: int) -> None:
+    import torch
+
     from elastic_daemon.rank.groups.nccl import NcclProcessGroup  # builds of torch for CPUs have no NCCL
 
     device = torch.device("cuda", position % torch.cuda.device_count())
     torch.cuda.set_device(device)
-    group = NcclProcessGroup(FileStore(store), position, 2, device)
+    group = NcclProcessGroup(torch.distributed.FileStore(store), position, 2, device)
     sent, received = torch.zeros((2, EXCHANGED), dtype=torch.uint8, device=device)
     splits = [EXCHANGED * (member != position) for member in range(2)]
     orders.send(gb_per_s(EXCHANGED, lambda: group.alltoall_base(received, sent, splits, splits).wait()))
@@ -87,14 +93,20 @@ def from_peer(store: Path) -> float:
             peer.kill()
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def parser() -> argparse.ArgumentParser:
     parser = make_parser("gpu.paths", __doc__)
     parser.add_argument("model", type=Path, metavar="DIR", help="a checkpoint of some gigabytes")
-    chosen = parser.parse_args(arguments)
+    return parser
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    chosen = parser().parse_args(arguments)
     if not (checkpoint := [path for path in chosen.model.glob("*.safetensors") if path.stat().st_size >= PIECE]):
-        parser.error(f"{chosen.model} has no safetensors file of {PIECE >> 20} MiB or more")
+        parser().error(f"{chosen.model} has no safetensors file of {PIECE >> 20} MiB or more")
+    import torch  # it takes seconds, which a wrong argument does not wait for
+
     if not torch.cuda.is_available():
-        parser.error("torch finds no GPU")
+        parser().error("torch finds no GPU")
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
         copies = [Path(directory, str(number)) for number in range(PIECES)]
         for path in copies:
