@@ -5,10 +5,8 @@ No rehearsal covers all kernels: a request may need one on a single rank, whose 
 
 from __future__ import annotations
 
-import faulthandler
 import functools
 import pkgutil
-import signal
 import sys
 import threading
 import time
@@ -18,6 +16,7 @@ from typing import Any
 import structlog
 
 from elastic_daemon.rank.heartbeat import Page
+from elastic_daemon.rank.stacks import show_stacks_on_request
 from watchdog.heartbeat.layout import Phase
 
 log = structlog.get_logger(__name__)
@@ -32,13 +31,6 @@ ENTRIES = (
 
 NOTICED_S = 0.1
 """What takes less came from a cache."""
-
-
-def show_stacks_on_request() -> None:
-    """The supervisor asks for them before it gives a rank up. Triton's LLVM takes the signal when it compiles."""
-    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # or one that comes between the next two lines would end the rank
-    faulthandler.unregister(signal.SIGUSR1)
-    faulthandler.register(signal.SIGUSR1)
 
 
 class Compilers:
@@ -74,7 +66,7 @@ class Compilers:
                 compiled = work(*arguments, **options)
             finally:
                 self._page.set_phase(before)
-                show_stacks_on_request()
+                show_stacks_on_request()  # Triton's LLVM takes the signal when it compiles
             if not self._serves:
                 self._on_progress()
             elif (seconds := time.monotonic() - started) >= NOTICED_S and before is not Phase.COMPILING:

@@ -6,11 +6,9 @@ The main thread follows orders one after the other. Another one reads them, and 
 from __future__ import annotations
 
 import contextlib
-import faulthandler
 import os
 import pickle
 import queue
-import signal
 import threading
 import time
 import traceback
@@ -54,6 +52,7 @@ from elastic_daemon.rank.groups.store_client import StoreClient
 from elastic_daemon.rank.heartbeat import NoPage
 from elastic_daemon.rank.probe import probe
 from elastic_daemon.rank.process import CPU_NICENESS, device_of, hold_lifeline
+from elastic_daemon.rank.stacks import show_stacks_on_request
 from elastic_daemon.rank.worker import ElasticWorker, executor_worker
 from elastic_daemon.telemetry.logs import bind_process, configure_logging
 from elastic_daemon.vllm_compat import offloading
@@ -294,7 +293,7 @@ class Follower:
 
 def run_follower(config: VllmConfig, order: ForkRank, descriptor: int) -> None:
     """Be a follower of the core of `order` until either ends. Called in a fresh fork of the zygote."""
-    faulthandler.register(signal.SIGUSR1)
+    show_stacks_on_request()
     configure_logging(order.log_level)
     if config.device_config.device_type == "cpu":
         os.nice(CPU_NICENESS)

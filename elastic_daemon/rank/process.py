@@ -19,12 +19,13 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ControlClosed, ElasticError
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.host.lifeline import hold
-from elastic_daemon.rank.compilers import Compilers, show_stacks_on_request
+from elastic_daemon.rank.compilers import Compilers
 from elastic_daemon.rank.core import ElasticEngineCore
 from elastic_daemon.rank.device_errors import one_line, speaks_against_device
 from elastic_daemon.rank.failure import Failure
 from elastic_daemon.rank.heartbeat import Page, Steps, open_page
 from elastic_daemon.rank.probe import probe
+from elastic_daemon.rank.stacks import show_stacks_on_request
 from elastic_daemon.rank.stream_counters import StreamCounters
 from elastic_daemon.telemetry.logs import bind_process, configure_logging
 from elastic_daemon.vllm_compat.rank_plan import rank_plan

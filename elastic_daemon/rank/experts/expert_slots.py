@@ -246,7 +246,7 @@ class ExpertSlots:
         for index in range(len(self._layers)):
             contents = [SlotContent(index, slot, int(e)) for slot, e in enumerate(column[index]) if e >= 0]
             rows, canonical = self._fresh(index, contents)
-            held = _per_slot(self._layers[index])
+            held = _per_slot(self._layers[index])  # not the cached ones: what the layer computes with now
             wrong += [c for c in contents if not _equal(_row_of(held, c.slot), _row_of(canonical, rows[c.expert]))]
         return wrong
 
