@@ -25,6 +25,7 @@ ENTRIES = (
     ("triton.runtime.jit:JITFunction", "_do_compile"),
     ("cutlass.base_dsl.compiler:CompileCallable", "_compile"),
     ("flashinfer.jit.core:JitSpec", "build_and_load"),
+    ("tilelang.jit.kernel:JITKernel", "_compile_and_create_adapter"),
     ("torch._dynamo.convert_frame:", "_compile"),
 )
 """What each compiler calls only for code that this process does not have yet."""

@@ -25,6 +25,7 @@ from elastic_daemon.controller.protocol import Identity, RankStored
 from elastic_daemon.errors import ConfigError, ElasticError, PeerLost
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.placement import IntArray, Placement, SlotLoad
+from elastic_daemon.rank.compilers import Compilers
 from elastic_daemon.rank.device_errors import one_line, speaks_against_device
 from elastic_daemon.rank.experts.background import open_copies
 from elastic_daemon.rank.experts.expert_slots import SlotContent
@@ -59,11 +60,15 @@ from elastic_daemon.vllm_compat import offloading
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, rank_plan
 from elastic_daemon.wire.rank_messages import FromRank, Rendezvous
 from elastic_daemon.wire.zygote_messages import ForkRank
+from watchdog.heartbeat.layout import Phase
+from watchdog.heartbeat.process import COMPILING_NAME
 
 log = structlog.get_logger(__name__)
 
 HANGS_S = 30.0
 """So long the main thread may be busy with one part of a step. A collective that it waits in has parts."""
+
+OWN_NAME = Path("/proc/self/comm")
 
 STEPS = frozenset({"execute_model", "sample_tokens", "execute_dummy_batch"})
 """Methods of vLLM's worker that compute together with others: void once a peer is lost."""
@@ -74,6 +79,14 @@ class Pulse(NoPage):
 
     def __init__(self) -> None:
         self.at = time.monotonic()
+        self._name = OWN_NAME.read_bytes().removesuffix(b"\n")
+
+    def set_phase(self, phase: Phase) -> None:
+        """The watchdog sees by the name of this process that it compiles."""
+        self.phase = phase
+        self.beat()
+        with contextlib.suppress(OSError):
+            OWN_NAME.write_bytes(COMPILING_NAME if phase is Phase.COMPILING else self._name)
 
     def beat(self) -> None:
         self.at = time.monotonic()
@@ -97,6 +110,7 @@ class Follower:
         self._lost_peer = False
         self._stepping = False
         self._pulse = Pulse()
+        self._compilers = Compilers(self._pulse, self._pulse.beat)
         self._sampled: Any = None
         self._executor: LocalExecutor
         self._worker: ElasticWorker | None = None
@@ -194,7 +208,8 @@ class Follower:
     def _tell_of_standstill(self) -> None:
         """To wait for a GPU that waits for others looks the same as to hang. The fence that follows tells them apart:
         it frees all who only wait, and a rank that does not answer it is given up."""
-        if self._stepping and time.monotonic() >= self._pulse.at + HANGS_S:
+        waits = self._stepping and self._pulse.phase is not Phase.COMPILING
+        if waits and time.monotonic() >= self._pulse.at + HANGS_S:
             self._pulse.beat()
             self.say(Faulted(f"a process of this rank has stood still in a step for {HANGS_S:g} s"))
 
@@ -256,6 +271,7 @@ class Follower:
         self._own.join_group(connections, placement, hosts)
         self._lost_peer, self._sampled = False, None
         self._own.random_state = random_state
+        self._compilers.watch(serves=True)
 
     def forget_requests(self) -> None:
         self._own.forget_requests()

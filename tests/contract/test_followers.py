@@ -19,6 +19,8 @@ from elastic_daemon.rank.failure import Failure
 from elastic_daemon.rank.followers import Alive, BreakFree, Do, Done, Faulted, Followers, Order, Ping, Pong, Run, Word
 from elastic_daemon.rank.following import Follower
 from tests.contract.group_ranks import SPAWN
+from watchdog.heartbeat.layout import Phase, ProcessState
+from watchdog.heartbeat.process import rank_state, start_time
 
 pytestmark = pytest.mark.contract
 
@@ -186,3 +188,15 @@ def test_a_core_ends_as_its_follower_has(end: signal.Signals | Failure, told: Fa
 def _wait_with(connection: Connection, supervisor: Connection) -> None:
     Followers([connection.fileno()], supervisor.send)
     threading.Event().wait()
+
+
+def test_the_watchdog_sees_that_a_follower_compiles():
+    name, pulse, seen = following.OWN_NAME.read_bytes(), following.Pulse(), []
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as core:
+        core.stdin.write(b"\n")
+        core.stdout.readline()  # it has been loaded
+        for phase in (Phase.COMPILING, Phase.IDLE):
+            pulse.set_phase(phase)
+            seen.append(rank_state(core.pid, start_time(core.pid), [os.getpid()]))
+    assert seen == [ProcessState.COMPILING, ProcessState.RUNNING]
+    assert following.OWN_NAME.read_bytes() == name

@@ -1,6 +1,8 @@
 """A process that writes a heartbeat page like a rank: RUNTIME_DIR RANK MODE.
 
 MODE `idle` turns an idle loop, `busy` updates without a pause, `torn` stops itself (SIGSTOP) in the middle of one.
+`waiting` runs the script `work` of RUNTIME_DIR in a step, as a library would, and then hangs; `dispatching` waits
+for it in a collective.
 """
 
 from __future__ import annotations
@@ -27,6 +29,14 @@ def main() -> None:
     writer = HeartbeatWriter(Path(sys.argv[1]), rank, 10 + rank, keep)
     writer.begin_epoch(3)
     print("ready", flush=True)
+    if mode == "waiting":
+        writer.start_step(1, Phase.DECODE)
+        os.system(f"sh {sys.argv[1]}/work")
+        signal.pause()
+    if mode == "dispatching":
+        writer.start_step(1, Phase.DECODE)
+        writer.enter(Collective.DISPATCH)
+        signal.pause()
     step = 0
     while mode == "idle":
         writer.beat()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -14,7 +16,7 @@ import pytest
 
 from watchdog.heartbeat.culprit import HeartbeatJudge
 from watchdog.heartbeat.findings import Finding, FindingKind
-from watchdog.heartbeat.layout import Collective, ProcessState, Snapshot
+from watchdog.heartbeat.layout import Collective, Phase, ProcessState, Snapshot
 from watchdog.heartbeat.page import page_path
 from watchdog.heartbeat.reader import PageDirectory, PageReader
 
@@ -132,3 +134,31 @@ def test_stall_stop_and_death_of_idle_ranks(start: Start, tmp_path: Path) -> Non
     processes[0].kill()
     found = watch(tmp_path, judge, 8.0, lambda findings: len(findings) == 2)
     assert [(finding.kind, finding.rank) for finding in found] == [(FindingKind.DEAD, 0), (FindingKind.HUNG, 2)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("program", "waited_for"), [("nvcc", True), ("other", False)])
+def test_a_rank_is_waited_for_while_its_compiler_runs(start, tmp_path, program, waited_for):
+    if not Path(f"/proc/self/task/{os.getpid()}/children").exists():
+        pytest.skip("this kernel does not list the children of a process")
+    os.mkfifo(source := tmp_path / "source")
+    (tmp_path / program).symlink_to(shutil.which("sh"))
+    (tmp_path / "work").write_text(f"exec {tmp_path / program} -c 'read line' <{source}")
+    start(0, "waiting")
+    start(1, "dispatching")
+    judge, now_s = HeartbeatJudge(), 0.0
+
+    def hung_after(seconds):
+        nonlocal now_s
+        for _ in range(int(10 * seconds)):
+            findings = judge.observe(now_s := now_s + 0.1, [one.read(), other.read()])
+        return [finding.rank for finding in findings]
+
+    with PageReader(page_path(tmp_path, 10)) as one, PageReader(page_path(tmp_path, 11)) as other:
+        read_until(other, lambda page: page.in_collective)
+        with source.open("w"):
+            read_until(one, lambda page: page.phase is (Phase.COMPILING if waited_for else Phase.DECODE))
+            assert hung_after(30) == ([] if waited_for else [0])
+        read_until(one, lambda page: page.phase is Phase.DECODE)
+        assert hung_after(0.5) == ([] if waited_for else [0])
+        assert hung_after(3) == [0]

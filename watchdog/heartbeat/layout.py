@@ -117,6 +117,8 @@ class ProcessState(StrEnum):
     """No such process, a zombie, or its pid now belongs to a process that started at another time."""
     FOLLOWER_STOPPED = "follower stopped"
     """It runs, and another process of its rank is stopped."""
+    COMPILING = "compiling"
+    """It, or another process of its rank, waits for a compiler of kernels."""
 
 
 STATES = tuple(ProcessState)

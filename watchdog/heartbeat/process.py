@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from pathlib import Path
 
 from watchdog.heartbeat.layout import ProcessState
 
@@ -13,6 +14,12 @@ _STATES = {
     b"Z": ProcessState.GONE,
     b"X": ProcessState.GONE,
 }
+
+COMPILING_NAME = b"compiling"
+"""What a process without a page calls itself while it compiles."""
+_COMPILERS = (b"nvcc", b"ptxas", COMPILING_NAME)
+_GENERATIONS = 3
+"""Between a rank and its compiler there may be ninja and a shell."""
 
 
 def start_time(pid: int) -> int:
@@ -38,8 +45,23 @@ def process_state(pid: int, started: int) -> ProcessState:
 
 def rank_state(pid: int, started: int, followers: Iterable[int]) -> ProcessState:
     """The same of a rank, which may have other processes."""
-    state = process_state(pid, started)
-    return ProcessState.FOLLOWER_STOPPED if state is ProcessState.RUNNING and any(map(_stopped, followers)) else state
+    state, others = process_state(pid, started), tuple(followers)
+    if state is not ProcessState.RUNNING:
+        return state
+    if any(map(_stopped, others)):
+        return ProcessState.FOLLOWER_STOPPED
+    return ProcessState.COMPILING if any(map(_compiles, (pid, *others))) else state
+
+
+def _compiles(pid: int, generations: int = _GENERATIONS) -> bool:
+    """Libraries such as DeepGEMM start nvcc from their own code, so that the rank cannot announce it."""
+    try:
+        if Path(f"/proc/{pid}/comm").read_bytes().strip() in _COMPILERS:
+            return _STATES.get(_stat_after_name(pid)[0]) not in (ProcessState.GONE, ProcessState.STOPPED)
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_bytes().split() if generations else []
+    except OSError:
+        return False
+    return any(_compiles(int(child), generations - 1) for child in children)
 
 
 def _stopped(pid: int) -> bool:

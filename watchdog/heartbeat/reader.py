@@ -86,7 +86,8 @@ class PageReader:
 
     def _with_process(self, snapshot: Snapshot) -> Snapshot:
         state = snapshot.elsewhere or rank_state(snapshot.pid, snapshot.pid_start, snapshot.followers)
-        return replace(snapshot, process=state)
+        compiles = state is layout.ProcessState.COMPILING and snapshot.phase.serving
+        return replace(snapshot, process=state, phase=Phase.COMPILING if compiles else snapshot.phase)
 
     def _pread(self) -> bytes:
         page = os.pread(self._fd, USED_BYTES, 0)
