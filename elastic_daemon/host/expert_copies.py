@@ -2,7 +2,7 @@
 
 One file for each (layer, expert), with the weights in kernel layout:
 
-    magic 8 | version u32 | length of the identity u32 | identity, JSON | digest of the weights, 16 or 32 | weights
+    magic 8 | version u32 | length of the identity u32 | identity, JSON | two digests, 16 or 32 each | weights
 
 The identity is what a reader expects to find: model, layer, expert, kind of digest, and name, type and shape of each
 tensor. It is compared as bytes, so a file of another model, device or vLLM is told before its weights are looked at. It
@@ -11,7 +11,8 @@ the largest elements first.
 
 How fast this is counts in a recovery. So weights are read piece by piece, and each piece is looked at while the
 processor has it in its cache. The digest is to find damage, not forgery: whoever can write weights here can write their
-digest, too. XXH3 finds damage as surely as BLAKE3, in a seventh of the time.
+digest, too. XXH3 finds damage as surely as BLAKE3, in a seventh of the time. The first digest is that of the weights.
+The second is that of their sums (`expert_sums.py`), by which a GPU checks what it has got.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import io
 import json
 import os
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -35,10 +36,11 @@ except ModuleNotFoundError:  # a site may allow no such digests: vLLM, too, does
     from blake3 import blake3 as _digest
 
 from elastic_daemon.errors import HostCopyUnusable
+from elastic_daemon.host.expert_sums import as_bytes, sums
 from elastic_daemon.host.memory_limits import rooms
 
 MAGIC = b"ELEXPERT"
-VERSION = 3
+VERSION = 4
 new_digest: Callable[[], Any] = _digest
 """Makes an object with `update` and `digest`, as those of hashlib. Its name is in each file."""
 DIGEST_BYTES = len(new_digest().digest())
@@ -46,6 +48,8 @@ PIECE_BYTES = 2 << 20
 """Few enough for the cache of a core, and so many that other threads can run Python meanwhile."""
 ALIGNMENT = 64
 """Of the weights in a file, and so in memory."""
+
+DAMAGED = "its digest is not that of its weights"
 
 _HEAD = struct.Struct("<8sII")
 
@@ -85,7 +89,7 @@ class HostCopies:
             self._unfinished.unlink()
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         with open(os.open(self._unfinished, flags, 0o600), "wb") as file:
-            file.write(self._prefix(layer, expert, weights) + digest.digest())
+            file.write(self._prefix(layer, expert, weights) + digest.digest() + digests_of_sums([weights])[0])
             file.writelines(parts)
         self._unfinished.replace(self.path(layer, expert))
         return sum(part.nbytes for part in parts)
@@ -95,27 +99,44 @@ class HostCopies:
 
         `into`: bytes that it is read into, at least as many; None: into new ones. Raises HostCopyUnusable.
         """
+        found = new_digest()
+        weights, digests = self._read(layer, expert, like, into, found.update)
+        if found.digest() != digests[:DIGEST_BYTES]:
+            raise HostCopyUnusable(DAMAGED)
+        return weights
+
+    def read_unchecked(self, layer: int, expert: int, like: Weights, into: torch.Tensor) -> tuple[Weights, bytes]:
+        """As `read`, but the weights are whole only if `digests_of_sums` gives what comes with them."""
+        weights, digests = self._read(layer, expert, like, into, None)
+        return weights, digests[DIGEST_BYTES:]
+
+    def _read(
+        self,
+        layer: int,
+        expert: int,
+        like: Weights,
+        into: torch.Tensor | None,
+        look: Callable[[memoryview], None] | None,
+    ) -> tuple[dict[str, torch.Tensor], bytes]:
         prefix = self._prefix(layer, expert, like)
         sizes = {name: like[name].nbytes for name in _order(like)}
         size = sum(sizes.values())
         weights = memoryview((torch.empty(size, dtype=torch.uint8) if into is None else into).numpy())[:size]
-        found = new_digest()
+        at_once = PIECE_BYTES if look else size
         try:
             with self.path(layer, expert).open("rb", buffering=0) as file:
-                if file.read(len(prefix)) != prefix:
+                head = file.read(len(prefix) + 2 * DIGEST_BYTES)
+                if not head.startswith(prefix):
                     raise HostCopyUnusable("it is of another model, expert or format, or cut off")
-                digest = file.read(DIGEST_BYTES)
-                if os.fstat(file.fileno()).st_size != len(prefix) + DIGEST_BYTES + size:
+                if os.fstat(file.fileno()).st_size != len(head) + size:
                     raise HostCopyUnusable("it has another length than its weights")
-                for first in range(0, size, PIECE_BYTES):
-                    piece = weights[first : first + PIECE_BYTES]
-                    _fill(piece, file)
-                    found.update(piece)
+                for first in range(0, size, at_once):
+                    _fill(piece := weights[first : first + at_once], file)
+                    if look:
+                        look(piece)
         except OSError as error:
             raise HostCopyUnusable(error.strerror or str(error)) from error
-        if found.digest() != digest:
-            raise HostCopyUnusable("its digest is not that of its weights")
-        return _split(weights, sizes, like)
+        return _split(weights, sizes, like), head[len(prefix) :]
 
     def _require_room(self, size: int) -> None:
         memory, space = psutil.virtual_memory(), os.statvfs(self._directory)
@@ -131,13 +152,19 @@ class HostCopies:
         tensors = [[name, str(weights[name].dtype), list(weights[name].shape)] for name in _order(weights)]
         which = {"model": self._model, "layer": layer, "expert": expert, "digest": new_digest.__name__}
         identity = json.dumps({**which, "tensors": tensors}).encode()
-        identity += b" " * (-(_HEAD.size + len(identity) + DIGEST_BYTES) % ALIGNMENT)
+        identity += b" " * (-(_HEAD.size + len(identity) + 2 * DIGEST_BYTES) % ALIGNMENT)
         return _HEAD.pack(MAGIC, VERSION, len(identity)) + identity
 
 
-def as_bytes(tensor: torch.Tensor) -> torch.Tensor:
-    """The bytes of a tensor, [nbytes]; a view where its elements lie together."""
-    return tensor.detach().contiguous().view(-1).view(torch.uint8)
+def digests_of_sums(experts: Sequence[Weights]) -> list[bytes]:
+    """Of weights on any device, which is waited for once."""
+    if not experts:
+        return []
+    found = [sums(weights[name] for name in _order(weights)) for weights in experts]
+    digests = [new_digest() for _ in found]
+    for digest, own in zip(digests, torch.cat(found).cpu().split([len(one) for one in found]), strict=True):
+        digest.update(own.numpy().tobytes())
+    return [digest.digest() for digest in digests]
 
 
 def _fill(buffer: memoryview, file: io.FileIO) -> None:

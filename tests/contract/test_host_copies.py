@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import hashlib
 import os
@@ -17,7 +18,7 @@ from hypothesis import strategies as st
 
 from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.host import expert_copies
-from elastic_daemon.host.expert_copies import ALIGNMENT, MAGIC, VERSION, HostCopies, Weights
+from elastic_daemon.host.expert_copies import ALIGNMENT, MAGIC, VERSION, HostCopies, Weights, digests_of_sums
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.uint8, torch.int64)
 
@@ -136,14 +137,23 @@ def test_torn_or_damaged(
 
 
 def test_every_single_bit_counts(copies: HostCopies, into: torch.Tensor | None) -> None:
-    """Whichever byte is hit: of the prefix, the digest or the weights."""
-    copies.write(0, 0, random_weights())
+    """Whichever byte is hit: of the prefix, the digest that a reader goes by, or the weights."""
+
+    def by_sums():
+        weights, digest = copies.read_unchecked(0, 0, random_weights(), into)
+        return digests_of_sums([weights]) == [digest]
+
+    size = copies.write(0, 0, random_weights())
     whole = copies.path(0, 0).read_bytes()
     with copies.path(0, 0).open("r+b", buffering=0) as file:
         for position, byte in enumerate(whole):
             os.pwrite(file.fileno(), bytes([byte ^ 1]), position)
-            with pytest.raises(HostCopyUnusable):
-                copies.read(0, 0, random_weights(), into)
+            digests_behind = (len(whole) - size - 1 - position) // expert_copies.DIGEST_BYTES
+            if digests_behind != 0:
+                with pytest.raises(HostCopyUnusable):
+                    copies.read(0, 0, random_weights(), into)
+            with contextlib.suppress(HostCopyUnusable):
+                assert by_sums() == (digests_behind == 1)
             os.pwrite(file.fileno(), bytes([byte]), position)
     assert_same(copies.read(0, 0, random_weights(), into), random_weights())
 
@@ -188,7 +198,7 @@ def test_the_format_is_as_documented(copies: HostCopies) -> None:
     magic, version, length = struct.unpack_from("<8sII", content)
     assert (magic, version) == (MAGIC, VERSION)
     assert b'"layer": 5, "expert": 6' in content[IDENTITY : IDENTITY + length]
-    assert content[IDENTITY + length + expert_copies.DIGEST_BYTES :] == struct.pack("<4q", *range(4))
+    assert content[IDENTITY + length + 2 * expert_copies.DIGEST_BYTES :] == struct.pack("<4q", *range(4))
 
 
 @pytest.mark.parametrize("short_of", ["memory", "file system"])
@@ -211,3 +221,25 @@ def test_a_directory_that_is_gone_is_an_os_error(tmp_path: Path) -> None:
     copies = HostCopies(tmp_path / "gone", "m", "w")
     with pytest.raises(OSError, match=os.strerror(2)):
         copies.write(0, 0, random_weights())
+
+
+def test_sums_are_those_of_the_slot_wherever_it_lies(copies):
+    weights = random_weights() | {"e_rows": torch.rand(64, 64)}
+    copies.write(0, 0, weights)
+    read, digest = copies.read_unchecked(0, 0, weights, torch.empty(1 << 15, dtype=torch.uint8))
+    assert_same(read, weights)
+    odd = {name: part.new_zeros(part.numel() + 1)[1:].view(part.shape).copy_(part) for name, part in read.items()}
+    transposed = read | {"e_rows": read["e_rows"].T.contiguous().T}
+    assert digests_of_sums([read, odd, transposed]) == [digest] * 3
+
+
+@given(st.sampled_from([1, 8, 64, 4096]), st.randoms(use_true_random=False))
+def test_sums_tell_of_a_bit_and_of_pieces_that_change_places(size, random):
+    whole = torch.randint(0, 256, (5 * 4096,), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
+    flipped, swapped = whole.clone(), whole.clone().view(-1, size)
+    flipped[random.randrange(len(whole))] ^= 1 << random.randrange(8)
+    places = random.sample(range(len(swapped)), 2)
+    swapped[places] = swapped[places[::-1]]
+    right, one, other = digests_of_sums([{"w": content} for content in (whole, flipped, swapped)])
+    assert one != right
+    assert (other == right) == torch.equal(swapped.view(-1), whole)

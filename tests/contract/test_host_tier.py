@@ -48,7 +48,7 @@ class Slots(ExpertSlots):
         return 1000
 
     def held(self, layer: int, slot: int) -> set[float]:
-        return {float(value) for part in self._row(layer, slot).values() for value in part.flatten()}
+        return {float(value) for part in self.row(layer, slot).values() for value in part.flatten()}
 
 
 class Rank:

@@ -20,7 +20,8 @@ from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.fused_moe.runner.moe_runner import MoERunner
 from vllm.utils.torch_utils import set_default_torch_dtype
 
-from elastic_daemon.host.expert_copies import HostCopies, as_bytes
+from elastic_daemon.host.expert_copies import HostCopies
+from elastic_daemon.host.expert_sums import as_bytes
 from elastic_daemon.placement import IntArray
 from elastic_daemon.rank.experts import activation_scales
 from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, one_by_one
@@ -180,18 +181,16 @@ class ExpertSlots:
                     written += live.numel() * live.element_size()
         return written
 
-    def read_copy(
-        self, content: SlotContent, copies: HostCopies, into: torch.Tensor | None = None
-    ) -> dict[str, torch.Tensor]:
+    def read_copy(self, content: SlotContent, copies: HostCopies) -> dict[str, torch.Tensor]:
         """The weights that belong into a slot, as `HostCopies.read` has them. For any thread."""
-        return copies.read(content.layer, content.expert, self._row(content.layer, content.slot), into)
+        return copies.read(content.layer, content.expert, self.row(content.layer, content.slot))
 
     def fill(self, content: SlotContent, weights: Mapping[str, torch.Tensor]) -> int:
         """Put weights in kernel layout into a slot. Returns the bytes written.
 
         A GPU may still have to read them if they lie in pinned memory.
         """
-        live = self._row(content.layer, content.slot)
+        live = self.row(content.layer, content.slot)
         for name, parameter in live.items():
             parameter.copy_(weights[name], non_blocking=True)
         return sum(parameter.nbytes for parameter in live.values())
@@ -199,9 +198,7 @@ class ExpertSlots:
     @property
     def expert_bytes(self) -> int:
         """Of the largest expert."""
-        return max(
-            sum(weights.nbytes for weights in self._row(layer, 0).values()) for layer in range(len(self._layers))
-        )
+        return max(sum(weights.nbytes for weights in self.row(layer, 0).values()) for layer in range(len(self._layers)))
 
     @property
     def device(self) -> torch.device:
@@ -209,11 +206,11 @@ class ExpertSlots:
 
     def snapshot(self, layer: int, slot: int) -> dict[str, torch.Tensor]:
         """A copy in host memory of all weights of the expert in a slot, in kernel layout."""
-        return {name: weights.to("cpu", copy=True) for name, weights in self._row(layer, slot).items()}
+        return {name: weights.to("cpu", copy=True) for name, weights in self.row(layer, slot).items()}
 
     def duplicate(self, layer: int, slot: int) -> dict[str, torch.Tensor]:
         """The same on the device, which may not have copied them yet."""
-        return {name: weights.clone() for name, weights in self._row(layer, slot).items()}
+        return {name: weights.clone() for name, weights in self.row(layer, slot).items()}
 
     def copy(self, layer: int, source: int, target: int) -> None:
         """Put the expert of one slot into another one, as it would come from a peer."""
@@ -221,7 +218,7 @@ class ExpertSlots:
             weights[target].copy_(weights[source])
 
     def clear(self, content: SlotContent) -> None:
-        for weights in self._row(content.layer, content.slot).values():
+        for weights in self.row(content.layer, content.slot).values():
             weights.zero_()
 
     def holds(self, content: SlotContent, weights: Mapping[str, torch.Tensor]) -> bool:
@@ -233,7 +230,8 @@ class ExpertSlots:
         weights = [(name, part.dtype, part.shape) for name, part in _per_slot(self._layers[layer]).items()]
         return type(self._layers[layer].quant_method), type(self._homes[layer].model), *weights
 
-    def _row(self, layer: int, slot: int) -> dict[str, torch.Tensor]:
+    def row(self, layer: int, slot: int) -> dict[str, torch.Tensor]:
+        """The weights in a slot themselves. For any thread."""
         return _row_of(self._weights(layer), slot)
 
     def digests(self) -> list[list[str]]:

@@ -1,7 +1,8 @@
 """How copies of experts get from host memory into the slots of a GPU: several at once, by pinned memory.
 
-A file is read into memory that the device reads by itself, and checked there. Meanwhile the device takes the one
-before. Straight from the mapped file it would take half as much in a second, and wait for each page.
+A file is read into memory that the device reads by itself. Meanwhile the device takes the one before. Straight from
+the mapped file it would take half as much in a second, and wait for each page. Processors set the pace, so the device
+checks the experts, when they are in their slots.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from queue import SimpleQueue
 import torch
 
 from elastic_daemon.errors import HostCopyUnusable
-from elastic_daemon.host.expert_copies import HostCopies
+from elastic_daemon.host.expert_copies import DAMAGED, HostCopies, Weights, digests_of_sums
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
 
 LANES = 12
@@ -33,14 +34,16 @@ class _Lane:
         self._taken = [torch.cuda.Event(blocking=True) for _ in pieces]
         self._turn = 0
 
-    def bring(self, slots: ExpertSlots, copies: HostCopies, content: SlotContent) -> int:
+    def bring(self, slots: ExpertSlots, copies: HostCopies, content: SlotContent) -> bytes:
+        """Returns the digest that the sums of the slot must have."""
         self._turn = (self._turn + 1) % len(self._pieces)
         self._taken[self._turn].synchronize()
-        weights = slots.read_copy(content, copies, self._pieces[self._turn])
+        like = slots.row(content.layer, content.slot)
+        weights, digest = copies.read_unchecked(content.layer, content.expert, like, self._pieces[self._turn])
         with torch.cuda.stream(self._stream):
-            written = slots.fill(content, weights)
+            slots.fill(content, weights)
             self._taken[self._turn].record()
-        return written
+        return digest
 
     def finish(self) -> None:
         self._stream.synchronize()
@@ -50,7 +53,7 @@ class Staging:
     """Belongs to a rank on a GPU for as long as it lives: to pin memory takes longer than to fill it."""
 
     def __init__(self, expert_bytes: int, device: torch.device, processes: int) -> None:
-        """`processes`: of all ranks. They load at once, and more lanes than cores slow all of them down."""
+        """`processes`: that a loss leaves. They load at once, and more lanes than cores slow all of them down."""
         cores = len(os.sched_getaffinity(0))
         lanes = min(LANES, cores, max(FEWEST_LANES, cores // processes), max(1, PINNED_BYTES // (2 * expert_bytes)))
         pinned = torch.empty((lanes, 2, expert_bytes), dtype=torch.uint8, pin_memory=True)
@@ -60,12 +63,13 @@ class Staging:
     def bring(
         self, slots: ExpertSlots, copies: HostCopies, contents: list[SlotContent]
     ) -> list[int | HostCopyUnusable]:
-        """Fill slots from host memory. Returns the bytes written for each, or why its copy is not usable."""
+        """Fill slots from host memory. Returns the bytes written for each, or why its copy is not usable: the
+        slot may hold anything then."""
         free: SimpleQueue[_Lane] = SimpleQueue()
         for lane in self._lanes:
             free.put(lane)
 
-        def bring(content: SlotContent) -> int | HostCopyUnusable:
+        def bring(content: SlotContent) -> bytes | HostCopyUnusable:
             lane = free.get()
             try:
                 return lane.bring(slots, copies, content)
@@ -78,4 +82,11 @@ class Staging:
             brought = list(threads.map(bring, contents))
         for lane in self._lanes:
             lane.finish()
-        return brought
+        rows = [slots.row(content.layer, content.slot) for content in contents]
+        return list(map(_judged, rows, brought, digests_of_sums(rows)))
+
+
+def _judged(weights: Weights, expected: bytes | HostCopyUnusable, found: bytes) -> int | HostCopyUnusable:
+    if isinstance(expected, HostCopyUnusable):
+        return expected
+    return sum(part.nbytes for part in weights.values()) if found == expected else HostCopyUnusable(DAMAGED)

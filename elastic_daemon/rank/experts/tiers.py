@@ -13,7 +13,7 @@ import torch
 from vllm.distributed.parallel_state import get_ep_group
 
 from elastic_daemon.errors import HostCopyUnusable
-from elastic_daemon.host.expert_copies import HostCopies
+from elastic_daemon.host.expert_copies import HostCopies, digests_of_sums
 from elastic_daemon.placement import SlotLoad, Source
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
 from elastic_daemon.rank.experts.respread import gb_per_s
@@ -91,13 +91,14 @@ def _load_copies(
 @cache
 def staging(slots: ExpertSlots) -> Staging:
     """Made once for a rank on a GPU."""
-    return Staging(slots.expert_bytes, slots.device, get_ep_group().world_size)
+    return Staging(slots.expert_bytes, slots.device, max(1, get_ep_group().world_size - 1))
 
 
 def prepare(slots: ExpertSlots) -> None:
     """Do now what a recovery would wait for."""
     if slots.device.type != "cpu":
         staging(slots)
+        digests_of_sums([slots.row(0, 0)] * 2)  # its kernels are loaded
 
 
 def _bring(slots: ExpertSlots, copies: HostCopies, contents: list[SlotContent]) -> Iterator[int | HostCopyUnusable]:
