@@ -46,7 +46,8 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
         """The next step may be queued already, and look up what this one samples. In a void one logits may be NaN, and
         the token none of the vocabulary: that would end the device's context, and with it this rank."""
         sampled = super().sample(*arguments, **options)
-        sampled[0].sampled_token_ids.clamp_(0, self.vocab_size - 1)
+        if self.parallel_config.enable_eplb:  # else no step has a collective
+            sampled[0].sampled_token_ids.clamp_(0, self.vocab_size - 1)
         return sampled
 
     def clear_blocks_by(self, cleaner: Any) -> None:

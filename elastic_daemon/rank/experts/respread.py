@@ -49,9 +49,11 @@ def sync(group: ProcessGroup, unfinished: bool, pausing: bool, serial: int, quie
     yet keeps all running: they read it between two steps. So does who was told to quiesce.
     """
     said = (int(unfinished), int(pausing), serial, int(quiescing))
-    extremes = torch.tensor([*said, *(-value for value in said)], dtype=torch.int64)
-    torch.distributed.all_reduce(extremes, op=ReduceOp.MAX, group=group)
-    any_unfinished, any_pausing, highest, any_quiescing, _, least_pausing, lowest, least_quiescing = extremes.tolist()
+    extremes = [*said, *(-value for value in said)]
+    if group.size() > 1:
+        torch.distributed.all_reduce(of_all := torch.tensor(extremes, dtype=torch.int64), op=ReduceOp.MAX, group=group)
+        extremes = of_all.tolist()
+    any_unfinished, any_pausing, highest, any_quiescing, _, least_pausing, lowest, least_quiescing = extremes
     paused = least_pausing == -1
     undecided = any_pausing == 1 and not paused
     agreed = highest if highest == -lowest else NO_PLAN
