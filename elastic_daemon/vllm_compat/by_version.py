@@ -46,6 +46,9 @@ class Vllm032:
     def settle_memory(self, args: Namespace) -> None:
         """Have the KV cache sized before a rank warms up: later groups need what it leaves."""
 
+    def shard_attention_by_heads(self, args: Namespace) -> None:
+        """Among the processes of a rank, also for long prompts."""
+
     def splits_graphs_itself(self, _: CompilationConfig) -> bool:
         """Whether graphs are split at places in vLLM's code, and not by its compiler."""
         return bool(is_breakable_cudagraph_enabled())
@@ -106,6 +109,9 @@ class Vllm035(Vllm032):
         args.enable_extensible_kv_cache = False
         if args.gpu_memory_utilization is None:
             args.gpu_memory_utilization = MEASURED_SHARE
+
+    def shard_attention_by_heads(self, args: Namespace) -> None:
+        args.attention_config.sparse_mla_shard_q = False
 
     def splits_graphs_itself(self, compilation: CompilationConfig) -> bool:
         return bool(is_breakable_cudagraph_enabled(compilation))

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 from argparse import Namespace
 
-from vllm.config import VllmConfig
+import structlog
+from vllm.config import PassConfig, VllmConfig
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.speculation import step_by_step
+
+log = structlog.get_logger(__name__)
 
 PROVEN = frozenset(
     {
@@ -47,6 +51,22 @@ def settle(args: Namespace, device: str) -> None:
     step_by_step(args, "processes of a rank compare their tokens after each step")
     if device != "cpu":  # or vLLM would count GPUs, which ranks may share; ours takes the place of this one
         args.distributed_executor_backend = "mp"
+        _exchange_by_collectives(args)
+
+
+def _exchange_by_collectives(args: Namespace) -> None:
+    """Kernels of some models read the memory of the other processes, and wait for them there. No abort ends these, and
+    a process is alone while its model is built. vLLM has plain collectives for where it cannot use them."""
+    PassConfig.default_fi_allreduce_fusion_max_size_mb = staticmethod(dict)  # FlashInfer's, for no size of a group
+    VLLM.shard_attention_by_heads(args)
+    if args.enable_batch_sharded_sampling:
+        args.enable_batch_sharded_sampling = False
+        log.warning(
+            "flag_replaced",
+            flag="--enable-batch-sharded-sampling",
+            instead="--no-enable-batch-sharded-sampling",
+            reason="each process of a rank samples all tokens, and they compare them",
+        )
 
 
 def check(config: VllmConfig, *, experimental: bool) -> None:

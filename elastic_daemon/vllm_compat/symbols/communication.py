@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn
+from elastic_daemon.vllm_compat.versions import V0_35
 
 _GROUPS = "vllm.distributed.parallel_state"
 _TORCH = "torch._C._distributed_c10d"
@@ -23,6 +24,12 @@ COMMUNICATION = (
         "vllm.config.ParallelConfig.use_sequence_parallel_moe",
         "models ask it once whether processes of a rank share its tokens out: with TP and other ranks",
     ),
+    ReliedOn(
+        "vllm.config.PassConfig.default_fi_allreduce_fusion_max_size_mb",
+        "replaced: models ask it before they sum in the memory of other processes",
+        (),
+    ),
+    ReliedOn("vllm.config.AttentionConfig", "switched off, likewise", attributes=("sparse_mla_shard_q",), since=V0_35),
     ReliedOn(f"{_GROUPS}.get_ep_group", "ours", ()),
     ReliedOn(
         f"{_GROUPS}.GroupCoordinator",
