@@ -8,7 +8,7 @@ later, the model's own code is given these tensors again.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import torch
@@ -18,6 +18,7 @@ from vllm.config.load import LoadConfig
 from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.rank.experts.read_ahead import Extent, extents
 from elastic_daemon.vllm_compat.rank_plan import require_same_file
 
 Weights = Iterable[tuple[str, torch.Tensor]]
@@ -68,6 +69,10 @@ class ExpertSources:
     def __getitem__(self, where: tuple[int, int]) -> tuple[str, ...]:
         return tuple(self._names.get(where, ()))
 
+    def sharing(self) -> Counter[str]:
+        """How many experts each tensor holds."""
+        return Counter(name for names in self._names.values() for name in names)
+
     def require_all(self, layer_names: Sequence[str], experts: int) -> None:
         """Raises ConfigError unless each expert of each layer has been met, in as many tensors as its neighbours."""
         for layer, name in enumerate(layer_names):
@@ -95,10 +100,13 @@ class CheckpointExperts:
         if not is_safetensors:
             raise ConfigError(f"{model_config.model}: repairing experts needs a checkpoint in safetensors format")
         self._sources = sources
-        self._file_of: dict[str, str] = {}
-        for path in files:
-            with safe_open(path, framework="pt") as tensors:
-                self._file_of.update(dict.fromkeys(tensors.keys(), path))
+        self._extents = {name: extent for path in files for name, extent in extents(path).items()}
+        self._sharing = sources.sharing()
+
+    def where(self, layer: int, expert: int) -> list[Extent]:
+        """In a tensor with all experts it is taken to be a row: a wrong guess only costs time."""
+        names = self._sources[layer, expert]
+        return [self._extents[name].part(expert % self._sharing[name], self._sharing[name]) for name in names]
 
     def tensors(self, layer: int, experts: Iterable[int]) -> Iterator[tuple[str, torch.Tensor]]:
         """What the model's `load_weights` needs for these experts of a layer.
@@ -108,7 +116,7 @@ class CheckpointExperts:
         names = dict.fromkeys(name for expert in experts for name in self._sources[layer, expert])
         by_file: dict[str, list[str]] = defaultdict(list)
         for name in names:
-            by_file[self._file_of[name]].append(name)
+            by_file[self._extents[name].path].append(name)
         for path, wanted in by_file.items():
             require_same_file(path)
             with safe_open(path, framework="pt") as tensors:

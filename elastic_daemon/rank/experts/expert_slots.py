@@ -25,6 +25,7 @@ from elastic_daemon.host.expert_sums import as_bytes
 from elastic_daemon.placement import IntArray
 from elastic_daemon.rank.experts import activation_scales
 from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, one_by_one
+from elastic_daemon.rank.experts.read_ahead import read_ahead
 
 
 @dataclass(frozen=True)
@@ -170,8 +171,11 @@ class ExpertSlots:
 
         A layer's slots are written only after all of its experts were read and processed: a failure leaves them whole.
         """
-        written = 0
-        for index, wanted in _by_layer(contents).items():
+        written, layers = 0, _by_layer(contents)
+        for index, wanted in layers.items():
+            home = self._homes[index]
+            read_ahead(extent for content in wanted for extent in home.checkpoint.where(home.index, content.expert))
+        for index, wanted in layers.items():
             layer = self._layers[index]
             rows, processed = self._fresh(index, wanted)
             for content in wanted:
