@@ -61,3 +61,9 @@ def test_deepseek_v2_serves_and_survives(tmp_path: Path) -> None:
         assert [seen.token_ids for seen in reference] == expected
         assert_same(run_streams(cluster, during=lambda: cluster.kill(1)), reference)
         cluster.verify_experts()
+
+
+def test_ranks_with_more_slots_than_there_are_experts_fill_all(tmp_path):
+    with Cluster(tmp_path / "run", "--eplb-config", '{"num_redundant_experts": 24}', "-dp", "2") as cluster:
+        assert cluster.control("/experts/verify").json()["ok"]
+        assert_right(cluster)

@@ -19,7 +19,7 @@ from vllm.model_executor.model_loader.utils import get_draft_load_config
 from vllm.model_executor.models.interfaces import MixtureOfExperts
 
 from elastic_daemon.errors import ConfigError, ElasticError
-from elastic_daemon.placement import Placement, initial
+from elastic_daemon.placement import IntArray, Placement, initial
 from elastic_daemon.rank.adapters import require_fit
 from elastic_daemon.rank.experts import activation_scales
 from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, ExpertSources, Weights, one_by_one
@@ -115,6 +115,10 @@ def _load(
     shared_scales: list[activation_scales.Scales] = []
     in_layout = contextlib.ExitStack()  # until vLLM has brought the weights into the layout of their kernels
 
+    def own_column(placed: Placement) -> IntArray:
+        first = plan.shard * plan.own_slots
+        return placed.columns[plan.rank][len(before) :, first : first + plan.own_slots]
+
     def load_weights(model: torch.nn.Module, model_config: Any) -> None:
         if not before:  # a model that drafts gets no adapters
             require_fit(config, model)
@@ -123,8 +127,7 @@ def _load(
         number = _number_of_experts(experts, before)
         placed = initial(number, len(before) + len(layers), plan.members, plan.slots)
         found.append((experts, placed))
-        first = plan.shard * plan.own_slots
-        column = placed.columns[plan.rank][len(before) :, first : first + plan.own_slots]
+        column = own_column(placed)
         with activation_scales.noting(layers) as scales, loading_into(layers, column_slots(column), sources.met):
             stock_load(model, model_config)
         sources.require_all([layer.layer_name for layer in layers], number)
@@ -144,7 +147,16 @@ def _load(
     if experts is not None:
         checkpoint = CheckpointExperts(model_config, load_config, sources)
         slots.add(model, experts.moe_layers, model_config.dtype, checkpoint, shared_scales)
+        _fill_twice(slots, own_column(placed), len(before))
     return model, experts, placed
+
+
+def _fill_twice(slots: ExpertSlots, column: IntArray, first_layer: int) -> None:
+    """With more slots than experts a process may have one twice, and vLLM's loaders have filled one of the slots."""
+    for layer, (row, filled) in enumerate(zip(column.tolist(), column_slots(column), strict=True), first_layer):
+        for slot, expert in enumerate(row):
+            if filled.get(expert, slot) != slot:
+                slots.copy(layer, filled[expert], slot)
 
 
 @contextlib.contextmanager
