@@ -242,6 +242,8 @@ class Controller:
                 pass  # belongs to an epoch that is over
             case p.RankQuiesced():
                 self.planned.on_quiesced(event)
+            case p.RankBusy():
+                self.group.on_busy(event)
             case p.RankFenced():
                 self.group.on_fenced(event)
             case p.RankRegrouped():

@@ -58,6 +58,7 @@ class Group:
         self._spreading = spreading
         self._regrouped: dict[int, Mapping[str, float]] = {}  # members that have, in this epoch, and how fast
         self.loading: dict[int, float] = {}  # until when members may load experts, and not hear of a fence
+        self._busy: set[int] = set()  # incarnations that have got more time to park
         self.recovery: Recovery | None = None  # the one under way, start-up's first regroup included
         self.reports: dict[p.RecoveryKind, p.RecoveryReport] = {}  # of each kind the last
         self.last_report: p.RecoveryReport | None = None
@@ -210,6 +211,13 @@ class Group:
         if not core.ranks.members:
             self._regroup()
 
+    def on_busy(self, event: p.RankBusy) -> None:
+        """To give up a healthy rank would make two losses of one. It gets its time once, however many fences come."""
+        core, due = self._core, self._core.deadlines.of(Wait.FENCE).get(event.rank)
+        if due is not None and event.incarnation not in self._busy:
+            self._busy.add(event.incarnation)
+            core.deadlines.arm(Wait.FENCE, due + event.seconds, event.rank)
+
     def on_fenced(self, event: p.RankFenced) -> None:
         deadlines = self._core.deadlines
         if self._core.phase is not Phase.FENCING:
@@ -225,6 +233,7 @@ class Group:
     def _regroup(self) -> None:
         """All members are parked and have said what they hold: one plan for all, or none that could serve."""
         core = self._core
+        self._busy.clear()
         self._lap()
         members = tuple(row.rank for row in core.ranks.members)
         if not core.holds_all(len(members)):

@@ -60,6 +60,8 @@ log = structlog.get_logger(__name__)
 
 CULPRIT_S = 0.05
 """How long a rank that has lost a peer waits for others to speak of it."""
+BUSY_S = 0.5
+"""The deadline of a fence has room for work that takes less."""
 
 
 class ElasticEngineCore(DPEngineCoreProc):
@@ -282,6 +284,8 @@ class ElasticEngineCore(DPEngineCoreProc):
             return
         self._told_fence = epoch
         broken = self.worker.abort()
+        if (busy_s := self._steps.busy_s) >= BUSY_S:
+            self._control.send(p.RankBusy(*self._identity, epoch, busy_s))
         log.info("fenced", epoch=epoch, connections_broken=broken)
 
     # In the main thread:
@@ -325,6 +329,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._background.void()
         self._idle.forget()
         self.worker.leave_group()
+        self._steps.forget()
         if self.batch_queue is not None:
             self.batch_queue.clear()
         self.deferred_step = None  # one that vLLM 0.35 has not sampled yet, and nothing is scheduled before it has

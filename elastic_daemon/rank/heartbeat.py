@@ -16,6 +16,7 @@ from typing import Protocol, TypeVar
 import structlog
 from vllm.v1.core.sched.output import SchedulerOutput
 
+from elastic_daemon.rank.step_cost import StepCost
 from elastic_daemon.rank.stream_counters import StreamCounters
 from watchdog.heartbeat.errors import PageNotCreated
 from watchdog.heartbeat.layout import Collective, Granularity, Phase
@@ -25,6 +26,11 @@ log = structlog.get_logger(__name__)
 
 BEAT_S = 0.1
 """How often a main thread that waits for work beats. The watchdog's limits are made for at most 0.2 s."""
+
+STRETCH = 4
+"""Layers between two collectives, at most: some models begin with three dense ones."""
+PATIENCE_S = 120.0
+"""The most that a rank asks for: if it hangs after all, clients wait for so long."""
 
 T = TypeVar("T")
 
@@ -40,6 +46,7 @@ class Page(Protocol):
     def set_phase(self, phase: Phase) -> None: ...
     def beat(self) -> None: ...
     def start_step(self, step: int, phase: Phase) -> None: ...
+    def allow(self, seconds: float) -> None: ...
     def enter(self, kind: int) -> None: ...
     def complete(self, kind: int) -> None: ...
     def add_times(self, worked: int, waited: int, starved: int, timed: int) -> None: ...
@@ -64,6 +71,9 @@ class NoPage:
         pass
 
     def start_step(self, step: int, phase: Phase) -> None:
+        pass
+
+    def allow(self, seconds: float) -> None:
         pass
 
     def enter(self, kind: int) -> None:
@@ -139,7 +149,7 @@ def step_phase(scheduled: SchedulerOutput) -> Phase:
 class Steps:
     """Steps of the current epoch on a page. All members of an epoch step together, so all count alike."""
 
-    def __init__(self, page: Page, counters: StreamCounters | None = None) -> None:
+    def __init__(self, page: Page, counters: StreamCounters | None = None, cost: StepCost | None = None) -> None:
         """Where the page counts steps, each is one collective, which ends when its output has come back to the host.
 
         `counters`: what collectives are counted and timed with, if that is done on a device.
@@ -148,11 +158,28 @@ class Steps:
         self._counters = counters
         self._per_step = page.granularity is Granularity.STEP
         self._count = 0
-        self._in_flight: deque[bool] = deque()
+        self._cost = cost or StepCost()
+        self._in_flight: deque[float | None] = deque()
+        """What a layer of each may take; None of one that does not count."""
+        self._layer_s = 0.0
+
+    @property
+    def busy_s(self) -> float:
+        """How long this rank may go on with work that no fence ends. For any thread."""
+        return PATIENCE_S if self._page.phase is Phase.COMPILING else min(PATIENCE_S, self._layer_s * self._cost.layers)
+
+    def _allow(self) -> None:
+        self._layer_s = sum(filter(None, self._in_flight))
+        self._page.allow(min(PATIENCE_S, self._layer_s * (self._cost.layers if self._per_step else STRETCH)))
+
+    def forget(self) -> None:
+        """The device is through with the steps of an epoch that is over."""
+        self._in_flight.clear()
+        self._allow()
 
     def begin_epoch(self, epoch: int) -> None:
         self._count = 0
-        self._in_flight.clear()
+        self.forget()
         self._page.begin_epoch(epoch)
 
     def begin(self, phase: Phase) -> None:
@@ -176,17 +203,23 @@ class Steps:
 
         One with nothing to compute has no collectives, and does not count.
         """
-        counts = scheduled.total_num_scheduled_tokens > 0
-        self._in_flight.append(counts)
-        if counts:
-            self.begin(step_phase(scheduled))
+        if not scheduled.total_num_scheduled_tokens:
+            self._in_flight.append(None)
+            return
+        phase = step_phase(scheduled)
+        self._in_flight.append(layer_s := self._cost.layer_s(scheduled) if phase is Phase.PREFILL else 0.0)
+        if layer_s:
+            self._allow()
+        self.begin(phase)
 
     def launch_idle(self) -> None:
         """The same of one without requests."""
-        self._in_flight.append(True)
+        self._in_flight.append(0.0)
         self.begin(Phase.DECODE)
 
     def land(self) -> None:
         """The output of the oldest step in flight is there. Nothing if the epoch that launched it is over."""
-        if self._in_flight and self._in_flight.popleft():
+        if self._in_flight and (layer_s := self._in_flight.popleft()) is not None:
             self.end()
+            if layer_s:
+                self._allow()

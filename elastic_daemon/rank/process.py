@@ -26,6 +26,7 @@ from elastic_daemon.rank.failure import Failure
 from elastic_daemon.rank.heartbeat import Page, Steps, open_page
 from elastic_daemon.rank.probe import probe
 from elastic_daemon.rank.stacks import show_stacks_on_request
+from elastic_daemon.rank.step_cost import StepCost
 from elastic_daemon.rank.stream_counters import StreamCounters
 from elastic_daemon.telemetry.logs import bind_process, configure_logging
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
@@ -125,7 +126,7 @@ def _make_core(
         control,
         FenceWord(Path(order.fence_word)),
         page,
-        Steps(page, counters),
+        Steps(page, counters, StepCost.of(config)),
         counters,
         order.host_copies_dir,
     )

@@ -46,6 +46,7 @@ RankNews = (
     | p.RankFailed
     | p.RankFault
     | p.RankQuiesced
+    | p.RankBusy
     | p.RankFenced
     | p.RankRegrouped
     | p.RegroupFailed

@@ -34,7 +34,7 @@ def core(word: FenceWord, tmp_path: Path) -> Any:
     core: Any = object.__new__(ElasticEngineCore)
     core._fence, core.epoch, core._told_fence = FenceWord(tmp_path / "fence"), 4, 0
     core._identity, core._instructions = (1, 2), queue.SimpleQueue()
-    core._steps = SimpleNamespace(land=lambda: pytest.fail("the step counted"))
+    core._steps = SimpleNamespace(land=lambda: pytest.fail("the step counted"), busy_s=0.0, forget=lambda: None)
     core._idle = IdleSteps(core._steps)
     word.fence(4)
     assert not core.is_fenced
@@ -64,6 +64,13 @@ def test_connections_are_broken_when_the_message_comes_and_once(core: Any, word:
     word.fence(6)
     core._break_free(6)
     assert aborts == [5, 6]
+
+
+def test_a_busy_rank_says_so_when_it_is_fenced(core):
+    sent = []
+    core.worker, core._control, core._steps.busy_s = SimpleNamespace(abort=int), SimpleNamespace(send=sent.append), 9.0
+    core._break_free(5)
+    assert sent == [p.RankBusy(1, 2, 5, 9.0)]
 
 
 def test_who_loses_a_peer_keeps_its_connections_until_the_epoch_is_void(core: Any, word: FenceWord) -> None:

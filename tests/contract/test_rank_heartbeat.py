@@ -19,12 +19,22 @@ from vllm.v1.engine.core import EngineCore, EngineCoreProc
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.core import ElasticEngineCore
 from elastic_daemon.rank.groups.mesh import LOOK_UP_S
-from elastic_daemon.rank.heartbeat import BEAT_S, BeatingQueue, NoPage, Steps, open_page, step_phase
+from elastic_daemon.rank.heartbeat import (
+    BEAT_S,
+    PATIENCE_S,
+    STRETCH,
+    BeatingQueue,
+    NoPage,
+    Steps,
+    open_page,
+    step_phase,
+)
 from elastic_daemon.rank.idle_steps import IdleSteps
+from elastic_daemon.rank.step_cost import StepCost
 from tests.contract.group_ranks import Ranks, all_do, build, checked, running
 from watchdog.heartbeat.layout import Collective, Granularity, Phase, Snapshot
 from watchdog.heartbeat.page import HeartbeatWriter
-from watchdog.heartbeat.reader import PageDirectory
+from watchdog.heartbeat.reader import PageDirectory, PageReader
 
 pytestmark = pytest.mark.contract
 
@@ -73,6 +83,7 @@ def test_vllms_idle_loop_beats_until_work_comes() -> None:
     EngineCoreProc._process_input_queue(core)
     took = time.monotonic() - started
     assert handled == [(EngineCoreRequestType.WAKEUP, None)]
+    beats.pop()  # for the item, whenever that came
     assert 5 <= len(beats) <= took / (BEAT_S * 0.9)
     gaps = [after - before for before, after in zip([started, *beats], beats, strict=False)]
     assert min(gaps) >= BEAT_S * 0.9
@@ -99,7 +110,7 @@ def test_an_idle_loop_that_is_woken_without_a_pause_beats():
 
 def scheduled(tokens: dict[str, int], new: int = 0, drafts: dict[str, list[int]] | None = None) -> SchedulerOutput:
     output = SchedulerOutput.make_empty()
-    output.scheduled_new_reqs = [SimpleNamespace(req_id=str(index)) for index in range(new)]
+    output.scheduled_new_reqs = [SimpleNamespace(req_id=str(index), num_computed_tokens=0) for index in range(new)]
     output.scheduled_cached_reqs = CachedRequestData.make_empty()
     output.num_scheduled_tokens = tokens
     output.total_num_scheduled_tokens = sum(tokens.values())
@@ -254,3 +265,26 @@ def test_collectives_are_counted_waits_beat_and_what_was_cut_short_is_never_comp
         assert rank.answer().peer_fault
     assert counts()[:2] == [((2, 0, 1, 0), (1, 0, 1, 0))] * 2
     pages.close()
+
+
+def test_a_long_prompt_is_announced_until_its_step_has_landed(tmp_path):
+    def step(tokens, context):
+        planned = SchedulerOutput.make_empty()
+        planned.num_scheduled_tokens, planned.total_num_scheduled_tokens = {"a": tokens}, tokens
+        planned.scheduled_cached_reqs = SimpleNamespace(req_ids=["a"], num_computed_tokens=[context])
+        return planned
+
+    page = HeartbeatWriter(tmp_path, 0, 1)
+    steps = Steps(page, cost=StepCost(layers=10, token_s=1e-3, pair_s=1e-7))
+    with PageReader(page.path) as reader:
+        steps.launch(step(1000, 9500))
+        steps.launch(step(1, 10500))  # while the device is at the one before
+        assert (reader.read().allowance_ns / 1e9, steps.busy_s) == pytest.approx((STRETCH * 2.0, 20.0))
+        steps.land()
+        assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
+        steps.launch(step(10**4, 10**6))
+        assert reader.read().allowance_ns / 1e9 == steps.busy_s == PATIENCE_S
+        steps.forget()
+        assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
+    page.set_phase(Phase.COMPILING)
+    assert steps.busy_s == PATIENCE_S

@@ -34,6 +34,7 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         p.RankFailed(2, 7, "no such\nfile: “é”", by_device=False, refused=True),
         p.RankFault(2, 7, 4, "a peer is gone"),
         p.RankQuiesced(2, 7, 4),
+        p.RankBusy(2, 7, 5, 12.5),
         p.RankFenced(2, 7, 5, COLUMN),
         p.RankRegrouped(2, 7, 5, {"group": 0.5, "repair": 2.0}, {Source.HOST: (10, 0.25)}, ((0, 1),)),
         p.RegroupFailed(2, 7, 5, "nobody came"),

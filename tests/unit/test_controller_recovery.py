@@ -92,6 +92,18 @@ def test_a_member_that_does_not_park_is_killed_and_not_waited_for() -> None:
     assert shell.exited(2) == [], "known to be gone"
 
 
+def test_a_busy_rank_has_longer_to_park_once_and_it_alone():
+    shell = Shell().serve()
+    shell.exited(1)
+    shell.fenced(0)
+    shell.send(p.RankBusy(2, 3, shell.controller.epoch, 20.0), p.RankBusy(0, 1, shell.controller.epoch, 20.0))
+    assert [kill.rank for kill in of(p.KillRank, shell.tick())] == [3]
+    shell.fenced(0)
+    shell.send(p.RankBusy(2, 3, shell.controller.epoch, 20.0))
+    assert [kill.rank for kill in of(p.KillRank, shell.tick())] == [2]
+    assert shell.now == 23.0
+
+
 def test_a_model_of_more_layers_has_longer_to_park():
     shell = Shell(replace(POLICY, fence_layer_s=0.5)).serve()
     shell.exited(1)

@@ -220,6 +220,19 @@ def test_idle_ranks_whose_loops_turn_are_not_hung() -> None:
     assert (finding.kind, finding.reason) == (FindingKind.NOBODY, Reason.NOT_JOINED)
 
 
+@pytest.mark.parametrize("asks", [0, 1], ids=["for its experts", "for its attention"])
+def test_a_long_prompt_is_waited_for_as_long_as_its_rank_asks(asks):
+    pages, judge = [page(0, **WAITING), page(1, **BEHIND)], HeartbeatJudge()
+    pages[asks] = replace(pages[asks], allowance_ns=20 * 10**9)
+    assert observe(judge, pages, 20.0) == []
+    assert [(one.rank, one.confirmed) for one in observe(judge, pages, 3.0)] == [(1, True)]
+
+
+def test_a_rank_that_is_stopped_in_a_long_prompt_is_not():
+    pages = [page(0, **WAITING), page(1, **BEHIND, allowance_ns=20 * 10**9, process=ProcessState.STOPPED)]
+    assert [(one.rank, one.confirmed) for one in observe(HeartbeatJudge(), pages, 2.0)] == [(1, True)]
+
+
 def test_a_rank_that_compiles_is_waited_for() -> None:
     pages = [page(0, **WAITING), page(1, **WAITING), page(2, phase=Phase.COMPILING, **BEHIND)]
     assert observe(HeartbeatJudge(), pages, 120.0) == []

@@ -197,9 +197,11 @@ class _Group:
         self._confirm_s = confirm_s
         self._waiting = [track for track in tracks if track.page.in_collective]
         self._any_stopped = any(track.stopped for track in tracks)
+        # That of one holds for all: their experts compute its tokens.
+        self._allowance_s = max((track.page.allowance_ns for track in tracks), default=0) / 1e9
 
     def limit_s(self, track: Track) -> float:
-        return self._limits.limit_s(track.page.phase)
+        return self._limits.limit_s(track.page.phase) + (0.0 if track.stopped else self._allowance_s)
 
     def behind_s(self, track: Track) -> float:
         """For how long peers ahead of this rank have waited in a collective while it did not advance; 0: they do not.

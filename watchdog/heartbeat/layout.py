@@ -28,7 +28,8 @@ reserved one may be put to use if its 0 then reads as "not known".
       26   208      timed            "  collectives, or expert layers of a device, that `worked` is the sum of
       27   216      starved          "  ns of `worked` in which a device may have waited for its host
       28   224      state elsewhere  agent of another host, in its copy: 1 + index in STATES; 0: ask the kernel here
-      29   232      reserved, 0
+      29   232      allowance        main thread: ns that its steps in flight may take between two collectives
+      30   240      reserved, 0
       32   256      async error      any one other thread: NCCL's code, 0 for none
       33   264      async error at   "  CLOCK_MONOTONIC, ns
       34   272      reserved, 0
@@ -57,7 +58,7 @@ SEQUENCE, EPOCH, STEP, PHASE, PHASE_SINCE = 8, 9, 10, 11, 12
 LAST_BEAT, LAST_ENTERED, LAST_COMPLETED = 13, 14, 15
 ENTERED, COMPLETED = 16, 20
 WORKED, WAITED, TIMED, STARVED = 24, 25, 26, 27
-STATE_ELSEWHERE = 28
+STATE_ELSEWHERE, ALLOWANCE = 28, 29
 ASYNC_ERROR, ASYNC_ERROR_AT = 32, 33
 FOLLOWERS = 40
 
@@ -152,6 +153,7 @@ class Snapshot:
     waited_ns: int = 0
     timed: int = 0
     starved_ns: int = 0
+    allowance_ns: int = 0
     async_error: int = 0
     async_error_ns: int = 0
     torn: bool = False

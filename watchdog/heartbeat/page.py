@@ -149,6 +149,10 @@ class HeartbeatWriter:
         words[SEQUENCE] = self._sequence = self._sequence + 2
         self._mark = now
 
+    def allow(self, seconds: float) -> None:
+        """From now on the group may stand still for so much longer than usual: this rank has that much to compute."""
+        self._words[layout.ALLOWANCE] = int(seconds * 1e9)
+
     def enter(self, kind: int) -> None:
         """About to start a collective (a `Collective`)."""
         words = self._words

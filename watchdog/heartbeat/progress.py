@@ -116,8 +116,8 @@ def _tells_of_the_rank(before: Snapshot, page: Snapshot) -> bool:
 
 def _signs_of_life(page: Snapshot) -> tuple[object, ...]:
     # A device advances the counters without touching the sequence, and so does a compiler change the phase.
-    return (page.sequence, page.phase, page.entered, page.completed)
+    return (page.sequence, page.phase, page.allowance_ns, page.entered, page.completed)
 
 
 def _position(page: Snapshot) -> tuple[object, ...]:
-    return (page.epoch, page.step, page.phase, page.entered, page.completed)
+    return (page.epoch, page.step, page.phase, page.allowance_ns, page.entered, page.completed)

@@ -143,6 +143,7 @@ class PageReader:
             waited_ns=words[layout.WAITED],
             timed=words[layout.TIMED],
             starved_ns=words[layout.STARVED],
+            allowance_ns=words[layout.ALLOWANCE],
             async_error=words[layout.ASYNC_ERROR],
             async_error_ns=words[layout.ASYNC_ERROR_AT],
             torn=torn,

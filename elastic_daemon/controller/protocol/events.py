@@ -103,6 +103,16 @@ class RankQuiesced:
 
 
 @dataclass(frozen=True)
+class RankBusy:
+    """It has heard the fence of this epoch, and may need so many `seconds` first: for a long prompt, or to compile."""
+
+    rank: int
+    incarnation: int
+    epoch: int
+    seconds: float
+
+
+@dataclass(frozen=True)
 class RankFenced:
     """Out of its collectives, stepping no more, until it is told to regroup. `column`: what its slots really hold."""
 
@@ -362,6 +372,7 @@ RankEvent = (
     | RankFailed
     | RankFault
     | RankQuiesced
+    | RankBusy
     | RankFenced
     | RankRegrouped
     | RegroupFailed

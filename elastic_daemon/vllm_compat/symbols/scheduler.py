@@ -171,10 +171,13 @@ SCHEDULER = (
             "finished_req_ids",
             "kv_cache_block_copies",
             "num_scheduled_tokens",
+            "scheduled_cached_reqs",
             "scheduled_new_reqs",
             "scheduled_spec_decode_tokens",
             "total_num_scheduled_tokens",
         ),
     ),
+    ReliedOn(f"{_SCHED}.output.NewRequestData", "the cost of a step", attributes=("num_computed_tokens", "req_id")),
+    ReliedOn(f"{_SCHED}.output.CachedRequestData", "the same", attributes=("num_computed_tokens", "req_ids")),
     ReliedOn(f"{_SCHED}.output.SchedulerOutput.make_empty", "makes the worker forget its requests", ("cls",)),
 )

@@ -1,0 +1,41 @@
+"""How long a healthy device may take for a step with prompts, so that nobody takes its rank for one that hangs.
+
+Attention grows with the tokens of a step times their context. The first long prompt of a day may take a hundred times
+as long as all steps that the watchdog has learnt from, on each rank that it comes to.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from vllm.config import VllmConfig
+from vllm.v1.core.sched.output import SchedulerOutput
+
+SLOW_FLOPS = {"cpu": 5e9, "cuda": 1e14}
+"""A core that others want too, and a tenth of what an H100 can do in bfloat16."""
+WIDEST_HEAD = 256
+"""vLLM names the latent vector as the head of latent attention, but prompts are computed with plain heads."""
+
+
+@dataclass(frozen=True)
+class StepCost:
+    """In one of the `layers`: `token_s` for each token, and `pair_s` for each that it attends to."""
+
+    layers: int = 0
+    token_s: float = 0.0
+    pair_s: float = 0.0
+
+    @classmethod
+    def of(cls, config: VllmConfig) -> StepCost:
+        model, parallel = config.model_config, config.parallel_config
+        weights = 12 * model.get_hidden_size() ** 2 / parallel.tensor_parallel_size  # as in a dense layer
+        heads = model.get_num_attention_heads(parallel) * min(model.get_head_size(), WIDEST_HEAD)
+        flops = SLOW_FLOPS[config.device_config.device_type]
+        return cls(model.get_total_num_hidden_layers(), 2 * weights / flops, 4 * heads / flops)
+
+    def layer_s(self, step: SchedulerOutput) -> float:
+        cached = step.scheduled_cached_reqs
+        contexts = dict(zip(cached.req_ids, cached.num_computed_tokens, strict=True))
+        contexts.update((new.req_id, new.num_computed_tokens) for new in step.scheduled_new_reqs)
+        pairs = sum(count * (contexts.get(name, 0) + count / 2) for name, count in step.num_scheduled_tokens.items())
+        return step.total_num_scheduled_tokens * self.token_s + pairs * self.pair_s
