@@ -31,6 +31,7 @@ from elastic_daemon.host.endings import KILLED, PROBE_OVERDUE, ending_of
 from elastic_daemon.host.lifeline import follow
 from elastic_daemon.rank.failure import Failure
 from elastic_daemon.rank.heartbeat import get_beating
+from watchdog.heartbeat.process import compiles
 
 log = structlog.get_logger(__name__)
 
@@ -193,7 +194,8 @@ class Followers:
                 self._write(pings)
                 self._lock.release()
             time.sleep(PULSE_S)
-            missed = 0 if all(self._heard) else missed + 1
+            silent = [pid for pid, heard in zip(self.pids, self._heard, strict=True) if not heard]
+            missed = 0 if all(map(compiles, silent)) else missed + 1  # a library may hold the GIL meanwhile
         self._end(self._heard.index(False) if False in self._heard else 0, "does not answer")
 
     def _send(self, lines: Sequence[bytes]) -> None:

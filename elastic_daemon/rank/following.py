@@ -50,10 +50,11 @@ from elastic_daemon.rank.followers import (
 from elastic_daemon.rank.groups.epoch_groups import EpochConnections
 from elastic_daemon.rank.groups.host_group import peer_fault
 from elastic_daemon.rank.groups.store_client import StoreClient
-from elastic_daemon.rank.heartbeat import NoPage
+from elastic_daemon.rank.heartbeat import PATIENCE_S, NoPage
 from elastic_daemon.rank.probe import probe
 from elastic_daemon.rank.process import CPU_NICENESS, device_of, hold_lifeline
 from elastic_daemon.rank.stacks import show_stacks_on_request
+from elastic_daemon.rank.step_cost import StepCost
 from elastic_daemon.rank.worker import ElasticWorker, executor_worker
 from elastic_daemon.telemetry.logs import bind_process, configure_logging
 from elastic_daemon.vllm_compat import offloading
@@ -110,6 +111,7 @@ class Follower:
         self._lost_peer = False
         self._stepping = False
         self._pulse = Pulse()
+        self._cost, self._step_s = StepCost(), 0.0
         self._compilers = Compilers(self._pulse, self._pulse.beat)
         self._sampled: Any = None
         self._executor: LocalExecutor
@@ -128,7 +130,7 @@ class Follower:
         """Load the model, from the checkpoint that the daemon serves. Raises CheckpointChanged."""
         if (checkpoint := rank_plan(config).checkpoint) is not None:
             checkpoint.require_all()
-        self._executor = LocalExecutor(config)
+        self._executor, self._cost = LocalExecutor(config), StepCost.of(config)
         if checkpoint is not None:
             checkpoint.require_all()
         worker = executor_worker(self._executor)
@@ -177,6 +179,8 @@ class Follower:
     def _carry_out(self, order: Run | Do) -> Any:
         if isinstance(order, Do):
             return getattr(self, order.name)(*order.arguments)
+        if order.method == "execute_model" and self._cost.layers:
+            self._step_s = min(PATIENCE_S, self._cost.layers * self._cost.layer_s(order.arguments[0]))
         (result,) = self._executor.collective_rpc(order.method, args=order.arguments, kwargs=order.named)
         if order.method == "sample_tokens":
             self._sampled = result.sampled_token_ids
@@ -209,9 +213,9 @@ class Follower:
         """To wait for a GPU that waits for others looks the same as to hang. The fence that follows tells them apart:
         it frees all who only wait, and a rank that does not answer it is given up."""
         waits = self._stepping and self._pulse.phase is not Phase.COMPILING
-        if waits and time.monotonic() >= self._pulse.at + HANGS_S:
+        if waits and time.monotonic() >= self._pulse.at + HANGS_S + self._step_s:
             self._pulse.beat()
-            self.say(Faulted(f"a process of this rank has stood still in a step for {HANGS_S:g} s"))
+            self.say(Faulted(f"a process of this rank has stood still in a step for {HANGS_S + self._step_s:.3g} s"))
 
     @property
     def _own(self) -> ElasticWorker:

@@ -13,6 +13,8 @@ from vllm.v1.core.sched.output import SchedulerOutput
 
 SLOW_FLOPS = {"cpu": 5e9, "cuda": 1e14}
 """A core that others want too, and a tenth of what an H100 can do in bfloat16."""
+PICTURE_S = 1.0
+"""Counted in each layer for a picture or video. Its encoder runs before the first, and its size is not known here."""
 WIDEST_HEAD = 256
 """vLLM names the latent vector as the head of latent attention, but prompts are computed with plain heads."""
 
@@ -38,4 +40,5 @@ class StepCost:
         contexts = dict(zip(cached.req_ids, cached.num_computed_tokens, strict=True))
         contexts.update((new.req_id, new.num_computed_tokens) for new in step.scheduled_new_reqs)
         pairs = sum(count * (contexts.get(name, 0) + count / 2) for name, count in step.num_scheduled_tokens.items())
-        return step.total_num_scheduled_tokens * self.token_s + pairs * self.pair_s
+        pictures = sum(map(len, step.scheduled_encoder_inputs.values()))
+        return step.total_num_scheduled_tokens * self.token_s + pairs * self.pair_s + pictures * PICTURE_S

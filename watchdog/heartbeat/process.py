@@ -50,10 +50,10 @@ def rank_state(pid: int, started: int, followers: Iterable[int]) -> ProcessState
         return state
     if any(map(_stopped, others)):
         return ProcessState.FOLLOWER_STOPPED
-    return ProcessState.COMPILING if any(map(_compiles, (pid, *others))) else state
+    return ProcessState.COMPILING if any(map(compiles, (pid, *others))) else state
 
 
-def _compiles(pid: int, generations: int = _GENERATIONS) -> bool:
+def compiles(pid: int, generations: int = _GENERATIONS) -> bool:
     """Libraries such as DeepGEMM start nvcc from their own code, so that the rank cannot announce it."""
     try:
         if Path(f"/proc/{pid}/comm").read_bytes().strip() in _COMPILERS:
@@ -61,7 +61,7 @@ def _compiles(pid: int, generations: int = _GENERATIONS) -> bool:
         children = Path(f"/proc/{pid}/task/{pid}/children").read_bytes().split() if generations else []
     except OSError:
         return False
-    return any(_compiles(int(child), generations - 1) for child in children)
+    return any(compiles(int(child), generations - 1) for child in children)
 
 
 def _stopped(pid: int) -> bool:

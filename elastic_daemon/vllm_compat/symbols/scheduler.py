@@ -172,6 +172,7 @@ SCHEDULER = (
             "kv_cache_block_copies",
             "num_scheduled_tokens",
             "scheduled_cached_reqs",
+            "scheduled_encoder_inputs",
             "scheduled_new_reqs",
             "scheduled_spec_decode_tokens",
             "total_num_scheduled_tokens",
