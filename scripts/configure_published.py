@@ -21,7 +21,7 @@ import sys
 import sysconfig
 import tempfile
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -53,7 +53,7 @@ def main() -> int:
         build_stub(scratch)
         environment = {**os.environ, **driver_environment(scratch), CHILD: name, "HF_HUB_OFFLINE": "1"}
         environment["LD_LIBRARY_PATH"] += f":{scratch}"
-        return subprocess.run([sys.executable, __file__, *sys.argv[1:]], env=environment, check=False).returncode
+        return subprocess.run([sys.executable, *sys.argv], env=environment, check=False).returncode
 
 
 def build_stub(directory: Path) -> None:
@@ -74,7 +74,7 @@ def driver_functions() -> Iterator[str]:
             yield from (name.decode() for name in found)
 
 
-def configure_all(scratch: Path, wanted: list[str]) -> int:
+def try_all(attempt: Callable[[Published, Path], int], scratch: Path, wanted: list[str]) -> int:
     from elastic_daemon.settings.settings import BUNDLED_MODEL
     from elastic_daemon.telemetry.logs import configure_logging
     from elastic_daemon.zygote import import_engine
@@ -90,7 +90,7 @@ def configure_all(scratch: Path, wanted: list[str]) -> int:
         for text in texts:
             shutil.copy(text, directory)
     chosen = [one for one in PUBLISHED if not wanted or one.model in wanted]
-    failed = [one.model for one in chosen if not in_fork(one, scratch)]
+    failed = [one.model for one in chosen if not in_fork(attempt, one, scratch)]
     return 1 if failed else 0
 
 
@@ -114,14 +114,14 @@ def tell_device() -> None:
     cuda.get_device_name = lambda device=None: NAME
 
 
-def in_fork(published: Published, scratch: Path) -> bool:
+def in_fork(attempt: Callable[[Published, Path], int], published: Published, scratch: Path) -> bool:
     """Each command in a process of its own, since vLLM keeps some of what it is told in variables."""
     sys.stdout.flush()
     if (pid := os.fork()) == 0:
         status = 1
         try:
             signal.alarm(LONGEST_S)
-            status = configure_one(published, scratch)
+            status = attempt(published, scratch)
         except Exception:
             traceback.print_exc()
         finally:
@@ -165,4 +165,4 @@ def configure_one(published: Published, scratch: Path) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(configure_all(Path(os.environ[CHILD]), sys.argv[1:]) if CHILD in os.environ else main())
+    sys.exit(try_all(configure_one, Path(os.environ[CHILD]), sys.argv[1:]) if CHILD in os.environ else main())
