@@ -65,7 +65,7 @@ def judge(name: str, stock: Mapping[str, Any], other: Mapping[str, Any]) -> dict
     return {**line, "ok": True}
 
 
-def answer(who: str, name: str, model: Path, log: Path, limit_s: float) -> dict[str, Any]:
+def answer(who: str, name: str, model: Path, log: Path, limit_s: float, kernel: str = "") -> dict[str, Any]:
     """What `python -m bench.gpu.formats` says as one of the two processes. They end with all that they have started."""
     began = time.monotonic()
     said = log.with_suffix(".json")
@@ -74,12 +74,11 @@ def answer(who: str, name: str, model: Path, log: Path, limit_s: float) -> dict[
         "-m",
         "bench.gpu.formats",
         str(said),
-        "--formats",
-        name,
         "--as",
         who,
         "--model",
         str(model),
+        f"--moe-backend={kernel or FORMATS[name].kernel}",
     ]
     with log.open("wb") as output:
         process = subprocess.Popen(command, stdout=output, stderr=output, start_new_session=True)
@@ -101,7 +100,7 @@ def _last_line(log: Path) -> str:
     return next(iter(log.read_text(errors="replace").splitlines()[-1:]), "it said nothing")
 
 
-def be(who: str, name: str, model: str, said: Path) -> None:
+def be(who: str, kernel: str, model: str, said: Path) -> None:
     """One of the two processes."""
     from vllm.platforms import current_platform
 
@@ -110,9 +109,9 @@ def be(who: str, name: str, model: str, said: Path) -> None:
     dtype = "float32" if current_platform.device_type == "cpu" else "bfloat16"
     try:
         if who == "stock":
-            found = recovered.stock(model, dtype, FORMATS[name].kernel)
+            found = recovered.stock(model, dtype, kernel)
         else:
-            found = recovered.recovered(model, dtype, FORMATS[name].kernel, experimental=True)
+            found = recovered.recovered(model, dtype, kernel, experimental=True)
     except BaseException as error:
         traceback.print_exc()
         found = {"error": f"{type(error).__name__}: {error}"[:1000]}
@@ -123,7 +122,7 @@ def be(who: str, name: str, model: str, said: Path) -> None:
     os._exit(0)  # threads of vLLM may hold it up
 
 
-def lines(names: Sequence[str], scratch: Path, jobs: int, limit_s: float) -> Iterator[dict[str, Any]]:
+def lines(names: Sequence[str], scratch: Path, jobs: int, limit_s: float, kernel: str) -> Iterator[dict[str, Any]]:
     """Of each format, as it is done."""
 
     def one(name: str) -> dict[str, Any]:
@@ -134,7 +133,8 @@ def lines(names: Sequence[str], scratch: Path, jobs: int, limit_s: float) -> Ite
             return {"format": name, "ok": False, "reason": f"its checkpoint: {type(error).__name__}: {error}"}
         with ThreadPoolExecutor(2) as both:
             stock, other = both.map(
-                lambda who: answer(who, name, model, scratch / f"{name}-{who}.log", limit_s), ("stock", "recovered")
+                lambda who: answer(who, name, model, scratch / f"{name}-{who}.log", limit_s, kernel),
+                ("stock", "recovered"),
             )
         return judge(name, stock, other)
 
@@ -166,6 +166,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--limit", type=positive, default=150, metavar="S", help="seconds for each process (%(default)s)"
     )
+    parser.add_argument("--moe-backend", default="", metavar="NAME", help="default: one that compiles little")
     parser.add_argument("--as", choices=("stock", "recovered"), dest="who", help=argparse.SUPPRESS)
     parser.add_argument("--model", help=argparse.SUPPRESS)
     return parser
@@ -174,7 +175,7 @@ def make_parser() -> argparse.ArgumentParser:
 def main(arguments: Sequence[str] | None = None) -> int:
     chosen = make_parser().parse_args(arguments)
     if chosen.who:
-        be(chosen.who, chosen.formats[0], chosen.model, chosen.out)
+        be(chosen.who, chosen.moe_backend, chosen.model, chosen.out)
     chosen.out.mkdir(parents=True, exist_ok=True)
     wrong = 0
     with (
@@ -182,7 +183,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         (chosen.out / "formats.jsonl").open("w") as results,
         (chosen.out / "formats.log").open("w") as kept,
     ):
-        for line in lines(chosen.formats, Path(scratch), chosen.jobs, chosen.limit):
+        for line in lines(chosen.formats, Path(scratch), chosen.jobs, chosen.limit, chosen.moe_backend):
             wrong += not line["ok"]
             print(text := json.dumps(line), flush=True)
             print(text, file=results, flush=True)
