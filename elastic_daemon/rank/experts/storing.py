@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
+from functools import cache
 from typing import Any
 
 import structlog
@@ -30,6 +31,13 @@ log = structlog.get_logger(__name__)
 
 STAGED_BYTES = 16 << 20
 """Copied between two steps, and one expert at least. The device has room for that beside all that it serves with."""
+
+
+@cache
+def _stream_of(device: torch.device) -> torch.cuda.Stream:
+    """torch hands out the same 32 streams of a priority again and again. One of the usual priority may be the one on
+    which the main thread captures a step just now, and a copy there would end both the capture and this thread."""
+    return torch.cuda.Stream(device, priority=-1)
 
 
 @dataclass(frozen=True)
@@ -59,7 +67,7 @@ class _Staged:
         """Beside that of the steps, or this thread would wait for them."""
         if self.copied is None:
             return nullcontext()
-        stream = torch.cuda.Stream(self.column.device)
+        stream = _stream_of(self.column.device)
         stream.wait_event(self.copied)
         return torch.cuda.stream(stream)
 
