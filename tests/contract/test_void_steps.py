@@ -61,7 +61,7 @@ def test_a_void_step_samples_tokens_of_the_vocabulary(monkeypatch: pytest.Monkey
     sampled = SimpleNamespace(sampled_token_ids=torch.tensor([[-1], [5], [127], [1023]]))
     monkeypatch.setattr(GPUModelRunner, "sample", lambda *_: (sampled, "accepted", "rejected"))
     runner = ElasticRunnerV2.__new__(ElasticRunnerV2)
-    runner.vocab_size = 128
+    runner.vocab_size, runner.parallel_config = 128, SimpleNamespace(enable_eplb=True)
     assert runner.sample("states", "batch", None) == (sampled, "accepted", "rejected")
     assert sampled.sampled_token_ids.tolist() == [[0], [5], [127], [127]]
 
