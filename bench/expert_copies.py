@@ -1,8 +1,8 @@
 """How fast a rank reads copies of experts from host memory, beside what this machine can do.
 
 In turns, in one run: copies from memory to memory, files read into memory, and copies of experts read and checked as in
-a recovery (elastic_daemon/host/expert_copies.py). The best pass of each counts, so that others on the machine hardly
-matter. Bar: 70 % of what files alone are read with.
+a recovery on CPU (elastic_daemon/host/expert_copies.py). The best pass of each counts, so that others on the machine
+hardly matter. Bar: 70 % of what files alone are read with.
 """
 
 from __future__ import annotations

@@ -94,6 +94,10 @@ the reason for each flag that is refused. Of a command for several hosts, it is 
 The table is for vLLM 0.32. With 0.35 the same commands pass, and the one that vLLM 0.32 refuses itself; those with
 weights of four bits take `--experimental` there.
 
+For each command that passes, both versions build a small [twin](contributing.md#configure-for-gpus-without-one) of its
+model in host memory, and the daemon loads its experts twice alike. Twins of DeepSeek-V3 and R1, Kimi-K2 and Qwen3-Coder
+in bfloat16 say on CPU what stock vLLM says, through a kill. No twin has run on a GPU.
+
 The last columns are what [`elastic-daemon plan`](planning.md#the-plan-command) computes: the weights on each GPU, with
 the copies of experts that the daemon adds; how many ranks may be lost at once; and the smallest of H100, H200 and B200
 that has a twentieth of its memory left beside the weights and what vLLM leaves free.

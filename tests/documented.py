@@ -156,6 +156,7 @@ EXCEPTIONS = (
     (r"hf download ", "the network, and gigabytes of it"),
     (r"bash scripts/newer_vllm\.sh ", "a package of half a gigabyte"),
     (r"FOLDER/bin/python (-m pip install '\.\[cuda\]'|scripts/configure_published\.py)", "vLLM's build for CUDA"),
+    (r"FOLDER/bin/python scripts/load_twins\.py", "vLLM's build for CUDA"),
     (r"python3 -m venv ~/elastic && source ", "a shell that goes on to install into it"),
     (r"ssh -L ", "another host"),
     (r"kubectl ", "a cluster"),
