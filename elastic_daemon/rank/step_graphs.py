@@ -186,8 +186,10 @@ class _OnDemand(CudaGraphManager):
         started, group = time.monotonic(), self._group()
         alone: contextlib.AbstractContextManager[list[int]] = contextlib.nullcontext([])
         try:
+            # Kernels keep memory for each stream, as Marlin its locks. A capture that made it would not clear it.
             for step in before:
-                VLLM.prepared(self._prepare, step, warmup=True)(CUDAGraphMode.NONE)
+                with self._aside():
+                    VLLM.prepared(self._prepare, step, warmup=True)(CUDAGraphMode.NONE)
             with group.capturing() if group is not None else alone as collectives:
                 if wanted.cg_mode == CUDAGraphMode.FULL:
                     self.graphs[wanted] = self._capture_whole(VLLM.prepared(self._prepare, wanted, warmup=False))

@@ -265,3 +265,18 @@ def test_all_processes_of_all_ranks_decide_alike(
         connections.close()
     expected = [NONE] * (FIRST_CAPTURE - 1) + [NONE if unable else FULL] * 9
     assert [modes for modes, _ in found] == [expected] * 4
+
+
+def test_a_step_has_run_on_the_stream_of_captures_before_one_is_captured(graphs, monkeypatch):
+    current, ran = ["main"], []
+
+    @contextlib.contextmanager
+    def on(stream):
+        current.append(stream)
+        yield
+        current.pop()
+
+    monkeypatch.setattr(torch.cuda, "stream", on)
+    monkeypatch.setattr(Graph, "capture_begin", lambda *_, **__: ran.append("capture"))
+    step_graphs._OnDemand.capture(graphs, lambda *_, **__: lambda _: ran.append(current[-1]))
+    assert ran[-3:] == [graphs._stream, "capture", graphs._stream]
