@@ -3,7 +3,8 @@
 It is made as the last of MEMBERS. KERNEL is `vllm` for the one that vLLM chooses, or one of `STAND_INS`, for CPUs.
 
 Prints one JSON object: the `kernel`, why the rank was `refused`, and the places, as [position, members], in which an id
-gave anything but what the expert in its slot computes, or zero for that of another rank (`wrong`).
+gave anything but what the expert in its slot computes, or zero for that of another rank (`wrong`). `loaded_for`: the
+sizes of groups for which vLLM chose a kernel when experts were loaded again.
 """
 
 import json
@@ -67,6 +68,8 @@ def main(scratch, made_for, kernel, *flags):
             found["refused"] = str(error)
         own = outputs(worker, held, made_for)[held.first :]
     assert all(output.any() for output in own)
+    choose, chosen_for = type(layers[0])._get_quant_method, set()
+    type(layers[0])._get_quant_method = lambda *given: chosen_for.add(given[-1].ep_size) or choose(*given)
     for members in (1, 2, MOST_RANKS):  # sums over as many are exact
         if device == "cuda":
             worker._workspace.make_room(members)
@@ -77,7 +80,9 @@ def main(scratch, made_for, kernel, *flags):
                 if not all(map(_same, outputs(worker, held, members), expected)):
                     found["wrong"].append([position, members])
                 worker.model_runner._dummy_run(MOST_TOKENS, skip_eplb=True)
-    print(json.dumps(found))
+        with set_current_vllm_config(worker.vllm_config):
+            assert not held.slots.wrong_slots(held.column)
+    print(json.dumps({**found, "loaded_for": sorted(chosen_for)}))
 
 
 if __name__ == "__main__":

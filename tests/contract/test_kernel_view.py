@@ -16,6 +16,7 @@ def moved(scratch, members, kernel):
 def test_a_kernel_is_right_in_each_place_of_smaller_and_larger_groups(tmp_path, members, kernel):
     found = moved(tmp_path, members, kernel)
     assert (found["refused"], found["wrong"]) == (None, [])
+    assert found["loaded_for"] == [members], "the kernel for another group may have another layout"
 
 
 def test_a_kernel_that_would_be_wrong_is_refused(tmp_path):

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
+from vllm.model_executor.layers.fused_moe.config import FusedMoEConfig
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.fused_moe.runner.moe_runner import MoERunner
 from vllm.utils.torch_utils import set_default_torch_dtype
@@ -104,14 +105,14 @@ def column_slots(column: IntArray) -> list[Mapping[int, int]]:
     return [{int(expert): slot for slot, expert in enumerate(row) if expert >= 0} for row in column]
 
 
-def _scratch_layer(layer: RoutedExperts, slots: int) -> RoutedExperts:
+def _scratch_layer(layer: RoutedExperts, made: FusedMoEConfig, slots: int) -> RoutedExperts:
     """A layer like `layer` with `slots` empty expert slots of its own and nothing shared that loading would change."""
     own = {weights.data_ptr() for weights in _per_slot(layer).values()}  # some have two names
     shared = {name: p for name, p in layer._parameters.items() if p is None or p.data_ptr() not in own}
     scratch = copy.copy(layer)
     scratch.__dict__ = {**layer.__dict__, "_parameters": shared, "_buffers": dict(layer._buffers), "_modules": {}}
     scratch._buffers["_expert_map"] = None  # it is of the layer's slots, and some kernels hold it against these
-    config = replace(layer.moe_config, num_local_experts=slots)
+    config = replace(made, num_local_experts=slots)
     config.hidden_dim = layer.hidden_size
     config.intermediate_size_per_partition = layer.intermediate_size_per_partition
     scratch.moe_config, scratch.local_num_experts = config, slots
@@ -133,7 +134,8 @@ def _scratch_layer(layer: RoutedExperts, slots: int) -> RoutedExperts:
 class LayerHome:
     """Where an expert layer belongs: to `model`, whose code loads its weights from `checkpoint`.
 
-    `index`: its number among the expert layers there. `scales`: what all its experts share.
+    `index`: its number among the expert layers there. `scales`: what all its experts share. `made`: for the
+    group of the start. For another one vLLM may choose another kernel, with another layout of weights.
     """
 
     model: torch.nn.Module
@@ -141,6 +143,7 @@ class LayerHome:
     checkpoint: CheckpointExperts
     index: int
     scales: activation_scales.Scales
+    made: FusedMoEConfig
 
 
 class ExpertSlots:
@@ -164,7 +167,10 @@ class ExpertSlots:
         """The expert layers of one more model; they come after those that are there. `scales`: of each layer."""
         self._runners += runners
         self._layers += [runner.routed_experts for runner in runners]
-        self._homes += [LayerHome(model, dtype, checkpoint, index, own) for index, own in enumerate(scales)]
+        self._homes += [
+            LayerHome(model, dtype, checkpoint, index, own, runners[index].routed_experts.moe_config)
+            for index, own in enumerate(scales)
+        ]
 
     def load(self, contents: Iterable[SlotContent]) -> int:
         """Fill slots from the checkpoint. Returns the bytes written.
@@ -261,7 +267,7 @@ class ExpertSlots:
         rows = {expert: row for row, expert in enumerate(dict.fromkeys(content.expert for content in contents))}
         runner, layer, home = self._runners[index], self._layers[index], self._homes[index]
         with set_default_torch_dtype(home.dtype), next(layer.parameters()).device:
-            scratch = _scratch_layer(layer, len(rows))
+            scratch = _scratch_layer(layer, home.made, len(rows))
             runner.routed_experts = scratch  # where the model's code will look for the parameters
             try:
                 with loading_into([scratch], [rows]):
