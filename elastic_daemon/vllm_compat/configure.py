@@ -220,6 +220,9 @@ def _keep_cuda_untouched() -> None:
         return (found.major, found.minor) if found is not None else (0, 0)
 
     torch.cuda.get_device_capability = capability
+    major, minor = capability()
+    if major:  # CuTe DSL asks the driver itself, unless it is told. From Hopper on it takes all that a chip has.
+        os.environ.setdefault("CUTE_DSL_ARCH", f"sm_{major}{minor}{'a' if major >= 9 else ''}")
 
 
 def _room(config: VllmConfig, ranks_per_gpu: int) -> float:

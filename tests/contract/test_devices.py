@@ -34,5 +34,7 @@ def test_what_a_gpu_can_do_is_known_without_cuda(monkeypatch: pytest.MonkeyPatch
     driver = SimpleNamespace(get_device_capability=lambda index: SimpleNamespace(major=9, minor=index))
     monkeypatch.setattr(configure, "current_platform", driver)
     monkeypatch.setattr(torch.cuda, "get_device_capability", None)  # and its own again afterwards
+    monkeypatch.setattr(configure, "os", SimpleNamespace(environ={}))
     configure._keep_cuda_untouched()
+    assert configure.os.environ == {"CUTE_DSL_ARCH": "sm_90a"}
     assert torch.cuda.get_device_capability(device) == (9, index)
