@@ -4,7 +4,7 @@ vLLM names the kernels whose experts it has balanced, and refuses the rest. What
 an expert lies in rows of its own; each rank proves that before it serves (`proof.py`). Three kernels need help:
 
 - Marlin's for NVFP4 rescales all experts of a rank by one factor, so that an expert would depend on its neighbours.
-- That of OpenAI's Triton kernels keeps weights outside of the layer's parameters, where nothing can move them.
+- That of OpenAI's Triton kernels keeps weights outside of the layer's parameters, where nothing can move or check them.
 - FP8 with one dynamic scale for all tokens of a rank: ranks cannot exchange tokens that have different scales. Here
   each token gets its own, as with weights that have a scale for each channel.
 """
@@ -15,7 +15,7 @@ import functools
 from typing import Any
 
 import torch
-from vllm.model_executor.layers.fused_moe.config import FusedMoEConfig, FusedMoEParallelConfig, FusedMoEQuantConfig
+from vllm.model_executor.layers.fused_moe.config import FusedMoEConfig, FusedMoEQuantConfig
 from vllm.model_executor.layers.fused_moe.fused_moe_method_base import FusedMoEMethodBase
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.quantization.base_config import QuantizationConfig
@@ -42,17 +42,17 @@ def _movable_method(
 @functools.cache
 def _mend_kernels() -> None:
     """Imported late: no other model needs these modules."""
-    from vllm.model_executor.layers.fused_moe.experts.gpt_oss_triton_kernels_moe import OAITritonExperts
+    from vllm.model_executor.layers.fused_moe.experts.gpt_oss_triton_kernels_moe import (
+        OAITritonExperts,
+        OAITritonMxfp4ExpertsMonolithic,
+    )
     from vllm.model_executor.layers.fused_moe.oracle import nvfp4
     from vllm.model_executor.layers.quantization import fp8
 
-    OAITritonExperts._supports_parallel_config = staticmethod(_stays_alone)
+    for kernel in (OAITritonExperts, OAITritonMxfp4ExpertsMonolithic):
+        kernel._supports_parallel_config = staticmethod(lambda _: False)
     nvfp4.prepare_nvfp4_moe_layer_for_marlin = functools.partial(_one_by_one, nvfp4.prepare_nvfp4_moe_layer_for_marlin)
     fp8.make_fp8_moe_quant_config = functools.partial(_by_token, fp8.make_fp8_moe_quant_config)
-
-
-def _stays_alone(parallel: FusedMoEParallelConfig) -> bool:
-    return not parallel.enable_eplb
 
 
 def _one_by_one(prepare: Any, layer: RoutedExperts, **tensors: Any) -> tuple[torch.Tensor, ...]:

@@ -21,6 +21,11 @@ QUANTIZATION = (
         ("moe_parallel_config",),
     ),
     ReliedOn(
+        f"{_MOE}.experts.gpt_oss_triton_kernels_moe.OAITritonMxfp4ExpertsMonolithic._supports_parallel_config",
+        "the same",
+        ("moe_parallel_config",),
+    ),
+    ReliedOn(
         f"{_MOE}.config.FusedMoEParallelConfig",
         "without load balancing, vLLM asks no other rank for the scales of activations",
         attributes=("enable_eplb",),
