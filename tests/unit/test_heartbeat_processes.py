@@ -137,7 +137,7 @@ def test_stall_stop_and_death_of_idle_ranks(start: Start, tmp_path: Path) -> Non
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("program", "waited_for"), [("nvcc", True), ("other", False)])
+@pytest.mark.parametrize(("program", "waited_for"), [("nvcc", True), ("other", False), ("compiling", False)])
 def test_a_rank_is_waited_for_while_its_compiler_runs(start, tmp_path, program, waited_for):
     if not Path(f"/proc/self/task/{os.getpid()}/children").exists():
         pytest.skip("this kernel does not list the children of a process")

@@ -17,7 +17,7 @@ _STATES = {
 
 COMPILING_NAME = b"compiling"
 """What a process without a page calls itself while it compiles."""
-_COMPILERS = (b"nvcc", b"ptxas", COMPILING_NAME)
+_COMPILERS = (b"nvcc", b"ptxas")
 _GENERATIONS = 3
 """Between a rank and its compiler there may be ninja and a shell."""
 
@@ -55,8 +55,9 @@ def rank_state(pid: int, started: int, followers: Iterable[int]) -> ProcessState
 
 def compiles(pid: int, generations: int = _GENERATIONS) -> bool:
     """Libraries such as DeepGEMM start nvcc from their own code, so that the rank cannot announce it."""
+    names = (COMPILING_NAME,) if generations == _GENERATIONS else _COMPILERS  # a fork may keep that name for good
     try:
-        if Path(f"/proc/{pid}/comm").read_bytes().strip() in _COMPILERS:
+        if Path(f"/proc/{pid}/comm").read_bytes().strip() in names:
             return _STATES.get(_stat_after_name(pid)[0]) not in (ProcessState.GONE, ProcessState.STOPPED)
         children = Path(f"/proc/{pid}/task/{pid}/children").read_bytes().split() if generations else []
     except OSError:
