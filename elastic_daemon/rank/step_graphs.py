@@ -74,7 +74,7 @@ class _OnDemand(CudaGraphManager):
         self.all_end = not pieces or pieces_hold_collectives(vllm_config)
         """Whether no graph outlives its group: steps run without until they are captured."""
         self._kept: torch.cuda.CUDAGraph | None = None
-        self._collectives: dict[BatchExecutionDescriptor, list[int]] = {}
+        self._collectives: dict[BatchExecutionDescriptor, Any] = {}
         self._next: BatchExecutionDescriptor | None = None
         self.able = False
         """Whether this process can run such graphs."""
@@ -184,13 +184,12 @@ class _OnDemand(CudaGraphManager):
     def _captured(self, wanted: BatchExecutionDescriptor, *before: BatchExecutionDescriptor) -> bool:
         """Whether there is a graph for such a step now. Runs steps as `before` first. Raises PeerLost."""
         started, group = time.monotonic(), self._group()
-        alone: contextlib.AbstractContextManager[list[int]] = contextlib.nullcontext([])
         try:
             # Kernels keep memory for each stream, as Marlin its locks. A capture that made it would not clear it.
             for step in before:
                 with self._aside():
                     VLLM.prepared(self._prepare, step, warmup=True)(CUDAGraphMode.NONE)
-            with group.capturing() if group is not None else alone as collectives:
+            with group.capturing() if group is not None else contextlib.nullcontext() as collectives:
                 if wanted.cg_mode == CUDAGraphMode.FULL:
                     self.graphs[wanted] = self._capture_whole(VLLM.prepared(self._prepare, wanted, warmup=False))
                 else:

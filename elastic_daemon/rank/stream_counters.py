@@ -102,7 +102,10 @@ class CollectiveCount:
 
     @contextlib.contextmanager
     def capturing(self) -> Iterator[list[int]]:
-        """Collectives go into a graph meanwhile. Yields how many of each kind that are in the end."""
+        """Collectives go into a graph meanwhile. Yields how many of each kind that are in the end.
+
+        Where groups share this count, the one that began last gets those of all.
+        """
         self._captured = captured = [0] * len(Collective)
         try:
             yield captured

@@ -16,7 +16,7 @@ from elastic_daemon.wire.zygote_messages import Configure, Judged
 REGROUP_TIMEOUT_S = {Device.CPU: 3.0, Device.CUDA: 15.0}
 """NCCL connects in a third of a second when it is warm, and in seconds when ranks share a GPU and have just started."""
 FENCE_LAYER_S = {Device.CPU: 0.0, Device.CUDA: 0.06}
-"""Each kernel of NCCL that is queued takes up to 7 ms to see an abort. A layer has up to four, in each of two steps."""
+"""Outside graphs, each queued kernel of NCCL takes up to 7 ms to see an abort: up to four a layer, in two steps."""
 
 
 @dataclass(frozen=True)

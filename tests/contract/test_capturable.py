@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections.abc import Iterator, Sequence
+from types import SimpleNamespace
 
 import pytest
 
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.device_times import DeviceTimes
-from elastic_daemon.rank.groups.capturable import CapturedTogether
+from elastic_daemon.rank.groups.capturable import QUEUED_STEPS, CapturedTogether, QueuedSteps
 from elastic_daemon.rank.groups.nccl_abort import NcclAbort
 from elastic_daemon.rank.stream_counters import CollectiveCount
 from watchdog.heartbeat.layout import COMPLETED, ENTERED, Collective
 
 pytestmark = pytest.mark.contract
 
-CAPTURED = [24, 24, 0, 0]
+CAPTURED = [[0, 0, 0, 0], [24, 24, 0, 0], []]
 
 
 class Group:
@@ -56,11 +58,10 @@ def test_collectives_of_all_groups_are_captured_and_counted_once(
         for one in groups[:2]:
             assert one.count is not None
             one.count.enter(Collective.DISPATCH)
-    assert captured[Collective.DISPATCH] == 2
     assert not written
-    with together.replaying(CAPTURED):
-        assert written == [(ENTERED, 24), (ENTERED + 1, 24)]
-    assert written[2:] == [(COMPLETED, 24), (COMPLETED + 1, 24)]
+    with together.replaying(captured):
+        assert written == [(ENTERED, 2)]
+    assert written[1:] == [(COMPLETED, 2)]
 
 
 @pytest.mark.parametrize("over", range(3))
@@ -70,10 +71,32 @@ def test_no_graph_is_started_once_one_of_its_groups_is_over(
     groups[over].abort.void()
     with pytest.raises(PeerLost), CapturedTogether(*groups).replaying(CAPTURED):
         pytest.fail("started")
-    assert not written
+    assert all(word < COMPLETED for word, _ in written)
 
 
 def test_no_group_is_freed_while_a_graph_is_started(groups: list[Group]) -> None:
     with CapturedTogether(*groups).replaying(CAPTURED):
         assert all(one.abort._in_use.locked() for one in groups)
     assert not any(one.abort._in_use.locked() for one in groups)
+
+
+def test_the_last_steps_are_skipped_once():
+    """A late abort would touch graphs that are gone."""
+    queued, skipped = QueuedSteps(), []
+    for number in range(10):
+        queued.add(SimpleNamespace(switch_off=lambda number=number: skipped.append(number)))
+    queued.skip()
+    queued.skip()
+    assert skipped == list(range(10))[-QUEUED_STEPS:]
+
+
+def test_a_driver_that_holds_up_the_skip_holds_up_the_end_of_the_graphs_and_not_the_abort():
+    queued, entered, free = QueuedSteps(), threading.Event(), threading.Event()
+    queued.add(SimpleNamespace(switch_off=lambda: (entered.set(), free.wait(60))))
+    queued.skip_beside()
+    assert entered.wait(60)
+    (closing := threading.Thread(target=queued.skip)).start()
+    closing.join(0.1)
+    assert closing.is_alive()
+    free.set()
+    closing.join()

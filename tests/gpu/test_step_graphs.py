@@ -40,7 +40,7 @@ class Step:
         self.graph = torch.cuda.CUDAGraph()
         stream = torch.cuda.Stream()
         stream.wait_stream(torch.cuda.current_stream())
-        with torch.cuda.stream(stream), group.capturing():
+        with torch.cuda.stream(stream), group.capturing() as self.captured:
             self.graph.capture_begin(capture_error_mode="thread_local")
             self.output = self.run()
             self.graph.capture_end()
@@ -79,14 +79,12 @@ def take_part(orders: Connection, void: Any, port: int) -> None:
         threading.Thread(target=abort_when, args=(void, group), daemon=True).start()  # this one may wait on the device
         with contextlib.suppress(PeerLost):
             while True:
-                with group.replaying([]):
+                with group.replaying(step.captured):
                     step.graph.replay()
                 group.synchronize()
-        torch.cuda.synchronize()
-        del step
-        freed = group.ended.wait(FREED_S)
         group.close()
-        orders.send(freed)
+        del step
+        orders.send(group.ended.wait(FREED_S))
 
 
 def abort_when(void: Any, group: Any) -> None:

@@ -3,34 +3,67 @@
 from __future__ import annotations
 
 import contextlib
+import threading
+from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import Protocol, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
+
+QUEUED_STEPS = 3
+"""That a device may have before it: one that runs, the next, and one without requests."""
 
 
 @runtime_checkable
 class Capturable(Protocol):
-    """That of an epoch on GPUs."""
+    """That of an epoch on GPUs. What `capturing` yields is for `replaying` of the same graphs."""
 
-    def capturing(self) -> contextlib.AbstractContextManager[list[int]]: ...
-    def replaying(self, captured: Sequence[int]) -> contextlib.AbstractContextManager[None]: ...
+    def capturing(self) -> contextlib.AbstractContextManager[Any]: ...
+    def replaying(self, captured: Any) -> contextlib.AbstractContextManager[None]: ...
 
 
 class CapturedTogether:
-    """Several groups with collectives in the same graphs. Those that are counted have one count for all of them."""
+    """Several groups with collectives in the same graphs."""
 
-    def __init__(self, counted: Capturable, *others: Capturable) -> None:
-        """`counted`: by which all are counted that are."""
-        self._counted = counted
-        self._others = others
-
-    def capturing(self) -> contextlib.AbstractContextManager[list[int]]:
-        return self._counted.capturing()
+    def __init__(self, *groups: Capturable) -> None:
+        self._groups = groups
 
     @contextlib.contextmanager
-    def replaying(self, captured: Sequence[int]) -> Iterator[None]:
+    def capturing(self) -> Iterator[Sequence[Any]]:
+        with contextlib.ExitStack() as all_of_them:
+            yield [all_of_them.enter_context(group.capturing()) for group in self._groups]
+
+    @contextlib.contextmanager
+    def replaying(self, captured: Sequence[Any]) -> Iterator[None]:
         """Raises PeerLost once any of the groups is over."""
         with contextlib.ExitStack() as in_use:
-            for group in self._others:
-                in_use.enter_context(group.replaying(()))
-            in_use.enter_context(self._counted.replaying(captured))
+            for group, own in zip(self._groups, captured, strict=True):
+                in_use.enter_context(group.replaying(own))
             yield
+
+
+class Nodes(Protocol):
+    """The collectives of one group in the graphs of one step (`graph_nodes.py`)."""
+
+    def switch_off(self) -> None: ...
+
+
+class QueuedSteps:
+    """Those that one group has launched last. An abort of another group, however late, does not touch them."""
+
+    def __init__(self) -> None:
+        self._steps: deque[Nodes] = deque(maxlen=QUEUED_STEPS)
+        self._lock = threading.Lock()
+
+    def add(self, step: Nodes) -> None:
+        """Before it is launched: a launch may wait for the device."""
+        self._steps.append(step)
+
+    def skip_beside(self) -> None:
+        """The driver may hold up a launch until NCCL's kernel has ended, so an abort must not wait for this."""
+        if self._steps:
+            threading.Thread(target=self.skip, name="skip-collectives", daemon=True).start()
+
+    def skip(self) -> None:
+        """Have the device pass over their collectives. When this returns, no thread does that any more."""
+        with self._lock:
+            while self._steps:
+                self._steps.popleft().switch_off()

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -21,6 +22,8 @@ from torch._C._distributed_c10d import AllgatherOptions, AllToAllOptions, Reduce
 from torch.distributed import AllreduceOptions, HashStore, PrefixStore, ProcessGroupNCCL, Store
 
 from elastic_daemon.errors import PeerLost
+from elastic_daemon.rank.groups.capturable import QueuedSteps
+from elastic_daemon.rank.groups.graph_nodes import GraphNodes, switch_of
 from elastic_daemon.rank.groups.host_group import KINDS, HostGroup
 from elastic_daemon.rank.groups.leavable import never
 from elastic_daemon.rank.groups.nccl_abort import NcclAbort
@@ -61,6 +64,14 @@ FIRST_BYTES = 1 << 16
 def _free_bytes(device: torch.device) -> int:
     """Of the GPU's memory, whoever uses it: others that share the GPU change it at the same time."""
     return int(torch.cuda.mem_get_info(device)[0])
+
+
+@dataclass(frozen=True)
+class Captured:
+    """The collectives of a group in the graphs of a step. `counts`: of each kind."""
+
+    counts: Sequence[int]
+    nodes: GraphNodes | None
 
 
 class NcclWork:
@@ -140,6 +151,9 @@ class NcclProcessGroup:
         self._position, self._members = position, members
         self._is_void = is_void
         self._count = count
+        self._switch = switch_of(device)
+        self._capturing: GraphNodes | None = None
+        self._queued = QueuedSteps()
         _wait_for_room(device, is_void)
         try:
             own = store.clone()  # one that a thread waits at is locked for all others
@@ -161,6 +175,8 @@ class NcclProcessGroup:
 
     def abort(self) -> bool:
         """Have the kernels of this group ended, which takes milliseconds. Returns whether this call did it."""
+        self.void()
+        self._queued.skip_beside()
         return self._abort.begin()
 
     @property
@@ -199,25 +215,31 @@ class NcclProcessGroup:
             raise PeerLost("the group was aborted")
 
     def close(self) -> None:
-        """Abort, and wait until the device is done with what was started: buffers may be used again afterwards."""
+        """Abort, and wait until the device is done with what was started: buffers and graphs may go afterwards."""
         self.abort()
+        self._queued.skip()
         torch.cuda.synchronize(self._device)
         self._group = None
 
     @contextlib.contextmanager
-    def capturing(self) -> Iterator[list[int]]:
-        """Collectives go into a CUDA graph meanwhile. Yields how many of each kind that are in the end."""
-        if self._count is None:
-            yield []
-            return
-        with self._count.capturing() as captured:
-            yield captured
+    def capturing(self) -> Iterator[Captured]:
+        """Collectives go into CUDA graphs meanwhile. What it yields is complete in the end."""
+        self._capturing = GraphNodes(self._switch) if self._switch else None
+        try:
+            with self._count.capturing() if self._count else contextlib.nullcontext(()) as counts:
+                yield Captured(counts, self._capturing)
+        finally:
+            self._capturing = None
 
     @contextlib.contextmanager
-    def replaying(self, captured: Sequence[int]) -> Iterator[None]:
-        """A CUDA graph with these collectives is started meanwhile. Raises PeerLost once the group is over."""
-        with self._abort.in_use(), self._count.replaying(captured) if self._count else contextlib.nullcontext():
+    def replaying(self, captured: Captured) -> Iterator[None]:
+        """The graphs with these collectives are started meanwhile. Raises PeerLost once the group is over."""
+        with self._abort.in_use(), self._count.replaying(captured.counts) if self._count else contextlib.nullcontext():
+            if captured.nodes:
+                self._queued.add(captured.nodes)
             yield
+            if captured.nodes:
+                captured.nodes.launched()
 
     def allreduce(self, tensors: Sequence[torch.Tensor], options: AllreduceOptions | None = None) -> NcclWork:
         return self._start("allreduce", tensors, _on_this_stream(options or AllreduceOptions()))
@@ -251,7 +273,7 @@ class NcclProcessGroup:
         return self._counted(KINDS[name], lambda: getattr(self._group, name)(*arguments))
 
     def _counted(self, kind: Collective, start: Callable[[], Any]) -> NcclWork:
-        with self._abort.in_use():
+        with self._abort.in_use(), self._capturing.noting() if self._capturing else contextlib.nullcontext():
             if self._count is not None:
                 self._count.enter(kind)
             try:

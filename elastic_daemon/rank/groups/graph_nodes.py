@@ -1,0 +1,131 @@
+"""Collectives in CUDA graphs that are queued when their group is aborted: the device passes over them.
+
+A kernel of NCCL looks for an abort only after it has waited for milliseconds, also one that starts after the abort, and
+two steps of a large model have hundreds. The host cannot change a graph that it has launched. But a kernel on another
+stream can switch off nodes that were made for it (CUDA driver API, CU_LAUNCH_ATTRIBUTE_DEVICE_UPDATABLE_KERNEL_NODE).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import functools
+from collections.abc import Iterator
+from typing import Any
+
+import structlog
+import torch
+from cuda.bindings import driver
+
+log = structlog.get_logger(__name__)
+
+UPDATABLE = driver.CUkernelNodeAttrID.CU_LAUNCH_ATTRIBUTE_DEVICE_UPDATABLE_KERNEL_NODE
+
+SWITCH_OFF = b"""
+.version 8.4
+.target sm_70
+.address_size 64
+.extern .func (.param .b32 error) cudaGraphKernelNodeSetEnabled (.param .b64 node, .param .b32 enable);
+.visible .entry switch_off (.param .u64 nodes) {
+    .reg .b32 block;
+    .reg .b64 place, handle;
+    .reg .pred none;
+    .param .b64 node;
+    .param .b32 enable, error;
+    ld.param.u64 place, [nodes];
+    mov.u32 block, %ctaid.x;
+    mad.wide.u32 place, block, 8, place;
+    ld.u64 handle, [place];
+    setp.eq.u64 none, handle, 0;
+    @none ret;
+    st.param.b64 [node], handle;
+    st.param.b32 [enable], 0;
+    call.uni (error), cudaGraphKernelNodeSetEnabled, (node, enable);
+    ret;
+}
+\0"""
+"""`if (nodes[blockIdx.x]) cudaGraphKernelNodeSetEnabled(nodes[blockIdx.x], false)`, as any driver can compile it."""
+
+
+def _call(function: Any, *arguments: Any) -> list[Any]:
+    """What a function of the driver returns. Raises RuntimeError, as torch does."""
+    status, *returned = function(*arguments)
+    if status != driver.CUresult.CUDA_SUCCESS:
+        raise RuntimeError(f"{function.__name__}: {status.name}")
+    return returned
+
+
+class Switch:
+    """The kernel that switches nodes off, and its stream. Raises RuntimeError where the driver has no such nodes."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._stream = torch.cuda.Stream(device, priority=-1)  # one like that of the steps might share its queue
+        (self._context,) = _call(driver.cuCtxGetCurrent)
+        (module,) = _call(driver.cuModuleLoadData, SWITCH_OFF)
+        (self._kernel,) = _call(driver.cuModuleGetFunction, module, b"switch_off")
+        nothing = _table([0])
+        self.off(nothing)  # the first launch of a kernel may wait for all others
+        self._stream.synchronize()
+
+    def off(self, table: torch.Tensor) -> None:
+        """From any thread. The device has done it when it is next synchronized."""
+        _call(driver.cuCtxSetCurrent, self._context)
+        grid, block, arguments = (len(table), 1, 1), (1, 1, 1), ((table.data_ptr(),), (ctypes.c_void_p,))
+        _call(driver.cuLaunchKernel, self._kernel, *grid, *block, 0, self._stream.cuda_stream, arguments, 0)
+
+
+@functools.cache
+def switch_of(device: torch.device) -> Switch | None:
+    """Made once. Without one, a fence waits for each collective."""
+    try:
+        return Switch(device)
+    except RuntimeError as error:
+        log.warning("fences_wait_for_graphs", reason=str(error))
+        return None
+
+
+def _table(handles: list[int]) -> torch.Tensor:
+    """In memory of the host that the device reads: a copy to the device would be queued behind the steps."""
+    return torch.tensor(handles, dtype=torch.int64, device="cpu").pin_memory()
+
+
+def _last_nodes() -> set[int]:
+    """Of the graph that the current stream captures; none between the pieces of a step."""
+    _, _, _, nodes, *_ = _call(driver.cuStreamGetCaptureInfo, torch.cuda.current_stream().cuda_stream)
+    return {int(node) for node in nodes or ()}
+
+
+class GraphNodes:
+    """The kernels of one group in the graphs of one step."""
+
+    def __init__(self, switch: Switch) -> None:
+        self._switch = switch
+        self._handles: list[int] = []
+        self._first_run: tuple[torch.Tensor, torch.cuda.Event] | None = None
+
+    @contextlib.contextmanager
+    def noting(self) -> Iterator[None]:
+        """A collective is captured meanwhile. Raises RuntimeError."""
+        before = _last_nodes()
+        yield
+        for node in _last_nodes() - before:
+            if _call(driver.cuGraphNodeGetType, node) == [driver.CUgraphNodeType.CU_GRAPH_NODE_TYPE_KERNEL]:
+                wanted = driver.CUkernelNodeAttrValue()
+                wanted.deviceUpdatableKernelNode.deviceUpdatable = 1
+                _call(driver.cuGraphKernelNodeSetAttribute, node, UPDATABLE, wanted)
+                (made,) = _call(driver.cuGraphKernelNodeGetAttribute, node, UPDATABLE)
+                self._handles.append(int(made.deviceUpdatableKernelNode.devNode))
+
+    def launched(self) -> None:
+        """The graphs are on the current stream."""
+        if self._first_run is None and self._handles:
+            self._first_run = _table(self._handles), torch.cuda.current_stream().record_event()
+
+    def switch_off(self) -> None:
+        """For good, from any thread. The graphs have to live until the device is next synchronized."""
+        if self._first_run is None:
+            return
+        table, done = self._first_run
+        # A node is on the device only when its graph has run. torch would ask with the GIL held.
+        if driver.cuEventQuery(done.cuda_event) == (driver.CUresult.CUDA_SUCCESS,):
+            self._switch.off(table)
