@@ -96,7 +96,8 @@ weights of four bits take `--experimental` there.
 
 For each command that passes, both versions build a small [twin](contributing.md#configure-for-gpus-without-one) of its
 model in host memory, and the daemon loads its experts twice alike. Twins of DeepSeek-V3 and R1, Kimi-K2 and Qwen3-Coder
-in bfloat16 say on CPU what stock vLLM says, through a kill. No twin has run on a GPU.
+in bfloat16 say on CPU what stock vLLM says, through a kill. [Five do on a
+GPU](measured.md#twins-of-published-models), with vLLM 0.35. Those of DeepSeek-V4, Kimi-K2.5 and gpt-oss have not.
 
 The last columns are what [`elastic-daemon plan`](planning.md#the-plan-command) computes: the weights on each GPU, with
 the copies of experts that the daemon adds; how many ranks may be lost at once; and the smallest of H100, H200 and B200

@@ -177,6 +177,7 @@ NAMED_FLAGS_OF_VLLM = {
     "--headless",
     "--dp-sync-interval",
     "--per-request-spec-decode-metrics",
+    "--linear-backend",
     "--moe-backend",
     "--no-enable-flashinfer-autotune",
     "--hf-token",
