@@ -24,6 +24,7 @@ from vllm.v1.outputs import ModelRunnerOutput
 from elastic_daemon.controller.protocol import Identity, RankStored
 from elastic_daemon.errors import ConfigError, ElasticError, PeerLost
 from elastic_daemon.host.expert_copies import HostCopies
+from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.placement import IntArray, Placement, SlotLoad
 from elastic_daemon.rank.compilers import Compilers
 from elastic_daemon.rank.device_errors import one_line, speaks_against_device
@@ -99,8 +100,11 @@ class Pulse(NoPage):
 class Follower:
     """Its public methods are those of `Do`."""
 
-    def __init__(self, connection: Connection, identity: Identity, copies_dir: str | None) -> None:
-        """`copies_dir`: for copies of experts in host memory, None: there are none."""
+    def __init__(
+        self, connection: Connection, identity: Identity, copies_dir: str | None, epoch: Callable[[], int] = int
+    ) -> None:
+        """`copies_dir`: for copies of experts in host memory, None: there are none. `epoch`: reads the fence word."""
+        self._epoch, self._connected_in = epoch, 0
         self._connection = connection
         self._identity, self._copies_dir = identity, copies_dir
         self._copies: HostCopies | None = None
@@ -265,6 +269,7 @@ class Follower:
 
     def connect(self, prefix: str, position: int, members: int) -> None:
         """Raises PeerLost."""
+        self._connected_in = self._epoch()
         store = self._store.store(self._is_void)
         self._connections = self._own.connect(store, prefix, position, members, self._is_void, self._pulse)
 
@@ -296,8 +301,12 @@ class Follower:
         self._own.release()
 
     def compare(self, sampled: Any) -> None:
-        """With what the core has sampled in the same step. In a rehearsal each process computes for itself."""
-        if self._rehearsal is None and sampled != self._sampled:
+        """With what the core has sampled in the same step. In a rehearsal each process computes for itself.
+
+        On a GPU a void step ends without an error, with other rubbish in each process, and perhaps before the core has
+        heard of the fence.
+        """
+        if self._rehearsal is None and sampled != self._sampled and self._epoch() == self._connected_in:
             raise RuntimeError(f"this process sampled {self._sampled}, and the core of its rank {sampled}")
 
     def postpone(self, postponed: bool) -> None:
@@ -319,7 +328,8 @@ def run_follower(config: VllmConfig, order: ForkRank, descriptor: int) -> None:
         os.nice(CPU_NICENESS)
     shard = rank_plan(config).shard
     bind_process(rank=order.rank, shard=shard)
-    follower = Follower(Connection(descriptor), (order.rank, order.incarnation), order.host_copies_dir)
+    identity, fence = (order.rank, order.incarnation), FenceWord(Path(order.fence_word))
+    follower = Follower(Connection(descriptor), identity, order.host_copies_dir, lambda: fence.epoch)
     follower.say(Alive(os.getpid(), hold_lifeline(Path(order.scratch_dir), f"{order.incarnation}-{shard}")))
     probed = False
     try:

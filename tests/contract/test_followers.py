@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Iterator
 from multiprocessing.connection import Connection
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -200,3 +201,17 @@ def test_the_watchdog_sees_that_a_follower_compiles():
             seen.append(rank_state(core.pid, start_time(core.pid), [os.getpid()]))
     assert seen == [ProcessState.COMPILING, ProcessState.RUNNING]
     assert following.OWN_NAME.read_bytes() == name
+
+
+def test_tokens_of_a_void_step_may_differ_and_no_others(monkeypatch):
+    monkeypatch.setattr(Follower, "_listen", lambda _: None)
+    word = [3]
+    follower = Follower(None, (0, 1), None, lambda: word[0])
+    follower._worker = follower._store = follower._is_void = mock.Mock()
+    for _ in range(2):
+        follower.connect("group", 0, 2)
+        follower._sampled = [[5]]
+        with pytest.raises(RuntimeError, match="this process sampled"):
+            follower.compare([[20]])
+        word[0] += 1
+        follower.compare([[20]])
