@@ -71,7 +71,8 @@ class Compilers:
             if not self._serves:
                 self._on_progress()
             elif (seconds := time.monotonic() - started) >= NOTICED_S and before is not Phase.COMPILING:
-                log.warning("compiled_while_serving", compiler=compiler, seconds=round(seconds, 2))
+                kernel = getattr(arguments[0], "__name__", None) if arguments else None
+                log.warning("compiled_while_serving", compiler=compiler, kernel=kernel, seconds=round(seconds, 2))
             return compiled
 
         return announced
