@@ -18,7 +18,7 @@ from watchdog.heartbeat.layout import COMPLETED, ENTERED, Collective
 
 pytestmark = pytest.mark.contract
 
-CAPTURED = [[0, 0, 0, 0], [24, 24, 0, 0], []]
+CAPTURED = [[], [0, 0, 0, 0], [24, 24, 0, 0]]
 
 
 class Group:
@@ -71,7 +71,7 @@ def test_no_graph_is_started_once_one_of_its_groups_is_over(
     groups[over].abort.void()
     with pytest.raises(PeerLost), CapturedTogether(*groups).replaying(CAPTURED):
         pytest.fail("started")
-    assert all(word < COMPLETED for word, _ in written)
+    assert not written
 
 
 def test_no_group_is_freed_while_a_graph_is_started(groups: list[Group]) -> None:

@@ -24,7 +24,8 @@ class CapturedTogether:
     """Several groups with collectives in the same graphs."""
 
     def __init__(self, *groups: Capturable) -> None:
-        self._groups = groups
+        """The first one counts for all. It comes last, so that nothing is counted of a graph that is not started."""
+        self._groups = groups[::-1]
 
     @contextlib.contextmanager
     def capturing(self) -> Iterator[Sequence[Any]]:
