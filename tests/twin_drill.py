@@ -171,9 +171,9 @@ async def suffer(daemon, prefilling, on_gpu):
         found.slots_right = verified.json().get("ok", False)
     found.said["after"] = await ask(daemon.url, "second")
     if on_gpu:  # where a kernel that makes an index of NaN would end each survivor of a loss
-        with contextlib.suppress(TimeoutError):
-            spoilt = ["\n", f"\n{PROMPTS[-1]}", f"{PROMPTS[-1]}\n"]
-            await asyncio.wait_for(run_streams(daemon.url, spoilt, 4), RUBBISH_S)
+        spoilt = ["\n", f"\n{PROMPTS[-1]}", f"{PROMPTS[-1]}\n"]
+        streams = await asyncio.wait_for(run_streams(daemon.url, spoilt, 4), RUBBISH_S)
+        assert not (errors := [stream.error for stream in streams if stream.error]), errors
     found.causes = await recoveries(daemon)
     async with client(daemon.url) as asking:
         found.loaded = sum(one.value for one in samples_of((await asking.get("/metrics")).text, LOADED_TOKENS))
