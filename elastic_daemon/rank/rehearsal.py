@@ -3,6 +3,9 @@
 Kernels of the expert layers are chosen and compiled by how many tokens a group brings together, by how many expert
 slots it had at the start (`experts/kernel_view.py`), and by whether numbers that follow from these are multiples of 16.
 A group that has lost a rank has other numbers of tokens, and its first step is the one that clients wait for.
+
+Kernels of the other layers and of the logits go by the rank's own tokens and requests, of which a survivor has more
+than it ever had.
 """
 
 from __future__ import annotations
@@ -40,6 +43,12 @@ def step_tokens(members: int, most: int, experts: int, chosen: int) -> tuple[int
         found.add(total + 1)
         last = total
     return tuple(sorted(tokens for tokens in found if members <= tokens <= members * most))
+
+
+def own_tokens(most: int) -> tuple[int, ...]:
+    """Tokens of one rank: up to each of TOKENS and up to `most`, the largest number of each alignment."""
+    ends = {min(total, most) for total in (*TOKENS, most)}
+    return tuple(sorted({one for end in ends for one in (end, end - (end % ALIGNED or 1)) if one}))
 
 
 def _alignment(tokens: int, experts: int, chosen: int) -> tuple[bool, bool]:

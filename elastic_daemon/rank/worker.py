@@ -43,7 +43,7 @@ from elastic_daemon.rank.graph_outputs import GraphOutputs
 from elastic_daemon.rank.groups.epoch_groups import EpochConnections, EpochGroups
 from elastic_daemon.rank.groups.sharded import Shard, ShardedGroups
 from elastic_daemon.rank.heartbeat import Page
-from elastic_daemon.rank.rehearsal import group_sizes, step_tokens
+from elastic_daemon.rank.rehearsal import group_sizes, own_tokens, step_tokens
 from elastic_daemon.rank.step_state import StepState
 from elastic_daemon.rank.stream_counters import StreamCounters
 from elastic_daemon.telemetry.logs import configure_logging
@@ -191,6 +191,10 @@ class ElasticWorker:
                     with self.groups.rehearsal(position, members, missing=own * members - tokens):
                         runner._dummy_run(own, skip_eplb=True)
         self.adopt_group(runner._loaded.placed)
+        with ElasticWorker.rehearsal(self), torch.inference_mode():
+            for own in own_tokens(most) if sizes else ():
+                _, of_requests = runner._dummy_run(own, skip_eplb=True)
+                runner.get_model().compute_logits(of_requests)
         log.info("groups_rehearsed", sizes=sizes, seconds=round(time.monotonic() - started, 3))
 
     def rehearsal(self) -> contextlib.AbstractContextManager[None]:

@@ -1,7 +1,7 @@
 """A rank that vLLM builds on CPU, alone, and that rehearses the groups to come: `python -m ... MODEL SCRATCH_DIR`.
 
-Prints one JSON object: the steps as [members, tokens of all of them, expert slots of the group], and whether it is as
-it was before.
+Prints one JSON object: the steps as [members, tokens of all of them, expert slots of the group], for how many requests
+it has computed logits, and whether it is as it was before.
 """
 
 from __future__ import annotations
@@ -41,9 +41,12 @@ def main(model: str, scratch_dir: str) -> None:
         return dispatched
 
     worker.model_runner._dummy_run, communicator.dispatch = dummy_run, dispatch
+    logits = []
+    worker.get_model().logits_processor.register_forward_hook(lambda _, __, found: logits.append(len(found)))
     before = _state(worker)
     worker.rehearse()
-    print(json.dumps({"slots": deployment.slots, "steps": steps, "unchanged": _state(worker) == before}))
+    unchanged = _state(worker) == before
+    print(json.dumps({"slots": deployment.slots, "steps": steps, "logits": logits, "unchanged": unchanged}))
 
 
 def _state(worker: Any) -> list[Any]:

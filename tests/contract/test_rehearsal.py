@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from vllm.model_executor.layers.fused_moe.fused_moe import get_default_config
 
-from elastic_daemon.rank.rehearsal import ALIGNED, TOKENS, step_tokens
+from elastic_daemon.rank.rehearsal import ALIGNED, TOKENS, own_tokens, step_tokens
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests import nursery
 
@@ -24,7 +24,8 @@ def test_a_rank_steps_as_in_smaller_groups_and_is_as_before(tmp_path: Path) -> N
         for members in (4, 3, 2)
         for tokens in step_tokens(members, 256, 4 * found["slots"], CHOSEN)
     ]
-    assert found["steps"] == expected
+    assert found["steps"] == expected + [[4, 4 * own, 4 * found["slots"]] for own in own_tokens(256)]
+    assert set(found["logits"]) == {1, 2, 4, 8}
     assert found["unchanged"]
 
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import bisect
 import itertools
 from collections.abc import Iterable
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_daemon.rank.rehearsal import ALIGNED, LOSSES, TOKENS, group_sizes, step_tokens
+from elastic_daemon.rank.rehearsal import ALIGNED, LOSSES, TOKENS, group_sizes, own_tokens, step_tokens
 
 
 @given(members=st.integers(1, 72), fewest=st.integers(1, 72))
@@ -17,6 +18,15 @@ def test_the_group_and_those_after_a_loss_or_two_are_rehearsed_as_far_as_experts
     assert sizes[0] == members
     assert list(sizes) == sorted(sizes, reverse=True)
     assert min(sizes) == max(members - LOSSES, min(fewest, members), 1)
+
+
+@given(most=st.integers(1, 16384))
+def test_a_rank_rehearses_each_kernel_that_its_own_tokens_may_choose(most):
+    def kernels(steps):
+        return {(bisect.bisect_left(TOKENS, one), one % ALIGNED == 0) for one in steps}
+
+    assert max(own_tokens(most)) == most
+    assert kernels(own_tokens(most)) == kernels(range(1, most + 1))
 
 
 GROUPS = {"members": st.integers(1, 72), "slots": st.integers(1, 40), "chosen": st.integers(1, 8)}
