@@ -142,7 +142,13 @@ class Zygote:
         gc.freeze()
         gc.enable()
         self._judged = Judged(
-            deployment.model, deployment.experts, deployment.slots, deployment.shards, deployment.unproven_weights
+            deployment.model,
+            deployment.experts,
+            deployment.slots,
+            deployment.shards,
+            deployment.unproven_weights,
+            deployment.widths,
+            self._checkpoint.directory if self._checkpoint is not None else "",
         )
         return self._judged
 

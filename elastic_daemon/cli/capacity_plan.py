@@ -15,6 +15,7 @@ from typing import Final
 
 from elastic_daemon.cli.failure_rates import MTBF_HOURS, RECOVERY_S, REPAIR_HOURS, START_BYTES_PER_S
 from elastic_daemon.model_size import ModelSize
+from elastic_daemon.model_size.splitting import UNKNOWN, Config, widths
 from elastic_daemon.placement import PlacementError, minimum_ranks, slots_per_rank, survivable_losses
 
 GIB: Final = 2**30
@@ -90,13 +91,15 @@ class Restart:
     seconds: float
 
 
-def restart(model: ModelSize, gpu_bytes: float, shards: int) -> Restart:
+def restart(model: ModelSize, gpu_bytes: float, shards: int, config: Config = UNKNOWN) -> Restart:
     weights = model.bytes_with(model.experts)
-    gpus = max(_narrower(weights, shards, gpu_bytes), default=None)
+    gpus = max(_narrower(weights, shards, gpu_bytes, config), default=None)
     return Restart(gpus, math.ceil(weights / (gpus or shards) / START_BYTES_PER_S))
 
 
-def options(model: ModelSize, ranks: int, gpu_bytes: float, failures: Failures, shards: int = 1) -> list[Option]:
+def options(
+    model: ModelSize, ranks: int, gpu_bytes: float, failures: Failures, shards: int = 1, config: Config = UNKNOWN
+) -> list[Option]:
     """One option for each number of slots, from no redundancy on to the first that no longer fits a GPU.
 
     `shards`: GPUs of each rank. Raises PlacementError for a number or an amount of memory that is not positive.
@@ -108,7 +111,7 @@ def options(model: ModelSize, ranks: int, gpu_bytes: float, failures: Failures, 
         slots = math.ceil(slots_per_rank(model.experts, ranks, losses) / shards) * shards
         if found and found[-1].slots_per_rank == slots:
             continue
-        found.append(_option(model, ranks, slots, gpu_bytes, failures, shards))
+        found.append(_option(model, ranks, slots, gpu_bytes, failures, shards, config))
         if not found[-1].fits or len(found) == MOST_OPTIONS:
             break
     return found
@@ -123,12 +126,14 @@ def recommended(found: Sequence[Option], gpu_bytes: float) -> Option | None:
     return next(iter(enough or roomy[-1:]), None)
 
 
-def _option(model: ModelSize, ranks: int, slots: int, gpu_bytes: float, failures: Failures, shards: int) -> Option:
+def _option(
+    model: ModelSize, ranks: int, slots: int, gpu_bytes: float, failures: Failures, shards: int, config: Config
+) -> Option:
     weights = model.bytes_with(slots) / shards
     losses = survivable_losses(model.experts, ranks, slots)
     needed = minimum_ranks(model.experts, slots) * shards  # GPUs of lost ranks make up new ones
     if ranks == 1:
-        needed = min(_narrower(weights * shards, shards, gpu_bytes), default=shards)
+        needed = min(_narrower(weights * shards, shards, gpu_bytes, config), default=shards)
     no_capacity, pauses = downtime(ranks * shards, needed, failures)
     return Option(
         survive_losses=losses,
@@ -143,10 +148,10 @@ def _option(model: ModelSize, ranks: int, slots: int, gpu_bytes: float, failures
     )
 
 
-def _narrower(rank_bytes: float, shards: int, gpu_bytes: float) -> list[int]:
-    """Over how many GPUs a rank that is alone can be split instead: divisors of those it was meant to have."""
+def _narrower(rank_bytes: float, shards: int, gpu_bytes: float, config: Config) -> list[int]:
+    """Over how many GPUs a rank that is alone can be split instead."""
     room = (MEMORY_UTILIZATION - KV_SHARE) * gpu_bytes
-    return [count for count in range(1, shards) if shards % count == 0 and rank_bytes / count < room]
+    return [count for count in widths(config, shards)[1:] if rank_bytes / count < room]
 
 
 def downtime(gpus: int, needed: int, failures: Failures) -> tuple[float, float]:

@@ -18,6 +18,7 @@ from elastic_daemon.cli.console import age, make_console
 from elastic_daemon.cli.failure_rates import RECOVERY_S
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.model_size import ModelSize, read_model_size
+from elastic_daemon.model_size.reading import text_config
 from elastic_daemon.placement import PlacementError
 
 MIB: Final = 2**20
@@ -32,12 +33,13 @@ def plan(arguments: argparse.Namespace) -> int:
     gpu_bytes = arguments.gpu_memory * GIB
     try:
         model = model_size(arguments)
+        config = {} if arguments.model is None else text_config(Path(arguments.model))
         ranks, shards = arguments.data_parallel_size, arguments.tensor_parallel_size
-        alone = restart(model, gpu_bytes, shards) if ranks == 1 and shards > 0 else None
+        alone = restart(model, gpu_bytes, shards, config) if ranks == 1 and shards > 0 else None
         if (recovery_s := arguments.recovery_seconds) is None:
             recovery_s = alone.seconds if alone else RECOVERY_S
         failures = Failures(arguments.mtbf_hours, arguments.repair_hours, recovery_s)
-        found = options(model, ranks, gpu_bytes, failures, shards)
+        found = options(model, ranks, gpu_bytes, failures, shards, config)
     except PlacementError as error:
         raise ConfigError(str(error)) from error
     best = recommended(found, gpu_bytes)

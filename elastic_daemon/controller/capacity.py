@@ -191,8 +191,8 @@ class Capacity:
         if rank in self.left_out or not self._is_to_come_back(rank):
             return
         reason = row.reason or ""
-        if not had_served and self.gpus.missing(rank):
-            self.gpus.is_too_few(len(self.gpus.of(rank)))  # for want of memory, most likely
+        if not had_served and blamed is not None and self.gpus.missing(rank):
+            self.gpus.has_too_few(rank)
             self.comebacks.forgive(rank)
         at = self.comebacks.after_loss(rank, core.now, reason, had_served=had_served, by_device=by_device)
         attempts = f"in {core.policy.max_start_attempts} attempts, the last: {reason}"

@@ -46,17 +46,18 @@ class GpuPool:
         probation_s: float,
         barred: Mapping[str, str] | None = None,
         shards: int = 1,
+        widths: tuple[int, ...] = (),
     ) -> None:
         """`uuids`: in the order of ranks, None: not known; those of a start are used at once, later ones after
         `probation_s`. `ranks_per_gpu`: processes that share one, and `shards`: those of a rank. `barred`: in an earlier
-        life, and why."""
+        life, and why. `widths`: over so many GPUs a rank that is alone can be split, the most first."""
         self._homes = tuple(uuids or ())
         self._gpus = dict.fromkeys(self._homes, _Gpu(float("-inf")))
         self._known = uuids is not None
         self._seats = ranks_per_gpu  # of each GPU
         self._shards = shards
-        self._widths = tuple(width for width in range(shards, 0, -1) if shards % width == 0)
-        """Over so many GPUs a rank that is alone can be split, while too few are left for all its processes."""
+        self._widths = widths or (shards,)
+        self._too_few: set[tuple[str, ...]] = set()
         self._probation_s = probation_s
         self._barred = dict(barred or {})
         self._paroles: dict[str, tuple[int, float]] = {}  # of barred ones: how often tried again, and not before when
@@ -182,7 +183,8 @@ class GpuPool:
             self._blind.add(rank)
             return ()
         usable = self._usable(now)
-        uuids = next(filter(None, (self._choose(rank, usable, width) for width in self._widths_of(alone))), ())
+        widths = self._widths_to_try(usable) if alone else [self._shards]
+        uuids = next(filter(None, (self._choose(rank, usable, width) for width in widths)), ())
         if not uuids and in_need and (uuids := self._choose(rank, (*usable, *self._on_parole(now)), self._shards)):
             for uuid in self._barred.keys() & set(uuids):
                 tries = self._paroles.get(uuid, (0, 0.0))[0] + 1
@@ -192,16 +194,21 @@ class GpuPool:
             self._restless.discard(rank)
         return uuids
 
-    def _widths_of(self, alone: bool) -> tuple[int, ...]:
-        return self._widths if alone else (self._shards,)
+    def _widths_to_try(self, usable: Iterable[str]) -> list[int]:
+        """A start that failed says nothing if one of its GPUs failed too. The model can be split by each divisor of the
+        usual width, so that such a start lacked memory, and fewer GPUs have less."""
+        self._too_few = set(filter(set(usable).issuperset, self._too_few))
+        failed = set(map(len, self._too_few))
+        too_small = max((width for width in failed if self._shards % width == 0), default=0)
+        return [width for width in self._widths if width > too_small and width not in failed]
 
     def missing(self, rank: int) -> int:
         """How many GPUs fewer it has than it was meant to have."""
         return self._shards - len(self._ranks_on[rank]) if self._known and rank in self._ranks_on else 0
 
-    def is_too_few(self, count: int) -> None:
-        """A rank that is alone does not start on so many GPUs, or on fewer."""
-        self._widths = tuple(width for width in self._widths if width > count) or (self._shards,)
+    def has_too_few(self, rank: int) -> None:
+        """A rank that is alone has said that it cannot start on the GPUs that were left."""
+        self._too_few.add(self._ranks_on[rank])
 
     def has_all_for(self, rank: int, now: float) -> bool:
         """Whether it would get all that it was meant to have."""

@@ -18,7 +18,6 @@ The second is that of their sums (`expert_sums.py`), by which a GPU checks what 
 from __future__ import annotations
 
 import contextlib
-import errno
 import io
 import json
 import os
@@ -27,7 +26,6 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import psutil
 import torch
 
 try:
@@ -37,7 +35,7 @@ except ModuleNotFoundError:  # a site may allow no such digests: vLLM, too, does
 
 from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.host.expert_sums import as_bytes, sums
-from elastic_daemon.host.memory_limits import rooms
+from elastic_daemon.host.memory_limits import Room, require_memory
 
 MAGIC = b"ELEXPERT"
 VERSION = 4
@@ -52,10 +50,6 @@ ALIGNMENT = 64
 DAMAGED = "its digest is not that of its weights"
 
 _HEAD = struct.Struct("<8sII")
-
-RESERVE = 0.1
-"""Share of the memory, the machine's and the container's, and of the file system, that stays free: a copy is a
-convenience, not worth a host that runs out of any. Where most experts have a single copy, all of them are asked for."""
 
 Weights = Mapping[str, torch.Tensor]
 """The weights of one expert by parameter name."""
@@ -78,7 +72,7 @@ class HostCopies:
     def write(self, layer: int, expert: int, weights: Weights) -> int:
         """Replace the copy of an expert by `weights`, in host memory. Returns their bytes.
 
-        Raises OSError, with ENOSPC also where it would leave less than RESERVE free.
+        Raises OSError, with ENOSPC also where it would leave too little free.
         """
         parts = [memoryview(as_bytes(weights[name]).numpy()) for name in _order(weights)]
         self._require_room(sum(part.nbytes for part in parts))
@@ -139,14 +133,9 @@ class HostCopies:
         return _split(weights, sizes, like), head[len(prefix) :]
 
     def _require_room(self, size: int) -> None:
-        memory, space = psutil.virtual_memory(), os.statvfs(self._directory)
-        for what, free, total in (
-            ("memory", memory.available, memory.total),
-            ("file system", space.f_bavail * space.f_frsize, space.f_blocks * space.f_frsize),
-            *(("memory of this container or unit", *room) for room in rooms()),
-        ):
-            if free - size < RESERVE * total:
-                raise OSError(errno.ENOSPC, f"{free >> 20} of {total >> 20} MiB of the {what} are free")
+        require_memory(size)
+        space = os.statvfs(self._directory)
+        Room(space.f_bavail * space.f_frsize, space.f_blocks * space.f_frsize).require(size, "file system")
 
     def _prefix(self, layer: int, expert: int, weights: Weights) -> bytes:
         tensors = [[name, str(weights[name].dtype), list(weights[name].shape)] for name in _order(weights)]

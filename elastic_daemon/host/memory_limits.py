@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import errno
 import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
+
 GROUPS = Path("/sys/fs/cgroup")
 OWN = Path("/proc/self/cgroup")
+
+RESERVE = 0.1
+"""Share of the memory, the machine's and the container's, and of a file system, that stays free: a copy of weights is a
+convenience, not worth a host that runs out of any. Where most experts have a single copy, all of them are asked for."""
 
 
 class _Files(NamedTuple):
@@ -26,6 +33,19 @@ V2 = _Files("memory.max", "memory.current", "inactive_file")
 class Room(NamedTuple):
     free: int
     total: int
+
+    def require(self, size: int, what: str) -> None:
+        """Raises OSError with ENOSPC if so many bytes would leave less than RESERVE free."""
+        if self.free - size < RESERVE * self.total:
+            raise OSError(errno.ENOSPC, f"{self.free >> 20} of {self.total >> 20} MiB of the {what} are free")
+
+
+def require_memory(size: int) -> None:
+    """As `Room.require`, of the machine and of each limit."""
+    memory = psutil.virtual_memory()
+    Room(memory.available, memory.total).require(size, "memory")
+    for room in rooms():
+        room.require(size, "memory of this container or unit")
 
 
 def rooms(groups: Path = GROUPS, own: Path = OWN) -> Iterator[Room]:

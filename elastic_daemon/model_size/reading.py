@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import struct
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ from typing import Any, Final
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.model_size import other_weights
+from elastic_daemon.model_size.extents import extents
 from elastic_daemon.model_size.size import ModelSize
 from elastic_daemon.model_size.weight_formats import UnknownFormat, bytes_per_weight
 
@@ -21,9 +21,6 @@ EXPERT_COUNTS: Final = ("num_experts", "n_routed_experts", "num_local_experts")
 
 QUANTIZATION_FILE: Final = "hf_quant_config.json"
 """Where checkpoints of ModelOpt say how they are quantized if config.json does not."""
-
-HEADER_LIMIT: Final = 100_000_000
-"""Bytes of a safetensors header, at most; the format's own limit."""
 
 INDEX: Final = "model.safetensors.index.json"
 
@@ -46,7 +43,7 @@ def read_model_size(directory: Path, expert_bytes: float | None = None, other_by
     Raises:
         ConfigError: no config.json, no experts in it, or something that can be neither read nor computed.
     """
-    config = _text_config(directory)
+    config = text_config(directory)
     experts = next((config[name] for name in EXPERT_COUNTS if config.get(name)), None)
     if not isinstance(experts, int):
         raise ConfigError(f"{directory}: config.json has none of {', '.join(EXPERT_COUNTS)}: a dense model?")
@@ -78,7 +75,8 @@ def moe_layers(config: Mapping[str, Any]) -> list[int]:
     return [n for n in range(count) if n not in dense and (n + 1) % step == 0 and n % frequency == 0]
 
 
-def _text_config(directory: Path) -> dict[str, Any]:
+def text_config(directory: Path) -> dict[str, Any]:
+    """Raises ConfigError."""
     path = directory / "config.json"
     try:
         config = json.loads(path.read_text(encoding="utf-8"))
@@ -189,14 +187,6 @@ def _index(directory: Path) -> dict[str, Any]:
 def _tensors(path: Path) -> Iterator[tuple[str, int]]:
     """Names and bytes of the tensors in a safetensors file, from its header alone."""
     try:
-        with path.open("rb") as file:
-            (length,) = struct.unpack("<Q", file.read(8))
-            if length > HEADER_LIMIT:
-                raise ValueError(f"its header would have {length} bytes")
-            header = json.loads(file.read(length))
-        for name, tensor in header.items():
-            if name != "__metadata__":
-                first, end = tensor["data_offsets"]
-                yield name, end - first
-    except (OSError, ValueError, KeyError, TypeError, AttributeError, struct.error) as error:
+        yield from ((name, extent.size) for name, extent in extents(str(path)).items())
+    except (OSError, ValueError) as error:
         raise ConfigError(f"{path} is no safetensors file: {error}") from error

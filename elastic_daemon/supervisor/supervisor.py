@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
+from pathlib import Path
 from typing import Any, ClassVar, get_args
 
 import structlog
@@ -40,6 +41,7 @@ from elastic_daemon.host.keeper import EXIT_BROKEN, HANDED_ON, Kept
 from elastic_daemon.host.launcher import Zygote
 from elastic_daemon.host.links.hub import STORE_FILE
 from elastic_daemon.host.loose_threads import in_loose_thread
+from elastic_daemon.host.resident_checkpoint import keep_resident
 from elastic_daemon.host.watchdog.gpus import VISIBLE
 from elastic_daemon.host.watchdog.side import WatchdogSide
 from elastic_daemon.settings.settings import Device, Settings
@@ -180,8 +182,10 @@ class Supervisor:
             preparing.add_done_callback(_hear)  # nobody waits for it when the daemon is stopped meanwhile
             either: set[asyncio.Future[Any]] = {preparing, self._exit}
             await self.service.prepare(either)
+            checkpoint = ""
             if preparing.done():
                 store, configured = await preparing
+                checkpoint = configured.judged.directory
                 self._ranks.meet_at(store.place)
                 if will is None:
                     self._tasks.spawn(self._watch.run())
@@ -189,7 +193,7 @@ class Supervisor:
                 else:
                     await self._take_over(configured, will, store.place)
                     loop.call_later(WATCH_AFTER_S, lambda: self._tasks.spawn(self._watch.run()))
-            ended = await self._supervise()
+            ended = await self._supervise(checkpoint)
             self._keeper.ending()
             self._answering.close()
             await control.close()
@@ -273,12 +277,12 @@ class Supervisor:
             self.tell(p.AutomationSwitched(False))
 
     def _make_controller(self, configured: Configured) -> Controller:
-        settings = self.settings
+        settings, judged = self.settings, configured.judged
         self.model, self.min_ranks = configured.model, configured.min_ranks
         self._policy = with_settings(configured.policy, settings)  # which may have been reloaded meanwhile
         uuids = None if self._watch.uuids is None else (*self._watch.uuids, *self._hosts.gpus)
         self._gpus = GpuPool(
-            uuids, settings.ranks_per_gpu, settings.gpu_probation, self._watch.barred, configured.judged.shards
+            uuids, settings.ranks_per_gpu, settings.gpu_probation, self._watch.barred, judged.shards, judged.widths
         )
         self._controller = Controller(self._policy, time.monotonic(), self._gpus)
         return self._controller
@@ -306,11 +310,16 @@ class Supervisor:
         for event in unheard.take():
             self.tell(event)
 
-    async def _supervise(self) -> p.Exit:
-        """The control loop: sends Tick when something is due, and proves with each turn that it lives."""
+    async def _supervise(self, checkpoint: str) -> p.Exit:
+        """The control loop: sends Tick when something is due, and proves with each turn that it lives.
+
+        `checkpoint`: the directory of the model, if it is known.
+        """
         gc.collect()
         gc.freeze()  # what is here stays: to look for garbage in it would stop the loop for a tenth of a second
         beside = [asyncio.create_task(watch_lag(self.metrics.loop_lag))]
+        if checkpoint and self.settings.most_ranks == 1 and self.settings.stores_experts:
+            beside.append(asyncio.create_task(keep_resident(Path(checkpoint))))
         if (tls := self.settings.tls) is not None and self.settings.enable_ssl_refresh:
             beside.append(asyncio.create_task(watch_files(tls.files, partial(self._renew_certificate, tls))))
         try:

@@ -6,10 +6,10 @@ Of each tensor a few kilobytes are read. Another training changes all weights of
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 from typing import Final
 
+from elastic_daemon.model_size.extents import extents
 from elastic_daemon.vllm_compat.checkpoint_identity import WEIGHTS, CheckpointChanged, identify
 
 SAMPLE_BYTES: Final = 4096
@@ -23,7 +23,7 @@ def content_of(directory: str) -> str:
         if name.endswith(WEIGHTS.removeprefix("*")):
             try:
                 _sample(os.path.join(directory, name), digest)
-            except (OSError, ValueError, KeyError) as error:
+            except (OSError, ValueError) as error:
                 raise CheckpointChanged(f"the checkpoint cannot be read: {name}: {error}") from error
     return digest.hexdigest()
 
@@ -31,10 +31,6 @@ def content_of(directory: str) -> str:
 def _sample(path: str, digest: hashlib.blake2b) -> None:
     """From the middle of each tensor."""
     with open(path, "rb", buffering=0) as file:
-        length = int.from_bytes(file.read(8), "little")
-        header = json.loads(file.read(length))
-        header.pop("__metadata__", None)
-        for tensor in sorted(header.values(), key=lambda one: one["data_offsets"]):
-            begin, end = tensor["data_offsets"]
-            start = max(begin, (begin + end - SAMPLE_BYTES) // 2)
-            digest.update(os.pread(file.fileno(), min(SAMPLE_BYTES, end - start), 8 + length + start))
+        for tensor in sorted(extents(path).values(), key=lambda one: one.first):
+            skipped = max(0, (tensor.size - SAMPLE_BYTES) // 2)
+            digest.update(os.pread(file.fileno(), min(SAMPLE_BYTES, tensor.size), tensor.first + skipped))

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from elastic_daemon.errors import StartError
+from elastic_daemon.model_size.extents import MAX_HEADER_BYTES
 
 WEIGHTS: Final = "*.safetensors"
 
@@ -35,9 +36,6 @@ TEXTS: Final = (
     "*.py",
 )
 """What configuration, tokenizer, chat template and code of a model are called. Other files may come and go."""
-
-MAX_HEADER_BYTES: Final = 100_000_000
-"""What the format allows for."""
 
 SHOWN: Final = 3
 """Files that a message names."""

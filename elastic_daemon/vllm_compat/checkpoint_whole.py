@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from elastic_daemon.errors import ConfigError, StartError
-from elastic_daemon.vllm_compat.checkpoint_identity import MAX_HEADER_BYTES, SHOWN
+from elastic_daemon.model_size.extents import MAX_HEADER_BYTES
+from elastic_daemon.vllm_compat.checkpoint_identity import SHOWN
 
 POINTER: Final = b"version https://git-lfs"
 """How the file begins that Git has in the place of a large one."""

@@ -24,6 +24,7 @@ from vllm.usage.usage_lib import UsageContext
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.model_size.splitting import widths
 from elastic_daemon.placement import PlacementError, slots_per_rank
 from elastic_daemon.settings.model_place import require_place
 from elastic_daemon.settings.resolve import flag_of
@@ -98,6 +99,12 @@ class Deployment:
     """Their format, if nobody has proven that experts in it can move."""
     api_servers: int = 1
     """Processes that speak with clients."""
+
+    @property
+    def widths(self) -> tuple[int, ...]:
+        """Over so many GPUs a rank that is alone can be split."""
+        possible = widths(self.config.model_config.hf_text_config.to_dict(), self.shards)
+        return tuple(width for width in possible if self.slots % width == 0)
 
     def gpu(self, rank: int, shard: int = 0) -> int:
         """Index of a process's device, among those that all see, where its GPU is not known by UUID."""

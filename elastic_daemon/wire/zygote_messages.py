@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from elastic_daemon.settings.settings import Device
 from elastic_daemon.settings.tls import Tls
@@ -115,13 +115,16 @@ ToZygote = Configure | Reach | Fork | Reap | TakeOver | TellFiles
 @dataclass(frozen=True)
 class Judged:
     """`model`: its name for clients. `slots`: what each layer of a rank has for its `experts`. `shards`: processes of
-    each rank. `weights`: their format, if it is not proven on GPUs."""
+    each rank. `weights`: their format, if it is not proven on GPUs. `widths`: over so many GPUs the model can be split,
+    the most first. `directory`: of its checkpoint on this host, if that is known."""
 
     model: str
     experts: int
     slots: int
     shards: int = 1
     weights: str = ""
+    widths: tuple[int, ...] = ()
+    directory: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True)

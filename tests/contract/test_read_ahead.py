@@ -8,8 +8,9 @@ import torch
 from safetensors.torch import save_file
 from vllm.config.load import LoadConfig
 
+from elastic_daemon.host.read_ahead import REQUEST_BYTES, read_ahead
+from elastic_daemon.model_size.extents import Extent
 from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, ExpertSources
-from elastic_daemon.rank.experts.read_ahead import REQUEST_BYTES, Extent, read_ahead
 
 pytestmark = pytest.mark.contract
 

@@ -29,7 +29,7 @@ def _vocabulary() -> dict[str, int]:
     return {"vocab_size": config.vocab_size, "eos_token_id": config.eos_token_id, "pad_token_id": config.pad_token_id}
 
 
-def qwen3_moe(path: Path) -> Path:
+def qwen3_moe(path: Path, **other: int) -> Path:
     """Eight experts, top-2, four layers."""
     config = Qwen3MoeConfig(
         **_vocabulary(),
@@ -45,7 +45,13 @@ def qwen3_moe(path: Path) -> Path:
         norm_topk_prob=True,
         max_position_embeddings=2048,
     )
+    config.update(other)
     return _save(Qwen3MoeForCausalLM, config, path)
+
+
+def in_sixes(path: Path) -> Path:
+    """Two or three processes can share it."""
+    return qwen3_moe(path, num_attention_heads=6, num_key_value_heads=6, num_experts=6, vocab_size=192)
 
 
 def deepseek_v2(path: Path) -> Path:
@@ -93,4 +99,4 @@ def _save(model_class: type, config: PreTrainedConfig, path: Path) -> Path:
 
 
 if __name__ == "__main__":
-    {"qwen3_moe": qwen3_moe, "deepseek_v2": deepseek_v2}[sys.argv[1]](Path(sys.argv[2]))
+    {"qwen3_moe": qwen3_moe, "in_sixes": in_sixes, "deepseek_v2": deepseek_v2}[sys.argv[1]](Path(sys.argv[2]))

@@ -12,7 +12,7 @@ import pytest
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests import proc
 from tests.e2e.cluster import Cluster, assert_right, assert_same, run_streams
-from tests.e2e.test_families import stock_vllm
+from tests.e2e.test_families import FLAGS, checkpoint, stock_vllm
 from tests.e2e.test_replacement import until_heard
 from watchdog.simulator import Simulator
 
@@ -83,23 +83,25 @@ def test_a_bad_gpu_takes_its_rank_which_returns_on_a_spare_one(cluster: Cluster)
     assert_same(run_streams(cluster), reference)
 
 
-def test_a_rank_alone_goes_on_with_the_gpus_that_are_left(tmp_path: Path) -> None:
-    options = ("--tensor-parallel-size", "2", "--data-parallel-size", "1", "--dtype", "float32", "--gpu-probation", "1")
+@pytest.mark.parametrize("shards", [2, 3])
+def test_a_rank_alone_goes_on_with_the_gpus_that_are_left(tmp_path: Path, shards: int) -> None:
+    model = BUNDLED_MODEL if shards == 2 else checkpoint("in_sixes", tmp_path / "model")
+    options = (str(model), "--tensor-parallel-size", str(shards), "-dp", "1", "--gpu-probation", "1", *FLAGS)
     with (
         Cluster(tmp_path / "run", *options, env={"ELASTIC_RESTORE": "auto"}) as alone,
         Simulator.open(tmp_path / "run") as sim,
     ):
-        until_heard(alone, 2)
+        until_heard(alone, shards)
         reference = run_streams(alone)
 
         def lose() -> None:
             sim.lose(1)
             alone.wait_for(lambda: "gpu_lost" in alone.health()["reason"])
-            os.kill(processes(alone, 0)[FOLLOWER], signal.SIGKILL)  # as the driver would end it
+            os.kill(alone.health()["ranks"][0]["pids"][FOLLOWER], signal.SIGKILL)  # as the driver would end it
 
         assert_same(run_streams(alone, during=lose), reference)
         assert alone.health()["status"] == "degraded"
-        assert "computes on 1 of 2 GPUs" in alone.health()["reason"]
+        assert f"computes on {shards - 1} of {shards} GPUs" in alone.health()["reason"]
         sim.replace(1)
         alone.wait_for(lambda: "; `elastic-daemon release 0` starts it on all" in alone.health()["reason"])
 
@@ -109,4 +111,4 @@ def test_a_rank_alone_goes_on_with_the_gpus_that_are_left(tmp_path: Path) -> Non
 
         assert_same(run_streams(alone, during=release), reference)
         assert alone.health()["status"] == "ok"
-        assert len(alone.health()["ranks"][0]["gpus"]) == 2
+        assert len(alone.health()["ranks"][0]["gpus"]) == shards

@@ -90,7 +90,7 @@ class World(Books):
         self.said: list[Any] = []  # and was heard: material for zombies
 
     def make_pool(self) -> GpuPool:
-        return GpuPool(self.uuids or None, 1, 0.3, self.barred, self.shards)
+        return GpuPool(self.uuids or None, 1, 0.3, self.barred, self.shards, tuple(range(self.shards, 0, -1)))
 
     def play(self) -> None:
         self.faults.schedule()

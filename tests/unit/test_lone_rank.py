@@ -18,7 +18,7 @@ ALONE = replace(POLICY, target=1, max_ranks=1, slots=POLICY.experts, restore=Tru
 @pytest.fixture
 def shell() -> Shell:
     """It serves on four GPUs, of which the first is then lost."""
-    shell = Shell(ALONE, GpuPool(GPUS, 1, 2.0, None, 4)).serve()
+    shell = Shell(ALONE, GpuPool(GPUS, 1, 2.0, None, 4, (4, 2, 1))).serve()
     assert shell.start_of(0).gpus == GPUS
     shell.send(p.GpusSeen(tuple(p.GpuSeen(gpu, gpu != "GPU-a", "lost") for gpu in GPUS)))
     shell.exited(0)
@@ -61,14 +61,51 @@ def test_where_the_model_does_not_fit_it_waits_for_the_others(shell: Shell) -> N
     assert set(shell.start_of(0).gpus) == set(GPUS)
 
 
+def next_start(shell):
+    while shell.state(0) is not RankState.STARTING:
+        assert shell.controller.next_deadline() is not None and shell.now < 50.0, shell.controller.reason
+        shell.tick()
+    return shell.start_of(0).gpus
+
+
+def lose(shell, *gpus):
+    shell.send(p.GpusSeen(tuple(p.GpuSeen(gpu, gpu not in gpus, "lost") for gpu in GPUS)))
+
+
+def test_a_kill_in_that_start_does_not_say_that_the_model_is_too_large(shell):
+    shell.exited(0)
+    assert len(next_start(shell)) == 2
+
+
+@pytest.mark.parametrize("watchdog_first", [True, False])
+def test_neither_does_a_second_gpu_that_fails(shell, watchdog_first):
+    if watchdog_first:
+        lose(shell, "GPU-a", "GPU-b")
+    shell.send(p.RankFailed(0, shell.incarnation(0), "CUDA error", by_device=True))
+    shell.exited(0)
+    shell.send(p.Tick(), after=2.0)
+    lose(shell, "GPU-a", "GPU-b")
+    assert set(next_start(shell)) == {"GPU-c", "GPU-d"}
+
+
+def test_it_takes_as_many_as_the_heads_allow_and_fewer_if_vllm_cannot_split_it_so():
+    shell = Shell(ALONE, GpuPool(GPUS, 1, 2.0, None, 4, (4, 3, 2, 1))).serve()
+    lose(shell, "GPU-a")
+    shell.exited(0)
+    assert len(next_start(shell)) == 3
+    shell.send(p.RankFailed(0, shell.incarnation(0), "128 is not divisible by 3", by_device=False))
+    shell.exited(0)
+    assert len(next_start(shell)) == 2
+
+
 def test_at_its_first_start_it_gets_what_was_asked_for() -> None:
-    gpus = GpuPool(GPUS, 1, 2.0, None, 4)
+    gpus = GpuPool(GPUS, 1, 2.0, None, 4, (4, 2, 1))
     gpus.condemn("GPU-a", "lost")
     assert not of(p.StartRank, Shell(ALONE, gpus).actions)
 
 
 def test_only_the_gpu_is_barred_on_which_its_process_keeps_failing() -> None:
-    shell = Shell(ALONE, GpuPool(GPUS, 1, 2.0, None, 4)).serve()
+    shell = Shell(ALONE, GpuPool(GPUS, 1, 2.0, None, 4, (4, 2, 1))).serve()
     shell.exited(0)
     for _ in range(ALONE.max_start_attempts):
         while shell.state(0) is not RankState.STARTING:

@@ -18,7 +18,7 @@ from vllm.config.load import LoadConfig
 from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.rank.experts.read_ahead import Extent, extents
+from elastic_daemon.model_size.extents import Extent, extents
 from elastic_daemon.vllm_compat.rank_plan import require_same_file
 
 Weights = Iterable[tuple[str, torch.Tensor]]

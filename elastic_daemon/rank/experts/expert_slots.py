@@ -23,10 +23,10 @@ from vllm.utils.torch_utils import set_default_torch_dtype
 
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.host.expert_sums import as_bytes
+from elastic_daemon.host.read_ahead import read_ahead
 from elastic_daemon.placement import IntArray
 from elastic_daemon.rank.experts import activation_scales
 from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, one_by_one
-from elastic_daemon.rank.experts.read_ahead import read_ahead
 
 
 @dataclass(frozen=True)

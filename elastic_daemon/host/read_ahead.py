@@ -1,4 +1,4 @@
-"""The disk is asked for all experts of a recovery at once, before vLLM's loaders come to the first.
+"""The disk is asked for all weights of a recovery at once, before vLLM's loaders come to the first.
 
 They touch one page of a mapped file after the other, and would wait for each small read, a round trip on a network.
 """
@@ -6,35 +6,14 @@ They touch one page of a mapped file after the other, and would wait for each sm
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 from collections.abc import Iterable
-from dataclasses import dataclass, replace
 from itertools import groupby
+
+from elastic_daemon.model_size.extents import Extent
 
 REQUEST_BYTES = 128 << 10
 """Linux cuts a request off at the read-ahead of the device, which is so much by default."""
-
-
-@dataclass(frozen=True, slots=True)
-class Extent:
-    """Bytes of a file."""
-
-    path: str
-    first: int
-    size: int
-
-    def part(self, number: int, parts: int) -> Extent:
-        return replace(self, first=self.first + number * self.size // parts, size=self.size // parts)
-
-
-def extents(path: str) -> dict[str, Extent]:
-    """Of the tensors in a safetensors file that is whole. Raises OSError."""
-    with open(path, "rb") as file:
-        header = json.loads(file.read(int.from_bytes(file.read(8), "little")))
-        start = file.tell()
-    offsets = {name: tensor["data_offsets"] for name, tensor in header.items() if name != "__metadata__"}
-    return {name: Extent(path, start + first, end - first) for name, (first, end) in offsets.items()}
 
 
 def read_ahead(wanted: Iterable[Extent]) -> None:

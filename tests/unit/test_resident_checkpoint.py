@@ -1,0 +1,62 @@
+"""What the page cache has lost of a checkpoint comes back, if there is room."""
+
+import asyncio
+import errno
+import os
+from types import SimpleNamespace
+
+import psutil
+import pytest
+
+from elastic_daemon.host.resident_checkpoint import bring_back, keep_resident
+
+SIZE = 32 << 20
+
+
+def from_disk():
+    return psutil.Process().io_counters().read_bytes
+
+
+def evict(path):
+    with path.open("rb") as file:
+        os.fsync(file.fileno())
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def is_resident(path):
+    """It is afterwards."""
+    before = from_disk()
+    path.read_bytes()
+    return from_disk() - before < SIZE // 8
+
+
+@pytest.fixture
+def weights(tmp_path):
+    (path := tmp_path / "model.safetensors").write_bytes(os.urandom(SIZE))
+    evict(path)
+    if is_resident(path):
+        pytest.skip("this file system has no disk")
+    return path
+
+
+async def test_weights_come_back_each_time(weights):
+    keeping = asyncio.create_task(keep_resident(weights.parent, 0.01))
+    try:
+        for _ in range(2):
+            before = from_disk()
+            evict(weights)
+            async with asyncio.timeout(30):
+                while from_disk() - before < SIZE * 0.9:
+                    await asyncio.sleep(0.01)
+            assert is_resident(weights)
+    finally:
+        keeping.cancel()
+
+
+def test_nothing_is_read_that_does_not_fit(weights, monkeypatch):
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=SIZE, total=2 * SIZE))
+    evict(weights)
+    with pytest.raises(OSError, match="32 of 64 MiB") as caught:
+        bring_back(weights.parent)
+    assert caught.value.errno == errno.ENOSPC
+    assert not is_resident(weights)
