@@ -11,6 +11,9 @@ PARTING_S: Final = 5.0
 """For so much longer than the time to drain, clients are told that their requests have not finished. To tell one takes
 half a millisecond on a processor that others want too, and there may be thousands."""
 
+PATIENCE_S = 120.0
+"""The most that a busy rank gets: if it hangs after all, clients wait for so long."""
+
 
 @dataclass(frozen=True)
 class Policy:

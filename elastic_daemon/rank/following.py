@@ -21,6 +21,7 @@ import structlog
 from vllm.config import VllmConfig
 from vllm.v1.outputs import ModelRunnerOutput
 
+from elastic_daemon.controller.policy import PATIENCE_S
 from elastic_daemon.controller.protocol import Identity, RankStored
 from elastic_daemon.errors import ConfigError, ElasticError, PeerLost
 from elastic_daemon.host.expert_copies import HostCopies
@@ -51,7 +52,7 @@ from elastic_daemon.rank.followers import (
 from elastic_daemon.rank.groups.epoch_groups import EpochConnections
 from elastic_daemon.rank.groups.host_group import peer_fault
 from elastic_daemon.rank.groups.store_client import StoreClient
-from elastic_daemon.rank.heartbeat import PATIENCE_S, NoPage
+from elastic_daemon.rank.heartbeat import NoPage
 from elastic_daemon.rank.probe import probe
 from elastic_daemon.rank.process import CPU_NICENESS, device_of, hold_lifeline
 from elastic_daemon.rank.stacks import show_stacks_on_request

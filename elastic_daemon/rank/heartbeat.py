@@ -16,6 +16,7 @@ from typing import Protocol, TypeVar
 import structlog
 from vllm.v1.core.sched.output import SchedulerOutput
 
+from elastic_daemon.controller.policy import PATIENCE_S
 from elastic_daemon.rank.step_cost import StepCost
 from elastic_daemon.rank.stream_counters import StreamCounters
 from watchdog.heartbeat.errors import PageNotCreated
@@ -29,8 +30,6 @@ BEAT_S = 0.1
 
 STRETCH = 4
 """Layers between two collectives, at most: some models begin with three dense ones."""
-PATIENCE_S = 120.0
-"""The most that a rank asks for: if it hangs after all, clients wait for so long."""
 
 T = TypeVar("T")
 

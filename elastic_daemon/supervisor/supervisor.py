@@ -33,7 +33,9 @@ from elastic_daemon.controller.frontend import FrontendState
 from elastic_daemon.controller.gpu_pool import GpuPool, host_of
 from elastic_daemon.controller.health import HealthView
 from elastic_daemon.controller.pace import Pace
+from elastic_daemon.controller.phases import Phase
 from elastic_daemon.controller.placement_view import PlacementView
+from elastic_daemon.controller.policy import PATIENCE_S
 from elastic_daemon.controller.spreading import plan_spread
 from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError, StartError
 from elastic_daemon.host.children import Processes
@@ -70,6 +72,7 @@ from elastic_daemon.wire.control_server import ControlServer
 from elastic_daemon.wire.keeper_messages import DirFound, Unfit
 from elastic_daemon.wire.rank_messages import RankAction, Rendezvous
 from elastic_daemon.wire.zygote_messages import LivingChild, ModelFiles, Reach, Reached, TellFiles
+from watchdog.heartbeat.process import compiles
 from watchdog.notify import Notifier
 
 log = structlog.get_logger(__name__)
@@ -365,7 +368,15 @@ class Supervisor:
             if (stalled_s := pace.stalled_s(now, delay)) > 0.0:
                 self.tell(p.Stalled(stalled_s), now)
             if deadline is not None and now >= deadline:
+                self._speak_for_compilers(now)
                 self.tell(p.Tick(), now)
+
+    def _speak_for_compilers(self, now: float) -> None:
+        """A rank cannot ask a fence for time while a library's compiler holds it up, or one of its followers does."""
+        if self._controller is not None and self._controller.phase is Phase.FENCING:
+            for identity, pids in self._processes.rank_pids.items():
+                if any(map(compiles, pids)):
+                    self.tell(p.RankBusy(*identity, self._controller.epoch, PATIENCE_S), now)
 
     def _hung_up(self) -> None:
         """SIGHUP is an order to reload, and what a terminal that closes sends to whoever was started in it."""

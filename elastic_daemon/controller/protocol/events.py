@@ -104,7 +104,7 @@ class RankQuiesced:
 
 @dataclass(frozen=True)
 class RankBusy:
-    """It has heard the fence of this epoch, and may need so many `seconds` first: for a long prompt, or to compile."""
+    """It may need so many `seconds` before it answers the fence of this epoch: for a long prompt, or to compile."""
 
     rank: int
     incarnation: int
