@@ -5,16 +5,19 @@ For each format the line of JSON that `bench.gpu.formats` has.
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 from pathlib import Path
 from typing import Any
 
+from torch.multiprocessing.reductions import StorageWeakRef
 from vllm.v1.engine.core import EngineCore
 
 import bench.recovered
 from bench.gpu.format_checkpoints import FORMATS, write
 from bench.gpu.formats import judge
+from elastic_daemon.rank.experts import expert_slots
 from elastic_daemon.rank.worker import executor_worker
 from elastic_daemon.vllm_compat import configure
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
@@ -34,8 +37,21 @@ def stock(model: str) -> Any:
 
 
 def recovered(model: str) -> Any:
+    """Three experts at a time. `left`: bytes of earlier ones that were not free when the next ones were read."""
     configure._unproven_format = lambda *_: ""  # it knows that no CPU has the kernels
-    return bench.recovered.recovered(model, "bfloat16", FORMATS[Path(model).name].kernel)
+    fresh, made, left = expert_slots.ExpertSlots._fresh, [], []
+
+    def noted(slots, *arguments):
+        left.append(sum(size for memory, size in made if not memory.expired()))
+        expert_slots.SCRATCH_BYTES = 3 * slots.expert_bytes
+        rows, weights = fresh(slots, *arguments)
+        made.extend((StorageWeakRef(one.untyped_storage()), one.nbytes) for one in weights.values())
+        assert len(rows) <= 3
+        return rows, weights
+
+    gc.disable()
+    expert_slots.ExpertSlots._fresh = noted
+    return {**bench.recovered.recovered(model, "bfloat16", FORMATS[Path(model).name].kernel), "left": max(left)}
 
 
 def held(model: str) -> Any:

@@ -43,6 +43,12 @@ def test_a_recovered_rank_says_what_stock_vllm_says(lines: dict[str, Any], name:
     assert lines[name]["tokens"] > 0
 
 
+@pytest.mark.parametrize("name", CHOSEN)
+def test_what_was_read_for_a_repair_is_free_at_once(lines, name):
+    """Python looks for garbage by the number of objects, and a GPU would be full before."""
+    assert lines[name]["recovered"]["left"] == 0
+
+
 def test_a_rank_knows_the_scales_of_experts_that_it_does_not_hold(lines: dict[str, Any]) -> None:
     held = lines["fp8-static"]["held"]
     assert held["slots"] == SHAPE.experts // 2

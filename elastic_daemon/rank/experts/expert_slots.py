@@ -28,6 +28,9 @@ from elastic_daemon.placement import IntArray
 from elastic_daemon.rank.experts import activation_scales
 from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, one_by_one
 
+SCRATCH_BYTES = 256 << 20
+"""Of experts that are read from the checkpoint at once: weights and KV cache leave little of a GPU."""
+
 
 @dataclass(frozen=True)
 class SlotContent:
@@ -175,21 +178,21 @@ class ExpertSlots:
     def load(self, contents: Iterable[SlotContent]) -> int:
         """Fill slots from the checkpoint. Returns the bytes written.
 
-        A layer's slots are written only after all of its experts were read and processed: a failure leaves them whole.
+        A slot is written only after its expert was read and processed: a failure leaves each slot whole.
         """
-        written, layers = 0, _by_layer(contents)
+        layers = _by_layer(contents)
         for index, wanted in layers.items():
             home = self._homes[index]
             read_ahead(extent for content in wanted for extent in home.checkpoint.where(home.index, content.expert))
-        for index, wanted in layers.items():
-            layer = self._layers[index]
-            rows, processed = self._fresh(index, wanted)
-            for content in wanted:
-                for name, parameter in processed.items():
-                    live = layer.get_parameter(name).data[content.slot]
-                    live.copy_(parameter[rows[content.expert]])
-                    written += live.numel() * live.element_size()
-        return written
+        return sum(self._load(index, some) for index, wanted in layers.items() for some in self._batches(wanted))
+
+    def _load(self, index: int, contents: Sequence[SlotContent]) -> int:
+        rows, processed = self._fresh(index, contents)
+        return sum(self.fill(content, _row_of(processed, rows[content.expert])) for content in contents)
+
+    def _batches(self, contents: Sequence[SlotContent]) -> list[Sequence[SlotContent]]:
+        size = max(1, SCRATCH_BYTES // self.expert_bytes)
+        return [contents[first : first + size] for first in range(0, len(contents), size)]
 
     def read_copy(self, content: SlotContent, copies: HostCopies) -> dict[str, torch.Tensor]:
         """The weights that belong into a slot, as `HostCopies.read` has them. For any thread."""
@@ -253,10 +256,14 @@ class ExpertSlots:
         wrong = []
         for index in range(len(self._layers)):
             contents = [SlotContent(index, slot, int(e)) for slot, e in enumerate(column[index]) if e >= 0]
-            rows, canonical = self._fresh(index, contents)
-            held = _per_slot(self._layers[index])  # not the cached ones: what the layer computes with now
-            wrong += [c for c in contents if not _equal(_row_of(held, c.slot), _row_of(canonical, rows[c.expert]))]
+            for some in self._batches(contents):
+                wrong += self._wrong(index, some)
         return wrong
+
+    def _wrong(self, index: int, contents: Sequence[SlotContent]) -> list[SlotContent]:
+        rows, canonical = self._fresh(index, contents)
+        held = _per_slot(self._layers[index])  # not the cached ones: what the layer computes with now
+        return [c for c in contents if not _equal(_row_of(held, c.slot), _row_of(canonical, rows[c.expert]))]
 
     def _fresh(self, index: int, contents: Iterable[SlotContent]) -> tuple[dict[int, int], dict[str, torch.Tensor]]:
         """The experts of `contents`, all of one layer, read from the checkpoint and in kernel layout.
@@ -276,7 +283,10 @@ class ExpertSlots:
                 runner.routed_experts = layer
             with activation_scales.shared(scratch, home.scales):
                 scratch.quant_method.process_weights_after_loading(scratch)
-        return rows, _per_slot(scratch)
+        processed = _per_slot(scratch)
+        # Its parameters refer to it by their loaders. Until Python found that cycle, it would fill the device.
+        vars(scratch).clear()
+        return rows, processed
 
 
 def _by_layer(contents: Iterable[SlotContent]) -> dict[int, list[SlotContent]]:
