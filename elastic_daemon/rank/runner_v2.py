@@ -44,9 +44,12 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
 
     def sample(self, *arguments: Any, **options: Any) -> Any:
         """The next step may be queued already, and look up what this one samples. In a void one logits may be NaN, and
-        the token none of the vocabulary: that would end the device's context, and with it this rank."""
+        the token none of the vocabulary: that would end the device's context, and with it this rank.
+
+        A rank without peers has no void steps. But where it drafts, a NaN of the model's own has the same effect.
+        """
         sampled = super().sample(*arguments, **options)
-        if self.parallel_config.enable_eplb:  # else no step has a collective
+        if self.parallel_config.enable_eplb or self.speculator is not None:
             sampled[0].sampled_token_ids.clamp_(0, self.vocab_size - 1)
         return sampled
 

@@ -31,7 +31,7 @@ def make_elastic(speculator: DraftModelSpeculator, config: VllmConfig, load: Loa
     _load_by(speculator, config, load)
     if config.parallel_config.enable_eplb:  # else this rank never has peers
         _draft_without_graphs(speculator)
-        _draft_known_tokens(speculator)
+    _draft_known_tokens(speculator)
 
 
 def _load_by(speculator: DraftModelSpeculator, config: VllmConfig, load: LoadDrafting) -> None:

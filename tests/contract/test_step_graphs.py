@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
+import inspect
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +17,7 @@ from torch.distributed import HashStore
 from vllm.config import CUDAGraphMode
 from vllm.v1.worker.gpu import cudagraph_utils
 from vllm.v1.worker.gpu.cudagraph_utils import BatchExecutionDescriptor
+from vllm.v1.worker.gpu.dp_utils import DPSyncState, dispatch_cg_and_sync_dp
 
 from elastic_daemon.rank import step_graphs
 from elastic_daemon.rank.groups.sharded import Shard, ShardedConnections
@@ -188,10 +191,15 @@ def test_ranks_know_the_size_of_pieces_that_take_the_place_of_a_whole_step(
 ) -> None:
     """Two requests with two drafts each. Expert layers exchange as many tokens as was agreed on."""
     wanted = BatchExecutionDescriptor(FULL, 6, 2, uniform_token_count=3)
-    agreed = SimpleNamespace(num_tokens_across_dp=torch.tensor([6, 6]))
+    known = {"num_tokens_across_dp": torch.tensor([6, 6]), "uniform_token_count": 3}
+    agreed = DPSyncState(**{field.name: known.get(field.name) for field in dataclasses.fields(DPSyncState)})
     monkeypatch.setattr(step_graphs, "_agree", lambda *_, **__: (wanted, agreed))
     settled, told = step_graphs._agree_and_settle(graphs, 2, 6, 3)
     assert (settled, told.num_tokens_across_dp.tolist()) == (MIXED, [8, 8])
+    # An idle rank now makes up one request of eight tokens, and its model that drafts uses the agreement again.
+    (reused,) = [name for name in inspect.signature(dispatch_cg_and_sync_dp).parameters if name.startswith("dp_sync")]
+    drafted, _ = dispatch_cg_and_sync_dp(None, 1, 8, 8, 2, 0, need_eager=True, **{reused: told})
+    assert drafted.num_tokens == 8
 
 
 def test_no_rank_replays_what_another_could_not_capture(graphs: StepGraphs, group: Group) -> None:
