@@ -309,6 +309,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         """Report what this rank holds, wait for the first epoch, then step until told otherwise."""
         self.prove_model()
         self.model_executor.before_step = self._steps.launch
+        self._steps.reads_blocks = self.scheduler.reads_blocks
         threading.Thread(target=self.listen, name="control", daemon=True).start()
         break_links(self.plan.rank, self.worker.groups.abort, lambda: self.step_counter)
         ready = base64.b64encode(msgspec.msgpack.encode(self._make_ready_response())).decode()

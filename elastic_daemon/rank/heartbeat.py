@@ -30,6 +30,8 @@ BEAT_S = 0.1
 
 STRETCH = 4
 """Layers between two collectives, at most: some models begin with three dense ones."""
+TRANSFER_S = 5.0
+"""For blocks from another server. Without RDMA, NIXL copies them in the thread that asks whether they have come."""
 
 T = TypeVar("T")
 
@@ -160,16 +162,21 @@ class Steps:
         self._cost = cost or StepCost()
         self._in_flight: deque[float | None] = deque()
         """What a layer of each may take; None of one that does not count."""
-        self._layer_s = 0.0
+        self._layer_s = self._transfer_s = 0.0
+        self.reads_blocks: Callable[[], bool] = bool
+        """Whether some are on their way from another server."""
 
     @property
     def busy_s(self) -> float:
         """How long this rank may go on with work that no fence ends. For any thread."""
-        return PATIENCE_S if self._page.phase is Phase.COMPILING else min(PATIENCE_S, self._layer_s * self._cost.layers)
+        return PATIENCE_S if self._page.phase is Phase.COMPILING else self._time_for(self._cost.layers)
+
+    def _time_for(self, layers: int) -> float:
+        return min(PATIENCE_S, self._layer_s * layers + self._transfer_s)
 
     def _allow(self) -> None:
         self._layer_s = sum(filter(None, self._in_flight))
-        self._page.allow(min(PATIENCE_S, self._layer_s * (self._cost.layers if self._per_step else STRETCH)))
+        self._page.allow(self._time_for(self._cost.layers if self._per_step else STRETCH))
 
     def forget(self) -> None:
         """The device is through with the steps of an epoch that is over."""
@@ -202,6 +209,9 @@ class Steps:
 
         One with nothing to compute has no collectives, and does not count.
         """
+        if (transfer_s := TRANSFER_S * self.reads_blocks()) != self._transfer_s:
+            self._transfer_s = transfer_s
+            self._allow()
         if not scheduled.total_num_scheduled_tokens:
             self._in_flight.append(None)
             return

@@ -171,6 +171,12 @@ class ElasticScheduler(Scheduler):
         managers: Sequence[Any] = self.kv_cache_manager.coordinator.single_type_managers
         return managers
 
+    def reads_blocks(self) -> bool:
+        """Whether a request waits for those of another server."""
+        if self.connector is None or not self.connector.loads_go_on:
+            return False
+        return any(request.status == RequestStatus.WAITING_FOR_REMOTE_KVS for request in self.requests.values())
+
     def _blocks_that_load(self) -> set[int]:
         """They are written to beside the steps, as a whole: also those of a request that has been aborted since."""
         groups = (

@@ -33,7 +33,6 @@ from elastic_daemon.controller.frontend import FrontendState
 from elastic_daemon.controller.gpu_pool import GpuPool, host_of
 from elastic_daemon.controller.health import HealthView
 from elastic_daemon.controller.pace import Pace
-from elastic_daemon.controller.phases import Phase
 from elastic_daemon.controller.placement_view import PlacementView
 from elastic_daemon.controller.policy import PATIENCE_S
 from elastic_daemon.controller.spreading import plan_spread
@@ -372,11 +371,12 @@ class Supervisor:
                 self.tell(p.Tick(), now)
 
     def _speak_for_compilers(self, now: float) -> None:
-        """A rank cannot ask a fence for time while a library's compiler holds it up, or one of its followers does."""
-        if self._controller is not None and self._controller.phase is Phase.FENCING:
-            for identity, pids in self._processes.rank_pids.items():
-                if any(map(compiles, pids)):
-                    self.tell(p.RankBusy(*identity, self._controller.epoch, PATIENCE_S), now)
+        """A rank cannot ask for time while a library's compiler holds it up, or one of its followers does."""
+        assert self._controller is not None
+        for identity, pids in self._processes.rank_pids.items():
+            if any(map(compiles, pids)):  # the first counts for a rank that starts, the second for one that is fenced
+                self.tell(p.RankReading(*identity), now)
+                self.tell(p.RankBusy(*identity, self._controller.epoch, PATIENCE_S), now)
 
     def _hung_up(self) -> None:
         """SIGHUP is an order to reload, and what a terminal that closes sends to whoever was started in it."""

@@ -7,11 +7,19 @@ from pathlib import Path
 from vllm.v1.sample.logits_processor import LogitsProcessor
 
 
+def run(script):
+    if script.exists():
+        subprocess.run([script.with_name("nvcc"), script], check=True)
+        script.unlink()
+
+
 class Compiling(LogitsProcessor):
-    """Runs `nvcc` of the folder that COMPILERS names, once, if there is a script with the pid of this process."""
+    """Runs `nvcc` of the folder that COMPILERS names, once for each script there: `start` while the rank starts, and
+    one with the pid of this process in a step."""
 
     def __init__(self, *_):
         self._script = Path(os.environ["COMPILERS"], str(os.getpid()))
+        run(self._script.with_name("start"))
 
     def is_argmax_invariant(self):
         return False
@@ -20,7 +28,5 @@ class Compiling(LogitsProcessor):
         pass
 
     def apply(self, logits):
-        if self._script.exists():
-            subprocess.run([self._script.with_name("nvcc"), self._script], check=True)
-            self._script.unlink()
+        run(self._script)
         return logits

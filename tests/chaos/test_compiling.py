@@ -1,4 +1,4 @@
-"""A rank that compiles when another one dies is waited for: to give it up would make two losses of one."""
+"""A rank whose compiler runs is waited for. At a fence, to give it up would make two losses of one."""
 
 import os
 import shutil
@@ -9,14 +9,29 @@ import pytest
 from elastic_daemon.controller.policy import Policy
 from tests.e2e.cluster import Cluster, assert_same, right_answers, run_streams
 
-pytestmark = pytest.mark.chaos
+pytestmark = [
+    pytest.mark.chaos,
+    pytest.mark.skipif(not Path("/proc/thread-self/children").exists(), reason="this kernel does not list children"),
+]
+
+START_S = 20
 
 
-@pytest.mark.skipif(not Path("/proc/thread-self/children").exists(), reason="this kernel does not list children")
+def compiling(folder, *flags):
+    (folder / "nvcc").symlink_to(shutil.which("sh"))
+    processor = ("--logits-processors", "tests.chaos.compiling:Compiling")
+    return Cluster(folder / "run", *flags, *processor, env={"COMPILERS": str(folder)})
+
+
+def test_a_start_waits_for_a_compiler(tmp_path):
+    (tmp_path / "start").write_text(f"sleep {START_S + 2}; true")
+    with compiling(tmp_path, "-dp", "1", "--start-timeout", str(START_S)) as cluster:
+        assert not (tmp_path / "start").exists()
+        assert not cluster.logged("rank_excluded")
+
+
 def test_a_fence_waits_for_the_compiler_of_a_follower(tmp_path):
-    (tmp_path / "nvcc").symlink_to(shutil.which("sh"))
-    flags = ("-dp", "2", "-tp", "2", "--logits-processors", "tests.chaos.compiling:Compiling")
-    with Cluster(tmp_path / "run", *flags, env={"COMPILERS": str(tmp_path)}) as cluster:
+    with compiling(tmp_path, "-dp", "2", "-tp", "2") as cluster:
         survivor, victim = (row["pids"][-1] for row in cluster.health()["ranks"])
         (script := tmp_path / "script").write_text(f"kill -9 {victim}; sleep {Policy.fence_timeout_s + 2}; true")
         assert_same(run_streams(cluster, during=lambda: os.rename(script, tmp_path / str(survivor))), right_answers())

@@ -23,6 +23,7 @@ from elastic_daemon.rank.heartbeat import (
     BEAT_S,
     PATIENCE_S,
     STRETCH,
+    TRANSFER_S,
     BeatingQueue,
     NoPage,
     Steps,
@@ -288,3 +289,14 @@ def test_a_long_prompt_is_announced_until_its_step_has_landed(tmp_path):
         assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
     page.set_phase(Phase.COMPILING)
     assert steps.busy_s == PATIENCE_S
+
+
+def test_so_are_blocks_from_another_server_also_in_steps_without_tokens(tmp_path):
+    page = HeartbeatWriter(tmp_path, 0, 1)
+    steps = Steps(page)
+    steps.reads_blocks = iter([True, False]).__next__
+    with PageReader(page.path) as reader:
+        for expected_s in (TRANSFER_S, 0):
+            steps.launch(SchedulerOutput.make_empty())
+            steps.land()
+            assert reader.read().allowance_ns / 1e9 == steps.busy_s == expected_s

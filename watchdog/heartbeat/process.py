@@ -17,7 +17,7 @@ _STATES = {
 
 COMPILING_NAME = b"compiling"
 """What a process without a page calls itself while it compiles."""
-_COMPILERS = (b"nvcc", b"ptxas")
+_COMPILERS = (b"nvcc", b"ptxas", b"nvrtc_compile")
 _GENERATIONS = 3
 """Between a rank and its compiler there may be ninja and a shell."""
 
