@@ -133,6 +133,7 @@ SMALLEST = {
     "bench.gpu.aborts": ("--help",),
     "bench.gpu.formats": ("--help",),  # a minute for each format
     "bench.gpu.checkpoint": ("--help",),  # gigabytes
+    "bench.gpu.queued": ("--help",),  # a GPU
     "bench.gpu.paths": ("--help",),  # a GPU
 }
 """What each is run with. The documented arguments are parsed only."""
