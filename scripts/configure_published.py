@@ -147,7 +147,7 @@ def configure_one(published: Published, scratch: Path) -> int:
         asked = question_of(published.settings(scratch))
         deployment = configure(
             *(asked.arguments, asked.ranks, asked.survive_losses, asked.device, asked.ranks_per_gpu, asked.max_ranks),
-            experimental="--experimental" in outcome or not VLLM.packed_weights_proven,
+            experimental=not VLLM.twins_drilled,
             one_host=asked.one_host,
         )
         rehearse(deployment)

@@ -36,8 +36,6 @@ class Refusal:
     flag: str
     reason: str
     allowed: tuple[Any, ...] = (None, False)
-    only_unproven: bool = False
-    """`--experimental` takes it."""
 
     @property
     def option(self) -> str:
@@ -177,20 +175,10 @@ REFUSED = (
     Refusal("h11_max_header_count", OWN_LIMITS, (256,)),
 )
 
-UNPROVEN = "it is proven on CPU only, and --experimental takes it all the same"
-
 REFUSED_ON = {
     "cpu": (
         Refusal("async_scheduling", "vLLM's CPU backend schedules synchronously"),
         Refusal("quantization", "expert repair of quantized weights is not proven on CPU", (None,)),
-    ),
-    "cuda": (
-        Refusal(
-            "tensor_parallel_size",
-            UNPROVEN,
-            (1,),
-            only_unproven=True,
-        ),
     ),
 }
 """What cannot work on one device, by the value of `--device`."""
@@ -237,10 +225,9 @@ def moot(values: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, st
     return {"--" + name.replace("_", "-"): why for name, why in MOOT.items() if values.get(name) != defaults.get(name)}
 
 
-def refusals(values: Mapping[str, Any], device: str, *, experimental: bool = False) -> list[str]:
-    """One sentence for each flag whose value cannot work here. `values`: flag name (underscores) -> parsed value.
-    `experimental`: what is only not proven can."""
-    table = [one for one in REFUSED + REFUSED_ON[device] if not (experimental and one.only_unproven)]
+def refusals(values: Mapping[str, Any], device: str) -> list[str]:
+    """One sentence for each flag whose value cannot work here. `values`: flag name (underscores) -> parsed value."""
+    table = REFUSED + REFUSED_ON.get(device, ())
     found = [
         f"{refusal.option} {values[refusal.flag]!r} is not supported: {refusal.reason}"
         for refusal in table

@@ -58,8 +58,6 @@ async def configure(zygote: Zygote, settings: Settings, events: EventLog) -> Con
             "seconds": seconds,
         },
     )
-    if judged.shards > 1 and settings.device is Device.CUDA:
-        events.record("experimental", {"feature": "tensor parallelism on GPUs"})
     if judged.weights:
         events.record("experimental", {"feature": f"weights in {judged.weights} on GPUs"})
     min_ranks = minimum_ranks(judged.experts, judged.slots)

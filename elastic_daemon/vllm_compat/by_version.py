@@ -35,8 +35,9 @@ class Vllm032:
     """Else by the one that the first request of all asked for."""
     whole_step_mode = CUDAGraphMode.NONE
     """What a model is told while a whole step is captured. Sparse attention takes shortcuts in other steps."""
-    packed_weights_proven = True
-    """Whether `bench.gpu.formats` has moved experts of four bits on a GPU."""
+    twins_drilled = False
+    """Whether the twins of published models have survived on a GPU. They prove tensor parallelism there, blocks from
+    other servers, and DeepSeek-V4's format."""
 
     def __init__(self) -> None:
         found = importlib.import_module(self.flags)
@@ -102,7 +103,7 @@ class Vllm035(Vllm032):
     has_runner_v1 = False
     compiles_each_grammar_by_its_own_library = True
     whole_step_mode = CUDAGraphMode.FULL
-    packed_weights_proven = False
+    twins_drilled = True
 
     def settle_memory(self, args: Namespace) -> None:
         # By default it would take what is free after the warm-up, but for half a gigabyte.

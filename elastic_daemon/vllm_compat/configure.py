@@ -47,7 +47,7 @@ from elastic_daemon.vllm_compat.complaints import complaint, complaint_of
 from elastic_daemon.vllm_compat.graph_modes import keep_graphs_of_pieces, keep_graphs_that_end, settle_graphs
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from elastic_daemon.vllm_compat.server_flags import judge
-from elastic_daemon.vllm_compat.versions import V0_32, check_version
+from elastic_daemon.vllm_compat.versions import V0_35, check_version
 
 log = structlog.get_logger(__name__)
 
@@ -64,6 +64,8 @@ PROVEN_FORMATS = frozenset(
     {"auto_awq", "auto_gptq", "compressed-tensors", "fp8", "gpt_oss_mxfp4", "modelopt_fp4", "mxfp4"}
 )
 """What vLLM calls the formats of weights whose experts `bench.gpu.formats` has moved on a GPU."""
+FORMATS_OF_TWINS = frozenset({"deepseek_v4_fp8"})
+"""Those that only a twin of a published model has."""
 
 DP_SYNC_INTERVAL = 4
 """Steps between two agreements of the engines where `--dp-sync-interval` is not given; vLLM's 16 would keep a rank that
@@ -149,7 +151,7 @@ def configure(
         )
     if args.data_parallel_size_local == ranks:
         args.data_parallel_size_local = None  # all of them are local
-    if problems := refusals(vars(args), device, experimental=experimental):
+    if problems := refusals(vars(args), device):
         raise ConfigError("; ".join(problems))
     for flag, why in moot(vars(args), defaults).items():
         log.warning("flag_without_effect", flag=flag, reason=why)
@@ -196,7 +198,7 @@ def configure(
     unproven = _unproven_format(config, device)
     if unproven and not experimental:
         others = f"a checkpoint in one of {', '.join(sorted(PROVEN_FORMATS))}"
-        instead = f"vLLM {V0_32}, with which it is" if unproven in PROVEN_FORMATS else others
+        instead = f"vLLM {V0_35}, with which it is" if unproven in FORMATS_OF_TWINS else others
         raise ConfigError(
             f"the model's weights are quantized ({unproven}) in a format that is not proven on GPUs: use {instead}, or "
             "take this one as it is with --experimental"
@@ -204,7 +206,7 @@ def configure(
     speculation.check(config, max_ranks or ranks, experimental=experimental)
     kv_connectors.install(config, device)
     adapters = read_adapters(args, config.lora_config, config.model_config)
-    tensor_parallel.check(config, experimental=experimental)
+    tensor_parallel.check(config, max_ranks or ranks, experimental=experimental)
     slots = math.ceil(slots_of(experts, ranks, survive_losses, redundant) / shards) * shards
     if device == "cuda":
         memory_forecast.warn_of_weights(config, ranks, survive_losses, slots, partial(_room, config, ranks_per_gpu))
@@ -261,13 +263,12 @@ def _unproven_format(config: VllmConfig, device: str) -> str:
         raise ConfigError(
             f"the model's weights are quantized ({method}): that its experts can be repaired is not proven on CPU"
         )
-    if (stored := config.model_config.model_arch_config.quantization_config) is None:
+    if config.model_config.model_arch_config.quantization_config is None:
         raise ConfigError(
             f"--quantization {method}: vLLM would quantize the weights while it loads them, and an expert that is "
             "loaded again might come out different; use a checkpoint that is quantized already"
         )
-    whole_bytes = method == "fp8" or stored.get("format") in ("float-quantized", "int-quantized")
-    return "" if method in PROVEN_FORMATS and (whole_bytes or VLLM.packed_weights_proven) else method
+    return "" if method in PROVEN_FORMATS or (method in FORMATS_OF_TWINS and VLLM.twins_drilled) else method
 
 
 def slots_of(experts: int, ranks: int, survive_losses: int, redundant: int) -> int:

@@ -42,7 +42,6 @@ def keep_graphs_that_end(compilation: CompilationConfig) -> None:
     elif mode.has_piecewise_cudagraphs():
         compilation.cudagraph_mode = CUDAGraphMode.FULL_AND_PIECEWISE
         os.environ[BREAKABLE] = "1"
-        log.warning("experimental", feature="CUDA graphs with collectives for steps with prompts")
     if mode not in (None, compilation.cudagraph_mode):
         log.warning(
             "flag_replaced",

@@ -27,6 +27,8 @@ from vllm.v1.kv_offload.factory import OffloadingSpecFactory
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat import offloading
+from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.versions import V0_35
 
 log = structlog.get_logger(__name__)
 
@@ -145,8 +147,18 @@ def _settle_reading(args: Namespace, device: str, *, experimental: bool) -> None
             f"--kv-transfer-config with {name} and --tensor-parallel-size: other servers would have to meet each "
             "process of a rank, which is not tried"
         )
+    transfer, on_gpus = args.kv_transfer_config, device != "cpu"
+    if on_gpus and transfer.kv_role == "kv_both" and not experimental:  # as commands of servers that decode have it
+        transfer.kv_role = "kv_consumer"
+        log.warning(
+            "flag_replaced",
+            flag="--kv-transfer-config kv_role kv_both",
+            instead=transfer.kv_role,
+            reason="to prefill for other servers is not proven on GPUs: such requests get 400, or add --experimental",
+        )
     unproven = {
-        "on GPUs": device != "cpu",
+        f"on GPUs with another vLLM than {V0_35}": on_gpus and not VLLM.twins_drilled,
+        "to prefill on GPUs": on_gpus and transfer.is_kv_producer,
         "with --speculative-config": args.speculative_config is not None,
         "with --enable-lora": args.enable_lora,
     }

@@ -5,11 +5,12 @@ from __future__ import annotations
 from argparse import Namespace
 
 import structlog
-from vllm.config import PassConfig, VllmConfig
+from vllm.config import ModelConfig, PassConfig, VllmConfig
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.speculation import step_by_step
+from elastic_daemon.vllm_compat.versions import V0_35
 
 log = structlog.get_logger(__name__)
 
@@ -42,6 +43,10 @@ PROVEN = frozenset(
 compares them."""
 PROVEN_OF_TRANSFORMERS = frozenset({"Dots1ForCausalLM", "SolarOpenForCausalLM"})
 """Those that vLLM has no code for, and runs by that of transformers."""
+PROVEN_ON_GPUS = frozenset({"MiniMaxM2ForCausalLM"})
+"""Those that no CPU serves: `tests/gpu/test_sharded_families.py` compares them."""
+PROVEN_ALONE_ON_GPUS = frozenset({"DeepseekV4ForCausalLM", "GlmMoeDsaForCausalLM"})
+"""As a rank without peers, by `tests/gpu/test_twins.py`. With peers vLLM splits their tokens in another way."""
 
 
 def settle(args: Namespace, device: str) -> None:
@@ -69,17 +74,42 @@ def _exchange_by_collectives(args: Namespace) -> None:
         )
 
 
-def check(config: VllmConfig, *, experimental: bool) -> None:
-    """Raises ConfigError for what is not proven to give the right tokens. `experimental`: on a GPU take all that vLLM
-    can split."""
-    size = config.parallel_config.tensor_parallel_size
+def check(config: VllmConfig, ranks: int, *, experimental: bool) -> None:
+    """Raises ConfigError for what is not proven to give the right tokens. `ranks`: that may come to serve.
+    `experimental`: on a GPU take all that vLLM can split."""
+    size, on_gpus = config.parallel_config.tensor_parallel_size, config.device_config.device_type != "cpu"
     if size == 1:
         return
-    flag = f"--tensor-parallel-size {size}"
-    takes_all = experimental and config.device_config.device_type != "cpu"
-    model = config.model_config
-    of_transformers = model.using_transformers_backend()
-    architecture = model.architectures[0] if of_transformers else model.architecture
-    if architecture not in (PROVEN_OF_TRANSFORMERS if of_transformers else PROVEN) and not takes_all:
-        code = " by the code of transformers" if of_transformers else ""
-        raise ConfigError(f"{flag}: {architecture}{code} is not proven to give the same tokens as with 1")
+    what = (on_gpus and _unproven_on_gpus(config, ranks)) or _unproven_model(
+        config.model_config, ranks, on_gpus=on_gpus
+    )
+    if not what:
+        return
+    if not (on_gpus and experimental):
+        hint = ": --experimental takes it as it is" if on_gpus else ""
+        raise ConfigError(
+            f"--tensor-parallel-size {size}: {what} is not proven to give the same tokens as with 1{hint}"
+        )
+    log.warning("experimental", feature=f"tensor parallelism of {what}")
+
+
+def _unproven_on_gpus(config: VllmConfig, ranks: int) -> str:
+    pieces = config.compilation_config.cudagraph_mode.has_piecewise_cudagraphs()
+    unproven = {
+        f"another vLLM than {V0_35}": not VLLM.twins_drilled,
+        "--enable-lora": config.lora_config is not None,
+        "a KV cache in host memory": config.kv_transfer_config is not None,
+        "several ranks and --speculative-config": ranks > 1 and config.speculative_config is not None,
+        "several ranks and piecewise CUDA graphs": ranks > 1 and pieces,
+    }
+    return next((f"a model on GPUs with {what}" for what, given in unproven.items() if given), "")
+
+
+def _unproven_model(model: ModelConfig, ranks: int, *, on_gpus: bool) -> str:
+    if model.using_transformers_backend():
+        name: str = model.architectures[0]
+        return "" if name in PROVEN_OF_TRANSFORMERS else f"{name} by the code of transformers"
+    name = model.architecture
+    if on_gpus and name in PROVEN_ALONE_ON_GPUS:
+        return "" if ranks == 1 else f"{name} on several ranks"
+    return "" if name in PROVEN or (on_gpus and name in PROVEN_ON_GPUS) else name

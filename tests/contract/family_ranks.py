@@ -29,7 +29,7 @@ from elastic_daemon.rank.forkable import NEEDED_LATER
 from elastic_daemon.vllm_compat.configure import WORKERS, parse_flags
 from tests.contract.families import FAMILIES, write
 
-LIMIT_S = 120
+LIMIT_S = 120 if DEVICE == "cpu" else 300
 
 
 def dtype_of(model: str) -> str:
@@ -100,9 +100,8 @@ def run_here(body: Callable[[str], Any], model: str, writer: int) -> None:
 def prepare() -> None:
     """Do once what each fork would do, whatever its family is."""
     torch._dynamo.config.disable = True  # it takes seconds to compile a norm
-    import_module(WORKERS[DEVICE].rpartition(".")[0])
     if DEVICE == "cpu":  # a module may use a GPU as it is imported, and forks could not any more
-        for module in NEEDED_LATER:
+        for module in (WORKERS[DEVICE].rpartition(".")[0], *NEEDED_LATER):
             import_module(module)
         platform = type(current_platform)
         platform.register_triton_kernel_overrides()

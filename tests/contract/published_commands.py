@@ -25,6 +25,7 @@ from elastic_daemon.settings.settings import Settings
 from elastic_daemon.settings.sources import Sources
 from elastic_daemon.settings.vllm_flags import refusals
 from elastic_daemon.vllm_compat import kv_connectors
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import parse_flags
 from tests.contract.published_models import DRAFTING, MODELS
 
@@ -48,10 +49,10 @@ class Published:
     flags: str
 
     def refused(self) -> list[str]:
-        """Flags that the daemon refuses of it on GPUs, also with `--experimental`. Raises ConfigError."""
+        """Flags that the daemon refuses of it on GPUs, with the vLLM of the extra `cuda`. Raises ConfigError."""
         args = self._parsed()
-        found = [sentence.partition(" ")[0] for sentence in refusals(vars(args), "cuda", experimental=True)]
-        if (error := _moving_blocks(args, experimental=True)) is not None:
+        found = [sentence.partition(" ")[0] for sentence in refusals(vars(args), "cuda")]
+        if (error := _moving_blocks(args)) is not None:
             found.append(str(error).partition(":")[0])
         return [f"`{one}`" for one in found]
 
@@ -63,10 +64,7 @@ class Published:
             return f"vLLM 0.32 refuses it too: {what.partition(' (choose')[0].strip()}"
         if refused:
             return f"refused: {', '.join(refused)}"
-        args = self._parsed()
-        unproven = self.weights == FP4 or refusals(vars(args), "cuda") or _moving_blocks(args, experimental=False)
-        needed = ["`--experimental`"] * bool(unproven) + ["`--hosts-key`"] * self._has_hosts
-        return f"passes, with {' and '.join(needed)}" if needed else "passes"
+        return "passes, with `--hosts-key`" if self._has_hosts else "passes"
 
     @property
     def _has_hosts(self) -> bool:
@@ -113,11 +111,11 @@ def _named(word: str) -> str:
     return next((name for name in (*MODELS, *DRAFTING) if re.search(f"{re.escape(name)}(?![\\w.-])", word)), "\0")
 
 
-def _moving_blocks(args: Namespace, *, experimental: bool) -> ConfigError | None:
+def _moving_blocks(args: Namespace) -> ConfigError | None:
     """Why blocks of the KV cache cannot be moved as a command asks for, with all packages that it needs."""
-    with mock.patch.object(nixl_utils, "NixlWrapper", object):
+    with mock.patch.object(nixl_utils, "NixlWrapper", object), mock.patch.object(VLLM, "twins_drilled", True):
         try:
-            kv_connectors.settle(args, "cuda", experimental=experimental)
+            kv_connectors.settle(args, "cuda")
         except ConfigError as error:
             return error
     return None

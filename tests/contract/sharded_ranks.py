@@ -34,6 +34,7 @@ from vllm.v1.engine import EngineCoreRequest
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
+from bench.recovered import DEVICE
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.placement import initial
 from elastic_daemon.rank.cpu_rotary import rotate_all_heads
@@ -43,11 +44,11 @@ from elastic_daemon.rank.heartbeat import NoPage
 from elastic_daemon.rank.worker import executor_worker
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
-from elastic_daemon.vllm_compat.configure import configure, for_rank
+from elastic_daemon.vllm_compat.configure import _keep_cuda_untouched, configure, for_rank
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from elastic_daemon.wire.rank_messages import Rendezvous
 from tests.contract.families import FAMILIES
-from tests.contract.family_ranks import Fork, checkpoint, prepare
+from tests.contract.family_ranks import LIMIT_S, Fork, checkpoint, prepare
 from watchdog.parent import die_with_parent
 
 BUNDLED = "tiny-moe"
@@ -67,13 +68,16 @@ FLAGS = (
     str(32 << 20),
 )
 
-LIMIT_S = 100
+OF_GPU = {"gpu_memory_utilization": 0.01, "moe_backend": "triton", "max_num_batched_tokens": 128}
+SWITCHES_OF_GPU = ("--enforce-eager", "--no-enable-flashinfer-autotune")
 
 Said = list[list[list[float]]]
 """For each prompt its tokens, each with the logarithm of its probability."""
 
 
 def dtype(model: str) -> str:
+    if DEVICE != "cpu":
+        return "bfloat16"
     name = Path(model).name
     return "float32" if name == BUNDLED else FAMILIES[name].dtype
 
@@ -125,7 +129,10 @@ def store_apart() -> Iterator[Rendezvous]:
 
 def stock(model: str) -> list[Said]:
     own: dict[str, Any] = {"max_model_len": 256, "max_num_seqs": 8, "kv_cache_memory_bytes": 32 << 20}
-    rotate_all_heads()  # or GLM-4.7-Flash and others would say something wrong
+    if DEVICE == "cpu":
+        rotate_all_heads()  # or GLM-4.7-Flash and others would say something wrong
+    else:
+        own |= {**OF_GPU, "async_scheduling": False, "enable_flashinfer_autotune": False}
     config = EngineArgs(model=model, dtype=dtype(model), enforce_eager=True, **own).create_engine_config()
     core = EngineCore(config, UniProcExecutor, False)
     return [generate(core, prompts(rank)) for rank in range(RANKS)]
@@ -146,7 +153,9 @@ class Process:
         ranks: int = RANKS,
     ) -> None:
         flags = ["--model", model, "--dtype", dtype(model), "--tensor-parallel-size", str(shards), *FLAGS, *more]
-        deployment = configure(flags, ranks, ranks - 1, "cpu")
+        if DEVICE != "cpu":
+            flags += [*SWITCHES_OF_GPU, *(f"--{name}={value}" for name, value in OF_GPU.items())]
+        deployment = configure(flags, ranks, ranks - 1, DEVICE, ranks * shards, experimental=DEVICE != "cpu")
         members, adapters = tuple(range(ranks)), deployment.adapters
         plan = RankPlan(rank, members, deployment.slots, str(scratch), adapters=adapters, shard=shard, shards=shards)
         self.core: Any = EngineCore(for_rank(deployment.config, plan), LocalExecutor, False)
@@ -186,7 +195,8 @@ def serve(model: str, scratch: Path, place: Any, rank: int, shard: int, shards: 
     torch._dynamo.config.disable = Path(model).name != BUNDLED  # it takes seconds
     process = Process(model, scratch, connect_store(place), rank, shard, shards)
     process.await_others(RANKS * shards)
-    process.worker.prove_step()
+    if DEVICE == "cpu":
+        process.worker.prove_step()
     compiled = counters["stats"]["unique_graphs"]
     process.join(1, tuple(range(RANKS)))
     found: dict[str, Any] = {"together": generate(process.core, prompts(rank))}
@@ -212,6 +222,7 @@ def serve(model: str, scratch: Path, place: Any, rank: int, shard: int, shards: 
 def serve_alone(model: str, scratch: Path, place: Any, shard: int, shards: int) -> dict[str, Any]:
     torch._dynamo.config.disable = True
     process = Process(model, scratch, connect_store(place), 0, shard, shards, ranks=1)
+    process.await_others((RANKS + 1) * shards)
     process.join(3, (0,))
     return {
         "said": [generate(process.core, prompts(rank)) for rank in range(RANKS)],
@@ -263,6 +274,8 @@ def _answers_of_ranks(model: str, shards: int, scratch: Path, place: Rendezvous,
 
 def tell(answers: Callable[[str, int, Path], dict[str, Any]], directory: str, *families: str) -> None:
     """Print a line with the answers for each of `families`, as FAMILY:PROCESSES."""
+    if DEVICE != "cpu":
+        _keep_cuda_untouched()
     prepare()
     for family in families:
         name, shards = family.split(":")

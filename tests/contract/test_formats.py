@@ -75,21 +75,11 @@ def test_formats_that_no_gpu_has_proven_are_named(weights: Any, unproven: str) -
     assert _unproven_format(weights, "cuda") == unproven
 
 
-@pytest.mark.parametrize("proven", [True, False])
-@pytest.mark.parametrize(
-    ("method", "layout", "packed"),
-    [
-        ("fp8", None, False),
-        ("compressed-tensors", "int-quantized", False),
-        ("compressed-tensors", "pack-quantized", True),
-        ("mxfp4", None, True),
-    ],
-)
-def test_packed_weights_are_proven_for_each_vllm(monkeypatch, proven, method, layout, packed):
-    monkeypatch.setattr(VLLM, "packed_weights_proven", proven)
-    weights = model(method)
-    weights.model_config.model_arch_config.quantization_config["format"] = layout
-    assert _unproven_format(weights, "cuda") == (method if packed and not proven else "")
+@pytest.mark.parametrize("drilled", [True, False])
+def test_the_format_of_a_twin_is_proven_for_each_vllm(monkeypatch, drilled):
+    monkeypatch.setattr(VLLM, "twins_drilled", drilled)
+    assert _unproven_format(model("deepseek_v4_fp8"), "cuda") == ("" if drilled else "deepseek_v4_fp8")
+    assert _unproven_format(model("mxfp4"), "cuda") == ""
 
 
 def test_weights_that_cannot_be_served_are_refused() -> None:

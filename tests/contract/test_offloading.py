@@ -19,6 +19,7 @@ from vllm.v1.structured_output import StructuredOutputManager
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.vllm_compat import kv_connectors, offloading
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import parse_flags
 from elastic_daemon.vllm_compat.offloading_cpu import CopyingWorker
 from tests.contract.moving_blocks import World
@@ -116,11 +117,26 @@ def test_what_is_not_tried_with_it(flags: list[str], why: str) -> None:
 READS = ["--kv-transfer-config", '{"kv_connector": "NixlConnector", "kv_role": "kv_consumer"}']
 
 
+def test_gpus_prefill_for_others_only_as_an_experiment(monkeypatch):
+    monkeypatch.setattr(nixl_utils, "NixlWrapper", object)
+    monkeypatch.setattr(VLLM, "twins_drilled", True)
+
+    def settled(role, device, **options):
+        args = parse_flags([word.replace("kv_consumer", role) for word in READS])
+        kv_connectors.settle(args, device, **options)
+        return args.kv_transfer_config.kv_role
+
+    assert settled("kv_both", "cuda") == "kv_consumer"
+    assert settled("kv_both", "cpu") == settled("kv_both", "cuda", experimental=True) == "kv_both"
+    with pytest.raises(ConfigError, match="not proven to prefill on GPUs"):
+        settled("kv_producer", "cuda")
+
+
 @pytest.mark.parametrize(
     ("flags", "device", "why"),
     [
         ([], "cpu", None),
-        ([], "cuda", "not proven on GPUs: --experimental"),
+        ([], "cuda", None if VLLM.twins_drilled else "not proven on GPUs with another vLLM than .*: --experimental"),
         (["--enable-lora"], "cpu", "not proven with --enable-lora: --experimental"),
         (["--speculative-config", '{"method": "ngram"}'], "cpu", "not proven with --speculative-config"),
         (["--tensor-parallel-size", "2"], "cpu", "meet each process of a rank"),

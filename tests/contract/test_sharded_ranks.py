@@ -5,13 +5,18 @@ That is tensor parallelism within a rank, and expert parallelism over all, on re
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from vllm.config import CUDAGraphMode
 
-from elastic_daemon.vllm_compat.tensor_parallel import PROVEN, PROVEN_OF_TRANSFORMERS
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.tensor_parallel import PROVEN, PROVEN_OF_TRANSFORMERS, check
 from tests import nursery
 from tests.contract.families import FAMILIES
 from tests.contract.sharded_ranks import BUNDLED, RANKS, Said, dtype
@@ -90,3 +95,33 @@ def test_what_torch_compiles_is_compiled_before_a_rank_serves(answers: dict[str,
 def test_what_was_not_compared_is_refused(answers: dict[str, Any]) -> None:
     errors = [process["error"] for process in answers[REFUSED]["failed"]]
     assert any("--tensor-parallel-size 2: JambaForCausalLM is not proven" in error for error in errors)
+
+
+@pytest.mark.parametrize(
+    ("name", "ranks", "given", "refused"),
+    [
+        ("Qwen3Moe", 2, (), None),
+        ("MiniMaxM2", 2, (), None),
+        ("DeepseekV4", 1, ("speculative", "pieces"), None),
+        ("DeepseekV4", 2, (), "on several ranks"),
+        ("Jamba", 1, (), "JambaForCausalLM"),
+        ("Qwen3Moe", 2, ("older",), "another vLLM"),
+        ("Qwen3Moe", 1, ("lora",), "--enable-lora"),
+        ("Qwen3Moe", 1, ("kv_transfer",), "host memory"),
+        ("Qwen3Moe", 2, ("speculative",), "--speculative-config"),
+        ("Qwen3Moe", 2, ("pieces",), "piecewise"),
+    ],
+)
+def test_what_has_not_run_on_gpus_is_an_experiment(monkeypatch, name, ranks, given, refused):
+    monkeypatch.setattr(VLLM, "twins_drilled", "older" not in given)
+    graphs = CUDAGraphMode.FULL_AND_PIECEWISE if "pieces" in given else CUDAGraphMode.FULL_DECODE_ONLY
+    config = SimpleNamespace(
+        **{f"{one}_config": one in given or None for one in ("lora", "kv_transfer", "speculative")},
+        compilation_config=SimpleNamespace(cudagraph_mode=graphs),
+        parallel_config=SimpleNamespace(tensor_parallel_size=2),
+        device_config=SimpleNamespace(device_type="cuda"),
+        model_config=SimpleNamespace(architecture=f"{name}ForCausalLM", using_transformers_backend=bool),
+    )
+    check(config, ranks, experimental=True)
+    with pytest.raises(ConfigError, match=f"{refused}.*--experimental") if refused else contextlib.nullcontext():
+        check(config, ranks, experimental=False)

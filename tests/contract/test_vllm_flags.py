@@ -185,11 +185,9 @@ def test_blocks_may_leave_a_rank(parser: argparse.ArgumentParser, arguments: lis
 
 
 @pytest.mark.parametrize("flag", ["--tensor-parallel-size", "-tp"])
-def test_a_rank_has_one_gpu(parser: argparse.ArgumentParser, flag: str) -> None:
+def test_a_rank_may_have_several_devices(parser: argparse.ArgumentParser, flag: str) -> None:
     values = vars(parser.parse_args([flag, "2"]))
-    assert refusals(values, "cpu") == []
-    (text,) = refusals(values, "cuda")
-    assert text.startswith("--tensor-parallel-size 2 ")
+    assert refusals(values, "cpu") == refusals(values, "cuda") == []
 
 
 @pytest.mark.parametrize(

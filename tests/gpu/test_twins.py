@@ -9,6 +9,7 @@ if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
 from bench.gpu.life import GPU_ENVIRONMENT
+from elastic_daemon.vllm_compat.by_version import VLLM
 from tests import twin_drill
 from tests.contract import twins
 from tests.contract.published_commands import PUBLISHED
@@ -21,7 +22,7 @@ pytestmark = [pytest.mark.gpu, pytest.mark.timeout(3 * twin_drill.START_S)]
     "published", [one for one in PUBLISHED if "AMD" not in one.model], ids=lambda one: f"{one.model} on {one.gpus}"
 )
 def test_a_published_command_survives(published, tmp_path, monkeypatch):
-    for name, value in {**GPU_ENVIRONMENT, "ELASTIC_EXPERIMENTAL": "1"}.items():
+    for name, value in {**GPU_ENVIRONMENT, "ELASTIC_EXPERIMENTAL": str(int(not VLLM.twins_drilled))}.items():
         monkeypatch.setenv(name, value)
     command = twin_drill.scaled(published.flags, twins.write_for(published.flags, tmp_path))
     if command.decodes:

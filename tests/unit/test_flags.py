@@ -68,7 +68,7 @@ def test_all_problems_are_told_at_once_and_others_pass() -> None:
         "dtype": "float32",
     }
     found = refusals(values, "cuda")
-    assert [text.split()[0] for text in found] == ["--pipeline-parallel-size", "--headless", "--tensor-parallel-size"]
+    assert [text.split()[0] for text in found] == ["--pipeline-parallel-size", "--headless"]
 
 
 def test_a_flag_that_was_not_parsed_is_not_refused() -> None:
