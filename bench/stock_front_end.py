@@ -12,13 +12,11 @@ def main() -> None:
     import uvloop
     from vllm.entrypoints.launchers.api_server.entry import run_server_worker
     from vllm.entrypoints.launchers.launcher import setup_server
-    from vllm.entrypoints.serve.utils.api_utils import cli_env_setup
     from vllm.utils.argparse_utils import FlexibleArgumentParser
 
     from elastic_daemon.vllm_compat.by_version import VLLM
 
     input_address, output_address, *flags = sys.argv[1:]
-    cli_env_setup()
     arguments = VLLM.make_arg_parser(FlexibleArgumentParser()).parse_args(flags)
     VLLM.validate_parsed_serve_args(arguments)
     listen_address, listener = setup_server(arguments, reuse_port=False)
