@@ -83,12 +83,20 @@ def vocabulary(model: str | None) -> int:
 
 
 async def under(
-    load: Load, server: Running, tokens: int, seconds: float, ids: int, trace: str = "", warm_up_s: float = 0.0
+    load: Load,
+    server: Running,
+    tokens: int,
+    seconds: float,
+    ids: int,
+    trace: str = "",
+    warm_up_s: float = 0.0,
+    turn: int = 0,
 ) -> Figures:
     """Measure one server under one load. `trace`: the name of one that is taken meanwhile. `warm_up_s`: what comes
-    before does not count. Raises ElasticError where a client failed."""
+    before does not count. `turn`: each has prompts of its own, as each load has, or a prefix cache would know them.
+    Raises ElasticError where a client failed."""
     prompt = min(load.prompt, server.longest - tokens)
-    wanted = Wanted(server.url, server.model, load.clients, prompt, tokens, ids)
+    wanted = Wanted(server.url, server.model, load.clients, prompt, tokens, ids, f"{load} {turn} {bool(trace)}")
     numbers = [range(load.clients)[first : first + PER_PROCESS] for first in range(0, load.clients, PER_PROCESS)]
     clients = [members.start(steady_clients.run, wanted, own) for own in numbers]
     try:
@@ -162,22 +170,22 @@ async def measure(report: Steady, some: Sequence[Side], chosen: argparse.Namespa
 
                 started = await asyncio.gather(*map(start, group))
                 servers = [(name, server) for name, server in started if server is not None]
-                for _ in range(times):
-                    await _measure_round(report, servers, chosen, vocabulary(setting.model))
+                for turn in range(times):
+                    await _measure_round(report, servers, chosen, vocabulary(setting.model), turn)
 
 
 async def _measure_round(
-    report: Steady, servers: Sequence[tuple[str, Running]], chosen: argparse.Namespace, ids: int
+    report: Steady, servers: Sequence[tuple[str, Running]], chosen: argparse.Namespace, ids: int, turn: int
 ) -> None:
     """Each load, of one server after the other. Traces come last, for they slow a server down."""
     rounds = [(Round(name, server.start_s), server) for name, server in servers]
     report.rounds += [here for here, _ in rounds]
     for load in (Load(prompt, clients) for prompt in chosen.prompts for clients in chosen.clients):
-        for here, server in rounds:
+        for here, server in reversed(rounds) if turn % 2 else rounds:  # a host that gets slower is against neither
             if here.problem is None:
                 with _noting(here):
                     here.figures[load] = await under(
-                        load, server, chosen.tokens, chosen.seconds, ids, warm_up_s=chosen.warm_up
+                        load, server, chosen.tokens, chosen.seconds, ids, warm_up_s=chosen.warm_up, turn=turn
                     )
                     say(f"{here.side}, {load}: {here.figures[load]}")
                     write_json(chosen.json, report.to_json())

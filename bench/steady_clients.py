@@ -35,7 +35,7 @@ whether they were the first of a completion."""
 @dataclass(frozen=True)
 class Wanted:
     """What is asked of the server at `url`. `clients`: in all processes. `prompt`, `tokens`: of each completion.
-    `vocabulary`: prompts have ids below this."""
+    `vocabulary`: prompts have ids below this. `seed`: another one gives other prompts."""
 
     url: str
     model: str
@@ -43,6 +43,7 @@ class Wanted:
     prompt: int
     tokens: int
     vocabulary: int
+    seed: str = ""
 
 
 class Client(asyncio.Protocol):
@@ -52,7 +53,7 @@ class Client(asyncio.Protocol):
         self._asks, self._seen = wanted, came
         self.ready = asyncio.Event()
         self.error: str | None = None
-        self._random = random.Random(number)
+        self._random = random.Random(f"{wanted.seed} {number}")
         # So that they do not all end, and begin, at once: the first completions are of different lengths.
         share = (number % wanted.clients + 1) / wanted.clients
         self._wanted = max(1, round(wanted.tokens * share))

@@ -57,6 +57,11 @@ def connected(number: int = 0, **changed: Any) -> tuple[Client, list[Came], Wire
     return client, came, wire
 
 
+def test_prompts_are_the_same_for_all_servers_and_new_for_each_load():
+    one, again, other = (vars(connected(seed=seed, prompt=20)[2]) for seed in "aab")
+    assert one == again != other
+
+
 def test_client_counts_tokens_wherever_a_stream_is_cut() -> None:
     stream = HEAD + chunk(1) + chunk(2) + chunk(12) + TAIL
     for size in (1, 2, 7, 50, 200, len(stream)):
