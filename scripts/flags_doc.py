@@ -103,6 +103,8 @@ def render() -> str:
 def _newer() -> Iterator[str]:
     yield "Of the flags on this page, only vLLM 0.35 has these:\n"
     yield _spans({*HONOURED, *MOOT, *(refusal.flag for refusal in REFUSED)} & SINCE_0_35)
+    yield "\nIt has given up `disable-cascade-attn`, `mamba-cache-mode` and the variable `VLLM_USE_V2_MODEL_RUNNER`."
+    yield "The daemon still takes them, and the log says that they have no effect."
     yield ""
 
 

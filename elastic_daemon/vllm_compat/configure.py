@@ -140,6 +140,7 @@ def configure(
         )
     if device == "cuda":
         _keep_cuda_untouched()
+    retired_options.drop_variables()
     args = parse_flags(arguments)
     if args.model_tag is not None:
         raise ConfigError(f"unexpected argument {args.model_tag!r} among the flags for vLLM: no flag takes it")

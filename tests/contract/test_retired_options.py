@@ -9,7 +9,9 @@ import structlog
 from vllm.config.compilation import PassConfig
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.vllm_compat.configure import parse_flags
+from elastic_daemon.settings.settings import BUNDLED_MODEL
+from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.configure import configure, parse_flags
 from elastic_daemon.vllm_compat.retired_options import RETIRED_PASSES
 
 pytestmark = pytest.mark.contract
@@ -37,3 +39,13 @@ def test_they_change_nothing(name: str, flag: str) -> None:
 def test_what_never_was_an_option_is_refused(value: str) -> None:
     with pytest.raises(ConfigError):
         parse_flags(["--compilation-config", value])
+
+
+@pytest.mark.skipif(VLLM.has_runner_v1, reason="this vLLM has them")
+def test_a_unit_that_was_written_for_the_older_vllm_starts(monkeypatch):
+    monkeypatch.setenv("VLLM_USE_V2_MODEL_RUNNER", "0")
+    flags = ["--model", str(BUNDLED_MODEL), "--mamba_cache_mode", "align", "--disable-cascade-attn"]
+    with structlog.testing.capture_logs() as logs:
+        configure(flags, 2, 1, "cpu")
+    named = {line["flag"] for line in logs if line["event"] == "flag_without_effect"}
+    assert named == {"VLLM_USE_V2_MODEL_RUNNER", "--mamba-cache-mode", "--disable-cascade-attn"}
