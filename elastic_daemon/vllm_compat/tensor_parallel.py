@@ -41,8 +41,10 @@ PROVEN = frozenset(
 )
 """Architectures that say the same with several processes a rank as with one: `tests/contract/test_sharded_ranks.py`
 compares them."""
-PROVEN_OF_TRANSFORMERS = frozenset({"Dots1ForCausalLM", "SolarOpenForCausalLM"})
-"""Those that vLLM has no code for, and runs by that of transformers."""
+PROVEN_OF_TRANSFORMERS = frozenset(
+    {"Dots1ForCausalLM", "OlmoeForCausalLM", "Qwen2MoeForCausalLM", "SolarOpenForCausalLM"}
+)
+"""Those that a version of vLLM has no code for, and runs by that of transformers."""
 PROVEN_ON_GPUS = frozenset({"MiniMaxM2ForCausalLM"})
 """Those that no CPU serves: `tests/gpu/test_sharded_families.py` compares them."""
 PROVEN_ALONE_ON_GPUS = frozenset({"DeepseekV4ForCausalLM", "GlmMoeDsaForCausalLM"})

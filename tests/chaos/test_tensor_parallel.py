@@ -14,9 +14,12 @@ import httpx
 import pytest
 
 from bench.exposition import samples_of
+from tests import proc
 from tests.e2e.cluster import Cluster, assert_right, under_load
+from tests.e2e.test_replacement import until_heard
 from watchdog.heartbeat.layout import Phase
 from watchdog.heartbeat.reader import PageDirectory
+from watchdog.simulator import Simulator
 
 pytestmark = pytest.mark.chaos
 
@@ -36,6 +39,16 @@ def test_a_process_that_is_stopped_takes_its_rank(tmp_path: Path) -> None:
         assert "one of its processes is stopped" in cluster.events("rank_excluded")[0]["reason"]
         cluster.wait_for(lambda: whole(cluster), 60)
         cluster.verify_experts()
+
+
+def test_an_xid_on_the_gpu_of_a_follower_takes_its_rank(tmp_path):
+    with Cluster(tmp_path / "run", *OPTIONS, "-dp", "2") as cluster, Simulator.open(tmp_path / "run") as sim:
+        until_heard(cluster, 4)
+        rank = cluster.health()["ranks"][1]
+        (bad,) = [gpu.index for gpu in sim.list() if gpu.uuid == rank["gpus"][1]]
+        assert_right(cluster, during=lambda: sim.xid(bad, 79))
+        cluster.wait_for(lambda: cluster.health()["last_shrink"] and not proc.alive(rank["pids"]), 60)
+        assert cluster.health()["last_shrink"]["ranks"] == [1]
 
 
 def test_connections_break_again_and_again(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ def deviations(found):
     return [differences(*pair)[1] for pair in pairs]
 
 
-@pytest.mark.parametrize("family", sorted(ON_GPU))
+@pytest.mark.parametrize("family", sorted(ON_GPU - {"jamba"}))  # which vLLM 0.35 lacks
 def test_ranks_of_two_processes_say_what_one_says(family, tmp_path):
     command = [sys.executable, "-m", "tests.contract.sharded_ranks", str(tmp_path), f"{family}:2"]
     environment = {**CHILD_ENVIRONMENT, **GPU_ENVIRONMENT, **os.environ}
