@@ -12,6 +12,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -116,6 +117,7 @@ class Turning(Supervisor):
         self.port = 8000
         self.service.notifier = Notifier(Supervision.take())
         self._controller = cast(Controller, Controlled())
+        self._processes = SimpleNamespace(rank_pids={})
         self._turned = turn
 
     def _look_around(self, now: float) -> None:
