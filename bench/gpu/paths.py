@@ -18,10 +18,8 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from bench import members
 from bench.command import make_parser, write_json
-from bench.gpu.life import GPU_ENVIRONMENT
-from elastic_daemon.host.launcher import CHILD_ENVIRONMENT
+from bench.gpu.pair import pair
 
 PIECE, PIECES = 8 << 20, 256
 EXCHANGED = 256 << 20
@@ -82,15 +80,9 @@ def be_peer(orders: Connection, _: Any, store: str, position: int) -> None:
     orders.recv()  # the other one may still need this one
 
 
-def from_peer(store: Path) -> float:
-    for name, value in {**CHILD_ENVIRONMENT, **GPU_ENVIRONMENT}.items():
-        os.environ.setdefault(name, value)
-    peers = [members.start(be_peer, str(store), position) for position in range(2)]
-    try:
+def from_peer() -> float:
+    with pair(be_peer) as peers:
         return min(float(peer.said(PEERS_S)) for peer in peers)
-    finally:
-        for peer in peers:
-            peer.kill()
 
 
 def parser() -> argparse.ArgumentParser:
@@ -115,7 +107,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             "pinned memory": from_pinned(),
             "host": from_files(copies),
             "checkpoint": from_files(checkpoint),
-            "peer": from_peer(Path(directory, "store")),
+            "peer": from_peer(),
         }
     for source, speed in speeds.items():
         print(f"{source:14} {speed:7.1f} GB/s")

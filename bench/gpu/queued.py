@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import os
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Sequence
@@ -17,10 +16,8 @@ from multiprocessing.connection import Connection
 from statistics import median
 from typing import Any
 
-from bench import members
 from bench.command import make_parser, positive, write_json
-from bench.gpu.life import GPU_ENVIRONMENT
-from elastic_daemon.host.launcher import CHILD_ENVIRONMENT
+from bench.gpu.pair import pair
 
 ROUNDS, QUEUED, SENT_BYTES = 3, 2, 32 << 10
 ABORT_AFTER_S, LIMIT_S = 0.05, 120.0
@@ -89,14 +86,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     if not torch.cuda.is_available():
         parser().error("torch finds no GPU")
-    os.environ.update({**CHILD_ENVIRONMENT, **GPU_ENVIRONMENT, **os.environ})
-    with tempfile.TemporaryDirectory() as directory:
-        peers = [members.start(be_peer, f"{directory}/store", position, chosen.layers) for position in range(2)]
-        try:
-            found = peers[0].said(LIMIT_S)
-        finally:
-            for peer in peers:
-                peer.kill()
+    with pair(be_peer, chosen.layers) as peers:
+        found = peers[0].said(LIMIT_S)
     for way, seconds in found.items():
         print(f"{way:20} {seconds * 1000:7.1f} ms")
     write_json(chosen.json, {"drained_s": found})
