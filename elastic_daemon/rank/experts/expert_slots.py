@@ -184,15 +184,18 @@ class ExpertSlots:
         for index, wanted in layers.items():
             home = self._homes[index]
             read_ahead(extent for content in wanted for extent in home.checkpoint.where(home.index, content.expert))
-        return sum(self._load(index, some) for index, wanted in layers.items() for some in self._batches(wanted))
+        return sum(self._load(index, some) for index, some in self._batches(layers))
 
     def _load(self, index: int, contents: Sequence[SlotContent]) -> int:
         rows, processed = self._fresh(index, contents)
         return sum(self.fill(content, _row_of(processed, rows[content.expert])) for content in contents)
 
-    def _batches(self, contents: Sequence[SlotContent]) -> list[Sequence[SlotContent]]:
+    def _batches(self, layers: Mapping[int, Sequence[SlotContent]]) -> Iterator[tuple[int, Sequence[SlotContent]]]:
+        """Each with the number of its layer."""
         size = max(1, SCRATCH_BYTES // self.expert_bytes)
-        return [contents[first : first + size] for first in range(0, len(contents), size)]
+        for index, contents in layers.items():
+            for first in range(0, len(contents), size):
+                yield index, contents[first : first + size]
 
     def read_copy(self, content: SlotContent, copies: HostCopies) -> dict[str, torch.Tensor]:
         """The weights that belong into a slot, as `HostCopies.read` has them. For any thread."""
@@ -253,12 +256,11 @@ class ExpertSlots:
 
     def wrong_slots(self, column: IntArray) -> list[SlotContent]:
         """Slots whose bytes differ from a fresh load of the expert that `column` [layers, S] says they hold."""
-        wrong = []
-        for index in range(len(self._layers)):
-            contents = [SlotContent(index, slot, int(e)) for slot, e in enumerate(column[index]) if e >= 0]
-            for some in self._batches(contents):
-                wrong += self._wrong(index, some)
-        return wrong
+        layers = {
+            index: [SlotContent(index, slot, int(e)) for slot, e in enumerate(column[index]) if e >= 0]
+            for index in range(len(self._layers))
+        }
+        return [content for index, some in self._batches(layers) for content in self._wrong(index, some)]
 
     def _wrong(self, index: int, contents: Sequence[SlotContent]) -> list[SlotContent]:
         rows, canonical = self._fresh(index, contents)
