@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import math
 import os
 import signal
 import subprocess
@@ -38,6 +39,8 @@ def differences(stock: Said, other: Said) -> tuple[int, float]:
     alike, apart = 0, 0.0
     for one, two in zip(stock, other, strict=True):
         for (want, likely), (got, found) in zip(one, two, strict=True):
+            if math.isnan(likely - found):  # which `max` would pass over
+                return alike, math.inf
             apart = max(apart, abs(likely - found))
             if want != got:
                 break

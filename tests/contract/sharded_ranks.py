@@ -48,7 +48,7 @@ from elastic_daemon.vllm_compat.configure import _keep_cuda_untouched, configure
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from elastic_daemon.wire.rank_messages import Rendezvous
 from tests.contract.families import FAMILIES
-from tests.contract.family_ranks import LIMIT_S, Fork, checkpoint, prepare
+from tests.contract.family_ranks import Fork, checkpoint, prepare
 from watchdog.parent import die_with_parent
 
 BUNDLED = "tiny-moe"
@@ -67,6 +67,8 @@ FLAGS = (
     "--kv-cache-memory-bytes",
     str(32 << 20),
 )
+
+LIMIT_S = 100 if DEVICE == "cpu" else 300
 
 OF_GPU = {"gpu_memory_utilization": 0.01, "moe_backend": "triton", "max_num_batched_tokens": 128}
 SWITCHES_OF_GPU = ("--enforce-eager", "--no-enable-flashinfer-autotune")

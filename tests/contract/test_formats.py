@@ -16,6 +16,7 @@ import torch
 
 from bench.gpu import encodings
 from bench.gpu.format_checkpoints import FORMATS, SHAPE
+from bench.gpu.formats import differences
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import _unproven_format
@@ -79,7 +80,11 @@ def test_formats_that_no_gpu_has_proven_are_named(weights: Any, unproven: str) -
 def test_the_format_of_a_twin_is_proven_for_each_vllm(monkeypatch, drilled):
     monkeypatch.setattr(VLLM, "twins_drilled", drilled)
     assert _unproven_format(model("deepseek_v4_fp8"), "cuda") == ("" if drilled else "deepseek_v4_fp8")
-    assert _unproven_format(model("mxfp4"), "cuda") == ""
+    assert [_unproven_format(model(one), "cuda") for one in ("fp8", "compressed-tensors", "mxfp4")] == [""] * 3
+
+
+def test_what_is_no_number_is_not_alike():
+    assert differences([[[5, -1.0]]], [[[5, float("nan")]]]) == (0, float("inf"))
 
 
 def test_weights_that_cannot_be_served_are_refused() -> None:

@@ -34,9 +34,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def processes(cluster: Cluster, rank: int) -> list[int]:
+def processes(cluster: Cluster, rank: int, shards: int = 2) -> list[int]:
     (pids,) = [row["pids"] for row in cluster.health()["ranks"] if row["rank"] == rank]
-    assert len(set(pids)) == 2
+    assert len(set(pids)) == shards
     return list(pids)
 
 
@@ -97,7 +97,7 @@ def test_a_rank_alone_goes_on_with_the_gpus_that_are_left(tmp_path: Path, shards
         def lose() -> None:
             sim.lose(1)
             alone.wait_for(lambda: "gpu_lost" in alone.health()["reason"])
-            os.kill(alone.health()["ranks"][0]["pids"][FOLLOWER], signal.SIGKILL)  # as the driver would end it
+            os.kill(processes(alone, 0, shards)[FOLLOWER], signal.SIGKILL)  # as the driver would end it
 
         assert_same(run_streams(alone, during=lose), reference)
         assert alone.health()["status"] == "degraded"
