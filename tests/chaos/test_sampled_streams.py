@@ -102,22 +102,24 @@ def score(cluster: Cluster, during: Callable[[threading.Event], None] | None = N
     if during is None:
         more.set()
 
-    async def ask(client: httpx.AsyncClient, number: int, after: asyncio.Task[bool] | None = None) -> Any:
-        if after is not None:
-            await after
+    async def ask(client: httpx.AsyncClient, number: int, after: asyncio.Future[Any]) -> Any:
+        await after
         body = {"model": "tiny-moe", "prompt": f"{number} {LONG * 3}", "max_tokens": 40, "temperature": 0}
         answer = await client.post("/v1/completions", json={**body, **SCORES[number % len(SCORES)]})
         assert answer.status_code == 200, answer.text
         return answer.json()["choices"]
 
     async def run() -> list[Any]:
-        trigger = Trigger(during and partial(during, more), at_tokens=3 * RANKS)
+        # The streams come first, so that each rank has one, and each stream has tokens when a rank dies.
+        all_begun = threading.Barrier(RANKS, during and partial(during, more), timeout=90)
+        triggers = {Trigger(all_begun.wait, at_tokens=TOKENS // 4): asyncio.Event() for _ in range(RANKS)}
+        early = asyncio.gather(*(opened.wait() for opened in triggers.values()))
         late = asyncio.create_task(asyncio.to_thread(more.wait))
         async with httpx.AsyncClient(base_url=cluster.url, timeout=90) as client:
-            first = [stream(client, LONG, TOKENS, trigger, echo=True, logprobs=1) for _ in range(RANKS)]
-            asks = [ask(client, number, late if number >= ASKED else None) for number in range(2 * ASKED)]
+            first = [stream(client, LONG, TOKENS, it, opened=triggers[it], echo=True, logprobs=1) for it in triggers]
+            asks = [ask(client, number, late if number >= ASKED else early) for number in range(2 * ASKED)]
             told = await asyncio.gather(*first, *asks)
-        await trigger.done()
+        await asyncio.gather(*(trigger.done() for trigger in triggers))
         return [one.outcome if isinstance(one, Stream) else one for one in told]
 
     return asyncio.run(run())
