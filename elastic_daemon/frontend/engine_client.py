@@ -214,7 +214,8 @@ class ElasticClient(HoldingClient):
         sent = VLLM.as_sent(request)
         await self._send(EngineCoreRequestType.ADD, sent, owner, lambda: self.ledger.is_under_way(attempt_id))
         if not self.engines_running:
-            await self._start_wave(NOBODY)
+            # The request wakes a lone rank, whose first step would only share the GIL with one more message.
+            await self._start_wave(owner if len(self._membership.ranks) == 1 else NOBODY)
 
     async def _start_wave(self, awake: int) -> None:
         """Wake sleeping engines: all take part in each step of the one that has work."""

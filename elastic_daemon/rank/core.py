@@ -142,9 +142,10 @@ class ElasticEngineCore(DPEngineCoreProc):
     def add_request(self, request: Request, request_wave: int = 0) -> None:
         super().add_request(request, request_wave)
         if not self.engines_running:
-            # The others sleep. The front end wakes them: without a coordinator nobody else knows them all.
             self.engines_running = True
-            self.output_queue.put_nowait((0, EngineCoreOutputs(start_wave=self.current_wave)))
+            if self.dp_size > 1:
+                # The others sleep. The front end wakes them: without a coordinator nobody else knows them all.
+                self.output_queue.put_nowait((0, EngineCoreOutputs(start_wave=self.current_wave)))
 
     def _process_aborts_queue(self) -> None:
         """Called when the output of a step is there, before it counts: what a fenced step computed must not."""
