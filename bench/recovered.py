@@ -69,6 +69,7 @@ def recovered(model: str, dtype: str, kernel: str = "auto", *, experimental: boo
             before = slots.digests()
             prove(config, Held(layers, slots, worker.column(), deployment.slots))
             assert slots.digests() == before
+        worker.prepare_loads()
         placed = initial(deployment.experts, len(layers), [1], deployment.slots)
         lost = []
         for layer, row in enumerate(placed.columns[1]):
@@ -78,11 +79,13 @@ def recovered(model: str, dtype: str, kernel: str = "auto", *, experimental: boo
                     slots.clear(content)
                     lost.append(content)
         with set_current_vllm_config(config):
-            slots.load(lost)
+            plain = worker.direct.from_checkpoint(lost)
+            slots.load(content for content in lost if content not in plain)
             wrong = slots.wrong_slots(placed.columns[1])
         with worker.groups.rehearsal(0, 1):
             worker.adopt_group(placed)
-            return {"kernel": _kernel(core), "lost": len(lost), "wrong": len(wrong), "said": _generate(core)}
+            counts = {"lost": len(lost), "without_loaders": len(plain), "wrong": len(wrong)}
+            return {"kernel": _kernel(core), **counts, "said": _generate(core)}
 
 
 def _kernel(core: EngineCore) -> str:

@@ -22,7 +22,7 @@ import io
 import json
 import os
 import struct
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +36,7 @@ except ModuleNotFoundError:  # a site may allow no such digests: vLLM, too, does
 from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.host.expert_sums import as_bytes, sums
 from elastic_daemon.host.memory_limits import Room, require_memory
+from elastic_daemon.model_size.extents import Extent
 
 MAGIC = b"ELEXPERT"
 VERSION = 4
@@ -83,7 +84,7 @@ class HostCopies:
             self._unfinished.unlink()
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         with open(os.open(self._unfinished, flags, 0o600), "wb") as file:
-            file.write(self._prefix(layer, expert, weights) + digest.digest() + digests_of_sums([weights])[0])
+            file.write(self._prefix(layer, expert, weights) + digest.digest() + digests_of_sums([sums_of(weights)])[0])
             file.writelines(parts)
         self._unfinished.replace(self.path(layer, expert))
         return sum(part.nbytes for part in parts)
@@ -94,43 +95,36 @@ class HostCopies:
         `into`: bytes that it is read into, at least as many; None: into new ones. Raises HostCopyUnusable.
         """
         found = new_digest()
-        weights, digests = self._read(layer, expert, like, into, found.update)
+        with self._opened(layer, expert, like) as (file, extent, digests):
+            content = torch.empty(extent.size, dtype=torch.uint8) if into is None else into[: extent.size]
+            whole = memoryview(content.numpy())
+            for first in range(0, extent.size, PIECE_BYTES):
+                _fill(piece := whole[first : first + PIECE_BYTES], file)
+                found.update(piece)
         if found.digest() != digests[:DIGEST_BYTES]:
             raise HostCopyUnusable(DAMAGED)
-        return weights
+        return weights_in(content, like)
 
-    def read_unchecked(self, layer: int, expert: int, like: Weights, into: torch.Tensor) -> tuple[Weights, bytes]:
-        """As `read`, but the weights are whole only if `digests_of_sums` gives what comes with them."""
-        weights, digests = self._read(layer, expert, like, into, None)
-        return weights, digests[DIGEST_BYTES:]
+    def locate(self, layer: int, expert: int, like: Weights) -> tuple[Extent, bytes]:
+        """Where the weights lie, and what `digests_of_sums` gives if they are whole. Raises HostCopyUnusable."""
+        with self._opened(layer, expert, like) as (_, extent, digests):
+            return extent, digests[DIGEST_BYTES:]
 
-    def _read(
-        self,
-        layer: int,
-        expert: int,
-        like: Weights,
-        into: torch.Tensor | None,
-        look: Callable[[memoryview], None] | None,
-    ) -> tuple[dict[str, torch.Tensor], bytes]:
-        prefix = self._prefix(layer, expert, like)
-        sizes = {name: like[name].nbytes for name in _order(like)}
-        size = sum(sizes.values())
-        weights = memoryview((torch.empty(size, dtype=torch.uint8) if into is None else into).numpy())[:size]
-        at_once = PIECE_BYTES if look else size
+    @contextlib.contextmanager
+    def _opened(self, layer: int, expert: int, like: Weights) -> Iterator[tuple[io.FileIO, Extent, bytes]]:
+        """The file, read up to its weights; where these are; and both digests."""
+        prefix, path = self._prefix(layer, expert, like), self.path(layer, expert)
+        size = sum(weights.nbytes for weights in like.values())
         try:
-            with self.path(layer, expert).open("rb", buffering=0) as file:
+            with path.open("rb", buffering=0) as file:
                 head = file.read(len(prefix) + 2 * DIGEST_BYTES)
                 if not head.startswith(prefix):
                     raise HostCopyUnusable("it is of another model, expert or format, or cut off")
                 if os.fstat(file.fileno()).st_size != len(head) + size:
                     raise HostCopyUnusable("it has another length than its weights")
-                for first in range(0, size, at_once):
-                    _fill(piece := weights[first : first + at_once], file)
-                    if look:
-                        look(piece)
+                yield file, Extent(str(path), len(head), size), head[len(prefix) :]
         except OSError as error:
             raise HostCopyUnusable(error.strerror or str(error)) from error
-        return _split(weights, sizes, like), head[len(prefix) :]
 
     def _require_room(self, size: int) -> None:
         require_memory(size)
@@ -145,13 +139,17 @@ class HostCopies:
         return _HEAD.pack(MAGIC, VERSION, len(identity)) + identity
 
 
-def digests_of_sums(experts: Sequence[Weights]) -> list[bytes]:
-    """Of weights on any device, which is waited for once."""
-    if not experts:
+def sums_of(weights: Weights) -> torch.Tensor:
+    """On their device, which is not waited for."""
+    return sums(weights[name] for name in _order(weights))
+
+
+def digests_of_sums(found: Sequence[torch.Tensor]) -> list[bytes]:
+    """Their device is waited for once."""
+    if not found:
         return []
-    found = [sums(weights[name] for name in _order(weights)) for weights in experts]
     digests = [new_digest() for _ in found]
-    for digest, own in zip(digests, torch.cat(found).cpu().split([len(one) for one in found]), strict=True):
+    for digest, own in zip(digests, torch.cat([*found]).cpu().split([len(one) for one in found]), strict=True):
         digest.update(own.numpy().tobytes())
     return [digest.digest() for digest in digests]
 
@@ -169,7 +167,8 @@ def _order(weights: Weights) -> list[str]:
     return sorted(weights, key=lambda name: (-weights[name].element_size(), name))
 
 
-def _split(content: memoryview, sizes: Mapping[str, int], like: Weights) -> dict[str, torch.Tensor]:
-    flat = torch.frombuffer(content, dtype=torch.uint8)
-    parts = flat.split(list(sizes.values()))
+def weights_in(content: torch.Tensor, like: Weights) -> dict[str, torch.Tensor]:
+    """`content`: the bytes of a copy's weights, on any device."""
+    sizes = {name: like[name].nbytes for name in _order(like)}
+    parts = content.split(list(sizes.values()))
     return {name: part.view(like[name].dtype).view(like[name].shape) for name, part in zip(sizes, parts, strict=True)}

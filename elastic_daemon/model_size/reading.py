@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.model_size import other_weights
-from elastic_daemon.model_size.extents import extents
+from elastic_daemon.model_size.extents import stored_tensors
 from elastic_daemon.model_size.size import ModelSize
 from elastic_daemon.model_size.weight_formats import UnknownFormat, bytes_per_weight
 
@@ -187,6 +187,6 @@ def _index(directory: Path) -> dict[str, Any]:
 def _tensors(path: Path) -> Iterator[tuple[str, int]]:
     """Names and bytes of the tensors in a safetensors file, from its header alone."""
     try:
-        yield from ((name, extent.size) for name, extent in extents(str(path)).items())
+        yield from ((name, tensor.extent.size) for name, tensor in stored_tensors(str(path)).items())
     except (OSError, ValueError) as error:
         raise ConfigError(f"{path} is no safetensors file: {error}") from error

@@ -305,6 +305,7 @@ class ElasticEngineCore(DPEngineCoreProc):
                 layers = [layer.routed_experts for layer in runner._moe_model.moe_layers]
                 held = Held(layers, runner.expert_slots, self.worker.own_column(), plan.position * plan.slots)
                 prove(self.vllm_config, held)
+        self.worker.prepare_loads()
 
     def serve(self) -> None:
         """Report what this rank holds, wait for the first epoch, then step until told otherwise."""

@@ -139,6 +139,7 @@ class Follower:
         if checkpoint is not None:
             checkpoint.require_all()
         worker = executor_worker(self._executor)
+        worker.prepare_loads()
         if (copies := open_copies(self._copies_dir, worker)) is not None:
             self._copies = copies
             slots, column = worker.model_runner.expert_slots, worker.device_column

@@ -30,6 +30,7 @@ from vllm.v1.executor.uniproc_executor import UniProcExecutor
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.placement import IntArray, Placement, SlotLoad, initial
 from elastic_daemon.rank.adapters import RankAdapters, leave_unadapted
+from elastic_daemon.rank.experts.direct import DirectLoads
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
 from elastic_daemon.rank.experts.kernel_view import KernelView, Place
@@ -245,13 +246,20 @@ class ElasticWorker:
         with set_current_vllm_config(self.vllm_config):
             return slots.wrong_slots(self.own_column())
 
+    def prepare_loads(self) -> None:
+        """Once, while the rank starts."""
+        if self.parallel_config.enable_eplb:  # else all experts are here for good
+            others = max(1, self.groups.ep.world_size - 1)
+            with set_current_vllm_config(self.vllm_config):
+                self.direct = DirectLoads.prepared(self.model_runner.expert_slots, self.own_column(), others)
+
     def load(self, loads: Iterable[SlotLoad], copies: HostCopies | None) -> Loaded:
         """Carry out the loads of a regroup, outside a group."""
         loads = tuple(loads)
         if not loads:
             return Loaded({}, ())
         with set_current_vllm_config(self.vllm_config):
-            loaded = load_slots(self.model_runner.expert_slots, copies, loads)
+            loaded = load_slots(self.model_runner.expert_slots, self.direct, copies, loads)
         self.loaded(SlotContent(load.layer, load.slot, load.expert) for load in loads)
         return loaded
 

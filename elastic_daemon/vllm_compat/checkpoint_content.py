@@ -9,7 +9,7 @@ import hashlib
 import os
 from typing import Final
 
-from elastic_daemon.model_size.extents import extents
+from elastic_daemon.model_size.extents import stored_tensors
 from elastic_daemon.vllm_compat.checkpoint_identity import WEIGHTS, CheckpointChanged, identify
 
 SAMPLE_BYTES: Final = 4096
@@ -31,6 +31,6 @@ def content_of(directory: str) -> str:
 def _sample(path: str, digest: hashlib.blake2b) -> None:
     """From the middle of each tensor."""
     with open(path, "rb", buffering=0) as file:
-        for tensor in sorted(extents(path).values(), key=lambda one: one.first):
+        for tensor in sorted((one.extent for one in stored_tensors(path).values()), key=lambda one: one.first):
             skipped = max(0, (tensor.size - SAMPLE_BYTES) // 2)
             digest.update(os.pread(file.fileno(), min(SAMPLE_BYTES, tensor.size), tensor.first + skipped))

@@ -18,7 +18,16 @@ from hypothesis import strategies as st
 
 from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.host import expert_copies
-from elastic_daemon.host.expert_copies import ALIGNMENT, MAGIC, VERSION, HostCopies, Weights, digests_of_sums
+from elastic_daemon.host.expert_copies import (
+    ALIGNMENT,
+    MAGIC,
+    VERSION,
+    HostCopies,
+    Weights,
+    digests_of_sums,
+    sums_of,
+    weights_in,
+)
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.uint8, torch.int64)
 
@@ -45,6 +54,12 @@ def into(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> tor
     """Where a copy is read into: in pieces, of which the last is not whole."""
     monkeypatch.setattr(expert_copies, "PIECE_BYTES", 64)
     return torch.zeros(1000, dtype=torch.uint8) if request.param == "into memory" else None
+
+
+def read_unchecked(copies, like):
+    extent, digest = copies.locate(0, 0, like)
+    content = bytearray(Path(extent.path).read_bytes()[extent.first :][: extent.size])
+    return weights_in(torch.frombuffer(content, dtype=torch.uint8), like), digest
 
 
 def assert_same(read: Weights, written: Weights) -> None:
@@ -140,8 +155,8 @@ def test_every_single_bit_counts(copies: HostCopies, into: torch.Tensor | None) 
     """Whichever byte is hit: of the prefix, the digest that a reader goes by, or the weights."""
 
     def by_sums():
-        weights, digest = copies.read_unchecked(0, 0, random_weights(), into)
-        return digests_of_sums([weights]) == [digest]
+        weights, digest = read_unchecked(copies, random_weights())
+        return digests_of_sums([sums_of(weights)]) == [digest]
 
     size = copies.write(0, 0, random_weights())
     whole = copies.path(0, 0).read_bytes()
@@ -226,11 +241,11 @@ def test_a_directory_that_is_gone_is_an_os_error(tmp_path: Path) -> None:
 def test_sums_are_those_of_the_slot_wherever_it_lies(copies):
     weights = random_weights() | {"e_rows": torch.rand(64, 64)}
     copies.write(0, 0, weights)
-    read, digest = copies.read_unchecked(0, 0, weights, torch.empty(1 << 15, dtype=torch.uint8))
+    read, digest = read_unchecked(copies, weights)
     assert_same(read, weights)
     odd = {name: part.new_zeros(part.numel() + 1)[1:].view(part.shape).copy_(part) for name, part in read.items()}
     transposed = read | {"e_rows": read["e_rows"].T.contiguous().T}
-    assert digests_of_sums([read, odd, transposed]) == [digest] * 3
+    assert digests_of_sums([*map(sums_of, (read, odd, transposed))]) == [digest] * 3
 
 
 @given(st.sampled_from([1, 8, 64, 4096]), st.randoms(use_true_random=False))
@@ -240,6 +255,6 @@ def test_sums_tell_of_a_bit_and_of_pieces_that_change_places(size, random):
     flipped[random.randrange(len(whole))] ^= 1 << random.randrange(8)
     places = random.sample(range(len(swapped)), 2)
     swapped[places] = swapped[places[::-1]]
-    right, one, other = digests_of_sums([{"w": content} for content in (whole, flipped, swapped)])
+    right, one, other = digests_of_sums([sums_of({"w": content}) for content in (whole, flipped, swapped)])
     assert one != right
     assert (other == right) == torch.equal(swapped.view(-1), whole)

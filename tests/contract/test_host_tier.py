@@ -15,9 +15,10 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.placement import EMPTY, SlotLoad, Source
 from elastic_daemon.rank.experts import storing, tiers
+from elastic_daemon.rank.experts.direct import DirectLoads
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
+from elastic_daemon.rank.experts.staging import Staging
 from elastic_daemon.rank.experts.storing import Storing
-from elastic_daemon.rank.experts.tiers import load_slots
 
 pytestmark = pytest.mark.contract
 
@@ -81,6 +82,11 @@ def wish(rank: Rank, experts: list[tuple[int, int]]) -> None:
 
 def load(layer: int, slot: int, expert: int, source: Source) -> SlotLoad:
     return SlotLoad(2, layer, slot, expert, EMPTY, source)
+
+
+def load_slots(slots, copies, loads):
+    direct = DirectLoads(slots, Staging(slots.expert_bytes, slots.device, 1), {})
+    return tiers.load_slots(slots, direct, copies, loads)
 
 
 def test_stored_experts_are_told_and_can_be_loaded_into_another_slot(rank: Rank) -> None:

@@ -25,6 +25,6 @@ def test_the_disk_is_asked_for_one_expert(tmp_path, monkeypatch, fused):
             sources.met(0, expert)
     checkpoint = CheckpointExperts(SimpleNamespace(model=str(tmp_path), revision=None), LoadConfig(), sources)
     monkeypatch.setattr(os, "posix_fadvise", lambda file, first, size, _: asked.append(os.pread(file, size, first)))
-    read_ahead([Extent(str(tmp_path / "gone"), 0, 1), *checkpoint.where(0, 2)])
+    read_ahead([Extent(str(tmp_path / "gone"), 0, 1), *checkpoint.where(0, 2).values()])
     assert b"".join(asked) == weights[2].numpy().tobytes()
     assert max(map(len, asked)) == REQUEST_BYTES

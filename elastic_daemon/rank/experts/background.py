@@ -13,7 +13,6 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.rank.experts.respread import Plan, Respreading, Sync, sync
 from elastic_daemon.rank.experts.storing import Storing
-from elastic_daemon.rank.experts.tiers import prepare
 from elastic_daemon.rank.heartbeat import Steps
 from elastic_daemon.rank.worker import ElasticWorker
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
@@ -104,7 +103,6 @@ def open_copies(directory: str | None, worker: ElasticWorker) -> HostCopies | No
     """The host copies of the model that `worker` serves, in `directory`; None without one."""
     if directory is None:
         return None
-    prepare(worker.model_runner.expert_slots)
     model = worker.vllm_config.model_config
     plan = rank_plan(worker.vllm_config)
     writer = f"rank-{plan.rank}-{plan.shard}"

@@ -8,8 +8,10 @@ later, the model's own code is given these tensors again.
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 import torch
 from safetensors import safe_open
@@ -18,11 +20,25 @@ from vllm.config.load import LoadConfig
 from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.model_size.extents import Extent, extents
+from elastic_daemon.model_size.extents import Extent, stored_tensors
 from elastic_daemon.vllm_compat.rank_plan import require_same_file
 
 Weights = Iterable[tuple[str, torch.Tensor]]
 """Names of tensors as they stand in the checkpoint, with the tensors."""
+
+_NUMBER = re.compile(r"\b\d+\b")
+
+
+class Role(NamedTuple):
+    """What the tensors have in common that are the same part of different experts.
+
+    `name`: without the numbers of layer and expert. `nth`: tells those of one expert apart that differ only by numbers.
+    """
+
+    name: str
+    nth: int
+    dtype: str
+    shape: tuple[int, ...]
 
 
 def one_by_one(model: torch.nn.Module, weights: Weights) -> Weights:
@@ -100,13 +116,32 @@ class CheckpointExperts:
         if not is_safetensors:
             raise ConfigError(f"{model_config.model}: repairing experts needs a checkpoint in safetensors format")
         self._sources = sources
-        self._extents = {name: extent for path in files for name, extent in extents(path).items()}
+        self._stored = {name: tensor for path in files for name, tensor in stored_tensors(path).items()}
         self._sharing = sources.sharing()
 
-    def where(self, layer: int, expert: int) -> list[Extent]:
-        """In a tensor with all experts it is taken to be a row: a wrong guess only costs time."""
-        names = self._sources[layer, expert]
-        return [self._extents[name].part(expert % self._sharing[name], self._sharing[name]) for name in names]
+    def where(self, layer: int, expert: int) -> dict[Role, Extent]:
+        """In a tensor with all experts it is taken to be a row, which is a guess."""
+        return {
+            role: self._stored[name].extent.part(expert % self._sharing[name], self._sharing[name])
+            for name, role in self._roles(layer, expert).items()
+        }
+
+    def _roles(self, layer: int, expert: int) -> dict[str, Role]:
+        roles: dict[str, Role] = {}
+        for name in sorted(self._sources[layer, expert]):
+            plain, stored = _NUMBER.sub("", name), self._stored[name]
+            roles[name] = Role(plain, sum(role.name == plain for role in roles.values()), stored.dtype, stored.shape)
+        return roles
+
+    def replaced(self, layer: int, expert: int, content: Mapping[Role, torch.Tensor]) -> Weights:
+        """The `tensors` of an expert, if it had other bytes. Raises RuntimeError where it is no row of a shared one."""
+        roles = self._roles(layer, expert)
+        for name, tensor in self.tensors(layer, [expert]):
+            own = tensor.shape if self._sharing[name] == 1 else tensor.shape[1:]
+            yield (
+                name,
+                content[roles[name]].to(tensor.device, copy=True).view(tensor.dtype).view(own).expand(tensor.shape),
+            )
 
     def tensors(self, layer: int, experts: Iterable[int]) -> Iterator[tuple[str, torch.Tensor]]:
         """What the model's `load_weights` needs for these experts of a layer.
@@ -116,7 +151,7 @@ class CheckpointExperts:
         names = dict.fromkeys(name for expert in experts for name in self._sources[layer, expert])
         by_file: dict[str, list[str]] = defaultdict(list)
         for name in names:
-            by_file[self._extents[name].path].append(name)
+            by_file[self._stored[name].extent.path].append(name)
         for path, wanted in by_file.items():
             require_same_file(path)
             with safe_open(path, framework="pt") as tensors:

@@ -1,7 +1,7 @@
 """Expert weights of one rank: which slots hold what, loading single slots, and proof of their contents.
 
-Everything goes through the model's own loading code and vLLM's post-processing. Raw bytes of a checkpoint are never
-copied into a live slot: kernels keep weights in layouts of their own (packed on CPU, shuffled or rescaled on GPUs).
+Here everything goes through the model's own loading code and vLLM's post-processing: kernels may keep weights in
+layouts of their own (packed on CPU, shuffled or rescaled on GPUs). `recipes.py` learns the simple ones.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ from vllm.utils.torch_utils import set_default_torch_dtype
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.host.expert_sums import as_bytes
 from elastic_daemon.host.read_ahead import read_ahead
+from elastic_daemon.model_size.extents import Extent
 from elastic_daemon.placement import IntArray
 from elastic_daemon.rank.experts import activation_scales
-from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, one_by_one
+from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, Role, Weights, one_by_one
 
 SCRATCH_BYTES = 256 << 20
 """Of experts that are read from the checkpoint at once: weights and KV cache leave little of a GPU."""
@@ -156,7 +157,7 @@ class ExpertSlots:
         self._runners: list[MoERunner] = []
         self._layers: list[RoutedExperts] = []
         self._homes: list[LayerHome] = []
-        # Threads of a recovery ask twice for each expert, and hold the GIL meanwhile.
+        # A recovery asks twice for each expert, and its readers wait for the GIL meanwhile.
         self._weights = functools.cache(lambda layer: _per_slot(self._layers[layer]))
 
     def add(
@@ -181,9 +182,8 @@ class ExpertSlots:
         A slot is written only after its expert was read and processed: a failure leaves each slot whole.
         """
         layers = _by_layer(contents)
-        for index, wanted in layers.items():
-            home = self._homes[index]
-            read_ahead(extent for content in wanted for extent in home.checkpoint.where(home.index, content.expert))
+        for wanted in layers.values():
+            read_ahead(extent for content in wanted for extent in self.where(content).values())
         return sum(self._load(index, some) for index, some in self._batches(layers))
 
     def _load(self, index: int, contents: Sequence[SlotContent]) -> int:
@@ -197,18 +197,26 @@ class ExpertSlots:
             for first in range(0, len(contents), size):
                 yield index, contents[first : first + size]
 
+    def where(self, content: SlotContent) -> dict[Role, Extent]:
+        """In the checkpoint."""
+        home = self._homes[content.layer]
+        return home.checkpoint.where(home.index, content.expert)
+
+    def loaded_from(self, content: SlotContent, stored: Mapping[Role, torch.Tensor]) -> dict[str, torch.Tensor]:
+        """What `load` would put into the slot if the checkpoint had these bytes of the expert."""
+        home = self._homes[content.layer]
+        tensors = home.checkpoint.replaced(home.index, content.expert, stored)
+        return _row_of(self._processed(content.layer, {content.expert: 0}, tensors), 0)
+
     def read_copy(self, content: SlotContent, copies: HostCopies) -> dict[str, torch.Tensor]:
         """The weights that belong into a slot, as `HostCopies.read` has them. For any thread."""
         return copies.read(content.layer, content.expert, self.row(content.layer, content.slot))
 
     def fill(self, content: SlotContent, weights: Mapping[str, torch.Tensor]) -> int:
-        """Put weights in kernel layout into a slot. Returns the bytes written.
-
-        A GPU may still have to read them if they lie in pinned memory.
-        """
+        """Put weights in kernel layout into a slot. Returns the bytes written."""
         live = self.row(content.layer, content.slot)
         for name, parameter in live.items():
-            parameter.copy_(weights[name], non_blocking=True)
+            parameter.copy_(weights[name])
         return sum(parameter.nbytes for parameter in live.values())
 
     @property
@@ -274,13 +282,17 @@ class ExpertSlots:
         """
         # An expert may be wanted twice (balancing can give a rank two copies) and is read once.
         rows = {expert: row for row, expert in enumerate(dict.fromkeys(content.expert for content in contents))}
+        home = self._homes[index]
+        return rows, self._processed(index, rows, home.checkpoint.tensors(home.index, rows))
+
+    def _processed(self, index: int, rows: Mapping[int, int], tensors: Weights) -> dict[str, torch.Tensor]:
         runner, layer, home = self._runners[index], self._layers[index], self._homes[index]
         with set_default_torch_dtype(home.dtype), next(layer.parameters()).device:
             scratch = _scratch_layer(layer, home.made, len(rows))
             runner.routed_experts = scratch  # where the model's code will look for the parameters
             try:
                 with loading_into([scratch], [rows]):
-                    home.model.load_weights(one_by_one(home.model, home.checkpoint.tensors(home.index, rows)))
+                    home.model.load_weights(one_by_one(home.model, tensors))
             finally:
                 runner.routed_experts = layer
             with activation_scales.shared(scratch, home.scales):
@@ -288,7 +300,7 @@ class ExpertSlots:
         processed = _per_slot(scratch)
         # Its parameters refer to it by their loaders. Until Python found that cycle, it would fill the device.
         vars(scratch).clear()
-        return rows, processed
+        return processed
 
 
 def _by_layer(contents: Iterable[SlotContent]) -> dict[int, list[SlotContent]]:

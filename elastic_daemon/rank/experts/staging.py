@@ -1,92 +1,132 @@
-"""How copies of experts get from host memory into the slots of a GPU: several at once, by pinned memory.
+"""How bytes of files get to a device: threads read them into pinned memory, from which a GPU takes them by itself.
 
-A file is read into memory that the device reads by itself. Meanwhile the device takes the one before. Straight from
-the mapped file it would take half as much in a second, and wait for each page. Processors set the pace, so the device
-checks the experts, when they are in their slots.
+Processors set the pace, and the threads share the GIL. So these do nothing but read, in few calls, and ahead of the
+main thread. Straight from a mapped file a GPU would take a tenth as much in a second, and wait for each page.
 """
 
 from __future__ import annotations
 
 import os
+from collections import deque
+from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from queue import SimpleQueue
+from dataclasses import dataclass
+from itertools import chain, tee
 
 import torch
 
-from elastic_daemon.errors import HostCopyUnusable
-from elastic_daemon.host.expert_copies import DAMAGED, HostCopies, Weights, digests_of_sums
-from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
+from elastic_daemon.model_size.extents import Extent
 
-LANES = 12
+READERS = 12
 """At most: each keeps a core busy, and memory is busy with these."""
-FEWEST_LANES = 4
+FEWEST_READERS = 4
 """However many ranks there are: not all are on this host, and not all load."""
-PINNED_BYTES = 512 << 20
-"""For all lanes of a rank, and for one at least."""
+PIECES, PIECE_BYTES = 21, 12 << 20
+"""torch pins a power of two: 256 MiB."""
+ALIGNMENT = 16
+"""Of an extent on the device, so that it can hold any type."""
+
+Reads = list[tuple[int, Extent]]
+"""Each with its place in memory."""
 
 
-class _Lane:
-    """Two pieces of pinned memory: the device takes an expert from one while the next is read into the other."""
+@dataclass(frozen=True)
+class _Layout:
+    """Extents one behind the other, in `size` bytes."""
 
-    def __init__(self, pieces: torch.Tensor, device: torch.device) -> None:
-        self._pieces = pieces
-        self._stream = torch.cuda.Stream(device)
-        self._taken = [torch.cuda.Event(blocking=True) for _ in pieces]
-        self._turn = 0
+    places: dict[Extent, int]
+    size: int
 
-    def bring(self, slots: ExpertSlots, copies: HostCopies, content: SlotContent) -> bytes:
-        """Returns the digest that the sums of the slot must have."""
-        self._turn = (self._turn + 1) % len(self._pieces)
-        self._taken[self._turn].synchronize()
-        like = slots.row(content.layer, content.slot)
-        weights, digest = copies.read_unchecked(content.layer, content.expert, like, self._pieces[self._turn])
-        with torch.cuda.stream(self._stream):
-            slots.fill(content, weights)
-            self._taken[self._turn].record()
-        return digest
+    @classmethod
+    def of(cls, extents: Iterable[Extent]) -> _Layout:
+        places, size = {}, 0
+        for extent in sorted(set(extents), key=lambda extent: (extent.path, extent.first)):
+            places[extent] = size
+            size += extent.size + -extent.size % ALIGNMENT
+        return cls(places, size)
 
-    def finish(self) -> None:
-        self._stream.synchronize()
+    def pieces(self, piece_bytes: int) -> Iterator[Reads]:
+        runs = self._runs()
+        for start in range(0, self.size, piece_bytes):
+            reads = []
+            for place, run in runs:
+                first, end = max(place, start), min(place + run.size, start + piece_bytes)
+                if first < end:
+                    reads.append((first - start, Extent(run.path, run.first + first - place, end - first)))
+            yield reads
+
+    def _runs(self) -> Reads:
+        """Neighbours both in their file and in memory are read as one."""
+        runs: Reads = []
+        for extent, place in self.places.items():
+            start, last = runs[-1] if runs else (0, None)
+            if last and last.path == extent.path and last.size == extent.first - last.first == place - start:
+                runs[-1] = start, Extent(last.path, last.first, last.size + extent.size)
+            else:
+                runs.append((place, extent))
+        return runs
+
+
+class _Piece:
+    """Host memory that a reader fills and the device empties, in turn."""
+
+    def __init__(self, memory: torch.Tensor, device: torch.device) -> None:
+        self._memory, self._bytes = memory, memoryview(memory.numpy())
+        self._taken = torch.cuda.Event(blocking=True) if device.type == "cuda" else None
+
+    def fill(self, reads: Reads) -> set[str]:
+        """Returns the files that could not be read."""
+        if self._taken is not None:
+            self._taken.synchronize()
+        return {extent.path for place, extent in reads if not _read(extent, self._bytes[place : place + extent.size])}
+
+    def send(self, target: torch.Tensor) -> None:
+        target.copy_(self._memory[: len(target)], non_blocking=True)
+        if self._taken is not None:
+            self._taken.record()
+
+
+def _read(extent: Extent, into: memoryview) -> bool:
+    done = 0
+    try:
+        file = os.open(extent.path, os.O_RDONLY)
+        try:
+            while done < extent.size and (more := os.preadv(file, [into[done:]], extent.first + done)):
+                done += more
+        finally:
+            os.close(file)
+    except OSError:
+        return False
+    return done == extent.size
 
 
 class Staging:
-    """Belongs to a rank on a GPU for as long as it lives: to pin memory takes longer than to fill it."""
+    """Belongs to a rank for as long as it lives: to pin memory takes longer than to fill it."""
 
     def __init__(self, expert_bytes: int, device: torch.device, processes: int) -> None:
-        """`processes`: that a loss leaves. They load at once, and more lanes than cores slow all of them down."""
+        """`processes`: that a loss leaves. They load at once, and more readers than cores slow all of them down."""
         cores = len(os.sched_getaffinity(0))
-        lanes = min(LANES, cores, max(FEWEST_LANES, cores // processes), max(1, PINNED_BYTES // (2 * expert_bytes)))
-        pinned = torch.empty((lanes, 2, expert_bytes), dtype=torch.uint8, pin_memory=True)
-        self._lanes = [_Lane(pieces, device) for pieces in pinned]
+        self._readers = min(READERS, cores, max(FEWEST_READERS, -(-cores // processes)))
+        self._piece_bytes = min(PIECE_BYTES, expert_bytes)
+        memory = torch.empty((PIECES, self._piece_bytes), dtype=torch.uint8, pin_memory=device.type == "cuda")
+        self._pieces = [_Piece(own, device) for own in memory]
         self._device = device
 
-    def bring(
-        self, slots: ExpertSlots, copies: HostCopies, contents: list[SlotContent]
-    ) -> list[int | HostCopyUnusable]:
-        """Fill slots from host memory. Returns the bytes written for each, or why its copy is not usable: the
-        slot may hold anything then."""
-        free: SimpleQueue[_Lane] = SimpleQueue()
-        for lane in self._lanes:
-            free.put(lane)
-
-        def bring(content: SlotContent) -> bytes | HostCopyUnusable:
-            lane = free.get()
-            try:
-                return lane.bring(slots, copies, content)
-            except HostCopyUnusable as error:
-                return error
-            finally:
-                free.put(lane)
-
-        with ThreadPoolExecutor(len(self._lanes), "host-copies") as threads:
-            brought = list(threads.map(bring, contents))
-        for lane in self._lanes:
-            lane.finish()
-        rows = [slots.row(content.layer, content.slot) for content in contents]
-        return list(map(_judged, rows, brought, digests_of_sums(rows)))
-
-
-def _judged(weights: Weights, expected: bytes | HostCopyUnusable, found: bytes) -> int | HostCopyUnusable:
-    if isinstance(expected, HostCopyUnusable):
-        return expected
-    return sum(part.nbytes for part in weights.values()) if found == expected else HostCopyUnusable(DAMAGED)
+    def bring(self, batches: Iterable[Iterable[Extent]]) -> Iterator[dict[Extent, torch.Tensor]]:
+        """The bytes of one batch after the other, for the current stream of the device. Those of a file that cannot be
+        read are left out. Later batches are asked for and read meanwhile."""
+        layouts, ahead = tee(map(_Layout.of, batches))
+        unread = chain.from_iterable(layout.pieces(self._piece_bytes) for layout in ahead)
+        with ThreadPoolExecutor(self._readers, "staging") as readers:
+            first = zip(self._pieces, unread, strict=False)
+            filling = deque((piece, readers.submit(piece.fill, reads)) for piece, reads in first)
+            for layout in layouts:
+                there = torch.empty(layout.size, dtype=torch.uint8, device=self._device)
+                failed: set[str] = set()
+                for start in range(0, layout.size, self._piece_bytes):
+                    piece, filled = filling.popleft()
+                    failed |= filled.result()
+                    piece.send(there[start : start + self._piece_bytes])
+                    if (reads := next(unread, None)) is not None:
+                        filling.append((piece, readers.submit(piece.fill, reads)))
+                yield {it: there[at : at + it.size] for it, at in layout.places.items() if it.path not in failed}

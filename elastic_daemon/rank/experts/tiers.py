@@ -6,18 +6,17 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from functools import cache
+from functools import partial
 
 import structlog
 import torch
-from vllm.distributed.parallel_state import get_ep_group
 
 from elastic_daemon.errors import HostCopyUnusable
-from elastic_daemon.host.expert_copies import HostCopies, digests_of_sums
+from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.placement import SlotLoad, Source
+from elastic_daemon.rank.experts.direct import DirectLoads
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
 from elastic_daemon.rank.experts.respread import gb_per_s
-from elastic_daemon.rank.experts.staging import Staging
 
 log = structlog.get_logger(__name__)
 
@@ -48,7 +47,7 @@ class Loaded:
     unusable: tuple[tuple[int, int], ...]
 
 
-def load_slots(slots: ExpertSlots, copies: HostCopies | None, loads: Iterable[SlotLoad]) -> Loaded:
+def load_slots(slots: ExpertSlots, direct: DirectLoads, copies: HostCopies | None, loads: Iterable[SlotLoad]) -> Loaded:
     """Carry out the loads of a regroup. Needs the current vLLM config to be set."""
     hosted: list[SlotContent] = []
     rest: list[SlotContent] = []
@@ -58,10 +57,9 @@ def load_slots(slots: ExpertSlots, copies: HostCopies | None, loads: Iterable[Sl
     tiers: dict[Source, TierLoad] = {}
     unusable: list[SlotContent] = []
     if copies is not None and hosted:
-        tiers[Source.HOST], unusable = _load_copies(slots, copies, hosted)
+        tiers[Source.HOST], unusable = _load_copies(slots, direct, copies, hosted)
     if left := [*rest, *unusable]:
-        started = time.monotonic()
-        tiers[Source.CHECKPOINT] = TierLoad(slots.load(left), time.monotonic() - started)
+        tiers[Source.CHECKPOINT] = _load_checkpoint(slots, direct, left)
     log.info(
         "experts_loaded",
         slots=len(hosted) + len(rest),
@@ -73,12 +71,12 @@ def load_slots(slots: ExpertSlots, copies: HostCopies | None, loads: Iterable[Sl
 
 
 def _load_copies(
-    slots: ExpertSlots, copies: HostCopies, contents: list[SlotContent]
+    slots: ExpertSlots, direct: DirectLoads, copies: HostCopies, contents: list[SlotContent]
 ) -> tuple[TierLoad, list[SlotContent]]:
     """Fill slots from host memory. Returns also those whose copy was not usable."""
     started, written, unusable = time.monotonic(), 0, []
-    bring = _bring if slots.device.type == "cpu" else staging(slots).bring
-    for content, brought in zip(contents, bring(slots, copies, contents), strict=True):
+    bring = partial(_bring, slots) if slots.device.type == "cpu" else direct.from_copies
+    for content, brought in zip(contents, bring(copies, contents), strict=True):
         if isinstance(brought, HostCopyUnusable):
             unusable.append(content)
             because, where = str(brought), {"layer": content.layer, "expert": content.expert}
@@ -88,17 +86,13 @@ def _load_copies(
     return TierLoad(written, time.monotonic() - started), unusable
 
 
-@cache
-def staging(slots: ExpertSlots) -> Staging:
-    """Made once for a rank on a GPU."""
-    return Staging(slots.expert_bytes, slots.device, max(1, get_ep_group().world_size - 1))
-
-
-def prepare(slots: ExpertSlots) -> None:
-    """Do now what a recovery would wait for."""
-    if slots.device.type != "cpu":
-        staging(slots)
-        digests_of_sums([slots.row(0, 0)] * 2)  # its kernels are loaded
+def _load_checkpoint(slots: ExpertSlots, direct: DirectLoads, contents: list[SlotContent]) -> TierLoad:
+    started = time.monotonic()
+    plain = direct.from_checkpoint(contents)
+    written = sum(plain.values()) + slots.load(content for content in contents if content not in plain)
+    if slots.device.type == "cuda":  # or the time would lack what it still has to copy
+        torch.cuda.current_stream(slots.device).synchronize()
+    return TierLoad(written, time.monotonic() - started)
 
 
 def _bring(slots: ExpertSlots, copies: HostCopies, contents: list[SlotContent]) -> Iterator[int | HostCopyUnusable]:

@@ -1,0 +1,115 @@
+"""Loads that only move bytes: copies in host memory, and experts of the checkpoint that have a recipe."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import tee
+
+import structlog
+import torch
+
+from elastic_daemon.errors import HostCopyUnusable
+from elastic_daemon.host.expert_copies import DAMAGED, HostCopies, digests_of_sums, sums_of, weights_in
+from elastic_daemon.host.read_ahead import read_ahead
+from elastic_daemon.model_size.extents import Extent
+from elastic_daemon.placement import IntArray
+from elastic_daemon.rank.experts.checkpoint import Role
+from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
+from elastic_daemon.rank.experts.recipes import Recipe, proven_recipes
+from elastic_daemon.rank.experts.staging import Staging
+from elastic_daemon.vllm_compat.rank_plan import require_same_file
+
+log = structlog.get_logger(__name__)
+
+BATCH_BYTES = 64 << 20
+"""Of the experts that wait for their slots on the device, and one at least."""
+CACHED_S = 0.1
+"""A batch that takes longer has come from a disk."""
+
+
+class DirectLoads:
+    """Of one process. `recipes`: of the layers whose experts need no loader."""
+
+    def __init__(self, slots: ExpertSlots, staging: Staging, recipes: Mapping[int, Recipe]) -> None:
+        self._slots, self._staging, self._recipes = slots, staging, recipes
+        self._at_once = max(1, BATCH_BYTES // slots.expert_bytes)
+
+    @classmethod
+    def prepared(cls, slots: ExpertSlots, column: IntArray, processes: int) -> DirectLoads:
+        """Does now what a recovery would wait for. Needs the current vLLM config to be set."""
+        started = time.monotonic()
+        staging = Staging(slots.expert_bytes, slots.device, processes)
+        recipes = proven_recipes(slots, column, staging)
+        digests_of_sums([sums_of(slots.row(0, 0))] * 2)  # its kernels are loaded
+        seconds = round(time.monotonic() - started, 3)
+        log.info("loads_prepared", layers=len(column), without_loaders=len(recipes), seconds=seconds)
+        return cls(slots, staging, recipes)
+
+    def from_copies(self, copies: HostCopies, contents: Sequence[SlotContent]) -> list[int | HostCopyUnusable]:
+        """Returns the bytes written for each, or why its copy is not usable: the slot may hold anything then.
+
+        Processors set the pace, so the device checks the experts, when they are in their slots.
+        """
+        rows = {content: self._slots.row(content.layer, content.slot) for content in contents}
+        outcome: dict[SlotContent, int | HostCopyUnusable] = {}
+        digests: dict[SlotContent, bytes] = {}
+        sums: dict[SlotContent, torch.Tensor] = {}
+
+        def locate(batch: Sequence[SlotContent]) -> dict[SlotContent, Extent]:
+            found = {}
+            for content in batch:
+                try:
+                    found[content], digests[content] = copies.locate(content.layer, content.expert, rows[content])
+                except HostCopyUnusable as error:
+                    outcome[content] = error
+            return found
+
+        located, ahead = tee(map(locate, self._batches(contents)))
+        for batch, read in zip(located, self._staging.bring(batch.values() for batch in ahead), strict=True):
+            for content, extent in batch.items():
+                if extent in read:
+                    outcome[content] = self._slots.fill(content, weights_in(read[extent], rows[content]))
+                    sums[content] = sums_of(rows[content])
+                else:
+                    outcome[content] = HostCopyUnusable("it could not be read to its end")
+        for content, digest in zip(sums, digests_of_sums([*sums.values()]), strict=True):
+            if digest != digests[content]:
+                outcome[content] = HostCopyUnusable(DAMAGED)
+        return [outcome[content] for content in contents]
+
+    def from_checkpoint(self, contents: Sequence[SlotContent]) -> dict[SlotContent, int]:
+        """Returns the bytes written for each that it could load. The others are for vLLM's loaders, which also say what
+        is wrong with a file. Needs the current vLLM config to be set. Raises CheckpointChanged."""
+        wheres = {content: self._slots.where(content) for content in contents if content.layer in self._recipes}
+        plain = {it: where for it, where in wheres.items() if tuple(where) == self._recipes[it.layer].roles}
+        batches = list(self._batches([*plain]))
+        extents = [[extent for content in batch for extent in plain[content].values()] for batch in batches]
+        written = {}
+        for batch, read in zip(batches, self._read_checkpoint(extents), strict=True):
+            for content in batch:
+                if all(extent in read for extent in plain[content].values()):
+                    written[content] = self._fill(content, plain[content], read)
+        return written
+
+    def _fill(self, content: SlotContent, where: Mapping[Role, Extent], read: Mapping[Extent, torch.Tensor]) -> int:
+        stored = {role: read[extent] for role, extent in where.items()}
+        self._recipes[content.layer].fill(self._slots.row(content.layer, content.slot), stored)
+        return sum(extent.size for extent in where.values())
+
+    def _read_checkpoint(self, batches: Sequence[Sequence[Extent]]) -> Iterator[Mapping[Extent, torch.Tensor]]:
+        """To ask the disk for all at once takes time also where the page cache has it. So a slow batch comes first."""
+        for path in {extent.path for batch in batches for extent in batch}:
+            require_same_file(path)
+        cached, since = True, time.monotonic()
+        for done, read in enumerate(self._staging.bring(batches), 1):
+            for path in {extent.path for extent in read}:
+                require_same_file(path)  # it may have been replaced while it was read
+            if cached and time.monotonic() - since > CACHED_S:
+                cached = False
+                read_ahead(extent for batch in batches[done:] for extent in batch)
+            yield read
+            since = time.monotonic()
+
+    def _batches(self, contents: Sequence[SlotContent]) -> Iterator[Sequence[SlotContent]]:
+        return (contents[first : first + self._at_once] for first in range(0, len(contents), self._at_once))

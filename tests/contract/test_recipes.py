@@ -1,0 +1,149 @@
+"""Experts pass by vLLM's loaders only where these would do nothing but move their bytes."""
+
+import json
+import os
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from safetensors.torch import save_file
+from vllm.config.load import LoadConfig
+
+from elastic_daemon.rank.experts import checkpoint, direct
+from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, ExpertSources
+from elastic_daemon.rank.experts.direct import DirectLoads
+from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
+from elastic_daemon.vllm_compat.checkpoint_identity import CheckpointChanged, identify
+from tests import nursery
+from tests.contract.test_host_tier import Layer
+
+pytestmark = pytest.mark.contract
+
+LAYERS, EXPERTS, SLOTS = 2, 4, 2
+HELD = np.array([range(SLOTS)] * LAYERS)
+LOST = [SlotContent(layer, slot, SLOTS + slot) for layer in range(LAYERS) for slot in range(SLOTS)]
+
+
+class Slots(ExpertSlots):
+    """Of a real checkpoint. `kernel(layer, weights)` stands in for vLLM's loaders."""
+
+    def __init__(self, directory, tensors, kernel):
+        super().__init__()
+        sources, self._kernel = ExpertSources(), kernel
+        for name, _ in sources.watch(tensors.items()):
+            layer, expert, _ = name.split(".")
+            for one in range(EXPERTS) if expert == "all" else [int(expert)]:
+                sources.met(int(layer), one)
+        found = CheckpointExperts(SimpleNamespace(model=str(directory), revision=None), LoadConfig(), sources)
+        self._homes = [SimpleNamespace(checkpoint=found, index=index, model=None) for index in range(LAYERS)]
+        self._layers = [Layer() for _ in self._homes]
+        for index, layer in enumerate(self._layers):
+            _, weights = self._fresh(index, [SlotContent(index, slot, slot) for slot in range(SLOTS)])
+            layer.w, layer.quant_method = torch.nn.Parameter(weights["w"]), None
+
+    def _processed(self, index, rows, tensors):
+        tensors = dict(tensors)
+
+        def part(expert, name):
+            own = tensors.get(f"{index}.{expert}.{name}")
+            return tensors[f"{index}.all.{name}"][expert] if own is None else own
+
+        whole = [torch.cat([part(expert, "w1"), part(expert, "w3")]).float() for expert in rows]
+        return {"w": torch.stack([self._kernel(index, one) for one in whole])}
+
+
+@pytest.fixture
+def prepared(tmp_path, monkeypatch):
+    def prepared(kernel=lambda _, w: w, fused=False, shape=(16, 16), other=None):
+        experts, shape = (["all"], (EXPERTS, *shape)) if fused else (range(EXPERTS), shape)
+        names = [f"{layer}.{expert}.{name}" for layer in range(LAYERS) for expert in experts for name in ("w1", "w3")]
+        tensors = {name: 1 + torch.rand(shape) for name in names} | (other or {})
+        save_file(tensors, tmp_path / "model.safetensors", {"format": "pt"})
+        for module in (checkpoint, direct):
+            monkeypatch.setattr(module, "require_same_file", identify(str(tmp_path)).require_file)
+        slots = Slots(tmp_path, tensors, kernel)
+        return slots, DirectLoads.prepared(slots, HELD, 1)
+
+    return prepared
+
+
+def loaded(slots, loads):
+    """Those that needed no loader. They are right, and the others are untouched."""
+    written, column = loads.from_checkpoint(LOST), HELD.copy()
+    for content in written:
+        column[content.layer, content.slot] = content.expert
+    assert not slots.wrong_slots(column)
+    assert set(written.values()) <= {slots.expert_bytes}
+    return list(written)
+
+
+def refusing(_, weights):
+    assert weights.min() > 0
+    return weights
+
+
+KERNELS = {
+    "as published": (lambda _, w: w, LOST),
+    "tensors swapped": (lambda _, w: w.roll(16, 0), LOST),
+    "rows interleaved": (lambda _, w: w.view(2, 4, 4, 16).transpose(0, 1).reshape(32, 16), LOST),
+    "one layer shuffled": (lambda layer, w: w.roll(8 * layer, 0), LOST[:SLOTS]),
+    "one layer scaled": (lambda layer, w: w * 2 if layer else w, LOST[:SLOTS]),
+    "transposed": (lambda _, w: w.T, []),
+    "padded": (lambda _, w: torch.cat([w, torch.zeros(1, 16)]), []),
+    "tiny numbers raised": (lambda _, w: w.clamp(min=1e-10), []),
+    "huge numbers lowered": (lambda _, w: w.clamp(max=1e4), []),
+    "zeros replaced": (lambda _, w: w.where(w != 0, 1.0), []),
+    "numbers judged": (refusing, []),
+}
+
+
+@pytest.mark.parametrize("fused", [False, True])
+@pytest.mark.parametrize("name", KERNELS)
+def test_what_a_kernel_does_decides(prepared, name, fused):
+    kernel, expected = KERNELS[name]
+    assert loaded(*prepared(kernel, fused)) == expected
+
+
+def test_a_few_numbers_prove_nothing(prepared):
+    assert loaded(*prepared(shape=(2,))) == []
+
+
+def test_an_expert_of_another_type_is_left_to_the_loaders(prepared):
+    assert loaded(*prepared(other={"0.2.w1": torch.ones(16, 16, dtype=torch.int32)})) == LOST[1:]
+
+
+def test_equal_tensors_of_the_expert_at_hand_are_not_mixed_up(prepared):
+    equal = {f"1.{SLOTS - 1}.{name}": torch.ones(16, 16) for name in ("w1", "w3")}
+    assert loaded(*prepared(lambda _, w: w.roll(16, 0), other=equal)) == LOST
+
+
+def test_no_slot_gets_bytes_of_a_file_that_changes_meanwhile(prepared, tmp_path, monkeypatch):
+    slots, loads = prepared()
+    before, read = slots.snapshot(0, 0), os.preadv
+    monkeypatch.setattr(os, "preadv", lambda *it: os.utime(tmp_path / "model.safetensors", (1, 1)) or read(*it))
+    with pytest.raises(CheckpointChanged):
+        loads.from_checkpoint(LOST)
+    assert slots.holds(LOST[0], before)
+
+
+@pytest.mark.parametrize(("cached_s", "rest"), [(0, LOST[1:]), (60, [])])
+def test_after_a_slow_batch_the_disk_is_asked_for_the_rest(prepared, monkeypatch, cached_s, rest):
+    asked = []
+    for name, value in {"BATCH_BYTES": 1, "CACHED_S": cached_s, "read_ahead": asked.extend}.items():
+        monkeypatch.setattr(direct, name, value)
+    slots, loads = prepared()
+    assert loaded(slots, loads) == LOST
+    assert asked == [extent for content in rest for extent in slots.where(content).values()]
+
+
+@pytest.mark.timeout(300)
+def test_with_the_loaders_of_vllm(tmp_path):
+    """Tensors for each expert, tensors with all experts, and transposed ones."""
+    have_recipes = {"deepseek_v3": True, "mixtral": True, "gemma4": True, "llama4": False}
+    status, said = nursery.run("tests.contract.shuffled_ranks", str(tmp_path), *have_recipes, timeout_s=280)
+    assert status == 0, said[-3000:]
+    lines = [json.loads(line) for line in said.splitlines() if line.startswith('{"family"')]
+    for line, has in zip(lines, have_recipes.values(), strict=True):
+        assert line["lost"] > 0 and line["wrong"] == 0, line
+        assert line["without_loaders"] == (line["lost"] if has else 0), line
