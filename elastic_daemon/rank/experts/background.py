@@ -89,6 +89,7 @@ class Background:
         """
         if self._respreading.is_moving:
             self._steps.begin(Phase.DECODE)
+            self._worker.groups.ep.device_group.synchronize()  # or a step in flight would count as time of the move
             self._respreading.advance()
             self._steps.end()
 
