@@ -110,6 +110,11 @@ class Steady(Report):
         some = [one.figures[load] for one in self.rounds if one.side == side and load in one.figures]
         return [median(getattr(one, name) for one in some) for name in SHOWN] if some else []
 
+    def spread(self, side: str, load: Load) -> str:
+        """How far the tokens per second of its rounds lie apart: a smaller difference between servers says little."""
+        some = [one.figures[load].tokens_per_s for one in self.rounds if one.side == side and load in one.figures]
+        return f"{(max(some) - min(some)) / median(some):.1%}" if len(some) > 1 else "-"
+
     def _loads(self) -> list[Load]:
         return sorted({load for one in self.rounds for load in one.figures})
 
@@ -134,14 +139,16 @@ class Steady(Report):
     def tables(self) -> list[Table | str]:
         sides = dict.fromkeys(one.side for one in self.rounds)
         columns = ("tokens/s", "of the first", "first token, ms", "p99", "between tokens, ms", "p99", "busiest process")
-        speed = figures_table("server and load", *columns)
+        speed = figures_table("server and load", *columns, "spread")
         for load in self._loads():
             first: float | None = None
             for side in sides:
                 if figures := self.figures(side, load):
                     first, times = first or figures[0], (f"{one * 1000:.2f}" for one in figures[1:5])
                     share, busiest = f"{figures[0] / first:.3f}", f"{figures[5]:.2f}"
-                    speed.add_row(f"{side}, {load}", f"{figures[0]:.0f}", share, *times, busiest)
+                    speed.add_row(
+                        f"{side}, {load}", f"{figures[0]:.0f}", share, *times, busiest, self.spread(side, load)
+                    )
         rest = figures_table("server", "start, s", "host, MiB", "GPU, MiB", "KV cache, tokens")
         for one in self.rounds:
             memory = (one.memory.get(name) for name in ("host", "gpu", "cache_tokens"))

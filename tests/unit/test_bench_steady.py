@@ -129,6 +129,7 @@ def test_medians_of_rounds_are_shown_beside_the_first() -> None:
     assert json.loads(json.dumps(steady.to_json()))["rounds"][0]["figures"][0]["clients"] == 1
     text = shown(steady)
     assert "ours, 1 client, prompts of 64" in text and "1200         1.200" in text
+    assert [steady.spread(side, Load(64, 1)) for side in ("stock", "ours")] == ["-", "16.7%"]
     assert ">= 0.99 met" in text and "ours: it fell over" in text
 
 
