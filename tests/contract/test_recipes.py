@@ -3,6 +3,7 @@
 import json
 import os
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -107,6 +108,11 @@ def test_what_a_kernel_does_decides(prepared, name, fused):
 
 def test_a_few_numbers_prove_nothing(prepared):
     assert loaded(*prepared(shape=(2,))) == []
+
+
+def test_without_room_to_learn_a_rank_starts_all_the_same(prepared, monkeypatch):
+    monkeypatch.setattr(torch, "index_select", Mock(side_effect=torch.OutOfMemoryError))
+    assert loaded(*prepared()) == []
 
 
 def test_an_expert_of_another_type_is_left_to_the_loaders(prepared):

@@ -40,7 +40,14 @@ class DirectLoads:
         """Does now what a recovery would wait for. Needs the current vLLM config to be set."""
         started = time.monotonic()
         staging = Staging(slots.expert_bytes, slots.device, processes)
-        recipes = proven_recipes(slots, column, staging)
+        try:
+            recipes = proven_recipes(slots, column, staging)
+        except torch.OutOfMemoryError:  # it takes room for eight experts, and the loaders for fewer
+            recipes = {}
+        if slots.device.type == "cuda":
+            torch.cuda.empty_cache()  # NCCL may need that room
+            # torch keeps this for two batches. After a death the driver is busy, and slow to hand out memory.
+            torch.empty(2 * BATCH_BYTES, dtype=torch.uint8, device=slots.device)
         digests_of_sums([sums_of(slots.row(0, 0))] * 2)  # its kernels are loaded
         seconds = round(time.monotonic() - started, 3)
         log.info("loads_prepared", layers=len(column), without_loaders=len(recipes), seconds=seconds)
