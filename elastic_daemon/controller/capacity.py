@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.comebacks import Comebacks
 from elastic_daemon.controller.core import Core
@@ -43,6 +45,14 @@ class Capacity:
             core.deadlines.arm(Wait.GPU, at)
         else:
             core.deadlines.disarm(Wait.GPU)
+
+    def on_pause_over(self, ranks: Iterable[int]) -> None:
+        """They pause once more while the others recover without them. A start takes the disk, the processors and the
+        driver, with which these load experts and connect, and clients wait for that."""
+        core = self._core
+        if core.phase in (Phase.FENCING, Phase.REGROUPING) and core.holds_all(len(core.ranks.members)):
+            for rank in ranks:
+                core.deadlines.arm(Wait.RANK_RESTART, core.now + core.policy.restart_backoff_s, rank)
 
     def _is_startable(self, rank: int) -> bool:
         if rank in self.left_out or rank in self._core.deadlines.of(Wait.RANK_RESTART):

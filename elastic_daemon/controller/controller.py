@@ -323,7 +323,8 @@ class Controller:
         for rank in due(Wait.RANK_START, now):
             why, by_device = self.capacity.lateness(core.ranks[rank])
             self.group.lose({rank: why}, kill=True, by_device=by_device)
-        for pause in (Wait.RANK_RESTART, Wait.GPU, Wait.START):
+        self.capacity.on_pause_over(due(Wait.RANK_RESTART, now))
+        for pause in (Wait.GPU, Wait.START):
             due(pause, now)  # what waited for them begins by itself
         if ranks := due(Wait.QUIESCE, now):
             self.planned.on_quiesce_overdue(ranks)

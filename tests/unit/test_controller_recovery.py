@@ -42,6 +42,23 @@ def test_a_death_fences_regroups_and_resumes_the_others() -> None:
     assert published(shell.exited(0)).excluded == ((0, 1),), "of this recovery only"
 
 
+def test_a_lost_rank_starts_again_only_when_the_others_serve():
+    shell = Shell(replace(POLICY, restore=True)).serve()
+    shell.exited(1)
+    assert not of(p.StartRank, shell.tick())
+    shell.fenced(0, 2, 3)
+    assert not of(p.StartRank, shell.tick())
+    shell.regrouped(0, 2, 3)
+    assert [start.rank for start in of(p.StartRank, shell.tick())] == [1]
+
+
+def test_lost_ranks_do_not_wait_for_others_that_cannot_serve():
+    shell = Shell(replace(POLICY, restore=True)).serve()
+    shell.exited(1, 2, 3)
+    assert shell.controller.core.phase is Phase.FENCING
+    assert [start.rank for start in of(p.StartRank, shell.tick())] == [1, 2, 3]
+
+
 def test_the_plan_follows_what_ranks_report_not_what_was_planned() -> None:
     shell = Shell(Policy(target=2, experts=4, slots=4)).serve()
     shell.exited(0)

@@ -298,6 +298,7 @@ def test_a_rank_returns_to_the_gpu_that_it_had() -> None:
     shell.recover(0, 1, 2, 3)
     shell.see(*GPUS)
     shell.exited(1)
+    shell.recover(0, 2, 3)
     shell.tick()
     assert (shell.incarnation(1), shell.start_of(1).gpu) == (5, B), "without probation"
 
