@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import multiprocessing
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from typing import Any
 
 SPAWN = multiprocessing.get_context("spawn")
+FORKS = multiprocessing.get_context("forkserver")
 
 
 @dataclass(frozen=True)
@@ -37,9 +39,20 @@ class Member:
 
 def start(body: Callable[..., None], *arguments: Any) -> Member:
     """A process that runs `body(orders, void, *arguments)`, with the environment of this one as it is now."""
-    ours, theirs = SPAWN.Pipe()
-    void = SPAWN.Event()
-    process = SPAWN.Process(target=body, args=(theirs, void, *arguments), daemon=True)
+    return _start(SPAWN, body, arguments)
+
+
+def fork(body: Callable[..., None], *arguments: Any) -> Member:
+    """The same without a second of imports, but with the environment of the first call."""
+    main = getattr(sys.modules["__main__"].__spec__, "name", None)
+    FORKS.set_forkserver_preload([*filter(None, [main]), body.__module__])
+    return _start(FORKS, body, arguments)
+
+
+def _start(context: Any, body: Callable[..., None], arguments: tuple[Any, ...]) -> Member:
+    ours, theirs = context.Pipe()
+    void = context.Event()
+    process = context.Process(target=body, args=(theirs, void, *arguments), daemon=True)
     process.start()
     theirs.close()
     return Member(process, ours, void)

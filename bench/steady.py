@@ -98,7 +98,7 @@ async def under(
     prompt = min(load.prompt, server.longest - tokens)
     wanted = Wanted(server.url, server.model, load.clients, prompt, tokens, ids, f"{load} {turn} {bool(trace)}")
     numbers = [range(load.clients)[first : first + PER_PROCESS] for first in range(0, load.clients, PER_PROCESS)]
-    clients = [members.start(steady_clients.run, wanted, own) for own in numbers]
+    clients = [members.fork(steady_clients.run, wanted, own) for own in numbers]
     try:
         for one in clients:
             await asyncio.to_thread(one.said, BEGIN_TIMEOUT_S)

@@ -70,7 +70,7 @@ class Client(asyncio.Protocol):
 
     def _ask(self) -> None:
         asks = self._asks
-        prompt = [self._random.randrange(FIRST_ID, asks.vocabulary) for _ in range(asks.prompt)]
+        prompt = self._random.choices(range(FIRST_ID, asks.vocabulary), k=asks.prompt)
         body = {
             "model": asks.model,
             "prompt": prompt,
