@@ -62,10 +62,14 @@ class Setting:
 
     @property
     def serve_options(self) -> tuple[str, ...]:
-        per_gpu = self.ranks_per_gpu or (self.ranks if self.device == "cuda" else 1)
-        options = ("--device", self.device, "--ranks-per-gpu", str(per_gpu), *MANY_EXCLUSIONS)
+        options = ("--device", self.device, "--ranks-per-gpu", str(self.sharing), *MANY_EXCLUSIONS)
         # The bundled model is served so that half of the ranks can hold all experts; any other one has to be told.
         return options if self.model is None else (*options, "--survive-losses", str(self.ranks - self.half))
+
+    @property
+    def sharing(self) -> int:
+        """Ranks on one GPU."""
+        return self.ranks_per_gpu or (self.ranks if self.device == "cuda" else 1)
 
     @property
     def half(self) -> int:
@@ -131,6 +135,11 @@ class Life:
             copies.append(answer.json()["host_copies"])
             await asyncio.sleep(1.0)
         say(f"  {copies[-1]} copies of experts in host memory")
+
+    def delete_copies(self) -> None:
+        """Those of experts in host memory. The daemon learns of it when a rank needs one."""
+        for copy in (self.runtime_dir / "experts").glob("*.expert"):
+            copy.unlink()
 
     def logged_events(self, name: str) -> list[dict[str, Any]]:
         """Events of the daemon's log. Processes share it, so that a line may have two of them."""

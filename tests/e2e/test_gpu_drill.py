@@ -58,6 +58,13 @@ def test_an_xid_moves_a_rank_to_a_spare_gpu(tmp_path: Path) -> None:
     assert trial["rank"] == 1 and trial["gpu"] != trial["gpu_after"]
 
 
+def test_experts_come_from_the_checkpoint_when_their_copies_are_deleted(tmp_path):
+    _, said = run("--part", "sources", "--out", str(tmp_path), *SMALL, "--ranks", "3")
+    found = json.loads((tmp_path / "sources.json").read_text())
+    assert not unmet(found), said[-4000:]
+    assert [trial["source"] for trial in found["trials"] if trial["bytes"]] == ["host", "checkpoint"]
+
+
 def test_refused_cell_is_a_result_with_its_reason(tmp_path: Path) -> None:
     fp8.make(BUNDLED_MODEL, tmp_path / "model")
     status, said = run("--part", "fp8", "--model", str(tmp_path / "model"), "--out", str(tmp_path), *SMALL)

@@ -22,6 +22,7 @@ from bench.gpu.life import Refused, Setting
 from bench.gpu.parts import PARTS, listing, options
 from bench.gpu.results import CUT, FAILED, PASSED, REFUSED, Findings, file_of, read_all, table, write
 from bench.gpu.running import Running, cell_of
+from bench.gpu.sources import together
 from bench.report import Bar
 from elastic_daemon.errors import ElasticError, StartError
 
@@ -41,6 +42,16 @@ def test_flags_of_the_user_are_added() -> None:
 
 def test_all_parts_are_listed() -> None:
     assert all(f"{name}: " in listing(Setting()) for name in PARTS)
+
+
+def test_ranks_of_a_gpu_share_its_path_and_the_slowest_counts():
+    loads = [
+        {"gb_per_s": {"host": 10.0}, "seconds": {"host": 0.1}},
+        {"gb_per_s": {"host": 5.0, "checkpoint": 0.0}, "seconds": {"host": 0.2, "checkpoint": 0.01}},
+    ]
+    assert together(loads, "host", sharing=4) == (2_000_000_000, 10.0)
+    assert together(loads, "host", sharing=1) == (2_000_000_000, 5.0)
+    assert together(loads, "checkpoint", sharing=4) == (0, 0.0)
 
 
 def test_time_of_a_part_follows_what_is_asked_of_it() -> None:

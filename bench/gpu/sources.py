@@ -1,0 +1,78 @@
+"""Part `sources`: how fast lost experts come from host memory and from the checkpoint, beside what the path can do."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import sys
+import tempfile
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from bench.command import say
+from bench.gpu import drills
+from bench.gpu.life import Life
+from bench.gpu.results import Findings
+from bench.report import Bar
+from elastic_daemon.errors import ElasticError
+
+SHARE_BAR = 0.7
+"""Of what a path can do."""
+SOURCES = ("host", "checkpoint")
+
+
+async def sources(life: Life, findings: Findings, trials: int) -> None:
+    """Each trial has two kills. Before the second one the copies in host memory are deleted."""
+    setting = life.setting
+    paths = await _paths(setting.model) if setting.device == "cuda" and setting.model is not None else {}
+    findings.figures["GB/s of the paths"] = paths or "not measured without a GPU and --model"
+    moved: dict[str, list[tuple[int, float]]] = {source: [] for source in SOURCES}
+    async with drills.disturbed(life, findings) as deployment:
+        for rank, source in zip(drills.victims(life, 2 * trials), SOURCES * trials, strict=True):
+            await life.until_copied()
+            if source == "checkpoint":
+                life.delete_copies()
+            before = len(life.logged_events("experts_loaded"))
+            trial = await drills.killed(life, deployment, rank)
+            size, speed = together(life.logged_events("experts_loaded")[before:], source, setting.sharing)
+            moved[source].append((size, speed))
+            findings.trials.append({**trial, "source": source, "bytes": size, "gb_per_s": speed})
+            say(f"  rank {rank}: {size / 1e9:.2f} GB from {source} at {speed:.1f} GB/s")
+    findings.worst()
+    for source, found in moved.items():
+        speeds = findings.figures[f"GB/s of a GPU from {source}"] = [speed for _, speed in found]
+        findings.bars.append(Bar(f"bytes from {source} in each such kill", ">=", 1, min(size for size, _ in found)))
+        if paths:
+            findings.bars.append(Bar(f"share of the path from {source}", ">=", SHARE_BAR, min(speeds) / paths[source]))
+
+
+def together(loads: Sequence[Mapping[str, Any]], source: str, sharing: int) -> tuple[int, float]:
+    """Bytes and GB/s that came from `source` in one recovery. `loads`: what its ranks have logged.
+
+    Clients wait for the slowest rank. Those on one GPU, `sharing` of them, have one path for all their bytes.
+    """
+    taken = [(load["gb_per_s"][source], load["seconds"][source]) for load in loads if load["gb_per_s"].get(source)]
+    if not taken:
+        return 0, 0.0
+    gb = sum(speed * seconds for speed, seconds in taken)
+    gpus, slowest_s = math.ceil(len(taken) / sharing), max(seconds for _, seconds in taken)
+    return round(gb * 1e9), round(gb / gpus / slowest_s, 2)
+
+
+async def _paths(model: str) -> dict[str, float]:
+    """Measured while the daemon is idle, by a process whose memory is free afterwards. Raises ElasticError."""
+    with tempfile.NamedTemporaryFile(suffix=".json") as result:
+        command = (sys.executable, "-m", "bench.gpu.paths", model, "--json", result.name)
+        process = await asyncio.create_subprocess_exec(*command)
+        try:
+            status = await process.wait()
+        finally:
+            if process.returncode is None:
+                process.kill()
+                await process.wait()
+        if status != 0:
+            raise ElasticError(f"python -m bench.gpu.paths {model} ended with exit status {status}")
+        speeds: dict[str, float] = json.loads(await asyncio.to_thread(Path(result.name).read_text))["gb_per_s"]
+        return speeds
