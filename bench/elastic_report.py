@@ -14,7 +14,9 @@ from bench.footprint import COUNTS, Footprint
 from bench.report import Bar, Report, spreads
 from elastic_daemon.cli.drill.report import Spread
 
-GAP_S, GAP_P99_S, FULL_S = 0.2, 0.5, 5.0
+GAP, GAP_P99 = 2.0, 5.0
+"""How many times as long as in an undisturbed window a client may wait: machines differ."""
+FULL_S = 5.0
 SHARE, THROUGHPUT = 0.6, 0.97
 GROWTH_MIB = 16
 """What the memory of a lasting process may have grown by after all changes: the C library keeps some of what is freed.
@@ -41,19 +43,23 @@ class Elasticity(Report):
         found = [figure(one) for one in self.changes if one.kind is kind]
         return [value for one in found for value in (one if isinstance(one, Sequence) else [one])]
 
+    def _times(self, wait_s: float | None) -> float | None:
+        """As a multiple of the usual longest wait."""
+        return wait_s / statistics.median(self.calm) if wait_s is not None and self.calm else None
+
     def bars(self) -> list[Bar]:
         joins = {kind: Spread.of(self._of(kind, lambda one: one.join_pause_s)) for kind in Kind}
         shares = [one.share for one in self.changes if one.share is not None]
         found = []
         for kind, name in ((Kind.REJOIN, "rejoin"), (Kind.UP, "one more rank")):
             p50, p99 = (joins[kind].p50, joins[kind].p99) if joins[kind].count else (None, None)
-            found.append(Bar(f"{name}: longest wait around the join, p50, s", "<=", GAP_S, p50))
-            found.append(Bar(f"{name}: the same, p99, s", "<=", GAP_P99_S, p99))
+            found.append(Bar(f"{name}: longest wait around the join / undisturbed, p50", "<=", GAP, self._times(p50)))
+            found.append(Bar(f"{name}: the same, p99", "<=", GAP_P99, self._times(p99)))
         replaced = max(self._of(Kind.REPLACEMENT, lambda one: one.took_s), default=None)
         down = max(self._of(Kind.DOWN, lambda one: one.whole_pause_s), default=None)
         found += [
             Bar("new GPU until full capacity, worst, s", "<=", FULL_S, replaced),
-            Bar("one rank less: longest wait, order to end, worst, s", "<=", GAP_S, down),
+            Bar("one rank less: longest wait, order to end / undisturbed, worst", "<=", GAP, self._times(down)),
             Bar("tokens/s while a rank loads / before, median", ">=", SHARE, statistics.median(shares or [0.0])),
         ]
         if len(taken := list(self.footprints.values())) > 1:

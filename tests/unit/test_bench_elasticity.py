@@ -178,7 +178,7 @@ def report(*changes: Seen, **fields: Any) -> Elasticity:
     footprint = Footprint.of([process("zygote", 100)], frozenset())
     rates = [(100.0, 100.0), (98.0, 100.0)]
     given = {"footprints": {"at the start": footprint, "after": footprint}, "before": rates, "after": rates}
-    return Elasticity(changes=list(changes) or [change(kind) for kind in Kind], **{**given, **fields})
+    return Elasticity(changes=list(changes) or [change(kind) for kind in Kind], **{"calm": [0.1], **given, **fields})
 
 
 def missed(found: Elasticity) -> list[str]:
@@ -194,14 +194,18 @@ def test_all_bars_are_met_by_a_good_run() -> None:
 @pytest.mark.parametrize(
     ("bad", "name"),
     [
-        (change(Kind.REJOIN, join_pause_s=(0.3,)), "rejoin: longest wait around the join, p50, s"),
+        (change(Kind.REJOIN, join_pause_s=(0.3,)), "rejoin: longest wait around the join / undisturbed, p50"),
         (change(Kind.REPLACEMENT, took_s=5.1), "new GPU until full capacity, worst, s"),
-        (change(Kind.DOWN, whole_pause_s=0.21), "one rank less: longest wait, order to end, worst, s"),
+        (change(Kind.DOWN, whole_pause_s=0.21), "one rank less: longest wait, order to end / undisturbed, worst"),
         (change(Kind.UP, share=0.5), "tokens/s while a rank loads / before, median"),
     ],
 )
 def test_bar_that_is_not_met(bad: Seen, name: str) -> None:
     assert missed(report(bad)) == [name]
+
+
+def test_a_slower_machine_may_take_longer():
+    assert missed(report(change(Kind.REJOIN, join_pause_s=(0.3,)), calm=[0.2])) == []
 
 
 def test_what_was_not_measured_is_not_met() -> None:
