@@ -110,10 +110,15 @@ class Steady(Report):
         some = [one.figures[load] for one in self.rounds if one.side == side and load in one.figures]
         return [median(getattr(one, name) for one in some) for name in SHOWN] if some else []
 
-    def spread(self, side: str, load: Load) -> str:
-        """How far the tokens per second of its rounds lie apart: a smaller difference between servers says little."""
-        some = [one.figures[load].tokens_per_s for one in self.rounds if one.side == side and load in one.figures]
-        return f"{(max(some) - min(some)) / median(some):.1%}" if len(some) > 1 else "-"
+    def pairs(self, side: str, load: Load) -> list[tuple[Figures, Figures]]:
+        """Its figures in each round, with stock vLLM's of the same one. A machine changes its speed from round to round
+        by more than servers differ."""
+        own, stock = ([one.figures.get(load) for one in self.rounds if one.side == it] for it in (side, "stock"))
+        return [(one, other) for one, other in zip(own, stock, strict=False) if one and other]
+
+    def shares(self, side: str, load: Load) -> list[float]:
+        """Of stock vLLM's tokens per second, in each round."""
+        return [own.tokens_per_s / stock.tokens_per_s for own, stock in self.pairs(side, load)]
 
     def _loads(self) -> list[Load]:
         return sorted({load for one in self.rounds for load in one.figures})
@@ -123,32 +128,33 @@ class Steady(Report):
         return [*super().wrong(), *(f"{one.side}: {one.problem}" for one in self.rounds if one.problem), *missed]
 
     def bars(self) -> list[Bar]:
-        """For one rank on a GPU."""
+        """For one rank on a GPU: medians of what the rounds say."""
+        if (self.setting.get("device"), self.setting.get("ranks")) != ("cuda", 1):
+            return []
         found: list[Bar] = []
         for load in self._loads():
-            stock, ours = self.figures("stock", load), self.figures("ours", load)
-            if stock and ours and (self.setting.get("device"), self.setting.get("ranks")) == ("cuda", 1):
-                between = ours[3] / stock[3] if stock[3] else None
+            if pairs := self.pairs("ours", load):
+                later_s = median(ours.first_s - stock.first_s for ours, stock in pairs)
+                between = [ours.between_s / stock.between_s for ours, stock in pairs if stock.between_s]
                 found += [
-                    Bar(f"{load}: tokens per second / stock's", ">=", 0.99, ours[0] / stock[0]),
-                    Bar(f"{load}: more than stock's to the first token, s", "<=", 0.001, ours[1] - stock[1]),
-                    *([Bar(f"{load}: time between tokens / stock's", "<=", 1.01, between)] if between else []),
+                    Bar(f"{load}: tokens per second / stock's", ">=", 0.99, median(self.shares("ours", load))),
+                    Bar(f"{load}: more than stock's to the first token, s", "<=", 0.001, later_s),
+                    *([Bar(f"{load}: time between tokens / stock's", "<=", 1.01, median(between))] if between else []),
                 ]
         return found
 
     def tables(self) -> list[Table | str]:
         sides = dict.fromkeys(one.side for one in self.rounds)
-        columns = ("tokens/s", "of the first", "first token, ms", "p99", "between tokens, ms", "p99", "busiest process")
-        speed = figures_table("server and load", *columns, "spread")
+        columns = ("tokens/s", "of stock's", "in rounds", "first token, ms", "p99", "between tokens, ms", "p99")
+        speed = figures_table("server and load", *columns, "busiest process")
         for load in self._loads():
-            first: float | None = None
             for side in sides:
                 if figures := self.figures(side, load):
-                    first, times = first or figures[0], (f"{one * 1000:.2f}" for one in figures[1:5])
-                    share, busiest = f"{figures[0] / first:.3f}", f"{figures[5]:.2f}"
-                    speed.add_row(
-                        f"{side}, {load}", f"{figures[0]:.0f}", share, *times, busiest, self.spread(side, load)
-                    )
+                    shares = self.shares(side, load) if side != "stock" else []
+                    share = f"{median(shares):.3f}" if shares else "-"
+                    spread = f"{min(shares):.2f}-{max(shares):.2f}" if len(shares) > 1 else "-"
+                    times = (f"{one * 1000:.2f}" for one in figures[1:5])
+                    speed.add_row(f"{side}, {load}", f"{figures[0]:.0f}", share, spread, *times, f"{figures[5]:.2f}")
         rest = figures_table("server", "start, s", "host, MiB", "GPU, MiB", "KV cache, tokens")
         for one in self.rounds:
             memory = (one.memory.get(name) for name in ("host", "gpu", "cache_tokens"))

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 from argparse import Namespace
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -125,12 +126,23 @@ def test_medians_of_rounds_are_shown_beside_the_first() -> None:
     stock = Round("stock", 60.0, {"host": 4000.0, "gpu": None, "cache_tokens": 9000}, {Load(64, 1): FIGURES})
     faster = Figures(1200.0, 0.009, 0.018, 0.004, 0.005, 14, {"rank": 0.8})
     ours = [Round("ours", 70.0, {"host": 5000.0}, {Load(64, 1): one}) for one in (FIGURES, faster, faster)]
-    steady = steady_of(stock, *ours, Round("ours", problem="it fell over"))
+    steady = steady_of(stock, stock, stock, *ours, Round("ours", problem="it fell over"))
     assert json.loads(json.dumps(steady.to_json()))["rounds"][0]["figures"][0]["clients"] == 1
     text = shown(steady)
-    assert "ours, 1 client, prompts of 64" in text and "1200         1.200" in text
-    assert [steady.spread(side, Load(64, 1)) for side in ("stock", "ours")] == ["-", "16.7%"]
+    assert "ours, 1 client, prompts of 64" in text and "1200 1.200 1.00-1.20" in " ".join(text.split())
     assert ">= 0.99 met" in text and "ours: it fell over" in text
+
+
+def test_a_round_is_compared_with_that_of_stock_beside_it():
+    load = Load(64, 1)
+    speeds = {"stock": (100, 200, None, 400), "ours": (110, 220, 50, 120)}
+    rounds = [
+        Round(side, figures={load: replace(FIGURES, tokens_per_s=speed)} if speed else {})
+        for side, own in speeds.items()
+        for speed in own
+    ]
+    assert steady_of(*rounds).shares("ours", load) == [1.1, 1.1, 0.3]
+    assert steady_of(*rounds).wrong() == []
 
 
 def test_servers_get_the_same_flags() -> None:
