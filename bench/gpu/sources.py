@@ -28,7 +28,6 @@ async def sources(life: Life, findings: Findings, trials: int) -> None:
     setting = life.setting
     paths = await _paths(setting.model) if setting.device == "cuda" and setting.model is not None else {}
     findings.figures["GB/s of the paths"] = paths or "not measured without a GPU and --model"
-    moved: dict[str, list[tuple[int, float]]] = {source: [] for source in SOURCES}
     async with drills.disturbed(life, findings) as deployment:
         for rank, source in zip(drills.victims(life, 2 * trials), SOURCES * trials, strict=True):
             await life.until_copied()
@@ -37,13 +36,15 @@ async def sources(life: Life, findings: Findings, trials: int) -> None:
             before = len(life.logged_events("experts_loaded"))
             trial = await drills.killed(life, deployment, rank)
             size, speed = together(life.logged_events("experts_loaded")[before:], source, setting.sharing)
-            moved[source].append((size, speed))
             findings.trials.append({**trial, "source": source, "bytes": size, "gb_per_s": speed})
             say(f"  rank {rank}: {size / 1e9:.2f} GB from {source} at {speed:.1f} GB/s")
     findings.worst()
-    for source, found in moved.items():
-        speeds = findings.figures[f"GB/s of a GPU from {source}"] = [speed for _, speed in found]
-        findings.bars.append(Bar(f"bytes from {source} in each such kill", ">=", 1, min(size for size, _ in found)))
+    for source in SOURCES:
+        kills = [trial for trial in findings.trials if trial["source"] == source]
+        speeds = findings.figures[f"GB/s of a GPU from {source}"] = [kill["gb_per_s"] for kill in kills]
+        findings.bars.append(
+            Bar(f"bytes from {source} in each such kill", ">=", 1, min(kill["bytes"] for kill in kills))
+        )
         if paths:
             findings.bars.append(Bar(f"share of the path from {source}", ">=", SHARE_BAR, min(speeds) / paths[source]))
 
