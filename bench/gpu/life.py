@@ -24,6 +24,7 @@ from bench.servers import client, recoveries, tail
 from elastic_daemon.cli.drill.daemon import Daemon, Display, own_daemon
 from elastic_daemon.cli.drill.report import StreamResult
 from elastic_daemon.errors import ElasticError, StartError
+from elastic_daemon.host.runtime_dir import InheritedDir
 from elastic_daemon.settings.settings import admin_header
 
 START_TIMEOUT_S = {"cuda": 280.0, "cpu": 180.0}
@@ -138,8 +139,9 @@ class Life:
 
     def delete_copies(self) -> None:
         """Those of experts in host memory. The daemon learns of it when a rank needs one."""
-        for copy in (self.runtime_dir / "experts").glob("*.expert"):
-            copy.unlink()
+        runtime = InheritedDir(self.runtime_dir, self.runtime_dir, None)
+        for copy in runtime.copied_experts():
+            runtime.copy_of(*copy).unlink(missing_ok=True)
 
     def logged_events(self, name: str) -> list[dict[str, Any]]:
         """Events of the daemon's log. Processes share it, so that a line may have two of them."""

@@ -214,6 +214,11 @@ class Controller:
                 self.spreading.on_planned(event, is_quiet=quiet)
             case p.GpuReleased():
                 self.capacity.release_gpu(event.uuid)
+            case p.CopiesDropped():
+                self.spreading.on_dropped(event)
+            case p.RoomForCopies():
+                if self.core.phase is Phase.SERVING:  # else copies fall due with the next group
+                    self.spreading.wait_to_store()
             case p.RuntimeDirLost():
                 self.display.not_found = event.trouble
                 self.experts.host_copies.clear()

@@ -35,6 +35,11 @@ class PlacementView:
             and (self.epoch, self.ranks, len(self.host_copies)) == (other.epoch, other.ranks, len(other.host_copies))
         )
 
+    def spare_copies(self) -> list[tuple[int, int]]:
+        """Those in host memory that no single loss would need."""
+        holders = self._held().sum(axis=1)
+        return [copy for copy in self.host_copies if holders[copy] > 1]
+
     def to_json(self, layer: int | None = None) -> dict[str, Any]:
         """The body of section "placement" in docs/api.md: of all layers together, or of one."""
         held = self._held()

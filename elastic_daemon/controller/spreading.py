@@ -102,7 +102,7 @@ class Spreading:
     def on_column(self, event: p.ColumnChanged, row: Rank) -> None:
         """vLLM's balancing has moved experts."""
         self._experts.on_moved(row, event.column)
-        self._wait_to_store()
+        self.wait_to_store()
 
     def on_stored(self, event: p.RankStored) -> None:
         self._experts.host_copies.update(event.experts)
@@ -113,6 +113,10 @@ class Spreading:
         stored.seconds += event.seconds
         if stored.left <= 0 or self._core.now >= stored.since + STORED_EVERY_S:
             self._tell_stored(event.rank)
+
+    def on_dropped(self, event: p.CopiesDropped) -> None:
+        self._experts.host_copies.difference_update(event.experts)
+        self._core.record("host_copies_dropped", experts=len(event.experts), bytes=event.bytes)
 
     def _tell_stored(self, rank: int) -> None:
         stored = self._stored[rank]
@@ -127,7 +131,7 @@ class Spreading:
         if move is not None:
             ranks = sorted(rank for rank, _ in move.waiting)
             self._core.record("spread_late", epoch=self._core.epoch, purpose=move.purpose, ranks=ranks)
-            self._wait_to_store()
+            self.wait_to_store()
 
     def wait(self) -> None:
         """After a change of the group, once it serves."""
@@ -179,7 +183,7 @@ class Spreading:
         for row in members:
             core.emit(p.Respread(row.rank, core.epoch, self._serial, placement))
 
-    def _wait_to_store(self) -> None:
+    def wait_to_store(self) -> None:
         """More may move at once: each layer is told of by itself."""
         core = self._core
         if core.policy.host_copies and Wait.STORE not in core.deadlines:

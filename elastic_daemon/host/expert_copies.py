@@ -36,6 +36,7 @@ except ModuleNotFoundError:  # a site may allow no such digests: vLLM, too, does
 from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.host.expert_sums import as_bytes, sums
 from elastic_daemon.host.memory_limits import Room, require_memory
+from elastic_daemon.host.runtime_dir import copy_name
 from elastic_daemon.model_size.extents import Extent
 
 MAGIC = b"ELEXPERT"
@@ -68,7 +69,7 @@ class HostCopies:
         self._unfinished = directory / f".{writer}.tmp"
 
     def path(self, layer: int, expert: int) -> Path:
-        return self._directory / f"{layer}-{expert}.expert"
+        return self._directory / copy_name(layer, expert)
 
     def write(self, layer: int, expert: int, weights: Weights) -> int:
         """Replace the copy of an expert by `weights`, in host memory. Returns their bytes.

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import errno
+import os
 import re
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -12,6 +14,7 @@ import psutil
 
 GROUPS = Path("/sys/fs/cgroup")
 OWN = Path("/proc/self/cgroup")
+MOUNTS = Path("/proc/self/mountinfo")
 
 RESERVE = 0.1
 """Share of the memory, the machine's and the container's, and of a file system, that stays free: a copy of weights is a
@@ -19,15 +22,16 @@ convenience, not worth a host that runs out of any. Where most experts have a si
 
 
 class _Files(NamedTuple):
-    """What a version of control groups calls them."""
+    """What a version of control groups calls them. `cached`: a pattern for the lines that count the page cache."""
 
-    limit: str
+    limits: tuple[str, ...]
     used: str
     cached: str
 
 
-V1 = _Files("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file")
-V2 = _Files("memory.max", "memory.current", "inactive_file")
+V1 = _Files(("memory.limit_in_bytes",), "memory.usage_in_bytes", "total_(?:in)?active_file")
+V2 = _Files(("memory.max", "memory.high"), "memory.current", "(?:in)?active_file")
+"""Above `memory.high` nobody is killed, but the kernel swaps and holds up whoever wants memory."""
 
 
 class Room(NamedTuple):
@@ -42,26 +46,47 @@ class Room(NamedTuple):
 
 def require_memory(size: int) -> None:
     """As `Room.require`, of the machine and of each limit."""
-    memory = psutil.virtual_memory()
-    Room(memory.available, memory.total).require(size, "memory")
-    for room in rooms():
+    machine, *limited = all_rooms()
+    machine.require(size, "memory")
+    for room in limited:
         room.require(size, "memory of this container or unit")
+
+
+def all_rooms() -> list[Room]:
+    """That of the machine comes first."""
+    memory = psutil.virtual_memory()
+    return [Room(memory.available, memory.total), *rooms()]
+
+
+def takes_memory(folder: Path) -> bool:
+    """Whether files in it have no disk behind them. The kernel takes back the memory of others by itself."""
+    try:
+        return _is_memory(folder.stat().st_dev)
+    except OSError:
+        return False
+
+
+@cache
+def _is_memory(device: int) -> bool:
+    mount = rf"^\d+ \d+ {os.major(device)}:{os.minor(device)} .* - (tmpfs|ramfs) "
+    return re.search(mount, MOUNTS.read_text(errors="replace"), re.MULTILINE) is not None
 
 
 def rooms(groups: Path = GROUPS, own: Path = OWN) -> Iterator[Room]:
     """One for each group with a limit that this process is in.
 
-    Files that were read and are not in use count as free, as in the machine's own figure: else a checkpoint that was
-    read would fill a container.
+    The page cache counts as free, as in the machine's own figure: else a checkpoint would fill a container. The kernel
+    calls it active as soon as two ranks have read it.
     """
     for folder, files in _folders(groups, own):
         try:
-            limit, used = ((folder / name).read_text().strip() for name in (files.limit, files.used))
-            cached = re.search(rf"^{files.cached} (\d+)$", (folder / "memory.stat").read_text(), re.MULTILINE)
+            limits = [(folder / name).read_text().strip() for name in files.limits if (folder / name).exists()]
+            used = int((folder / files.used).read_text())
+            cached = re.findall(rf"^{files.cached} (\d+)$", (folder / "memory.stat").read_text(), re.MULTILINE)
         except OSError:  # the root has no limit, and a container may show less than all
             continue
-        if limit != "max":
-            yield Room(int(limit) - int(used) + (int(cached[1]) if cached else 0), int(limit))
+        if numbers := [int(limit) for limit in limits if limit != "max"]:
+            yield Room(min(numbers) - used + sum(map(int, cached)), min(numbers))
 
 
 def _folders(groups: Path, own: Path) -> Iterator[tuple[Path, _Files]]:

@@ -72,6 +72,9 @@ class RuntimePaths:
         """Copies of experts that outlive the ranks, not the daemon."""
         return self.home / "experts"
 
+    def copy_of(self, layer: int, expert: int) -> Path:
+        return self.experts / copy_name(layer, expert)
+
     def copied_experts(self) -> frozenset[tuple[int, int]]:
         """(layer, expert) of all copies that are there."""
         with contextlib.suppress(OSError):
@@ -224,6 +227,10 @@ def _furnished(path: Path) -> Claim:
         claim.release()
         raise
     return claim
+
+
+def copy_name(layer: int, expert: int) -> str:
+    return f"{layer}-{expert}.expert"
 
 
 def http_socket(path: Path) -> str:

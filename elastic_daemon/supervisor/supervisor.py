@@ -48,6 +48,7 @@ from elastic_daemon.host.watchdog.side import WatchdogSide
 from elastic_daemon.settings.settings import Device, Settings
 from elastic_daemon.settings.sources import Sources
 from elastic_daemon.settings.tls import Tls
+from elastic_daemon.supervisor.copy_eviction import CopyEviction
 from elastic_daemon.supervisor.fork_orders import frontend_order, rank_order
 from elastic_daemon.supervisor.frontend_link import FrontendLink, frontend_settings
 from elastic_daemon.supervisor.hosts import Hosts, Terms, life_of_daemon
@@ -322,6 +323,8 @@ class Supervisor:
         beside = [asyncio.create_task(watch_lag(self.metrics.loop_lag))]
         if checkpoint and self.settings.most_ranks == 1 and self.settings.stores_experts:
             beside.append(asyncio.create_task(keep_resident(Path(checkpoint))))
+        if self.settings.most_ranks > 1 and self.settings.stores_experts:
+            beside.append(asyncio.create_task(CopyEviction(self._runtime, self.placement, self.tell).run()))
         if (tls := self.settings.tls) is not None and self.settings.enable_ssl_refresh:
             beside.append(asyncio.create_task(watch_files(tls.files, partial(self._renew_certificate, tls))))
         try:

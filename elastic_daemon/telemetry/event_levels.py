@@ -27,6 +27,7 @@ LEVELS: Final[Mapping[str, Level]] = {
             "gpu_not_ours",
             "gpus_unknown",
             "gpus_unread",
+            "host_copies_dropped",
             "host_lost",
             "host_refused",
             "operation_ended",

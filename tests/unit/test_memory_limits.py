@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from elastic_daemon.host.memory_limits import GROUPS, V1, V2, Room, rooms
+from elastic_daemon.host.memory_limits import Room, rooms, takes_memory
+from tests.control_groups import control_group
 
 GIB = 1 << 30
 
@@ -39,7 +38,19 @@ def test_each_group_above_counts(groups: Path, tmp_path: Path) -> None:
     of_container = {"memory_max": str(4 * GIB), "memory_current": str(3 * GIB)}
     group(groups / "pods/one/c", **of_container, memory_stat=f"anon 1\ninactive_file {GIB}\nactive_file 5")
     own = member(tmp_path, "0::/pods/one/c\n")
-    assert list(rooms(groups, own)) == [Room(2 * GIB, 4 * GIB), Room(3 * GIB, 8 * GIB)]
+    assert list(rooms(groups, own)) == [Room(2 * GIB + 5, 4 * GIB), Room(3 * GIB, 8 * GIB)]
+
+
+@pytest.mark.parametrize("most", ["max", str(8 * GIB)])
+def test_the_limit_above_which_the_kernel_swaps_counts(groups, tmp_path, most):
+    group(groups, memory_max=most, memory_high=str(4 * GIB), memory_current=str(GIB), memory_stat="")
+    assert list(rooms(groups, member(tmp_path, "0::/\n"))) == [Room(3 * GIB, 4 * GIB)]
+
+
+def test_which_folders_take_memory(tmp_path):
+    assert takes_memory(Path("/dev/shm"))
+    assert not takes_memory(Path("/proc"))
+    assert not takes_memory(tmp_path / "none")
 
 
 def test_a_container_that_sees_its_group_as_the_root(groups: Path, tmp_path: Path) -> None:
@@ -49,7 +60,8 @@ def test_a_container_that_sees_its_group_as_the_root(groups: Path, tmp_path: Pat
 
 def test_the_first_version_of_control_groups(groups: Path, tmp_path: Path) -> None:
     below = groups / "memory" / "docker" / "1"
-    group(below, memory_limit_in_bytes=str(GIB), memory_usage_in_bytes="5", memory_stat="total_inactive_file 4")
+    cached = "active_file 1\ntotal_inactive_file 1\ntotal_active_file 3"
+    group(below, memory_limit_in_bytes=str(GIB), memory_usage_in_bytes="5", memory_stat=cached)
     own = member(tmp_path, "5:cpu,cpuacct:/docker/1\n4:memory:/docker/1\n0::/\n")
     assert list(rooms(groups, own)) == [Room(GIB - 1, GIB)]
 
@@ -62,18 +74,9 @@ def test_without_control_groups(tmp_path: Path) -> None:
 @pytest.fixture
 def limited() -> Iterator[Path]:
     """A group of the kernel's with 300 MiB, to write a pid into."""
-    for root, limit in ((GROUPS / "memory", V1.limit), (GROUPS, V2.limit)):
-        made = root / f"elastic-test-{os.getpid()}"
-        with suppress(OSError):
-            made.mkdir()
-            try:
-                if (made / limit).exists():  # else this is no control group
-                    (made / limit).write_text(str(300 << 20))
-                    yield made / "cgroup.procs"
-                    return
-            finally:
-                made.rmdir()
-    pytest.skip("no right to make control groups")
+    with control_group() as made:
+        made.limit(300 << 20)
+        yield made.path / "cgroup.procs"
 
 
 @pytest.mark.long

@@ -201,6 +201,25 @@ def test_each_is_made_once() -> None:
     assert (shell.controller.epoch, stores(shell)) == (2, made)
 
 
+def test_copies_that_gave_way_are_made_again_when_there_is_room():
+    shell = Shell(COPYING).serve().settle()
+    made = stores(shell)
+    told = events("host_copies_dropped", shell.send(p.CopiesDropped(tuple(made[:2]), 20)))
+    assert told == [{"experts": 2, "bytes": 20}]
+    assert (safety(shell.settle()), stores(shell)) == (0, made)
+    shell.send(p.RoomForCopies())
+    assert (safety(shell.settle()), stores(shell)) == (1, made + made[:2])
+
+
+def test_room_in_a_recovery_waits_for_the_next_group():
+    shell = Shell(COPYING).serve().settle()
+    made = stores(shell)
+    shell.fault(1)
+    shell.send(p.CopiesDropped(tuple(made[:1]), 10), p.RoomForCopies())
+    assert not of(p.StoreExperts, shell.send(p.Tick(), after=COPYING.spread_delay_s))
+    assert safety(shell.recover(0, 1, 2, 3).settle()) == 1
+
+
 def test_they_are_made_after_experts_were_spread() -> None:
     shell = after_a_loss(replace(SPREADING, host_copies=True))
     [move, *_] = of(p.Respread, shell.tick())

@@ -285,6 +285,19 @@ class GpuReleased:
 
 
 @dataclass(frozen=True)
+class CopiesDropped:
+    """The copies in host memory of these (layer, expert) were deleted, since memory is short."""
+
+    experts: tuple[tuple[int, int], ...]
+    bytes: int
+
+
+@dataclass(frozen=True)
+class RoomForCopies:
+    """Memory was short, and there is more of it now."""
+
+
+@dataclass(frozen=True)
 class RuntimeDirLost:
     """What was in the runtime directory is gone, copies of experts too; all else has been made anew.
 
@@ -389,6 +402,8 @@ Event = (
     | OperatorEvent
     | WatchdogEvent
     | HostLost
+    | CopiesDropped
+    | RoomForCopies
     | RuntimeDirLost
     | SpreadPlanned
     | Tick

@@ -101,12 +101,13 @@ class Storing:
         self._thread: threading.Thread | None = None
 
     def order(self, epoch: int, experts: Iterable[tuple[int, int, int]]) -> None:
-        """Store these, (layer, slot, expert), in this epoch."""
+        """Store these, (layer, slot, expert), in this epoch. An order has all that lack a copy, so that it takes the
+        place of the one before."""
         if self._thread is None:
             self._thread = threading.Thread(target=self._write, name="host-copies", daemon=True)
             self._thread.start()
         self._epoch = epoch
-        self._wanted.extend(experts)
+        self._wanted = deque(experts)
 
     def void(self) -> None:
         """The epoch has ended: whatever has not been read from its slot will be asked for again."""

@@ -1,0 +1,101 @@
+"""Copies of experts give way to whoever needs their memory.
+
+The kernel cannot take back the pages of a tmpfs: it swaps, or kills a rank. And most copies are made when a rank has
+died, in just the memory that this rank needs to come back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.placement_view import PlacementView
+from elastic_daemon.host.memory_limits import RESERVE, Room, all_rooms, takes_memory
+from elastic_daemon.host.runtime_dir import RuntimePaths
+
+FILL_BYTES_PER_S = 10e9
+"""What ranks that start may take. The next look comes before they could have used up the distance to `LAST.floor`."""
+SHORTEST_S, LONGEST_S = 0.02, 1.0
+
+
+@dataclass(frozen=True)
+class Watermarks:
+    """Shares of the memory that are free. Below `floor` copies are deleted, until there is `goal`."""
+
+    floor: float
+    goal: float
+
+    def lacking(self, rooms: Iterable[Room]) -> int:
+        """Bytes."""
+        low = (room for room in rooms if room.free < self.floor * room.total)
+        return max((int(self.goal * room.total) - room.free for room in low), default=0)
+
+
+SPARE = Watermarks(0.15, 0.2)
+"""For copies of experts that several ranks hold. Ranks still write above `RESERVE`, so these make room for others."""
+LAST = Watermarks(0.08, RESERVE)
+"""For all."""
+
+
+def pause_s(rooms: Iterable[Room]) -> float:
+    left = min(room.free - LAST.floor * room.total for room in rooms)
+    return min(LONGEST_S, max(SHORTEST_S, left / FILL_BYTES_PER_S))
+
+
+class CopyEviction:
+    """`placement`: what the controller knows now; `tell`: to it."""
+
+    def __init__(
+        self,
+        runtime: RuntimePaths,
+        placement: Callable[[], PlacementView | None],
+        tell: Callable[[p.Event], None],
+        rooms: Callable[[], Sequence[Room]] = all_rooms,
+    ) -> None:
+        self._runtime, self._placement, self._tell, self._rooms = runtime, placement, tell, rooms
+        self._was_short = False
+        self._without_spare: PlacementView | None = None
+
+    async def run(self) -> None:
+        """Until it is cancelled."""
+        while True:
+            await asyncio.sleep(await self.look())
+
+    async def look(self) -> float:
+        """Returns the time until the next one."""
+        rooms = await asyncio.to_thread(self._rooms)
+        if not (lacking := SPARE.lacking(rooms)):
+            if self._was_short and all(room.free >= SPARE.goal * room.total for room in rooms):
+                self._was_short = False
+                self._tell(p.RoomForCopies())
+            return pause_s(rooms)
+        self._was_short = True
+        view = self._placement()
+        if view is None or not view.host_copies or not takes_memory(self._runtime.experts):
+            return LONGEST_S
+        if not view.is_same(self._without_spare):  # to find them takes milliseconds
+            if spare := await asyncio.to_thread(view.spare_copies):
+                self._tell(await asyncio.to_thread(self._drop, spare, lacking))
+                self._tell(p.RoomForCopies())
+                return SHORTEST_S
+            self._without_spare = view
+        if lacking := LAST.lacking(rooms):
+            self._tell(await asyncio.to_thread(self._drop, view.host_copies, lacking))
+        return pause_s(rooms)
+
+    def _drop(self, copies: Iterable[tuple[int, int]], size: int) -> p.CopiesDropped:
+        """As many of them as have `size` bytes."""
+        gone, freed = [], 0
+        for copy in copies:
+            if freed >= size:
+                break
+            gone.append(copy)
+            with contextlib.suppress(OSError):  # somebody else has tidied up
+                path = self._runtime.copy_of(*copy)
+                taken = path.stat().st_size
+                path.unlink()
+                freed += taken
+        return p.CopiesDropped(tuple(gone), freed)

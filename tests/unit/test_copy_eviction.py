@@ -1,0 +1,113 @@
+"""Copies of experts on a tmpfs, while the rest of a memory of 100 units fills and empties."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.placement_view import PlacementView
+from elastic_daemon.host.memory_limits import Room
+from elastic_daemon.host.runtime_dir import InheritedDir
+from elastic_daemon.placement import Placement
+from elastic_daemon.supervisor import copy_eviction
+from elastic_daemon.supervisor.copy_eviction import LONGEST_S, SHORTEST_S, CopyEviction, pause_s
+
+UNIT, GB = 1000, 10**9
+PLACEMENT = Placement(20, {0: np.array([range(14)]), 1: np.array([range(6, 20)])})
+SPARE = {(0, expert) for expert in range(6, 14)}
+NEEDED = {(0, expert) for expert in range(20)} - SPARE
+
+
+class Host:
+    """Has a copy of each expert, of one unit. `others`: units that all else takes."""
+
+    def __init__(self, home):
+        self.runtime = InheritedDir(home, home, None)
+        self.runtime.experts.mkdir()
+        self.known = SPARE | NEEDED
+        for copy in self.known:
+            self.runtime.copy_of(*copy).write_bytes(bytes(UNIT))
+        self.ranks, self.others, self.told = (0, 1), 0, []
+        self.eviction = CopyEviction(self.runtime, self.view, self.tell, self.rooms)
+
+    @property
+    def free(self):
+        return 100 - self.others - len(self.runtime.copied_experts())
+
+    def rooms(self):
+        return [Room(GB, GB), Room(self.free * UNIT, 100 * UNIT)]
+
+    def view(self):
+        return PlacementView(1, PLACEMENT, self.ranks, frozenset(self.known))
+
+    def tell(self, event):
+        self.told.append(type(event))
+        if isinstance(event, p.CopiesDropped):
+            self.known -= set(event.experts)
+
+    def beside(self, others):
+        """The copies that are left after some looks."""
+        self.others, self.told = others, []
+        for _ in range(3):
+            asyncio.run(self.eviction.look())
+        assert self.known == self.runtime.copied_experts()
+        return self.known
+
+
+@pytest.fixture
+def host():
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as home:
+        yield Host(Path(home))
+
+
+def test_all_stay_while_there_is_room(host):
+    assert (host.beside(65), host.told) == (SPARE | NEEDED, [])
+
+
+def test_spare_ones_go_first_and_make_room_for_those_that_are_missing(host):
+    assert host.beside(66) > NEEDED
+    assert (host.free, host.told[:2]) == (20, [p.CopiesDropped, p.RoomForCopies])
+
+
+def test_the_others_go_only_when_a_rank_might_be_killed(host):
+    assert host.beside(80) == NEEDED
+    assert host.beside(81) < NEEDED
+    assert (host.free, host.told) == (10, [p.CopiesDropped])
+    assert host.beside(99) == set()
+    assert (host.beside(100), host.told) == (set(), [])
+
+
+def test_none_is_spare_while_the_other_holder_is_away(host):
+    host.ranks = (0,)
+    assert host.beside(70) == SPARE | NEEDED
+    host.ranks = (0, 1)
+    assert host.beside(70) == NEEDED
+
+
+def test_room_is_told_once_when_memory_has_become_free(host):
+    host.beside(85)
+    host.beside(78)
+    assert host.told == []
+    host.beside(60)
+    assert host.told == [p.RoomForCopies]
+
+
+def test_copies_that_somebody_has_deleted_are_forgotten(host):
+    for copy in SPARE:
+        host.runtime.copy_of(*copy).unlink()
+    assert host.beside(78) == NEEDED
+
+
+def test_copies_on_a_disk_stay(host, monkeypatch):
+    monkeypatch.setattr(copy_eviction, "takes_memory", lambda _: False)
+    assert host.beside(99) == SPARE | NEEDED
+
+
+def test_the_less_is_free_the_sooner_it_looks_again():
+    pauses = [pause_s([Room(500 * GB, 1000 * GB), Room(free * GB, 100 * GB)]) for free in (50, 10, 8, 0)]
+    assert pauses == [LONGEST_S, pytest.approx(0.2), SHORTEST_S, SHORTEST_S]
