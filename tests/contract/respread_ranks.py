@@ -16,7 +16,7 @@ from elastic_daemon.placement import IntArray, Placement
 from elastic_daemon.rank.experts.background import Background
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.respread import sync
-from elastic_daemon.rank.groups.epoch_groups import EpochTransfers
+from elastic_daemon.rank.groups.transfers import EpochTransfers
 from elastic_daemon.rank.heartbeat import NoPage, Steps
 from elastic_daemon.vllm_compat.rank_plan import RankPlan
 from elastic_daemon.wire.rank_messages import FromRank

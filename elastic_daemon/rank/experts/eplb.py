@@ -23,7 +23,7 @@ from vllm.model_executor.models.interfaces import MixtureOfExperts
 from elastic_daemon.placement import IntArray, rebalance
 from elastic_daemon.placement.serving import serving
 from elastic_daemon.rank.experts.expert_slots import SlotContent
-from elastic_daemon.rank.groups.epoch_groups import EpochTransfers
+from elastic_daemon.rank.groups.transfers import EpochTransfers
 
 log = structlog.get_logger(__name__)
 

@@ -10,14 +10,12 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
 import torch
 from vllm.distributed import parallel_state
-from vllm.distributed.eplb.eplb_communicator import EplbCommunicator
 from vllm.distributed.parallel_state import GraphCaptureContext, GroupCoordinator
 from vllm.forward_context import get_forward_context
 from vllm.v1.worker.dp_utils import skip_dp_coordination
@@ -244,45 +242,6 @@ class EpochCommunicator:
         own = moved.shape[0] // self.world_size
         summed = self.reduce_scatterv(moved.reshape(moved.shape[0], -1), [own] * self.world_size)
         return summed.view(own, *moved.shape[1:]).movedim(0, dim)
-
-
-class EpochTransfers(EplbCommunicator):
-    """Moves expert weights between ranks over the group of the current epoch, all of a layer in one collective.
-
-    vLLM's communicators are bound to groups that torch knows globally, for good. What two ranks exchange is matched by
-    order, so both sides must add it in the same one, which vLLM's plan ensures.
-    """
-
-    def __init__(self, group: EpochGroup) -> None:
-        self._group = group
-        self.received_bytes = 0
-        self._sends: dict[int, list[torch.Tensor]] = defaultdict(list)
-        self._receives: dict[int, list[torch.Tensor]] = defaultdict(list)
-
-    def add_send(self, tensors: list[torch.Tensor], dst_rank: int, expert_id: int) -> None:
-        self._sends[dst_rank] += tensors
-
-    def add_recv(self, tensors: list[torch.Tensor], src_rank: int, expert_id: int) -> None:
-        self._receives[src_rank] += tensors
-
-    def execute(self) -> None:
-        """Complete all transfers. Raises PeerLost; nothing was received then."""
-        sends, receives = self._sends, self._receives
-        self._sends, self._receives = defaultdict(list), defaultdict(list)
-        ranks = range(self._group.world_size)
-        outgoing = [tensor for rank in ranks for tensor in sends[rank]]
-        incoming = [tensor for rank in ranks for tensor in receives[rank]]
-        nothing = torch.empty(0, dtype=torch.uint8, device=self._group.device)
-        packed = torch.cat([nothing, *(_bytes(tensor) for tensor in outgoing)])
-        received = nothing.new_empty(sum(tensor.nbytes for tensor in incoming))
-        splits = [[sum(tensor.nbytes for tensor in side[rank]) for rank in ranks] for side in (receives, sends)]
-        self._group.device_group.alltoall_base(received, packed, *splits).wait()
-        self._group.device_group.synchronize()
-        start = 0
-        for tensor in incoming:
-            _bytes(tensor).copy_(received[start : start + tensor.nbytes])
-            start += tensor.nbytes
-        self.received_bytes += received.nbytes
 
 
 def _bytes(tensor: torch.Tensor) -> torch.Tensor:
