@@ -156,7 +156,7 @@ class Steady(Report):
                     times = (f"{one * 1000:.2f}" for one in figures[1:5])
                     speed.add_row(f"{side}, {load}", f"{figures[0]:.0f}", share, spread, *times, f"{figures[5]:.2f}")
         rest = figures_table("server", "start, s", "host, MiB", "GPU, MiB", "KV cache, tokens")
-        for one in self.rounds:
+        for one in {(one.side, one.start_s): one for one in self.rounds}.values():  # rounds may share a life
             memory = (one.memory.get(name) for name in ("host", "gpu", "cache_tokens"))
             rest.add_row(one.side, f"{one.start_s:.1f}", *("-" if it is None else f"{it:.0f}" for it in memory))
         return [speed, rest]
