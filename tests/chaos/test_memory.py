@@ -14,7 +14,7 @@ from tests.e2e.cluster import PROMPTS, Cluster, assert_same, run_streams
 
 pytestmark = pytest.mark.chaos
 
-SHAPE = Shape(layers=3, hidden=1024, heads=4, kv_heads=2, vocabulary=1024)
+SHAPE = Shape(layers=3, hidden=512, heads=4, kv_heads=2, vocabulary=1024)
 ALL = SHAPE.layers * SHAPE.experts
 
 
@@ -22,7 +22,7 @@ ALL = SHAPE.layers * SHAPE.experts
 def model(tmp_path):
     """Not in the page cache, so that what ranks read of it counts against their limit."""
     with tempfile.TemporaryDirectory(dir=tmp_path) as folder:
-        make(Path(folder), SHAPE, "bfloat16")
+        make(Path(folder), SHAPE, "float32")
         for path in Path(folder).glob("*.safetensors"):
             with path.open("rb") as file:
                 os.fsync(file.fileno())
@@ -35,7 +35,7 @@ def copies(cluster):
 
 
 def test_a_rank_gets_back_the_memory_that_copies_took_while_it_was_away(model):
-    flags = ["--data-parallel-size", "3", "--survive-losses", "1", "--max-model-len", "256"]
+    flags = ["--data-parallel-size", "3", "--survive-losses", "1", "--max-model-len", "256", "--dtype", "float32"]
     with control_group() as group, tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
         with group.entered():
             starting = Cluster(Path(memory, "run"), model, "--served-model-name", "tiny-moe", *flags, warm=False)
