@@ -35,7 +35,7 @@ except ModuleNotFoundError:  # a site may allow no such digests: vLLM, too, does
 
 from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.host.expert_sums import as_bytes, sums
-from elastic_daemon.host.memory_limits import Room, require_memory
+from elastic_daemon.host.memory_limits import file_system_room, require_memory
 from elastic_daemon.host.runtime_dir import copy_name
 from elastic_daemon.model_size.extents import Extent
 
@@ -129,8 +129,7 @@ class HostCopies:
 
     def _require_room(self, size: int) -> None:
         require_memory(size)
-        space = os.statvfs(self._directory)
-        Room(space.f_bavail * space.f_frsize, space.f_blocks * space.f_frsize).require(size, "file system")
+        file_system_room(self._directory).require(size, "file system")
 
     def _prefix(self, layer: int, expert: int, weights: Weights) -> bytes:
         tensors = [[name, str(weights[name].dtype), list(weights[name].shape)] for name in _order(weights)]

@@ -58,12 +58,15 @@ def all_rooms() -> list[Room]:
     return [Room(memory.available, memory.total), *rooms()]
 
 
+def file_system_room(folder: Path) -> Room:
+    """Raises OSError."""
+    space = os.statvfs(folder)
+    return Room(space.f_bavail * space.f_frsize, space.f_blocks * space.f_frsize)
+
+
 def takes_memory(folder: Path) -> bool:
-    """Whether files in it have no disk behind them. The kernel takes back the memory of others by itself."""
-    try:
-        return _is_memory(folder.stat().st_dev)
-    except OSError:
-        return False
+    """Whether files in it have no disk behind them. Raises OSError."""
+    return _is_memory(folder.stat().st_dev)
 
 
 @cache

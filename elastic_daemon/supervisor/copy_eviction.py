@@ -10,14 +10,15 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.placement_view import PlacementView
-from elastic_daemon.host.memory_limits import RESERVE, Room, all_rooms, takes_memory
+from elastic_daemon.host.memory_limits import RESERVE, Room, all_rooms, file_system_room, takes_memory
 from elastic_daemon.host.runtime_dir import RuntimePaths
 
 FILL_BYTES_PER_S = 10e9
-"""What ranks that start may take. The next look comes before they could have used up the distance to `LAST.floor`."""
+"""What ranks that start may take. The next look comes before they could have reached `LAST.floor`."""
 SHORTEST_S, LONGEST_S = 0.02, 1.0
 
 
@@ -40,9 +41,19 @@ LAST = Watermarks(0.08, RESERVE)
 """For all."""
 
 
-def pause_s(rooms: Iterable[Room]) -> float:
-    left = min(room.free - LAST.floor * room.total for room in rooms)
-    return min(LONGEST_S, max(SHORTEST_S, left / FILL_BYTES_PER_S))
+def pause_s(rooms: Sequence[Room]) -> float:
+    """`rooms`: as of `rooms_of`. The file system is often full for good, and copies alone fill it fast."""
+    left_s = ((room.free - LAST.floor * room.total) / FILL_BYTES_PER_S for room in rooms[:-1])
+    return max(SHORTEST_S, min([LONGEST_S, *left_s]))
+
+
+def rooms_of(folder: Path) -> list[Room]:
+    """All that files in it count against, their file system last. Nothing on a disk: the kernel takes back the memory
+    of those by itself."""
+    with contextlib.suppress(OSError):  # the keeper is about to make it anew
+        if takes_memory(folder):
+            return [*all_rooms(), file_system_room(folder)]
+    return []
 
 
 class CopyEviction:
@@ -53,7 +64,7 @@ class CopyEviction:
         runtime: RuntimePaths,
         placement: Callable[[], PlacementView | None],
         tell: Callable[[p.Event], None],
-        rooms: Callable[[], Sequence[Room]] = all_rooms,
+        rooms: Callable[[Path], Sequence[Room]] = rooms_of,
     ) -> None:
         self._runtime, self._placement, self._tell, self._rooms = runtime, placement, tell, rooms
         self._was_short = False
@@ -66,7 +77,7 @@ class CopyEviction:
 
     async def look(self) -> float:
         """Returns the time until the next one."""
-        rooms = await asyncio.to_thread(self._rooms)
+        rooms = await asyncio.to_thread(self._rooms, self._runtime.experts)
         if not (lacking := SPARE.lacking(rooms)):
             if self._was_short and all(room.free >= SPARE.goal * room.total for room in rooms):
                 self._was_short = False
@@ -74,7 +85,7 @@ class CopyEviction:
             return pause_s(rooms)
         self._was_short = True
         view = self._placement()
-        if view is None or not view.host_copies or not takes_memory(self._runtime.experts):
+        if view is None or not view.host_copies:
             return LONGEST_S
         if not view.is_same(self._without_spare):  # to find them takes milliseconds
             if spare := await asyncio.to_thread(view.spare_copies):

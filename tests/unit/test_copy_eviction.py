@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import tempfile
 from pathlib import Path
 
 import numpy as np
+import psutil
 import pytest
 
 from elastic_daemon.controller import protocol as p
@@ -14,8 +16,7 @@ from elastic_daemon.controller.placement_view import PlacementView
 from elastic_daemon.host.memory_limits import Room
 from elastic_daemon.host.runtime_dir import InheritedDir
 from elastic_daemon.placement import Placement
-from elastic_daemon.supervisor import copy_eviction
-from elastic_daemon.supervisor.copy_eviction import LONGEST_S, SHORTEST_S, CopyEviction, pause_s
+from elastic_daemon.supervisor.copy_eviction import LAST, LONGEST_S, SHORTEST_S, CopyEviction, pause_s, rooms_of
 
 UNIT, GB = 1000, 10**9
 PLACEMENT = Placement(20, {0: np.array([range(14)]), 1: np.array([range(6, 20)])})
@@ -39,7 +40,7 @@ class Host:
     def free(self):
         return 100 - self.others - len(self.runtime.copied_experts())
 
-    def rooms(self):
+    def rooms(self, _):
         return [Room(GB, GB), Room(self.free * UNIT, 100 * UNIT)]
 
     def view(self):
@@ -103,11 +104,18 @@ def test_copies_that_somebody_has_deleted_are_forgotten(host):
     assert host.beside(78) == NEEDED
 
 
-def test_copies_on_a_disk_stay(host, monkeypatch):
-    monkeypatch.setattr(copy_eviction, "takes_memory", lambda _: False)
-    assert host.beside(99) == SPARE | NEEDED
+def test_a_tmpfs_may_be_full_before_the_memory_is(host):
+    totals = {room.total for room in rooms_of(host.runtime.experts)}
+    assert totals >= {shutil.disk_usage("/dev/shm").total, psutil.virtual_memory().total}
 
 
-def test_the_less_is_free_the_sooner_it_looks_again():
-    pauses = [pause_s([Room(500 * GB, 1000 * GB), Room(free * GB, 100 * GB)]) for free in (50, 10, 8, 0)]
+@pytest.mark.parametrize("folder", ["/proc", "/dev/shm/elastic-test-none"])
+def test_no_other_folder_has_to_make_room(folder):
+    assert rooms_of(Path(folder)) == []
+    assert (LAST.lacking([]), pause_s([])) == (0, LONGEST_S)
+
+
+def test_the_less_memory_is_free_the_sooner_it_looks_again():
+    machine, full_tmpfs = Room(500 * GB, 1000 * GB), Room(GB, 10 * GB)
+    pauses = [pause_s([machine, Room(free * GB, 100 * GB), full_tmpfs]) for free in (50, 10, 8, 0)]
     assert pauses == [LONGEST_S, pytest.approx(0.2), SHORTEST_S, SHORTEST_S]

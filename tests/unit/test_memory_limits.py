@@ -47,10 +47,9 @@ def test_the_limit_above_which_the_kernel_swaps_counts(groups, tmp_path, most):
     assert list(rooms(groups, member(tmp_path, "0::/\n"))) == [Room(3 * GIB, 4 * GIB)]
 
 
-def test_which_folders_take_memory(tmp_path):
+def test_which_folders_take_memory():
     assert takes_memory(Path("/dev/shm"))
     assert not takes_memory(Path("/proc"))
-    assert not takes_memory(tmp_path / "none")
 
 
 def test_a_container_that_sees_its_group_as_the_root(groups: Path, tmp_path: Path) -> None:
