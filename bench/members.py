@@ -44,8 +44,8 @@ def start(body: Callable[..., None], *arguments: Any) -> Member:
 
 def fork(body: Callable[..., None], *arguments: Any) -> Member:
     """The same without a second of imports, but with the environment of the first call."""
-    main = getattr(sys.modules["__main__"].__spec__, "name", None)
-    FORKS.set_forkserver_preload([*filter(None, [main]), body.__module__])
+    # Not the main module itself: each fork runs that again, and would warn that it is there already.
+    FORKS.set_forkserver_preload([name for name in sys.modules if name.startswith("bench.")])
     return _start(FORKS, body, arguments)
 
 
