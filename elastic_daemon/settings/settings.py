@@ -406,6 +406,11 @@ class Settings(BaseModel):
         return self.host_expert_copies is HostExpertCopies.AUTO and self.hosts_listen is None
 
     @property
+    def copies_experts(self) -> bool:
+        """To host memory, for peers. A rank that is always alone has its checkpoint there instead."""
+        return self.stores_experts and self.most_ranks > 1
+
+    @property
     def bundled(self) -> bool:
         return self.model is None
 

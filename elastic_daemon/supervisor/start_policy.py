@@ -77,7 +77,7 @@ def configuration(judged: Judged, settings: Settings, target: int) -> Configured
         fence_layer_s=FENCE_LAYER_S[settings.device],
         regroup_timeout_s=REGROUP_TIMEOUT_S[settings.device],
         # A rank that is always alone reads the checkpoint when it starts again, and has nobody to regroup with.
-        host_copies=settings.stores_experts and settings.most_ranks > 1,
+        host_copies=settings.copies_experts,
     )
     min_ranks = minimum_ranks(judged.experts, judged.slots)
     return Configured(judged.model, min_ranks, with_settings(policy, settings), judged)

@@ -323,7 +323,7 @@ class Supervisor:
         beside = [asyncio.create_task(watch_lag(self.metrics.loop_lag))]
         if checkpoint and self.settings.most_ranks == 1 and self.settings.stores_experts:
             beside.append(asyncio.create_task(keep_resident(Path(checkpoint))))
-        if self.settings.most_ranks > 1 and self.settings.stores_experts:
+        if self.settings.copies_experts:
             beside.append(asyncio.create_task(CopyEviction(self._runtime, self.placement, self.tell).run()))
         if (tls := self.settings.tls) is not None and self.settings.enable_ssl_refresh:
             beside.append(asyncio.create_task(watch_files(tls.files, partial(self._renew_certificate, tls))))

@@ -164,7 +164,7 @@ class EpochCommunicator:
         rooms = [size + -size % ALIGNMENT for size in sizes]
         memory = tensors[0].new_zeros(sum(rooms), dtype=torch.uint8)  # what is left if it is aborted
         parts = [room[:size] for room, size in zip(memory.split_with_sizes(rooms), sizes, strict=True)]
-        self._group.device_group.allgather_each(parts, [_bytes(tensor.contiguous()) for tensor in tensors]).wait()
+        self._group.device_group.allgather_each(parts, [byte_view(tensor.contiguous()) for tensor in tensors]).wait()
         return [part.view(t.dtype).view(-1, *t.shape[1:]) for part, t in zip(parts, tensors, strict=True)]
 
     def reduce_scatterv(
@@ -244,7 +244,7 @@ class EpochCommunicator:
         return summed.view(own, *moved.shape[1:]).movedim(0, dim)
 
 
-def _bytes(tensor: torch.Tensor) -> torch.Tensor:
+def byte_view(tensor: torch.Tensor) -> torch.Tensor:
     """A view of a contiguous tensor as bytes."""
     return tensor.view(-1).view(torch.uint8)
 

@@ -12,12 +12,10 @@ import torch
 from torch.distributed import ReduceOp
 from vllm.distributed.eplb.eplb_communicator import EplbCommunicator
 
-from elastic_daemon.rank.groups.epoch_groups import EpochGroup
+from elastic_daemon.rank.groups.epoch_groups import ALIGNMENT, EpochGroup, byte_view
 
 ROUND_BYTES = 128 << 20
 """What a rank sends in one collective, and what it receives. Both take memory for as long."""
-ALIGNMENT = 512
-"""Of what is for one peer: devices copy single bytes slowly."""
 
 
 class EpochTransfers(EplbCommunicator):
@@ -75,7 +73,7 @@ def _size(tensors: Sequence[torch.Tensor]) -> int:
 def _shares(tensors: Sequence[torch.Tensor], rounds: int) -> Iterator[list[torch.Tensor]]:
     """Views of the bytes of contiguous tensors, for one round after the other. Sender and receiver cut alike."""
     share = -(-_size(tensors) // (rounds * ALIGNMENT)) * ALIGNMENT
-    left = [tensor.view(-1).view(torch.uint8) for tensor in reversed(tensors)]
+    left = [byte_view(tensor) for tensor in reversed(tensors)]
     for _ in range(rounds):
         parts, room = [], share
         while left and room:
