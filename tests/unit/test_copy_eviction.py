@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import tempfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import psutil
@@ -104,9 +105,12 @@ def test_copies_that_somebody_has_deleted_are_forgotten(host):
     assert host.beside(78) == NEEDED
 
 
-def test_a_tmpfs_may_be_full_before_the_memory_is(host):
+def test_a_tmpfs_may_be_full_before_the_memory_is(host, monkeypatch):
     totals = {room.total for room in rooms_of(host.runtime.experts)}
     assert totals >= {shutil.disk_usage("/dev/shm").total, psutil.virtual_memory().total}
+    # The two may be of one size.
+    monkeypatch.setattr("os.statvfs", lambda _: SimpleNamespace(f_bavail=1, f_blocks=100, f_frsize=UNIT))
+    assert rooms_of(host.runtime.experts)[-1] == Room(UNIT, 100 * UNIT)
 
 
 @pytest.mark.parametrize("folder", ["/proc", "/dev/shm/elastic-test-none"])
