@@ -231,6 +231,9 @@ class ApiProcesses:
             reason = error.reason
         except (GracefulHTTPError, ValueError) as error:
             reason = str(error)
+        except Exception as error:  # its client is in another process, and would wait for ever
+            log.error("request_not_added", request=request_id, exc_info=error)
+            reason = f"the daemon could not hand the request to a rank ({type(error).__name__}): its log says more"
         self._adding.pop(request_id, None)
         if reason is not None:
             self._of.pop(request_id, None)
