@@ -1,4 +1,4 @@
-"""An owner for tasks that nobody awaits: none is lost, and none fails unheard."""
+"""Tasks that nobody awaits: none is lost, and none fails unheard."""
 
 from __future__ import annotations
 
@@ -7,8 +7,24 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import structlog
+from tenacity import AsyncRetrying, RetryCallState, retry_if_exception_type, wait_exponential
 
 log = structlog.get_logger(__name__)
+
+LONGEST_PAUSE_S = 60.0
+
+Chore = Callable[[], Coroutine[Any, Any, None]]
+
+
+async def keep_up(chore: str, work: Chore, first_pause_s: float = 0.1) -> None:
+    """Do `work` until it is cancelled, and begin it again if it fails. For what is not worth the end of its process."""
+
+    def complain(state: RetryCallState) -> None:
+        assert state.outcome is not None
+        log.error("chore_failed", chore=chore, again_in_s=state.upcoming_sleep, exc_info=state.outcome.exception())
+
+    pauses = wait_exponential(multiplier=first_pause_s, max=LONGEST_PAUSE_S)
+    await AsyncRetrying(retry=retry_if_exception_type(Exception), wait=pauses, before_sleep=complain)(work)
 
 
 class Tasks:

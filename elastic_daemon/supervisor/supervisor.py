@@ -13,7 +13,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -63,7 +63,7 @@ from elastic_daemon.supervisor.succession import BACK_S, Unheard, Will, read_wil
 from elastic_daemon.supervisor.systemd import SERVING, ServiceManager
 from elastic_daemon.supervisor.terminal import Terminal
 from elastic_daemon.supervisor.terms import terms
-from elastic_daemon.tasks import Tasks
+from elastic_daemon.tasks import Chore, Tasks, keep_up
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.telemetry.loop_lag import watch_lag
@@ -320,13 +320,7 @@ class Supervisor:
         """
         gc.collect()
         gc.freeze()  # what is here stays: to look for garbage in it would stop the loop for a tenth of a second
-        beside = [asyncio.create_task(watch_lag(self.metrics.loop_lag))]
-        if checkpoint and self.settings.most_ranks == 1 and self.settings.stores_experts:
-            beside.append(asyncio.create_task(keep_resident(Path(checkpoint))))
-        if self.settings.copies_experts:
-            beside.append(asyncio.create_task(CopyEviction(self._runtime, self.placement, self.tell).run()))
-        if (tls := self.settings.tls) is not None and self.settings.enable_ssl_refresh:
-            beside.append(asyncio.create_task(watch_files(tls.files, partial(self._renew_certificate, tls))))
+        beside = [asyncio.create_task(keep_up(name, work)) for name, work in self._chores(checkpoint)]
         try:
             await self._turn()
         except Exception as error:
@@ -337,6 +331,15 @@ class Supervisor:
         ended = self._exit.result()
         self.events.record("stopped", {"code": ended.code, "reason": ended.reason})
         return ended
+
+    def _chores(self, checkpoint: str) -> Iterator[tuple[str, Chore]]:
+        yield "loop_lag", partial(watch_lag, self.metrics.loop_lag)
+        if checkpoint and self.settings.most_ranks == 1 and self.settings.stores_experts:
+            yield "resident_checkpoint", partial(keep_resident, Path(checkpoint))
+        if self.settings.copies_experts:
+            yield "copy_eviction", CopyEviction(self._runtime, self.placement, self.tell).run
+        if (tls := self.settings.tls) is not None and self.settings.enable_ssl_refresh:
+            yield "ssl_refresh", partial(watch_files, tls.files, partial(self._renew_certificate, tls))
 
     def _break_down(self, error: Exception) -> None:
         """After a defect of this process, half of something may be done. Another one begins anew, from what is so."""

@@ -1,0 +1,29 @@
+"""Chores beside the control loop."""
+
+import asyncio
+from functools import partial
+
+import pytest
+from structlog.testing import capture_logs
+
+from elastic_daemon.tasks import keep_up
+
+
+async def test_a_chore_that_fails_is_heard_and_begins_again_until_it_is_cancelled():
+    errors = [RuntimeError("can't start new thread"), MemoryError()]
+    works = asyncio.Event()
+
+    async def work(left):
+        if left:
+            raise left.pop(0)
+        works.set()
+        await asyncio.Future()
+
+    with capture_logs() as lines:
+        task = asyncio.create_task(keep_up("sweeping", partial(work, [*errors]), first_pause_s=0.001))
+        await asyncio.wait_for(works.wait(), 10)
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+    said = [(line["event"], line["chore"], line["exc_info"], line["again_in_s"]) for line in lines]
+    assert said == [("chore_failed", "sweeping", errors[0], 0.001), ("chore_failed", "sweeping", errors[1], 0.002)]
