@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from elastic_daemon.controller import protocol as p
@@ -69,6 +71,8 @@ class CopyEviction:
         self._runtime, self._placement, self._tell, self._rooms = runtime, placement, tell, rooms
         self._was_short = False
         self._without_spare: PlacementView | None = None
+        self._thread = ThreadPoolExecutor(1, "eviction")
+        """Of its own: those of the loop may be busy for clients, or wait for a disk."""
 
     async def run(self) -> None:
         """Until it is cancelled."""
@@ -77,7 +81,8 @@ class CopyEviction:
 
     async def look(self) -> float:
         """Returns the time until the next one."""
-        rooms = await asyncio.to_thread(self._rooms, self._runtime.experts)
+        aside = partial(asyncio.get_running_loop().run_in_executor, self._thread)
+        rooms = await aside(self._rooms, self._runtime.experts)
         if not (lacking := SPARE.lacking(rooms)):
             if self._was_short and all(room.free >= SPARE.goal * room.total for room in rooms):
                 self._was_short = False
@@ -88,13 +93,13 @@ class CopyEviction:
         if view is None or not view.host_copies:
             return LONGEST_S
         if not view.is_same(self._without_spare):  # to find them takes milliseconds
-            if spare := await asyncio.to_thread(view.spare_copies):
-                self._tell(await asyncio.to_thread(self._drop, spare, lacking))
+            if spare := await aside(view.spare_copies):
+                self._tell(await aside(self._drop, spare, lacking))
                 self._tell(p.RoomForCopies())
                 return SHORTEST_S
             self._without_spare = view
         if lacking := LAST.lacking(rooms):
-            self._tell(await asyncio.to_thread(self._drop, view.host_copies, lacking))
+            self._tell(await aside(self._drop, view.host_copies, lacking))
         return pause_s(rooms)
 
     def _drop(self, copies: Iterable[tuple[int, int]], size: int) -> p.CopiesDropped:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import shutil
 import tempfile
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -103,6 +105,19 @@ def test_copies_that_somebody_has_deleted_are_forgotten(host):
     for copy in SPARE:
         host.runtime.copy_of(*copy).unlink()
     assert host.beside(78) == NEEDED
+
+
+async def test_copies_go_while_the_threads_of_the_loop_wait_for_a_disk(host):
+    loop, written = asyncio.get_running_loop(), threading.Event()
+    loop.set_default_executor(ThreadPoolExecutor(1))
+    writing = loop.run_in_executor(None, written.wait)
+    host.others = 70
+    try:
+        await asyncio.wait_for(host.eviction.look(), 10)
+    finally:
+        written.set()
+        await writing
+    assert host.known == NEEDED
 
 
 def test_a_tmpfs_may_be_full_before_the_memory_is(host, monkeypatch):
