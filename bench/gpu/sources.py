@@ -1,4 +1,4 @@
-"""Part `sources`: how fast lost experts come from host memory and from the checkpoint, beside what the path can do."""
+"""Part `sources`: how fast experts come from host memory, the checkpoint and peers, beside what each path can do."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import json
 import math
 import sys
 import tempfile
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -24,10 +25,12 @@ SOURCES = ("host", "checkpoint")
 
 
 async def sources(life: Life, findings: Findings, trials: int) -> None:
-    """Each trial has two kills. Before the second one the copies in host memory are deleted."""
+    """Each trial has two kills. Before the second one the copies in host memory are deleted. Peers give experts to
+    the rank that is back."""
     setting = life.setting
     paths = await _paths(setting.model) if setting.device == "cuda" and setting.model is not None else {}
     findings.figures["GB/s of the paths"] = paths or "not measured without a GPU and --model"
+    earlier = len(life.logged_events("experts_respread"))
     async with drills.disturbed(life, findings) as deployment:
         for rank, source in zip(drills.victims(life, 2 * trials), SOURCES * trials, strict=True):
             await life.until_copied()
@@ -47,6 +50,18 @@ async def sources(life: Life, findings: Findings, trials: int) -> None:
         )
         if paths:
             findings.bars.append(Bar(f"share of the path from {source}", ">=", SHARE_BAR, min(speeds) / paths[source]))
+    size, speed = largest_move(life.logged_events("experts_respread")[earlier:], setting.sharing)
+    findings.figures |= {"bytes of the largest move between peers": size, "GB/s of a GPU from peer": speed}
+    if paths and size:
+        findings.bars.append(Bar("share of the path from peer", ">=", SHARE_BAR, speed / paths["peer"]))
+
+
+def largest_move(moves: Sequence[Mapping[str, Any]], sharing: int) -> tuple[int, float]:
+    """As `together`, of the plan that moved most between steps. `moves`: what ranks have logged of all plans."""
+    plans = defaultdict(list)
+    for move in moves:
+        plans[move["serial"]].append({name: {"peer": move[name]} for name in ("gb_per_s", "seconds")})
+    return max((together(loads, "peer", sharing) for loads in plans.values()), default=(0, 0.0))
 
 
 def together(loads: Sequence[Mapping[str, Any]], source: str, sharing: int) -> tuple[int, float]:

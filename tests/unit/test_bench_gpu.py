@@ -22,7 +22,7 @@ from bench.gpu.life import Refused, Setting
 from bench.gpu.parts import PARTS, listing, options
 from bench.gpu.results import CUT, FAILED, PASSED, REFUSED, Findings, file_of, read_all, table, write
 from bench.gpu.running import Running, cell_of
-from bench.gpu.sources import together
+from bench.gpu.sources import largest_move, together
 from bench.report import Bar
 from elastic_daemon.errors import ElasticError, StartError
 
@@ -52,6 +52,13 @@ def test_ranks_of_a_gpu_share_its_path_and_the_slowest_counts():
     assert together(loads, "host", sharing=4) == (2_000_000_000, 10.0)
     assert together(loads, "host", sharing=1) == (2_000_000_000, 5.0)
     assert together(loads, "checkpoint", sharing=4) == (0, 0.0)
+
+
+def test_peers_are_judged_by_the_plan_that_moved_most():
+    told = [(1, 0.1, 0.1), (2, 2.0, 0.5), (2, 0.0, 0.5), (2, 1.0, 0.5)]
+    moves = [{"serial": serial, "gb_per_s": speed, "seconds": seconds} for serial, speed, seconds in told]
+    assert largest_move(moves, sharing=4) == (1_500_000_000, 3.0)
+    assert largest_move([], sharing=4) == (0, 0.0)
 
 
 def test_time_of_a_part_follows_what_is_asked_of_it() -> None:
