@@ -22,7 +22,7 @@ from bench.command import make_parser, positive
 from bench.deployment import live, under_load, undisturbed
 from bench.exposition import samples_of
 from bench.load import Window
-from bench.report import Bar, Report, conduct, spreads
+from bench.report import Bar, Report, conduct, ratio, spreads
 from elastic_daemon.cli.drill.daemon import Daemon
 from elastic_daemon.cli.drill.report import percentile
 
@@ -32,18 +32,20 @@ MANY_STREAMS, MANY_TOKENS = 64, 100
 CALM_S = 5.0
 AFTERMATH_S = 0.3
 """What counts as during a recovery: from the kill to so long after the daemon says that it is done."""
-ANSWER_BAR_S, LAG_BAR_S = 0.02, 0.05
+ANSWER_BAR, LAG_BAR = 3.0, 0.5
 LAG = "elastic_control_loop_lag_seconds_bucket"
 OPTIONS = ("--restore", "off")
 
 
 @dataclass
 class Asked(Report):
-    """`lag`: an upper bound of how late the control loop was under many streams, at the 99th percentile."""
+    """`lag_s`: an upper bound of how late the control loop was under many streams, at the 99th percentile. `wait_s`:
+    the longest that one of these waited for a token."""
 
     answers: list[Answer] = field(default_factory=list)
     recoveries: list[Window] = field(default_factory=list)
     lag_s: float | None = None
+    wait_s: float = 0.0
 
     def seconds_of(self, where: str, route: str, in_recovery: bool) -> list[float]:
         def falls_in(answer: Answer) -> bool:
@@ -63,9 +65,12 @@ class Asked(Report):
         return [*super().wrong(), *found]
 
     def bars(self) -> list[Bar]:
-        p99 = {way: percentile(seconds, 0.99) if seconds else None for way, seconds in self._rows(True).items()}
-        found = [Bar(f"{way} in recoveries: p99, s", "<=", ANSWER_BAR_S, value) for way, value in p99.items()]
-        return [*found, Bar(f"control loop late under {MANY_STREAMS} streams: p99, s", "<=", LAG_BAR_S, self.lag_s)]
+        found, calm = [], self._rows(False)
+        for way, seconds in self._rows(True).items():
+            times = percentile(seconds, 0.99) / percentile(calm[way], 0.99) if seconds and calm[way] else None
+            found.append(Bar(f"{way}: p99 in recoveries / under load", "<=", ANSWER_BAR, times))
+        late = f"control loop late under {MANY_STREAMS} streams: p99 / their longest wait"
+        return [*found, Bar(late, "<=", LAG_BAR, ratio(self.lag_s, [self.wait_s]))]
 
     def tables(self) -> list[Table | str]:
         tables = [spreads(f"in {len(self.recoveries)} recoveries", self._rows(True))]
@@ -82,7 +87,7 @@ async def ask_all(report: Asked, daemon: Daemon) -> None:
     reference = await undisturbed(daemon, STREAMS, TOKENS)
     if report.lag_s is None:
         before = await _lag(daemon)
-        await undisturbed(daemon, MANY_STREAMS, MANY_TOKENS)
+        report.wait_s = max(stream.longest_gap() for stream in await undisturbed(daemon, MANY_STREAMS, MANY_TOKENS))
         after = await _lag(daemon)
         report.lag_s = bucket_quantile({bound: count - before[bound] for bound, count in after.items()}, 0.99)
     async with under_load(daemon, reference, RANKS, report.outcome) as deployment, asking(daemon) as answers:

@@ -20,9 +20,13 @@ from rich.table import Table
 
 from bench.command import make_parser, positive, say
 from bench.deployment import live, under_load, undisturbed
-from bench.report import Bar, Report, conduct, spreads
+from bench.report import Bar, Report, conduct, ratio, spreads
 from elastic_daemon.cli.drill.daemon import Daemon
 from elastic_daemon.cli.drill.report import percentile
+from watchdog.heartbeat.intervals import IntervalPolicy, SilenceLimits
+from watchdog.heartbeat.layout import Phase
+from watchdog.probe import ProbePolicy
+from watchdog.service import WATCH_S
 from watchdog.simulator import Simulator
 
 RANKS, SURVIVE = 6, 4
@@ -52,16 +56,21 @@ OF_GPU: Mapping[Fault, Callable[[str, Simulator], None]] = {
     Fault.WEDGED: lambda gpu, simulator: simulator.hang(gpu),
 }
 
+POLLED_S = ProbePolicy().interval + WATCH_S
+WEDGED_S = POLLED_S + ProbePolicy().wedged_after
+SILENT_S = SilenceLimits(IntervalPolicy()).limit_s(Phase.DECODE) + WATCH_S
+
 MEASURED = (
-    (Fault.DEATH, "SIGKILL until the rank is excluded", "detect_s", 0.05),
-    (Fault.XID, "Xid 79 until the verdict", "verdict_s", 0.1),
-    (Fault.XID, "Xid 79 until the first token from survivors", "first_token_s", 1.5),
-    (Fault.LOST, "lost GPU until the verdict", "verdict_s", 1.0),
-    (Fault.WEDGED, "wedged driver until the verdict", "verdict_s", 2.0),
-    (Fault.STOPPED_DECODE, "SIGSTOP in decode until the verdict", "verdict_s", 3.0),
-    (Fault.STOPPED_IDLE, "SIGSTOP, idle, until the verdict", "verdict_s", 3.0),
+    (Fault.DEATH, "SIGKILL until the rank is excluded", "detect_s", 0.0, 1.0),
+    (Fault.XID, "Xid 79 until the verdict", "verdict_s", 0.0, 1.0),
+    (Fault.XID, "Xid 79 until the first token from survivors", "first_token_s", 0.0, 10.0),
+    (Fault.LOST, "lost GPU until the verdict", "verdict_s", POLLED_S, 5.0),
+    (Fault.WEDGED, "wedged driver until the verdict", "verdict_s", WEDGED_S, 5.0),
+    (Fault.STOPPED_DECODE, "SIGSTOP in decode until the verdict", "verdict_s", SILENT_S, 10.0),
+    (Fault.STOPPED_IDLE, "SIGSTOP, idle, until the verdict", "verdict_s", SILENT_S, 10.0),
 )
-"""What is measured of each fault, and what it may take."""
+"""What is measured of each fault; the seconds that the watchdog's timers take of it on any machine; and what the rest
+may take, in longest waits of an undisturbed run."""
 
 
 def parser() -> argparse.ArgumentParser:
@@ -79,19 +88,23 @@ def lives(trials: int) -> Iterator[list[Fault]]:
 
 @dataclass
 class Detection(Report):
-    """`trials`: as `Deployment.trial` gives them, each with its `fault`."""
+    """`trials`: as `Deployment.trial` gives them, each with its `fault`. `calm`: of each life, the longest that a
+    client waited for a token in the undisturbed run."""
 
     trials: list[dict[str, Any]] = field(default_factory=list)
+    calm: list[float] = field(default_factory=list)
 
     def _times(self, fault: Fault, name: str) -> list[float | None]:
         return [trial[name] for trial in self.trials if trial["fault"] == fault]
 
     def bars(self) -> list[Bar]:
         found = []
-        for fault, what, name, bar_s in MEASURED:
+        for fault, what, name, timers_s, bar in MEASURED:
             if times := self._times(fault, name):
                 seen = [time for time in times if time is not None]
-                found.append(Bar(f"{what}: p99, s", "<=", bar_s, percentile(seen, 0.99) if seen == times else None))
+                rest_s = max(0.0, percentile(seen, 0.99) - timers_s) if seen == times else None
+                beyond = f" beyond {timers_s:.2f} s" if timers_s else ""
+                found.append(Bar(f"{what}: p99{beyond} / undisturbed wait", "<=", bar, ratio(rest_s, self.calm)))
         return found
 
     def wrong(self) -> list[str]:
@@ -102,8 +115,8 @@ class Detection(Report):
         return found
 
     def tables(self) -> list[Table | str]:
-        rows = {what: [one for one in self._times(fault, name) if one] for fault, what, name, _ in MEASURED}
-        return [spreads("faults are seen", rows)]
+        rows = {what: [one for one in self._times(fault, name) if one] for fault, what, name, *_ in MEASURED}
+        return [spreads("faults are seen", {**rows, "longest wait for a token, undisturbed": self.calm})]
 
 
 async def measure(report: Detection, trials: int) -> None:
@@ -113,6 +126,7 @@ async def measure(report: Detection, trials: int) -> None:
 
 async def _suffer(report: Detection, faults: Sequence[Fault], daemon: Daemon) -> None:
     reference = await undisturbed(daemon, STREAMS, TOKENS)
+    report.calm.append(max(stream.longest_gap() for stream in reference))
     for ranks, fault in zip(range(RANKS, 0, -1), faults, strict=False):
         clients = reference if fault is not Fault.STOPPED_IDLE else ()
         async with under_load(daemon, clients, ranks, report.outcome) as deployment:

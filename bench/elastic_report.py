@@ -9,14 +9,15 @@ from dataclasses import dataclass, field
 
 from rich.table import Table
 
-from bench.changes import AFTER_S, BEFORE_S, Kind, Seen
+from bench.changes import AFTER_S, BEFORE_S, PROBATION_S, Kind, Seen
 from bench.footprint import COUNTS, Footprint
-from bench.report import Bar, Report, spreads
+from bench.report import Bar, Report, ratio, spreads
 from elastic_daemon.cli.drill.report import Spread
 
 GAP, GAP_P99 = 2.0, 5.0
 """How many times as long as in an undisturbed window a client may wait: machines differ."""
-FULL_S = 5.0
+FULL = 2.5
+"""How many times as long as one more rank by order a new GPU may take, its probation aside."""
 SHARE, THROUGHPUT = 0.6, 0.97
 GROWTH_MIB = 16
 """What the memory of a lasting process may have grown by after all changes: the C library keeps some of what is freed.
@@ -44,8 +45,7 @@ class Elasticity(Report):
         return [value for one in found for value in (one if isinstance(one, Sequence) else [one])]
 
     def _times(self, wait_s: float | None) -> float | None:
-        """As a multiple of the usual longest wait."""
-        return wait_s / statistics.median(self.calm) if wait_s is not None and self.calm else None
+        return ratio(wait_s, self.calm)
 
     def bars(self) -> list[Bar]:
         joins = {kind: Spread.of(self._of(kind, lambda one: one.join_pause_s)) for kind in Kind}
@@ -55,10 +55,11 @@ class Elasticity(Report):
             p50, p99 = (joins[kind].p50, joins[kind].p99) if joins[kind].count else (None, None)
             found.append(Bar(f"{name}: longest wait around the join / undisturbed, p50", "<=", GAP, self._times(p50)))
             found.append(Bar(f"{name}: the same, p99", "<=", GAP_P99, self._times(p99)))
-        replaced = max(self._of(Kind.REPLACEMENT, lambda one: one.took_s), default=None)
+        replaced = max(self._of(Kind.REPLACEMENT, lambda one: one.took_s - PROBATION_S), default=None)
+        ordered = self._of(Kind.UP, lambda one: one.took_s)
         down = max(self._of(Kind.DOWN, lambda one: one.whole_pause_s), default=None)
         found += [
-            Bar("new GPU until full capacity, worst, s", "<=", FULL_S, replaced),
+            Bar("new GPU until full capacity, worst, less probation / by order", "<=", FULL, ratio(replaced, ordered)),
             Bar("one rank less: longest wait, order to end / undisturbed, worst", "<=", GAP, self._times(down)),
             Bar("tokens/s while a rank loads / before, median", ">=", SHARE, statistics.median(shares or [0.0])),
         ]

@@ -24,14 +24,15 @@ from bench.command import make_parser, positive
 from bench.deployment import live, undisturbed
 from bench.footprint import descendants, role_of, title
 from bench.load import Strike
-from bench.report import Bar, Report, conduct, spreads
+from bench.report import Bar, Report, conduct, ratio, spreads
 from elastic_daemon.cli.drill.daemon import Daemon
 from elastic_daemon.cli.drill.load import prompts_for, run_streams, stream_client
 from elastic_daemon.errors import ElasticError
 
 RANKS, KILLS = 4, 10
 STREAMS, TOKENS, KILL_AT = 8, 150, 0.3
-BAR_S = 5.0
+BAR = 0.4
+"""Of the time in which the whole daemon starts."""
 ASK_S, ANSWER_S, GIVE_UP_S = 0.02, 10.0, 60.0
 
 
@@ -48,11 +49,14 @@ class Restart:
 
 @dataclass
 class Restarts(Report):
+    """`starts`: the seconds until each daemon first served."""
+
     restarts: list[Restart] = field(default_factory=list)
+    starts: list[float] = field(default_factory=list)
 
     def bars(self) -> list[Bar]:
         worst = max((one.served_s for one in self.restarts), default=None)
-        return [Bar("until a completion succeeds: worst, s", "<=", BAR_S, worst)]
+        return [Bar("until a completion succeeds: worst / start of the daemon", "<=", BAR, ratio(worst, self.starts))]
 
     def tables(self) -> list[Table | str]:
         ready, served = ([getattr(one, name) for one in self.restarts] for name in ("ready_s", "served_s"))
@@ -60,6 +64,7 @@ class Restarts(Report):
         rows = {"until it is ready": ready, "until a completion succeeds": served}
         return [
             spreads("from SIGKILL of the front end", rows, "s"),
+            spreads("for comparison", {"start of the daemon": self.starts}, "s"),
             f"streams cut by the kills: {cut}; requests refused until then: {refused}",
         ]
 
@@ -68,7 +73,9 @@ async def kill(report: Restarts, daemon: Daemon) -> None:
     """Raises ElasticError if it does not serve again, or not with the same ranks."""
     await undisturbed(daemon, STREAMS, 16)
     ranks = _pids(await daemon.health())
-    since = max(event["id"] for event in await daemon.events())
+    before = await daemon.events()
+    since = max(event["id"] for event in before)
+    report.starts += [event["seconds"] for event in before if event["event"] == "serving"]
     assert daemon.process is not None
     (frontend,) = (pid for pid in descendants(daemon.process.pid) if role_of(title(pid)) == "front end")
     strike = Strike(lambda: os.kill(frontend, signal.SIGKILL), KILL_AT * STREAMS * TOKENS)

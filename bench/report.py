@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from rich.console import Group
@@ -38,6 +39,12 @@ class Bar:
 
     def __str__(self) -> str:
         return f"{self.what} {self.relation} {short(self.limit)}" + ("" if self.met else f" (is {short(self.value)})")
+
+
+def ratio(seconds: float | None, undisturbed: Sequence[float]) -> float | None:
+    """As a multiple of the median of those. Machines differ, so that bars are for these."""
+    usual = median(undisturbed) if undisturbed else 0.0
+    return seconds / usual if seconds is not None and usual else None
 
 
 def short(value: Any) -> str:
@@ -81,7 +88,7 @@ class Report:
     outcome: Outcome = field(default_factory=Outcome)
 
     def wrong(self) -> list[str]:
-        """Why it has failed. Bars are printed, and count only where a benchmark says so: machines differ."""
+        """Why it has failed. Bars are printed, and count only where a benchmark says so."""
         return [*self.problems, *self.outcome.wrong()]
 
     def needs_log(self) -> bool:

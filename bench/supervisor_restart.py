@@ -24,7 +24,7 @@ from bench.command import make_parser, positive
 from bench.deployment import Deployment, clock_offset_s, live, under_load, undisturbed, until_serving
 from bench.footprint import descendants, role_of, title
 from bench.load import Window
-from bench.report import Bar, Report, conduct, spreads
+from bench.report import Bar, Report, conduct, ratio, spreads
 from elastic_daemon.cli.drill.daemon import Daemon
 from elastic_daemon.errors import ElasticError
 
@@ -32,7 +32,7 @@ RANKS, KILLS = 4, 20
 STREAMS, TOKENS = 16, 120
 QUIET_S = 4.0
 """Between a takeover and the next kill."""
-BAR_S = 3.0
+BAR = 10.0
 
 
 @dataclass
@@ -45,7 +45,8 @@ class Takeovers(Report):
     calm: list[float] = field(default_factory=list)
 
     def bars(self) -> list[Bar]:
-        return [Bar("until the next one has taken over: worst, s", "<=", BAR_S, max(self.over, default=None))]
+        worst = ratio(max(self.over, default=None), self.calm)
+        return [Bar("until the next one has taken over: worst / undisturbed wait", "<=", BAR, worst)]
 
     def tables(self) -> list[Table | str]:
         rows = {

@@ -23,13 +23,12 @@ from bench.gpu.tokens import TokenChange
 from bench.load import Window
 from bench.report import Bar
 from bench.straggler import trial as slow_trial
-from bench.supervisor_restart import BAR_S as TAKEOVER_BAR_S
 from bench.supervisor_restart import replace
 from elastic_daemon.errors import ElasticError
 from watchdog.errors import NotRunning
 from watchdog.status import read_status
 
-FIRST_TOKEN_BAR_S, JOIN_BAR_S, HANG_BAR_S = 2.0, 2.0, 5.0
+FIRST_TOKEN_BAR_S, JOIN_BAR_S, HANG_BAR_S, TAKEOVER_BAR_S = 2.0, 2.0, 5.0, 3.0
 VERDICT_BAR_S = 0.25
 """From the wrong write: a driver takes 0.15 s to tell of it."""
 LEAK_BAR_MIB = 64.0

@@ -31,9 +31,9 @@ def test_what_was_refused_is_a_problem() -> None:
 
 
 def test_bars_are_for_recoveries() -> None:
-    answers = [Answer("port", route, at, 0.01 * at, 200) for route in ROUTES for at in (1.0, 5.0)]
-    asked = Asked(answers=answers, recoveries=[Window(0.0, 2.0)], lag_s=0.06)
+    answers = [Answer("port", route, at, 0.05 / at, 200) for route in ROUTES for at in (1.0, 5.0)]
+    asked = Asked(answers=answers, recoveries=[Window(0.0, 2.0)], lag_s=0.06, wait_s=0.1)
     bars = {str(bar) for bar in asked.bars() if bar.value is not None}
-    assert "/health (port) in recoveries: p99, s <= 0.02" in bars
-    assert "control loop late under 64 streams: p99, s <= 0.05 (is 0.06)" in bars
+    assert "/health (port): p99 in recoveries / under load <= 3 (is 5)" in bars
+    assert "control loop late under 64 streams: p99 / their longest wait <= 0.5 (is 0.6)" in bars
     assert "in 1 recoveries, ms" in shown(asked)

@@ -12,6 +12,7 @@ from bench.load import Outcome
 from tests.unit.bench_report import shown
 
 GOOD = {"fault": Fault.XID, "rank": 3, "verdict_s": 0.02, "detect_s": 0.021, "first_token_s": 0.3, "excluded": [3]}
+CALM = [0.1]
 
 
 def test_every_fault_is_tried_as_often_and_no_life_has_too_many() -> None:
@@ -25,20 +26,28 @@ def test_every_fault_is_tried_as_often_and_no_life_has_too_many() -> None:
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"verdict_s": 0.2}, "Xid 79 until the verdict: p99, s <= 0.1 (is 0.2)"),
-        ({"first_token_s": 1.6}, "first token from survivors: p99, s <= 1.5 (is 1.6)"),
+        ({"verdict_s": 0.2}, "Xid 79 until the verdict: p99 / undisturbed wait <= 1 (is 2)"),
+        ({"first_token_s": 1.6}, "first token from survivors: p99 / undisturbed wait <= 10 (is 16)"),
         ({"verdict_s": None}, "(is None)"),
         ({"excluded": [2]}, "rank 3: excluded [2]"),
         ({"excluded": []}, "rank 3: excluded []"),
     ],
 )
 def test_one_bad_trial_in_twenty_shows(changes: dict[str, Any], said: str) -> None:
-    assert Detection(trials=[GOOD] * 20).wrong() == []
-    (wrong,) = Detection(trials=[GOOD] * 19 + [{**GOOD, **changes}]).wrong()
+    assert Detection(trials=[GOOD] * 20, calm=CALM).wrong() == []
+    (wrong,) = Detection(trials=[GOOD] * 19 + [{**GOOD, **changes}], calm=CALM).wrong()
     assert said in wrong
 
 
+def test_a_slower_machine_may_take_longer_but_its_timers_do_not():
+    slow = {**GOOD, "verdict_s": 0.2, "first_token_s": 1.6}
+    assert Detection(trials=[slow], calm=[0.3]).wrong() == []
+    wedged = {**GOOD, "fault": Fault.WEDGED, "verdict_s": 1.6}
+    assert Detection(trials=[wedged], calm=[0.01]).wrong() == []
+    assert Detection(trials=[{**wedged, "verdict_s": 1.7}], calm=[0.01]).wrong() != []
+
+
 def test_the_report_has_all_that_is_wrong() -> None:
-    text = shown(Detection(["life 2: no port"], Outcome(2, lost=1), [GOOD] * 2))
-    assert "first token from survivors" in text and "<= 1.5 met" in text
+    text = shown(Detection(["life 2: no port"], Outcome(2, lost=1), [GOOD] * 2, CALM))
+    assert "first token from survivors" in text and "<= 10 met" in text
     assert "not as it must be: life 2: no port" in text and "2 streams: 1 lost" in text

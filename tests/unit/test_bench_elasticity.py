@@ -195,13 +195,19 @@ def test_all_bars_are_met_by_a_good_run() -> None:
     ("bad", "name"),
     [
         (change(Kind.REJOIN, join_pause_s=(0.3,)), "rejoin: longest wait around the join / undisturbed, p50"),
-        (change(Kind.REPLACEMENT, took_s=5.1), "new GPU until full capacity, worst, s"),
         (change(Kind.DOWN, whole_pause_s=0.21), "one rank less: longest wait, order to end / undisturbed, worst"),
         (change(Kind.UP, share=0.5), "tokens/s while a rank loads / before, median"),
     ],
 )
 def test_bar_that_is_not_met(bad: Seen, name: str) -> None:
     assert missed(report(bad)) == [name]
+
+
+def test_a_new_gpu_is_held_against_an_order():
+    new = change(Kind.REPLACEMENT, took_s=5.1)
+    assert missed(report(new, change(Kind.UP, took_s=1.3))) == []
+    (name,) = missed(report(new, change(Kind.UP, took_s=1.2)))
+    assert name.startswith("new GPU")
 
 
 def test_a_slower_machine_may_take_longer():

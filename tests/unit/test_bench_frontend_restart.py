@@ -16,9 +16,9 @@ from tests.unit.http_server import serving
 
 def test_the_bar_is_for_the_slowest() -> None:
     fast, slow = Restart(0.9, 1.2, 20, 8), Restart(4.8, 5.1, 90, 7)
-    assert "1.2, bar <= 5 met" in shown(Restarts(restarts=[fast]))
-    text = shown(Restarts(["kill 3: no"], restarts=[fast, slow]))
-    assert "5.1, bar <= 5 NOT met" in text and "kill 3: no" in text
+    assert "0.1, bar <= 0.4 met" in shown(Restarts(restarts=[fast], starts=[12.0]))
+    text = shown(Restarts(["kill 3: no"], restarts=[fast, slow], starts=[12.0]))
+    assert "0.425, bar <= 0.4 NOT met" in text and "kill 3: no" in text
     assert "cut by the kills: 15; requests refused until then: 110" in text
     assert "NOT met" in shown(Restarts())
 

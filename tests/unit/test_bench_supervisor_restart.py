@@ -25,5 +25,6 @@ def test_the_slowest_takeover_counts() -> None:
     report = Takeovers(over=[0.3, 0.4], waits=[0.2, 0.25], calm=[0.1, 0.1])
     assert [bar.met for bar in report.bars()] == [True]
     assert "400" in shown(report) and "250" in shown(report)
-    assert not Takeovers(over=[0.3, 3.1]).bars()[0].met
+    assert not Takeovers(over=[0.3, 1.1], calm=[0.1]).bars()[0].met
+    assert Takeovers(over=[0.3, 1.1], calm=[0.2]).bars()[0].met
     assert not Takeovers().bars()[0].met

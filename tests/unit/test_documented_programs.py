@@ -157,8 +157,7 @@ def test_a_bench_runs(name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest
         code = importlib.import_module(name).main()
     except SystemExit as ended:  # its help
         code = ended.code
-    # Whether the bar of heartbeats is met is for a machine with nothing else to do.
-    assert not code or name == "bench.heartbeat_cost"
+    assert not code
     assert capsys.readouterr().out
 
 
