@@ -90,10 +90,11 @@ _ALL = (
          f"{FIRST_TOKEN}; experts come from the checkpoint", 2, (30, 8),
          flags=(*EAGER, "--survive-losses", "1", "--host-expert-copies", "off")),
     Part("sources", sources.sources,
-         "SIGKILL of ranks that alone have some of the experts: with copies in host memory, and after their deletion",
+         "SIGKILL of ranks that alone have some of the experts: with copies in host memory, and after their deletion; "
+         "then one leaves by order and gives its experts to peers",
          "3 ranks at least; for the bars, --model DIR with gigabytes of experts",
          f"{NO_STREAM}; experts come with {sources.SHARE_BAR:.0%} of what bench.gpu.paths finds for each source",
-         1, (120, 30), 30, flags=("--survive-losses", "1")),
+         1, (120, 30), 75, flags=("--survive-losses", "1")),
     Part("offload", drills.offload,
          "kills while prompts come back whose blocks were offloaded to host memory, since the device holds few", TWO,
          f"{FIRST_TOKEN}; the same tokens; some blocks are loaded", 2, (60, 40), flags=(*EAGER, *OFFLOAD)),

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from bench.changes import Kind
 from bench.command import say
 from bench.gpu import drills
 from bench.gpu.life import Life
@@ -25,8 +26,8 @@ SOURCES = ("host", "checkpoint")
 
 
 async def sources(life: Life, findings: Findings, trials: int) -> None:
-    """Each trial has two kills. Before the second one the copies in host memory are deleted. Peers give experts to
-    the rank that is back."""
+    """Each trial has two kills. Before the second one the copies in host memory are deleted. At the end a rank
+    leaves by order, and comes back: only then do peers hand over experts."""
     setting = life.setting
     paths = await _paths(setting.model) if setting.device == "cuda" and setting.model is not None else {}
     findings.figures["GB/s of the paths"] = paths or "not measured without a GPU and --model"
@@ -41,6 +42,8 @@ async def sources(life: Life, findings: Findings, trials: int) -> None:
             size, speed = together(life.logged_events("experts_loaded")[before:], source, setting.sharing)
             findings.trials.append({**trial, "source": source, "bytes": size, "gb_per_s": speed})
             say(f"  rank {rank}: {size / 1e9:.2f} GB from {source} at {speed:.1f} GB/s")
+        await deployment.scale(Kind.DOWN, setting.ranks - 1)
+        await deployment.scale(Kind.UP, setting.ranks)
     findings.worst()
     for source in SOURCES:
         kills = [trial for trial in findings.trials if trial["source"] == source]
@@ -52,7 +55,8 @@ async def sources(life: Life, findings: Findings, trials: int) -> None:
             findings.bars.append(Bar(f"share of the path from {source}", ">=", SHARE_BAR, min(speeds) / paths[source]))
     size, speed = largest_move(life.logged_events("experts_respread")[earlier:], setting.sharing)
     findings.figures |= {"bytes of the largest move between peers": size, "GB/s of a GPU from peer": speed}
-    if paths and size:
+    findings.bars.append(Bar("bytes from peers", ">=", 1, size))
+    if paths:
         findings.bars.append(Bar("share of the path from peer", ">=", SHARE_BAR, speed / paths["peer"]))
 
 
