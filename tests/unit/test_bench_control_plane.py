@@ -37,3 +37,9 @@ def test_bars_are_for_recoveries() -> None:
     assert "/health (port): p99 in recoveries / under load <= 3 (is 5)" in bars
     assert "control loop late under 64 streams: p99 / their longest wait <= 0.5 (is 0.6)" in bars
     assert "in 1 recoveries, ms" in shown(asked)
+
+
+def test_answers_that_are_as_fast_in_a_recovery_meet_the_bar():
+    answers = [Answer("port", "/health", at, 0.05, 200) for at in (1.0, 5.0)]
+    (bar,) = (bar for bar in Asked(answers=answers, recoveries=[Window(0.0, 2.0)]).bars() if bar.met)
+    assert (bar.what, bar.value) == ("/health (port): p99 in recoveries / under load", 1.0)
