@@ -44,7 +44,7 @@ from elastic_daemon.frontend.api_messages import (
 )
 from elastic_daemon.frontend.api_server import Waits
 from elastic_daemon.frontend.engine_client import ElasticClient
-from elastic_daemon.frontend.service import NotServed
+from elastic_daemon.frontend.service import NotServed, not_handed_over
 from elastic_daemon.tasks import Tasks
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.wire.codec import MAX_LINE_BYTES
@@ -233,7 +233,7 @@ class ApiProcesses:
             reason = str(error)
         except Exception as error:  # its client is in another process, and would wait for ever
             log.error("request_not_added", request=request_id, exc_info=error)
-            reason = f"the daemon could not hand the request to a rank ({type(error).__name__}): its log says more"
+            reason = not_handed_over(error)
         self._adding.pop(request_id, None)
         if reason is not None:
             self._of.pop(request_id, None)

@@ -11,7 +11,7 @@ import asyncio
 import copy
 import itertools
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from typing import Any
 
 import structlog
@@ -29,7 +29,8 @@ from elastic_daemon.frontend.applied import Applied
 from elastic_daemon.frontend.holding_client import HoldingClient
 from elastic_daemon.frontend.ledger import Entry, Handover, Ledger
 from elastic_daemon.frontend.prefilled import Prefilled
-from elastic_daemon.frontend.service import NotServed
+from elastic_daemon.frontend.service import NotServed, not_handed_over
+from elastic_daemon.tasks import Tasks
 from elastic_daemon.telemetry.trace_settings import ABORTED, GIVEN_UP, MOVED, RANK_LOST
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.kv_connectors import reads_remotely, silence_s
@@ -65,7 +66,10 @@ class ElasticClient(HoldingClient):
         self.utility_results: dict[int, Any] = {}
         self._utilities_of: dict[int, set[int]] = {}
         self._call_ids = itertools.count(1)
-        self._background: set[asyncio.Future[None]] = set()
+        self._background = Tasks(lambda _: None)
+        """A send that may have to wait for its receiver must not hold up everybody's outputs."""
+        self.unsent: asyncio.Queue[tuple[str, str]] = asyncio.Queue()
+        """Requests that no rank will answer, each with the reason. Their clients wait until somebody ends them."""
         self._engine_status: dict[Any, Any] = {}
         self._served_epoch = 0
         self._handover = Handover(0, (), ())
@@ -144,7 +148,7 @@ class ElasticClient(HoldingClient):
         for incarnation in membership.draining:
             if attempts := self.ledger.withdraw(incarnation):
                 self.watch.attempts_over(self.ledger.orphans(), MOVED)
-                self._in_background(self._send(EngineCoreRequestType.ABORT, list(attempts), incarnation))
+                self._background.spawn(self._send(EngineCoreRequestType.ABORT, list(attempts), incarnation))
             moved[membership.ranks[incarnation]] = len(attempts)
         return moved
 
@@ -157,7 +161,7 @@ class ElasticClient(HoldingClient):
             self._trace_attempt(request_id, entry.request, entry.owner, tokens)
             log.info("request_readmitted", request=request_id, rank=rank, tokens=tokens, suspect=entry.crashes > 0)
             # The next change of membership must not wait for an engine that is dying just now.
-            self._in_background(self._add(_attempt(entry), entry.owner))
+            self._background.spawn(self._add(request_id, _attempt(entry), entry.owner))
 
     def _explain_early(self, gone: set[int]) -> tuple[str, ...]:
         """How they ended may be known before the group changes. Returns the requests that they crashed on."""
@@ -194,7 +198,7 @@ class ElasticClient(HoldingClient):
         owner = self.ledger.least_loaded(self._membership.takers)
         self.ledger.admit(request.request_id, request, owner)
         self._trace_attempt(request.request_id, request, owner, 0)
-        await self._add(request, owner)
+        await self._add(request.request_id, request, owner)
 
     async def _free_blocks_of(self, request: EngineCoreRequest) -> None:
         """vLLM has refused a request, and has a rank tell another server that nobody will read what it has prefilled.
@@ -207,15 +211,19 @@ class ElasticClient(HoldingClient):
     def _trace_attempt(self, request_id: str, request: EngineCoreRequest, owner: int, tokens: int) -> None:
         self.watch.attempt(request_id, request, self._membership.ranks[owner], self._membership.epoch, tokens)
 
-    async def _add(self, request: EngineCoreRequest, owner: int) -> None:
+    async def _add(self, request_id: str, attempt: EngineCoreRequest, owner: int) -> None:
         """Send one attempt, unless its request is aborted or moves on before its turn comes."""
-        attempt_id = request.request_id
-        request.current_wave = self.current_wave
-        sent = VLLM.as_sent(request)
-        await self._send(EngineCoreRequestType.ADD, sent, owner, lambda: self.ledger.is_under_way(attempt_id))
-        if not self.engines_running:
-            # The request wakes a lone rank, whose first step would only share the GIL with one more message.
-            await self._start_wave(owner if len(self._membership.ranks) == 1 else NOBODY)
+        attempt_id = attempt.request_id
+        attempt.current_wave = self.current_wave
+        try:
+            sent = VLLM.as_sent(attempt)
+            await self._send(EngineCoreRequestType.ADD, sent, owner, lambda: self.ledger.is_under_way(attempt_id))
+            if not self.engines_running:
+                # The request wakes a lone rank, whose first step would only share the GIL with one more message.
+                await self._start_wave(owner if len(self._membership.ranks) == 1 else NOBODY)
+        except Exception as error:  # it is in the ledger by now, and nobody awaits a later attempt
+            log.error("request_not_added", request=request_id, exc_info=error)
+            self.unsent.put_nowait((request_id, not_handed_over(error)))
 
     async def _start_wave(self, awake: int) -> None:
         """Wake sleeping engines: all take part in each step of the one that has work."""
@@ -223,12 +231,6 @@ class ElasticClient(HoldingClient):
         for incarnation in tuple(self._membership.ranks):
             if incarnation != awake:
                 await self._send(EngineCoreRequestType.START_DP_WAVE, (self.current_wave, awake), incarnation)
-
-    def _in_background(self, work: Coroutine[Any, Any, None]) -> None:
-        """A send that may have to wait for its receiver must not hold up everybody's outputs."""
-        task = asyncio.ensure_future(work)
-        self._background.add(task)
-        task.add_done_callback(self._background.discard)
 
     async def _send(
         self, kind: EngineCoreRequestType, message: Any, incarnation: int, wanted: Callable[[], bool] = lambda: True
@@ -275,7 +277,7 @@ class ElasticClient(HoldingClient):
     def give_up(self, request_ids: list[str]) -> None:
         """As an abort, without waiting for engines: the group may just be changing."""
         for owner, owned in self._forget(request_ids).items():
-            self._in_background(self._send(EngineCoreRequestType.ABORT, owned, owner))
+            self._background.spawn(self._send(EngineCoreRequestType.ABORT, owned, owner))
 
     def _forget(self, request_ids: list[str]) -> dict[int, list[str]]:
         """Strike them from the ledger. Returns the attempts under way by the incarnation that makes them."""
@@ -315,7 +317,7 @@ class ElasticClient(HoldingClient):
             return
         if outputs.start_wave is not None and outputs.start_wave >= self.current_wave:
             self.current_wave = outputs.start_wave
-            self._in_background(self._start_wave(incarnation))
+            self._background.spawn(self._start_wave(incarnation))
         if outputs.wave_complete is not None and outputs.wave_complete >= self.current_wave:
             self.current_wave = outputs.wave_complete + 1
             self.engines_running = False
@@ -349,7 +351,7 @@ class ElasticClient(HoldingClient):
             elif self._deliver_noted(output, incarnation, now, unknown):
                 ours.append(output)
         if unknown:  # a front end that died has left them, and a rank would compute them to their end
-            self._in_background(self._send(EngineCoreRequestType.ABORT, unknown, incarnation))
+            self._background.spawn(self._send(EngineCoreRequestType.ABORT, unknown, incarnation))
         return ours
 
     def _deliver_noted(self, output: EngineCoreOutput, incarnation: int, now: float, unknown: list[str]) -> bool:

@@ -93,6 +93,7 @@ class Frontend:
         async with asyncio.TaskGroup() as tasks:
             instructions = tasks.create_task(self._follow(reader))
             stats = tasks.create_task(self._report_stats())
+            unsent = tasks.create_task(self._end_unsent())
             serving = tasks.create_task(self._api.serve(listeners))
             while not self._api.started:
                 await asyncio.sleep(0.01)
@@ -106,6 +107,7 @@ class Frontend:
             self._say(Drained(self._lost))
             instructions.cancel()
             stats.cancel()
+            unsent.cancel()
         await self._api.aclose()
         if client.watch.traces is not None:
             await asyncio.to_thread(client.watch.traces.flush)
@@ -174,6 +176,11 @@ class Frontend:
         self._lost += failed
         if failed and requests is None:
             log.warning("requests_failed", count=failed, reason=reason)
+
+    async def _end_unsent(self) -> None:
+        while True:
+            request_id, reason = await self._client.unsent.get()
+            await self._fail((request_id,), reason)
 
     async def _apply(self, membership: Membership) -> None:
         applied = await self._client.apply(membership)

@@ -18,6 +18,11 @@ class NotServed(GracefulHTTPError):
         self.reason = reason
 
 
+def not_handed_over(error: Exception) -> str:
+    """The reason for a client. The words of an unexpected error are for the log alone."""
+    return f"the daemon could not hand the request to a rank ({type(error).__name__}): its log says more"
+
+
 class Service:
     """As the last `Membership` has it."""
 

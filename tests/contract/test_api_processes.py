@@ -179,12 +179,12 @@ async def test_a_request_that_nobody_can_serve_is_ended_with_the_reason(world: W
     assert len(world.client.ledger) == 0
 
 
-async def test_no_client_waits_for_a_request_that_could_not_be_sent(world, monkeypatch):
-    def encode(_):
+async def test_no_client_waits_for_a_request_that_could_not_be_taken(world, monkeypatch):
+    def admit(*_):
         raise MemoryError
 
     await world.serve()
-    monkeypatch.setattr(world.client.encoder, "encode", encode)
+    monkeypatch.setattr(world.client.ledger, "admit", admit)
     process = world.processes[0]
     await process.client.add_request_async(request("one"))
     told = await process.told(Fail)

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 from vllm.config import VllmConfig
@@ -148,3 +149,24 @@ async def test_the_supervisor_hears_what_was_moved_and_what_was_given_up(front: 
     assert await heard() == p.FrontendMoved(epoch, (100 + epoch,))
     writer.close()
     their_writer.close()
+
+
+@pytest.mark.parametrize("after_a_loss", [False, True])
+async def test_no_client_waits_for_a_request_that_could_not_be_sent(front, after_a_loss, monkeypatch):
+    def encode(_):
+        raise MemoryError
+
+    answering = Answering(front, Mock(is_closing=lambda: True))
+    ending = asyncio.create_task(answering._end_unsent())
+    await answering.follow(1, 1, draining=[])
+    doomed, other = front.admit("doomed"), front.admit("other", owner=2)
+    monkeypatch.setattr(front.client.encoder, "encode", encode)
+    if after_a_loss:
+        await answering.follow(2, 3, draining=[])
+    else:
+        await front.client.add_request_async(front.client.ledger.forget("doomed").request)
+    with pytest.raises(NotServed, match=r"could not hand the request to a rank \(MemoryError\)"):
+        await asyncio.wait_for(doomed.get(), 10.0)
+    ending.cancel()
+    assert other.get_nowait() is None
+    assert front.known == ["other"]
