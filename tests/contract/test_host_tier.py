@@ -141,6 +141,19 @@ def test_what_cannot_be_written_is_not_told_and_ends_the_order(rank: Rank, monke
     assert rank.sent.get(timeout=WAIT_S).experts == ((0, 1),)
 
 
+@pytest.mark.parametrize("error", [MemoryError(), RuntimeError("DefaultCPUAllocator: can't allocate memory")])
+def test_copies_are_made_again_after_a_lack_of_memory(rank, error, monkeypatch):
+    def write(*_):
+        raise error
+
+    with monkeypatch.context() as patch:
+        patch.setattr(rank.copies, "write", write)
+        wish(rank, [(0, 4)])
+        rank.turn()
+    wish(rank, [(0, 4)])
+    assert rank.sent.get(timeout=WAIT_S).experts == ((0, 4),)
+
+
 @pytest.mark.parametrize("few_bytes", [0, 1 << 30], ids=["in parallel", "one by one"])
 def test_the_checkpoint_is_read_instead_of_a_bad_copy_and_where_it_was_asked_for(
     rank: Rank, few_bytes: int, monkeypatch: pytest.MonkeyPatch

@@ -145,7 +145,8 @@ class Storing:
             for content, weights in staged.fetched():
                 size += self._copies.write(*content, weights)
                 stored.append(content)
-        except OSError as error:  # say, no space. They have no copy then, and the next order tries again
+        except (OSError, MemoryError, RuntimeError) as error:
+            # No space, or no memory, which is a RuntimeError in torch. The next order tries again.
             left = len(staged.slots) - len(stored) + len(self._wanted)
             self._wanted.clear()  # the main thread leaves it alone while this one writes
             log.error("host_copies_failed", stored=len(stored), left=left, error=str(error))
