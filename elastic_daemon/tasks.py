@@ -3,28 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Coroutine
 from typing import Any
 
 import structlog
-from tenacity import AsyncRetrying, RetryCallState, retry_if_exception_type, wait_exponential
 
 log = structlog.get_logger(__name__)
-
-LONGEST_PAUSE_S = 60.0
 
 Chore = Callable[[], Coroutine[Any, Any, None]]
 
 
-async def keep_up(chore: str, work: Chore, first_pause_s: float = 0.1) -> None:
-    """Do `work` until it is cancelled, and begin it again if it fails. For what is not worth the end of its process."""
+async def keep_up(chore: str, work: Chore, first_pause_s: float = 0.1, longest_pause_s: float = 60.0) -> None:
+    """Do `work` until it is cancelled, and begin it again if it fails. For what is not worth the end of its process.
 
-    def complain(state: RetryCallState) -> None:
-        assert state.outcome is not None
-        log.error("chore_failed", chore=chore, again_in_s=state.upcoming_sleep, exc_info=state.outcome.exception())
-
-    pauses = wait_exponential(multiplier=first_pause_s, max=LONGEST_PAUSE_S)
-    await AsyncRetrying(retry=retry_if_exception_type(Exception), wait=pauses, before_sleep=complain)(work)
+    The pause doubles with each failure, unless the work has lasted longer than the longest pause.
+    """
+    pause_s = first_pause_s
+    while True:
+        began = time.monotonic()
+        try:
+            return await work()
+        except Exception as error:
+            if time.monotonic() - began > longest_pause_s:
+                pause_s = first_pause_s
+            log.error("chore_failed", chore=chore, again_in_s=pause_s, exc_info=error)
+        await asyncio.sleep(pause_s)
+        pause_s = min(2 * pause_s, longest_pause_s)
 
 
 class Tasks:

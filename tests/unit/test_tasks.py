@@ -2,10 +2,12 @@
 
 import asyncio
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from structlog.testing import capture_logs
 
+from elastic_daemon import tasks
 from elastic_daemon.tasks import keep_up
 
 
@@ -27,3 +29,18 @@ async def test_a_chore_that_fails_is_heard_and_begins_again_until_it_is_cancelle
             await task
     said = [(line["event"], line["chore"], line["exc_info"], line["again_in_s"]) for line in lines]
     assert said == [("chore_failed", "sweeping", errors[0], 0.001), ("chore_failed", "sweeping", errors[1], 0.002)]
+
+
+async def test_failures_of_long_ago_do_not_lengthen_the_pause(monkeypatch):
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    monkeypatch.setattr(tasks, "time", clock)
+    lives_s = [0, 0, 0, 0, 3600, 0]
+
+    async def work():
+        if lives_s:
+            clock.now += lives_s.pop(0)
+            raise MemoryError
+
+    with capture_logs() as lines:
+        await keep_up("sweeping", work, first_pause_s=0.001, longest_pause_s=0.004)
+    assert [line["again_in_s"] for line in lines] == [0.001, 0.002, 0.004, 0.004, 0.001, 0.002]
