@@ -43,6 +43,27 @@ def load_average() -> float:
     return round(os.getloadavg()[0], 2)
 
 
+@dataclass(frozen=True)
+class Ticks:
+    """Of all processors since the boot. `stolen`: in which a virtual machine wanted one, and its host ran another."""
+
+    total: int
+    stolen: int
+
+    @classmethod
+    def now(cls) -> Ticks:
+        return cls.of(_read("/proc/stat"))
+
+    @classmethod
+    def of(cls, stat: str) -> Ticks:
+        ticks = [int(field) for field in stat.split(maxsplit=9)[1:9]]  # those of guests, which follow, count twice
+        return cls(sum(ticks), ticks[-1])
+
+    def stolen_since(self, earlier: Ticks) -> float:
+        """As a share. The load average does not show it."""
+        return round((self.stolen - earlier.stolen) / max(1, self.total - earlier.total), 3)
+
+
 def _read(path: str) -> str:
     return Path(path).read_text(encoding="utf-8", errors="replace")
 

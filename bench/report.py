@@ -16,7 +16,7 @@ from rich.text import Text
 
 from bench.command import to_the_end, write_json
 from bench.load import Outcome
-from bench.machine import Machine, load_average
+from bench.machine import Machine, Ticks, load_average
 from elastic_daemon.cli.console import make_console
 from elastic_daemon.cli.drill.report import Spread
 
@@ -117,13 +117,14 @@ def render(report: Report) -> Group:
 
 def conduct(report: Report, work: Coroutine[Any, Any, None], file: Path | None) -> int:
     """Do `work`, which fills `report`; then print it and write it, as far as it came. Returns the exit status."""
-    machine, began, load = Machine.here(), time.monotonic(), load_average()
+    machine, began, load, ticks = Machine.here(), time.monotonic(), load_average(), Ticks.now()
     if not to_the_end(work):
         report.problems.append("stopped before the end")
-    seconds, loads = time.monotonic() - began, (load, load_average())
-    where = f"{machine}; load average {loads[0]} at the start, {loads[1]} at the end; {seconds:.0f} s"
+    seconds, loads, steal = time.monotonic() - began, (load, load_average()), Ticks.now().stolen_since(ticks)
+    busy = f"load average {loads[0]} at the start, {loads[1]} at the end; steal time {steal:.0%}"
+    where = f"{machine}; {busy}; {seconds:.0f} s"
     make_console().print(Group(Text(where), render(report)))
-    setup = {"machine": asdict(machine), "load_average": loads, "seconds": seconds}
+    setup = {"machine": asdict(machine), "load_average": loads, "steal": steal, "seconds": seconds}
     bars = [{**asdict(bar), "met": bar.met} for bar in report.bars()]
     write_json(file, {**setup, **report.to_json(), "bars": bars, "problems": report.wrong()})
     return 1 if report.wrong() else 0
