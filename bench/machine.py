@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import platform
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
@@ -43,25 +44,12 @@ def load_average() -> float:
     return round(os.getloadavg()[0], 2)
 
 
-@dataclass(frozen=True)
-class Ticks:
-    """Of all processors since the boot. `stolen`: in which a virtual machine wanted one, and its host ran another."""
-
-    total: int
-    stolen: int
-
-    @classmethod
-    def now(cls) -> Ticks:
-        return cls.of(_read("/proc/stat"))
-
-    @classmethod
-    def of(cls, stat: str) -> Ticks:
-        ticks = [int(field) for field in stat.split(maxsplit=9)[1:9]]  # those of guests, which follow, count twice
-        return cls(sum(ticks), ticks[-1])
-
-    def stolen_since(self, earlier: Ticks) -> float:
-        """As a share. The load average does not show it."""
-        return round((self.stolen - earlier.stolen) / max(1, self.total - earlier.total), 3)
+def stolen_share(earlier: Sequence[float], later: Sequence[float]) -> float:
+    """Of the time between two `psutil.cpu_times()`: a virtual machine wanted a processor, and its host ran another.
+    The load average does not show it."""
+    spent = [after - before for before, after in zip(earlier, later, strict=True)]
+    *own, stolen, _guest, _guest_nice = spent  # the time of guests is also in that of users
+    return round(stolen / (sum(own) + stolen), 3) if stolen else 0.0
 
 
 def _read(path: str) -> str:

@@ -10,13 +10,14 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+import psutil
 from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
 from bench.command import to_the_end, write_json
 from bench.load import Outcome
-from bench.machine import Machine, Ticks, load_average
+from bench.machine import Machine, load_average, stolen_share
 from elastic_daemon.cli.console import make_console
 from elastic_daemon.cli.drill.report import Spread
 
@@ -117,10 +118,11 @@ def render(report: Report) -> Group:
 
 def conduct(report: Report, work: Coroutine[Any, Any, None], file: Path | None) -> int:
     """Do `work`, which fills `report`; then print it and write it, as far as it came. Returns the exit status."""
-    machine, began, load, ticks = Machine.here(), time.monotonic(), load_average(), Ticks.now()
+    machine, began, load, times = Machine.here(), time.monotonic(), load_average(), psutil.cpu_times()
     if not to_the_end(work):
         report.problems.append("stopped before the end")
-    seconds, loads, steal = time.monotonic() - began, (load, load_average()), Ticks.now().stolen_since(ticks)
+    seconds, loads = time.monotonic() - began, (load, load_average())
+    steal = stolen_share(times, psutil.cpu_times())
     busy = f"load average {loads[0]} at the start, {loads[1]} at the end; steal time {steal:.0%}"
     where = f"{machine}; {busy}; {seconds:.0f} s"
     make_console().print(Group(Text(where), render(report)))

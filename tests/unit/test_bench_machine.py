@@ -1,14 +1,17 @@
 """What a benchmark says of its machine."""
 
-from bench.machine import Ticks
+import psutil
+
+from bench.machine import stolen_share
 
 
 def test_steal_time_is_a_share_of_all_time_in_between():
-    before = Ticks.of("cpu  100 0 50 800 0 0 0 50 70 0\ncpu0 1 2 3 4 5 6 7 8 9 0\n")
-    after = Ticks.of("cpu  130 10 60 810 0 0 0 90 95 0\ncpu0 2 3 4 5 6 7 8 9 10 0\n")
-    assert after.stolen_since(before) == 0.4
+    times = psutil.cpu_times()._replace
+    before = times(user=100, nice=0, system=50, idle=800, steal=50, guest=70)
+    after = times(user=130, nice=10, system=60, idle=810, steal=90, guest=95)
+    assert stolen_share(before, after) == 0.4
 
 
 def test_a_run_of_no_time_has_no_steal_time():
-    now = Ticks.now()
-    assert now.stolen_since(now) == 0
+    now = psutil.cpu_times()
+    assert stolen_share(now, now) == 0
