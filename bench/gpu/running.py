@@ -13,13 +13,15 @@ from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 
+import psutil
+
 from bench import deployment
 from bench.command import say
 from bench.gpu import driver
 from bench.gpu.life import RUNNER_VARIABLE, Life, Refused, Setting, lived
 from bench.gpu.parts import PARTS, START_S, Part, options
 from bench.gpu.results import CUT, PASSED, REFUSED, Findings, file_of, write
-from bench.machine import Machine
+from bench.machine import Machine, stolen_share
 from bench.servers import tail
 from elastic_daemon.cli.console import make_console
 from elastic_daemon.cli.drill.daemon import Display
@@ -112,7 +114,7 @@ class Running:
 
     async def _part(self, part: Part, flags: tuple[str, ...], life: Life) -> bool:
         """Returns whether the daemon can serve another part."""
-        findings, seconds = Findings(), part.seconds(self.setting)
+        findings, seconds, times = Findings(), part.seconds(self.setting), psutil.cpu_times()
         say(f"{part.name}: {part.does} (about {seconds:.0f} s)")
         try:
             async with asyncio.timeout(_limit(min(self.left, 60 + 2 * seconds))):
@@ -128,6 +130,7 @@ class Running:
             return False
         finally:
             findings.worst()  # of what there is, where the part has not come to its end
+            findings.figures["steal time"] = stolen_share(times, psutil.cpu_times())
             self._keep(part, flags, findings, life)
             if findings.verdict not in (PASSED, CUT):
                 say(f"the log of the daemon ends with:\n{tail(life.log)}")

@@ -42,6 +42,7 @@ def test_trial_run(tmp_path: Path) -> None:
     assert all(one["trial"] and not one["gpu"] for one in results)
     assert {one["setting"]["sampling"] for one in results} == {"mixed"}
     assert all(one["cell"].endswith("mixed streams") for one in results)
+    assert all(0 <= one["figures"]["steal time"] < 1 for one in results)
     assert len(list(tmp_path.glob("*.log"))) == 1, "parts with the same flags share one daemon"
 
     _, report = run("--report", str(tmp_path))
