@@ -34,6 +34,7 @@ from elastic_daemon.frontend.api_messages import (
 )
 from elastic_daemon.frontend.api_processes import ApiProcesses, ends
 from elastic_daemon.frontend.engine_client import ElasticClient
+from elastic_daemon.frontend.frontend import Frontend
 from elastic_daemon.frontend.remote_client import RemoteClient
 from elastic_daemon.settings.settings import Settings
 from elastic_daemon.supervisor.frontend_link import frontend_settings
@@ -189,6 +190,23 @@ async def test_no_client_waits_for_a_request_that_could_not_be_taken(world, monk
     await process.client.add_request_async(request("one"))
     told = await process.told(Fail)
     assert told.requests == ("one",) and "MemoryError" in told.reason
+
+
+async def test_no_client_waits_for_a_request_that_could_not_be_sent(world, monkeypatch):
+    def encode(_):
+        raise MemoryError
+
+    front = Frontend(None, None)
+    front._client, front._api = world.client, world.api
+    ending = asyncio.create_task(front._end_unsent())
+    await world.serve()
+    first, second = world.processes
+    monkeypatch.setattr(world.client.encoder, "encode", encode)
+    await second.client.add_request_async(request("one"))
+    told = await second.told(Fail)
+    ending.cancel()
+    assert told.requests == ("one",) and "could not hand the request to a rank (MemoryError)" in told.reason
+    assert first.heard.empty()
 
 
 async def test_requests_are_ended_by_who_asked_for_them(world: World) -> None:

@@ -275,3 +275,27 @@ async def test_a_defect_of_the_controller_is_the_end_of_this_supervisor_alone(
         supervisor.tell(p.Tick())
     assert ended.value.code == EXIT_BROKEN
     assert not supervisor._exit.done()
+
+
+async def test_a_chore_that_fails_begins_again_and_ends_with_the_control_loop(clean_environment):
+    supervisor = Heard()
+    supervisor._exit, supervisor._runtime = asyncio.get_running_loop().create_future(), None
+    errors, works, ended = [MemoryError()], asyncio.Event(), asyncio.Event()
+
+    async def evict(_):
+        if errors:
+            raise errors.pop()
+        works.set()
+        try:
+            await asyncio.Future()
+        finally:
+            ended.set()
+
+    clean_environment.setattr("elastic_daemon.supervisor.copy_eviction.CopyEviction.run", evict)
+    clean_environment.setattr("gc.freeze", lambda: None)  # other tests share this process
+    supervising = asyncio.create_task(supervisor._supervise(""))
+    await asyncio.wait_for(works.wait(), TIMEOUT_S)
+    assert not supervising.done()
+    supervisor._finish(p.Exit(0, "asked to"))
+    assert await asyncio.wait_for(supervising, TIMEOUT_S) == p.Exit(0, "asked to")
+    await asyncio.wait_for(ended.wait(), TIMEOUT_S)
