@@ -85,10 +85,11 @@ async def disturbed(life: Life, findings: Findings) -> AsyncIterator[Deployment]
 
 
 def speeds(loads: Sequence[Mapping[str, Any]], moves: Sequence[Mapping[str, Any]]) -> dict[str, list[float]]:
-    """Of each load of experts in a recovery, and each move between steps, slowest first."""
-    loads = [*loads, *({"gb_per_s": {"peer": move["gb_per_s"]}} for move in moves if move["bytes"])]
-    sources = sorted({source for load in loads for source in load["gb_per_s"]})
-    return {name: sorted(load["gb_per_s"][name] for load in loads if name in load["gb_per_s"]) for name in sources}
+    """Of each load of experts in a recovery, and each move between steps, slowest first. A source that gave nothing,
+    as host memory whose copies are gone, has no speed."""
+    told = [*(load["gb_per_s"] for load in loads), *({"peer": move["gb_per_s"]} for move in moves)]
+    sources = sorted({source for one in told for source, speed in one.items() if speed})
+    return {name: sorted(one[name] for one in told if one.get(name)) for name in sources}
 
 
 def victims(life: Life, trials: int) -> list[int]:

@@ -54,6 +54,12 @@ def test_ranks_of_a_gpu_share_its_path_and_the_slowest_counts():
     assert together(loads, "checkpoint", sharing=4) == (0, 0.0)
 
 
+def test_a_source_that_gave_nothing_has_no_speed():
+    loads = [{"gb_per_s": {"host": 0.0, "checkpoint": 0.5}}, {"gb_per_s": {"host": 0.8, "checkpoint": 0.3}}]
+    assert drills.speeds(loads, [{"gb_per_s": 0.0}]) == {"checkpoint": [0.3, 0.5], "host": [0.8]}
+    assert drills.speeds(loads[:1], [{"gb_per_s": 0.2}]) == {"checkpoint": [0.5], "peer": [0.2]}
+
+
 def test_peers_are_judged_by_the_plan_that_moved_most():
     told = [(1, 0.1, 0.1), (2, 2.0, 0.5), (2, 0.0, 0.5), (2, 1.0, 0.5)]
     moves = [{"serial": serial, "gb_per_s": speed, "seconds": seconds} for serial, speed, seconds in told]
