@@ -36,8 +36,7 @@ def stock(slots: int) -> Work:
     from vllm.distributed.eplb.policy import DefaultEplbPolicy
 
     load = torch.from_numpy(zipf_load(np.random.default_rng(0)))
-    columns = initial(EXPERTS, LAYERS, range(RANKS), slots, HOSTS).columns
-    before = torch.from_numpy(np.hstack([columns[rank] for rank in range(RANKS)])).long()
+    before = torch.from_numpy(initial(EXPERTS, LAYERS, range(RANKS), slots, HOSTS).physical_to_logical()).long()
     groups = nodes = 1
     return partial(DefaultEplbPolicy.rebalance_experts, load, RANKS * slots, groups, nodes, RANKS, before)
 
