@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import os
 import signal
 import socket
 from typing import assert_never
@@ -109,7 +110,7 @@ class ApiProcess:
             try:
                 kind, frames = await read(reader)
             except (asyncio.IncompleteReadError, ConnectionError):
-                raise SystemExit(1) from None  # the front end has died
+                os._exit(1)  # the front end has died. An exception would have uvicorn fill the log with tracebacks
             if kind is Kind.OUTPUTS:
                 self._client.take(frames)
             elif (message := TO_API.decode(frames[0])) is not None:
