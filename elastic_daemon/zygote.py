@@ -65,6 +65,7 @@ class Zygote:
         self._broken = broken
         self._deployment: Any = None
         self._checkpoint: Checkpoint | None = None
+        self._snapshots: Any = None
         self._judged: Judged | None = None
         self._children: dict[int, Fork] = {}
         self._followers: dict[int, tuple[int, ...]] = {}
@@ -111,8 +112,8 @@ class Zygote:
         from elastic_daemon.frontend.app_rehearsal import rehearse
         from elastic_daemon.rank.forkable import prepare_forks
         from elastic_daemon.vllm_compat.checkpoint_pinning import named_checkpoint, pin, pin_drafting
-        from elastic_daemon.vllm_compat.checkpoint_whole import require_whole
         from elastic_daemon.vllm_compat.configure import configure
+        from elastic_daemon.vllm_compat.snapshots import Snapshots
 
         named = named_checkpoint(wanted.arguments)
         deployment = configure(
@@ -124,18 +125,20 @@ class Zygote:
             wanted.max_ranks,
             experimental=wanted.experimental,
             one_host=wanted.one_host,
+            commit=wanted.commit,
         )
         rehearse(deployment)
         prepare_forks(deployment.config)
         self._deployment = deployment
-        self._checkpoint = pin(deployment.config.model_config, named)
-        require_whole(deployment.config.model_config, deployment.config.load_config)
+        model, load_config = deployment.config.model_config, deployment.config.load_config
+        self._checkpoint = pin(model, named)
+        self._snapshots = Snapshots(wanted.stall_s, lambda news: self._connection.sendall(encode(news)))
+        directory = self._snapshots.add_model(model, load_config)
+        self._snapshots.add_tokenizer(model, load_config)
         speculative = deployment.config.speculative_config
-        if speculative is not None and speculative.draft_model_config is not None:
-            pin_drafting(speculative.draft_model_config)
-            require_whole(
-                speculative.draft_model_config, speculative.draft_load_config or deployment.config.load_config
-            )
+        if speculative is not None and (drafting := speculative.draft_model_config) and drafting is not model:
+            pin_drafting(drafting)
+            self._snapshots.add_model(drafting, speculative.draft_load_config or load_config)
         refuse_forks_with_cuda()
         # Children share the heap as it is now; collecting it there would only copy its pages.
         gc.collect()
@@ -148,7 +151,8 @@ class Zygote:
             deployment.shards,
             deployment.unproven_weights,
             deployment.widths,
-            self._checkpoint.directory if self._checkpoint is not None else "",
+            directory,
+            str(model.revision or "") if self._checkpoint is None else "",
         )
         return self._judged
 
@@ -246,6 +250,7 @@ class Zygote:
             die_with_parent(parent)
             self._connection.close()
             set_title(order.title)
+            self._snapshots.use()
             body()
             code = 0
         except ElasticError as error:

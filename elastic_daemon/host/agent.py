@@ -177,7 +177,7 @@ class Agent:
             self._ended.set_result(code)
 
     async def _wake_zygote(self) -> None:
-        self._zygote = Zygote(self._process.link)
+        self._zygote = Zygote(self._process.link, self._say)
         self._ranks = Processes(
             self._zygote, self._tasks, self._events, self._rank_ended, lambda: None, lambda _status: None
         )

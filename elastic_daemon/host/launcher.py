@@ -23,6 +23,7 @@ from elastic_daemon.errors import ConfigError, ControlClosed, StartError
 from elastic_daemon.host.endings import ending_of
 from elastic_daemon.wire.codec import MAX_LINE_BYTES, BadMessage, Decoder, encode
 from elastic_daemon.wire.zygote_messages import (
+    Downloading,
     Fork,
     Forked,
     FromZygote,
@@ -56,6 +57,7 @@ CHILD_ENVIRONMENT = {
     "TORCH_CPP_LOG_LEVEL": "ERROR",
     "PYTHONWARNINGS": "ignore::FutureWarning",
     "TOKENIZERS_PARALLELISM": "false",
+    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # they would break the lines of the log
     "VLLM_ALLOW_INSECURE_SERIALIZATION": "0",
 }
 """Defaults for the children; what the environment already says wins, but for what is in `FORCED`."""
@@ -164,8 +166,9 @@ class ZygoteProcess:
 class Zygote:
     """Asks the zygote for forks, one request at a time."""
 
-    def __init__(self, process: ZygoteLink) -> None:
+    def __init__(self, process: ZygoteLink, on_download: Callable[[Downloading], None] = lambda _news: None) -> None:
         self._process = process
+        self._on_download = on_download
         self._turn = asyncio.Lock()
         self._reader: asyncio.StreamReader
         self._writer: asyncio.StreamWriter
@@ -207,16 +210,19 @@ class Zygote:
             try:
                 self._writer.write(encode(question))
                 await self._writer.drain()
-                line = await self._reader.readline()
+                while isinstance(answer := await self._hear(), Downloading):
+                    self._on_download(answer)
             except OSError as error:
                 raise ControlClosed(f"the zygote has ended: {error}") from error
-        if not line:
-            raise ControlClosed(f"the zygote has {ending_of(self.pid) or 'ended'}")
-        answer = ANSWERS.decode(line)
         if isinstance(answer, Refused):
             raise (ConfigError if answer.exit_code == ConfigError.exit_code else StartError)(answer.error)
         assert isinstance(answer, answered_by), f"{answer} to {question}"
         return answer
+
+    async def _hear(self) -> FromZygote | None:
+        if not (line := await self._reader.readline()):
+            raise ControlClosed(f"the zygote has {ending_of(self.pid) or 'ended'}")
+        return ANSWERS.decode(line)
 
     async def fork(self, order: Fork, on_exit: Callable[[Child], None]) -> Child:
         forked = await self.ask(order, Forked)

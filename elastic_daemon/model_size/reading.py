@@ -59,7 +59,7 @@ def read_model_size(directory: Path, expert_bytes: float | None = None, other_by
     elif other_bytes is None and not stored.other_bytes:
         other_bytes = _computed_other_bytes(config, layers, directory)
     if other_bytes is None:  # experts are in the total, under whatever name
-        if not (total := stored.other_bytes or _indexed_bytes(directory)):
+        if not (total := stored.other_bytes or indexed_bytes(directory)):
             raise ConfigError(f"{directory} has no weights and no index of them: give --other-bytes")
         other_bytes = max(total - experts * len(layers) * expert_bytes, 0.0)
     return ModelSize(experts, len(layers), expert_bytes, other_bytes)
@@ -154,13 +154,18 @@ def _weights(directory: Path, layers: int) -> Stored:
 def _weight_files(directory: Path) -> list[Path]:
     """Those that hold all weights, each once. None while one is missing: what is there would pass for a small model."""
     found = sorted(directory.glob("*.safetensors"))
-    if named := {directory / name for name in _index(directory).get("weight_map", {}).values()}:
+    if named := {directory / name for name in indexed_files(directory)}:
         return sorted(named) if named <= set(found) else []
     series = Counter((match[1], int(match[2])) for path in found if (match := PART.match(path.name)))
     return [] if any(there < parts for (_, parts), there in series.items()) else found
 
 
-def _indexed_bytes(directory: Path) -> float:
+def indexed_files(directory: Path) -> set[str]:
+    """Those that the index of the weights names; none without one."""
+    return set(_index(directory).get("weight_map", {}).values())
+
+
+def indexed_bytes(directory: Path) -> float:
     """Of all weights, by their index; 0 without one."""
     if not (index := _index(directory)):
         return 0.0

@@ -20,7 +20,7 @@ from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire import host_messages as m
 from elastic_daemon.wire.control_server import AgentPeer
 from elastic_daemon.wire.rank_messages import RankAction
-from elastic_daemon.wire.zygote_messages import Configure, ForkRank, Judged
+from elastic_daemon.wire.zygote_messages import Configure, Downloading, ForkRank, Judged
 from watchdog.heartbeat.remote_page import write_copy
 
 SILENT_S: Final = 1.5
@@ -74,6 +74,9 @@ class Hosts:
         """Called when a rank was lost with its host, after the controller has heard of it."""
         self.judge: Callable[[dict[str, Any]], None] = lambda _verdict: None
         """Called with each verdict of a watchdog elsewhere."""
+        self.on_download: Callable[[str], None] = lambda _doing: None
+        """Called when a host has got further with the download of the model."""
+        self._downloaded_at = 0.0
         self.expected: frozenset[p.Identity] = frozenset()
         """Ranks that lived elsewhere under the supervisor before this one: whoever else comes back was given up."""
         self.fullest: int | None = None
@@ -90,10 +93,12 @@ class Hosts:
             self._welcome(host, terms)
 
     async def until_room(self, ranks: int, timeout_s: float) -> None:
-        """Until there is room for so many ranks elsewhere, or the time is over."""
+        """Until there is room for so many ranks elsewhere, or the time is over, counted from the end of downloads."""
+        began = asyncio.get_running_loop().time()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(None) as deadline:
                 while sum(self._room_of(host) for host in self._hosts.values() if host.ready) < ranks:
+                    deadline.reschedule(max(began, self._downloaded_at) + timeout_s)
                     self._change.clear()
                     await self._change.wait()
 
@@ -228,6 +233,10 @@ class Hosts:
             case m.AgentReady(judged, files, gpus):
                 host.gpus = host.gpus or _seen(gpus, name)
                 self._on_ready(name, host, judged, files)
+            case Downloading():
+                self._downloaded_at = asyncio.get_running_loop().time()
+                self._change.set()
+                self.on_download(f"host {name} is {message}")
             case m.AgentFailed(error):
                 self._refuse(name, host, error)
             case m.RankForked(rank):

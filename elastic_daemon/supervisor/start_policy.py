@@ -40,6 +40,7 @@ def question_of(settings: Settings) -> Configure:
         ranks_per_gpu=settings.ranks_per_gpu,
         experimental=settings.experimental,
         one_host=settings.hosts_listen is None,
+        stall_s=settings.start_timeout,
     )
 
 

@@ -14,6 +14,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -151,7 +152,7 @@ class Supervisor:
             self.events.record("starting", place)
         else:
             self.events.record("supervisor_replaced", {"lives": kept.lives, "version": __version__})
-        self._zygote = Zygote(kept.zygote)
+        self._zygote = Zygote(kept.zygote, lambda news: self._gets_on(str(news)))
         self._processes = Processes(
             self._zygote,
             self._tasks,
@@ -164,6 +165,7 @@ class Supervisor:
         self._ranks.follow = self._follow_rank
         self._watch = WatchdogSide(self.settings, self, None if will is None else will.watch)
         self._hosts.judge = self._watch.judge
+        self._hosts.on_download = self._gets_on
         try:
             for number in (signal.SIGTERM, signal.SIGINT):
                 loop.add_signal_handler(number, self._stop_requested)
@@ -227,6 +229,10 @@ class Supervisor:
             await self._meet_hosts(store.place.port, configured, will)
         return store, configured
 
+    def _gets_on(self, doing: str) -> None:
+        self._preparing = doing
+        self.service.gets_on(doing)
+
     async def _configure(self) -> Configured:
         configured = await configure(self._zygote, self.settings, self.events)
         if not (await self._zygote.ask(Reach(str(self._runtime.home)), Reached)).reached:
@@ -239,7 +245,8 @@ class Supervisor:
         settings = self.settings
         (self._runtime.scratch / STORE_FILE).write_text(str(store_port))
         files = await self._zygote.ask(TellFiles(), ModelFiles)
-        terms = Terms(life_of_daemon(), question_of(settings), configured.judged, files.digest)
+        question = replace(question_of(settings), commit=configured.judged.commit)  # its branch may move on
+        terms = Terms(life_of_daemon(), question, configured.judged, files.digest)
         if will is not None:
             return self._hosts.agree_on(terms)
         self._hosts.with_theirs(p.GpusSeen(tuple(p.GpuSeen(gpu, True) for gpu in self._watch.uuids or ())))

@@ -44,6 +44,11 @@ class ServiceManager:
         self.prove: Callable[[], None] = lambda: None
         self._prepare_s = settings.start_timeout
         self._last_turn = time.monotonic()
+        self.gets_on("reading the model's configuration")
+
+    def gets_on(self, doing: str) -> None:
+        """The preparation has got further, and may take as long again."""
+        self._doing, self._prepare_until = doing, time.monotonic() + self._prepare_s
 
     @property
     def is_turning(self) -> bool:
@@ -54,12 +59,11 @@ class ServiceManager:
 
         More time is asked for as long as a rank would get to start: an import that hangs must not hang for ever.
         """
-        until = time.monotonic() + self._prepare_s
         while not any(future.done() for future in either):
             self._last_turn = time.monotonic()
             self.prove()
-            if self._last_turn < until:
-                self.notifier.turn(lambda: "starting: reading the model's configuration", serving=False)
+            if self._last_turn < self._prepare_until:
+                self.notifier.turn(lambda: f"starting: {self._doing}", serving=False)
             await asyncio.wait(either, timeout=PREPARE_TURN_S, return_when=asyncio.FIRST_COMPLETED)
 
     def turn(self, controller: Described | None) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from argparse import Namespace
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,17 @@ def named_checkpoint(arguments: Sequence[str]) -> Checkpoint | None:
         elif flag.startswith("--model="):
             model = flag.removeprefix("--model=")
     return identify(model) if os.path.isdir(model) else None
+
+
+def take_commit(args: Namespace, commit: str) -> None:
+    """Have vLLM's flags name this commit of the model. Other repositories would take its revision for theirs."""
+    if args.hf_config_path not in (None, args.model):
+        return  # it has no flag for a revision of its own
+    if args.tokenizer not in (None, args.model):
+        args.tokenizer_revision = args.tokenizer_revision or args.revision or "main"
+    elif args.tokenizer_revision == args.revision:
+        args.tokenizer_revision = commit
+    args.revision = commit
 
 
 def pin(config: Any, named: Checkpoint | None) -> Checkpoint | None:
@@ -55,8 +67,10 @@ def pin_drafting(config: Any) -> None:
 
 
 def _commit(repository: str, revision: str | None) -> str | None:
-    """Of the configuration that was read: it lies in the hub's cache under that name."""
-    from huggingface_hub import try_to_load_from_cache
+    """Of the configuration that was read. If the hub has not told vLLM, it lies in the cache under that name."""
+    from huggingface_hub import ResolvedRevision, try_to_load_from_cache
 
+    if isinstance(revision, ResolvedRevision):
+        return str(revision.resolved)
     found = try_to_load_from_cache(repository, "config.json", revision=revision)
     return Path(found).parent.name if isinstance(found, str) else None

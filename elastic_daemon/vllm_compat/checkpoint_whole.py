@@ -25,26 +25,28 @@ LOAD_FORMATS: Final = ("auto", "hf", "safetensors", "mistral")
 INDICES: Final = "*.safetensors.index.json"
 
 
-def require_whole(config: Any, load_config: Any) -> None:
+def require_whole(model: str, load_config: Any) -> None:
     """Raises StartError that names the files to fetch again, of a model on this host; ConfigError if it has none.
 
-    `config`, `load_config`: vLLM's ModelConfig and LoadConfig, which say what is read.
+    `load_config`: vLLM's LoadConfig, which says what is read.
     """
-    from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
-
-    if load_config.load_format not in LOAD_FORMATS or not os.path.isdir(config.model):
+    if load_config.load_format not in LOAD_FORMATS or not os.path.isdir(model):
         return
-
-    def files() -> Collection[str]:
-        _, found, is_safetensors, _ = DefaultModelLoader(load_config)._prepare_weights(
-            config.model, None, config.revision, fall_back_to_pt=False, allow_patterns_overrides=None
-        )
-        return found if is_safetensors else ()
-
-    if damaged := damages(Path(config.model), files):
+    if damaged := damages(Path(model), lambda: find_weights(model, None, load_config)[1]):
         more = [f"and {len(damaged) - SHOWN} more"] if len(damaged) > SHOWN else []
         what = ", ".join([*damaged[:SHOWN], *more])
-        raise StartError(f"the checkpoint in {config.model} is not whole: {what}; fetch it again")
+        raise StartError(f"the checkpoint in {model} is not whole: {what}; fetch it again")
+
+
+def find_weights(model: str, revision: str | None, load_config: Any) -> tuple[str, Collection[str]]:
+    """The directory that vLLM's loader reads, and the safetensors files that it takes there. It downloads them where
+    `model` is of the hub."""
+    from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
+
+    directory, found, is_safetensors, _ = DefaultModelLoader(load_config)._prepare_weights(
+        model, None, revision, fall_back_to_pt=False, allow_patterns_overrides=None
+    )
+    return directory, found if is_safetensors else ()
 
 
 def damages(directory: Path, files: Callable[[], Iterable[str]]) -> list[str]:

@@ -23,7 +23,7 @@ from vllm.platforms import current_platform
 from vllm.usage.usage_lib import UsageContext
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
-from elastic_daemon.errors import ConfigError
+from elastic_daemon.errors import ConfigError, StartError
 from elastic_daemon.model_size.splitting import widths
 from elastic_daemon.placement import PlacementError, slots_per_rank
 from elastic_daemon.settings.model_place import require_place
@@ -43,8 +43,10 @@ from elastic_daemon.vllm_compat import (
 from elastic_daemon.vllm_compat.adapters import Adapter, read_adapters
 from elastic_daemon.vllm_compat.api_servers import api_servers
 from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.checkpoint_pinning import take_commit
 from elastic_daemon.vllm_compat.complaints import complaint, complaint_of
 from elastic_daemon.vllm_compat.graph_modes import keep_graphs_of_pieces, keep_graphs_that_end, settle_graphs
+from elastic_daemon.vllm_compat.hub_outage import do_without_hub_if_down
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from elastic_daemon.vllm_compat.server_flags import judge
 from elastic_daemon.vllm_compat.versions import V0_35, check_version
@@ -123,12 +125,15 @@ def configure(
     *,
     experimental: bool = False,
     one_host: bool = True,
+    commit: str = "",
 ) -> Deployment:
     """Parse vLLM flags, refuse what cannot work, and size the expert slots for `ranks`; `max_ranks` may come to serve.
-    `experimental`: do not refuse what is only not proven. `one_host`: all ranks are on this one.
+    `experimental`: do not refuse what is only not proven. `one_host`: all ranks are on this one. `commit`: of a model
+    of the hub, in place of its branch.
 
     Raises:
         ConfigError: with one line that names the flag or model and what to do.
+        StartError: the model is of the hub, and cannot be had now.
     """
     check_version(device)
     if not current_platform.device_type:
@@ -159,6 +164,8 @@ def configure(
     vars(args).update((name, defaults[name]) for name in MOOT if name in defaults)  # else vLLM would act on them
     judge(args)
     require_place(args.model)
+    if commit:
+        take_commit(args, commit)
     args.use_tqdm_on_load = False  # four progress bars at once, in a log
     args.otlp_traces_endpoint = args.otlp_traces_endpoint or traces_endpoint(os.environ)
     VLLM.settle_memory(args)
@@ -188,7 +195,11 @@ def configure(
     args.enable_eplb = args.enable_expert_parallel = False  # always on here, likewise
     try:
         with inspection.by_forks():
-            config = AsyncEngineArgs.from_cli_args(args).create_engine_config(UsageContext.OPENAI_API_SERVER)
+            engine_args = AsyncEngineArgs.from_cli_args(args)
+            do_without_hub_if_down(args)  # only now, or vLLM would have put a directory in place of the repository
+            config = engine_args.create_engine_config(UsageContext.OPENAI_API_SERVER)
+    except StartError:
+        raise
     except Exception as error:  # by vLLM, transformers, pydantic, of any kind: they are about what the user gave
         raise ConfigError(f"model {args.model} cannot be served: {complaint_of(error)}") from error
     if (runner := config.model_config.runner_type) != "generate":

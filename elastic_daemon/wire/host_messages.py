@@ -7,7 +7,7 @@ from typing import Any, Literal
 
 from elastic_daemon.controller.protocol import GpuSeen
 from elastic_daemon.wire.codec import Decoder
-from elastic_daemon.wire.zygote_messages import Configure, ForkRank, Judged
+from elastic_daemon.wire.zygote_messages import Configure, Downloading, ForkRank, Judged
 
 Place = Literal["control", "input", "output", "store", "clients"]
 """What a connection from another host leads to: the supervisor, the front end's two ends, the rendezvous store, or the
@@ -133,7 +133,7 @@ class Beat:
 
 
 AgentNews = (
-    AgentReady | AgentFailed | RankForked | RankNotForked | RankEnded | RankExplained
+    Downloading | AgentReady | AgentFailed | RankForked | RankNotForked | RankEnded | RankExplained
     | Voided | GpusThere | VerdictThere | Beat
 )  # fmt: skip
 FromAgent = AgentHello | AgentNews

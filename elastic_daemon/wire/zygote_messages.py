@@ -14,7 +14,8 @@ class Configure:
     """The first question, answered by `Judged`: have vLLM judge its flags (`arguments`) and the model.
 
     `ranks` are started and `max_ranks` may come to serve, `ranks_per_gpu` on each `device`; `survive_losses`: so many
-    may go at once. `experimental`: take what is only not proven. `one_host`: all of them are here.
+    may go at once. `experimental`: take what is only not proven. `one_host`: all of them are here. `commit`: of a model
+    of the hub, if another host has chosen it. `stall_s`: for how long a download may stand still.
     """
 
     arguments: tuple[str, ...]
@@ -25,6 +26,8 @@ class Configure:
     ranks_per_gpu: int
     experimental: bool = False
     one_host: bool = True
+    commit: str = ""
+    stall_s: float = field(default=300.0, compare=False)
 
 
 @dataclass(frozen=True)
@@ -116,7 +119,7 @@ ToZygote = Configure | Reach | Fork | Reap | TakeOver | TellFiles
 class Judged:
     """`model`: its name for clients. `slots`: what each layer of a rank has for its `experts`. `shards`: processes of
     each rank. `weights`: their format, if it is not proven on GPUs. `widths`: over so many GPUs the model can be split,
-    the most first. `directory`: of its checkpoint on this host, if that is known."""
+    the most first. `directory`: of its checkpoint on this host, if that is known. `commit`: of a model of the hub."""
 
     model: str
     experts: int
@@ -125,6 +128,21 @@ class Judged:
     weights: str = ""
     widths: tuple[int, ...] = ()
     directory: str = field(default="", compare=False)
+    commit: str = ""
+
+
+@dataclass(frozen=True)
+class Downloading:
+    """Comes before `Judged`, each second in which a download gets on: `done_bytes` of the `repository` are here.
+    `total_bytes`: 0 if they are not known."""
+
+    repository: str
+    done_bytes: int
+    total_bytes: int
+
+    def __str__(self) -> str:
+        total = f" of {self.total_bytes / 1e9:.1f}" if self.total_bytes else ""
+        return f"downloading {self.repository}: {self.done_bytes / 1e9:.1f}{total} GB"
 
 
 @dataclass(frozen=True)
@@ -184,4 +202,4 @@ class Refused:
     exit_code: int
 
 
-FromZygote = Judged | Reached | Forked | Reaped | Living | ModelFiles | Refused
+FromZygote = Judged | Downloading | Reached | Forked | Reaped | Living | ModelFiles | Refused

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shutil
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from vllm.config.load import LoadConfig
@@ -26,7 +25,7 @@ def model(tmp_path: Path) -> Path:
 
 
 def judge(model: str | Path, load_format: str = "auto") -> None:
-    require_whole(SimpleNamespace(model=str(model), revision=None), LoadConfig(load_format=load_format))
+    require_whole(str(model), LoadConfig(load_format=load_format))
 
 
 def test_files_that_the_index_does_not_name_may_be_anything(model: Path) -> None:

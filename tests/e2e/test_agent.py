@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import signal
 import socket
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ import pytest
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests import nursery
 from tests.certificates import make_hosts_key
+from tests.e2e.agent import Agent
 from tests.e2e.cluster import Cluster, assert_right
 from tests.e2e.service_manager import ServiceManager, wait_until
 
@@ -29,19 +29,6 @@ def by_vllm(first: str) -> tuple[str, ...]:
     """One of the ranks is on this host."""
     address, port = first.split(":")
     return "-dpl", "1", "--data-parallel-address", address, "--data_parallel_rpc_port", port
-
-
-class Agent:
-    def __init__(
-        self, folder: Path, key: Path, name: str, first: str, env: Mapping[str, str] | None = None, *command: str
-    ) -> None:
-        self.runtime_dir = folder / name
-        self.log = folder / f"{name}.log"
-        command = command or ("agent", first, "--name", name)
-        words = (*command, "--hosts-key", str(key), "--runtime-dir", str(self.runtime_dir))
-        with self.log.open("w") as log:
-            environment = {**os.environ, "ELASTIC_LOG_FORMAT": "json", **(env or {})}
-            self.process = nursery.start("elastic_daemon.cli", *words, output=log.fileno(), env=environment)
 
 
 @pytest.fixture(scope="module")

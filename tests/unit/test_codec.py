@@ -81,6 +81,7 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
     ),
     z.FromZygote: (
         z.Judged("m", 16, 8),
+        z.Downloading("acme/model", 1, 2),
         z.Reached(False),
         z.Forked(123),
         z.Reaped("killed by SIGKILL"),
@@ -91,6 +92,7 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
     h.FromAgent: (
         h.AgentHello("b", "0.1.0", ("cpu-0",), (h.RankThere(2, 7, (123,)),), "12-345", 4711),
         h.AgentReady(z.Judged("m", 16, 8), "1f", ("GPU-1",)),
+        z.Downloading("acme/model", 1, 2),
         h.AgentFailed("no such model"),
         h.RankForked(h.RankThere(2, 7, (123, 124))),
         h.RankNotForked(2, 7, "no memory"),

@@ -168,6 +168,10 @@ VLLM_FLAGS = {refusal.option for refusal in (*REFUSED, *chain.from_iterable(REFU
     flags_doc.exercised()
 )
 NAMED_FLAGS_OF_VLLM = {
+    "--code-revision",
+    "--generation-config",
+    "--revision",
+    "--tokenizer",
     "--data-parallel-address",
     "--data-parallel-rpc-port",
     "--data-parallel-size-local",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import shutil
 from collections.abc import Callable
@@ -23,7 +24,7 @@ from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.vllm_compat.checkpoint_content import content_of
 from elastic_daemon.wire import host_messages as m
 from elastic_daemon.wire.control_server import AgentPeer
-from elastic_daemon.wire.zygote_messages import Configure, ForkRank, Judged
+from elastic_daemon.wire.zygote_messages import Configure, Downloading, ForkRank, Judged
 from tests.certificates import make_hosts_key
 from watchdog.heartbeat.layout import Phase, ProcessState
 from watchdog.heartbeat.page import HeartbeatWriter, page_path
@@ -102,6 +103,29 @@ def test_gpus_of_a_host_come_and_go_with_it(world: World) -> None:
     assert [gpu.uuid for gpu in seen.gpus] == ["GPU-1", "cpu-0@b", "cpu-1@b"]
     world.hosts.gone(agent)
     assert world.told[-1] == p.GpusSeen((p.GpuSeen("GPU-1", True),))
+
+
+async def test_a_host_is_waited_for_while_its_download_gets_on(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def after(seconds: float) -> None:
+        world.clock.now += seconds
+        for _ in range(5):
+            await asyncio.sleep(0)
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", world.clock.monotonic)
+    said, agent = [], Agent()
+    world.hosts.on_download = said.append
+    world.hosts.agree_on(TERMS)
+    world.hosts.connected(agent)
+    waiting = asyncio.create_task(world.hosts.until_room(2, 300))
+    await after(0)
+    await after(200)
+    world.hosts.hear(agent, Downloading("acme/model", 2 * 10**9, 61 * 10**9))
+    await after(0)
+    await after(299)
+    assert not waiting.done()
+    await after(2)
+    assert waiting.done()
+    assert said == ["host b is downloading acme/model: 2.0 of 61.0 GB"]
 
 
 def test_a_rank_starts_where_its_gpu_is(world: World) -> None:

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import time
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.settings.settings import Settings
+from elastic_daemon.supervisor import systemd
 from elastic_daemon.supervisor.systemd import ServiceManager, sentence
 from watchdog.notify import Notifier, Supervision
 
@@ -75,6 +78,19 @@ async def test_preparing_asks_for_no_more_than_a_rank_would_get(manager: socket.
     await asyncio.wait_for(service.prepare({first}), 5)
     with pytest.raises(BlockingIOError):
         manager.recv(4096)
+
+
+async def test_a_download_that_gets_on_is_shown_and_gets_more_time(manager: socket.socket, monkeypatch) -> None:
+    service = ServiceManager(Settings(start_timeout=300), Notifier(Supervision.take()))
+    monkeypatch.setattr(systemd, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 3600))
+    service.gets_on("downloading a/b: 1.0 GB")
+    first: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    waiting = asyncio.create_task(service.prepare({first}))
+    await asyncio.sleep(0)
+    first.set_result(None)
+    await asyncio.wait_for(waiting, 5)
+    said = manager.recv(4096).decode().split("\n")
+    assert {"EXTEND_TIMEOUT_USEC=60000000", "STATUS=starting: downloading a/b: 1.0 GB"} <= set(said)
 
 
 def test_stopping_asks_for_the_drain_and_what_follows(manager: socket.socket) -> None:

@@ -107,4 +107,6 @@ def open_copies(directory: str | None, worker: ElasticWorker) -> HostCopies | No
     model = worker.vllm_config.model_config
     plan = rank_plan(worker.vllm_config)
     writer = f"rank-{plan.rank}-{plan.shard}"
-    return HostCopies(Path(directory), f"{model.model} {model.revision} {model.dtype}", writer)
+    # Of a model of the hub some ranks know the snapshot, and others the repository.
+    name = model.served_model_name if plan.checkpoint is None else plan.checkpoint.directory
+    return HostCopies(Path(directory), f"{name} {model.revision} {model.dtype}", writer)

@@ -17,10 +17,10 @@ import torch
 from safetensors import safe_open
 from vllm.config import ModelConfig
 from vllm.config.load import LoadConfig
-from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.model_size.extents import Extent, stored_tensors
+from elastic_daemon.vllm_compat.checkpoint_whole import find_weights
 from elastic_daemon.vllm_compat.rank_plan import require_same_file
 
 Weights = Iterable[tuple[str, torch.Tensor]]
@@ -110,10 +110,8 @@ class CheckpointExperts:
     """Reads the tensors of single experts from a checkpoint; of a tensor with many, only what is looked at."""
 
     def __init__(self, model_config: ModelConfig, load_config: LoadConfig, sources: ExpertSources) -> None:
-        _, files, is_safetensors, _ = DefaultModelLoader(load_config)._prepare_weights(
-            model_config.model, None, model_config.revision, fall_back_to_pt=False, allow_patterns_overrides=None
-        )
-        if not is_safetensors:
+        _, files = find_weights(model_config.model, model_config.revision, load_config)
+        if not files:
             raise ConfigError(f"{model_config.model}: repairing experts needs a checkpoint in safetensors format")
         self._sources = sources
         self._stored = {name: tensor for path in files for name, tensor in stored_tensors(path).items()}

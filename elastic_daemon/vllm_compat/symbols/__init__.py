@@ -12,6 +12,7 @@ from elastic_daemon.vllm_compat.symbols.engine_client import ENGINE_CLIENT
 from elastic_daemon.vllm_compat.symbols.engine_core import ENGINE_CORE
 from elastic_daemon.vllm_compat.symbols.experts import EXPERTS
 from elastic_daemon.vllm_compat.symbols.load_balancing import LOAD_BALANCING
+from elastic_daemon.vllm_compat.symbols.model_hub import MODEL_HUB
 from elastic_daemon.vllm_compat.symbols.model_runner import MODEL_RUNNER
 from elastic_daemon.vllm_compat.symbols.offloading import OFFLOADING
 from elastic_daemon.vllm_compat.symbols.quantization import QUANTIZATION
@@ -36,6 +37,7 @@ RELIED_ON: tuple[ReliedOn, ...] = (
     *LOAD_BALANCING,
     *SERVER,
     *ADAPTERS,
+    *MODEL_HUB,
 )
 """Of all versions. tests/contract/test_vllm_symbols.py checks those of the version that is installed, and
 scripts/vllm_symbols.py those of any other."""

@@ -1,0 +1,63 @@
+"""Work that the zygote leaves to a fork, since it would leave threads behind, or a GPU in use."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import select
+import signal
+import traceback
+from collections.abc import Callable
+from typing import NoReturn, TypeVar
+
+from elastic_daemon.errors import ElasticError
+from watchdog.parent import die_with_parent
+
+T = TypeVar("T")
+
+LOOK_S = 1.0
+
+
+def in_fork(body: Callable[[], T], does: str, look: Callable[[], None] = lambda: None) -> T:
+    """What `body` returns. `does`: what the process does, for messages. `look` is called now and then meanwhile, and
+    ends the fork by raising.
+
+    Raises the ElasticError that `body` has raised, or RuntimeError with anything else.
+    """
+    reader, writer = os.pipe()
+    parent = os.getpid()
+    if (pid := os.fork()) == 0:
+        _answer(body, parent, writer)
+    os.close(writer)
+    try:
+        with os.fdopen(reader, "rb") as pipe:
+            while not select.select([pipe], [], [], LOOK_S)[0]:
+                look()
+            said = pipe.read()
+    except BaseException:
+        os.kill(pid, signal.SIGKILL)
+        raise
+    finally:
+        _, status = os.waitpid(pid, 0)
+    if not said:
+        raise RuntimeError(f"the process that {does} ended with status {status}")
+    found: T
+    found, error = pickle.loads(said)
+    if error is not None:
+        raise error
+    return found
+
+
+def _answer(body: Callable[[], object], parent: int, writer: int) -> NoReturn:
+    try:
+        die_with_parent(parent)
+        try:
+            said = pickle.dumps((body(), None))
+        except ElasticError as error:
+            said = pickle.dumps((None, error))
+        except BaseException:
+            said = pickle.dumps((None, RuntimeError(traceback.format_exc())))
+        with os.fdopen(writer, "wb") as pipe:
+            pipe.write(said)
+    finally:
+        os._exit(0)

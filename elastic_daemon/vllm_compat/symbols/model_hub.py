@@ -1,0 +1,21 @@
+"""What is relied on to download a model of the hub."""
+
+from __future__ import annotations
+
+from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn
+
+_REPOSITORIES = "vllm.transformers_utils.repo_utils"
+
+MODEL_HUB = (
+    ReliedOn(
+        f"{_REPOSITORIES}.get_non_weight_snapshot_path",
+        "downloads all but the weights, and returns the name of the repository if it cannot",
+        ("repo_id", "revision", "cache_dir", "token"),
+    ),
+    ReliedOn(
+        f"{_REPOSITORIES}.list_filtered_repo_files",
+        "tells which files of weights a commit has",
+        ("model_name_or_path", "allow_patterns", "revision", "repo_type", "token"),
+    ),
+    ReliedOn(f"{_REPOSITORIES}._hf_api", "replaced while the hub is down: vLLM asks it for the files of a repository"),
+)
