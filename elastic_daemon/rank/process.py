@@ -16,7 +16,7 @@ from vllm.config import VllmConfig
 from vllm.v1.engine.utils import EngineZmqAddresses
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.errors import ControlClosed, ElasticError
+from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.host.lifeline import hold
 from elastic_daemon.rank.compilers import Compilers
@@ -29,6 +29,7 @@ from elastic_daemon.rank.stacks import show_stacks_on_request
 from elastic_daemon.rank.step_cost import StepCost
 from elastic_daemon.rank.stream_counters import StreamCounters
 from elastic_daemon.telemetry.logs import bind_process, configure_logging
+from elastic_daemon.vllm_compat.complaints import cache_too_small
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
 from elastic_daemon.wire.control_client import ControlClient
 from elastic_daemon.wire.rank_messages import RankHello
@@ -98,7 +99,13 @@ class StartingCore(ElasticEngineCore):
         self._control.send(p.RankLoaded(*self._identity))
         self._compilers = Compilers(self._page, self.plan.on_read)
         self._compilers.watch(serves=False)
-        return super()._initialize_kv_caches(vllm_config)
+        try:
+            return super()._initialize_kv_caches(vllm_config)
+        except ValueError as error:
+            given = vllm_config.cache_config.kv_cache_memory_bytes  # else another start may find more memory free
+            if given and (reason := cache_too_small(error, given)):
+                raise ConfigError(reason) from error
+            raise
 
     def prove_model(self) -> None:
         """What comes last before it is ready."""

@@ -11,6 +11,9 @@ INPUT = re.compile(r" \[type=\w+, input_value=.*", re.DOTALL)
 ERROR = ": error: "
 """Between the name of a program and what argparse has to say, behind the usage."""
 
+TOO_LONG = re.compile(r"max seq len \((\d+)\)(?:.*maximum model length is (\d+))?")
+"""Of a KV cache that has no room for one request."""
+
 
 def complaint(text: str) -> str:
     """Of a message with any number of lines; empty if it says nothing."""
@@ -32,3 +35,15 @@ def complaint(text: str) -> str:
 
 def complaint_of(error: Exception) -> str:
     return complaint(str(error)) or type(error).__name__
+
+
+def cache_too_small(error: Exception, cache_bytes: int) -> str | None:
+    """Of a KV cache whose size is given; None if that is not the trouble. vLLM names a flag that has no effect then."""
+    if (found := TOO_LONG.search(str(error))) is None:
+        return None
+    tokens, fitting = found.groups()
+    shorter = f"--max-model-len {fitting} or less" if fitting else "a smaller --max-model-len"
+    return (
+        f"a request of {tokens} tokens does not fit into the {cache_bytes >> 20} MiB of KV cache that a rank has: give "
+        f"{shorter}, or a larger --kv-cache-memory-bytes"
+    )

@@ -74,6 +74,14 @@ def test_adapters_of_experts_are_refused(tmp_path: Path) -> None:
     assert status == 2
 
 
+def test_a_kv_cache_without_room_for_one_request_is_refused_with_what_fits(tmp_path: Path) -> None:
+    flags = ("--kv-cache-memory-bytes", str(1 << 20), "--dtype", "float32", "--data-parallel-size", "2")
+    status, said = serve(tmp_path, *flags)
+    assert re.search(r"1 MiB of KV cache that a rank has: give --max-model-len \d+ or less, or a larger --kv-", said)
+    assert '"attempt": 2' not in said
+    assert status == 2
+
+
 def test_a_download_that_was_cut_short_ends_the_start_at_once(tmp_path: Path) -> None:
     model = tmp_path / "cut"
     shutil.copytree(BUNDLED_MODEL, model)
