@@ -23,7 +23,9 @@ def add_plan_command(commands: argparse._SubParsersAction[argparse.ArgumentParse
     """Add `plan` to the commands of `elastic-daemon`."""
     summary = "show which redundancy buys which safety and availability"
     plan = add_command(commands, "plan", summary, PLAN_EXAMPLES)
-    plan.add_argument("model", nargs="?", metavar="MODEL", help="a directory with config.json, best with the weights")
+    plan.add_argument(
+        "model", nargs="?", metavar="MODEL", help="a directory with config.json, best with the weights, or a hub id"
+    )
     plan.add_argument("--data-parallel-size", type=int, required=True, metavar="N", help="ranks")
     plan.add_argument(
         "--tensor-parallel-size", type=int, default=1, metavar="T", help="GPUs of each rank (default: %(default)s)"

@@ -18,6 +18,7 @@ from elastic_daemon.cli.console import age, make_console
 from elastic_daemon.cli.failure_rates import RECOVERY_S
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.model_size import ModelSize, read_model_size
+from elastic_daemon.model_size.description import description_of
 from elastic_daemon.model_size.reading import text_config
 from elastic_daemon.placement import PlacementError
 
@@ -32,8 +33,9 @@ def plan(arguments: argparse.Namespace) -> int:
     """
     gpu_bytes = arguments.gpu_memory * GIB
     try:
-        model = model_size(arguments)
-        config = {} if arguments.model is None else text_config(Path(arguments.model))
+        directory = None if arguments.model is None else description_of(arguments.model)
+        model = model_size(arguments, directory)
+        config = {} if directory is None else text_config(directory)
         ranks, shards = arguments.data_parallel_size, arguments.tensor_parallel_size
         alone = restart(model, gpu_bytes, shards, config) if ranks == 1 and shards > 0 else None
         if (recovery_s := arguments.recovery_seconds) is None:
@@ -52,13 +54,13 @@ def plan(arguments: argparse.Namespace) -> int:
     return 0 if best else 1
 
 
-def model_size(arguments: argparse.Namespace) -> ModelSize:
-    """From MODEL, or from the four sizes. Raises ConfigError if neither is complete."""
+def model_size(arguments: argparse.Namespace, directory: Path | None) -> ModelSize:
+    """From the `directory` of MODEL, or from the four sizes. Raises ConfigError if neither is complete."""
     sizes = {name: getattr(arguments, name) for name in ("experts", "layers", "expert_bytes", "other_bytes")}
-    if arguments.model is not None:
+    if directory is not None:
         if arguments.experts is not None or arguments.layers is not None:
             raise ConfigError("--experts and --layers describe a model by hand: leave them out with MODEL")
-        return read_model_size(Path(arguments.model), arguments.expert_bytes, arguments.other_bytes)
+        return read_model_size(directory, arguments.expert_bytes, arguments.other_bytes)
     if lacking := [f"--{name.replace('_', '-')}" for name, size in sizes.items() if size is None]:
         raise ConfigError(f"give MODEL, a directory with config.json, or else {', '.join(lacking)}")
     return ModelSize(**sizes)

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import socket
+import subprocess
+import sys
 
 import httpx
 import pytest
@@ -112,6 +115,22 @@ def test_it_starts_from_the_cache_while_the_hub_is_down(tmp_path, mirror):
     with from_hub(tmp_path, mirror) as cluster:
         assert cluster.logged("model_hub_down") and not cluster.logged("no_snapshot")
         assert_right(cluster, during=lambda: wait_for_new(cluster, 1))
+
+
+def test_a_plan_downloads_no_weights(tmp_path, mirror):
+    def plan(model):
+        command = [sys.executable, "-m", "elastic_daemon.cli", "plan", model, "--data-parallel-size", "4"]
+        environment = os.environ | mirror.environment(tmp_path)
+        return subprocess.run(
+            [*command, "--gpu-memory", "1", "--json"], env=environment, capture_output=True, text=True
+        )
+
+    ours, theirs = (json.loads(plan(model).stdout)["model"] for model in (str(BUNDLED_MODEL), MODEL))
+    assert (theirs["experts"], theirs["layers"]) == (ours["experts"], ours["layers"])
+    assert not [path for path in mirror.asked if path.endswith(".safetensors")]
+    unknown = plan("acme/unknown")
+    assert unknown.returncode == 2
+    assert unknown.stderr.startswith("elastic-daemon: acme/unknown is no directory, and the hub does not give it: 404")
 
 
 def test_a_host_that_joins_later_gets_the_commit_of_the_first(tmp_path, mirror):
