@@ -120,6 +120,7 @@ SMALLEST = {
     "bench.gpu.draws": ("--streams", "1", "--tokens", "2"),
     "bench.gpu_drill": ("--list",),  # tests/e2e/test_gpu_drill.py holds one on CPU ranks
     "bench.recovery": ("--help",),  # minutes, as all below
+    "bench.accuracy": ("--help",),
     "bench.detection": ("--help",),
     "bench.steady": ("--help",),
     "bench.front_end": ("--help",),
