@@ -26,6 +26,7 @@ from elastic_daemon.cli.drill.drill import (
 )
 from elastic_daemon.cli.drill.report import (
     Delay,
+    Draw,
     DrillResult,
     Run,
     Spread,
@@ -181,6 +182,23 @@ def test_a_drill_without_loss_passes() -> None:
     assert "drill passed: SIGKILL of rank 1 (pid 4711) 1.50 s into the run" in text
     assert "2 of 2 streams complete, 0 lost; tokens equal in 2, usage right in 2" in text
     assert "detection: 4.0 ms" in text
+
+
+@pytest.mark.parametrize(
+    ("nats", "said"),
+    [
+        ((0.0, 0.375), "in close draws, at most 0.38 nats apart, which rounding may decide"),
+        ((0.0, 3.0), "in 1 of 2 streams the token changed in no close draw"),
+        ((None, None), "in 2 of 2 streams the token changed in no close draw"),
+    ],
+)
+def test_changed_tokens_fail_the_drill_and_are_explained(nats: tuple[float | None, ...], said: str) -> None:
+    comparison = compare([stream()] * 2, [stream(token_ids=(1, 2, 3))] * 2)
+    drilled = result(comparison=comparison, draws=tuple(Draw(number, 0, one) for number, one in enumerate(nats)))
+    assert not drilled.passed
+    assert said in shown(drilled)
+    assert [draw["nats"] for draw in drilled.to_json()["draws"]] == list(nats)
+    assert "draw" not in shown(result())
 
 
 def _lost() -> dict[str, Any]:

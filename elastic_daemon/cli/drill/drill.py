@@ -31,6 +31,7 @@ from elastic_daemon.cli.drill.daemon import (
     own_daemon,
     victims_of,
 )
+from elastic_daemon.cli.drill.draws import weigh_draws
 from elastic_daemon.cli.drill.load import OnToken, prompts_for, run_streams, scheduling_probe
 from elastic_daemon.cli.drill.report import GONE, Comparison, Delay, DrillResult, Run, StreamResult, compare, render
 from elastic_daemon.errors import ConfigError, DaemonUnreachable, ElasticError
@@ -198,6 +199,7 @@ async def run_drill(options: Options, display: Display) -> DrillResult:
         events: list[dict[str, Any]] = []
         with contextlib.suppress(DaemonUnreachable):
             events = await daemon.events(seen)
+        comparison = compare(reference, streams)
         result = DrillResult(
             daemon=daemon.url,
             model=before["model"],
@@ -205,12 +207,13 @@ async def run_drill(options: Options, display: Display) -> DrillResult:
             seed=options.seed,
             before=_summary(before),
             after=_summary(after),
-            comparison=compare(reference, streams),
+            comparison=comparison,
             reference=Run.of(reference, reference_delays),
             disturbed=Run.of(streams, delays),
             strike=fault.report(streams, delays, events),
             recoveries=tuple(watch.reports[epoch] for epoch in sorted(watch.reports) if epoch > before["epoch"]),
             stream_errors={n: stream.error for n, stream in enumerate(streams) if stream.error is not None},
+            draws=await weigh_draws(daemon.url, reference, streams, comparison, tls),
         )
         daemon.keep_log = not result.passed
         return result

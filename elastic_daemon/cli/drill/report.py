@@ -17,6 +17,9 @@ from elastic_daemon.cli.drill.sampling import GREEDY, Sampling
 GONE = "gone"
 """In place of a status of `/health`: the daemon does not answer."""
 
+CLOSE_NATS = 1.0
+"""In bfloat16 the logprob of each of two tokens may be off by half of this, in stock vLLM too: `bench.accuracy`."""
+
 
 @dataclass(frozen=True)
 class StreamResult:
@@ -76,6 +79,32 @@ class Comparison:
     @property
     def same(self) -> bool:
         return not self.lost and not self.differences
+
+
+@dataclass(frozen=True)
+class Draw:
+    """Between the token that came and the one that was expected. `nats`: how far their logprobs are apart when the
+    daemon is asked again; None: one of them is not among the likeliest."""
+
+    stream: int
+    position: int
+    nats: float | None
+
+
+def explain(draws: Sequence[Draw]) -> str:
+    """What tokens that changed are a sign of, and what to do; empty without any."""
+    if not draws:
+        return ""
+    close = [draw.nats for draw in draws if draw.nats is not None and draw.nats <= CLOSE_NATS]
+    if len(close) < len(draws):
+        return (
+            f"in {len(draws) - len(close)} of {len(draws)} streams the token changed in no close draw: keep this "
+            "output and the daemon's log, and see what /experts/verify says"
+        )
+    return (
+        f"the tokens changed in close draws, at most {max(close):.2f} nats apart, which rounding may decide: to be "
+        "sure, drill a daemon with VLLM_BATCH_INVARIANT=1 on GPUs, or with --dtype float32 on CPU"
+    )
 
 
 def compare(reference: Sequence[StreamResult], disturbed: Sequence[StreamResult]) -> Comparison:
@@ -211,6 +240,7 @@ class DrillResult:
     strike: Strike | None
     recoveries: tuple[Mapping[str, Any], ...]
     stream_errors: Mapping[int, str]
+    draws: tuple[Draw, ...] = ()
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -258,6 +288,7 @@ class DrillResult:
             "strike": asdict(self.strike) if self.strike else None,
             "recoveries": [dict(report) for report in self.recoveries],
             "stream_errors": {str(number): error for number, error in self.stream_errors.items()},
+            "draws": [asdict(draw) for draw in self.draws],
         }
 
 
@@ -267,6 +298,8 @@ def render(result: DrillResult) -> Group:
     verdict = Text("passed", "bold green") if result.passed else Text("failed", "bold red")
     lines = [Text("drill ").append_text(verdict).append(f": {_what_happened(result.strike)}")]
     lines += [Text(f"  {problem}", "red") for problem in result.problems]
+    if explanation := explain(result.draws):
+        lines.append(Text(f"  {explanation}"))
     lines.append(
         Text(
             f"clients: {streams - len(comparison.lost)} of {streams} streams complete, {len(comparison.lost)} lost; "

@@ -1,0 +1,40 @@
+"""What tells rounding from errors asks a daemon for logprobs afterwards, and must find those that its streams had."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from bench import accuracy
+from elastic_daemon.cli.drill.draws import weigh_draws
+from elastic_daemon.cli.drill.load import prompts_for, run_streams
+from elastic_daemon.cli.drill.report import compare
+from tests.e2e.cluster import Cluster
+
+pytestmark = pytest.mark.e2e
+
+AT = 5
+
+
+async def test_a_drill_finds_how_far_a_changed_token_was(cluster: Cluster) -> None:
+    reference = await run_streams(cluster.url, prompts_for(3), 8, logprobs=20)
+    ranked = [sorted(stream.logprobs[AT].items(), key=lambda pair: -pair[1]) for stream in reference]
+    others = (ranked[0][1][0], ranked[1][-1][0], ranked[2][0][0])  # the runner-up, a far one, and the same
+    disturbed = [
+        replace(stream, token_ids=(*stream.token_ids[:AT], other, *stream.token_ids[AT + 1 :]))
+        for stream, other in zip(reference, others, strict=True)
+    ]
+    comparison = compare(reference, disturbed)
+    near, far = await weigh_draws(cluster.url, reference, disturbed, comparison)
+    assert (near.stream, near.position) == (0, AT)
+    assert near.nats == pytest.approx(ranked[0][0][1] - ranked[0][1][1], abs=1e-3)
+    assert (far.stream, far.nats) == (1, None)
+    assert await weigh_draws(f"{cluster.url}/nothing", reference, disturbed, comparison) == ()
+
+
+async def test_a_text_that_is_read_has_the_logprobs_that_it_was_written_with(cluster: Cluster) -> None:
+    fields = {"max_tokens": 8, "temperature": 1.5, "seed": 1, "ignore_eos": True, "return_token_ids": True}
+    written = await accuracy.complete(cluster.url, prompt="reverse qwertzuiopasdfghjkl", logprobs=0, **fields)
+    found = await accuracy.read(cluster.url, [written["prompt_token_ids"] + written["token_ids"]])
+    assert found[-8:] == pytest.approx(written["logprobs"]["token_logprobs"], abs=1e-3)
