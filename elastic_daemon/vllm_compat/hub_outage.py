@@ -12,7 +12,7 @@ from http import HTTPStatus
 from typing import Any, Final
 
 import structlog
-from huggingface_hub import HfApi, constants, get_cached_repo_tree
+from huggingface_hub import HfApi, constants, get_cached_repo_tree, try_to_load_from_cache
 from huggingface_hub.errors import CachedRepoTreeNotFoundError, HfHubHTTPError, HFValidationError
 from vllm import envs
 from vllm.transformers_utils import repo_utils
@@ -31,8 +31,9 @@ class _ListingFromCache(HfApi):
     def list_repo_files(self, repo_id: str, *, revision: str | None = None, **_: Any) -> list[str]:
         try:
             return [file.path for file in get_cached_repo_tree(repo_id, revision=revision)]
-        except CachedRepoTreeNotFoundError:
-            return []
+        except CachedRepoTreeNotFoundError:  # an older library has filled the cache, or none has
+            config = try_to_load_from_cache(repo_id, "config.json", revision=revision)
+            return os.listdir(os.path.dirname(config)) if isinstance(config, str) else []
 
 
 def do_without_hub_if_down(args: Namespace) -> None:

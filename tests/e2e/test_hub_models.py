@@ -108,8 +108,8 @@ def test_it_starts_from_the_cache_while_the_hub_is_down(tmp_path, mirror):
     assert f"{MODEL} is no directory, the hub cannot be asked for it (status 503), and the cache in " in cluster.log
 
     mirror.status = None
-    with from_hub(tmp_path, mirror):
-        pass
+    with from_hub(tmp_path, mirror, "--code-revision", "main") as cluster:
+        assert cluster.logged("no_snapshot")
 
     mirror.status = 429
     with from_hub(tmp_path, mirror) as cluster:
