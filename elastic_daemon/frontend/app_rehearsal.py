@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import signal
-from typing import NoReturn
+from functools import partial
 
 import structlog
 
@@ -14,7 +13,7 @@ from elastic_daemon.frontend.engine_client import ElasticClient
 from elastic_daemon.frontend.openai_app import make_app, make_llm
 from elastic_daemon.settings.resolve import flag_of
 from elastic_daemon.vllm_compat.configure import Deployment
-from watchdog.parent import die_with_parent
+from elastic_daemon.vllm_compat.forks import in_fork
 
 log = structlog.get_logger(__name__)
 
@@ -34,32 +33,19 @@ def rehearse(deployment: Deployment) -> None:
     args = deployment.args
     if not any(getattr(args, flag) for flag in REHEARSED):
         return
-    reading, writing = os.pipe()
-    parent = os.getpid()
-    if (pid := os.fork()) == 0:
-        _build(deployment, parent, writing)
-    os.close(writing)
-    with open(reading, encoding="utf-8") as said:
-        reason = said.read()
-    _, status = os.waitpid(pid, 0)
-    if reason:
-        raise ConfigError(reason)
-    if status:
+    try:
+        in_fork(partial(_build, deployment), "rehearses the front end")
+    except RuntimeError:  # it took too long, or ended without a reason
         log.warning("flags_not_judged", flags=[flag_of(flag) for flag in REHEARSED if getattr(args, flag)])
 
 
-def _build(deployment: Deployment, parent: int, writing: int) -> NoReturn:
-    status = 1
+def _build(deployment: Deployment) -> None:
+    signal.alarm(REHEARSAL_S)
     try:
-        die_with_parent(parent)
-        signal.alarm(REHEARSAL_S)
         asyncio.run(_application(deployment))
-        status = 0
     except Exception as error:
         reason = " ".join(str(error).removeprefix("Error: ").split()) or type(error).__name__
-        os.write(writing, f"the front end cannot start: {reason}"[:2000].encode())
-    finally:
-        os._exit(status)
+        raise ConfigError(f"the front end cannot start: {reason}"[:2000]) from error
 
 
 async def _application(deployment: Deployment) -> None:
