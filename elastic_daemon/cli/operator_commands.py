@@ -99,7 +99,8 @@ def _facts(body: Mapping[str, Any]) -> Text:
     if size := body.get("data_parallel_size"):
         facts.append(f"ranks {size['active']}/{size['target']} active")
         facts.append(f"expert safety {_or_dash(body['expert_safety'])}")
-        facts.append(f"survivable losses {_or_dash(body['survivable_losses'])}")
+        losses = body["survivable_losses"]
+        facts.append("too few to serve" if losses == -1 else f"survivable losses {_or_dash(losses)}")
         facts.append(f"in flight {body['in_flight']}")
     return Text(" · ".join(facts))
 

@@ -119,6 +119,12 @@ def test_status_shows_all_there_is(socket_dir: Path, capsys: pytest.CaptureFixtu
     )
 
 
+def test_status_says_in_words_that_ranks_are_too_few():
+    size = {"active": 0, "target": 4}
+    body = {"data_parallel_size": size, "expert_safety": None, "survivable_losses": -1, "in_flight": 0}
+    assert "ranks 0/4 active · expert safety - · too few to serve" in operator_commands._facts(body).plain
+
+
 def test_status_as_json_is_the_body_of_health(socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with serving(Plane(), socket_dir):
         run("status", "--json", "--runtime-dir", str(socket_dir))
