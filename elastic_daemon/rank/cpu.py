@@ -16,6 +16,8 @@ import torch
 from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedExperts
 from vllm.model_executor.layers.fused_moe.router import base_router
 
+from elastic_daemon.rank.groups.partial_sums import partial_sums
+
 _KNUTH_MULTIPLIER = 2654435769
 """floor(2^32 / golden ratio): spreads consecutive tokens over replicas, as vLLM's Triton kernel does."""
 
@@ -48,20 +50,31 @@ def map_to_physical_and_record(
     return physical.to(topk_ids.dtype)
 
 
-def apply_local_experts(self: CPUUnquantizedExperts, *args: Any, **kwargs: Any) -> None:
-    """`CPUUnquantizedExperts.apply` for a rank that holds some of the experts: others contribute zero."""
-    expert_map = kwargs["expert_map"]
-    if expert_map is None:
-        _stock_apply(self, *args, **kwargs)
+def apply_local_experts(self: CPUUnquantizedExperts, **arguments: Any) -> None:
+    """`CPUUnquantizedExperts.apply` for a rank that holds some of the experts: others contribute zero.
+
+    The kernel gets a row for each token and expert of this rank. So it computes no more than these, and adds nothing.
+    """
+    expert_map, output, slots = arguments["expert_map"], arguments["output"], arguments["topk_ids"]
+    if expert_map is None and not partial_sums.wanted:
+        _stock_apply(self, **arguments)
         return
-    ids = kwargs["topk_ids"].long()
-    local = expert_map[ids.clamp(min=0)]
-    elsewhere = (ids < 0) | (local < 0)  # an id of -1 would be taken for the last expert
-    kwargs["topk_ids"] = local.masked_fill(elsewhere, 0).to(kwargs["topk_ids"].dtype)
-    kwargs["topk_weights"] = kwargs["topk_weights"].masked_fill(elsewhere, 0.0)
-    _stock_apply(self, *args, **kwargs)
-    if kwargs["apply_router_weight_on_input"]:  # a token has one expert then, and the kernel asks for no weight
-        kwargs["output"].masked_fill_(elsewhere, 0.0)
+    if expert_map is not None:
+        slots = expert_map[slots].where(slots >= 0, -1).to(slots.dtype)  # an id of -1 was taken for the last expert
+    tokens, choices = (slots >= 0).nonzero(as_tuple=True)
+    sums = torch.zeros(output.shape, dtype=torch.float64 if partial_sums.wanted else torch.float32)
+    if len(tokens):
+        rows = {
+            "output": output.new_empty((len(tokens), output.shape[1])),
+            "hidden_states": arguments["hidden_states"][tokens],
+            "topk_weights": arguments["topk_weights"][tokens, choices, None],
+            "topk_ids": slots[tokens, choices, None],
+        }
+        _stock_apply(self, **arguments | rows)
+        sums.index_add_(0, tokens, rows["output"].to(sums.dtype))
+    output.copy_(sums)
+    if partial_sums.wanted:
+        partial_sums.leave(output, sums)
 
 
 def enable_expert_parallelism() -> None:

@@ -7,11 +7,13 @@ from collections.abc import Callable
 
 import torch
 from torch.distributed import Store
+from vllm import envs
 from vllm.platforms import current_platform
 from vllm.utils.torch_utils import set_random_seed
 from vllm.v1.worker.cpu_worker import CPUWorker
 from vllm.v1.worker.gpu_worker import init_worker_distributed_environment
 
+from elastic_daemon.rank import cpu_invariance
 from elastic_daemon.rank.cpu import enable_expert_parallelism
 from elastic_daemon.rank.cpu_rotary import rotate_all_heads
 from elastic_daemon.rank.groups.epoch_groups import EpochConnections
@@ -29,6 +31,8 @@ class ElasticCPUWorker(ElasticWorker, CPUWorker):
     def init_device(self) -> None:
         enable_expert_parallelism()
         rotate_all_heads()
+        if envs.VLLM_BATCH_INVARIANT:
+            cpu_invariance.install(self.vllm_config)
         self.device = torch.device("cpu")
         os.environ["VLLM_DIST_IDENT"] = f"elastic-{os.getpid()}"
         with alone(self.parallel_config):

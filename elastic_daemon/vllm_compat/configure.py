@@ -16,7 +16,6 @@ from typing import Any
 
 import structlog
 import torch
-from vllm import envs
 from vllm.config import VllmConfig
 from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.platforms import current_platform
@@ -32,6 +31,7 @@ from elastic_daemon.settings.settings import Settings
 from elastic_daemon.settings.vllm_flags import MOOT, misplaced, moot, refusals
 from elastic_daemon.telemetry.trace_settings import traces_endpoint
 from elastic_daemon.vllm_compat import (
+    batch_invariance,
     expert_kernels,
     inspection,
     kv_connectors,
@@ -219,6 +219,7 @@ def configure(
     kv_connectors.install(config, device)
     adapters = read_adapters(args, config.lora_config, config.model_config)
     tensor_parallel.check(config, max_ranks or ranks, experimental=experimental)
+    batch_invariance.settle(config, device)
     slots = math.ceil(slots_of(experts, ranks, survive_losses, redundant) / shards) * shards
     if device == "cuda":
         memory_forecast.warn_of_weights(config, ranks, survive_losses, slots, partial(_room, config, ranks_per_gpu))
@@ -345,14 +346,6 @@ def _make_elastic(config: VllmConfig, ranks: int, max_ranks: int, redundant: int
     parallel.all2all_backend = "allgather_reducescatter"
     parallel.disable_nccl_for_dp_synchronization = True  # what hosts agree on stays off the device
     parallel.worker_cls = WORKERS[device]
-    if envs.VLLM_BATCH_INVARIANT and config.kernel_config.enable_flashinfer_autotune:
-        config.kernel_config.enable_flashinfer_autotune = False
-        log.info(
-            "flag_replaced",
-            flag="--enable-flashinfer-autotune",
-            instead="--no-enable-flashinfer-autotune",
-            reason="each rank would choose kernels by its own timing, and VLLM_BATCH_INVARIANT asks for equal sums",
-        )
     parallel.distributed_executor_backend = LocalExecutor
     kind = "ElasticAsyncScheduler" if config.scheduler_config.async_scheduling else "ElasticScheduler"
     config.scheduler_config.scheduler_cls = f"elastic_daemon.rank.scheduler.{kind}"

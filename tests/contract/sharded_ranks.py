@@ -36,7 +36,7 @@ from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
 from bench.recovered import DEVICE
 from elastic_daemon.host.fence_word import FenceWord
-from elastic_daemon.placement import initial
+from elastic_daemon.placement import Placement, initial
 from elastic_daemon.rank.cpu_rotary import rotate_all_heads
 from elastic_daemon.rank.groups.host_group import peer_fault
 from elastic_daemon.rank.groups.store_client import connect_store
@@ -172,12 +172,14 @@ class Process:
         while self._store.add("built", 0) < processes:
             time.sleep(0.01)
 
-    def join(self, epoch: int, ranks: tuple[int, ...]) -> None:
+    def placement(self, ranks: tuple[int, ...]) -> Placement:
+        layers = len(self.worker.model_runner._moe_model.moe_layers)
+        return initial(self._deployment.experts, layers, ranks, self._deployment.slots)
+
+    def join(self, epoch: int, ranks: tuple[int, ...], held: Placement | None = None) -> None:
         position = ranks.index(self._rank)
         connections = self.worker.connect(self._store, f"epoch/{epoch}", position, len(ranks), lambda: False, NoPage())
-        layers = len(self.worker.model_runner._moe_model.moe_layers)
-        held = initial(self._deployment.experts, layers, ranks, self._deployment.slots)
-        self.worker.join_group(connections, held)
+        self.worker.join_group(connections, held or self.placement(ranks))
         threading.Thread(target=self._follow_fence, args=(epoch,), daemon=True).start()
 
     def _follow_fence(self, epoch: int) -> None:

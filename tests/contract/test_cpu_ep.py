@@ -17,6 +17,7 @@ from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedE
 from vllm.model_executor.layers.fused_moe.router import base_router
 
 from elastic_daemon.rank.cpu import apply_local_experts, enable_expert_parallelism, map_to_physical_and_record
+from elastic_daemon.rank.groups.partial_sums import partial_sums
 
 pytestmark = pytest.mark.contract
 
@@ -190,6 +191,27 @@ def test_partial_sums_make_the_whole_where_tokens_are_weighted_before_their_expe
     total = sum_of_ranks(ranks, w13, w2, weighted, weights, ids, weighted_input=True)
     whole = moe_reference(weighted, w13, w2, torch.ones_like(weights), ids)
     torch.testing.assert_close(total, whole, rtol=1e-4, atol=1e-4)
+
+
+def test_exact_sums_are_the_same_however_many_ranks_share_the_experts(monkeypatch):
+    monkeypatch.setattr(partial_sums, "wanted", True)
+    torch.manual_seed(0)
+    experts, tokens = 8, 9
+    w13, w2 = torch.randn((experts, 2 * INTERMEDIATE, HIDDEN)), torch.randn((experts, HIDDEN, INTERMEDIATE))
+    weights, ids = torch.rand((tokens, experts)).topk(6)
+    step = {"hidden_states": torch.randn((tokens, HIDDEN)).bfloat16(), "topk_weights": weights, "topk_ids": ids.int()}
+
+    def of_rank(rank, ranks):
+        own = (each.chunk(ranks)[rank].bfloat16() for each in (w13, w2))
+        expert_map = determine_expert_map(ranks, rank, experts)[1]
+        rounded = run_experts(*own, **step, global_num_experts=experts, expert_map=expert_map)
+        return rounded, partial_sums.take(rounded)
+
+    alone, _ = of_rank(0, 1)
+    for ranks in (2, 4):
+        rounded, exact = map(sum, zip(*(of_rank(rank, ranks) for rank in range(ranks)), strict=True))
+        assert torch.equal(exact.bfloat16(), alone)
+        assert not torch.equal(rounded, alone)
 
 
 def test_a_rank_without_a_token_for_it_adds_zero() -> None:

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
+import os
+import signal
 from dataclasses import replace
 
 import pytest
 
 from bench import accuracy
 from elastic_daemon.cli.drill.draws import weigh_draws
-from elastic_daemon.cli.drill.load import prompts_for, run_streams
+from elastic_daemon.cli.drill.load import prompts_for, prompts_of, run_streams
 from elastic_daemon.cli.drill.report import compare
+from elastic_daemon.cli.drill.sampling import samplings_for
 from tests.e2e.cluster import Cluster
 
 pytestmark = pytest.mark.e2e
@@ -38,3 +43,20 @@ async def test_a_text_that_is_read_has_the_logprobs_that_it_was_written_with(clu
     written = await accuracy.complete(cluster.url, prompt="reverse qwertzuiopasdfghjkl", logprobs=0, **fields)
     found = await accuracy.read(cluster.url, [written["prompt_token_ids"] + written["token_ids"]])
     assert found[-8:] == pytest.approx(written["logprobs"]["token_logprobs"], abs=1e-3)
+
+
+def test_no_bit_of_a_logprob_changes_in_a_kill_if_batches_are_invariant(tmp_path):
+    flags = ("--dtype", "bfloat16", "--hf-overrides", '{"num_experts_per_tok": 6}', "--survive-losses", "1")
+    flags += ("--max-num-batched-tokens", "32", "--max-num-seqs", "8", "--eplb-config", '{"step_interval": 25}')
+    samplings = samplings_for("seeded", 8, 40)
+
+    def streams(cluster, on_token=None):
+        return asyncio.run(run_streams(cluster.url, prompts_of(samplings), 40, on_token, 5, samplings=samplings))
+
+    with Cluster(tmp_path / "run", *flags, env={"VLLM_BATCH_INVARIANT": "1"}) as cluster:
+        reference, victim, seen = streams(cluster), cluster.pid(1), itertools.count()
+        disturbed = streams(cluster, lambda *_: next(seen) == 40 and os.kill(victim, signal.SIGKILL))
+        assert cluster.active() == [0, 2, 3]
+        assert "experts_rearranged" in cluster.log
+        assert [len(stream.logprobs) for stream in disturbed] == [40] * 8
+        assert [stream.logprobs for stream in disturbed] == [stream.logprobs for stream in reference]

@@ -103,7 +103,7 @@ def explain(draws: Sequence[Draw]) -> str:
         )
     return (
         f"the tokens changed in close draws, at most {max(close):.2f} nats apart, which rounding may decide: to be "
-        "sure, drill a daemon with VLLM_BATCH_INVARIANT=1 on GPUs, or with --dtype float32 on CPU"
+        "sure, drill a daemon with VLLM_BATCH_INVARIANT=1"
     )
 
 

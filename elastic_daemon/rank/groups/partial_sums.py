@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import structlog
 import torch
+from vllm.distributed.parallel_state import GroupCoordinator
 
 log = structlog.get_logger(__name__)
 
@@ -16,9 +17,14 @@ class PartialSums:
 
     def __init__(self) -> None:
         self.wanted = False
+        self.shards: GroupCoordinator | None = None
+        """The processes of this rank, if it has several."""
         self._left: tuple[torch.Tensor, torch.Tensor] | None = None
 
     def leave(self, rounded: torch.Tensor, exact: torch.Tensor) -> None:
+        if self.shards is not None:
+            exact = _of_whole_rank(exact, self.shards)
+            rounded.copy_(exact)
         self._left = rounded, exact
 
     def take(self, rounded: torch.Tensor) -> torch.Tensor:
@@ -30,6 +36,15 @@ class PartialSums:
             self.wanted = False  # once is enough
             log.warning("tokens_may_differ", reason="these expert kernels round what a rank adds, whose experts change")
         return rounded
+
+
+def _of_whole_rank(sums: torch.Tensor, shards: GroupCoordinator) -> torch.Tensor:
+    """Most layers add over the shards of a rank last, when each has rounded what its experts say. So shards add first,
+    and each keeps some columns of the result: what it rounds is then the same whichever experts it holds."""
+    whole = shards.device_communicator.all_reduce(sums)
+    own, columns = torch.zeros_like(whole), slice(shards.rank_in_group, None, shards.world_size)
+    own[:, columns] = whole[:, columns]
+    return own
 
 
 partial_sums = PartialSums()

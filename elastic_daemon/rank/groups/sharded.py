@@ -27,6 +27,7 @@ from elastic_daemon.rank.groups.epoch_groups import (
 )
 from elastic_daemon.rank.groups.host_group import HostGroup, HostProcessGroup
 from elastic_daemon.rank.groups.leavable import never
+from elastic_daemon.rank.groups.partial_sums import partial_sums
 from elastic_daemon.rank.heartbeat import NoPage, Page
 
 
@@ -153,6 +154,7 @@ class ShardedGroups(EpochGroups):
         groups.take_over()
         before, parallel_state._TP = parallel_state.get_tp_group(), groups.tp
         before.destroy()
+        partial_sums.shards = groups.tp
         return groups
 
     def bind(self, connections: EpochConnections) -> None:

@@ -66,6 +66,16 @@ MODEL_RUNNER = (
         "takes its place there",
         ("self", "positions", "query", "key"),
     ),
+    ReliedOn(
+        "vllm.model_executor.layers.utils.cpu_unquantized_gemm",
+        "patched on CPU, where batches are to be invariant",
+        ("layer", "x", "weight", "bias"),
+    ),
+    ReliedOn(
+        "vllm.v1.attention.backends.cpu_attn.CPUAttentionMetadataBuilder.build",
+        "patched there too",
+        ("self", "common_prefix_len", "common_attn_metadata", "fast_build"),
+    ),
     ReliedOn(f"{_RUNNER}.model_runner.GPUModelRunner._remove_request", "forgets a request", ("self", "req_id")),
     ReliedOn(f"{_RUNNER}.model_runner.GPUModelRunner._dummy_run", "a step without requests"),
     ReliedOn(

@@ -1,0 +1,42 @@
+"""What `VLLM_BATCH_INVARIANT=1` asks of a configuration: a token is computed alike in every step and in every group."""
+
+from __future__ import annotations
+
+import structlog
+from vllm import envs
+from vllm.config import VllmConfig
+
+from elastic_daemon.errors import ConfigError
+
+log = structlog.get_logger(__name__)
+
+VARIABLE = "VLLM_BATCH_INVARIANT"
+
+
+def settle(config: VllmConfig, device: str) -> None:
+    """Raises ConfigError for what would give other tokens all the same. On GPUs vLLM knows that of its kernels."""
+    if not envs.VLLM_BATCH_INVARIANT:
+        return
+    if device == "cpu":
+        _require_kernels_of_cpu(config)
+    elif config.kernel_config.enable_flashinfer_autotune:
+        config.kernel_config.enable_flashinfer_autotune = False
+        log.info(
+            "flag_replaced",
+            flag="--enable-flashinfer-autotune",
+            instead="--no-enable-flashinfer-autotune",
+            reason=f"each rank would choose kernels by its own timing, and {VARIABLE} asks for equal sums",
+        )
+
+
+def _require_kernels_of_cpu(config: VllmConfig) -> None:
+    varying = {
+        "latent attention": config.model_config.use_mla,
+        "recurrent layers": config.model_config.is_hybrid,
+        "LoRA adapters": config.lora_config is not None,
+    }
+    if what := next((what for what, given in varying.items() if given), ""):
+        raise ConfigError(
+            f"{VARIABLE}=1: on CPU the kernels for {what} round by what else is in a step; unset it, and take "
+            "--dtype float32 to make changed tokens rare"
+        )

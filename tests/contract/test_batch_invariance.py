@@ -1,0 +1,79 @@
+"""With `VLLM_BATCH_INVARIANT=1` no bit of a logprob depends on the step, the group, or where the experts are."""
+
+import json
+import os
+
+import pytest
+import torch
+from vllm.model_executor.layers.utils import dispatch_cpu_unquantized_gemm
+
+from elastic_daemon.rank.cpu_invariance import ROWS, multiply_in_blocks, sigmoid
+from tests import nursery
+from tests.contract.families import FAMILIES
+from tests.contract.invariant_ranks import TAKEN_OVER_AT
+
+pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
+
+REFUSED = {
+    "deepseek_v3": "latent attention",
+    "glm4_moe_lite": "latent attention",
+    "granitemoehybrid": "recurrent layers",
+    "lfm2_moe": "recurrent layers",
+    "qwen3_next": "recurrent layers",
+}
+SERVED = [name for name, family in FAMILIES.items() if not family.refused and name not in REFUSED]
+ALL = [f"{name}:{shards}" for name in SERVED for shards in (1, 2)]
+COMPARED = ALL if "ALL_FAMILIES" in os.environ else ["qwen2_moe:1", "gpt_oss:1", "glm4_moe:2"]
+"""A sigmoid for a shared expert; windows and sinks; shards that each have all tokens."""
+
+
+@pytest.fixture(scope="module")
+def answers(tmp_path_factory):
+    directory = str(tmp_path_factory.mktemp("invariant"))
+    asked = [*COMPARED, *(f"{name}:1" for name in REFUSED)]
+    status, said = nursery.run("tests.contract.invariant_ranks", directory, *asked, timeout_s=800)
+    assert status == 0, said[-3000:]
+    found = [json.loads(line) for line in said.splitlines() if line.startswith('{"asked"')]
+    return {answer["asked"]: answer["processes"] for answer in found}
+
+
+@pytest.mark.parametrize("asked", COMPARED)
+def test_a_survivor_goes_on_with_the_same_bits(answers, asked):
+    survivor = answers[asked][0]
+    assert "error" not in survivor, survivor
+    assert survivor["alone"] == [said[TAKEN_OVER_AT:] for said in survivor["together"]]
+
+
+@pytest.mark.parametrize("family", REFUSED)
+def test_kernels_that_round_by_the_step_are_refused(answers, family):
+    refusal = f"ConfigError: VLLM_BATCH_INVARIANT=1: on CPU the kernels for {REFUSED[family]} round"
+    assert answers[f"{family}:1"][0]["error"].startswith(refusal)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+def test_a_wide_linear_layer_computes_a_row_alike_among_any_others(dtype):
+    """Layers of the families above are too narrow for oneDNN to split their sums."""
+    torch.manual_seed(0)
+    layer, rows = (
+        torch.nn.Linear(4096, 1024, dtype=dtype).requires_grad_(False),
+        torch.randn(3 * ROWS + 1, 4096).to(dtype),
+    )
+    expected = layer(rows)
+    dispatch_cpu_unquantized_gemm(layer, remove_weight=False)
+
+    def multiply(some):
+        return multiply_in_blocks(layer, some, layer.weight, layer.bias)
+
+    together = multiply(rows)
+    torch.testing.assert_close(together, expected, atol=0.02, rtol=0.02)
+    for size in (1, 3, ROWS + 1):
+        assert torch.equal(torch.cat([multiply(some) for some in rows.split(size)]), together)
+    assert torch.equal(multiply(rows.view(7, 7, -1)), together.view(7, 7, -1))
+    assert multiply(rows[:0]).shape == (0, 1024)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64])
+def test_the_sigmoid_is_that_of_torch_but_the_same_in_every_place(dtype):
+    numbers = torch.cat([torch.linspace(-20, 20, 999), torch.tensor([-torch.inf, -200, 200, torch.inf])]).to(dtype)
+    torch.testing.assert_close(sigmoid(numbers), torch.sigmoid(numbers))
+    assert torch.equal(sigmoid(numbers), torch.cat([sigmoid(one) for one in numbers.split(1)]))
