@@ -70,22 +70,11 @@ def enable_expert_parallelism_on_cpu() -> None:
     from vllm.distributed.device_communicators.cpu_communicator import CpuCommunicator
     from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedExperts
 
+    from elastic_daemon.rank.cpu import apply_local_experts
+
     CpuCommunicator.all_gatherv = all_gatherv
     CpuCommunicator.reduce_scatterv = reduce_scatterv
-    stock_apply = CPUUnquantizedExperts.apply
-    if getattr(stock_apply, "knows_expert_map", False):
-        return
-
-    def apply(self: Any, *args: Any, **kwargs: Any) -> None:
-        if (expert_map := kwargs["expert_map"]) is not None:
-            local = expert_map[kwargs["topk_ids"].long()]
-            elsewhere = local < 0
-            kwargs["topk_ids"] = local.masked_fill(elsewhere, 0).to(kwargs["topk_ids"].dtype)
-            kwargs["topk_weights"] = kwargs["topk_weights"].masked_fill(elsewhere, 0.0)
-        stock_apply(self, *args, **kwargs)
-
-    apply.knows_expert_map = True  # type: ignore[attr-defined]
-    CPUUnquantizedExperts.apply = apply
+    CPUUnquantizedExperts.apply = apply_local_experts  # the daemon's, so that both sides compute as much
 
 
 def all_gatherv(
