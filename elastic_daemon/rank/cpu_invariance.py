@@ -48,10 +48,10 @@ def install(config: VllmConfig) -> None:
 def multiply_in_blocks(
     layer: torch.nn.Module, x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None
 ) -> torch.Tensor:
-    rows = x.flatten(0, -2)
+    rows = x.reshape(-1, x.shape[-1])
     padded = torch.nn.functional.pad(rows, (0, 0, 0, -len(rows) % ROWS))
     products = torch.cat([_stock_multiply(layer, block, weight, bias) for block in padded.split(ROWS)])
-    return products[: len(rows)].unflatten(0, x.shape[:-1])
+    return products[: len(rows)].view(*x.shape[:-1], products.shape[1])
 
 
 def sigmoid(x: torch.Tensor) -> torch.Tensor:

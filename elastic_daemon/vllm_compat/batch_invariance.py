@@ -14,7 +14,7 @@ VARIABLE = "VLLM_BATCH_INVARIANT"
 
 
 def settle(config: VllmConfig, device: str) -> None:
-    """Raises ConfigError for what would give other tokens all the same. On GPUs vLLM knows that of its kernels."""
+    """Raises ConfigError for what might give other tokens all the same. On GPUs vLLM knows that of its kernels."""
     if not envs.VLLM_BATCH_INVARIANT:
         return
     if device == "cpu":
@@ -37,6 +37,6 @@ def _require_kernels_of_cpu(config: VllmConfig) -> None:
     }
     if what := next((what for what, given in varying.items() if given), ""):
         raise ConfigError(
-            f"{VARIABLE}=1: on CPU the kernels for {what} round by what else is in a step; unset it, and take "
-            "--dtype float32 to make changed tokens rare"
+            f"{VARIABLE}=1: on CPU the kernels for {what} are not proven to round alike in all steps; unset it, and "
+            "take --dtype float32 to make changed tokens rare"
         )

@@ -45,8 +45,8 @@ def test_a_survivor_goes_on_with_the_same_bits(answers, asked):
 
 
 @pytest.mark.parametrize("family", REFUSED)
-def test_kernels_that_round_by_the_step_are_refused(answers, family):
-    refusal = f"ConfigError: VLLM_BATCH_INVARIANT=1: on CPU the kernels for {REFUSED[family]} round"
+def test_kernels_that_may_round_by_the_step_are_refused(answers, family):
+    refusal = f"ConfigError: VLLM_BATCH_INVARIANT=1: on CPU the kernels for {REFUSED[family]} are not proven"
     assert answers[f"{family}:1"][0]["error"].startswith(refusal)
 
 
