@@ -47,6 +47,7 @@ from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
 from elastic_daemon.vllm_compat.configure import _keep_cuda_untouched, configure, for_rank
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from elastic_daemon.wire.rank_messages import Rendezvous
+from tests import nursery
 from tests.contract.families import FAMILIES
 from tests.contract.family_ranks import Fork, checkpoint, prepare
 from watchdog.parent import die_with_parent
@@ -285,6 +286,14 @@ def tell(answers: Callable[[str, int, Path], dict[str, Any]], directory: str, *f
         name, shards = family.split(":")
         (scratch := Path(directory, f"{name}-{shards}-ranks")).mkdir()
         print(json.dumps({"asked": family, **answers(name, int(shards), scratch)}), flush=True)
+
+
+def told(module: str, directory: str, *families: str) -> dict[str, Any]:
+    """What `module` tells in a process of its own, by what was asked for."""
+    status, said = nursery.run(module, directory, *families, timeout_s=800)
+    assert status == 0, said[-3000:]
+    found = [json.loads(line) for line in said.splitlines() if line.startswith('{"asked"')]
+    return {answer["asked"]: answer for answer in found}
 
 
 main = partial(tell, answers)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 from types import SimpleNamespace
 from typing import Any
@@ -13,9 +12,8 @@ from vllm.lora.layers import LoRAMapping
 
 from elastic_daemon.rank.adapted_tokens import AdaptedTokens, part_of
 from elastic_daemon.rank.groups.sharded import Shard
-from tests import nursery
 from tests.contract.families import FAMILIES
-from tests.contract.sharded_ranks import BUNDLED
+from tests.contract.sharded_ranks import BUNDLED, told
 from tests.contract.test_sharded_ranks import assert_same
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
@@ -38,10 +36,7 @@ COMPARED.append(f"{BUNDLED}:4")  # two processes have the same keys of its atten
 @pytest.fixture(scope="module")
 def answers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     directory = str(tmp_path_factory.mktemp("adapted"))
-    status, said = nursery.run("tests.contract.adapted_ranks", directory, *COMPARED, timeout_s=800)
-    assert status == 0, said[-3000:]
-    found = [json.loads(line) for line in said.splitlines() if line.startswith('{"asked"')]
-    return {answer["asked"]: answer for answer in found}
+    return told("tests.contract.adapted_ranks", directory, *COMPARED)
 
 
 @pytest.mark.parametrize("asked", COMPARED)

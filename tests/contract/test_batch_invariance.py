@@ -1,6 +1,5 @@
 """With `VLLM_BATCH_INVARIANT=1` no bit of a logprob depends on the step, the group, or where the experts are."""
 
-import json
 import os
 
 import pytest
@@ -8,9 +7,9 @@ import torch
 from vllm.model_executor.layers.utils import dispatch_cpu_unquantized_gemm
 
 from elastic_daemon.rank.cpu_invariance import ROWS, multiply_in_blocks, sigmoid
-from tests import nursery
 from tests.contract.families import FAMILIES
 from tests.contract.invariant_ranks import TAKEN_OVER_AT
+from tests.contract.sharded_ranks import told
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
 
@@ -31,15 +30,12 @@ COMPARED = ALL if "ALL_FAMILIES" in os.environ else ["qwen2_moe:1", "gpt_oss:1",
 def answers(tmp_path_factory):
     directory = str(tmp_path_factory.mktemp("invariant"))
     asked = [*COMPARED, *(f"{name}:1" for name in REFUSED)]
-    status, said = nursery.run("tests.contract.invariant_ranks", directory, *asked, timeout_s=800)
-    assert status == 0, said[-3000:]
-    found = [json.loads(line) for line in said.splitlines() if line.startswith('{"asked"')]
-    return {answer["asked"]: answer["processes"] for answer in found}
+    return told("tests.contract.invariant_ranks", directory, *asked)
 
 
 @pytest.mark.parametrize("asked", COMPARED)
 def test_a_survivor_goes_on_with_the_same_bits(answers, asked):
-    survivor = answers[asked][0]
+    survivor = answers[asked]["processes"][0]
     assert "error" not in survivor, survivor
     assert survivor["alone"] == [said[TAKEN_OVER_AT:] for said in survivor["together"]]
 
@@ -47,7 +43,7 @@ def test_a_survivor_goes_on_with_the_same_bits(answers, asked):
 @pytest.mark.parametrize("family", REFUSED)
 def test_kernels_that_may_round_by_the_step_are_refused(answers, family):
     refusal = f"ConfigError: VLLM_BATCH_INVARIANT=1: on CPU the kernels for {REFUSED[family]} are not proven"
-    assert answers[f"{family}:1"][0]["error"].startswith(refusal)
+    assert answers[f"{family}:1"]["processes"][0]["error"].startswith(refusal)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])

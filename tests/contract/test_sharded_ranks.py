@@ -6,7 +6,6 @@ That is tensor parallelism within a rank, and expert parallelism over all, on re
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 from types import SimpleNamespace
 from typing import Any
@@ -17,9 +16,8 @@ from vllm.config import CUDAGraphMode
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.tensor_parallel import PROVEN, PROVEN_OF_TRANSFORMERS, check
-from tests import nursery
 from tests.contract.families import FAMILIES
-from tests.contract.sharded_ranks import BUNDLED, RANKS, Said, dtype
+from tests.contract.sharded_ranks import BUNDLED, RANKS, Said, dtype, told
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
 
@@ -40,10 +38,7 @@ def answers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     """One process for all, as for `test_families`."""
     directory = str(tmp_path_factory.mktemp("sharded"))
     asked = [f"{name}:{SHARDS}" for name in COMPARED]
-    status, said = nursery.run("tests.contract.sharded_ranks", directory, *asked, REFUSED, timeout_s=800)
-    assert status == 0, said[-3000:]
-    found = [json.loads(line) for line in said.splitlines() if line.startswith('{"asked"')]
-    return {answer["asked"]: answer for answer in found}
+    return told("tests.contract.sharded_ranks", directory, *asked, REFUSED)
 
 
 def assert_same(said: Said, expected: Said, within: float = 1e-4) -> None:
