@@ -19,7 +19,7 @@ from elastic_daemon.rank.groups.store_client import connect_store
 from tests.contract.family_ranks import Fork, checkpoint
 from tests.contract.sharded_ranks import RANKS, Process, generate, prompts, store_apart, tell
 
-TOKENS, TAKEN_OVER_AT = 12, 6
+TOKENS, TAKEN_OVER_AT = 14, 6
 LONG = 1900
 """Tokens of a prompt: more than attention takes in one tile."""
 FLAGS = ("--max-model-len", "2048", "--no-enable-prefix-caching")
@@ -52,9 +52,10 @@ def serve(model, scratch, place, rank, shard, shards):
     if rank:
         return {"together": together}
     process.join(2, (rank,), Placement(whole.experts, {rank: shuffled(process, whole.columns[rank], shard, shards)}))
-    beginnings = [[token for token, _ in said[:TAKEN_OVER_AT]] for said in together]
-    continued = [prompt + beginning for prompt, beginning in zip(asked(rank), beginnings, strict=True)]
-    alone = [generate(process.core, [prompt], TOKENS - TAKEN_OVER_AT)[0] for prompt in continued]
+    alone = []
+    for prompt, said in zip(asked(rank), together, strict=True):
+        beginning = [token for token, _ in said[:TAKEN_OVER_AT]]
+        alone += generate(process.core, [prompt + beginning], len(said) - TAKEN_OVER_AT)
     return {"together": together, "alone": alone}
 
 

@@ -59,6 +59,8 @@ RANKS = 2
 LENGTHS = ((40, 7, 13), (21, 5))
 """Of the prompts of each rank. Odd numbers of tokens cannot be shared out evenly."""
 TOKENS = 12
+SOONER = 2
+"""So many tokens before the one ahead of it a prompt ends: the last steps have one token, which is hardest to share."""
 ENDLESS = 200
 FLAGS = (
     "--max-model-len",
@@ -96,7 +98,7 @@ def generate(
     said: dict[str, list[list[float]]] = {}
     for number, prompt in enumerate(asked):
         said[str(number)] = []
-        sampling = SamplingParams(temperature=0, max_tokens=tokens, ignore_eos=True, logprobs=1)
+        sampling = SamplingParams(temperature=0, max_tokens=tokens - SOONER * number, ignore_eos=True, logprobs=1)
         place = number % len(adapters)
         adapter = None if adapters[place] is None else LoRARequest(adapters[place], place + 1, "memory")
         request = EngineCoreRequest(str(number), prompt, None, sampling, None, 0.0, adapter, None, None)

@@ -23,7 +23,8 @@ pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
 
 SERVED = [name for name, family in FAMILIES.items() if not family.refused]
 SHARDS = 2
-COMPARED = [BUNDLED, *(SERVED if "ALL_FAMILIES" in os.environ else ["glm4_moe", "glm4_moe_lite", "solar_open"])]
+SOME = ["deepseek_v3", "glm4_moe", "glm4_moe_lite", "solar_open"]
+COMPARED = [BUNDLED, *(SERVED if "ALL_FAMILIES" in os.environ else SOME)]
 """Each takes ten seconds. After a change of groups or layers: ALL_FAMILIES=1."""
 REFUSED = "jamba:2"
 ROUNDING = 0.03

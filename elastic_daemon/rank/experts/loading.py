@@ -20,6 +20,7 @@ from vllm.model_executor.models.interfaces import MixtureOfExperts
 
 from elastic_daemon.errors import ConfigError, ElasticError
 from elastic_daemon.placement import IntArray, Placement, initial
+from elastic_daemon.rank import single_token
 from elastic_daemon.rank.adapters import require_fit
 from elastic_daemon.rank.experts import activation_scales
 from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, ExpertSources, Weights, one_by_one
@@ -143,6 +144,8 @@ def _load(
     balance_all_layers()
     with _naming_the_model(), _splitting_sequences(config.parallel_config), in_layout:
         model: torch.nn.Module = loader.load_model(vllm_config=config, model_config=model_config, prefix=prefix)
+    if plan.shards > 1:
+        single_token.keep_whole(model)
     ((experts, placed),) = found
     if experts is not None:
         checkpoint = CheckpointExperts(model_config, load_config, sources)

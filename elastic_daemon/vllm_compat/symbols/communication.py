@@ -25,6 +25,16 @@ COMMUNICATION = (
         "models ask it once whether processes of a rank share its tokens out: with TP and other ranks",
     ),
     ReliedOn(
+        "vllm.model_executor.models.deepseek_v2.DeepseekV2DecoderLayer",
+        "takes its part of a single token for the whole, and gets the whole",
+        attributes=("use_sequence_parallel_moe",),
+    ),
+    ReliedOn(
+        "vllm.model_executor.models.deepseek_v2.DeepseekV2DecoderLayer.forward",
+        "its positions tell a step of one token",
+        ("self", "positions", "hidden_states", "residual", "llama_4_scaling"),
+    ),
+    ReliedOn(
         "vllm.config.PassConfig.default_fi_allreduce_fusion_max_size_mb",
         "replaced: models ask it before they sum in the memory of other processes",
         (),
