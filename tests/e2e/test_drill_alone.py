@@ -23,6 +23,7 @@ def test_a_drill_brings_a_daemon_of_its_own_and_leaves_nothing(tmp_path: Path) -
     assert done.returncode == 0, done.stdout + done.stderr
     assert "starting a daemon for the drill" in done.stdout + done.stderr
     assert "clients: 4 of 4 streams complete, 0 lost; tokens equal in 4, usage right in 4" in done.stdout
+    assert "rounding: tokens that were computed again " in done.stdout
     assert not left_in(tmp_path / "run"), "processes are left"
     assert not remembered.exists(), "what the host's daemon remembers is none of a drill's business"
 

@@ -11,6 +11,7 @@ from dataclasses import replace
 import pytest
 
 from bench import accuracy
+from elastic_daemon.cli.drill import rounding
 from elastic_daemon.cli.drill.draws import weigh_draws
 from elastic_daemon.cli.drill.load import prompts_for, prompts_of, run_streams
 from elastic_daemon.cli.drill.report import compare
@@ -45,6 +46,14 @@ async def test_a_text_that_is_read_has_the_logprobs_that_it_was_written_with(clu
     assert found[-8:] == pytest.approx(written["logprobs"]["token_logprobs"], abs=1e-3)
 
 
+async def test_a_drill_finds_how_far_rounding_moves_a_token_that_is_computed_again(cluster):
+    decoded = await rounding.decode(cluster.url, "count 1 to 9 =")
+    assert await rounding.deviation(cluster.url, decoded) < 1e-3
+    assert await rounding.deviation(cluster.url, replace(decoded, before=decoded.before[:-1])) > 0.01
+    assert await rounding.decode(f"{cluster.url}/nothing", "count") is None
+    assert await rounding.deviation(f"{cluster.url}/nothing", decoded) is None
+
+
 def test_no_bit_of_a_logprob_changes_in_a_kill_if_batches_are_invariant(tmp_path):
     flags = ("--dtype", "bfloat16", "--hf-overrides", '{"num_experts_per_tok": 6}', "--survive-losses", "1")
     flags += ("--max-num-batched-tokens", "32", "--max-num-seqs", "8", "--eplb-config", '{"step_interval": 25}')
@@ -55,8 +64,10 @@ def test_no_bit_of_a_logprob_changes_in_a_kill_if_batches_are_invariant(tmp_path
 
     with Cluster(tmp_path / "run", *flags, env={"VLLM_BATCH_INVARIANT": "1"}) as cluster:
         reference, victim, seen = streams(cluster), cluster.pid(1), itertools.count()
+        decoded = asyncio.run(rounding.decode(cluster.url, "count 1 to 9 ="))
         disturbed = streams(cluster, lambda *_: next(seen) == 40 and os.kill(victim, signal.SIGKILL))
         assert cluster.active() == [0, 2, 3]
         assert "experts_rearranged" in cluster.log
         assert [len(stream.logprobs) for stream in disturbed] == [40] * 8
         assert [stream.logprobs for stream in disturbed] == [stream.logprobs for stream in reference]
+        assert asyncio.run(rounding.deviation(cluster.url, decoded)) == 0

@@ -36,6 +36,7 @@ from elastic_daemon.cli.drill.report import (
     percentile,
     render,
 )
+from elastic_daemon.cli.drill.rounding import farthest
 from elastic_daemon.errors import ConfigError, ElasticError
 from tests.unit.drill_stream import stream
 
@@ -199,6 +200,20 @@ def test_changed_tokens_fail_the_drill_and_are_explained(nats: tuple[float | Non
     assert said in shown(drilled)
     assert [draw["nats"] for draw in drilled.to_json()["draws"]] == list(nats)
     assert "draw" not in shown(result())
+
+
+@pytest.mark.parametrize(("nats", "said"), [(0.0, "kept each bit"), (1.9e-6, "moved by up to 1.9e-06 nats")])
+def test_rounding_is_reported_and_fails_no_drill(nats, said):
+    drilled = result(rounding_nats=nats)
+    assert drilled.passed
+    assert f"rounding: tokens that were computed again {said}" in shown(drilled)
+    assert drilled.to_json()["rounding_nats"] == nats
+    assert "rounding" not in shown(result())
+
+
+def test_a_token_that_has_left_the_likeliest_has_moved_as_far_as_the_last_of_them_at_least():
+    assert farthest({"a": -0.5, "b": -3.0}, {"b": -3.0, "a": -0.5}) == 0
+    assert farthest({"a": -0.5, "b": -3.0}, {"c": -1.0, "b": -2.5}) == 2.0
 
 
 def _lost() -> dict[str, Any]:

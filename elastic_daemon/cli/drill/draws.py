@@ -44,8 +44,8 @@ async def _weigh(
     if at >= min(len(expected.token_ids), len(actual.token_ids)):
         return None
     try:
-        prompt = (await _one_token(client, expected.prompt))["prompt_token_ids"]
-        choice = await _one_token(client, [*prompt, *expected.token_ids[:at]])
+        prompt = (await complete(client, expected.prompt))["prompt_token_ids"]
+        choice = await complete(client, [*prompt, *expected.token_ids[:at]])
     except httpx.HTTPError:
         return None
     (likeliest,) = choice["logprobs"]["top_logprobs"]
@@ -53,8 +53,9 @@ async def _weigh(
     return Draw(stream, at, None if one is None or other is None else abs(one - other))
 
 
-async def _one_token(client: httpx.AsyncClient, prompt: str | list[int]) -> Any:
+async def complete(client: httpx.AsyncClient, prompt: str | list[int], **fields: Any) -> Any:
+    """The choice of one greedy token with the likeliest, unless `fields` say otherwise. Raises httpx.HTTPError."""
     body = {"prompt": prompt, "max_tokens": 1, "temperature": 0, "ignore_eos": True, "logprobs": LIKELIEST}
     body |= {"return_token_ids": True, "return_tokens_as_token_ids": True}
-    answer = await client.post("/v1/completions", json=body)
+    answer = await client.post("/v1/completions", json=body | fields)
     return answer.raise_for_status().json()["choices"][0]

@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 from elastic_daemon.api.addresses import url_of
 from elastic_daemon.cli.client import Target
 from elastic_daemon.cli.console import make_console
+from elastic_daemon.cli.drill import rounding
 from elastic_daemon.cli.drill.daemon import (
     POLL_S,
     Daemon,
@@ -189,6 +190,8 @@ async def run_drill(options: Options, display: Display) -> DrillResult:
         with victims_of(before, ranks) as victims:
             tokens, tls = min(WARM_UP_TOKENS, options.tokens), daemon.control.tls
             require_answers(await run_streams(daemon.url, prompts, tokens, tls=tls))
+            display.show("decoding some tokens after a long prompt")
+            decoded = await rounding.decode(daemon.url, prompts[0], tls)
             display.phase(f"undisturbed run: {options.streams} streams of {options.tokens} tokens")
             reference, reference_delays, _ = await _watched_run(daemon, display, "undisturbed", options, prompts, None)
             display.phase(f"disturbed run: SIGKILL of rank {', '.join(map(str, ranks))} on the way")
@@ -200,6 +203,7 @@ async def run_drill(options: Options, display: Display) -> DrillResult:
         with contextlib.suppress(DaemonUnreachable):
             events = await daemon.events(seen)
         comparison = compare(reference, streams)
+        display.show("computing some tokens again")
         result = DrillResult(
             daemon=daemon.url,
             model=before["model"],
@@ -214,6 +218,7 @@ async def run_drill(options: Options, display: Display) -> DrillResult:
             recoveries=tuple(watch.reports[epoch] for epoch in sorted(watch.reports) if epoch > before["epoch"]),
             stream_errors={n: stream.error for n, stream in enumerate(streams) if stream.error is not None},
             draws=await weigh_draws(daemon.url, reference, streams, comparison, tls),
+            rounding_nats=None if decoded is None else await rounding.deviation(daemon.url, decoded, tls),
         )
         daemon.keep_log = not result.passed
         return result

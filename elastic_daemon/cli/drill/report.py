@@ -226,7 +226,10 @@ class Strike:
 
 @dataclass(frozen=True)
 class DrillResult:
-    """`strike` is None if the streams ended before it was due. `recoveries`: as in `/health`, of the disturbed run."""
+    """`strike` is None if the streams ended before it was due. `recoveries`: as in `/health`, of the disturbed run.
+
+    `rounding_nats`: how far logprobs moved when tokens were computed again after the fault; None: it is not known.
+    """
 
     daemon: str
     model: str
@@ -241,6 +244,7 @@ class DrillResult:
     recoveries: tuple[Mapping[str, Any], ...]
     stream_errors: Mapping[int, str]
     draws: tuple[Draw, ...] = ()
+    rounding_nats: float | None = None
 
     @property
     def problems(self) -> tuple[str, ...]:
@@ -289,6 +293,7 @@ class DrillResult:
             "recoveries": [dict(report) for report in self.recoveries],
             "stream_errors": {str(number): error for number, error in self.stream_errors.items()},
             "draws": [asdict(draw) for draw in self.draws],
+            "rounding_nats": self.rounding_nats,
         }
 
 
@@ -306,11 +311,19 @@ def render(result: DrillResult) -> Group:
             f"tokens equal in {comparison.tokens_equal}, usage right in {comparison.usage_right}"
         )
     )
+    if result.rounding_nats is not None:
+        lines.append(Text(f"rounding: {_rounding(result.rounding_nats)}"))
     lines += [Text(f"daemon: {describe_recovery(report)}") for report in result.recoveries]
     if result.strike is not None and result.strike.detection_s is not None:
         lines.append(Text(f"detection: {result.strike.detection_s * 1000:.1f} ms from SIGKILL to exclusion"))
     lines.append(Text(f"daemon now: {_state(result.after)}; seed {result.seed}"))
     return Group(*lines, _run_table(result))
+
+
+def _rounding(nats: float) -> str:
+    if nats == 0:
+        return "tokens that were computed again kept each bit of their logprobs"
+    return f"tokens that were computed again moved by up to {nats:.2g} nats, so a fault may change draws as close"
 
 
 def _state(health: Mapping[str, Any]) -> str:
