@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from vllm import envs
 from vllm.config import VllmConfig
 from vllm.v1.core.sched.output import SchedulerOutput
 
@@ -16,7 +17,8 @@ SLOW_FLOPS = {"cpu": 5e9, "cuda": 1e14}
 PICTURE_S = 1.0
 """Counted in each layer for a picture or video. Its encoder runs before the first, and its size is not known here."""
 WIDEST_HEAD = 256
-"""vLLM names the latent vector as the head of latent attention, but prompts are computed with plain heads."""
+"""vLLM names the latent vector as the head of latent attention, but prompts are computed with plain heads, unless
+batches are to be invariant."""
 
 
 @dataclass(frozen=True)
@@ -31,7 +33,8 @@ class StepCost:
     def of(cls, config: VllmConfig) -> StepCost:
         model, parallel = config.model_config, config.parallel_config
         weights = 12 * model.get_hidden_size() ** 2 / parallel.tensor_parallel_size  # as in a dense layer
-        heads = model.get_num_attention_heads(parallel) * min(model.get_head_size(), WIDEST_HEAD)
+        head = model.get_head_size() if envs.VLLM_BATCH_INVARIANT else min(model.get_head_size(), WIDEST_HEAD)
+        heads = model.get_num_attention_heads(parallel) * head
         flops = SLOW_FLOPS[config.device_config.device_type]
         return cls(model.get_total_num_hidden_layers(), 2 * weights / flops, 4 * heads / flops)
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import structlog
+import torch
 from vllm import envs
 from vllm.config import VllmConfig
+from vllm.v1.attention.backends.registry import AttentionBackendEnum
 
 from elastic_daemon.errors import ConfigError
 
@@ -14,7 +16,7 @@ VARIABLE = "VLLM_BATCH_INVARIANT"
 
 
 def settle(config: VllmConfig, device: str) -> None:
-    """Raises ConfigError for what might give other tokens all the same. On GPUs vLLM knows that of its kernels."""
+    """Raises ConfigError for what might give other tokens all the same. On GPUs ranks ask vLLM's kernels."""
     if not envs.VLLM_BATCH_INVARIANT:
         return
     if device == "cpu":
@@ -31,7 +33,6 @@ def settle(config: VllmConfig, device: str) -> None:
 
 def _require_kernels_of_cpu(config: VllmConfig) -> None:
     varying = {
-        "latent attention": config.model_config.use_mla,
         "recurrent layers": config.model_config.is_hybrid,
         "LoRA adapters": config.lora_config is not None,
     }
@@ -39,4 +40,10 @@ def _require_kernels_of_cpu(config: VllmConfig) -> None:
         raise ConfigError(
             f"{VARIABLE}=1: on CPU the kernels for {what} are not proven to round alike in all steps; unset it, and "
             "take --dtype float32 to make changed tokens rare"
+        )
+    plain = config.attention_config.backend == AttentionBackendEnum.CPU_MLA or not torch.cpu._is_amx_tile_supported()
+    if config.model_config.use_mla and not plain:
+        raise ConfigError(
+            f"{VARIABLE}=1: latent attention with AMX is not proven to round alike in all steps; add "
+            "--attention-backend CPU_MLA"
         )

@@ -1,12 +1,16 @@
 """With `VLLM_BATCH_INVARIANT=1` no bit of a logprob depends on the step, the group, or where the experts are."""
 
 import os
+from types import SimpleNamespace
 
 import pytest
 import torch
+from vllm.config import AttentionConfig
 from vllm.model_executor.layers.utils import dispatch_cpu_unquantized_gemm
 
-from elastic_daemon.rank.cpu_invariance import ROWS, multiply_in_blocks, sigmoid
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.rank.cpu_invariance import ROWS, multiply_heads_in_blocks, multiply_in_blocks, sigmoid
+from elastic_daemon.vllm_compat.batch_invariance import VARIABLE, settle
 from tests.contract.families import FAMILIES
 from tests.contract.invariant_ranks import TAKEN_OVER_AT
 from tests.contract.sharded_ranks import told
@@ -14,16 +18,14 @@ from tests.contract.sharded_ranks import told
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
 
 REFUSED = {
-    "deepseek_v3": "latent attention",
-    "glm4_moe_lite": "latent attention",
     "granitemoehybrid": "recurrent layers",
     "lfm2_moe": "recurrent layers",
     "qwen3_next": "recurrent layers",
 }
 SERVED = [name for name, family in FAMILIES.items() if not family.refused and name not in REFUSED]
 ALL = [f"{name}:{shards}" for name in SERVED for shards in (1, 2)]
-COMPARED = ALL if "ALL_FAMILIES" in os.environ else ["qwen2_moe:1", "gpt_oss:1", "glm4_moe:2"]
-"""A sigmoid for a shared expert; windows and sinks; shards that each have all tokens."""
+COMPARED = ALL if "ALL_FAMILIES" in os.environ else ["qwen2_moe:1", "gpt_oss:1", "glm4_moe:2", "deepseek_v3:2"]
+"""A sigmoid for a shared expert; windows and sinks; shards that each have all tokens; latent attention."""
 
 
 @pytest.fixture(scope="module")
@@ -46,6 +48,22 @@ def test_kernels_that_may_round_by_the_step_are_refused(answers, family):
     assert answers[f"{family}:1"]["processes"][0]["error"].startswith(refusal)
 
 
+@pytest.mark.parametrize(
+    ("adapters", "backend", "said"),
+    [(True, "CPU_MLA", "kernels for LoRA adapters"), (None, "AMX_MLA", "add --attention-backend CPU_MLA")],
+)
+def test_so_are_adapters_and_latent_attention_with_amx(monkeypatch, adapters, backend, said):
+    monkeypatch.setenv(VARIABLE, "1")
+    monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: True)
+    config = SimpleNamespace(
+        model_config=SimpleNamespace(is_hybrid=False, use_mla=True),
+        attention_config=AttentionConfig(backend=backend),
+        lora_config=adapters,
+    )
+    with pytest.raises(ConfigError, match=said):
+        settle(config, "cpu")
+
+
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
 def test_a_wide_linear_layer_computes_a_row_alike_among_any_others(dtype):
     """Layers of the families above are too narrow for oneDNN to split their sums."""
@@ -66,6 +84,24 @@ def test_a_wide_linear_layer_computes_a_row_alike_among_any_others(dtype):
         assert torch.equal(torch.cat([multiply(some) for some in rows.split(size)]), together)
     assert torch.equal(multiply(rows.view(7, 7, -1)), together.view(7, 7, -1))
     assert multiply(rows[:0]).shape == (0, 1024)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
+def test_heads_compute_a_token_alike_among_any_others(dtype):
+    torch.manual_seed(0)
+    tokens, weights = torch.randn(3 * ROWS + 1, 4, 512).to(dtype), torch.randn(4, 512, 128).to(dtype)
+
+    def multiply(some):
+        out = some.new_empty(len(some), 4, 128)
+        multiply_heads_in_blocks(some.transpose(0, 1), weights, out=out.transpose(0, 1))
+        return out
+
+    together = multiply(tokens)
+    torch.testing.assert_close(together, torch.einsum("thi,hio->tho", tokens, weights), atol=0.02, rtol=0.02)
+    for size in (1, 3, ROWS + 1):
+        assert torch.equal(torch.cat([multiply(some) for some in tokens.split(size)]), together)
+    unsized = multiply_heads_in_blocks(tokens.transpose(0, 1), weights, out=tokens.new_empty(0))
+    assert torch.equal(unsized.transpose(0, 1), together)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64])

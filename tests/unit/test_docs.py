@@ -168,6 +168,7 @@ VLLM_FLAGS = {refusal.option for refusal in (*REFUSED, *chain.from_iterable(REFU
     flags_doc.exercised()
 )
 NAMED_FLAGS_OF_VLLM = {
+    "--attention-backend",
     "--code-revision",
     "--generation-config",
     "--revision",

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from huggingface_hub.errors import HFValidationError
 from safetensors import SafetensorError
+from vllm import envs
 from vllm.config import ModelConfig, ParallelConfig, VllmConfig
 from vllm.config.load import LoadConfig
 from vllm.model_executor.layers.fused_moe.runner.moe_runner import MoERunner
@@ -20,7 +21,7 @@ from vllm.model_executor.models.interfaces import MixtureOfExperts
 
 from elastic_daemon.errors import ConfigError, ElasticError
 from elastic_daemon.placement import IntArray, Placement, initial
-from elastic_daemon.rank import single_token
+from elastic_daemon.rank import gpu_invariance, single_token
 from elastic_daemon.rank.adapters import require_fit
 from elastic_daemon.rank.experts import activation_scales
 from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, ExpertSources, Weights, one_by_one
@@ -32,6 +33,7 @@ from elastic_daemon.rank.experts.moe_layers import (
     moe_model,
     routed_layers,
 )
+from elastic_daemon.vllm_compat.batch_invariance import VARIABLE
 from elastic_daemon.vllm_compat.changed import changed
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
 
@@ -63,8 +65,9 @@ def _naming_the_model() -> Iterator[None]:
     except Exception as error:
         said = str(error).strip().splitlines()
         reason = f"{type(error).__name__}: {said[0]}" if said else type(error).__name__
+        hint = f"; try it without {VARIABLE}, which leaves vLLM fewer kernels" if envs.VLLM_BATCH_INVARIANT else ""
         raise ConfigError(
-            f"the model cannot be built from its checkpoint with experts that can move: {reason}"
+            f"the model cannot be built from its checkpoint with experts that can move: {reason}{hint}"
         ) from error
 
 
@@ -123,6 +126,7 @@ def _load(
     def load_weights(model: torch.nn.Module, model_config: Any) -> None:
         if not before:  # a model that drafts gets no adapters
             require_fit(config, model)
+        gpu_invariance.settle(config, model)
         experts = moe_model(model) if expert_layers(model) or not before else None
         layers = routed_layers(experts) if experts is not None else []
         number = _number_of_experts(experts, before)

@@ -6,6 +6,7 @@ from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35, u
 
 _WORKER = "vllm.v1.worker"
 _RUNNER = f"{_WORKER}.gpu"
+_LATENT = "vllm.model_executor.layers.attention.mla_attention"
 
 MODEL_RUNNER = (
     ReliedOn(
@@ -76,6 +77,20 @@ MODEL_RUNNER = (
         "patched there too",
         ("self", "common_prefix_len", "common_attn_metadata", "fast_build"),
     ),
+    ReliedOn(
+        f"{_LATENT}.MLACommonMetadataBuilder.build",
+        "and that of latent attention",
+        ("self", "common_prefix_len", "common_attn_metadata", "fast_build"),
+    ),
+    ReliedOn(f"{_LATENT}.MLACommonMetadataBuilder.reorder_batch_threshold", "raised on GPUs: all count as decodes"),
+    ReliedOn(f"{_LATENT}.MLACommonMetadataBuilder.query_len_support", "whether its kernel for decodes can do that"),
+    ReliedOn(f"{_LATENT}.MLAAttention", "has the kernels that were chosen", attributes=("attn_backend",)),
+    ReliedOn(
+        "vllm.model_executor.models.deepseek_v2.DeepSeekV2FusedQkvAProjLinear",
+        "has a kernel for small steps, which is switched off where batches are to be invariant",
+        attributes=("_use_min_latency_gemm",),
+    ),
+    ReliedOn("vllm.model_executor.layers.mamba.abstract.MambaBase.mamba_type", "names the kernels of recurrent layers"),
     ReliedOn(f"{_RUNNER}.model_runner.GPUModelRunner._remove_request", "forgets a request", ("self", "req_id")),
     ReliedOn(f"{_RUNNER}.model_runner.GPUModelRunner._dummy_run", "a step without requests"),
     ReliedOn(

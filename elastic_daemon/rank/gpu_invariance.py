@@ -1,0 +1,42 @@
+"""`VLLM_BATCH_INVARIANT=1` on GPUs: what vLLM's kernels for it leave open.
+
+They compute a token alike among any other requests. But a request that moves has its output computed as a prompt, and
+latent attention has two formulas: it expands the keys for a prompt, and the query for tokens that it decodes. These
+round differently. So prompts take the second one too, where its kernel can do that.
+"""
+
+from __future__ import annotations
+
+import structlog
+import torch
+from vllm import envs
+from vllm.config import VllmConfig
+from vllm.model_executor.layers.attention.mla_attention import MLAAttention, QueryLenSupport
+from vllm.model_executor.layers.mamba.abstract import MambaBase
+
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.vllm_compat.batch_invariance import VARIABLE
+
+log = structlog.get_logger(__name__)
+
+
+def settle(config: VllmConfig, model: torch.nn.Module) -> None:
+    """Before the model gets its weights. Raises ConfigError for layers that vLLM has no such kernels for."""
+    if not envs.VLLM_BATCH_INVARIANT:
+        return
+    layers = list(model.modules())
+    for backend in {layer.mamba_type.get_class() for layer in layers if isinstance(layer, MambaBase)}:
+        if not backend.supports_batch_invariance():
+            raise ConfigError(
+                f"{VARIABLE}=1: vLLM has no kernels for these recurrent layers ({backend.get_name()}) that round "
+                "alike in all steps; unset it, and a fault may change tokens in close draws"
+            )
+    for backend in {layer.attn_backend for layer in layers if isinstance(layer, MLAAttention)}:
+        builder = backend.get_builder_cls()
+        if builder.query_len_support is QueryLenSupport.VARLEN:
+            builder.reorder_batch_threshold = config.scheduler_config.max_num_batched_tokens
+        else:
+            log.warning("tokens_may_differ", reason=f"{backend.get_name()} rounds prompts in another way than output")
+    for layer in layers:
+        if getattr(layer, "_use_min_latency_gemm", False):  # DeepSeek's kernel for steps of up to 16 tokens
+            layer._use_min_latency_gemm = False

@@ -1,0 +1,67 @@
+"""What a rank on a GPU makes of the layers of its model with `VLLM_BATCH_INVARIANT=1`. No kernel runs."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from structlog.testing import capture_logs
+from vllm.model_executor.layers.attention.mla_attention import MLAAttention, MLACommonMetadataBuilder, QueryLenSupport
+from vllm.model_executor.layers.mamba.mamba_mixer2 import MambaMixer2
+from vllm.v1.attention.backends.mla.cpu_mla import CPUMLABackend
+from vllm.v1.attention.backends.utils import split_decodes_and_prefills
+
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.rank.gpu_invariance import VARIABLE, settle
+
+pytestmark = pytest.mark.contract
+
+CONFIG = SimpleNamespace(scheduler_config=SimpleNamespace(max_num_batched_tokens=2048))
+
+
+@pytest.fixture(autouse=True)
+def invariant(monkeypatch):
+    monkeypatch.setenv(VARIABLE, "1")
+
+
+def bare(kind, **attributes):
+    """A layer of vLLM without weights."""
+    layer = object.__new__(kind)
+    torch.nn.Module.__init__(layer)
+    vars(layer).update(attributes)
+    return layer
+
+
+def backend_like_flash_attention():
+    class Builder(MLACommonMetadataBuilder):
+        query_len_support, reorder_batch_threshold = QueryLenSupport.VARLEN, 512
+
+    return type("Backend", (CPUMLABackend,), {"get_builder_cls": staticmethod(lambda: Builder)})
+
+
+def prefills(backend):
+    """Of a step with a token and the longest piece of a prompt."""
+    starts = torch.tensor([0, 1, 2048])
+    step = SimpleNamespace(max_query_len=2047, num_reqs=2, num_actual_tokens=2048, query_start_loc_cpu=starts)
+    return split_decodes_and_prefills(step, backend.get_builder_cls().reorder_batch_threshold)[1]
+
+
+@pytest.mark.parametrize(("variable", "as_in_stock"), [("1", False), ("0", True)])
+def test_latent_attention_computes_all_tokens_in_one_way(monkeypatch, variable, as_in_stock):
+    monkeypatch.setenv(VARIABLE, variable)
+    backend, projection = backend_like_flash_attention(), bare(torch.nn.Linear, _use_min_latency_gemm=True)
+    with capture_logs() as logs:
+        settle(CONFIG, torch.nn.Sequential(projection, bare(MLAAttention, attn_backend=backend)))
+    assert (prefills(backend) == 1) is projection._use_min_latency_gemm is as_in_stock
+    assert not logs
+
+
+def test_a_kernel_that_cannot_do_that_is_named_once():
+    with capture_logs() as logs:
+        settle(CONFIG, torch.nn.Sequential(*(bare(MLAAttention, attn_backend=CPUMLABackend) for _ in range(2))))
+    assert [(line["event"], line["reason"].split()[0]) for line in logs] == [("tokens_may_differ", "CPU_MLA")]
+    assert prefills(CPUMLABackend) == 1
+
+
+def test_recurrent_layers_are_refused():
+    with pytest.raises(ConfigError, match=r"no kernels for these recurrent layers \(MAMBA2_ATTN\).*unset it"):
+        settle(CONFIG, bare(MambaMixer2))
