@@ -6,6 +6,7 @@ That is tensor parallelism within a rank, and expert parallelism over all, on re
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 from types import SimpleNamespace
 from typing import Any
@@ -16,7 +17,8 @@ from vllm.config import CUDAGraphMode
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.tensor_parallel import PROVEN, PROVEN_OF_TRANSFORMERS, check
-from tests.contract.families import FAMILIES
+from tests import nursery
+from tests.contract.families import FAMILIES, write
 from tests.contract.sharded_ranks import BUNDLED, RANKS, Said, dtype, told
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
@@ -91,6 +93,17 @@ def test_what_torch_compiles_is_compiled_before_a_rank_serves(answers: dict[str,
 def test_what_was_not_compared_is_refused(answers: dict[str, Any]) -> None:
     errors = [process["error"] for process in answers[REFUSED]["failed"]]
     assert any("--tensor-parallel-size 2: JambaForCausalLM is not proven" in error for error in errors)
+
+
+def test_so_is_a_shared_expert_of_which_each_token_would_get_a_part(tmp_path):
+    model = write("qwen3_moe", tmp_path / "model")
+    config = json.loads((model / "config.json").read_text())
+    (model / "config.json").write_text(json.dumps(config | {"shared_expert_intermediate_size": 64}))
+    flags = ("--data-parallel-size", "2", "--tensor-parallel-size", "2", "--max-model-len", "256", "--port", "0")
+    flags += ("--runtime-dir", str(tmp_path / "run"))
+    status, said = nursery.run("elastic_daemon.cli", "serve", str(model), *flags, timeout_s=120)
+    assert status == 2
+    assert "model.layers.0.mlp.experts vLLM shares out the tokens" in said
 
 
 @pytest.mark.parametrize(

@@ -202,7 +202,14 @@ def test_changed_tokens_fail_the_drill_and_are_explained(nats: tuple[float | Non
     assert "draw" not in shown(result())
 
 
-@pytest.mark.parametrize(("nats", "said"), [(0.0, "kept each bit"), (1.9e-6, "moved by up to 1.9e-06 nats")])
+@pytest.mark.parametrize(
+    ("nats", "said"),
+    [
+        (0.0, "kept each bit"),
+        (1.9e-6, "moved by up to 1.9e-06 nats, so"),
+        (3.0, "moved by up to 3 nats, which is much"),
+    ],
+)
 def test_rounding_is_reported_and_fails_no_drill(nats, said):
     drilled = result(rounding_nats=nats)
     assert drilled.passed

@@ -323,7 +323,10 @@ def render(result: DrillResult) -> Group:
 def _rounding(nats: float) -> str:
     if nats == 0:
         return "tokens that were computed again kept each bit of their logprobs"
-    return f"tokens that were computed again moved by up to {nats:.2g} nats, so a fault may change draws as close"
+    moved = f"tokens that were computed again moved by up to {nats:.2g} nats"
+    if nats > CLOSE_NATS:
+        return f"{moved}, which is much for rounding: keep this output and the daemon's log"
+    return f"{moved}, so a fault may change draws as close"
 
 
 def _state(health: Mapping[str, Any]) -> str:

@@ -18,6 +18,7 @@ from vllm.model_executor.layers import fused_moe
 from vllm.model_executor.layers.fused_moe import FusedMoEFactory
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.fused_moe.runner.moe_runner import MoERunner
+from vllm.model_executor.layers.linear import RowParallelLinear
 from vllm.model_executor.models.interfaces import MixtureOfExperts, get_mixture_of_experts_model
 
 from elastic_daemon.errors import ConfigError
@@ -64,6 +65,12 @@ def _balanced_factory(*arguments: Any, **options: Any) -> MoERunner:
         options |= {"enable_eplb": True, "num_redundant_experts": parallel.eplb_config.num_redundant_experts}
     if _are_split_later(options.get("shared_experts")):
         options["is_sequence_parallel"] = False
+    if options.get("is_sequence_parallel") and _are_split(options.get("shared_experts")):
+        raise ConfigError(
+            f"--tensor-parallel-size {parallel.tensor_parallel_size}: in {options.get('prefix')} vLLM shares out the "
+            "tokens among the processes of a rank and splits the shared experts too, so that each token would get a "
+            "part of their sum; serve this model with one process a rank"
+        )
     # Adapters change no experts here, and vLLM would take other kernels for those that they do: on CPU it has none.
     with changed(config, lora_config=None):
         return _stock_factory(*arguments, **options)
@@ -76,6 +83,13 @@ def _are_split_later(shared: torch.nn.Module | None) -> bool:
     would get one shard's part of its sum. So all shards keep all tokens, and the layer adds the parts.
     """
     return shared is not None and any(isinstance(module, torch.nn.Linear) for module in shared.modules())
+
+
+def _are_split(shared: torch.nn.Module | None) -> bool:
+    """Whether each shard has a part of these experts. Some gather the tokens of all shards for that themselves."""
+    if shared is None or getattr(shared, "shard_sequence_parallel", False):
+        return False
+    return any(isinstance(module, RowParallelLinear) and module.tp_size > 1 for module in shared.modules())
 
 
 def balance_all_layers() -> None:
