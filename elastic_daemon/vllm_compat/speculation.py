@@ -16,6 +16,7 @@ from vllm.config import ModelConfig, VllmConfig
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.versions import V0_35
 
 log = structlog.get_logger(__name__)
 
@@ -71,6 +72,8 @@ def check(config: VllmConfig, ranks: int, *, experimental: bool = False) -> None
             f"--speculative-config: method {speculative.method!r} is not supported: it is not known whether its drafts "
             f"can be taken back after a loss; those of {', '.join(METHODS)} can"
         )
+    if config.model_config.is_hybrid:
+        _require_state_of_accepted(speculative.method, config.device_config.device_type)
     if (way := speculative.rejection_sample_method) in INEXACT:
         raise ConfigError(
             f"--speculative-config: rejection_sample_method {way!r} is not supported: it accepts drafts "
@@ -88,6 +91,19 @@ def check(config: VllmConfig, ranks: int, *, experimental: bool = False) -> None
             flag="--speculative-config num_speculative_tokens_per_batch_size",
             instead=f"num_speculative_tokens {speculative.num_speculative_tokens}",
             reason="ranks have to draft alike, whatever batch each has",
+        )
+
+
+def _require_state_of_accepted(method: str, device: str) -> None:
+    """Recurrent layers keep a state for each draft, and have to go on from that of the last one that was accepted."""
+    if device == "cpu":
+        raise ConfigError(
+            "--speculative-config: on CPU vLLM's kernels for recurrent layers cannot take drafts back; leave it out"
+        )
+    if method == "ngram" and VLLM.has_runner_v1:  # https://github.com/vllm-project/vllm/issues/39273
+        raise ConfigError(
+            "--speculative-config: with this vLLM recurrent layers forget accepted drafts when method 'ngram' finds no "
+            f"more, and the text would be wrong; take another method, or vLLM {V0_35}"
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from types import SimpleNamespace
 from typing import Any
@@ -27,6 +28,7 @@ def configured(adapters: object = None, **fields: Any) -> Any:
     return SimpleNamespace(
         device_config=SimpleNamespace(device_type="cuda"),
         lora_config=adapters,
+        model_config=SimpleNamespace(is_hybrid=False),
         speculative_config=SimpleNamespace(**speculative),
     )
 
@@ -54,6 +56,23 @@ def test_without_drafts_nothing_is_said() -> None:
 def test_others_are_refused(fields: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         check(configured(**fields), 1)
+
+
+@pytest.mark.parametrize(
+    ("device", "runner_v1", "method", "said"),
+    [
+        ("cpu", True, "mtp", "on CPU"),
+        ("cuda", True, "ngram", "the text would be wrong"),
+        ("cuda", True, "mtp", None),
+        ("cuda", False, "ngram", None),
+    ],
+)
+def test_recurrent_layers_have_to_take_drafts_back(monkeypatch, device, runner_v1, method, said):
+    monkeypatch.setattr(VLLM, "has_runner_v1", runner_v1)
+    config = configured(method=method)
+    config.model_config.is_hybrid, config.device_config.device_type = True, device
+    with pytest.raises(ConfigError, match=said) if said else contextlib.nullcontext():
+        check(config, 2)
 
 
 @pytest.mark.parametrize(("ranks", "replaced"), [(1, False), (2, True)])
