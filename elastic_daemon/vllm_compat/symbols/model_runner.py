@@ -68,6 +68,11 @@ MODEL_RUNNER = (
         ("self", "positions", "query", "key"),
     ),
     ReliedOn(
+        "vllm.model_executor.layers.mamba.mamba_mixer2.MambaMixer2.get_kv_cache_spec",
+        "patched on CPU, whose kernel has no states from within a step",
+        ("self", "vllm_config"),
+    ),
+    ReliedOn(
         "vllm.model_executor.layers.utils.cpu_unquantized_gemm",
         "patched on CPU, where batches are to be invariant",
         ("layer", "x", "weight", "bias"),
