@@ -2,7 +2,7 @@
 
 The prefix cache wants the state at the end of a block. These layers promise to hand it out from within a step, which
 their kernel for CPUs cannot do: the step would end the rank. Without that promise vLLM ends the step at the block.
-`MambaMixer2.get_kv_cache_spec` is replaced; `tests/contract` fails when vLLM changes it.
+That method of `MambaMixer2` is replaced; `tests/contract` fails when vLLM changes it.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ from __future__ import annotations
 from vllm.model_executor.layers.mamba.abstract import MambaBase
 from vllm.model_executor.layers.mamba.mamba_mixer2 import MambaMixer2
 
+from elastic_daemon.vllm_compat.by_version import VLLM
+
 
 def end_steps_at_blocks() -> None:
     """Install the replacement in this process. Idempotent."""
-    MambaMixer2.get_kv_cache_spec = MambaBase.get_kv_cache_spec
+    setattr(MambaMixer2, VLLM.promises_states, getattr(MambaBase, VLLM.promises_states))

@@ -35,6 +35,8 @@ class Vllm032:
     """Else by the one that the first request of all asked for."""
     whole_step_mode = CUDAGraphMode.NONE
     """What a model is told while a whole step is captured. Sparse attention takes shortcuts in other steps."""
+    promises_states = "get_kv_cache_spec"
+    """The method by which a recurrent layer says that it can hand out a state from within a step."""
     twins_drilled = False
     """Whether the twins of published models have survived on a GPU. They prove tensor parallelism there, blocks from
     other servers, and DeepSeek-V4's format."""
@@ -103,6 +105,7 @@ class Vllm035(Vllm032):
     has_runner_v1 = False
     compiles_each_grammar_by_its_own_library = True
     whole_step_mode = CUDAGraphMode.FULL
+    promises_states = "get_cache_checkpoint_alignment"
     twins_drilled = True
 
     def settle_memory(self, args: Namespace) -> None:

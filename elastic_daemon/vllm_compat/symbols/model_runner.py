@@ -6,6 +6,7 @@ from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35, u
 
 _WORKER = "vllm.v1.worker"
 _RUNNER = f"{_WORKER}.gpu"
+_MAMBA_2 = "vllm.model_executor.layers.mamba.mamba_mixer2.MambaMixer2"
 _LATENT = "vllm.model_executor.layers.attention.mla_attention"
 
 MODEL_RUNNER = (
@@ -67,10 +68,9 @@ MODEL_RUNNER = (
         "takes its place there",
         ("self", "positions", "query", "key"),
     ),
-    ReliedOn(
-        "vllm.model_executor.layers.mamba.mamba_mixer2.MambaMixer2.get_kv_cache_spec",
-        "patched on CPU, whose kernel has no states from within a step",
-        ("self", "vllm_config"),
+    *since_0_35(
+        ReliedOn(f"{_MAMBA_2}.get_kv_cache_spec", "patched on CPU, whose kernel has no states from within a step"),
+        symbol=f"{_MAMBA_2}.get_cache_checkpoint_alignment",
     ),
     ReliedOn(
         "vllm.model_executor.layers.utils.cpu_unquantized_gemm",
