@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from vllm.distributed import tensor_model_parallel_all_gather
+from vllm.distributed.communication_op import tensor_model_parallel_all_gather
 
 
 def keep_whole(model: torch.nn.Module) -> None:
