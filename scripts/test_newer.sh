@@ -17,4 +17,5 @@ python -m tests.warm_pytest -n 2 --dist loadfile "${pytest_args[@]}" \
   'tests/contract/test_void_steps.py::test_requests_go_on_behind_what_is_no_number[mtp]' \
   'tests/contract/test_compilers.py::test_it_is_announced_and_stacks_are_still_shown[triton]' \
   'tests/contract/test_kernel_view.py::test_a_kernel_is_right_in_each_place_of_smaller_and_larger_groups[2-noting]' \
+  tests/contract/test_gpu_invariance.py \
   tests/contract/test_{by_version,engine_fence,offloading,remote_blocks,retired_options,schedulers,step_graphs,workspace}.py

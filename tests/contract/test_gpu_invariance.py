@@ -12,6 +12,7 @@ from vllm.v1.attention.backends.utils import split_decodes_and_prefills
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.gpu_invariance import VARIABLE, settle
+from elastic_daemon.rank.step_cost import StepCost
 
 pytestmark = pytest.mark.contract
 
@@ -53,6 +54,18 @@ def test_latent_attention_computes_all_tokens_in_one_way(monkeypatch, variable, 
         settle(CONFIG, torch.nn.Sequential(projection, bare(MLAAttention, attn_backend=backend)))
     assert (prefills(backend) == 1) is projection._use_min_latency_gemm is as_in_stock
     assert not logs
+
+
+def test_a_rank_is_given_the_time_for_that(monkeypatch):
+    sizes = {"hidden_size": 7168, "head_size": 576, "num_attention_heads": 128, "total_num_hidden_layers": 61}
+    config = SimpleNamespace(
+        model_config=SimpleNamespace(**{f"get_{name}": lambda *_, size=size: size for name, size in sizes.items()}),
+        parallel_config=SimpleNamespace(tensor_parallel_size=1),
+        device_config=SimpleNamespace(device_type="cuda"),
+    )
+    invariant = StepCost.of(config)
+    monkeypatch.delenv(VARIABLE)
+    assert invariant.pair_s > 2 * StepCost.of(config).pair_s
 
 
 def test_a_kernel_that_cannot_do_that_is_named_once():
