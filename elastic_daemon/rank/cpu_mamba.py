@@ -2,7 +2,7 @@
 
 The prefix cache wants the state at the end of a block. These layers promise to hand it out from within a step, which
 their kernel for CPUs cannot do: the step would end the rank. Without that promise vLLM ends the step at the block.
-That method of `MambaMixer2` is replaced; `tests/contract` fails when vLLM changes it.
+So the method of `MambaMixer2` that promises it is replaced; `tests/contract` fails when vLLM changes it.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ log = structlog.get_logger(__name__)
 
 def settle(config: VllmConfig, model: torch.nn.Module) -> None:
     """Before the model gets its weights. Raises ConfigError for layers that vLLM has no such kernels for."""
-    if not envs.VLLM_BATCH_INVARIANT:
+    if not envs.VLLM_BATCH_INVARIANT:  # a rank on CPU has switched it off by now
         return
     layers = list(model.modules())
     for backend in {layer.mamba_type.get_class() for layer in layers if isinstance(layer, MambaBase)}:

@@ -98,7 +98,7 @@ def _require_state_of_accepted(method: str, device: str) -> None:
     """Recurrent layers keep a state for each draft, and have to go on from that of the last one that was accepted."""
     if device == "cpu":
         raise ConfigError(
-            "--speculative-config: on CPU vLLM's kernels for recurrent layers cannot take drafts back; leave it out"
+            "--speculative-config: on CPU vLLM's recurrent layers do not take drafts back in all steps; leave it out"
         )
     if method == "ngram" and VLLM.has_runner_v1:  # https://github.com/vllm-project/vllm/issues/39273
         raise ConfigError(
