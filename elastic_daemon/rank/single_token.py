@@ -16,7 +16,7 @@ from vllm.distributed.communication_op import tensor_model_parallel_all_gather
 
 def keep_whole(model: torch.nn.Module) -> None:
     """Of a model that is built for several processes."""
-    from vllm.model_executor.models.deepseek_v2 import DeepseekV2DecoderLayer  # few models have imported it
+    from vllm.model_executor.models.deepseek_v2 import DeepseekV2DecoderLayer  # other ranks can do without it
 
     for layer in model.modules():
         if isinstance(layer, DeepseekV2DecoderLayer) and layer.use_sequence_parallel_moe:
