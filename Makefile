@@ -11,14 +11,14 @@
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup drill serve quick test test-newer check format chaos install uninstall clean distclean
+.PHONY: help setup drill serve quick test test-newer test-pictures check format chaos install uninstall clean distclean
 
 # Exported as they came (empty is the same as unset to the scripts).
 export PYTHON TORCH_INDEX_URL STAGES PYTEST_ARGS REQUIRE_TOOLS PREFIX SYSCONFDIR DESTDIR VENV
 unexport ARGS
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-10s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' Makefile
 
 setup: ## build or refresh .venv (PYTHON=python3.12 picks a Python)
 	@bash scripts/setup.sh
@@ -37,6 +37,10 @@ test: setup ## run the checks and the tests, stage by stage
 
 test-newer: setup ## test what differs with vLLM 0.35, whose Python code runs on CPU for that
 	@bash scripts/test_newer.sh
+
+test-pictures: setup ## test models that read pictures, with a torchvision that only these tests use
+	@bash scripts/torchvision_for_tests.sh
+	@PYTHONPATH=$(CURDIR)/.venv/torchvision .venv/bin/python -m pytest -n 2 tests/chaos/test_pictures.py $(PYTEST_ARGS)
 
 check: setup ## lint, check the layout and the types
 	@bash scripts/check.sh

@@ -23,7 +23,8 @@ from elastic_daemon.rank.experts.expert_slots import SlotContent
 from elastic_daemon.rank.experts.moe_layers import expert_layers
 from elastic_daemon.rank.experts.proof import Held, prove, prove_step
 from elastic_daemon.rank.worker import executor_worker
-from elastic_daemon.vllm_compat.configure import configure, for_rank
+from elastic_daemon.vllm_compat.configure import configure
+from elastic_daemon.vllm_compat.rank_config import for_rank
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 
 PROMPTS = [[(7 * i + j) % 50 + 3 for j in range(40)] for i in range(3)]

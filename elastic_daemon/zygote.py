@@ -266,13 +266,13 @@ class Zygote:
 
     def _rank(self, order: ForkRank, followers: tuple[int, ...] = ()) -> None:
         from elastic_daemon.rank.process import run_rank
-        from elastic_daemon.vllm_compat.configure import for_rank
+        from elastic_daemon.vllm_compat.rank_config import for_rank
 
         run_rank(for_rank(self._deployment.config, self._plan(order, followers=followers)), order)
 
     def _follow(self, order: ForkRank, shard: int, descriptor: int) -> None:
         from elastic_daemon.rank.following import run_follower
-        from elastic_daemon.vllm_compat.configure import for_rank
+        from elastic_daemon.vllm_compat.rank_config import for_rank
 
         run_follower(for_rank(self._deployment.config, self._plan(order, shard=shard)), order, descriptor)
 
@@ -367,7 +367,8 @@ def import_engine() -> None:
             import elastic_daemon.rank.core
             import elastic_daemon.rank.following
             import elastic_daemon.rank.process
-            import elastic_daemon.vllm_compat.configure  # noqa: F401
+            import elastic_daemon.vllm_compat.configure
+            import elastic_daemon.vllm_compat.rank_config  # noqa: F401
     except ImportError as error:
         raise engine_missing(error) from error
 

@@ -71,7 +71,8 @@ compare every token and its log-probability with stock vLLM on one rank:
 """
 
 TAIL = """
-The table is for vLLM 0.32. Version 0.35 has no Jamba any more.
+The table is for vLLM 0.32. Version 0.35 has no Jamba any more. Llama 4 and Gemma 4 are published with parts that read
+pictures: [limits.md](limits.md#pictures-and-videos) says what is proven of these.
 
 Whole deployments with kills under load are run with the bundled tiny-moe (in every phase, scaling, rejoining) and with
 Qwen3-MoE and DeepSeek-V2, token for token in float32; and on GPUs with a checkpoint whose experts are FP8 with scales

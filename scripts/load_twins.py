@@ -61,7 +61,8 @@ def load_one(published: Published, scratch: Path) -> int:
 
     from elastic_daemon.rank.experts.loading import load_drafting, load_elastic
     from elastic_daemon.supervisor.start_policy import question_of
-    from elastic_daemon.vllm_compat.configure import configure, for_rank
+    from elastic_daemon.vllm_compat.configure import configure
+    from elastic_daemon.vllm_compat.rank_config import for_rank
     from elastic_daemon.vllm_compat.rank_plan import RankPlan
     from elastic_daemon.vllm_compat.speculation import drafting_config
     from tests import twin_drill

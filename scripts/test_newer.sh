@@ -9,7 +9,9 @@ if [[ ! "$folder/env.sh" -nt scripts/newer_vllm.sh ]]; then
   bash scripts/newer_vllm.sh "$folder" >/dev/null
 fi
 .venv/bin/python scripts/vllm_symbols.py "$folder/vllm"
+bash scripts/torchvision_for_tests.sh
 source "$folder/env.sh"
+PYTHONPATH+=:$PWD/.venv/torchvision
 
 read -ra pytest_args <<<"${PYTEST_ARGS:-}"
 python -m tests.warm_pytest -n 2 --dist loadfile "${pytest_args[@]}" \
@@ -17,5 +19,6 @@ python -m tests.warm_pytest -n 2 --dist loadfile "${pytest_args[@]}" \
   'tests/contract/test_void_steps.py::test_requests_go_on_behind_what_is_no_number[mtp]' \
   'tests/contract/test_compilers.py::test_it_is_announced_and_stacks_are_still_shown[triton]' \
   'tests/contract/test_kernel_view.py::test_a_kernel_is_right_in_each_place_of_smaller_and_larger_groups[2-noting]' \
-  tests/contract/test_gpu_invariance.py \
+  tests/chaos/test_pictures.py::test_pictures_that_only_the_first_rank_has_seen_reach_those_that_come_later \
+  tests/contract/test_{gpu_invariance,rank_config}.py \
   tests/contract/test_{by_version,engine_fence,offloading,remote_blocks,retired_options,schedulers,step_graphs,workspace}.py

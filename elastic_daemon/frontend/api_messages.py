@@ -134,13 +134,14 @@ def word(message: object) -> bytes:
     return packed(Kind.WORD, (encode(message),))
 
 
-async def read(reader: asyncio.StreamReader) -> tuple[Kind, list[bytes]]:
+async def read(reader: asyncio.StreamReader) -> tuple[Kind, list[Any]]:
     """Raises asyncio.IncompleteReadError or ConnectionError at the end of the connection."""
     kind, count = _HEAD.unpack(await reader.readexactly(_HEAD.size))
     lengths: tuple[Any, ...] = struct.unpack(f"<{count}I", await reader.readexactly(_LENGTH.size * count))
     whole = await reader.readexactly(sum(lengths))
-    frames, start = [], 0
-    for length in lengths:
-        frames.append(whole[start : start + length])
+    frames: list[Any] = [whole[: lengths[0]]]
+    start = lengths[0]
+    for length in lengths[1:]:  # tensors, which torch wants in memory that it may write to
+        frames.append(bytearray(memoryview(whole)[start : start + length]))
         start += length
     return Kind(kind), frames

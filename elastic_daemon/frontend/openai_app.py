@@ -34,6 +34,7 @@ from elastic_daemon.api.routes.app import ControlPlane, make_control_app
 from elastic_daemon.api.routes.openapi import control_document, merged
 from elastic_daemon.frontend.holding_client import HoldingClient
 from elastic_daemon.frontend.service import NotServed
+from elastic_daemon.vllm_compat import pictures
 from elastic_daemon.vllm_compat.configure import Deployment
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor
 
@@ -77,7 +78,7 @@ def _engine_client(client: HoldingClient) -> Iterator[None]:
 
 
 def make_llm(deployment: Deployment, client: HoldingClient) -> AsyncLLM:
-    with _engine_client(client):
+    with _engine_client(client), pictures.sent_whole():
         return AsyncLLM(
             vllm_config=deployment.config,
             executor_class=LocalExecutor,

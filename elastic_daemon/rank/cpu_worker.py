@@ -49,6 +49,16 @@ class ElasticCPUWorker(ElasticWorker, CPUWorker):
         set_random_seed(self.model_config.seed)
         self.model_runner = ElasticCPUModelRunner(self.vllm_config, self.device)
 
+    def prove_step(self) -> None:
+        """Where a model also takes pictures or embeddings, vLLM looks tokens up before a step, and not for one without
+        requests. With several processes torch compiles that, for seconds in which all ranks would wait."""
+        super().prove_step()
+        if self.model_config.supports_multimodal_inputs or self.model_config.enable_prompt_embeds:
+            ids = torch.zeros(self.scheduler_config.max_num_batched_tokens, dtype=torch.int32)
+            with self.rehearsal(), torch.inference_mode():
+                for tokens in (2, 1):
+                    self.model_runner.get_model().embed_input_ids(ids[:tokens])
+
     def connect(
         self, store: Store, prefix: str, position: int, members: int, is_void: Callable[[], bool], page: Page
     ) -> EpochConnections:

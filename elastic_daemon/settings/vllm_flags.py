@@ -99,6 +99,7 @@ HONOURED = frozenset(
 
 NO_COORDINATOR = "the daemon takes the place of vLLM's coordinator"
 HALF_BATCHES = "it overlaps half-batches with an exchange of tokens that is not used here"
+OWN_PICTURES = "each request carries its pictures, so that any rank can take it over"
 
 MOOT = {
     "cohere_is_reasoning_model": NO_SUCH_ROUTES,
@@ -117,6 +118,9 @@ MOOT = {
     "data_parallel_coordinator_startup_timeout_seconds": NO_COORDINATOR,
     "watchdog_config": "the daemon's own watchdog finds a rank that stands still",
     "fully_sharded_loras": "each process of a rank computes with whole adapters what its part of a layer needs",
+    "mm_processor_cache_type": OWN_PICTURES,
+    "mm_shm_cache_max_object_size_mb": OWN_PICTURES,
+    "mm_tensor_ipc": OWN_PICTURES,
     "max_lora_cls_labels": "pooling models are not served",
     "all2all_backend": "ranks exchange tokens in a way that survives the loss of a peer",
     "data_parallel_address": "the ranks of a host meet on loopback",
@@ -131,6 +135,7 @@ REFUSED = (
     Refusal("prefill_context_parallel_size", "context parallel groups span ranks and cannot be regrouped yet", (1,)),
     Refusal("decode_context_parallel_size", "context parallel groups span ranks and cannot be regrouped yet", (1,)),
     Refusal("ec_transfer_config", "encoder disaggregation keeps state outside the rank", (None,)),
+    Refusal("mm_encoder_only", "such a server has no experts, and says nothing"),
     Refusal("enable_sleep_mode", "a sleeping rank cannot answer a fence"),
     Refusal("checkpoint_prepare_on_startup", "a rank that is prepared for a checkpoint cannot answer a fence"),
     Refusal("data_parallel_external_lb", BALANCED),
@@ -163,7 +168,7 @@ REFUSED = (
     Refusal("enable_mixed_moe_lora_format", ADAPTED_EXPERTS),
     Refusal("enable_moe_shared_loras", ADAPTED_EXPERTS),
     Refusal("enable_return_routed_experts", "the record of a void step cannot be taken back yet"),
-    Refusal("enable_mm_embeds", "only text reaches a replayed request"),
+    Refusal("enable_mm_embeds", "embeddings in place of pictures are not tried"),
     Refusal("middleware", "it would run outside the daemon's access rules", ([],)),
     Refusal("uds", "the supervisor owns the listening socket", (None,)),
     Refusal("mm_tensor_refs_config", NO_SUCH_ROUTES, (None,)),
@@ -191,6 +196,7 @@ REFUSED_IN_PART = {
     "kv_transfer_config": "a connector whose blocks cannot be taken back after a fault, or that other servers use: "
     + OFFLOADING,
     "kv_offloading_backend": "lmcache: it keeps blocks in another process",
+    "video_pruning_rate": "above 0: a request that goes on behind a pruned video would have wrong positions",
 }
 """Flags that `elastic_daemon/vllm_compat/` judges by what they lead to."""
 

@@ -45,6 +45,4 @@ def _single(args: Namespace, config: VllmConfig) -> str | None:
         return "one process has to know which blocks of other servers have been read"
     if config.observability_config.otlp_traces_endpoint is not None:
         return "one process puts the traces of requests together"
-    if config.model_config.is_multimodal_model:
-        return "one process knows which pictures the ranks have"
     return None

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 import vllm
 from vllm.compilation.breakable_cudagraph import is_breakable_cudagraph_enabled
-from vllm.config import CompilationConfig, CUDAGraphMode, VllmConfig
+from vllm.config import CompilationConfig, CUDAGraphMode, ParallelConfig, VllmConfig
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.engine import EngineCoreRequest
 from vllm.v1.request import Request
@@ -51,6 +51,9 @@ class Vllm032:
 
     def shard_attention_by_heads(self, args: Namespace) -> None:
         """Among the processes of a rank, also for long prompts."""
+
+    def follow_expert_parallelism(self, parallel: ParallelConfig) -> None:
+        """It is switched on after vLLM has derived other settings from it."""
 
     def splits_graphs_itself(self, _: CompilationConfig) -> bool:
         """Whether graphs are split at places in vLLM's code, and not by its compiler."""
@@ -116,6 +119,9 @@ class Vllm035(Vllm032):
 
     def shard_attention_by_heads(self, args: Namespace) -> None:
         args.attention_config.sparse_mla_shard_q = False
+
+    def follow_expert_parallelism(self, parallel: ParallelConfig) -> None:
+        parallel.dbo_schedule = "dispatch-combine-overlap"  # not used, but a copy of the other one would be invalid
 
     def splits_graphs_itself(self, compilation: CompilationConfig) -> bool:
         return bool(is_breakable_cudagraph_enabled(compilation))

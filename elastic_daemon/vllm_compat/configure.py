@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import io
 import math
 import os
@@ -36,6 +35,7 @@ from elastic_daemon.vllm_compat import (
     inspection,
     kv_connectors,
     memory_forecast,
+    pictures,
     retired_options,
     speculation,
     tensor_parallel,
@@ -47,7 +47,7 @@ from elastic_daemon.vllm_compat.checkpoint_pinning import take_commit
 from elastic_daemon.vllm_compat.complaints import complaint, complaint_of
 from elastic_daemon.vllm_compat.graph_modes import keep_graphs_of_pieces, keep_graphs_that_end, settle_graphs
 from elastic_daemon.vllm_compat.hub_outage import do_without_hub_if_down
-from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
+from elastic_daemon.vllm_compat.rank_plan import LocalExecutor
 from elastic_daemon.vllm_compat.server_flags import judge
 from elastic_daemon.vllm_compat.versions import V0_35, check_version
 
@@ -77,12 +77,6 @@ WORKERS = {
     "cpu": "elastic_daemon.rank.cpu_worker.ElasticCPUWorker",
     "cuda": "elastic_daemon.rank.gpu_worker.ElasticGPUWorker",
 }
-
-LEADING_WORKERS = {
-    "cpu": "elastic_daemon.rank.cpu_worker.LeadingCPUWorker",
-    "cuda": "elastic_daemon.rank.gpu_worker.LeadingGPUWorker",
-}
-"""Of the first process of a rank that has several."""
 
 
 @dataclass(frozen=True)
@@ -201,7 +195,8 @@ def configure(
     except StartError:
         raise
     except Exception as error:  # by vLLM, transformers, pydantic, of any kind: they are about what the user gave
-        raise ConfigError(f"model {args.model} cannot be served: {complaint_of(error)}") from error
+        said = complaint_of(error)
+        raise ConfigError(f"model {args.model} cannot be served: {said}{pictures.hint(said)}") from error
     if (runner := config.model_config.runner_type) != "generate":
         raise ConfigError(f"{args.model} is a {runner} model, and only the routes of generating models are served")
     experts = config.model_config.get_num_experts()
@@ -219,6 +214,7 @@ def configure(
     kv_connectors.install(config, device)
     adapters = read_adapters(args, config.lora_config, config.model_config)
     tensor_parallel.check(config, max_ranks or ranks, experimental=experimental)
+    pictures.settle(config)
     batch_invariance.settle(config, device)
     slots = math.ceil(slots_of(experts, ranks, survive_losses, redundant) / shards) * shards
     if device == "cuda":
@@ -341,6 +337,7 @@ def _make_elastic(config: VllmConfig, ranks: int, max_ranks: int, redundant: int
     parallel.data_parallel_size = ranks
     parallel.elastic_ep_max_dp_size = max_ranks
     parallel.enable_expert_parallel = True
+    VLLM.follow_expert_parallelism(parallel)
     parallel.eplb_config.num_redundant_experts = redundant
     parallel.eplb_config.communicator = "torch_nccl"  # never made: ours takes its place
     parallel.all2all_backend = "allgather_reducescatter"
@@ -349,20 +346,3 @@ def _make_elastic(config: VllmConfig, ranks: int, max_ranks: int, redundant: int
     parallel.distributed_executor_backend = LocalExecutor
     kind = "ElasticAsyncScheduler" if config.scheduler_config.async_scheduling else "ElasticScheduler"
     config.scheduler_config.scheduler_cls = f"elastic_daemon.rank.scheduler.{kind}"
-
-
-def for_rank(config: VllmConfig, plan: RankPlan) -> VllmConfig:
-    """The configuration of one rank, independent of all others."""
-    own = copy.deepcopy(config)
-    own.additional_config = plan
-    kv_connectors.for_one_rank(own)
-    if plan.followers:
-        own.parallel_config.worker_cls = LEADING_WORKERS[own.device_config.device_type]
-    own.parallel_config.tensor_parallel_size = own.parallel_config.world_size = plan.shards  # perhaps fewer than usual
-    own.parallel_config.data_parallel_rank = plan.position
-    own.parallel_config.data_parallel_index = plan.position
-    own.parallel_config.data_parallel_rank_local = plan.gpu
-    own.parallel_config.data_parallel_size = len(plan.members)
-    physical = plan.slots * len(plan.members)
-    own.parallel_config.eplb_config.num_redundant_experts = physical - own.model_config.get_num_experts()
-    return own

@@ -41,6 +41,16 @@ PROVEN = frozenset(
 )
 """Architectures that say the same with several processes a rank as with one: `tests/contract/test_sharded_ranks.py`
 compares them."""
+PROVEN_WITH_PICTURES = frozenset(
+    {
+        "Gemma4ForConditionalGeneration",
+        "Glm4vMoeForConditionalGeneration",
+        "Llama4ForConditionalGeneration",
+        "Qwen3VLMoeForConditionalGeneration",
+        "Qwen3_5MoeForConditionalGeneration",
+    }
+)
+"""Those that read pictures: `tests/chaos/test_pictures.py` compares them."""
 PROVEN_OF_TRANSFORMERS = frozenset(
     {"Dots1ForCausalLM", "OlmoeForCausalLM", "Qwen2MoeForCausalLM", "SolarOpenForCausalLM"}
 )
@@ -114,4 +124,4 @@ def _unproven_model(model: ModelConfig, ranks: int, *, on_gpus: bool) -> str:
     name = model.architecture
     if on_gpus and name in PROVEN_ALONE_ON_GPUS:
         return "" if ranks == 1 else f"{name} on several ranks"
-    return "" if name in PROVEN or (on_gpus and name in PROVEN_ON_GPUS) else name
+    return "" if name in PROVEN | PROVEN_WITH_PICTURES or (on_gpus and name in PROVEN_ON_GPUS) else name

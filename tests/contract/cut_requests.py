@@ -33,7 +33,8 @@ from vllm.v1.engine.llm_engine import LLMEngine
 from elastic_daemon.frontend.engine_client import _attempt
 from elastic_daemon.frontend.ledger import Ledger
 from elastic_daemon.rank.worker import executor_worker
-from elastic_daemon.vllm_compat.configure import configure, for_rank
+from elastic_daemon.vllm_compat.configure import configure
+from elastic_daemon.vllm_compat.rank_config import for_rank
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from elastic_daemon.vllm_compat.resume import drop_repeated, restore_output
 

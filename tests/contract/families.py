@@ -75,6 +75,8 @@ WINDOWS = {
 """Names that published checkpoints of MiMo-V2 have, and transformers does not write."""
 
 
+NO_TORCHVISION = "its code needs torchvision; [with that](limits.md#pictures-and-videos) it is the same"
+
 PICTURES = {
     "text_config": {**SIZES, **EIGHT, **SMALL, "vocab_size": 128, "norm_topk_prob": True},
     "vision_config": {"depth": 3, "hidden_size": 64, "intermediate_size": 64, "num_heads": 2, "out_hidden_size": 128}
@@ -249,16 +251,16 @@ FAMILIES = {
         "Qwen3_5MoeTextConfig",
         "Qwen3_5MoeForCausalLM",
         EIGHT | SMALL | RECURRENT,
-        refused="failed to be inspected",
-        why="its code needs torchvision, which the CPU build has not",
+        refused="needs the package torchvision",
+        why=NO_TORCHVISION,
     ),
     "qwen3_vl_moe": Family(
         "Qwen3-VL MoE",
         "Qwen3VLMoeConfig",
         "Qwen3VLMoeForConditionalGeneration",
         PICTURES,
-        refused="failed to be inspected",
-        why="its code needs torchvision, which the CPU build has not",
+        refused="needs the package torchvision",
+        why=NO_TORCHVISION,
     ),
     "step3p5": Family("Step-3.5", "", "Step3p5ForCausalLM", writer=write_step),
     "solar_open": Family("Solar Open", "SolarOpenConfig", "SolarOpenForCausalLM", ROUTED | SMALL | TRACED),
@@ -276,7 +278,6 @@ this size, or not without packages that were missing."""
 
 
 def write(family: str, directory: Path) -> Path:
-    """A checkpoint whose experts all compute something else."""
     import transformers
 
     chosen = FAMILIES[family]
@@ -286,21 +287,26 @@ def write(family: str, directory: Path) -> Path:
         chosen.writer(directory, vocabulary)
         return with_tokenizer(directory)
     config = getattr(transformers, chosen.config)(**{**vocabulary, "bos_token_id": None, **SIZES, **chosen.own})
+    save(lambda: getattr(transformers, chosen.model)(config), directory, exact=chosen.dtype == "bfloat16")
+    return with_tokenizer(directory)
+
+
+def save(build: Callable[[], Any], directory: Path, *, exact: bool) -> None:
+    """A checkpoint whose experts all compute something else."""
     torch.manual_seed(7)
-    model = getattr(transformers, chosen.model)(config).float()
+    model = build().float()
     with torch.no_grad():
         for name, parameter in model.named_parameters():
             if parameter.dim() > 1:
                 parameter.mul_(2.0)  # larger than at initialisation: near-ties would make a comparison meaningless
             elif "bias" in name:
                 parameter.normal_(0, 0.02)
-        if chosen.dtype == "bfloat16":
+        if exact:
             add_exactly(model)
         for name, buffer in model.named_buffers():
             if "bias" in name:  # of routers
                 buffer.normal_(0, 0.02)
     model.save_pretrained(directory)
-    return with_tokenizer(directory)
 
 
 def add_exactly(model: torch.nn.Module) -> None:

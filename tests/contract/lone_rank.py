@@ -18,7 +18,8 @@ from elastic_daemon.placement import initial
 from elastic_daemon.rank.forkable import prepare_forks
 from elastic_daemon.rank.worker import executor_worker
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.configure import configure, for_rank
+from elastic_daemon.vllm_compat.configure import configure
+from elastic_daemon.vllm_compat.rank_config import for_rank
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 
 TOKENS = 8

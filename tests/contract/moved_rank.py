@@ -21,7 +21,8 @@ from elastic_daemon.placement import initial
 from elastic_daemon.rank.experts.proof import Held, _output, _same, prove
 from elastic_daemon.rank.worker import executor_worker
 from elastic_daemon.settings.settings import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.configure import configure, for_rank
+from elastic_daemon.vllm_compat.configure import configure
+from elastic_daemon.vllm_compat.rank_config import for_rank
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 
 MOST_RANKS, MOST_TOKENS = 4, 256

@@ -13,7 +13,8 @@ from typing import Any
 from vllm.v1.engine.core import EngineCore
 
 from elastic_daemon.rank.worker import executor_worker
-from elastic_daemon.vllm_compat.configure import configure, for_rank
+from elastic_daemon.vllm_compat.configure import configure
+from elastic_daemon.vllm_compat.rank_config import for_rank
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 
 RANKS, SURVIVE_LOSSES = 4, 2

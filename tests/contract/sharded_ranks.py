@@ -44,7 +44,8 @@ from elastic_daemon.rank.heartbeat import NoPage
 from elastic_daemon.rank.worker import executor_worker
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
-from elastic_daemon.vllm_compat.configure import _keep_cuda_untouched, configure, for_rank
+from elastic_daemon.vllm_compat.configure import _keep_cuda_untouched, configure
+from elastic_daemon.vllm_compat.rank_config import for_rank
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from elastic_daemon.wire.rank_messages import Rendezvous
 from tests import nursery

@@ -16,9 +16,10 @@ from vllm.config import CUDAGraphMode
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.tensor_parallel import PROVEN, PROVEN_OF_TRANSFORMERS, check
+from elastic_daemon.vllm_compat.tensor_parallel import PROVEN, PROVEN_OF_TRANSFORMERS, PROVEN_WITH_PICTURES, check
 from tests import nursery
 from tests.contract.families import FAMILIES, write
+from tests.contract.picture_questions import READERS
 from tests.contract.sharded_ranks import BUNDLED, RANKS, Said, dtype, told
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
@@ -52,6 +53,7 @@ def assert_same(said: Said, expected: Said, within: float = 1e-4) -> None:
 
 def test_all_that_is_served_can_be_compared() -> None:
     assert {FAMILIES[name].model for name in SERVED} == PROVEN | PROVEN_OF_TRANSFORMERS
+    assert {reader.architecture for reader in READERS.values()} == PROVEN_WITH_PICTURES
 
 
 @pytest.mark.parametrize("family", COMPARED)

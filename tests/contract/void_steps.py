@@ -23,7 +23,8 @@ from elastic_daemon.cli.drill.load import prompts_for
 from elastic_daemon.rank.finite_blocks import FiniteBlocks
 from elastic_daemon.rank.worker import executor_worker
 from elastic_daemon.settings.settings import BUNDLED_MODEL
-from elastic_daemon.vllm_compat.configure import configure, for_rank
+from elastic_daemon.vllm_compat.configure import configure
+from elastic_daemon.vllm_compat.rank_config import for_rank
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 
 FLAGS = (

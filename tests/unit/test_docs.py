@@ -179,6 +179,7 @@ NAMED_FLAGS_OF_VLLM = {
     "--data-parallel-start-rank",
     "--compilation-config",
     "--stream-interval",
+    "--mm-processor-cache-gb",
     "--headless",
     "--dp-sync-interval",
     "--per-request-spec-decode-metrics",

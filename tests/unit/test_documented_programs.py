@@ -59,6 +59,8 @@ MAKES = {
     "make chaos": ["setup.sh", "python -m bench.chaos"],
     'make chaos ARGS="--seed 5"': ["setup.sh", "python -m bench.chaos --seed 5"],
     "make test-newer": ["setup.sh", "test_newer.sh"],
+    "make test-pictures": ["setup.sh", "torchvision_for_tests.sh",
+                           "python -m pytest -n 2 tests/chaos/test_pictures.py"],
     "make test": staged("unit", "contract", "e2e"),
     'make test STAGES="unit contract"': staged("unit", "contract"),
     'make test PYTEST_ARGS="-k test_placement"': staged("unit", "contract", "e2e", more=" -k test_placement"),
@@ -75,7 +77,7 @@ def tree(tmp_path: Path) -> Path:
         (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     noted = 'echo "$(basename "$0")" "$@" ${REQUIRE_TOOLS:+with all tools} >> calls\n'
-    for script in ("setup.sh", "test_newer.sh"):
+    for script in ("setup.sh", "test_newer.sh", "torchvision_for_tests.sh"):
         (tmp_path / "scripts" / script).write_text('echo "$(basename "$0")" >> calls\n')
     for program in ("python", "elastic-daemon"):
         (path := tmp_path / ".venv" / "bin" / program).parent.mkdir(parents=True, exist_ok=True)

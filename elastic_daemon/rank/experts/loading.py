@@ -33,8 +33,10 @@ from elastic_daemon.rank.experts.moe_layers import (
     moe_model,
     routed_layers,
 )
+from elastic_daemon.vllm_compat import pictures
 from elastic_daemon.vllm_compat.batch_invariance import VARIABLE
 from elastic_daemon.vllm_compat.changed import changed
+from elastic_daemon.vllm_compat.complaints import complaint
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
 
 
@@ -63,9 +65,11 @@ def _naming_the_model() -> Iterator[None]:
     except (ElasticError, *PASSING):
         raise
     except Exception as error:
-        said = str(error).strip().splitlines()
-        reason = f"{type(error).__name__}: {said[0]}" if said else type(error).__name__
-        hint = f"; try it without {VARIABLE}, which leaves vLLM fewer kernels" if envs.VLLM_BATCH_INVARIANT else ""
+        said = complaint(str(error))
+        reason = f"{type(error).__name__}: {said}" if said else type(error).__name__
+        hint = pictures.hint(said)
+        if not hint and envs.VLLM_BATCH_INVARIANT:
+            hint = f"; try it without {VARIABLE}, which leaves vLLM fewer kernels"
         raise ConfigError(
             f"the model cannot be built from its checkpoint with experts that can move: {reason}{hint}"
         ) from error

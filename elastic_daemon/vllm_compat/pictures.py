@@ -1,0 +1,59 @@
+"""Requests with pictures or videos, which any rank has to be able to take over.
+
+Where vLLM knows of one engine, it sends that a picture once, and later only its hash. A rank that comes later would not
+have the picture. So each request carries its own, and only the processes that speak with clients keep any.
+"""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from importlib.util import find_spec
+
+import structlog
+from vllm.config import VllmConfig
+from vllm.multimodal.cache import processor_only_cache_from_config
+from vllm.renderers import base as renderers
+
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.vllm_compat.changed import changed
+
+log = structlog.get_logger(__name__)
+
+NOT_IMPORTED = ("failed to be inspected", "torchvision")
+"""Parts of what vLLM and transformers say of a model whose code they cannot import."""
+
+
+def settle(config: VllmConfig) -> None:
+    """Raises ConfigError for what would be wrong after a loss."""
+    media, compilation = config.model_config.multimodal_config, config.compilation_config
+    if media is not None and media.is_multimodal_pruning_enabled():
+        raise ConfigError(
+            "--video-pruning-rate is not supported: vLLM corrects the positions of tokens while it reads a video, and "
+            "a request that goes on behind it would have the wrong ones"
+        )
+    if compilation.cudagraph_mm_encoder and config.parallel_config.tensor_parallel_size > 1:
+        compilation.cudagraph_mm_encoder = False
+        log.warning(
+            "flag_replaced",
+            flag="--compilation-config cudagraph_mm_encoder",
+            instead=False,
+            reason="these graphs are captured before the processes of a rank can exchange anything",
+        )
+
+
+def hint(complaint: str) -> str:
+    """To be added to one about a model."""
+    if any(part in complaint for part in NOT_IMPORTED) and find_spec("torchvision") is None:
+        return "; a model that reads pictures needs the package torchvision: see docs/limits.md#pictures-and-videos"
+    return ""
+
+
+def sent_whole() -> AbstractContextManager[None]:
+    """While vLLM makes what turns messages into requests."""
+    return changed(renderers, processor_cache_from_config=processor_only_cache_from_config)
+
+
+def keep_none(config: VllmConfig) -> None:
+    """Of one rank."""
+    if (media := config.model_config.multimodal_config) is not None:
+        media.mm_processor_cache_gb = 0

@@ -1,0 +1,119 @@
+"""Requests with pictures and videos get what stock vLLM says, through kills: `make test-pictures`."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import json
+from importlib.util import find_spec
+
+import httpx
+import pytest
+
+from tests import nursery
+from tests.contract.picture_questions import LENGTH, READERS, SAMPLING
+from tests.e2e.cluster import Cluster, Trigger
+
+pytestmark = [
+    pytest.mark.chaos,
+    pytest.mark.skipif(find_spec("torchvision") is None, reason="needs torchvision: `make test-pictures`"),
+]
+
+ALIKE = {"float32": 1e-4, "bfloat16": 0.15}
+"""Of log-probabilities."""
+
+
+class Model:
+    def __init__(self, family, directory):
+        self.reader = READERS[family]
+        self.stock = nursery.answer("tests.contract.picture_models", family, str(directory), timeout_s=200)
+        self.flags = (str(directory), "--dtype", self.reader.dtype, "--max-model-len", str(LENGTH))
+        self.flags += ("--limit-mm-per-prompt", json.dumps(self.reader.limits), "--max-num-seqs", "4")
+        assert self.stock[0] != self.stock[1], "it does not look at pictures"
+
+    def assert_as_stock(self, cluster, during=None, at_tokens=1):
+        """`during`: called when clients have seen so many tokens."""
+        alike = ALIKE[self.reader.dtype]
+        for got, want in zip(asyncio.run(self._ask_all(cluster, Trigger(during, at_tokens))), self.stock, strict=True):
+            for (token, logprob), (wanted, its_logprob) in zip(got, want, strict=True):
+                assert logprob == pytest.approx(its_logprob, abs=alike)
+                if token != wanted:  # a close draw, and all that follows differs
+                    assert self.reader.dtype == "bfloat16"
+                    break
+
+    async def _ask_all(self, cluster, trigger):
+        async with httpx.AsyncClient(base_url=cluster.url, timeout=200, verify=False) as client:
+            answers = await asyncio.gather(*(ask(client, messages, trigger) for messages in self.reader.questions()))
+        await trigger.done()
+        return answers
+
+
+async def ask(client, messages, trigger):
+    body = {"messages": messages, **SAMPLING, "stream": True, "logprobs": True, "return_token_ids": True}
+    said = []
+    async with client.stream("POST", "/v1/chat/completions", json=body) as response:
+        assert response.status_code == 200, await response.aread()
+        async for line in response.aiter_lines():
+            if line.startswith("data: {"):
+                chunk = json.loads(line.removeprefix("data: "))
+                assert "error" not in chunk, chunk
+                (choice,) = chunk["choices"]
+                for at, token in enumerate(choice.get("token_ids") or ()):
+                    said.append((token, choice["logprobs"]["content"][at]["logprob"]))
+                    trigger.token()
+    return said
+
+
+@pytest.fixture(scope="module")
+def models(tmp_path_factory):
+    return functools.cache(lambda family: Model(family, tmp_path_factory.mktemp(family)))
+
+
+def moved(cluster):
+    """Requests that have gone on elsewhere."""
+    return len(cluster.logged("request_readmitted"))
+
+
+@pytest.mark.parametrize("family", READERS)
+def test_ranks_of_two_processes_go_on_after_a_kill(models, family, socket_dir):
+    model = models(family)
+    with Cluster(socket_dir / "run", *model.flags, "--data-parallel-size", "2", "--tensor-parallel-size", "2") as run:
+        model.assert_as_stock(run, lambda: run.kill(0), at_tokens=8)
+        assert run.active() == [1]
+        assert moved(run)
+        assert not run.logged("compiled_while_serving")
+
+
+def test_a_kill_cuts_steps_that_read_pictures(models, socket_dir):
+    """Prompts take several steps each, and most have not been read when the first token comes."""
+    model = models("qwen3_vl")
+    flags = ("--data-parallel-size", "2", "--max-num-batched-tokens", "16", "--api-server-count", "2")
+    with Cluster(socket_dir / "run", *model.flags, *flags) as run:
+        model.assert_as_stock(run, lambda: run.kill(1))
+        assert moved(run)
+        assert run.titled("API server 1")
+        assert "Warning" not in run.log.partition('"rank_ready"')[2]
+
+
+def test_pictures_that_only_the_first_rank_has_seen_reach_those_that_come_later(models, socket_dir):
+    model = models("qwen3_vl")
+    flags = ("--data-parallel-size", "1", "--survive-losses", "0", "--max-ranks", "2", "--spare-gpus", "1")
+    with Cluster(socket_dir / "run", *model.flags, *flags, "--mm-processor-cache-type", "shm") as run:
+        model.assert_as_stock(run)
+        httpx.post(f"{run.url}/scale_elastic_ep", json={"new_data_parallel_size": 2}, timeout=200).raise_for_status()
+        model.assert_as_stock(run, lambda: run.kill(0))
+        assert run.active() == [1]
+
+
+def test_a_rank_that_starts_again_alone_gets_them_too(models, socket_dir):
+    model = models("qwen3_vl")
+    flags = ("--data-parallel-size", "1", "--survive-losses", "0")
+    with Cluster(socket_dir / "run", *model.flags, *flags, env={"ELASTIC_RESTORE": "auto"}) as run:
+        model.assert_as_stock(run)
+        model.assert_as_stock(run, lambda: run.kill(0))
+        assert moved(run)
+
+
+def test_videos_are_not_pruned(models, socket_dir):
+    with pytest.raises(AssertionError, match=r"(?s)ended with 2.*--video-pruning-rate is not supported"):
+        Cluster(socket_dir / "run", *models("qwen3_vl").flags, "--video-pruning-rate", "0.5").__enter__()
