@@ -20,6 +20,7 @@ from bench.gpu.formats import judge
 from elastic_daemon.rank.experts import expert_slots
 from elastic_daemon.rank.worker import executor_worker
 from elastic_daemon.vllm_compat import configure
+from elastic_daemon.vllm_compat.rank_config import for_rank
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from tests.contract import stand_in_kernels
 from tests.contract.family_ranks import Fork, prepare
@@ -59,7 +60,7 @@ def held(model: str) -> Any:
     configure._unproven_format = lambda *_: ""
     flags = ["--model", model, "--moe-backend", FORMATS[Path(model).name].kernel, "--max-model-len", "64"]
     deployment = configure.configure(flags, 2, 0, "cpu")
-    config = configure.for_rank(deployment.config, RankPlan(0, (0, 1), deployment.slots, str(Path(model).parent)))
+    config = for_rank(deployment.config, RankPlan(0, (0, 1), deployment.slots, str(Path(model).parent)))
     worker = executor_worker(EngineCore(config, LocalExecutor, False).model_executor)
     layers = [layer.routed_experts for layer in worker.model_runner._moe_model.moe_layers]
     scales = [[float(layer.get_parameter(name)) for name in ("w13_input_scale", "w2_input_scale")] for layer in layers]
