@@ -85,11 +85,12 @@ def test_ranks_of_two_processes_go_on_after_a_kill(models, family, socket_dir):
 
 
 def test_a_kill_cuts_steps_that_read_pictures(models, socket_dir):
-    """Prompts take several steps each, and most have not been read when the first token comes."""
+    """Prompts take several steps each, and most have not been read when the first token comes. Some may not have
+    reached a rank yet, so the kill hits the one that gets the first request."""
     model = models("qwen3_vl")
     flags = ("--data-parallel-size", "2", "--max-num-batched-tokens", "16", "--api-server-count", "2")
     with Cluster(socket_dir / "run", *model.flags, *flags) as run:
-        model.assert_as_stock(run, lambda: run.kill(1))
+        model.assert_as_stock(run, lambda: run.kill(0))
         assert moved(run)
         assert run.titled("API server 1")
         assert "Warning" not in run.log.partition('"rank_ready"')[2]

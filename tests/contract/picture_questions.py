@@ -10,7 +10,8 @@ import numpy as np
 from PIL import Image
 
 LENGTH = 1024
-SAMPLING = {"temperature": 0, "max_tokens": 12, "ignore_eos": True}
+SAMPLING = {"temperature": 0, "max_tokens": 80, "ignore_eos": True}
+"""Answers are long, so that they are still under way when a kill comes that their first tokens have set off."""
 
 
 def _encoded(seed, width, height, kind):
