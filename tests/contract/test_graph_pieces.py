@@ -1,0 +1,35 @@
+"""Why steps run without graphs after a regroup (docs/gpu.md): vLLM cuts a compiled model in one way only."""
+
+import pytest
+import torch
+from vllm.compilation.counter import compilation_counter
+from vllm.compilation.decorators import support_torch_compile
+from vllm.config import CompilationConfig, CompilationMode, VllmConfig, set_current_vllm_config
+from vllm.forward_context import set_forward_context
+
+pytestmark = pytest.mark.contract
+
+ATTENTION, EXPERTS = "aten::sin", "aten::cos"
+
+
+@pytest.mark.parametrize(
+    ("cuts", "other_cuts", "pieces"), [([ATTENTION], [ATTENTION, EXPERTS], 2), ([ATTENTION, EXPERTS], [ATTENTION], 3)]
+)
+def test_a_model_keeps_the_pieces_of_its_first_step(cuts, other_cuts, pieces, monkeypatch):
+    @support_torch_compile
+    class Layer(torch.nn.Module):
+        def forward(self, hidden: torch.Tensor):
+            return torch.ops.aten.cos.default(torch.ops.aten.sin.default(hidden + 1) * 2) + 3
+
+    monkeypatch.setenv("VLLM_DISABLE_COMPILE_CACHE", "1")
+    config = VllmConfig()
+    compilation = config.compilation_config = CompilationConfig(
+        mode=CompilationMode.VLLM_COMPILE, backend="eager", cudagraph_mode="NONE", compile_ranges_endpoints=[16]
+    )
+    compilation.compile_sizes = []
+    torch.compiler.reset()
+    with set_current_vllm_config(config), set_forward_context(None, config):
+        layer = Layer(vllm_config=config)
+        for compilation.splitting_ops, new in ((cuts, pieces), (other_cuts, 0)):
+            with compilation_counter.expect(num_piecewise_capturable_graphs_seen=new):
+                layer(torch.ones(4))
