@@ -267,6 +267,8 @@ def _answer_balancer(balanced: Balanced, arguments: argparse.Namespace) -> None:
     loaded = sources_of(arguments, ()).load()
     if "host" not in loaded.given:
         arguments.host = "0.0.0.0"
+    if "ignore_rank_header" not in loaded.given:
+        arguments.ignore_rank_header = True  # it counts the ranks of each server from 0
     if more := balanced.more_ports(loaded.settings.port):
         arguments.more_ports = ",".join(map(str, dict.fromkeys((*more, *loaded.settings.more_ports))))
 

@@ -76,6 +76,7 @@ class ElasticClient(HoldingClient):
         self._words: dict[int, bool] = {}
         """Of ranks that are still in the group here: whether they have crashed, as they have ended."""
         self.ledger: Ledger[EngineCoreRequest] = Ledger()
+        self.ignore_rank_header = False
         transfer = config.kv_transfer_config
         self._prefilled: Prefilled | None = None
         if reads_remotely(transfer):
@@ -195,10 +196,19 @@ class ElasticClient(HoldingClient):
         if self._prefilled is not None:
             self._prefilled.judge(request)
         await self._queue_until_serving(request.request_id)
-        owner = self.ledger.least_loaded(self._membership.takers)
+        owner = self._first_owner(request)
         self.ledger.admit(request.request_id, request, owner)
         self._trace_attempt(request.request_id, request, owner, 0)
         await self._add(request.request_id, request, owner)
+
+    def _first_owner(self, request: EngineCoreRequest) -> int:
+        """A router may name the rank that has the prompt in its cache. It need not know which ranks serve."""
+        takers = self._membership.takers
+        if request.data_parallel_rank is not None and not self.ignore_rank_header:
+            for incarnation in takers:
+                if self._membership.ranks[incarnation] == request.data_parallel_rank:
+                    return incarnation
+        return self.ledger.least_loaded(takers)
 
     async def _free_blocks_of(self, request: EngineCoreRequest) -> None:
         """vLLM has refused a request, and has a rank tell another server that nobody will read what it has prefilled.

@@ -77,6 +77,7 @@ class Frontend:
         client = self._client = ElasticClient(
             self._deployment.config, order.input_address, order.output_address, order.settings.hold_timeout_s
         )
+        client.ignore_rank_header = order.settings.ignore_rank_header
         if self._deployment.config.observability_config.otlp_traces_endpoint is not None:
             from elastic_daemon.telemetry.tracing import AttemptTraces
 
@@ -150,6 +151,7 @@ class Frontend:
                     await self._apply(message)
                     await self._api.follow(message)
                 case FrontendSettings():
+                    self._client.ignore_rank_header = message.ignore_rank_header
                     await self._api.adopt(message)
                     self._say(SettingsAdopted())
                 case RankEnding(incarnation=incarnation, crashed=crashed):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import logging
 import threading
 from argparse import Namespace
@@ -17,6 +18,7 @@ from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import BaseRoute, Mount, Route
+from vllm.config import VllmConfig
 from vllm.entrypoints.generate.api_router import register_generate_api_routers
 from vllm.entrypoints.launchers.api_server.app_state import init_app_state
 from vllm.entrypoints.launchers.utils.server_utils import lifespan
@@ -79,13 +81,23 @@ def _engine_client(client: HoldingClient) -> Iterator[None]:
 
 def make_llm(deployment: Deployment, client: HoldingClient) -> AsyncLLM:
     with _engine_client(client), pictures.sent_whole():
-        return AsyncLLM(
+        llm = AsyncLLM(
             vllm_config=deployment.config,
             executor_class=LocalExecutor,
             log_stats=not deployment.args.disable_log_stats,
             usage_context=UsageContext.OPENAI_API_SERVER,
             log_requests=deployment.args.enable_log_requests,
         )
+    llm.input_processor.vllm_config = _with_all_ranks(deployment.config)
+    return llm
+
+
+def _with_all_ranks(config: VllmConfig) -> VllmConfig:
+    """vLLM refuses a request that names a rank beyond those of its configuration, and the group may grow."""
+    grown = copy.copy(config)
+    parallel = grown.parallel_config = copy.copy(config.parallel_config)
+    parallel.data_parallel_size = parallel.elastic_ep_max_dp_size
+    return grown
 
 
 def describe_cache(llm: AsyncLLM) -> None:

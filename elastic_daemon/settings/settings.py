@@ -165,6 +165,9 @@ class Settings(BaseModel):
     host: str = Field("127.0.0.1", description="address to listen on")
     port: int = Field(8000, ge=0, le=65535, description="port to listen on; 0: any free one")
     more_ports: tuple[int, ...] = Field((), description="further ports to answer on, separated by commas")
+    ignore_rank_header: bool = Field(
+        False, description="choose a rank by load alone, whatever X-data-parallel-rank says", json_schema_extra=LIVE
+    )
     runtime_dir: Path = Field(
         default_factory=default_runtime_dir, description="directory for sockets and scratch files"
     )

@@ -187,4 +187,5 @@ def frontend_settings(settings: Settings) -> FrontendSettings:
         max_waiting=settings.max_waiting,
         queue_timeout_s=settings.queue_timeout,
         max_body_bytes=settings.max_body_size,
+        ignore_rank_header=settings.ignore_rank_header,
     )

@@ -84,7 +84,8 @@ class FrontendSettings:
 
     `keys`: API keys; `admin_key`: opens everything; `loopback`: only this machine reaches the port. `hold_timeout_s`:
     how long requests are held while nobody serves. `max_waiting`, `queue_timeout_s`: how many wait for a place, and how
-    long. `max_body_bytes`: larger bodies are refused. `log_level`: log from it on.
+    long. `max_body_bytes`: larger bodies are refused. `log_level`: log from it on. `ignore_rank_header`: the rank that
+    a request asks for does not count.
     """
 
     keys: tuple[str, ...] = field(repr=False)
@@ -95,6 +96,7 @@ class FrontendSettings:
     max_waiting: int
     queue_timeout_s: float
     max_body_bytes: int
+    ignore_rank_header: bool
 
 
 @dataclass(frozen=True)

@@ -94,6 +94,23 @@ async def test_requests_of_a_draining_rank_go_on_elsewhere_at_once(world: World)
     assert world.client.in_flight == 0
 
 
+async def test_a_request_goes_to_the_rank_that_it_names_while_that_takes_requests(world: World) -> None:
+    async def owner(request_id: str, rank: int) -> int:
+        named = request(request_id)
+        named.data_parallel_rank = rank
+        await world.client.add_request_async(named)
+        return world.client.ledger.get(request_id).owner
+
+    world.connect(A, B, C)
+    await world.serve({A: 0, C: 2})
+    assert [await owner(name, 2) for name in "rst"] == [C, C, C], "by its number, not by its place in the group"
+    assert await owner("lost", 1) == A
+    await world.serve({A: 0, B: 1, C: 2}, frozenset({B}))
+    assert await owner("draining", 1) == A
+    world.client.ignore_rank_header = True
+    assert await owner("ignored", 2) == A
+
+
 async def test_each_token_of_a_steady_stream_goes_on_with_its_request(world: World) -> None:
     world.connect(A, B)
     await world.serve(RANKS)

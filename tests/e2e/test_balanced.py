@@ -16,6 +16,7 @@ import pytest
 from tests import nursery
 from tests.certificates import make_hosts_key
 from tests.e2e.cluster import PROMPTS, Cluster, assert_same, right_answers, run_streams
+from tests.e2e.test_named_ranks import answered_by
 
 pytestmark = pytest.mark.e2e
 
@@ -67,6 +68,7 @@ def test_a_server_for_each_rank(tmp_path: Path, socket_dir: Path) -> None:
             assert {row["host"].rpartition("-")[2] for row in cluster.health()["ranks"]} > {"rank1", "rank2"}
             cluster.wait_for(lambda: status(port) == 200)
 
+            assert [answered_by(cluster, rank) for rank in (0, 1)] == [0, 0], "its numbers are not the daemon's"
             assert_right_at(cluster, port, lambda: cluster.kill(2))
             cluster.wait_for(lambda: len(cluster.active()) == 3, 60)
 

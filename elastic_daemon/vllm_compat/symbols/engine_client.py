@@ -143,5 +143,14 @@ ENGINE_CLIENT = (
         "its queue takes the error; choices of one client share a parent",
         attributes=("queue", "parent_req"),
     ),
-    ReliedOn("vllm.v1.engine.async_llm.AsyncLLM", "the front end", attributes=("engine_core", "output_processor")),
+    ReliedOn(
+        "vllm.v1.engine.async_llm.AsyncLLM",
+        "the front end",
+        attributes=("engine_core", "input_processor", "output_processor"),
+    ),
+    ReliedOn(
+        "vllm.v1.engine.input_processor.InputProcessor",
+        "holds the rank that a request names against its configuration",
+        attributes=("vllm_config",),
+    ),
 )
