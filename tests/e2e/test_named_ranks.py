@@ -49,5 +49,4 @@ def test_the_rank_that_is_named_answers_as_long_as_it_serves(socket_dir):
 
         file.write_text("ignore_rank_header = true")
         cluster.process.send_signal(signal.SIGHUP)
-        cluster.wait_for(lambda: cluster.events("reloaded"))
-        assert answered_by(cluster, 2) == 0
+        cluster.wait_for(lambda: answered_by(cluster, 2) == 0)
