@@ -36,7 +36,7 @@ class Front(Frontend):
         parts._proxy = ControlProxy(cast(ASGIApp, None), str(control), parts.own_metrics)
         parts._server = uvicorn.Server(uvicorn.Config("no.app:app"))
         self.parts = self._api = parts
-        self._writer = writer
+        self._client, self._writer = client, writer
 
     async def follow(self, reader: asyncio.StreamReader) -> None:
         await self._follow(reader)
@@ -53,12 +53,19 @@ async def test_new_settings_hold_before_they_are_said_to(monkeypatch: pytest.Mon
     front = Front(writer, socket_dir / "control.sock")
     following = asyncio.create_task(front.follow(reader))
     settings = Settings(
-        api_key=("one",), log_level="debug", hold_timeout=7.0, max_waiting=3, queue_timeout=4.0, max_body_size=2048
+        api_key=("one",),
+        log_level="debug",
+        hold_timeout=7.0,
+        max_waiting=3,
+        queue_timeout=4.0,
+        max_body_size=2048,
+        ignore_rank_header=True,
     )
     their_writer.write(encode(frontend_settings(settings)))
     assert await asyncio.wait_for(their_reader.readline(), 10) == encode(SettingsAdopted())
     assert front.parts._guard.rules == AccessRules(("one",), loopback=True)
     assert front.parts._client.service.hold_timeout_s == 7.0
+    assert front.parts._client.ignore_rank_header
     assert front.parts._batches.limits == front.parts._gate.limits
     assert (front.parts._gate.limits.max_waiting, front.parts._gate.limits.queue_timeout_s) == (3, 4.0)
     assert (front.parts._sizes.max_body_bytes, levels) == (2048, ["debug"])
