@@ -63,6 +63,23 @@ def test_deepseek_v2_serves_and_survives(tmp_path: Path) -> None:
         cluster.verify_experts()
 
 
+def test_experts_for_pictures_alone_are_not_shared_among_ranks(tmp_path):
+    """The first picture would end its rank."""
+    model = str(tmp_path / "model")
+    status, said = nursery.run("tests.contract.ernie_vl", model, timeout_s=60)
+    assert status == 0, said
+    no_kernel = '{"custom_ops": ["-rotary_embedding"]}'  # on CPU vLLM calls that of this model wrongly
+    flags = (model, *FLAGS, "--trust-remote-code", "--compilation-config", no_kernel)
+    env = {"HF_MODULES_CACHE": str(tmp_path / "code")}
+    with pytest.raises(AssertionError, match=r"(?s)ended with 2.*two sets of experts.*--language-model-only"):
+        Cluster(tmp_path / "refused", *flags, "-dp", "2", env=env, warm=False).__enter__()
+    with Cluster(tmp_path / "alone", *flags, "-dp", "1", "--survive-losses", "0", env=env, warm=False) as cluster:
+        reference = run_streams(cluster)
+    with Cluster(tmp_path / "run", *flags, "-dp", "3", "--language-model-only", env=env, warm=False) as cluster:
+        assert_same(run_streams(cluster, during=lambda: cluster.kill(1)), reference)
+        cluster.verify_experts()
+
+
 def test_ranks_with_more_slots_than_there_are_experts_fill_all(tmp_path):
     with Cluster(tmp_path / "run", "--eplb-config", '{"num_redundant_experts": 24}', "-dp", "2") as cluster:
         assert cluster.control("/experts/verify").json()["ok"]

@@ -8,6 +8,7 @@ So layers are made with both, whatever the model says, and models that offer no 
 from __future__ import annotations
 
 import functools
+import re
 import sys
 from collections.abc import Sequence
 from typing import Any
@@ -117,10 +118,33 @@ def moe_model(model: torch.nn.Module) -> MixtureOfExperts:
         if not layers:
             raise ConfigError("the model has no expert layers of vLLM's common kind, so that its experts cannot move")
         found = FoundExperts(layers)
-    if get_current_vllm_config().parallel_config.enable_eplb:  # else this rank has no peers, and never will
+    config = get_current_vllm_config()
+    if config.parallel_config.enable_eplb:  # else this rank has no peers, and never will
         for runner in found.moe_layers:
             _require_movable(runner, found.num_logical_experts)
+        if config.model_config.supports_multimodal_inputs:
+            _require_same_experts_for_all_tokens(model)
     return found
+
+
+def _require_same_experts_for_all_tokens(model: torch.nn.Module) -> None:
+    """All ranks have to enter the same expert layers in each step, with all their tokens.
+
+    A layer with one set of experts for text and another one for pictures does not. A rank with a picture would fail in
+    the exchange of tokens, or, in a step with nothing else, get what the experts for text of its peers say.
+    """
+    first: dict[str, str] = {}
+    for name, module in model.named_modules():
+        if isinstance(module, MoERunner) and (other := first.setdefault(_block(name), name)) != name:
+            raise ConfigError(
+                f"a layer has two sets of experts ({other}, {name}), for text and for other input, and ranks cannot "
+                "share experts that only some steps use; serve text alone with --language-model-only"
+            )
+
+
+def _block(name: str) -> str:
+    """The name of a module, up to the number of the layer that it is in."""
+    return re.sub(r"(\.[^.\d][^.]*)+$", "", name)
 
 
 def _knows_no_other_group(model: MixtureOfExperts) -> bool:
