@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.model_size import other_weights
+from elastic_daemon.model_size.dialects import THINKER, in_common_words, matrices_of_expert, moe_layers
 from elastic_daemon.model_size.extents import stored_tensors
 from elastic_daemon.model_size.size import ModelSize
 from elastic_daemon.model_size.weight_formats import UnknownFormat, bytes_per_weight
@@ -47,7 +48,8 @@ def read_model_size(directory: Path, expert_bytes: float | None = None, other_by
     experts = next((config[name] for name in EXPERT_COUNTS if config.get(name)), None)
     if not isinstance(experts, int):
         raise ConfigError(f"{directory}: config.json has none of {', '.join(EXPERT_COUNTS)}: a dense model?")
-    stored = _weights(directory, _required(config, "num_hidden_layers", directory))
+    served = f"{THINKER}." if f"{THINKER}_config" in config else ""
+    stored = _weights(directory, _required(config, "num_hidden_layers", directory), served)
     layers = stored.expert_layers or moe_layers(config)
     if not layers:
         raise ConfigError(f"{directory}: no layer has experts by config.json")
@@ -65,16 +67,6 @@ def read_model_size(directory: Path, expert_bytes: float | None = None, other_by
     return ModelSize(experts, len(layers), expert_bytes, other_bytes)
 
 
-def moe_layers(config: Mapping[str, Any]) -> list[int]:
-    """Layers with experts: those after the first dense ones, each so-many-th, less those that are listed as dense."""
-    count, frequency = config.get("num_hidden_layers", 0), config.get("moe_layer_freq") or 1
-    if isinstance(frequency, list):  # 1 for each that has experts
-        return [n for n, has_experts in enumerate(frequency[:count]) if has_experts]
-    step = config.get("decoder_sparse_step") or config.get("interleave_moe_layer_step") or 1
-    dense = {*(config.get("mlp_only_layers") or ()), *range(config.get("first_k_dense_replace") or 0)}
-    return [n for n in range(count) if n not in dense and (n + 1) % step == 0 and n % frequency == 0]
-
-
 def text_config(directory: Path) -> dict[str, Any]:
     """Raises ConfigError."""
     path = directory / "config.json"
@@ -86,7 +78,7 @@ def text_config(directory: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} cannot be read: {error}") from error
     if not isinstance(config, dict):
         raise ConfigError(f"{path} is not a JSON object")
-    config |= config.get("text_config") or {}  # models that also see images keep the sizes in there
+    config = in_common_words(config)
     if not config.get("quantization_config") and (directory / QUANTIZATION_FILE).exists():
         config["quantization_config"] = _quantization(directory / QUANTIZATION_FILE)
     return config
@@ -107,7 +99,8 @@ def _required(config: Mapping[str, Any], name: str, directory: Path) -> int:
 
 def _computed_expert_bytes(config: Mapping[str, Any], directory: Path) -> float:
     inner = config.get("moe_intermediate_size") or _required(config, "intermediate_size", directory)
-    weights = 3 * _required(config, "hidden_size", directory) * inner
+    outer = config.get("moe_latent_size") or _required(config, "hidden_size", directory)
+    weights = matrices_of_expert(config) * outer * inner
     last = config["num_hidden_layers"] - 1
     try:
         return weights * bytes_per_weight(config, f"model.layers.{last}.mlp.experts.0.up_proj")
@@ -134,14 +127,19 @@ class Stored:
     other_bytes: float = 0.0
 
 
-def _weights(directory: Path, layers: int) -> Stored:
-    """Layers beyond those of the model proper (they predict further tokens) are left out."""
+def _weights(directory: Path, layers: int, served: str) -> Stored:
+    """Those whose names begin with `served`. Layers beyond those of the model proper (they predict further tokens) are
+    left out."""
     with_experts: set[int] = set()
     experts = others = 0.0
     for path in _weight_files(directory):
         for name, size in _tensors(path):
             layer = LAYER.search(name)
-            if PREDICTING.search(name) or (layer is not None and int(layer[1]) >= layers):
+            if (
+                not name.startswith(served)
+                or PREDICTING.search(name)
+                or (layer is not None and int(layer[1]) >= layers)
+            ):
                 continue
             if layer is not None and EXPERT_TENSOR.search(name):
                 with_experts.add(int(layer[1]))

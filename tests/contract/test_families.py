@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import shutil
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from elastic_daemon.model_size import read_model_size
 from tests import nursery
 from tests.contract.families import FAMILIES
 
@@ -17,10 +20,14 @@ ALIKE = 1e-5
 
 
 @pytest.fixture(scope="module")
-def answers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+def directory(tmp_path_factory):
+    return tmp_path_factory.mktemp("families")
+
+
+@pytest.fixture(scope="module")
+def answers(directory: Path) -> dict[str, Any]:
     """One process for all: most of the time of a start goes into the import of vLLM."""
-    directory = str(tmp_path_factory.mktemp("families"))
-    status, said = nursery.run("tests.contract.family_ranks", directory, *FAMILIES, timeout_s=800)
+    status, said = nursery.run("tests.contract.family_ranks", str(directory), *FAMILIES, timeout_s=800)
     assert status == 0, said[-3000:]
     found = [json.loads(line) for line in said.splitlines() if line.startswith('{"family"')]
     return {answer["family"]: answer for answer in found}
@@ -42,3 +49,14 @@ def test_what_cannot_be_recovered_is_refused(answers: dict[str, Any], family: st
     error = answers[family]["recovered"]["error"]
     assert error.startswith("ConfigError: ")
     assert FAMILIES[family].refused in error
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_plan_knows_the_experts_before_the_download(answers, directory, family, tmp_path):
+    stored = read_model_size(directory / family)
+    shutil.copy(directory / family / "config.json", tmp_path)
+    computed = read_model_size(tmp_path, other_bytes=stored.other_bytes)
+    assert (computed.experts, computed.layers) == (stored.experts, stored.layers)
+    assert computed.expert_bytes == pytest.approx(stored.expert_bytes, rel=0.01)  # less their biases
+    if "lost" in (recovered := answers[family]["recovered"]):
+        assert recovered["lost"] == stored.layers * stored.experts // 2

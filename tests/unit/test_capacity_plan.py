@@ -176,6 +176,19 @@ def test_layers_that_predict_further_tokens_may_have_a_name_of_their_own(tmp_pat
     assert model == ModelSize(experts=4, layers=2, expert_bytes=25, other_bytes=7 + 2 * 11)
 
 
+def test_of_a_model_that_speaks_only_the_part_that_writes_is_counted(tmp_path):
+    tensors = {f"{part}.model.layers.1.mlp.experts.weight": 40 for part in ("thinker", "talker")}
+    tensors |= {"thinker.lm_head.weight": 7, "code2wav.weight": 100}
+    size = read_model_size(model_dir(tmp_path, tensors, thinker_config={"text_config": DEEPSEEK_CONFIG}))
+    assert size == ModelSize(experts=4, layers=1, expert_bytes=10, other_bytes=7)
+
+
+def test_a_slot_has_an_expert_of_each_set(tmp_path):
+    sets = {"moe_num_experts": [4, 4], "moe_intermediate_size": [2, 1], "moe_layer_start_index": [1, 1]}
+    directory = model_dir(tmp_path, num_hidden_layers=3, hidden_size=10, dtype="bfloat16", **sets)
+    assert read_model_size(directory, other_bytes=7) == ModelSize(4, 2, 3 * 10 * (2 + 1) * 2, 7)
+
+
 def test_experts_under_a_name_of_their_own_are_computed_and_not_counted_twice(tmp_path: Path) -> None:
     tensors = {f"model.layers.{layer}.block_sparse_moe.input_linear.weight": 480 for layer in (1, 2)}
     model = read_model_size(model_dir(tmp_path, {**tensors, "lm_head.weight": 5}, **DEEPSEEK_CONFIG))
@@ -284,6 +297,9 @@ def test_layers_with_experts() -> None:
     assert moe_layers({"num_hidden_layers": 4, "interleave_moe_layer_step": 2}) == [1, 3]  # Llama 4
     assert moe_layers({"num_hidden_layers": 6, "first_k_dense_replace": 1, "moe_layer_freq": 2}) == [2, 4]  # DeepSeek
     assert moe_layers({"num_hidden_layers": 4, "moe_layer_freq": [0, 1, 1, 1]}) == [1, 2, 3]  # MiMo-V2
+    assert moe_layers({"num_hidden_layers": 5, "hybrid_override_pattern": "MEM*E"}) == [1, 4]  # Nemotron 3
+    assert moe_layers({"llm_config": {"num_hidden_layers": 3, "moe_layers_enum": "1,2,3"}}) == [1, 2]
+    assert moe_layers({"num_hidden_layers": 5, "moe_layer_start_index": 1, "moe_layer_end_index": 3}) == [1, 2, 3]
 
 
 BY_HAND = ["--experts", "256", "--layers", "58", "--expert-bytes", "44e6", "--other-bytes", "17e9"]
