@@ -46,6 +46,7 @@ PROVEN_WITH_PICTURES = frozenset(
         "Gemma4ForConditionalGeneration",
         "Glm4vMoeForConditionalGeneration",
         "Llama4ForConditionalGeneration",
+        "Qwen3OmniMoeForConditionalGeneration",
         "Qwen3VLMoeForConditionalGeneration",
         "Qwen3_5MoeForConditionalGeneration",
     }

@@ -22,7 +22,8 @@ from tests.contract.families import FAMILIES, SIZES
 TEMPLATE = (
     "{%- for message in messages -%}{%- if message.content is string -%}{{ message.content }}{%- else -%}"
     "{%- for part in message.content -%}{%- if part.type == 'text' -%}{{ part.text }}"
-    "{%- elif part.type == 'video' -%}VIDEO{%- else -%}PICTURE{%- endif -%}{%- endfor -%}{%- endif -%}{%- endfor -%}"
+    "{%- elif part.type == 'video' -%}VIDEO{%- elif part.type == 'audio' -%}SOUND{%- else -%}PICTURE{%- endif -%}"
+    "{%- endfor -%}{%- endif -%}{%- endfor -%}"
 )
 AREA = {"shortest_edge": 64 * 64, "longest_edge": 256 * 256}
 """Pixels of a picture, at least and at most."""
@@ -59,8 +60,8 @@ def _qwen(config, text, **vision):
     return config(text_config=text, vision_config=vision | {"num_position_embeddings": 64}, **ids), processor
 
 
-def _template(picture, video=""):
-    return TEMPLATE.replace("PICTURE", picture).replace("VIDEO", video)
+def _template(picture, video="", sound=""):
+    return TEMPLATE.replace("PICTURE", picture).replace("VIDEO", video).replace("SOUND", sound)
 
 
 def qwen3_vl():
@@ -73,6 +74,33 @@ def qwen3_5():
     """Has recurrent layers."""
     text = _text("qwen3_next", **_rope(3, 3, 2, mrope_interleaved=True, partial_rotary_factor=0.25))
     return _qwen(transformers.Qwen3_5MoeConfig, text)
+
+
+def qwen3_omni():
+    """Hears too. The model that writes is a part of it, the thinker."""
+    names = {"image": "image_pad", "video": "video_pad", "vision_bos": "vision_start", "vision_eos": "vision_end"}
+    names |= {"audio": "audio_pad", "audio_bos": "audio_start", "audio_eos": "audio_end"}
+    tokenizer = _tokenizer(**{f"{name}_token": f"<|{token}|>" for name, token in names.items()})
+    ids = {
+        f"{token.removesuffix('_pad')}_token_id": tokenizer.convert_tokens_to_ids(f"<|{token}|>")
+        for token in names.values()
+    }
+    vision = {"depth": 3, "hidden_size": 64, "intermediate_size": 64, "num_heads": 2, "out_hidden_size": 128}
+    vision |= {"num_position_embeddings": 64, "image_size": 128, "deepstack_visual_indexes": [0, 1]}
+    vision |= {"apply_vit_abs_pos_embed": True}
+    audio = {"d_model": 64, "encoder_layers": 2, "encoder_attention_heads": 2, "encoder_ffn_dim": 64}
+    audio |= {"downsample_hidden_size": 32, "output_dim": 128}
+    text = _text("qwen3_moe", **_rope(6, 5, 5, mrope_interleaved=True), tie_word_embeddings=False)
+    thinker = {"text_config": text, "vision_config": vision, "audio_config": audio, "position_id_per_seconds": 13}
+    picture, video = (f"<|vision_start|><|{kind}_pad|><|vision_end|>" for kind in ("image", "video"))
+    processor = transformers.Qwen3OmniMoeProcessor(
+        transformers.Qwen2VLImageProcessor(size=AREA, patch_size=16),
+        transformers.Qwen2VLVideoProcessor(size=AREA, patch_size=16),
+        transformers.WhisperFeatureExtractor(feature_size=128),
+        tokenizer,
+        _template(picture, video, "<|audio_start|><|audio_pad|><|audio_end|>"),
+    )
+    return transformers.Qwen3OmniMoeConfig(thinker_config=thinker | ids, enable_audio_output=False), processor
 
 
 def glm4v():
@@ -126,17 +154,27 @@ def gemma4():
     return config, processor
 
 
-MAKERS = {reader.__name__: reader for reader in (qwen3_vl, qwen3_5, glm4v, llama4, gemma4)}
+MAKERS = {reader.__name__: reader for reader in (qwen3_vl, qwen3_5, qwen3_omni, glm4v, llama4, gemma4)}
 
 
 def write(family: str, directory: Path) -> Path:
     config, processor = MAKERS[family]()
-    build = transformers.AutoModelForImageTextToText.from_config
-    families.save(lambda: build(config), directory, exact=picture_questions.READERS[family].dtype == "bfloat16")
+    reader = picture_questions.READERS[family]
+    build = getattr(transformers, reader.architecture)._from_config
+    families.save(lambda: build(config), directory, exact=reader.dtype == "bfloat16")
     processor.save_pretrained(directory)
     if family == "qwen3_vl":
         _transpose_experts(directory / "model.safetensors")
+    if family == "qwen3_omni":
+        _add_talker(directory / "model.safetensors")
     return directory
+
+
+def _add_talker(path: Path) -> None:
+    """The part that speaks, which vLLM leaves out. It has other experts, in layers of the same numbers."""
+    tensors = load_file(path)
+    tensors |= {name.replace("thinker.", "talker."): -one for name, one in tensors.items() if ".experts." in name}
+    save_file(tensors, path, {"format": "pt"})
 
 
 def _transpose_experts(path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import io
+import wave
 from dataclasses import dataclass
 
 import numpy as np
@@ -30,6 +31,16 @@ def video(seed):
     return {"type": "video_url", "video_url": {"url": f"data:video/jpeg;base64,{frames}"}}
 
 
+def sound(hertz, length_s):
+    """A tone that rises."""
+    time_s = np.arange(int(length_s * 16000)) / 16000
+    file = io.BytesIO()
+    with wave.open(file, "wb") as written:
+        written.setparams((1, 2, 16000, 0, "NONE", ""))
+        written.writeframes((20000 * np.sin(2 * np.pi * hertz * time_s * (1 + time_s))).astype("<i2").tobytes())
+    return {"type": "input_audio", "input_audio": {"data": base64.b64encode(file.getvalue()).decode(), "format": "wav"}}
+
+
 def text(words):
     return {"type": "text", "text": words}
 
@@ -41,10 +52,11 @@ class Reader:
     architecture: str
     dtype: str = "float32"
     videos: bool = False
+    sounds: bool = False
 
     @property
     def limits(self):
-        return {"image": 2, "video": int(self.videos), "audio": 0}
+        return {"image": 2, "video": int(self.videos), "audio": int(self.sounds)}
 
     def questions(self):
         """The first two differ in nothing but their picture. Another has that of the first again."""
@@ -56,6 +68,8 @@ class Reader:
             [picture(4, 64, 224)],
             [video(1) if self.videos else picture(5), text("what happens")],
         ]
+        if self.sounds:
+            contents += [[sound(220, 2.5), text("what is said")], [picture(2), sound(900, 0.7)]]
         return [[{"role": "user", "content": content}] for content in contents]
 
 
@@ -64,5 +78,6 @@ READERS = {
     "glm4v": Reader("Glm4vMoeForConditionalGeneration"),
     "llama4": Reader("Llama4ForConditionalGeneration"),
     "qwen3_5": Reader("Qwen3_5MoeForConditionalGeneration", "bfloat16", videos=True),
+    "qwen3_omni": Reader("Qwen3OmniMoeForConditionalGeneration", videos=True, sounds=True),
     "qwen3_vl": Reader("Qwen3VLMoeForConditionalGeneration", videos=True),
 }
