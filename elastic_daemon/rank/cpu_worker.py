@@ -13,7 +13,7 @@ from vllm.utils.torch_utils import set_random_seed
 from vllm.v1.worker.cpu_worker import CPUWorker
 from vllm.v1.worker.gpu_worker import init_worker_distributed_environment
 
-from elastic_daemon.rank import cpu_invariance
+from elastic_daemon.rank import cpu_invariance, invariant_encoders
 from elastic_daemon.rank.cpu import enable_expert_parallelism
 from elastic_daemon.rank.cpu_mamba import end_steps_at_blocks
 from elastic_daemon.rank.cpu_rotary import rotate_all_heads
@@ -35,6 +35,7 @@ class ElasticCPUWorker(ElasticWorker, CPUWorker):
         end_steps_at_blocks()
         if envs.VLLM_BATCH_INVARIANT:
             cpu_invariance.install(self.vllm_config)
+            invariant_encoders.install()
         self.device = torch.device("cpu")
         os.environ["VLLM_DIST_IDENT"] = f"elastic-{os.getpid()}"
         with alone(self.parallel_config):

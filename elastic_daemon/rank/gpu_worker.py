@@ -8,12 +8,14 @@ from typing import Any
 
 import torch
 from torch.distributed import Store
+from vllm import envs
 from vllm.model_executor.warmup.kernel_warmup import flashinfer_autotune
 from vllm.platforms import current_platform
 from vllm.utils.flashinfer import flashinfer_get_hybrid_num_tokens_buckets, has_flashinfer
 from vllm.v1.worker.gpu_worker import Worker
 from vllm.v1.worker.workspace import current_workspace_manager
 
+from elastic_daemon.rank import invariant_encoders
 from elastic_daemon.rank.experts import exact_sums
 from elastic_daemon.rank.finite_blocks import FiniteBlocks
 from elastic_daemon.rank.groups.epoch_groups import EpochConnections
@@ -38,6 +40,8 @@ class ElasticGPUWorker(ElasticWorker, Worker):
     def init_device(self) -> None:
         if self.parallel_config.enable_eplb:  # else all experts are here for good
             exact_sums.install()
+        if envs.VLLM_BATCH_INVARIANT:
+            invariant_encoders.install()
         os.environ.update(RANK_ENVIRONMENT)
         with alone(self.parallel_config):
             super().init_device()

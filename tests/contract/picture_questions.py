@@ -56,7 +56,7 @@ class Reader:
 
     @property
     def limits(self):
-        return {"image": 2, "video": int(self.videos), "audio": int(self.sounds)}
+        return {"image": 2, "video": int(self.videos), "audio": 2 * self.sounds}
 
     def questions(self):
         """The first two differ in nothing but their picture. Another has that of the first again."""

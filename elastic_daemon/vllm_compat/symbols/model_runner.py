@@ -96,6 +96,8 @@ MODEL_RUNNER = (
         attributes=("_use_min_latency_gemm",),
     ),
     ReliedOn("vllm.model_executor.layers.mamba.abstract.MambaBase.mamba_type", "names the kernels of recurrent layers"),
+    ReliedOn("vllm.multimodal.utils._can_batch_mm_items", "changed where batches are to be invariant: none can"),
+    ReliedOn(f"{_RUNNER}.mm.encoder_runner.EncoderRunner.execute_mm_encoder", "wrapped: that holds while it runs"),
     ReliedOn(f"{_RUNNER}.model_runner.GPUModelRunner._remove_request", "forgets a request", ("self", "req_id")),
     ReliedOn(f"{_RUNNER}.model_runner.GPUModelRunner._dummy_run", "a step without requests"),
     ReliedOn(

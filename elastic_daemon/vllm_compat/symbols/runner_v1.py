@@ -17,6 +17,10 @@ RUNNER_V1 = (
         "patched: a resumed request starts with its output",
         attributes=("generator", "output_token_ids", "sampling_params"),
     ),
+    ReliedOn(
+        f"{_WORKER}.gpu_model_runner.GPUModelRunner._execute_mm_encoder",
+        "wrapped where batches are to be invariant: encodes each picture by itself",
+    ),
     ReliedOn(f"{_WORKER}.gpu_input_batch.CachedRequestState.__post_init__", "extended", ("self",)),
     ReliedOn(
         f"{_WORKER}.gpu_model_runner.GPUModelRunner._update_states",

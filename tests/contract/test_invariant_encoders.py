@@ -1,0 +1,33 @@
+"""Model runner V2 encodes each picture by itself in the invariant mode. `make test-pictures` has V1, with a model."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+from vllm.multimodal.inputs import MultiModalBatchedField, MultiModalFieldElem, MultiModalKwargsItem
+from vllm.v1.worker.gpu.mm.encoder_runner import EncoderRunner
+
+from elastic_daemon.rank.invariant_encoders import one_by_one
+
+pytestmark = pytest.mark.contract
+
+
+def batches_of(encode):
+    batches = []
+
+    def embed_multimodal(pixels):
+        batches.append(len(pixels))
+        return tuple(pixels)
+
+    runner = SimpleNamespace(
+        device=torch.device("cpu"), cudagraph_manager=None, model=SimpleNamespace(embed_multimodal=embed_multimodal)
+    )
+    pictures = [torch.full((2, 4), float(shade)) for shade in range(3)]
+    items = [MultiModalKwargsItem({"pixels": MultiModalFieldElem(one, MultiModalBatchedField())}) for one in pictures]
+    assert torch.stack(encode(runner, [("image", item) for item in items])).equal(torch.stack(pictures))
+    return batches
+
+
+def test_pictures_of_a_step_are_encoded_one_by_one():
+    assert batches_of(one_by_one(EncoderRunner.execute_mm_encoder)) == [1, 1, 1]
+    assert batches_of(EncoderRunner.execute_mm_encoder) == [3]
