@@ -16,9 +16,6 @@ PREFIX = "base_model.model."
 
 def write_adapter(directory: Path, seed: int, modules: Sequence[str] = ATTENTION, rank: int = 8, **config: Any) -> Path:
     """One with random weights, large enough to change most answers. `config`: more of its configuration."""
-    import torch
-    from safetensors.torch import save_file
-
     model = json.loads((BUNDLED_MODEL / "config.json").read_text())
     hidden, head = model["hidden_size"], model["head_dim"]
     queries, keys = head * model["num_attention_heads"], head * model["num_key_value_heads"]
@@ -30,16 +27,27 @@ def write_adapter(directory: Path, seed: int, modules: Sequence[str] = ATTENTION
         "gate": ("mlp.gate", hidden, model["num_experts"]),
         "down_proj": ("mlp.experts.3.down_proj", model["moe_intermediate_size"], hidden),
     }
+    sizes = {
+        f"model.layers.{number}.{name}": (inputs, outputs)
+        for number in range(model["num_hidden_layers"])
+        for name, inputs, outputs in map(layers.__getitem__, modules)
+    }
+    return write_adapter_of(directory, sizes, seed, rank, **({"target_modules": list(modules)} | config))
+
+
+def write_adapter_of(directory, sizes, seed=0, rank=8, **config):
+    """For any model. `sizes`: the inputs and outputs of each layer that it changes."""
+    import torch
+    from safetensors.torch import save_file
+
     random = torch.Generator().manual_seed(seed)
     tensors = {}
-    for number in range(model["num_hidden_layers"]):
-        for name, inputs, outputs in map(layers.__getitem__, modules):
-            stem = f"{PREFIX}model.layers.{number}.{name}"
-            tensors[f"{stem}.lora_A.weight"] = torch.randn(rank, inputs, generator=random) / inputs**0.5
-            tensors[f"{stem}.lora_B.weight"] = torch.randn(outputs, rank, generator=random) / rank**0.5
+    for name, (inputs, outputs) in sizes.items():
+        tensors[f"{PREFIX}{name}.lora_A.weight"] = torch.randn(rank, inputs, generator=random) / inputs**0.5
+        tensors[f"{PREFIX}{name}.lora_B.weight"] = torch.randn(outputs, rank, generator=random) / rank**0.5
     directory.mkdir(parents=True)
     save_file(tensors, directory / "adapter_model.safetensors")
-    own = {"peft_type": "LORA", "r": rank, "lora_alpha": rank, "target_modules": list(modules), "bias": "none"}
+    own = {"peft_type": "LORA", "r": rank, "lora_alpha": rank, "target_modules": "all-linear", "bias": "none"}
     (directory / "adapter_config.json").write_text(json.dumps(own | config))
     return directory
 

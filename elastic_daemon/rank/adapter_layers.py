@@ -28,15 +28,25 @@ class Size:
 class Layers:
     """Layers of a model by name. `dense`: those that an adapter may change, None for a size that is not known.
     `experts`: those with experts. `split`: those that the processes of a rank share in a way of their own, which vLLM
-    does not follow with adapters."""
+    does not follow with adapters. `encoders`: how the names begin of those that read pictures or sounds, which vLLM
+    leaves without adapters."""
 
     dense: Mapping[str, Size | None]
     experts: Collection[str]
     split: Collection[str] = ()
+    encoders: tuple[str, ...] = ()
 
 
-def misfit(changed: Mapping[str, Size], layers: Layers) -> str | None:
-    """Why an adapter that changes these layers cannot be served; None: it can."""
+def misfit(changed: Mapping[str, Size], layers: Layers, *, text_alone: bool = False) -> str | None:
+    """Why an adapter that changes these layers cannot be served; None: it can. `text_alone`: no request reaches the
+    encoders."""
+    encoders = sorted(name for name in changed if name.startswith(layers.encoders))
+    if encoders and not text_alone:
+        return (
+            f"it changes layers that read pictures or sounds ({_some(encoders)}), and these would stay as they are; "
+            "merge that part into the model, or serve text alone with --language-model-only"
+        )
+    changed = {name: size for name, size in changed.items() if name not in encoders}
     unknown = sorted(changed.keys() - layers.dense.keys())
     experts = [name for name in unknown if any(name == one or name.startswith(f"{one}.") for one in layers.experts)]
     if experts:

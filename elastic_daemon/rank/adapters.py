@@ -54,9 +54,10 @@ def require_fit(config: VllmConfig, model: torch.nn.Module) -> None:
     targets = config.lora_config.target_modules
     if targets is not None and any(is_in_target_modules(name, targets) for name in layers.experts):
         raise ConfigError(f"--lora-target-modules {' '.join(targets)}: adapters of experts are not served")
+    text_alone = not config.model_config.supports_multimodal_inputs
     for adapter in rank_plan(config).adapters:
         with _naming(adapter):
-            if reason := misfit(_changed_by(adapter, model), layers):
+            if reason := misfit(_changed_by(adapter, model), layers, text_alone=text_alone):
                 raise ConfigError(reason)
 
 
@@ -102,7 +103,14 @@ def _layers_of(config: VllmConfig, model: torch.nn.Module) -> Layers:
                 split.update(found)
             else:
                 dense.update(found)
-    return Layers(dense, [name for name, module in modules.items() if isinstance(module, MoERunner)], split)
+    experts = [name for name, module in modules.items() if isinstance(module, MoERunner)]
+    return Layers(dense, experts, split, _encoders_of(model))
+
+
+def _encoders_of(model: torch.nn.Module) -> tuple[str, ...]:
+    """Beginnings of names."""
+    parts = model.get_mm_mapping() if hasattr(model, "get_mm_mapping") else None
+    return () if parts is None else (*parts.tower_model, *parts.connector)
 
 
 def _is_convolution(module: Any) -> bool:

@@ -11,8 +11,9 @@ import httpx
 import pytest
 
 from tests import nursery
-from tests.contract.picture_questions import LENGTH, READERS, SAMPLING
-from tests.e2e.cluster import Cluster, Trigger
+from tests.adapters import write_adapter_of
+from tests.contract.picture_questions import LENGTH, READERS, SAMPLING, sound
+from tests.e2e.cluster import Cluster, Trigger, assert_same, run_streams
 
 pytestmark = [
     pytest.mark.chaos,
@@ -113,6 +114,31 @@ def test_a_rank_that_starts_again_alone_gets_them_too(models, socket_dir):
         model.assert_as_stock(run)
         model.assert_as_stock(run, lambda: run.kill(0))
         assert moved(run)
+
+
+def test_in_the_invariant_mode_a_sound_is_the_same_among_others(models, socket_dir):
+    """The second time the rank knows the long sound, and takes the short one for a new one by its `uuid`."""
+
+    async def said(uuid):
+        messages = [{"role": "user", "content": [sound(220, 2.5), sound(900, 0.7) | {"uuid": uuid}]}]
+        async with httpx.AsyncClient(base_url=run.url, timeout=200, verify=False) as client:
+            return await ask(client, messages, Trigger(None, 1))
+
+    flags = (*models("qwen3_omni").flags, "-dp", "1", "--survive-losses", "0", "--mm-processor-cache-gb", "0")
+    with Cluster(socket_dir / "run", *flags, env={"VLLM_BATCH_INVARIANT": "1"}) as run:
+        assert asyncio.run(said("among others")) == asyncio.run(said("alone"))
+
+
+def test_an_adapter_that_also_changes_the_encoder_serves_text_alone(models, socket_dir):
+    sizes = {"model.language_model.layers.0.self_attn.q_proj": (128, 128), "model.visual.blocks.0.attn.proj": (64, 64)}
+    adapter = write_adapter_of(socket_dir / "adapter", sizes)
+    flags = (*models("qwen3_vl").flags, "-dp", "2", "--enable-lora", "--lora-modules", f"adapted={adapter}")
+    with pytest.raises(AssertionError, match=r"(?s)ended with 2.*read pictures or sounds \(visual\.blocks\.0"):
+        Cluster(socket_dir / "refused", *flags).__enter__()
+    with Cluster(socket_dir / "run", *flags, "--language-model-only", "--served-model-name", "tiny-moe") as run:
+        adapted = run_streams(run, model="adapted")
+        assert [one.token_ids for one in adapted] != [one.token_ids for one in run_streams(run)]
+        assert_same(run_streams(run, during=lambda: run.kill(0), model="adapted"), adapted)
 
 
 def test_videos_are_not_pruned(models, socket_dir):

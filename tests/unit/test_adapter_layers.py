@@ -11,12 +11,20 @@ LAYERS = Layers(
     {"layers.0.attention.q": SIZE, "layers.0.mlp.gate": Size(128, 16), "layers.0.attention.other": None},
     ["layers.0.mlp.experts"],
     ["layers.0.recurrent.input"],
+    ("visual.",),
 )
 
 
 def test_dense_layers_may_be_changed() -> None:
     assert misfit({"layers.0.attention.q": SIZE}, LAYERS) is None
     assert misfit({"layers.0.mlp.gate": Size(128, 16), "layers.0.attention.other": SIZE}, LAYERS) is None
+
+
+def test_encoders_count_only_where_requests_reach_them():
+    changed = {"layers.0.attention.q": SIZE, "visual.q": SIZE}
+    assert "read pictures or sounds (visual.q)" in misfit(changed, LAYERS)
+    assert misfit(changed, LAYERS, text_alone=True) is None
+    assert misfit({"visual.q": SIZE}, LAYERS, text_alone=True) == "it changes no layer"
 
 
 @pytest.mark.parametrize("name", ["layers.0.mlp.experts", "layers.0.mlp.experts.3.down"])
