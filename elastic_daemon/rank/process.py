@@ -30,7 +30,7 @@ from elastic_daemon.rank.step_cost import StepCost
 from elastic_daemon.rank.stream_counters import StreamCounters
 from elastic_daemon.telemetry.logs import bind_process, configure_logging
 from elastic_daemon.vllm_compat.complaints import cache_too_small
-from elastic_daemon.vllm_compat.rank_plan import rank_plan
+from elastic_daemon.vllm_compat.rank_plan import give_plan, rank_plan
 from elastic_daemon.wire.control_client import ControlClient
 from elastic_daemon.wire.rank_messages import RankHello
 from elastic_daemon.wire.zygote_messages import ForkRank
@@ -119,11 +119,8 @@ def _make_core(
     """With the weights of the checkpoint that the daemon serves, and no other. Raises CheckpointChanged."""
     plan = rank_plan(config)
     checkpoint, identity = plan.checkpoint, (plan.rank, order.incarnation)
-    config.additional_config = replace(
-        plan,
-        on_read=_telling_progress(control, identity),
-        on_failure=lambda failure: _report(control, identity, failure),
-    )
+    on_read, on_failure = _telling_progress(control, identity), lambda failure: _report(control, identity, failure)
+    give_plan(config, replace(plan, on_read=on_read, on_failure=on_failure))
     if checkpoint is not None:
         checkpoint.require_all()
     core = StartingCore(

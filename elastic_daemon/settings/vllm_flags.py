@@ -159,9 +159,11 @@ REFUSED = (
     Refusal("enable_extensible_kv_cache", "it leaves no memory for the group that follows a loss"),
     Refusal("worker_cls", "the daemon brings its own worker", ("auto",)),
     Refusal("scheduler_cls", "the daemon brings its own scheduler", (None,)),
-    Refusal("monokernel", "it takes the place of the daemon's own plan for a rank"),
+    Refusal("monokernel", "such kernels go past the expert layers, and could not leave an exchange after a loss"),
     Refusal("async_scheduling_depth", "steps that are planned further ahead are not proven to be taken back", (2,)),
-    Refusal("additional_config", "carries the daemon's own plan for a rank", (None, {})),
+    Refusal(
+        "additional_config", "its switches for single models are not proven; some have flags of their own", (None, {})
+    ),
     Refusal("default_mm_loras", "adapters are chosen by the name of the model in a request only", (None,)),
     Refusal("enable_tower_connector_lora", "adapters of the parts that read pictures are not tried"),
     Refusal("enable_lora_embedding_modules", "adapters of the embedding are not tried"),

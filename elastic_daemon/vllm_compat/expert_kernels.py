@@ -16,12 +16,16 @@ log = structlog.get_logger(__name__)
 
 EXCHANGING: Final = MEGA_MOE_BACKENDS | {"aiter_mega_moe"}
 CHOSEN_BY_VLLM: Final = "auto"
+NO_WAY_OUT: Final = "these kernels exchange tokens by themselves, and could not leave that after a loss"
 
 
 def settle(args: Namespace) -> None:
     """Before vLLM makes its configuration."""
     args.moe_backend = _apart("--moe-backend", args.moe_backend)
     args.kernel_config.moe_backend = _apart("--kernel-config moe_backend", args.kernel_config.moe_backend)
+    if getattr(args.kernel_config, "monokernel", False):  # since vLLM 0.35
+        args.kernel_config.monokernel = False
+        log.warning("flag_replaced", flag="--kernel-config monokernel", instead=False, reason=NO_WAY_OUT)
     if isinstance(drafting := args.speculative_config, dict) and drafting.get("moe_backend"):
         flag = "--speculative-config moe_backend"
         args.speculative_config = drafting | {"moe_backend": _apart(flag, drafting["moe_backend"])}
@@ -30,10 +34,5 @@ def settle(args: Namespace) -> None:
 def _apart(flag: str, backend: str) -> str:
     if backend not in EXCHANGING:
         return backend
-    log.warning(
-        "flag_replaced",
-        flag=f"{flag} {backend}",
-        instead=CHOSEN_BY_VLLM,
-        reason="these kernels exchange tokens by themselves, and could not leave that after a loss",
-    )
+    log.warning("flag_replaced", flag=f"{flag} {backend}", instead=CHOSEN_BY_VLLM, reason=NO_WAY_OUT)
     return CHOSEN_BY_VLLM

@@ -10,7 +10,7 @@ from vllm.config import VllmConfig
 
 from elastic_daemon.vllm_compat import kv_connectors, pictures
 from elastic_daemon.vllm_compat.changed import changed
-from elastic_daemon.vllm_compat.rank_plan import RankPlan
+from elastic_daemon.vllm_compat.rank_plan import RankPlan, give_plan
 
 LEADING_WORKERS = {
     "cpu": "elastic_daemon.rank.cpu_worker.LeadingCPUWorker",
@@ -38,7 +38,7 @@ def for_rank(config: VllmConfig, plan: RankPlan) -> VllmConfig:
     """Independent of that of all others."""
     own = copy.deepcopy(config)
     own.__class__ = RankConfig
-    own.additional_config = plan
+    give_plan(own, plan)
     kv_connectors.for_one_rank(own)
     pictures.keep_none(own)
     if plan.followers:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -25,8 +25,6 @@ class RankPlan:
     `adapters`: those that it serves beside the model. `shard`: which of the rank's `shards` processes this is.
     `followers`: descriptors by which the first of them, which has the engine core, tells the others what to do.
     `on_failure`: called with the `Failure` of one of these, in a thread of its own.
-
-    It travels as vLLM's `additional_config`.
     """
 
     rank: int
@@ -51,19 +49,35 @@ class RankPlan:
     def position(self) -> int:
         return self.members.index(self.rank)
 
+
+class AdditionalConfig(dict[str, Any]):
+    """vLLM's `additional_config`, by which a plan reaches all parts of a rank. Flags such as `--gdn-prefill-backend`
+    travel in it too, and layers look for them only in a dictionary."""
+
+    def __init__(self, plan: RankPlan, options: Mapping[str, Any]) -> None:
+        super().__init__(options, elastic=True)  # so that ranks share no compiled code with stock vLLM
+        self.plan = plan
+
     def compute_hash(self) -> str:
-        """For vLLM's cache of compiled code, which ranks share: nothing that is compiled depends on the plan."""
-        return "elastic"
+        """For vLLM's cache of compiled code, which ranks share: nothing that is compiled depends on the plan.
+
+        Without this method a copy of the configuration would get a plain dictionary.
+        """
+        return repr(sorted(self.items()))
 
     def compile_factors(self) -> str:
         """What vLLM 0.35 asks for in its place."""
         return self.compute_hash()
 
 
+def give_plan(config: VllmConfig, plan: RankPlan) -> None:
+    config.additional_config = AdditionalConfig(plan, config.additional_config)
+
+
 def rank_plan(config: VllmConfig) -> RankPlan:
-    plan = config.additional_config
-    assert isinstance(plan, RankPlan)
-    return plan
+    additional = config.additional_config
+    assert isinstance(additional, AdditionalConfig)
+    return additional.plan
 
 
 def require_same_file(path: str) -> None:
@@ -73,8 +87,8 @@ def require_same_file(path: str) -> None:
 
     To be called before and after it is read. Needs the current vLLM config to be set.
     """
-    plan = get_current_vllm_config().additional_config
-    known = plan.checkpoint if isinstance(plan, RankPlan) else None
+    additional = get_current_vllm_config().additional_config
+    known = additional.plan.checkpoint if isinstance(additional, AdditionalConfig) else None
     if known is not None and os.path.dirname(path) == known.directory:
         known.require_file(path)
 

@@ -18,7 +18,7 @@ from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.respread import sync
 from elastic_daemon.rank.groups.transfers import EpochTransfers
 from elastic_daemon.rank.heartbeat import NoPage, Steps
-from elastic_daemon.vllm_compat.rank_plan import RankPlan
+from elastic_daemon.vllm_compat.rank_plan import AdditionalConfig, RankPlan
 from elastic_daemon.wire.rank_messages import FromRank
 from tests.contract.group_ranks import GroupRank
 
@@ -54,7 +54,9 @@ class ServingRank(GroupRank):
         self._eplb = ElasticEplbState(ParallelConfig(), torch.device("cpu"))
         self._eplb.model_states["model"] = self._model_state(placement)
         worker: Any = SimpleNamespace(
-            vllm_config=SimpleNamespace(additional_config=RankPlan(self._rank, placement.ranks, self._slots, "")),
+            vllm_config=SimpleNamespace(
+                additional_config=AdditionalConfig(RankPlan(self._rank, placement.ranks, self._slots, ""), {})
+            ),
             model_runner=SimpleNamespace(eplb_state=self._eplb, expert_slots=None),
             column=self._column,
             mover=self._eplb,

@@ -19,7 +19,7 @@ from vllm.v1.fault_tolerance import fault_tolerant_wrapper
 from elastic_daemon.rank.core import Parking
 from elastic_daemon.rank.groups.epoch_groups import EpochGroup, RehearsalProcessGroup
 from elastic_daemon.vllm_compat.by_version import MEASURED_SHARE, VLLM, Vllm032, Vllm035
-from elastic_daemon.vllm_compat.rank_plan import RankPlan
+from elastic_daemon.vllm_compat.rank_plan import AdditionalConfig, RankPlan
 from tests.contract.engine_ends import request
 
 pytestmark = pytest.mark.contract
@@ -70,7 +70,7 @@ def test_ranks_agree_on_a_step_through_the_group_of_the_epoch() -> None:
 
 def test_the_plan_of_a_rank_changes_no_compiled_code() -> None:
     plans = [RankPlan(rank, (0, 1), 4, f"/{rank}", on_read=lambda: None) for rank in (0, 1)]
-    assert len({json.dumps(plan.compile_factors()) for plan in plans}) == 1
+    assert len({json.dumps(AdditionalConfig(plan, {}).compile_factors()) for plan in plans}) == 1
 
 
 def test_parking_has_what_vllm_asks_a_sentinel_for() -> None:

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import pytest
 from vllm.config import replace
+from vllm.model_executor.layers.mamba.gdn.qwen_gdn_linear_attn import _resolve_gdn_prefill_backend
 
 from elastic_daemon.settings.settings import BUNDLED_MODEL
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import configure
 from elastic_daemon.vllm_compat.rank_config import for_rank
-from elastic_daemon.vllm_compat.rank_plan import RankPlan
+from elastic_daemon.vllm_compat.rank_plan import RankPlan, rank_plan
 
 pytestmark = pytest.mark.contract
 
@@ -36,3 +38,22 @@ def test_a_copy_is_taken_and_changes_nothing(flags, members, shards, tmp_path):
     for copy in (of_language_model, replace(of_language_model), replace(config)):
         assert copy.parallel_config.enable_eplb
         assert shared_parts(copy) == before
+        assert rank_plan(copy) is rank_plan(config)
+
+
+def config_with(*flags):
+    deployment = configure(["--model", str(BUNDLED_MODEL), *flags], 2, 1, "cpu")
+    return for_rank(deployment.config, RankPlan(0, (0, 1), deployment.slots, ""))
+
+
+def test_layers_find_the_flags_that_travel_beside_the_plan():
+    chosen, usual = config_with("--gdn-prefill-backend", "triton"), config_with()
+    assert _resolve_gdn_prefill_backend(replace(chosen))[0] == "triton"
+    assert _resolve_gdn_prefill_backend(replace(usual))[0] == "auto"
+    assert chosen.additional_config.compute_hash() != usual.additional_config.compute_hash()
+
+
+@pytest.mark.skipif(VLLM.has_runner_v1, reason="came with vLLM 0.35")
+def test_no_layer_is_asked_for_a_kernel_of_whole_steps():
+    config = replace(config_with("--kernel-config", '{"monokernel": true}'))
+    assert "decode_backend" not in config.additional_config

@@ -25,7 +25,7 @@ from vllm.v1.structured_output import StructuredOutputManager
 from elastic_daemon.errors import StartError
 from elastic_daemon.rank.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.vllm_compat import kv_connectors, remote_blocks
-from elastic_daemon.vllm_compat.rank_plan import RankPlan
+from elastic_daemon.vllm_compat.rank_plan import RankPlan, give_plan
 from tests.contract.moving_blocks import World, held
 from tests.contract.scheduler_parts import attention, cache
 from tests.contract.stand_in_nixl import Gone, Network, Nixl
@@ -101,7 +101,7 @@ class ConnectedWorld(World):
         transfer = KVTransferConfig(kv_connector="NixlConnector", kv_role=role)
         config = self.config(kind, kv_transfer_config=transfer)
         kv_connectors.install(config, "cpu")
-        config.additional_config = RankPlan(0, (0,), 16, "")
+        give_plan(config, RankPlan(0, (0,), 16, ""))
         config.cache_config.num_gpu_blocks = BLOCKS
         config.cache_config.kv_cache_layout = "LBHNC"
         self.settings = config, cache(BLOCKS, attention(BLOCK))
