@@ -21,6 +21,7 @@ from vllm.v1.core.single_type_kv_cache_manager import (
 from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon.rank.grammars import GrammarLibraries, lead_grammar
+from elastic_daemon.rank.kv_events import publishing_by_number
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.resume import are_scored, remember_output, restore_output, resumed_output
 
@@ -37,7 +38,8 @@ class ElasticScheduler(Scheduler):
     """
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
+        with publishing_by_number(options.get("vllm_config") or arguments[0]):
+            super().__init__(*arguments, **options)
         self._met: set[str] = set()
         """Requests that the worker knows."""
         self._in_flight: deque[set[int]] = deque()

@@ -9,6 +9,8 @@ _SCHED = "vllm.v1.core.sched"
 _GRAMMARS = "vllm.v1.structured_output"
 
 SCHEDULER = (
+    ReliedOn(f"{_SCHED}.scheduler.EventPublisherFactory", "changed while a scheduler is made: ranks go by number"),
+    ReliedOn("vllm.distributed.kv_events.EventPublisherFactory.create", "called in its place"),
     ReliedOn(
         "vllm.v1.request.Request",
         "counts steps in flight that sample for it",
