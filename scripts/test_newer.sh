@@ -21,5 +21,5 @@ python -m tests.warm_pytest -n 2 --dist loadfile "${pytest_args[@]}" \
   'tests/contract/test_kernel_view.py::test_a_kernel_is_right_in_each_place_of_smaller_and_larger_groups[2-noting]' \
   tests/chaos/test_pictures.py::test_pictures_that_only_the_first_rank_has_seen_reach_those_that_come_later \
   tests/e2e/test_named_ranks.py \
-  tests/contract/test_{gpu_invariance,graph_pieces,invariant_encoders,rank_config}.py \
+  tests/contract/test_{gpu_invariance,graph_pieces,implied,invariant_encoders,rank_config}.py \
   tests/contract/test_{by_version,engine_fence,offloading,remote_blocks,retired_options,schedulers,step_graphs,workspace}.py

@@ -99,6 +99,7 @@ HONOURED = frozenset(
 
 NO_COORDINATOR = "the daemon takes the place of vLLM's coordinator"
 HALF_BATCHES = "it overlaps half-batches with an exchange of tokens that is not used here"
+NOT_SPAWNED = "vLLM binds the processes that it starts, and the daemon starts the ranks itself"
 OWN_PICTURES = "each request carries its pictures, so that any rank can take it over"
 
 MOOT = {
@@ -115,6 +116,11 @@ MOOT = {
     "dbo_decode_token_threshold": HALF_BATCHES,
     "dbo_prefill_token_threshold": HALF_BATCHES,
     "dbo_schedule": HALF_BATCHES,
+    "ubatch_size": HALF_BATCHES,
+    "enable_ep_weight_filter": "it goes by vLLM's placement of experts, and a rank loads those of its own slots",
+    "numa_bind": NOT_SPAWNED,
+    "numa_bind_cpus": NOT_SPAWNED,
+    "numa_bind_nodes": NOT_SPAWNED,
     "data_parallel_coordinator_startup_timeout_seconds": NO_COORDINATOR,
     "watchdog_config": "the daemon's own watchdog finds a rank that stands still",
     "fully_sharded_loras": "each process of a rank computes with whole adapters what its part of a layer needs",
@@ -187,6 +193,9 @@ REFUSED_ON = {
         Refusal("async_scheduling", "vLLM's CPU backend schedules synchronously"),
         Refusal("quantization", "expert repair of quantized weights is not proven on CPU", (None,)),
     ),
+    "cuda": (
+        Refusal("device_ids", "the daemon gives ranks their GPUs: name them in CUDA_VISIBLE_DEVICES", (None, [0])),
+    ),
 }
 """What cannot work on one device, by the value of `--device`."""
 
@@ -198,6 +207,9 @@ REFUSED_IN_PART = {
     "kv_transfer_config": "a connector whose blocks cannot be taken back after a fault, or that other servers use: "
     + OFFLOADING,
     "kv_offloading_backend": "lmcache: it keeps blocks in another process",
+    "aux_output_config": "enable_return_routed_experts: as the flag of that name",
+    "offload_group_size": "above 0, unless a rank is alone for good: steps would fetch the experts of the start",
+    "engram_config": "embedding_across_dp, peer_group_size: a lost rank would take its part of the table along",
     "video_pruning_rate": "above 0: a request that goes on behind a pruned video would have wrong positions",
 }
 """Flags that `elastic_daemon/vllm_compat/` judges by what they lead to."""

@@ -32,6 +32,7 @@ from elastic_daemon.telemetry.trace_settings import traces_endpoint
 from elastic_daemon.vllm_compat import (
     batch_invariance,
     expert_kernels,
+    implied,
     inspection,
     kv_connectors,
     memory_forecast,
@@ -202,6 +203,7 @@ def configure(
     experts = config.model_config.get_num_experts()
     if not config.model_config.is_moe or experts < 2:
         raise ConfigError(f"{args.model} is a dense model: without experts there is nothing to shrink")
+    implied.check(config, alone=alone)
     unproven = _unproven_format(config, device)
     if unproven and not experimental:
         others = f"a checkpoint in one of {', '.join(sorted(PROVEN_FORMATS))}"

@@ -1,0 +1,35 @@
+"""What a model or an option within a flag leads to, where the table of flags cannot see it."""
+
+from __future__ import annotations
+
+from vllm.config import VllmConfig
+
+from elastic_daemon.errors import ConfigError
+
+
+def check(config: VllmConfig, *, alone: bool) -> None:
+    """Of vLLM's configuration, before the daemon puts its parts in. `alone`: one process, which never gets a peer.
+
+    Raises ConfigError for what would be wrong, at once or after a loss.
+    """
+    if (scheduler := config.scheduler_config.scheduler_cls) is not None:
+        raise ConfigError(
+            f"{config.model_config.model} needs a scheduler of its own ({str(scheduler).rpartition('.')[2]}), and the "
+            "daemon's can only take back steps of models that write from left to right"
+        )
+    if config.aux_output_config.enabled:
+        raise ConfigError("--aux-output-config is not supported: the record of a void step cannot be taken back yet")
+    if alone:
+        return
+    offload = config.offload_config
+    if offload.offload_backend != "uva" and offload.prefetch.offload_group_size:
+        raise ConfigError(
+            "--offload-group-size is not supported with experts that move: each step would fetch from host memory "
+            "those that a slot had at the start; see `elastic-daemon plan` for what fits the GPUs"
+        )
+    for option in ("embedding_across_dp", "peer_group_size"):
+        if getattr(config.engram_config, option, None):
+            raise ConfigError(
+                f"--engram-config {option} is not supported: a lost rank would take its part of the table along; "
+                "leave it out, and each rank has all of it"
+            )

@@ -1,0 +1,52 @@
+"""Models, and options within flags, that the daemon would serve wrongly."""
+
+import json
+import shutil
+
+import pytest
+from vllm.config import EngramConfig
+
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.settings.settings import BUNDLED_MODEL
+from elastic_daemon.vllm_compat import implied
+from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.configure import configure
+
+pytestmark = pytest.mark.contract
+on_runner_v2 = pytest.mark.skipif(VLLM.has_runner_v1, reason="on CPU this vLLM refuses it itself")
+
+
+def configured(*flags, model=BUNDLED_MODEL, ranks=2):
+    return configure(["--model", str(model), *flags], ranks, ranks - 1, "cpu").config
+
+
+@on_runner_v2
+def test_a_model_that_denoises_blocks_of_tokens_is_refused(tmp_path):
+    model = shutil.copytree(BUNDLED_MODEL, tmp_path / "model")
+    config = json.loads((model / "config.json").read_text())
+    (model / "config.json").write_text(json.dumps(config | {"canvas_length": 8}))
+    with pytest.raises(ConfigError, match=r"needs a scheduler of its own \(Diffusion"):
+        configured("--diffusion-config", '{"canvas_length": 8}', model=model)
+
+
+@on_runner_v2
+def test_a_refused_flag_is_refused_within_another_one():
+    with pytest.raises(ConfigError, match="--aux-output-config is not supported"):
+        configured("--aux-output-config", '{"enable_return_routed_experts": true}')
+
+
+def test_weights_are_fetched_for_each_step_only_where_experts_stay():
+    flags = ("--offload-group-size", "2")
+    assert configured(*flags, ranks=1).offload_config.prefetch.offload_group_size == 2
+    with pytest.raises(ConfigError, match="--offload-group-size is not supported with experts that move"):
+        configured(*flags)
+
+
+def test_no_table_is_spread_over_ranks():
+    config = configured()
+    config.scheduler_config.scheduler_cls = None
+    config.engram_config = EngramConfig()
+    implied.check(config, alone=False)
+    config.engram_config = EngramConfig(embedding_across_dp=True)
+    with pytest.raises(ConfigError, match="--engram-config embedding_across_dp"):
+        implied.check(config, alone=False)
