@@ -119,8 +119,12 @@ def _make_core(
     """With the weights of the checkpoint that the daemon serves, and no other. Raises CheckpointChanged."""
     plan = rank_plan(config)
     checkpoint, identity = plan.checkpoint, (plan.rank, order.incarnation)
-    on_read, on_failure = _telling_progress(control, identity), lambda failure: _report(control, identity, failure)
-    give_plan(config, replace(plan, on_read=on_read, on_failure=on_failure))
+    reporting = replace(
+        plan,
+        on_read=_telling_progress(control, identity),
+        on_failure=lambda failure: _report(control, identity, failure),
+    )
+    give_plan(config, reporting)
     if checkpoint is not None:
         checkpoint.require_all()
     core = StartingCore(

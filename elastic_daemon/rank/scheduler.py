@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Any
 
+from vllm.config import VllmConfig
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.core.sched.output import SchedulerOutput
@@ -37,9 +38,9 @@ class ElasticScheduler(Scheduler):
     on offering such blocks.
     """
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        with publishing_by_number(options.get("vllm_config") or arguments[0]):
-            super().__init__(*arguments, **options)
+    def __init__(self, vllm_config: VllmConfig, *arguments: Any, **options: Any) -> None:
+        with publishing_by_number(vllm_config):
+            super().__init__(vllm_config, *arguments, **options)
         self._met: set[str] = set()
         """Requests that the worker knows."""
         self._in_flight: deque[set[int]] = deque()

@@ -1,8 +1,7 @@
 """A router hears from each rank which blocks it has, under the number by which it names that rank."""
 
-import contextlib
+import itertools
 import json
-import socket
 
 import httpx
 import msgspec
@@ -10,26 +9,17 @@ import pytest
 import zmq
 
 from tests.e2e.cluster import Cluster
+from tests.e2e.two_servers import free_ports
 
 pytestmark = pytest.mark.e2e
 
 RANKS = 3
 
 
-def free_ports():
-    """The first of as many in a row as there are ranks, below those that the kernel hands out."""
-    for first in range(20_000, 30_000, RANKS):
-        with contextlib.suppress(OSError):
-            for rank in range(RANKS):
-                socket.create_server(("", first + rank)).close()
-            return first
-    raise AssertionError("no free ports")
-
-
 def test_a_rank_keeps_its_port_in_another_place_of_the_group(socket_dir):
-    first = free_ports()
+    first = free_ports(RANKS)
     events = json.dumps({"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"tcp://*:{first}"})
-    prompts = iter(range(10**6))
+    prompts = itertools.count()
 
     def heard_from(rank):
         """Asks until the subscription is there: what is published before is lost."""
