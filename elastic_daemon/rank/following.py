@@ -53,7 +53,8 @@ from elastic_daemon.rank.groups.epoch_groups import EpochConnections
 from elastic_daemon.rank.groups.host_group import peer_fault
 from elastic_daemon.rank.groups.store_client import StoreClient
 from elastic_daemon.rank.heartbeat import NoPage
-from elastic_daemon.rank.probe import probe
+from elastic_daemon.rank.locality import run_next_to
+from elastic_daemon.rank.probe import answering, probe
 from elastic_daemon.rank.process import CPU_NICENESS, device_of, hold_lifeline
 from elastic_daemon.rank.stacks import show_stacks_on_request
 from elastic_daemon.rank.step_cost import StepCost
@@ -335,6 +336,8 @@ def run_follower(config: VllmConfig, order: ForkRank, descriptor: int) -> None:
     follower.say(Alive(os.getpid(), hold_lifeline(Path(order.scratch_dir), f"{order.incarnation}-{shard}")))
     probed = False
     try:
+        with answering():
+            run_next_to(device_of(config), config.parallel_config)
         probe(device_of(config))
         probed = True
         follower.build(config)

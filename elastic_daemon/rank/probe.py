@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import structlog
 import torch
@@ -24,21 +25,24 @@ Multiply = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 
 
 def probe(device: torch.device, multiply: Multiply = torch.matmul, deadline_s: float = DEADLINE_S) -> None:
-    """Raises StartError when a result is wrong.
-
-    Ends the process with SIGALRM when the device does not answer within `deadline_s`: a call into a driver that hangs
-    returns to nobody who could raise.
-    """
+    """Raises StartError when a result is wrong, and ends the process when none comes within `deadline_s`."""
     started = time.monotonic()
+    with answering(deadline_s):
+        _memory_holds(device)
+        _products_are_right(device, multiply)
+    log.info("device_probed", device=str(device), seconds=round(time.monotonic() - started, 4))
+
+
+@contextlib.contextmanager
+def answering(deadline_s: float = DEADLINE_S) -> Iterator[None]:
+    """SIGALRM ends the process after so long: a call into a driver that hangs returns to nobody who could raise."""
     previous = signal.signal(signal.SIGALRM, signal.SIG_DFL)
     signal.setitimer(signal.ITIMER_REAL, deadline_s)
     try:
-        _memory_holds(device)
-        _products_are_right(device, multiply)
+        yield
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, previous)
-    log.info("device_probed", device=str(device), seconds=round(time.monotonic() - started, 4))
 
 
 def _memory_holds(device: torch.device) -> None:

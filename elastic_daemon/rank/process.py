@@ -24,6 +24,7 @@ from elastic_daemon.rank.core import ElasticEngineCore
 from elastic_daemon.rank.device_errors import one_line, speaks_against_device
 from elastic_daemon.rank.failure import Failure
 from elastic_daemon.rank.heartbeat import Page, Steps, open_page
+from elastic_daemon.rank.locality import run_next_to
 from elastic_daemon.rank.probe import probe
 from elastic_daemon.rank.stacks import show_stacks_on_request
 from elastic_daemon.rank.step_cost import StepCost
@@ -78,6 +79,7 @@ def run_rank(config: VllmConfig, order: ForkRank) -> None:
         lifeline = hold_lifeline(Path(order.scratch_dir), str(incarnation))
         control.introduce(RankHello(rank, incarnation, lifeline))
         with telling_why(control, identity, speaks_against_device):
+            run_next_to(device, config.parallel_config)
             counters = StreamCounters(device) if device.type == "cuda" else None
             page = open_page(order.heartbeat_dir, rank, incarnation, counters.map if counters is not None else None)
             page.set_phase(Phase.LOADING)

@@ -99,7 +99,7 @@ HONOURED = frozenset(
 
 NO_COORDINATOR = "the daemon takes the place of vLLM's coordinator"
 HALF_BATCHES = "it overlaps half-batches with an exchange of tokens that is not used here"
-NOT_SPAWNED = "vLLM binds the processes that it starts, and the daemon starts the ranks itself"
+OWN_NODE = "ranks move among GPUs, so that --numa-bind gives each the node that the kernel names for its GPU"
 OWN_PICTURES = "each request carries its pictures, so that any rank can take it over"
 
 MOOT = {
@@ -118,9 +118,8 @@ MOOT = {
     "dbo_schedule": HALF_BATCHES,
     "ubatch_size": HALF_BATCHES,
     "enable_ep_weight_filter": "it goes by vLLM's placement of experts, and a rank loads those of its own slots",
-    "numa_bind": NOT_SPAWNED,
-    "numa_bind_cpus": NOT_SPAWNED,
-    "numa_bind_nodes": NOT_SPAWNED,
+    "numa_bind_cpus": OWN_NODE,
+    "numa_bind_nodes": OWN_NODE,
     "data_parallel_coordinator_startup_timeout_seconds": NO_COORDINATOR,
     "watchdog_config": "the daemon's own watchdog finds a rank that stands still",
     "fully_sharded_loras": "each process of a rank computes with whole adapters what its part of a layer needs",

@@ -193,6 +193,8 @@ NAMED_FLAGS_OF_VLLM = {
     "--enable-eplb",
     "--enable-expert-parallel",
     "--aux-output-config",
+    "--numa-bind",
+    "--no-numa-bind",
     "--cpu-offload-gb",
     "--enforce-eager",
     "--engram-config",

@@ -42,6 +42,7 @@ MODEL_RUNNER = (
             "enable_eplb",
             "enable_expert_parallel",
             "eplb_config",
+            "numa_bind",
         ),
     ),
     ReliedOn(
