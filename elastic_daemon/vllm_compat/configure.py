@@ -202,7 +202,7 @@ def configure(
         raise ConfigError(f"{args.model} is a {runner} model, and only the routes of generating models are served")
     experts = config.model_config.get_num_experts()
     if not config.model_config.is_moe or experts < 2:
-        raise ConfigError(f"{args.model} is a dense model: without experts there is nothing to shrink")
+        raise ConfigError(f"{args.model} is a dense model to vLLM: without experts there is nothing to shrink")
     implied.check(config, alone=alone)
     unproven = _unproven_format(config, device)
     if unproven and not experimental:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from vllm.config import VllmConfig
+from vllm.config import ModelConfig, VllmConfig
 
 from elastic_daemon.errors import ConfigError
+
+WITH_STATE = frozenset({"conv", "hybrid", "hybrid_sliding", "linear_attention", "mamba"})
+"""What transformers calls layers that remember more of a sequence than keys and values."""
 
 
 def check(config: VllmConfig, *, alone: bool) -> None:
@@ -17,6 +20,7 @@ def check(config: VllmConfig, *, alone: bool) -> None:
             f"{config.model_config.model} needs a scheduler of its own ({str(scheduler).rpartition('.')[2]}), and the "
             "daemon's can only take back steps of models that write from left to right"
         )
+    _require_separate_requests(config.model_config)
     if config.aux_output_config.enabled:
         raise ConfigError("--aux-output-config is not supported: the record of a void step cannot be taken back yet")
     if alone:
@@ -33,3 +37,16 @@ def check(config: VllmConfig, *, alone: bool) -> None:
                 f"--engram-config {option} is not supported: a lost rank would take its part of the table along; "
                 "leave it out, and each rank has all of it"
             )
+
+
+def _require_separate_requests(model: ModelConfig) -> None:
+    """vLLM gives the code of transformers all tokens of a step as one sequence, and parts them in attention alone.
+
+    A convolution then reads the end of another client's prompt, and has forgotten its own by the next step.
+    """
+    kinds = WITH_STATE.intersection(getattr(model.hf_text_config, "layer_types", None) or ())
+    if kinds and model.using_transformers_backend():
+        raise ConfigError(
+            f"{model.model} would run by the code of transformers, where its layers with a state ({min(kinds)}) mix "
+            "the requests of a step: take a vLLM that has code of its own for it, without --model-impl transformers"
+        )

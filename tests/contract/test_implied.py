@@ -4,6 +4,7 @@ import json
 import shutil
 
 import pytest
+from transformers import ZayaConfig
 from vllm.config import EngramConfig
 
 from elastic_daemon.errors import ConfigError
@@ -11,6 +12,7 @@ from elastic_daemon.settings.settings import BUNDLED_MODEL
 from elastic_daemon.vllm_compat import implied
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import configure
+from tests.contract.families import with_tokenizer
 
 pytestmark = pytest.mark.contract
 on_runner_v2 = pytest.mark.skipif(VLLM.has_runner_v1, reason="on CPU this vLLM refuses it itself")
@@ -50,3 +52,11 @@ def test_no_table_is_spread_over_ranks():
     config.engram_config = EngramConfig(embedding_across_dp=True)
     with pytest.raises(ConfigError, match="--engram-config embedding_across_dp"):
         implied.check(config, alone=False)
+
+
+def test_the_code_of_transformers_serves_no_layer_with_a_state(tmp_path):
+    ZayaConfig(num_hidden_layers=2, architectures=["ZayaForCausalLM"]).save_pretrained(tmp_path)
+    shutil.copy(BUNDLED_MODEL / "model.safetensors", with_tokenizer(tmp_path))
+    with pytest.raises(ConfigError, match=r"layers with a state \(hybrid\) mix the requests"):
+        configured("--model-impl", "transformers", "--max-model-len", "64", model=tmp_path, ranks=1)
+    assert configured("--model-impl", "transformers").model_config.using_transformers_backend()

@@ -30,6 +30,7 @@ MODEL_RUNNER = (
         ),
         parameters=("compilation_config",),
     ),
+    ReliedOn("vllm.config.ModelConfig.using_transformers_backend", "whose code computes the model", ("self",)),
     ReliedOn(
         "vllm.config.ParallelConfig",
         "rewritten with every epoch",
