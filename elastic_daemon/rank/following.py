@@ -19,6 +19,7 @@ from typing import Any
 
 import structlog
 from vllm.config import VllmConfig
+from vllm.envs import enable_envs_cache
 from vllm.v1.outputs import ModelRunnerOutput
 
 from elastic_daemon.controller.policy import PATIENCE_S
@@ -148,6 +149,7 @@ class Follower:
         state = worker.model_runner.eplb_state
         state.on_plan = lambda _: None  # the core orders each layer that moves
         self._worker = worker
+        enable_envs_cache()  # as vLLM's workers do, or each layer of a step without a graph looks variables up
 
     def follow(self) -> None:
         """Until the core ends."""

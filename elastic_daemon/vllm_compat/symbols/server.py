@@ -39,5 +39,5 @@ SERVER = (
     ReliedOn(f"{_SERVE}.serve.exception_handling.register.init_exception_handler", "error bodies", ("app",)),
     ReliedOn("vllm.renderers.base.processor_cache_from_config", "changed: pictures are sent whole", ("vllm_config",)),
     ReliedOn("vllm.multimodal.cache.processor_only_cache_from_config", "takes its place", ("vllm_config",)),
-    ReliedOn("vllm.envs.enable_envs_cache", "called once the front end serves", ()),
+    ReliedOn("vllm.envs.enable_envs_cache", "called once the front end serves, or a follower has its model", ()),
 )
