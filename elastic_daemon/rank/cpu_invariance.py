@@ -25,6 +25,7 @@ from vllm.model_executor.layers.attention.mla_attention import MLACommonMetadata
 from vllm.v1.attention.backend import CommonAttentionMetadata
 from vllm.v1.attention.backends.cpu_attn import CPUAttentionMetadataBuilder
 
+from elastic_daemon.rank.cpu_linear import multiply
 from elastic_daemon.rank.groups.partial_sums import partial_sums
 from elastic_daemon.vllm_compat.batch_invariance import VARIABLE
 
@@ -32,7 +33,6 @@ ROWS = 16
 """Of a block. Fewer would read the weights more often for a prompt, more would slow down a few streams."""
 
 _OPERATORS = torch.library.Library("aten", "IMPL")
-_stock_multiply = utils.cpu_unquantized_gemm
 
 
 def install(config: VllmConfig) -> None:
@@ -56,7 +56,7 @@ def multiply_in_blocks(
 ) -> torch.Tensor:
     rows = x.reshape(-1, x.shape[-1])
     padded = torch.nn.functional.pad(rows, (0, 0, 0, -len(rows) % ROWS))
-    products = torch.cat([_stock_multiply(layer, block, weight, bias) for block in padded.split(ROWS)])
+    products = torch.cat([multiply(layer, block, weight, bias) for block in padded.split(ROWS)])
     return products[: len(rows)].view(*x.shape[:-1], products.shape[1])
 
 

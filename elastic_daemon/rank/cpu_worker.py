@@ -15,6 +15,7 @@ from vllm.v1.worker.gpu_worker import init_worker_distributed_environment
 
 from elastic_daemon.rank import cpu_invariance, invariant_encoders
 from elastic_daemon.rank.cpu import enable_expert_parallelism
+from elastic_daemon.rank.cpu_linear import multiply_any_layout
 from elastic_daemon.rank.cpu_mamba import end_steps_at_blocks
 from elastic_daemon.rank.cpu_rotary import rotate_all_heads
 from elastic_daemon.rank.groups.epoch_groups import EpochConnections
@@ -32,6 +33,7 @@ class ElasticCPUWorker(ElasticWorker, CPUWorker):
     def init_device(self) -> None:
         enable_expert_parallelism()
         rotate_all_heads()
+        multiply_any_layout()
         end_steps_at_blocks()
         if envs.VLLM_BATCH_INVARIANT:
             cpu_invariance.install(self.vllm_config)

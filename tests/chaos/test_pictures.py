@@ -12,7 +12,7 @@ import pytest
 
 from tests import nursery
 from tests.adapters import write_adapter_of
-from tests.contract.picture_questions import LENGTH, READERS, SAMPLING, sound
+from tests.contract.picture_questions import LENGTH, READERS, SAMPLING, picture, sound
 from tests.e2e.cluster import Cluster, Trigger, assert_same, run_streams
 
 pytestmark = [
@@ -127,6 +127,14 @@ def test_in_the_invariant_mode_a_sound_is_the_same_among_others(models, socket_d
     flags = (*models("qwen3_omni").flags, "-dp", "1", "--survive-losses", "0", "--mm-processor-cache-gb", "0")
     with Cluster(socket_dir / "run", *flags, env={"VLLM_BATCH_INVARIANT": "1"}) as run:
         assert asyncio.run(said("among others")) == asyncio.run(said("alone"))
+
+
+def test_a_picture_of_one_tile_ends_no_rank(models, socket_dir):
+    body = {"messages": [{"role": "user", "content": [picture(1, 40, 40)]}], **SAMPLING}
+    with Cluster(socket_dir / "run", *models("llama4").flags, "--data-parallel-size", "2") as run:
+        answer = httpx.post(f"{run.url}/v1/chat/completions", json=body, timeout=200).raise_for_status()
+        assert answer.json()["usage"]["completion_tokens"] == SAMPLING["max_tokens"]
+        assert run.active() == [0, 1]
 
 
 def test_an_adapter_that_also_changes_the_encoder_serves_text_alone(models, socket_dir):

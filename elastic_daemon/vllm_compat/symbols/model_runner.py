@@ -76,12 +76,12 @@ MODEL_RUNNER = (
     ),
     ReliedOn(
         "vllm.model_executor.layers.utils.cpu_unquantized_gemm",
-        "patched on CPU, where batches are to be invariant",
+        "patched on CPU: for transposed inputs, and where batches are to be invariant",
         ("layer", "x", "weight", "bias"),
     ),
     ReliedOn(
         "vllm.v1.attention.backends.cpu_attn.CPUAttentionMetadataBuilder.build",
-        "patched there too",
+        "patched on CPU, where batches are to be invariant",
         ("self", "common_prefix_len", "common_attn_metadata", "fast_build"),
     ),
     ReliedOn(
