@@ -53,6 +53,11 @@ def test_layers_find_the_flags_that_travel_beside_the_plan():
     assert chosen.additional_config.compute_hash() != usual.additional_config.compute_hash()
 
 
+def test_layers_of_kimi_find_their_kernels_there_too():
+    beside = replace(config_with("--kda-prefill-backend", "triton", "--kda-decode-backend", "native")).additional_config
+    assert (beside.get("kda_prefill_backend"), beside.get("kda_decode_backend")) == ("triton", "native")
+
+
 @pytest.mark.skipif(VLLM.has_runner_v1, reason="came with vLLM 0.35")
 def test_no_layer_is_asked_for_a_kernel_of_whole_steps():
     config = replace(config_with("--kernel-config", '{"monokernel": true}'))

@@ -30,9 +30,13 @@ BLOCK = 16
 PROMPT = list(range(100, 100 + 3 * BLOCK + 1))
 
 
+@pytest.fixture(scope="module", autouse=True)
+def first_hash() -> None:
+    init_none_hash(sha256)
+
+
 @pytest.fixture(scope="module")
 def config() -> VllmConfig:
-    init_none_hash(sha256)
     arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, enforce_eager=True)
     return arguments.create_engine_config()
 

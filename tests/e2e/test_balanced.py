@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import os
 import signal
-import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -17,21 +16,9 @@ from tests import nursery
 from tests.certificates import make_hosts_key
 from tests.e2e.cluster import PROMPTS, Cluster, assert_same, right_answers, run_streams
 from tests.e2e.test_named_ranks import answered_by
+from tests.e2e.two_servers import free_ports
 
 pytestmark = pytest.mark.e2e
-
-
-def free_ports(count: int) -> int:
-    """The first of so many in a row."""
-    while True:
-        with socket.create_server(("0.0.0.0", 0)) as free:
-            first = int(free.getsockname()[1])
-        try:
-            for port in range(first, first + count):
-                socket.create_server(("0.0.0.0", port)).close()
-            return first
-        except (OSError, OverflowError):
-            continue
 
 
 def status(port: int, path: str = "/health") -> int:

@@ -39,11 +39,11 @@ def require_nixl() -> None:
 def free_ports(count: int = 1) -> int:
     """The first of so many in a row."""
     while True:
-        with contextlib.ExitStack() as stack, contextlib.suppress(OSError):
+        with contextlib.ExitStack() as stack, contextlib.suppress(OSError, OverflowError):
             first = 0
             for number in range(count):
                 probe = stack.enter_context(socket.socket())
-                probe.bind(("127.0.0.1", first and first + number))
+                probe.bind(("0.0.0.0", first and first + number))
                 first = first or probe.getsockname()[1]
             return first
 

@@ -84,3 +84,10 @@ def test_values_a_person_would_give(flag: str, value: Any) -> None:
         assert refusals({flag: value}, "cuda") == []  # True == 1, and both mean one
     else:
         assert len(refusals({flag: value}, "cpu")) == 1
+
+
+def test_gpus_are_not_chosen_by_device_ids():
+    assert refusals({"device_ids": [0]}, "cuda") == refusals({"device_ids": None}, "cuda") == []
+    (refusal,) = refusals({"device_ids": [2, 3]}, "cuda")
+    assert refusal.startswith("--device-ids [2, 3] is not supported")
+    assert "CUDA_VISIBLE_DEVICES" in refusal
