@@ -41,6 +41,7 @@ from elastic_daemon.rank.groups.store_client import StoreClient
 from elastic_daemon.rank.heartbeat import BeatingQueue, Page, Steps, get_beating
 from elastic_daemon.rank.idle_steps import IdleSteps
 from elastic_daemon.rank.leading import LeadingExecutor, LeadingWorker
+from elastic_daemon.rank.outputs import Outputs
 from elastic_daemon.rank.own_request import answer_own_request
 from elastic_daemon.rank.scheduler import ElasticScheduler
 from elastic_daemon.rank.stream_counters import StreamCounters
@@ -124,8 +125,12 @@ class ElasticEngineCore(DPEngineCoreProc):
     def _init_data_parallel(self, vllm_config: VllmConfig) -> None:
         self.dp_rank, self.dp_size = self.plan.position, len(self.plan.members)
         self.dp_group: HostProcessGroup | None = None
-        # Here, between the making of vLLM's queue and the start of the thread that fills it.
+        # Here, between the making of vLLM's queues and their first use.
         self.input_queue: queue.Queue[tuple[EngineCoreRequestType, Any]] = BeatingQueue(self._page.beat)
+        self.output_queue = Outputs(self._addresses.outputs[0], self._identity[1])
+
+    def process_output_sockets(self, *_: Any, **__: Any) -> None:
+        """Body of vLLM's output thread, for which `Outputs` leaves nothing to do."""
 
     def _initialize_kv_caches(self, vllm_config: VllmConfig) -> Any:
         """Profiles, compiles and warms up: long work, and announced as such."""

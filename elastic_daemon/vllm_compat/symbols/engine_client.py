@@ -121,10 +121,12 @@ ENGINE_CLIENT = (
             "wave_complete",
         ),
     ),
-    ReliedOn("vllm.v1.serial_utils.MsgpackEncoder.encode", "messages to ranks", ("self", "obj")),
+    ReliedOn("vllm.v1.serial_utils.MsgpackEncoder.encode", "messages to ranks and from them", ("self", "obj")),
     ReliedOn("vllm.v1.serial_utils.MsgpackDecoder.decode", "messages of ranks", ("self", "bufs")),
     *since_0_35(
-        ReliedOn("vllm.utils.network_utils.make_zmq_socket", "the front end's sockets", _SOCKET),
+        ReliedOn(
+            "vllm.utils.network_utils.make_zmq_socket", "the front end's sockets, and a rank's for outputs", _SOCKET
+        ),
         parameters=(*_SOCKET, "heartbeat_ivl_ms", "heartbeat_timeout_ms"),
     ),
     ReliedOn("vllm.exceptions.GracefulHTTPError.__init__", "a 503 with a reason", ("self", "message", "http_status")),

@@ -60,8 +60,13 @@ ENGINE_CORE = (
     ),
     ReliedOn(
         f"{_CORE}.DPEngineCoreProc._init_data_parallel",
-        "overridden: the group comes with the first epoch; called after input_queue is made, before any thread uses it",
+        "overridden: the group comes with the first epoch; called after both queues are made, before their first use",
         ("self", "vllm_config"),
+    ),
+    ReliedOn(
+        f"{_CORE}.DPEngineCoreProc.process_output_sockets",
+        "overridden to end at once: nothing else takes from output_queue, and all give to it by put_nowait",
+        ("self", "output_paths", "coord_output_path", "engine_index"),
     ),
     ReliedOn(
         f"{_CORE}.DPEngineCoreProc._process_input_queue",
