@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable
-from itertools import groupby
+from collections.abc import Iterable, Iterator
+from itertools import dropwhile, groupby
 
 from elastic_daemon.model_size.extents import Extent
 
@@ -24,3 +24,21 @@ def read_ahead(wanted: Iterable[Extent]) -> None:
                 for done in range(0, extent.size, REQUEST_BYTES):
                     size = min(REQUEST_BYTES, extent.size - done)
                     os.posix_fadvise(file.fileno(), extent.first + done, size, os.POSIX_FADV_WILLNEED)
+
+
+def uncached(wanted: Iterable[Extent]) -> Iterator[Extent]:
+    """Those that the page cache may lack: to ask the disk for a gigabyte that is there takes tens of milliseconds.
+
+    The first one that it lacks stands for the rest of its file, since each such look has the disk read a little.
+    """
+    for _, of_file in groupby(wanted, lambda extent: extent.path):
+        yield from dropwhile(_is_cached, of_file)
+
+
+def _is_cached(extent: Extent) -> bool:
+    """By the byte in the middle: Linux reads the ends together with the neighbours."""
+    try:
+        with open(extent.path, "rb", buffering=0) as file:
+            return os.preadv(file.fileno(), [bytearray(1)], extent.first + extent.size // 2, os.RWF_NOWAIT) > 0
+    except OSError:  # the read would wait, or this file system does not say
+        return False

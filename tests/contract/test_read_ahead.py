@@ -1,5 +1,6 @@
 """What is read ahead of a recovery are the bytes of its experts, and no others."""
 
+import errno
 import os
 from types import SimpleNamespace
 
@@ -8,7 +9,7 @@ import torch
 from safetensors.torch import save_file
 from vllm.config.load import LoadConfig
 
-from elastic_daemon.host.read_ahead import REQUEST_BYTES, read_ahead
+from elastic_daemon.host.read_ahead import REQUEST_BYTES, read_ahead, uncached
 from elastic_daemon.model_size.extents import Extent
 from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, ExpertSources
 
@@ -28,3 +29,35 @@ def test_the_disk_is_asked_for_one_expert(tmp_path, monkeypatch, fused):
     read_ahead([Extent(str(tmp_path / "gone"), 0, 1), *checkpoint.where(0, 2).values()])
     assert b"".join(asked) == weights[2].numpy().tobytes()
     assert max(map(len, asked)) == REQUEST_BYTES
+
+
+@pytest.fixture
+def extents(tmp_path):
+    """Three in each of two files that were just written."""
+    for name in "ab":
+        (tmp_path / name).write_bytes(bytes(300))
+    return [Extent(str(tmp_path / name), first, 100) for name in "ab" for first in (0, 100, 200)]
+
+
+def test_the_disk_is_not_asked_for_what_the_page_cache_has(extents):
+    with open(extents[0].path, "rb") as file:
+        try:
+            os.preadv(file.fileno(), [bytearray(1)], 0, os.RWF_NOWAIT)
+        except OSError as error:
+            pytest.skip(f"this file system does not say what is cached: {error}")
+    assert list(uncached(extents)) == []
+
+
+@pytest.mark.parametrize("code", [errno.EAGAIN, errno.EOPNOTSUPP])
+def test_one_that_may_be_missing_stands_for_the_rest_of_its_file(extents, monkeypatch, code):
+    looked = []
+
+    def read(file, into, offset, flags):
+        looked.append(offset)
+        if offset > 100:
+            raise OSError(code, os.strerror(code))
+        return 1
+
+    monkeypatch.setattr(os, "preadv", read)
+    assert list(uncached(extents)) == [extent for extent in extents if extent.first]
+    assert looked == [50, 150] * 2

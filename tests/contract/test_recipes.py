@@ -136,7 +136,7 @@ def test_no_slot_gets_bytes_of_a_file_that_changes_meanwhile(prepared, tmp_path,
 @pytest.mark.parametrize(("cached_s", "rest"), [(0, LOST[1:]), (60, [])])
 def test_after_a_slow_batch_the_disk_is_asked_for_the_rest(prepared, monkeypatch, cached_s, rest):
     asked = []
-    for name, value in {"BATCH_BYTES": 1, "CACHED_S": cached_s, "read_ahead": asked.extend}.items():
+    for name, value in {"BATCH_BYTES": 1, "CACHED_S": cached_s, "read_ahead": asked.extend, "uncached": iter}.items():
         monkeypatch.setattr(direct, name, value)
     slots, loads = prepared()
     assert loaded(slots, loads) == LOST

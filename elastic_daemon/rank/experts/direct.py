@@ -11,7 +11,7 @@ import torch
 
 from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.host.expert_copies import DAMAGED, HostCopies, digests_of_sums, sums_of, weights_in
-from elastic_daemon.host.read_ahead import read_ahead
+from elastic_daemon.host.read_ahead import read_ahead, uncached
 from elastic_daemon.model_size.extents import Extent
 from elastic_daemon.placement import IntArray
 from elastic_daemon.rank.experts.checkpoint import Role
@@ -25,7 +25,7 @@ log = structlog.get_logger(__name__)
 BATCH_BYTES = 64 << 20
 """Of the experts that wait for their slots on the device, and one at least."""
 CACHED_S = 0.1
-"""A batch that takes longer has come from a disk."""
+"""A batch that takes longer has come from a disk, or has waited for a driver that is busy with a dead rank."""
 
 
 class DirectLoads:
@@ -105,7 +105,8 @@ class DirectLoads:
         return sum(extent.size for extent in where.values())
 
     def _read_checkpoint(self, batches: Sequence[Sequence[Extent]]) -> Iterator[Mapping[Extent, torch.Tensor]]:
-        """To ask the disk for all at once takes time also where the page cache has it. So a slow batch comes first."""
+        """To ask the disk for all at once takes time also where the page cache has it, and not all file systems say
+        whether it has. So a slow batch comes first."""
         for path in {extent.path for batch in batches for extent in batch}:
             require_same_file(path)
         cached, since = True, time.monotonic()
@@ -114,7 +115,7 @@ class DirectLoads:
                 require_same_file(path)  # it may have been replaced while it was read
             if cached and time.monotonic() - since > CACHED_S:
                 cached = False
-                read_ahead(extent for batch in batches[done:] for extent in batch)
+                read_ahead(uncached(extent for batch in batches[done:] for extent in batch))
             yield read
             since = time.monotonic()
 

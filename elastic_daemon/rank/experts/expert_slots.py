@@ -23,7 +23,7 @@ from vllm.utils.torch_utils import set_default_torch_dtype
 
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.host.expert_sums import as_bytes
-from elastic_daemon.host.read_ahead import read_ahead
+from elastic_daemon.host.read_ahead import read_ahead, uncached
 from elastic_daemon.model_size.extents import Extent
 from elastic_daemon.placement import IntArray
 from elastic_daemon.rank.experts import activation_scales
@@ -183,7 +183,7 @@ class ExpertSlots:
         """
         layers = _by_layer(contents)
         for wanted in layers.values():
-            read_ahead(extent for content in wanted for extent in self.where(content).values())
+            read_ahead(uncached(extent for content in wanted for extent in self.where(content).values()))
         return sum(self._load(index, some) for index, some in self._batches(layers))
 
     def _load(self, index: int, contents: Sequence[SlotContent]) -> int:
