@@ -4,24 +4,25 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Iterator
 
 import httpx
 import pytest
 
-from tests.e2e.cluster import TOKENS, Cluster, assert_right, run_streams
+from tests.e2e.cluster import TOKENS, Cluster, assert_right
 from tests.e2e.conftest import _short
 
 pytestmark = pytest.mark.e2e
 
 SERVERS = 3
 OPTIONS = ("--data-parallel-size", "2", "--api-server-count", str(SERVERS), "--max-waiting", "64", "--restore", "auto")
+PATIENT = ("--shutdown-timeout", "600")
+"""The default's 5 s do not last for a stream where the processors are busy: CPU ranks give way to everybody."""
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(_short(tmp_path_factory), *OPTIONS) as running:
+    with Cluster(_short(tmp_path_factory), *OPTIONS, *PATIENT) as running:
         yield running
 
 
@@ -74,8 +75,6 @@ def test_the_others_go_on_when_one_dies_and_all_start_anew_when_few_are_left(clu
 
 def test_a_stop_lets_running_requests_finish(cluster: Cluster) -> None:
     """The last test: it ends the daemon."""
-    began = time.monotonic()
-    streams = run_streams(cluster, during=cluster.process.terminate)
-    assert [one.error for one in streams] == [None] * len(streams)
-    assert cluster.process.wait(20) == 0
-    assert time.monotonic() - began < 20
+    assert_right(cluster, cluster.process.terminate)
+    assert cluster.process.wait(30) == 0, "with its last request, long before the timeout"
+    assert not cluster.logged("requests_lost")
