@@ -133,14 +133,25 @@ def test_no_slot_gets_bytes_of_a_file_that_changes_meanwhile(prepared, tmp_path,
     assert slots.holds(LOST[0], before)
 
 
-@pytest.mark.parametrize(("cached_s", "rest"), [(0, LOST[1:]), (60, [])])
-def test_after_a_slow_batch_the_disk_is_asked_for_the_rest(prepared, monkeypatch, cached_s, rest):
+@pytest.mark.parametrize(("cached_s", "in_cache", "rest"), [(0, False, LOST[1:]), (0, True, []), (60, False, [])])
+def test_after_a_slow_batch_the_disk_is_asked_for_the_uncached_rest(prepared, monkeypatch, cached_s, in_cache, rest):
     asked = []
-    for name, value in {"BATCH_BYTES": 1, "CACHED_S": cached_s, "read_ahead": asked.extend, "uncached": iter}.items():
+    for name, value in {"BATCH_BYTES": 1, "CACHED_S": cached_s, "read_ahead": asked.extend}.items():
         monkeypatch.setattr(direct, name, value)
+    monkeypatch.setattr("elastic_daemon.host.read_ahead._is_cached", lambda _: in_cache)
     slots, loads = prepared()
     assert loaded(slots, loads) == LOST
     assert asked == [extent for content in rest for extent in slots.where(content).values()]
+
+
+@pytest.mark.parametrize(("in_cache", "wanted"), [(False, LOST), (True, [])])
+def test_for_the_loaders_it_is_asked_at_once_for_what_is_uncached(prepared, monkeypatch, in_cache, wanted):
+    slots, _ = prepared()
+    asked = []
+    monkeypatch.setattr("elastic_daemon.rank.experts.expert_slots.read_ahead", asked.extend)
+    monkeypatch.setattr("elastic_daemon.host.read_ahead._is_cached", lambda _: in_cache)
+    assert slots.load(LOST) == len(LOST) * slots.expert_bytes
+    assert asked == [extent for content in wanted for extent in slots.where(content).values()]
 
 
 @pytest.mark.timeout(300)

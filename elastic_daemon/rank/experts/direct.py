@@ -25,7 +25,7 @@ log = structlog.get_logger(__name__)
 BATCH_BYTES = 64 << 20
 """Of the experts that wait for their slots on the device, and one at least."""
 CACHED_S = 0.1
-"""A batch that takes longer has come from a disk, or has waited for a driver that is busy with a dead rank."""
+"""A batch that takes longer may have come from a disk. It may also have waited for something else."""
 
 
 class DirectLoads:
