@@ -12,6 +12,7 @@ import socket
 from collections.abc import Sequence
 from pathlib import Path
 
+import structlog
 import uvicorn
 from starlette.types import ASGIApp
 
@@ -22,8 +23,10 @@ from elastic_daemon.api.listening import BACKLOG, Listener, let_listeners_speak
 from elastic_daemon.api.probe_paths import ProbePaths
 from elastic_daemon.api.ssl_refresh import renew
 from elastic_daemon.settings.settings import Settings
-from elastic_daemon.settings.tls import Tls
+from elastic_daemon.settings.tls import Tls, TlsError
 from elastic_daemon.tasks import Tasks
+
+log = structlog.get_logger(__name__)
 
 FOR_EVER_S = 10**8
 """Three years. Connections of our own processes stay: a new one needs the socket's file, which somebody may remove."""
@@ -61,9 +64,19 @@ class Answering:
 
     def open_public(self) -> None:
         """Accept on the public sockets too, until `close_public`."""
-        if self._public is None:
+        if self._public is None and self._has_certificate():
             listeners: list[socket.socket] = [Listener(fileno=os.dup(one.fileno())) for one in self._listeners]
             self._public = self._serve(self._public_app, listeners, self._keep_alive_s, self._tls)
+
+    def _has_certificate(self) -> bool:
+        """If it needs one. The files may have changed since the start, and that is not worth the supervisor's end."""
+        try:
+            if self._tls is not None:
+                self._tls.check()
+        except TlsError as error:
+            log.warning("certificate_unreadable", reason=str(error))
+            return False
+        return True
 
     def adopt(self, settings: Settings) -> None:
         """Raises ConfigError when the certificate cannot be read any more."""

@@ -17,6 +17,7 @@ from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.routing import Route
+from structlog.testing import capture_logs
 
 from elastic_daemon.api import limits
 from elastic_daemon.api.limits import MAX_HEADER_BYTES, MAX_HEADERS, SizeLimits
@@ -171,6 +172,19 @@ async def test_connections_are_kept_as_long_as_they_should(socket_dir: Path, mon
     answering.close()
     await tasks.settle(5)
     listener.close()
+
+
+async def test_a_certificate_that_has_gone_bad_does_not_end_the_supervisor(tmp_path: Path) -> None:
+    cert, key = certificate(tmp_path)
+    settings = Sources({"ssl_certfile": cert, "ssl_keyfile": key}, {}).load().settings
+    failures: list[str] = []
+    tasks = Tasks(failures.append)
+    with socket.create_server(("127.0.0.1", 0)) as listener, capture_logs() as logs:
+        answering = Answering(APP, APP, [listener], settings, tasks)
+        cert.write_text("nonsense")
+        answering.open_public()
+        await tasks.settle(5)
+    assert (failures, [line["event"] for line in logs]) == ([], ["certificate_unreadable"])
 
 
 async def test_the_supervisor_speaks_tls_and_takes_a_new_certificate(tmp_path: Path, socket_dir: Path) -> None:
