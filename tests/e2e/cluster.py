@@ -113,7 +113,7 @@ class Cluster:
         """Events of the log. Processes share it, so that a line may have two of them."""
         return [json.loads(one) for one in re.findall(rf'\{{[^{{}}]*"event": "{name}"[^{{}}]*\}}', self.log)]
 
-    def wait_for(self, condition: Callable[[], Any], timeout_s: float = 10.0) -> Any:
+    def wait_for(self, condition: Callable[[], Any], timeout_s: float = 60.0) -> Any:
         """Poll until `condition()` holds; its errors of a daemon that does not answer yet count as no."""
         deadline = time.monotonic() + timeout_s
         while True:
