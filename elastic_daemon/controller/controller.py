@@ -52,7 +52,7 @@ class Controller:
         self.group = Group(
             core, self.stopping, self.frontend, self.experts, self.suspects, self.capacity, self.spreading
         )
-        self.faults = Faults(core, self.stopping, self.suspects, self.group)
+        self.faults = Faults(core, self.suspects, self.group)
         self.planned = PlannedChanges(core, self.suspects, self.capacity, self.spreading, self.group)
         self.enforcement = Enforcement(core, self.suspects, self.capacity, self.group, self.planned)
         self.orders = Orders(core, self.stopping, self.experts, self.capacity, self.group, self.planned)
@@ -297,7 +297,7 @@ class Controller:
             case p.StopRequested():
                 self._on_stop(event)
             case p.DrainComplete():
-                if self.core.phase is Phase.STOPPING:
+                if self.stopping.asked:
                     self.stopping.exit(EXIT_STOPPED, "drained")
             case p.ScaleOrder():
                 self.orders.on_scale_order(event)

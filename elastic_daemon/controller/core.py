@@ -21,6 +21,7 @@ class Core:
         self.deadlines = Deadlines()
         self.publish = publish
         self.trouble = ""  # why it is unavailable, or ends
+        self.closed = False  # to new requests, for good: a recovery for those that are left does not open it again
         self._phase = Phase.STARTING
         self._out: list[Action] = []
 

@@ -32,7 +32,7 @@ class Display:
     @property
     def status(self) -> Status:
         match self._core.phase:
-            case Phase.STOPPING | Phase.EXITED:
+            case phase if phase is Phase.EXITED or self._core.closed:
                 return Status.STOPPING
             case Phase.UNAVAILABLE:
                 return Status.UNAVAILABLE
@@ -132,7 +132,8 @@ class Display:
         members = tuple(row.identity for row in core.ranks.members)
         excluded = recovery.lost if recovery else ()
         draining = tuple(row.identity for row in core.ranks.where(RankState.DRAINING))
-        told = Snapshot(core.epoch, self._shown, self.reason, members, excluded, self._group.holds, draining)
+        finishing = core.closed and core.phase in (*STEPPING, Phase.STOPPING)
+        told = Snapshot(core.epoch, self._shown, self.reason, members, excluded, self._group.holds, draining, finishing)
         core.emit(Publish(told))
 
     def publish_change(self) -> None:

@@ -72,7 +72,7 @@ class Enforcement:
             concerned=len(rows),
             members=sum(row.state in MEMBERS for row in rows),
             group=len(self._core.ranks.members),
-            serving=phase in STEPPING,
+            serving=phase in (*STEPPING, Phase.STOPPING),
             stopping=phase is Phase.STOPPING,
             may_drain=phase is Phase.SERVING and departure is None,
             leaving=departure is not None and departure.forced and {row.identity for row in rows} <= departure.ranks,

@@ -9,14 +9,12 @@ from elastic_daemon.controller.group import Group
 from elastic_daemon.controller.membership import Rank, RankState
 from elastic_daemon.controller.phases import STEPPING, Phase
 from elastic_daemon.controller.recovery import Fault, Remedy
-from elastic_daemon.controller.stopping import EXIT_STOPPED, Stopping
 from elastic_daemon.controller.suspects import Suspects
 
 
 class Faults:
-    def __init__(self, core: Core, stopping: Stopping, suspects: Suspects, group: Group) -> None:
+    def __init__(self, core: Core, suspects: Suspects, group: Group) -> None:
         self._core = core
-        self._stopping = stopping
         self._suspects = suspects
         self._group = group
 
@@ -25,9 +23,7 @@ class Faults:
         match core.phase:
             case Phase.REGROUPING:
                 self.regroup_failed((row.rank,), event.error)
-            case Phase.STOPPING:
-                self._stopping.exit(EXIT_STOPPED, f"a fault while draining: {fault.reason}")
-            case phase if phase in STEPPING:
+            case phase if phase in (*STEPPING, Phase.STOPPING):
                 if row.state is RankState.ACTIVE:
                     core.ranks.move(row.rank, RankState.SUSPECT, core.now, event.error)
                     core.record("rank_fault", rank=row.rank, incarnation=row.incarnation, error=event.error)

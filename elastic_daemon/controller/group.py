@@ -151,7 +151,7 @@ class Group:
             if kill:
                 core.emit(p.KillRank(rank, row.incarnation, reason, doubtful))
             self._capacity.plan_return(row, had_served=rank in had_served, for_good=for_good, by_device=by_device)
-        if core.phase is Phase.STOPPING and lost_members:
+        if core.phase is Phase.STOPPING and lost_members and not core.holds_all(len(core.ranks.members)):
             self._stopping.exit(EXIT_STOPPED, "a rank was lost while draining")
         elif lost_members:
             cause = "; ".join(f"rank {rank}: {reason}" for rank, reason in reasons.items())
@@ -193,6 +193,10 @@ class Group:
         `hold`: whether requests wait for it, or are ended.
         """
         core = self._core
+        if core.phase is Phase.STOPPING:
+            self._stopping.interrupt()
+        if core.phase is Phase.EXITED:
+            return
         self._lap()
         promised = core.deadlines.of(Wait.FENCE)  # a rank that ignored the last fence keeps its old deadline
         core.deadlines.clear(*OF_THE_EPOCH)

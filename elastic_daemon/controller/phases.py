@@ -34,7 +34,7 @@ NEXT: Final[Mapping[Phase, frozenset[Phase]]] = {
     Phase.SERVING: frozenset({Phase.QUIESCING, Phase.FENCING, Phase.STOPPING, Phase.EXITED}),
     Phase.QUIESCING: frozenset({Phase.SERVING, Phase.FENCING, Phase.EXITED}),
     Phase.UNAVAILABLE: frozenset({Phase.FENCING, Phase.EXITED}),
-    Phase.STOPPING: frozenset({Phase.STOPPING, Phase.EXITED}),
+    Phase.STOPPING: frozenset({Phase.STOPPING, Phase.FENCING, Phase.EXITED}),
     Phase.EXITED: frozenset(),
 }
 """What may follow each phase."""

@@ -31,7 +31,7 @@ class Stopping:
 
     @property
     def is_due(self) -> bool:
-        """Whether a stop that was asked for while the group changed can begin: its requests go on first."""
+        """Whether a stop that has waited for a change of the group can go on: its requests do so first."""
         return self._by is not None and self._core.phase not in (*CHANGING, Phase.RESUMING)
 
     def ask(self, timeout_s: float, cause: str | None, frontend_ready: bool) -> None:
@@ -56,11 +56,18 @@ class Stopping:
         by, self._by = self._by, None
         self.ask(max(by - self._core.now, 0.0), None, frontend_ready)
 
+    def interrupt(self) -> None:
+        """The group has to change before running requests can finish. They get no more time for that."""
+        self._by = self._core.deadlines.of(Wait.DRAIN).get(NO_RANK)
+        if self._by is None:
+            self.exit(EXIT_STOPPED, TIME_OVER)
+
     def _drain(self, deadline: float) -> None:
         core = self._core
         core.enter(Phase.STOPPING)
+        core.closed = True
         core.trouble = self._cause or "stop requested"
-        core.deadlines.clear()
+        core.deadlines.clear(*(set(Wait) - {Wait.GRACE}))  # after a fault nobody steps until that is over
         core.deadlines.arm(Wait.DRAIN, deadline)
         core.publish()
 
@@ -68,6 +75,7 @@ class Stopping:
         """The front end has ended what still ran, and may not have told all clients yet."""
         core = self._core
         if core.phase is Phase.STOPPING and core.policy.parting_s:
+            core.deadlines.clear()
             core.deadlines.arm(Wait.PARTING, core.now + core.policy.parting_s)
         else:
             self.exit(EXIT_STOPPED, TIME_OVER)

@@ -57,7 +57,7 @@ def decide(verdict: TelemetryVerdict, now: Situation, policy: Policy) -> Decisio
         return Decision(Measure.SHOW)
     if now.leaving and verdict.verdict is VerdictKind.DRAIN:
         return Decision(Measure.SHOW)
-    if now.stopping:
+    if now.stopping and verdict.verdict is VerdictKind.DRAIN:  # they still work, and leave soon anyway
         return Decision(Measure.REFUSE, "the daemon is stopping")
     if not now.automatic:
         return Decision(Measure.REFUSE, "automation is off")

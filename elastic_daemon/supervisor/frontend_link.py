@@ -165,7 +165,7 @@ class FrontendLink:
         self._peer.send(
             Membership(
                 epoch=snapshot.epoch,
-                serving=snapshot.status in (Status.OK, Status.DEGRADED),
+                serving=snapshot.serving,
                 hold=snapshot.hold,
                 reason=snapshot.reason,
                 ranks=ranks,

@@ -553,6 +553,8 @@ class Supervisor:
 
     def _publish(self, action: p.Publish) -> None:
         self._frontend.publish(action.membership)
+        if action.membership.finishing:  # the front end accepts nobody now, and clients would wait until the end
+            self._answering.open_public()
 
     def _start_frontend(self, _: p.StartFrontend) -> None:
         self._tasks.spawn(self._fork_frontend())

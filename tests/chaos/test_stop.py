@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 import signal
+import socket
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Event
@@ -29,6 +30,50 @@ def test_running_requests_end_before_the_daemon_does(tmp_path: Path) -> None:
         assert_same(run_streams(cluster, STREAMS, TOKENS, stop, at_tokens=5 * len(STREAMS)), right_answers(STREAMS))
         assert cluster.process.wait(30) == 0
         assert "requests_lost" not in cluster.log
+
+
+@pytest.mark.parametrize(("number", "servers"), [(signal.SIGKILL, "2"), (signal.SIGSTOP, "1")], ids=["dies", "hangs"])
+def test_they_go_on_when_a_rank_is_lost_meanwhile(tmp_path: Path, number: signal.Signals, servers: str) -> None:
+    arguments = ("--data-parallel-size", "2", "--api-server-count", servers, "--shutdown-timeout", "60")
+    with Cluster(tmp_path / "run", *arguments, "--restore", "auto") as cluster:
+        victim = cluster.pid(1)
+
+        def stop_and_lose() -> None:
+            cluster.process.terminate()
+            cluster.wait_for(lambda: cluster.health()["status"] == "stopping")
+            os.kill(victim, number)
+
+        seen = run_streams(cluster, STREAMS, 3 * TOKENS, stop_and_lose, at_tokens=5 * len(STREAMS))
+        assert_same(seen, right_answers(STREAMS, 3 * TOKENS))
+        assert cluster.process.wait(30) == 0
+        assert [event["members"] for event in cluster.logged("regrouping")] == [[0, 1], [0]]
+        assert [event["reason"] for event in cluster.logged("stopped")] == ["drained"]
+        assert not cluster.logged("requests_lost")
+
+
+@pytest.mark.parametrize("servers", ["1", "2"])
+def test_a_request_that_no_rank_has_yet_is_answered_and_later_ones_are_refused(tmp_path: Path, servers: str) -> None:
+    """Here its body is late. It also takes time to tokenize a long prompt, or to fetch a picture."""
+    [right] = right_answers(PROMPTS[:1])
+    body = json.dumps({"prompt": right.prompt, "max_tokens": TOKENS, "temperature": 0}).encode()
+    arguments = ("--data-parallel-size", "2", "--api-server-count", servers, "--shutdown-timeout", "60")
+    with Cluster(tmp_path / "run", *arguments) as cluster:
+        url = httpx.URL(cluster.url)
+        with socket.create_connection((url.host, url.port), timeout=90) as client, client.makefile("rb") as answer:
+            headers = f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\nExpect: 100-continue"
+            client.sendall(f"POST /v1/completions HTTP/1.1\r\nHost: {url.host}\r\n{headers}\r\n\r\n".encode())
+            assert b" 100 " in answer.readline() + answer.readline(), "it has begun to read the body"
+            cluster.process.terminate()
+            cluster.wait_for(lambda: cluster.health()["status"] == "stopping")
+            cluster.wait_for(lambda: httpx.get(f"{url}/v1/models").status_code == 503)
+            health, late = httpx.get(f"{url}/health"), httpx.post(f"{url}/v1/completions", json=json.loads(body))
+            assert (health.status_code, health.json()["status"]) == (503, "stopping")
+            assert (late.status_code, "stop requested" in late.text) == (503, True)
+            client.sendall(body)
+            head, _, said = answer.read().partition(b"\r\n\r\n")
+        assert head.startswith(b"HTTP/1.1 200"), said
+        assert json.loads(said)["choices"][0]["text"] == right.text
+        assert cluster.process.wait(30) == 0
 
 
 def ask(cluster: Cluster, stream: bool, begun: Event) -> tuple[int, list[str]]:

@@ -262,6 +262,10 @@ class Books:
         assert given_away <= drains, f"{given_away} would not come back"
         if phase in WAITING or (phase is Phase.SERVING and not self.frontend_reported):
             assert controller.next_deadline() is not None, f"{phase} without a deadline"
+        if phase is Phase.STOPPING:
+            assert not self.lost_members(), "waits for requests of a group that has lost a member"
+            stands = controller.suspects.fault is not None and Wait.DRAIN in controller.core.deadlines
+            assert not stands or Wait.GRACE in controller.core.deadlines, "waits for requests after a fault"
         unavailable = controller.status is Status.UNAVAILABLE
         if unavailable or phase in (Phase.REGROUPING, Phase.RESUMING, Phase.SERVING):
             left = len(self.ready - self.dead)

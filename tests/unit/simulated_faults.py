@@ -48,7 +48,10 @@ class Faults:
         if self.rng.random() < 0.05:
             world.later(self.rng.uniform(0.0, HORIZON), self.strike, self.poison_links)
         if self.rng.random() < 0.1:
-            world.later(self.rng.uniform(0.0, HORIZON), world.tell, p.StopRequested(self.rng.uniform(0.0, 3.0)))
+            at = self.rng.uniform(0.0, HORIZON)
+            world.later(at, world.tell, p.StopRequested(self.rng.uniform(0.0, 3.0)))
+            for _ in range(self.rng.randint(0, 2)):
+                world.later(at + self.rng.uniform(0.0, 0.5), self.strike, self.rng.choice(kinds))
         if self.rng.random() < 0.02:
             for _ in range(8):
                 world.later(self.rng.uniform(0.0, HORIZON), world.serving.frontend_dies)

@@ -52,7 +52,9 @@ class Serving:
         if frontend is None or not frontend.ready:
             return
         frontend.view = view
-        if view.status in SERVING:
+        if view.status is Status.STOPPING and self.rng.random() < 0.7:
+            world.later(self.rng.uniform(0.0, 3.0), world.tell, p.DrainComplete())
+        if view.serving:
             moved = [request for request, owner in frontend.owner.items() if owner not in self.takers(view)]
             for request in moved:
                 if process := world.process_of(frontend.owner[request]):
@@ -67,8 +69,6 @@ class Serving:
                 world.later(self.rng.uniform(0.5, 2.0) if world.happens(2) else world.soon(), world.tell, synced)
             if world.happens(5):
                 world.later(world.soon(), world.tell, p.FrontendSynced(view.epoch - 1, 0, 0, 0, 0, 0))  # long overdue
-        elif view.status is Status.STOPPING and self.rng.random() < 0.7:
-            world.later(self.rng.uniform(0.0, 3.0), world.tell, p.DrainComplete())
         elif not view.hold:
             frontend.owner.clear()
             for process in world.processes.values():
@@ -143,7 +143,7 @@ class Serving:
         if frontend is None or frontend.view is None:
             return
         view = frontend.view
-        if view.status not in (*SERVING, Status.STOPPING) or epoch != view.epoch or process.identity not in view.active:
+        if not view.serving or epoch != view.epoch or process.identity not in view.active:
             return
         for request in requests:
             if frontend.owner.get(request) != process.identity:

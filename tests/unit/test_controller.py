@@ -279,18 +279,50 @@ def test_a_stop_in_a_recovery_that_does_not_end_well(outcome: str) -> None:
             assert of(p.Exit, shell.fenced(0))
 
 
-@pytest.mark.parametrize("loss", ["death", "fault", "front end"])
-def test_losses_while_draining_end_the_wait(loss: str) -> None:
+def test_requests_reach_ranks_until_the_daemon_ends() -> None:
     shell = Shell().serve()
+    assert published(shell.send(p.StopRequested(10.0))).serving
+    assert not published(shell.send(p.DrainComplete())).serving
+
+
+@pytest.mark.parametrize("loss", ["death", "fault", "fault, and asked again"])
+def test_a_loss_while_draining_is_recovered_from_in_the_time_that_is_left(loss: str) -> None:
+    shell = Shell(replace(POLICY, restore=True)).serve()
     shell.send(p.StopRequested(10.0))
-    match loss:
-        case "death":
-            actions = shell.exited(1)
-        case "fault":
-            actions = shell.fault(1)
-        case _:
-            actions = shell.send(p.FrontendExited("signal 9"))
+    before, shell.now = len(shell.actions), 4.0
+    if loss == "death":
+        shell.exited(1)
+    else:
+        shell.fault(1)
+        if "again" in loss:
+            shell.send(p.StopRequested(10.0))
+        shell.tick()
+    assert not published(shell.actions).serving
+    shell.recover(*((0, 2, 3) if loss == "death" else (0, 1, 2, 3)), serving=False)
+    assert (shell.controller.phase, shell.controller.next_deadline()) == (Phase.STOPPING, 10.0)
+    assert published(shell.actions).serving
+    assert {told.membership.status for told in of(p.Publish, shell.actions[before:])} == {Status.STOPPING}
+    assert not of(p.StartRank, shell.actions[before:]), "nobody comes back for the end"
+    assert of(p.Exit, shell.send(p.DrainComplete()))[0].reason == "drained"
+
+
+@pytest.mark.parametrize("end", ["drained", "the time to drain is over"])
+def test_a_drain_may_end_in_that_recovery(end: str) -> None:
+    shell = Shell().serve()
+    shell.send(p.StopRequested(1.0))
+    shell.exited(1)
+    assert of(p.Exit, shell.send(p.DrainComplete()) if end == "drained" else shell.tick()) == [p.Exit(0, end)]
+
+
+@pytest.mark.parametrize("loss", ["too many", "too late", "front end"])
+def test_losses_that_no_recovery_helps_with_end_the_drain(loss: str) -> None:
+    shell = Shell(replace(POLICY, target=2) if loss == "too many" else POLICY).serve()
+    shell.send(p.StopRequested(10.0))
+    if loss == "too late":
+        shell.tick()
+    actions = shell.send(p.FrontendExited("signal 9")) if loss == "front end" else shell.exited(1)
     assert [end.code for end in of(p.Exit, actions)] == [0]
+    assert not of(p.Fence, actions)
 
 
 def test_the_snapshot_before_during_and_after_a_loss() -> None:

@@ -269,12 +269,12 @@ def test_refused_where_nothing_can_be_spared_any_more() -> None:
     assert not of(p.Fence, actions)
 
 
-def test_refused_while_stopping() -> None:
+@pytest.mark.parametrize("kind", ACTING)
+def test_while_stopping_only_a_rank_that_still_works_is_kept(kind: Kind) -> None:
     shell = Shell().serve()
     shell.send(p.StopRequested(5.0))
-    actions = say(shell, Kind.EXCLUDE, 2)
-    assert not of(p.KillRank, actions)
-    assert shell.controller.phase is Phase.STOPPING
+    killed = [kill.rank for kill in of(p.KillRank, say(shell, kind, 2))]
+    assert (killed, shell.controller.phase) == (([], Phase.STOPPING) if kind is Kind.DRAIN else ([2], Phase.FENCING))
 
 
 def test_the_front_end_drops_what_the_excluded_rank_still_says() -> None:
@@ -305,6 +305,6 @@ def test_what_is_done_always_leaves_room_for_every_expert(
     if measure is not Measure.SHOW:
         assert act and kind.acts and members + standby
     if measure is Measure.REFUSE:
-        assert stopping or not automatic or others * slots < experts
-    if stopping or not automatic:
+        assert (stopping and kind is Kind.DRAIN) or not automatic or others * slots < experts
+    if (stopping and kind is Kind.DRAIN) or not automatic:
         assert measure in (Measure.SHOW, Measure.REFUSE)

@@ -134,6 +134,12 @@ class Snapshot:
     excluded: tuple[Identity, ...]  # so far in this recovery
     hold: bool = True  # while not serving: hold requests; False once the hold timeout has passed: refuse them (503)
     draining: tuple[Identity, ...] = ()  # of the active ones: move their requests to the others, send them none
+    finishing: bool = False  # the daemon stops, and the group steps on
+
+    @property
+    def serving(self) -> bool:
+        """Whether the requests that the front end has may go to ranks."""
+        return self.finishing or self.status in (Status.OK, Status.DEGRADED)
 
 
 @dataclass(frozen=True)
@@ -142,7 +148,8 @@ class Publish:
 
     ok, degraded: put the requests of ranks that are not in `active` onto ones that are, open, then answer
     FrontendSynced(epoch); with `draining`, also FrontendMoved when nothing is left on those. stopping: take nothing
-    new, finish what runs. Anything else: hold what comes in, and deliver nothing more from `excluded`.
+    new, finish what it has, also what no rank has yet. Anything else: hold what comes in, and deliver nothing more from
+    `excluded`.
     """
 
     membership: Snapshot
