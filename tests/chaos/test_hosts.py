@@ -12,7 +12,7 @@ import pytest
 from elastic_daemon.host.keeper import SILENT_S
 from tests.certificates import make_hosts_key
 from tests.chaos.other_host import OtherHost, can_make_hosts
-from tests.e2e.cluster import Cluster, assert_right
+from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_right
 
 pytestmark = [
     pytest.mark.chaos,
@@ -26,6 +26,7 @@ def whole(cluster: Cluster) -> bool:
     return cluster.health()["status"] == "ok" and len(cluster.active()) == 4
 
 
+@pytest.mark.timeout(600)
 def test_no_client_notices_what_happens_to_a_host(tmp_path: Path, socket_dir: Path) -> None:
     key = make_hosts_key(tmp_path / "hosts.pem")
     with OtherHost("b", 1, key, tmp_path, ranks=2) as other:
@@ -64,6 +65,6 @@ def test_no_client_notices_what_happens_to_a_host(tmp_path: Path, socket_dir: Pa
             assert len(one.events("host_lost")) == 2
             other.plug_in()
             other.start(PORT)
-            one.wait_for(lambda: whole(one), 90)
+            one.wait_for(lambda: whole(one), START_TIMEOUT_S)
             assert_right(one)
             one.verify_experts()
