@@ -59,16 +59,19 @@ def test_a_request_that_no_rank_has_yet_is_answered_and_later_ones_are_refused(t
     arguments = ("--data-parallel-size", "2", "--api-server-count", servers, "--shutdown-timeout", "60")
     with Cluster(tmp_path / "run", *arguments) as cluster:
         url = httpx.URL(cluster.url)
+
+        def refusal(method, path):
+            answer = httpx.request(method, url.join(path))
+            return answer.json() if answer.status_code == 503 else {}
+
         with socket.create_connection((url.host, url.port), timeout=90) as client, client.makefile("rb") as answer:
             headers = f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\nExpect: 100-continue"
             client.sendall(f"POST /v1/completions HTTP/1.1\r\nHost: {url.host}\r\n{headers}\r\n\r\n".encode())
             assert b" 100 " in answer.readline() + answer.readline(), "it has begun to read the body"
             cluster.process.terminate()
-            cluster.wait_for(lambda: cluster.health()["status"] == "stopping")
-            cluster.wait_for(lambda: httpx.get(f"{url}/v1/models").status_code == 503)
-            health, late = httpx.get(f"{url}/health"), httpx.post(f"{url}/v1/completions", json=json.loads(body))
-            assert (health.status_code, health.json()["status"]) == (503, "stopping")
-            assert (late.status_code, "stop requested" in late.text) == (503, True)
+            # For a moment the front end still accepts connections too.
+            cluster.wait_for(lambda: refusal("POST", "/v1/completions")["error"]["message"].endswith("stop requested"))
+            cluster.wait_for(lambda: refusal("GET", "/health")["status"] == "stopping")
             client.sendall(body)
             head, _, said = answer.read().partition(b"\r\n\r\n")
         assert head.startswith(b"HTTP/1.1 200"), said
