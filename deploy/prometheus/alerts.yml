@@ -82,8 +82,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} has lost requests in a recovery"
-          description: "Clients saw an error. The events of that time say which recovery it was."
+          summary: "{{ $labels.instance }} has lost requests"
+          description: "Clients saw an error. The event requests_lost says why."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#requests-lost"
 
       - alert: SlowRecovery

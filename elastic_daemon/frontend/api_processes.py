@@ -328,7 +328,7 @@ class ApiProcesses:
     def waits(self) -> Waits:
         seen = [process.seen for process in self._processes]
         reasons = [one.refusing for one in seen if one.refusing is not None]
-        refusing = reasons[0] if len(reasons) == len(seen) else None
+        refusing = reasons[0] if seen and len(reasons) == len(seen) else None
         return Waits(sum(one.refused for one in seen), refusing, sum(one.held for one in seen))
 
     async def aclose(self) -> None:

@@ -13,6 +13,7 @@ import os
 import signal
 import time
 from collections.abc import AsyncIterator, Iterable
+from functools import partial
 from typing import assert_never
 
 import structlog
@@ -38,6 +39,7 @@ from elastic_daemon.wire.frontend_messages import (
     FrontendSettings,
     Membership,
     RankEnding,
+    RequestsLost,
     RequestsMoved,
     SettingsAdopted,
     Stats,
@@ -83,7 +85,7 @@ class Frontend:
 
             client.watch.traces = AttemptTraces()
         if self._ends:
-            self._api = ApiProcesses(client, self._ends, self._lose)
+            self._api = ApiProcesses(client, self._ends, partial(self._lose, reason="their API server has ended"))
         else:
             self._api = ApiServer(self._deployment, order, client)
         await self._api.prepare()
@@ -105,7 +107,7 @@ class Frontend:
             self._say(p.FrontendReady())
             await serving
             self._say_stats()  # what was in flight half a second ago is not lost
-            self._say(Drained(self._lost))
+            self._say(Drained())
             instructions.cancel()
             stats.cancel()
             unsent.cancel()
@@ -170,14 +172,22 @@ class Frontend:
         await asyncio.sleep(after_s)
         await self._fail(None, "the daemon stops, and cannot wait longer")
 
-    def _lose(self, requests: int) -> None:
-        self._lost += requests
+    def _lose(self, requests: int, reason: str) -> None:
+        if requests:
+            self._say(RequestsLost(requests, reason))
+        self._say_stats()  # if this process ends now, the supervisor takes all in its last report for lost
 
-    async def _fail(self, requests: Iterable[str] | None, reason: str) -> None:
+    async def _fail(self, requests: Iterable[str] | None, reason: str) -> int:
         failed = await self._api.fail(requests, reason)
+        if failed:
+            self._lose(failed, reason)
+            if requests is None:
+                log.warning("requests_failed", count=failed, reason=reason)
+        return failed
+
+    async def _fail_in_recovery(self, requests: Iterable[str] | None, reason: str) -> None:
+        failed = await self._fail(requests, reason)
         self._lost += failed
-        if failed and requests is None:
-            log.warning("requests_failed", count=failed, reason=reason)
 
     async def _end_unsent(self) -> None:
         while True:
@@ -193,7 +203,7 @@ class Frontend:
         if membership.serving:
             self._answer(membership, applied)
         elif not membership.hold:
-            await self._fail(None, membership.reason)
+            await self._fail_in_recovery(None, membership.reason)
 
     async def _explain(self, incarnation: int, crashed: bool) -> None:
         """A rank has ended, and it is known how."""
@@ -202,7 +212,7 @@ class Frontend:
             await self._give_up((culprit,), MAX_CRASHES, "crashed")
 
     async def _give_up(self, requests: tuple[str, ...], deaths: int, how: str) -> None:
-        await self._fail(requests, f"given up after {deaths} ranks {how} computing it")
+        await self._fail_in_recovery(requests, f"given up after {deaths} ranks {how} computing it")
         log.warning("requests_given_up", requests=requests, deaths=deaths)
 
     def _answer(self, membership: Membership, applied: Applied) -> None:

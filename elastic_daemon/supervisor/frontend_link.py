@@ -23,6 +23,7 @@ from elastic_daemon.wire.frontend_messages import (
     FrontendSettings,
     Membership,
     RankEnding,
+    RequestsLost,
     RequestsMoved,
     SettingsAdopted,
     Stats,
@@ -89,7 +90,7 @@ class FrontendLink:
     def gone(self) -> None:
         """It has ended, and its requests with it: as many as it last told of."""
         self._peer = None
-        self._note_lost(self.in_flight)
+        self._note_lost(self.in_flight, "the front end has ended")
         self.in_flight, self.in_flight_by_rank = 0, {}
         self.refusing = None
         self._unadopted = 0
@@ -126,14 +127,15 @@ class FrontendLink:
             case RequestsMoved(rank=rank, count=count):
                 self._metrics.moved(count)
                 self._events.record("requests_moved", {"rank": rank, "count": count})
+            case RequestsLost(count=count, reason=reason):
+                self._note_lost(count, reason)
             case Stats():
                 self._note_stats(message)
             case SettingsAdopted():
                 self._unadopted -= 1
                 if not self._unadopted:
                     self._all_adopted()
-            case Drained(lost=lost):
-                self._note_lost(lost)
+            case Drained():
                 self._tell(p.DrainComplete())
             case _:
                 assert_never(message)
@@ -146,10 +148,10 @@ class FrontendLink:
         for gap in stats.gaps:
             self._metrics.client_gap(gap)
 
-    def _note_lost(self, requests: int) -> None:
+    def _note_lost(self, requests: int, reason: str) -> None:
         if requests:
             self._metrics.lost(requests)
-            self._events.record("requests_lost", {"count": requests})
+            self._events.record("requests_lost", {"count": requests, "reason": reason})
 
     def _send_settings(self) -> None:
         if self._settings is not None and self._peer is not None:

@@ -99,7 +99,7 @@ class Metrics:
             "elastic_requests_refused_total", "Requests that would have waited too long (503)", registry=registry
         )
         self._lost = Counter(
-            "elastic_requests_lost_total", "Requests lost: by a recovery, or with the front end", registry=registry
+            "elastic_requests_lost_total", "Requests that ended with an error, or were cut", registry=registry
         )
 
         self._from_zero()
@@ -139,7 +139,6 @@ class Metrics:
         if (counts := report.requests) is not None:
             for how, number in (("kept", counts.kept), ("replayed", counts.replayed), ("restarted", counts.restarted)):
                 self._preserved.labels(how).inc(number)
-            self.lost(counts.lost)
 
     def lost(self, requests: int) -> None:
         self._lost.inc(requests)

@@ -24,13 +24,21 @@ class RequestsMoved:
 
 
 @dataclass(frozen=True)
+class RequestsLost:
+    """So many requests (`count`) have just ended with an error, or were cut, for this `reason`."""
+
+    count: int
+    reason: str
+
+
+@dataclass(frozen=True)
 class SettingsAdopted:
     """It goes by the `FrontendSettings` that it was sent. Said once for each."""
 
 
 @dataclass(frozen=True)
 class Stats:
-    """Said twice a second.
+    """Said twice a second, and after a loss.
 
     `in_flight`: requests; `by_rank`: those of each rank. `refused`: requests, since it started. `refusing`: why one
     that came now would be refused, or null. `gaps`: seconds of silence that clients have seen over a recovery, a join
@@ -46,12 +54,19 @@ class Stats:
 
 @dataclass(frozen=True)
 class Drained:
-    """All requests are finished. `lost`: so many with an error, since the group last served."""
-
-    lost: int
+    """All requests are finished."""
 
 
-FrontendNews = p.FrontendReady | p.FrontendSynced | RequestsMoved | p.FrontendMoved | SettingsAdopted | Stats | Drained
+FrontendNews = (
+    p.FrontendReady
+    | p.FrontendSynced
+    | RequestsMoved
+    | p.FrontendMoved
+    | RequestsLost
+    | SettingsAdopted
+    | Stats
+    | Drained
+)
 FromFrontend = FrontendHello | FrontendNews
 
 

@@ -27,7 +27,7 @@ from elastic_daemon.frontend.service import NotServed
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import Deployment
 from elastic_daemon.wire.codec import Decoder
-from elastic_daemon.wire.frontend_messages import FromFrontend, Membership, RequestsMoved
+from elastic_daemon.wire.frontend_messages import FromFrontend, Membership, RequestsLost, RequestsMoved, Stats
 from elastic_daemon.wire.zygote_messages import ForkFrontend
 from tests.contract.engine_ends import input_address, output_address, request
 
@@ -115,7 +115,7 @@ class Answering(Frontend):
     def __init__(self, front: Front, writer: asyncio.StreamWriter) -> None:
         super().__init__(cast(Deployment, None), cast(ForkFrontend, None))
         api = ApiServer(cast(Deployment, None), cast(ForkFrontend, None), front.client)
-        api._llm = front.llm
+        api._llm, api._gate = front.llm, Mock(refusal=lambda: None)
         self._client, self._api, self._writer = front.client, api, writer
 
     async def follow(self, epoch: int, incarnation: int, draining: list[int]) -> None:
@@ -129,11 +129,14 @@ async def test_the_supervisor_hears_what_was_moved_and_what_was_given_up(front: 
     reader, their_writer = await asyncio.open_connection(sock=theirs)
 
     async def heard() -> FromFrontend | None:
-        return FROM_FRONTEND.decode(await asyncio.wait_for(reader.readline(), 10.0))
+        message = FROM_FRONTEND.decode(await asyncio.wait_for(reader.readline(), 10.0))
+        return await heard() if isinstance(message, Stats) else message
 
     answering, poison = Answering(front, writer), front.admit("poison")
     for epoch in range(1, MAX_DEATHS + 2):
         await answering.follow(epoch, 1 if epoch == 1 else 100 + epoch, draining=[2])
+        if epoch > MAX_DEATHS:
+            assert await heard() == RequestsLost(1, "given up after 5 ranks died computing it")
         synced, moved = await heard(), await heard()
         assert isinstance(synced, p.FrontendSynced)
         assert (synced.epoch, synced.lost) == (epoch, int(epoch > MAX_DEATHS))

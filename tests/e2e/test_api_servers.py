@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 from collections.abc import Iterator
@@ -35,6 +36,23 @@ def counted(cluster: Cluster, name: str) -> float:
     return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(f"{name}{{"))
 
 
+@contextlib.contextmanager
+def long_stream(cluster, tokens):
+    """The lines of an answer that has begun."""
+    body = {"model": "tiny-moe", "prompt": "copy 1 2 3", "max_tokens": tokens, "ignore_eos": True, "stream": True}
+    with httpx.stream("POST", f"{cluster.url}/v1/completions", json=body, timeout=60) as response:
+        lines = response.iter_lines()
+        assert next(lines).startswith("data: ")
+        yield lines
+
+
+def is_cut(lines):
+    try:
+        return "data: [DONE]" not in list(lines)
+    except httpx.TransportError:
+        return True
+
+
 def test_clients_of_all_of_them_notice_no_kill(cluster: Cluster) -> None:
     assert len(servers(cluster)) == SERVERS
     tokens = counted(cluster, "vllm:generation_tokens_total")
@@ -44,10 +62,7 @@ def test_clients_of_all_of_them_notice_no_kill(cluster: Cluster) -> None:
 
 
 def test_a_request_whose_client_leaves_is_given_up(cluster: Cluster) -> None:
-    body = {"model": "tiny-moe", "prompt": "copy 1 2 3", "max_tokens": 1900, "ignore_eos": True, "stream": True}
-    with httpx.stream("POST", f"{cluster.url}/v1/completions", json=body, timeout=30) as response:
-        lines = response.iter_lines()
-        assert next(lines).startswith("data: ")
+    with long_stream(cluster, 1900) as lines:
         cluster.wait_for(lambda: cluster.health()["in_flight"] == 1)
         lines.close()
     cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)
@@ -62,8 +77,13 @@ def test_they_refuse_what_would_not_find_room_in_the_queue_of_all(cluster: Clust
 
 def test_the_others_go_on_when_one_dies_and_all_start_anew_when_few_are_left(cluster: Cluster) -> None:
     ranks, before, front_end = [cluster.pid(rank) for rank in (0, 1)], servers(cluster), cluster.titled("front end")
-    os.kill(before[0], signal.SIGKILL)
-    cluster.wait_for(lambda: cluster.logged("api_server_ended"))
+    cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)
+    with contextlib.ExitStack() as clients:
+        streams = [clients.enter_context(long_stream(cluster, 500)) for _ in range(4 * SERVERS)]
+        os.kill(before[0], signal.SIGKILL)
+        [lost] = cluster.wait_for(lambda: cluster.events("requests_lost"))
+        assert 0 < lost["count"] == sum(map(is_cut, streams)) < len(streams)
+    assert cluster.control("/totals").json()["requests"]["lost"] == lost["count"], "at once, not with the next recovery"
     assert_right(cluster)
     assert cluster.titled("front end") == front_end
     os.kill(before[1], signal.SIGKILL)
@@ -71,10 +91,12 @@ def test_the_others_go_on_when_one_dies_and_all_start_anew_when_few_are_left(clu
     cluster.wait_for(lambda: cluster.health()["status"] == "ok", 60)
     assert_right(cluster)
     assert [cluster.pid(rank) for rank in (0, 1)] == ranks, "ranks go on with their weights"
+    assert cluster.events("requests_lost") == [lost], "all were answered before the front end ended"
 
 
 def test_a_stop_lets_running_requests_finish(cluster: Cluster) -> None:
     """The last test: it ends the daemon."""
+    lost = cluster.logged("requests_lost")
     assert_right(cluster, cluster.process.terminate)
     assert cluster.process.wait(30) == 0, "with its last request, long before the timeout"
-    assert not cluster.logged("requests_lost")
+    assert cluster.logged("requests_lost") == lost

@@ -62,7 +62,8 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         p.FrontendMoved(5, (7, 8)),
         f.SettingsAdopted(),
         f.Stats(3, {0: 1, 2: 2}, 4, "the queue is full", (0.25, 1.0)),
-        f.Drained(0),
+        f.RequestsLost(2, "no capacity"),
+        f.Drained(),
     ),
     f.ToFrontend: (
         f.Membership(5, True, True, "", {7: 2}, {7: "aGVsbG8="}, frozenset({7})),

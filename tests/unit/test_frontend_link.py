@@ -15,7 +15,7 @@ from elastic_daemon.supervisor.frontend_link import FrontendLink, frontend_setti
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics
 from elastic_daemon.wire.control_server import FrontendPeer
-from elastic_daemon.wire.frontend_messages import Drained, RankEnding, SettingsAdopted, Stats, ToFrontend
+from elastic_daemon.wire.frontend_messages import Drained, RankEnding, RequestsLost, SettingsAdopted, Stats, ToFrontend
 
 
 class FakePeer:
@@ -108,8 +108,9 @@ def test_what_the_end_of_a_drain_cost_is_counted_once(lost: int) -> None:
     link = Link()
     peer = link.connect()
     link.hear(peer, Stats(3, {}, 0, None, ()))
+    link.hear(peer, RequestsLost(lost, "the daemon stops"))
     link.hear(peer, Stats(0, {}, 0, None, ()))
-    link.hear(peer, Drained(lost))
+    link.hear(peer, Drained())
     link.gone()
     counts = [event.fields["count"] for event in link.log.after(0) if event.name == "requests_lost"]
     assert counts == ([lost] if lost else [])

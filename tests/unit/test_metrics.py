@@ -154,7 +154,7 @@ async def test_totals_agree_with_the_metrics() -> None:
         plane.metrics.recovery(report)
         plane.recoveries.record(report, 3, 1e9)
     plane.metrics.moved(5)
-    plane.metrics.lost(7)  # with a front end
+    plane.metrics.lost(7)
     plane.metrics.refused(4)
     for seconds in (0.004, 0.12, 0.12, 700.0):
         plane.metrics.client_gap(seconds)
@@ -172,7 +172,7 @@ async def test_totals_agree_with_the_metrics() -> None:
         "refused": samples["elastic_requests_refused_total", ""],
     }
     assert requests["kept"] == 6 * KEPT > sum(row["requests"]["kept"] for row in remembered)
-    assert requests["lost"] == KEPT + 7
+    assert requests["lost"] == 7, "what a recovery has lost was counted when it happened"
     gap = told["client_gap"]
     name = "elastic_client_gap_seconds"
     assert gap["buckets"] == {le: value for (sample, le), value in samples.items() if sample == f"{name}_bucket"}
