@@ -36,7 +36,10 @@ from elastic_daemon.controller.stopping import EXIT_REFUSED, EXIT_STOPPED, TIME_
 from elastic_daemon.controller.succession import Succession
 from elastic_daemon.controller.suspects import Suspects
 
-ENDING = (Phase.STOPPING, Phase.EXITED)
+ENDING = (Phase.STOPPING, Phase.PARTING, Phase.EXITED)
+
+HEARD_AT_PARTING = p.Tick | p.Stalled | p.OperatorEvent | p.FrontendExited | p.RankExited | p.HostLost
+"""Nothing that would change the group."""
 
 
 class Controller:
@@ -110,7 +113,8 @@ class Controller:
         self.core.advance(now)
         if self.core.phase is Phase.EXITED:
             return ()
-        self._hear(event)
+        if self.core.phase is not Phase.PARTING or isinstance(event, HEARD_AT_PARTING):
+            self._hear(event)
         self._go_on()
         return self._flush()
 
@@ -322,7 +326,7 @@ class Controller:
     def _on_tick(self) -> None:
         core, policy, now, due = self.core, self.core.policy, self.core.now, self.core.deadlines.pop_due
         if due(Wait.DRAIN, now):
-            return self.stopping.on_drain_over()
+            return self.stopping.part(TIME_OVER)
         if due(Wait.PARTING, now):
             return self.stopping.exit(EXIT_STOPPED, TIME_OVER)
         for rank in due(Wait.RANK_START, now):

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from elastic_daemon.controller.capacity import Capacity
 from elastic_daemon.controller.core import Core
+from elastic_daemon.controller.deadlines import NO_RANK, Wait
 from elastic_daemon.controller.experts import Experts
 from elastic_daemon.controller.frontend import Frontend
 from elastic_daemon.controller.group import Group
 from elastic_daemon.controller.membership import IN_GROUP, RankState, Status
-from elastic_daemon.controller.phases import STEPPING, Phase
+from elastic_daemon.controller.phases import COMPUTING, STEPPING, Phase
 from elastic_daemon.controller.placement_view import PlacementView
 from elastic_daemon.controller.protocol import HealthSnapshot, Publish, RankHealth, RecoveryKind, Snapshot
 from elastic_daemon.controller.suspects import Suspects
@@ -77,7 +78,7 @@ class Display:
         match core.phase:
             case Phase.EXITED:
                 return f"exited: {core.trouble}"
-            case Phase.STARTING | Phase.STOPPING:
+            case Phase.STARTING | Phase.STOPPING | Phase.PARTING:
                 doing = core.phase.value
             case Phase.UNAVAILABLE:
                 doing = f"unavailable in epoch {core.epoch}: {core.trouble}"
@@ -132,9 +133,19 @@ class Display:
         members = tuple(row.identity for row in core.ranks.members)
         excluded = recovery.lost if recovery else ()
         draining = tuple(row.identity for row in core.ranks.where(RankState.DRAINING))
-        finishing = core.closed and core.phase in (*STEPPING, Phase.STOPPING)
-        told = Snapshot(core.epoch, self._shown, self.reason, members, excluded, self._group.holds, draining, finishing)
+        hold = self._group.holds and core.phase is not Phase.PARTING
+        finishing = core.closed and core.phase in COMPUTING
+        told = Snapshot(
+            core.epoch, self._shown, self.reason, members, excluded, hold, draining, finishing, self._left_s
+        )
         core.emit(Publish(told))
+
+    @property
+    def _left_s(self) -> float | None:
+        core = self._core
+        if not core.closed or core.phase is Phase.EXITED:
+            return None
+        return max(core.deadlines.of(Wait.DRAIN).get(NO_RANK, core.now) - core.now, 0.0)
 
     def publish_change(self) -> None:
         """Where the status has changed by itself: more or fewer ranks are wanted."""

@@ -11,7 +11,7 @@ from elastic_daemon.controller.core import Core
 from elastic_daemon.controller.deadlines import Wait
 from elastic_daemon.controller.group import Group
 from elastic_daemon.controller.membership import IN_GROUP, MEMBERS, Rank, RankState
-from elastic_daemon.controller.phases import STEPPING, Phase
+from elastic_daemon.controller.phases import COMPUTING, Phase
 from elastic_daemon.controller.planned import Departure, PlannedChanges
 from elastic_daemon.controller.suspects import Suspects
 from elastic_daemon.controller.verdicts import Decision, Measure, Situation, decide
@@ -72,7 +72,7 @@ class Enforcement:
             concerned=len(rows),
             members=sum(row.state in MEMBERS for row in rows),
             group=len(self._core.ranks.members),
-            serving=phase in (*STEPPING, Phase.STOPPING),
+            serving=phase in COMPUTING,
             stopping=phase is Phase.STOPPING,
             may_drain=phase is Phase.SERVING and departure is None,
             leaving=departure is not None and departure.forced and {row.identity for row in rows} <= departure.ranks,

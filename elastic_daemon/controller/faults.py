@@ -7,7 +7,7 @@ from elastic_daemon.controller.core import Core
 from elastic_daemon.controller.deadlines import Wait
 from elastic_daemon.controller.group import Group
 from elastic_daemon.controller.membership import Rank, RankState
-from elastic_daemon.controller.phases import STEPPING, Phase
+from elastic_daemon.controller.phases import COMPUTING, Phase
 from elastic_daemon.controller.recovery import Fault, Remedy
 from elastic_daemon.controller.suspects import Suspects
 
@@ -23,7 +23,7 @@ class Faults:
         match core.phase:
             case Phase.REGROUPING:
                 self.regroup_failed((row.rank,), event.error)
-            case phase if phase in (*STEPPING, Phase.STOPPING):
+            case phase if phase in COMPUTING:
                 if row.state is RankState.ACTIVE:
                     core.ranks.move(row.rank, RankState.SUSPECT, core.now, event.error)
                     core.record("rank_fault", rank=row.rank, incarnation=row.incarnation, error=event.error)

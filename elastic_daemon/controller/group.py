@@ -20,7 +20,7 @@ from elastic_daemon.controller.membership import MEMBERS, Rank, RankState
 from elastic_daemon.controller.phases import TIMERS, Phase
 from elastic_daemon.controller.recovery import FaultRun, Recovery
 from elastic_daemon.controller.spreading import Spreading
-from elastic_daemon.controller.stopping import EXIT_START, EXIT_STOPPED, Stopping
+from elastic_daemon.controller.stopping import EXIT_START, Stopping
 from elastic_daemon.controller.suspects import Suspects
 from elastic_daemon.placement import NotEnoughSlots, repair
 
@@ -151,8 +151,10 @@ class Group:
             if kill:
                 core.emit(p.KillRank(rank, row.incarnation, reason, doubtful))
             self._capacity.plan_return(row, had_served=rank in had_served, for_good=for_good, by_device=by_device)
-        if core.phase is Phase.STOPPING and lost_members and not core.holds_all(len(core.ranks.members)):
-            self._stopping.exit(EXIT_STOPPED, "a rank was lost while draining")
+        if core.phase is Phase.PARTING:
+            core.publish()
+        elif core.phase is Phase.STOPPING and lost_members and not core.holds_all(len(core.ranks.members)):
+            self._stopping.part("a rank was lost while draining")
         elif lost_members:
             cause = "; ".join(f"rank {rank}: {reason}" for rank, reason in reasons.items())
             self.fault_run.lost_member()
@@ -195,8 +197,6 @@ class Group:
         core = self._core
         if core.phase is Phase.STOPPING:
             self._stopping.interrupt()
-        if core.phase is Phase.EXITED:
-            return
         self._lap()
         promised = core.deadlines.of(Wait.FENCE)  # a rank that ignored the last fence keeps its old deadline
         core.deadlines.clear(*OF_THE_EPOCH)

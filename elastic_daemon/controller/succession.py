@@ -68,6 +68,7 @@ class Succession:
             orders.ordered_without,
             self._display.opened,
             self._stopping.by,
+            self._core.closed,
             self._stopping.ended,
             self._group.loading.copy(),
         )
@@ -98,6 +99,7 @@ class Succession:
             stop_by=self._stopping.by,
             ended=self._stopping.ended,
             loading=self._group.loading.copy(),
+            closed=core.closed,
         )
 
     # What is taken over.
@@ -113,6 +115,8 @@ class Succession:
         ranks.inherit(legacy.epoch, legacy.incarnation)
         if legacy.ended is not None:
             return self._stopping.exit(*legacy.ended)
+        if legacy.closed and legacy.stop_by is not None:
+            self._stopping.close(legacy.stop_by)
         alive = [one for one in legacy.ranks if (one.rank, one.incarnation) in living]
         self._experts.layers = legacy.layers
         self._experts.host_copies = set(host_copies)

@@ -125,7 +125,7 @@ class Frontend:
     async def _follow(self, reader: asyncio.StreamReader) -> None:
         """One supervisor after the other, as long as there is one."""
         await self._follow_one(reader)
-        while not self._api.stopping and (following := await self._next_supervisor()) is not None:
+        while (following := await self._next_supervisor()) is not None:
             await self._follow_one(following)
         self._stop()
 

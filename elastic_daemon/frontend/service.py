@@ -30,20 +30,25 @@ class Service:
         self.hold_timeout_s = hold_timeout_s
         """May be replaced while it serves."""
         self.waiting = 0
-        self._serving = asyncio.Event()
+        self._serving = False
+        self._decided = asyncio.Event()  # it serves, or holds no longer
         self._holds, self._reason = True, "starting"
 
     def follow(self, membership: Membership) -> None:
         """`begin` says when it serves."""
         self._holds, self._reason = membership.hold, membership.reason
-        if not membership.serving:
-            self._serving.clear()
+        self._serving = self._serving and membership.serving
+        if self._serving or not (self._holds or membership.serving):
+            self._decided.set()
+        else:
+            self._decided.clear()
 
     def begin(self) -> None:
-        self._serving.set()
+        self._serving = True
+        self._decided.set()
 
     def is_serving(self) -> bool:
-        return self._serving.is_set()
+        return self._serving
 
     async def until_serving(self) -> None:
         """Hold a new request while the group regroups or lacks capacity, for at most the hold timeout.
@@ -56,10 +61,10 @@ class Service:
         self.waiting += 1
         try:
             async with asyncio.timeout(self.hold_timeout_s):
-                while not self._serving.is_set():  # again after each wait: it may have been cleared since
-                    if not self._holds:
-                        raise NotServed(self._reason)
-                    await self._serving.wait()
+                while not self._decided.is_set():  # again after each wait: it may have been cleared since
+                    await self._decided.wait()
+            if not self._serving:
+                raise NotServed(self._reason)
         except TimeoutError as error:
             raise NotServed(self._reason) from error
         finally:

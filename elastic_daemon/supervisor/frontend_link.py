@@ -10,7 +10,6 @@ import structlog
 
 from elastic_daemon.api.access import access_rules
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.membership import Status
 from elastic_daemon.host.endings import KILLED
 from elastic_daemon.settings.settings import Settings
 from elastic_daemon.telemetry.events import EventLog
@@ -38,8 +37,7 @@ ADOPT_TIMEOUT_S = 10.0
 class FrontendLink:
     """Whoever connects as a front end is the only one there is, and is told at once how things are."""
 
-    def __init__(self, events: EventLog, metrics: Metrics, tell: Callable[[p.Event], None], stop_timeout_s: float):
-        """`stop_timeout_s`: how long its requests may take to finish when the daemon stops."""
+    def __init__(self, events: EventLog, metrics: Metrics, tell: Callable[[p.Event], None]) -> None:
         self.published: p.Snapshot | None = None
         self.in_flight = 0
         self.in_flight_by_rank: dict[int, int] = {}
@@ -48,7 +46,6 @@ class FrontendLink:
         self._events = events
         self._metrics = metrics
         self._tell = tell
-        self._stop_timeout_s = stop_timeout_s
         self._refused = 0  # by the front end that there is
         self._settings: FrontendSettings | None = None
         self._unadopted = 0  # how often the front end that there is was sent settings without saying that it has them
@@ -65,10 +62,9 @@ class FrontendLink:
         self._send_settings()  # they may have changed since it was forked
         self._send_membership()
 
-    def adopt(self, settings: FrontendSettings, stop_timeout_s: float) -> None:
+    def adopt(self, settings: FrontendSettings) -> None:
         """What changes while it serves, for this front end and those after it. Secret."""
         self._settings = settings
-        self._stop_timeout_s = stop_timeout_s
         self._send_settings()
 
     def when_adopted(self, then: Callable[[], None]) -> None:
@@ -115,8 +111,8 @@ class FrontendLink:
     def publish(self, snapshot: p.Snapshot) -> None:
         self.published = snapshot
         self._send_membership()
-        if snapshot.status is Status.STOPPING and self._peer is not None:
-            self._peer.send(Drain(self._stop_timeout_s))
+        if snapshot.left_s is not None and self._peer is not None:
+            self._peer.send(Drain(snapshot.left_s))
 
     def hear(self, peer: FrontendPeer, message: FrontendNews) -> None:
         if peer is not self._peer:

@@ -103,7 +103,7 @@ class Supervisor:
         self._has_served = False
         self.service = ServiceManager(settings)
         self._controller: Controller | None = None
-        self._frontend = FrontendLink(self.events, self.metrics, self.tell, settings.shutdown_timeout)
+        self._frontend = FrontendLink(self.events, self.metrics, self.tell)
         self._hosts = Hosts(self.events, self.tell, settings.runtime_dir)
         self._hosts.on_rank_exit = self._rank_exited
         self._hosts.explain = self._frontend.explain
@@ -442,7 +442,7 @@ class Supervisor:
         if "log_level" in names:
             configure_logging(settings.log_level)
             self._ranks.set_log_level(settings.log_level)
-        self._frontend.adopt(frontend_settings(self.settings), settings.shutdown_timeout)
+        self._frontend.adopt(frontend_settings(self.settings))
         if self._controller is not None and not self._exit.done():
             self._gpus.try_out(settings.gpu_probation)
             self._policy = with_settings(self._policy, settings)
@@ -553,7 +553,7 @@ class Supervisor:
 
     def _publish(self, action: p.Publish) -> None:
         self._frontend.publish(action.membership)
-        if action.membership.finishing:  # the front end accepts nobody now, and clients would wait until the end
+        if action.membership.left_s is not None:  # the front end accepts nobody now: clients would wait until the end
             self._answering.open_public()
 
     def _start_frontend(self, _: p.StartFrontend) -> None:

@@ -52,6 +52,24 @@ def test_they_go_on_when_a_rank_is_lost_meanwhile(tmp_path: Path, number: signal
 
 
 @pytest.mark.parametrize("servers", ["1", "2"])
+def test_they_go_on_when_the_supervisor_dies_meanwhile(tmp_path: Path, servers: str) -> None:
+    arguments = ("--data-parallel-size", "2", "--api-server-count", servers, "--shutdown-timeout", "120")
+    with Cluster(tmp_path / "run", *arguments) as cluster:
+        supervisor = cluster.supervisor_pid
+
+        def stop_and_lose() -> None:
+            cluster.process.terminate()
+            cluster.wait_for(lambda: cluster.health()["status"] == "stopping")
+            os.kill(supervisor, signal.SIGKILL)
+
+        seen = run_streams(cluster, STREAMS, 3 * TOKENS, stop_and_lose, at_tokens=5 * len(STREAMS))
+        assert_same(seen, right_answers(STREAMS, 3 * TOKENS))
+        assert cluster.process.wait(60) == 0
+        assert cluster.logged("supervisor_replaced")
+        assert not cluster.logged("requests_lost")
+
+
+@pytest.mark.parametrize("servers", ["1", "2"])
 def test_a_request_that_no_rank_has_yet_is_answered_and_later_ones_are_refused(tmp_path: Path, servers: str) -> None:
     """Here its body is late. It also takes time to tokenize a long prompt, or to fetch a picture."""
     [right] = right_answers(PROMPTS[:1])
@@ -111,6 +129,48 @@ def test_requests_that_do_not_end_in_time_end_with_an_error(tmp_path: Path) -> N
         assert cluster.process.wait(30) == 0
         [lost] = cluster.logged("requests_lost")
         assert lost["count"] == 2
+
+
+@pytest.mark.parametrize("servers", ["1", "2"])
+def test_held_requests_end_with_an_error_too(tmp_path: Path, servers: str) -> None:
+    """Too few ranks are left, and an operator stops the daemon."""
+    arguments = ("--data-parallel-size", "2", "--survive-losses", "0", "--api-server-count", servers)
+    with Cluster(tmp_path / "run", *arguments, "--hold-timeout", "600") as cluster, ThreadPoolExecutor() as clients:
+        begun = Event()
+        streamed = clients.submit(ask, cluster, True, begun)
+        assert begun.wait(60)
+        cluster.kill(1)
+        cluster.wait_for(lambda: cluster.health()["status"] == "unavailable")
+        held = clients.submit(ask, cluster, True, Event())
+        cluster.wait_for(lambda: cluster.health()["in_flight"] == 2)
+        cluster.process.terminate()
+        status, lines = streamed.result(30)
+        assert (status, "the daemon stops" in lines[-2], lines[-1]) == (200, True, "data: [DONE]")
+        status, lines = held.result(30)
+        assert (status, "the daemon stops" in lines[0]) == (503, True)
+        assert cluster.process.wait(30) == 0
+
+
+@pytest.mark.parametrize("why", ["too few are left", "the recovery takes too long"])
+def test_a_stream_that_no_recovery_saves_ends_with_an_error(tmp_path: Path, why: str) -> None:
+    options = ("--survive-losses", "0", "--shutdown-timeout", "600") if "few" in why else ("--shutdown-timeout", "0.5")
+    with Cluster(tmp_path / "run", "--data-parallel-size", "2", *options) as cluster, ThreadPoolExecutor() as clients:
+        victim, other, begun = cluster.pid(1), cluster.pid(0), Event()
+        streamed = clients.submit(ask, cluster, True, begun)
+        assert begun.wait(60)
+        if "few" in why:
+            cluster.process.terminate()
+            cluster.wait_for(lambda: cluster.health()["status"] == "stopping")
+            os.kill(victim, signal.SIGKILL)
+        else:
+            os.kill(other, signal.SIGSTOP)
+            os.kill(victim, signal.SIGKILL)
+            cluster.wait_for(lambda: cluster.logged("rank_excluded"))
+            cluster.process.terminate()
+        status, lines = streamed.result(60)
+        assert (status, "the daemon stops" in lines[-2], lines[-1]) == (200, True, "data: [DONE]")
+        assert cluster.process.wait(30) == 0
+        assert [lost["count"] for lost in cluster.logged("requests_lost")] == [1]
 
 
 async def last_events(url: str, streams: int) -> list[str]:

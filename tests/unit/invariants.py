@@ -20,7 +20,7 @@ OUTAGE = "the checkpoint cannot be read"
 """Why ranks do not start while something that they need is away."""
 
 SERVING = (Status.OK, Status.DEGRADED)
-WAITING = (Phase.STARTING, Phase.FENCING, Phase.REGROUPING, Phase.RESUMING, Phase.STOPPING)
+WAITING = (Phase.STARTING, Phase.FENCING, Phase.REGROUPING, Phase.RESUMING, Phase.STOPPING, Phase.PARTING)
 
 
 @dataclass(eq=False)
@@ -90,6 +90,7 @@ class Books:
         self.frontend_exits = 0
         self.frontend_reported = False  # ready, as far as the controller was told
         self.stop_requested = False
+        self.clients_told = False  # that the daemon stops: their requests have finished, or are to end with an error
         self.legacy: p.Legacy | None = None  # the last one that was kept
         self.unsaid: tuple[p.Action, ...] = ()  # what the last supervisor did not live to do
         self.vouched: set[str] | None = None  # GPUs that this supervisor has heard are fit; None: the first one
@@ -139,6 +140,8 @@ class Books:
                 self.synced.add(epoch)
             case p.StopRequested():
                 self.stop_requested = True
+            case p.DrainComplete():
+                self.clients_told = True
             case p.GpusSeen(gpus) if self.vouched is not None:
                 self.vouched |= {gpu.uuid for gpu in gpus if gpu.fit}
             case p.FrontendReady():
@@ -169,6 +172,8 @@ class Books:
                 assert set(view.active) == set(self.members[epoch]), "publishes others than it regrouped"
                 assert not set(view.active) & self.dead, "publishes an excluded rank as active"
                 assert set(view.active) <= self.regrouped[epoch], "publishes a rank that has not regrouped"
+            case p.Publish(view) if view.left_s == 0 and not view.hold:
+                self.clients_told = True
             case p.RecordEvent("rank_left_out", fields):
                 assert OUTAGE not in fields["reason"], "a rank is left out for what passes"
                 self.left_out.add(fields["rank"])
@@ -197,6 +202,8 @@ class Books:
             case p.Exit(code):
                 allowed = {0: self.stop_requested, 3: self.epoch == 0, 4: self.frontend_exits > 5}
                 assert allowed[code], f"exits for no reason: {action}"
+                inherited = self.vouched is not None  # the supervisor before may have died before it told them
+                assert code or self.clients_told or inherited or not self.frontend_reported, f"cuts requests: {action}"
 
     def check_legacy(self, action: p.Action) -> None:
         """The next controller would know of it before it happens."""
@@ -264,7 +271,7 @@ class Books:
             assert controller.next_deadline() is not None, f"{phase} without a deadline"
         if phase is Phase.STOPPING:
             assert not self.lost_members(), "waits for requests of a group that has lost a member"
-            stands = controller.suspects.fault is not None and Wait.DRAIN in controller.core.deadlines
+            stands = controller.suspects.fault is not None
             assert not stands or Wait.GRACE in controller.core.deadlines, "waits for requests after a fault"
         unavailable = controller.status is Status.UNAVAILABLE
         if unavailable or phase in (Phase.REGROUPING, Phase.RESUMING, Phase.SERVING):

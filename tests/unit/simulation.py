@@ -168,7 +168,7 @@ class World(Books):
         self.faults.stall_between()
         self.carry_out(actions)
         if self.exit is None and self.supervisors.is_there and len(self.lost_members(epoch)) > len(lost):
-            assert self.epoch > epoch, "lost a member, and stays in its epoch"
+            assert self.epoch > epoch or self.controller.phase is Phase.PARTING, "lost a member, and stays in its epoch"
 
     def hear(self, event: Any) -> None:
         if self.supervisors.is_there:

@@ -217,8 +217,23 @@ def test_it_ends_as_soon_as_all_clients_have_heard_that_the_time_is_over() -> No
     shell.send(p.StopRequested(10.0))
     shell.tick()
     assert not of(p.Exit, shell.send(p.StopRequested(0.0))), "asked again, it still tells them"
-    assert of(p.Exit, shell.send(p.DrainComplete()))[0].reason == "drained"
+    assert of(p.Exit, shell.send(p.DrainComplete()))[0].reason == "the time to drain is over"
     assert shell.now == 10.0
+
+
+def parted(shell, actions):
+    """The reason for its exit, which comes only when the front end has ended all requests."""
+    told = published(actions)
+    assert (told.status, told.serving, told.hold, told.left_s) == (Status.STOPPING, False, False, 0.0)
+    assert not of(p.Exit, actions) and not of(p.Fence, actions)
+    [end] = of(p.Exit, shell.send(p.DrainComplete()))
+    assert end.code == 0
+    return end.reason
+
+
+def test_held_requests_end_with_an_error_at_a_stop() -> None:
+    shell = too_few()
+    assert parted(shell, shell.send(p.StopRequested(10.0))) == "stopped on request; nothing was being served"
 
 
 def test_asked_twice_it_stops_sooner_never_later() -> None:
@@ -232,7 +247,6 @@ def test_asked_twice_it_stops_sooner_never_later() -> None:
 
 def test_with_nothing_to_drain_it_stops_at_once() -> None:
     assert of(p.Exit, Shell().send(p.StopRequested(10.0))), "starting"
-    assert of(p.Exit, too_few().send(p.StopRequested(10.0))), "unavailable"
     shell = Shell().serve()
     shell.send(p.FrontendExited("signal 11"))
     assert of(p.Exit, shell.send(p.StopRequested(10.0))), "no front end"
@@ -270,13 +284,12 @@ def test_a_stop_in_a_recovery_that_does_not_end_well(outcome: str) -> None:
     match outcome:
         case "time":
             shell.now += 1.0
-            actions = shell.send(p.Tick())
-            assert of(p.Exit, actions)[0].reason == "the time to drain is over"
+            assert parted(shell, shell.send(p.Tick())) == "the time to drain is over"
         case "front end":
             assert of(p.Exit, shell.send(p.FrontendExited("signal 11")))
         case _:
             shell.exited(2, 3)
-            assert of(p.Exit, shell.fenced(0))
+            assert parted(shell, shell.fenced(0))
 
 
 def test_requests_reach_ranks_until_the_daemon_ends() -> None:
@@ -301,6 +314,7 @@ def test_a_loss_while_draining_is_recovered_from_in_the_time_that_is_left(loss: 
     shell.recover(*((0, 2, 3) if loss == "death" else (0, 1, 2, 3)), serving=False)
     assert (shell.controller.phase, shell.controller.next_deadline()) == (Phase.STOPPING, 10.0)
     assert published(shell.actions).serving
+    assert published(shell.actions).left_s == 10.0 - shell.now
     assert {told.membership.status for told in of(p.Publish, shell.actions[before:])} == {Status.STOPPING}
     assert not of(p.StartRank, shell.actions[before:]), "nobody comes back for the end"
     assert of(p.Exit, shell.send(p.DrainComplete()))[0].reason == "drained"
@@ -311,7 +325,19 @@ def test_a_drain_may_end_in_that_recovery(end: str) -> None:
     shell = Shell().serve()
     shell.send(p.StopRequested(1.0))
     shell.exited(1)
-    assert of(p.Exit, shell.send(p.DrainComplete()) if end == "drained" else shell.tick()) == [p.Exit(0, end)]
+    if end == "drained":
+        assert of(p.Exit, shell.send(p.DrainComplete())) == [p.Exit(0, end)]
+    else:
+        assert parted(shell, shell.tick()) == end
+
+
+def test_a_recovery_does_not_go_on_while_clients_are_told() -> None:
+    shell = Shell().serve()
+    shell.exited(1)
+    shell.send(p.StopRequested(1.0))
+    shell.tick()
+    assert not shell.fenced(0, 2, 3)
+    assert of(p.Exit, shell.tick()) == [p.Exit(0, "the time to drain is over")]
 
 
 @pytest.mark.parametrize("loss", ["too many", "too late", "front end"])
@@ -320,9 +346,10 @@ def test_losses_that_no_recovery_helps_with_end_the_drain(loss: str) -> None:
     shell.send(p.StopRequested(10.0))
     if loss == "too late":
         shell.tick()
-    actions = shell.send(p.FrontendExited("signal 9")) if loss == "front end" else shell.exited(1)
-    assert [end.code for end in of(p.Exit, actions)] == [0]
-    assert not of(p.Fence, actions)
+    if loss == "front end":
+        assert [end.code for end in of(p.Exit, shell.send(p.FrontendExited("signal 9")))] == [0]
+    else:
+        assert parted(shell, shell.exited(1))
 
 
 def test_the_snapshot_before_during_and_after_a_loss() -> None:

@@ -29,7 +29,7 @@ class FakePeer:
 class Link(FrontendLink):
     def __init__(self) -> None:
         self.log = EventLog()
-        super().__init__(self.log, Metrics(), lambda event: None, 5.0)
+        super().__init__(self.log, Metrics(), lambda event: None)
         self.over = 0
 
     def connect(self) -> FrontendPeer:
@@ -38,7 +38,7 @@ class Link(FrontendLink):
         return peer
 
     def reload(self) -> None:
-        self.adopt(frontend_settings(Settings()), 5.0)
+        self.adopt(frontend_settings(Settings()))
         self.when_adopted(self._count)
 
     def _count(self) -> None:

@@ -251,7 +251,8 @@ def test_an_order_that_was_being_undone_leaves_nobody_behind() -> None:
 def test_a_stop_goes_on_in_what_is_left_of_its_time() -> None:
     shell = Shell().serve()
     shell.send(p.StopRequested(10.0))
-    take_over(shell)
+    told = published(take_over(shell))
+    assert (told.status, told.left_s) == (Status.STOPPING, 10.0 - shell.now)
     shell.fenced(0, 1, 2, 3)
     shell.regrouped(0, 1, 2, 3)
     shell.synced()
@@ -263,8 +264,7 @@ def test_a_stop_whose_time_is_over_is_not_forgotten() -> None:
     shell = Shell().serve()
     shell.send(p.StopRequested(10.0))
     shell.tick()
-    take_over(shell)
-    assert of(p.Exit, shell.settle().actions)
+    assert of(p.Exit, take_over(shell)) == [p.Exit(0, "the time to drain is over")]
 
 
 def test_what_had_ended_ends() -> None:

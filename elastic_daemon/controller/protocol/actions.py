@@ -135,6 +135,7 @@ class Snapshot:
     hold: bool = True  # while not serving: hold requests; False once the hold timeout has passed: refuse them (503)
     draining: tuple[Identity, ...] = ()  # of the active ones: move their requests to the others, send them none
     finishing: bool = False  # the daemon stops, and the group steps on
+    left_s: float | None = None  # the daemon stops: how long the requests that the front end has may still take
 
     @property
     def serving(self) -> bool:
@@ -147,9 +148,11 @@ class Publish:
     """For the front end.
 
     ok, degraded: put the requests of ranks that are not in `active` onto ones that are, open, then answer
-    FrontendSynced(epoch); with `draining`, also FrontendMoved when nothing is left on those. stopping: take nothing
-    new, finish what it has, also what no rank has yet. Anything else: hold what comes in, and deliver nothing more from
-    `excluded`.
+    FrontendSynced(epoch); with `draining`, also FrontendMoved when nothing is left on those. Anything else: hold what
+    comes in, or without `hold` end it, and deliver nothing more from `excluded`.
+
+    With `left_s`: take nothing new, and say DrainComplete when the last request has ended. While `finishing`, those
+    that it has are served as under ok, also those that no rank has yet.
     """
 
     membership: Snapshot

@@ -43,3 +43,4 @@ class Legacy:
     stop_by: float | None  # a stop was asked for: when running requests end at the latest
     ended: tuple[int, str] | None  # with what exit code, and why: nothing is to go on
     loading: dict[int, float] = field(default_factory=dict)  # until when ranks load experts, and may not hear a fence
+    closed: bool = False  # to new requests: the stop has begun
