@@ -19,11 +19,11 @@ import signal
 import socket
 import sys
 import traceback
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NoReturn, assert_never
 
 from elastic_daemon.errors import ConfigError, ElasticError, StartError, engine_missing
-from elastic_daemon.host.endings import exit_status
+from elastic_daemon.host.reaper import Reaper
 from elastic_daemon.host.titles import set_title
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.checkpoint_identity import Checkpoint
@@ -69,6 +69,7 @@ class Zygote:
         self._judged: Judged | None = None
         self._children: dict[int, Fork] = {}
         self._followers: dict[int, tuple[int, ...]] = {}
+        self._reaper = Reaper()
 
     def run(self) -> None:
         questions = Decoder[ToZygote](ToZygote)
@@ -79,6 +80,7 @@ class Zygote:
                 except BadMessage:  # a supervisor has died in the middle of it
                     continue
                 assert question is not None, "supervisor and zygote have the same messages"
+                self._reaper.sweep()
                 try:
                     if self._broken is not None:
                         raise self._broken
@@ -97,9 +99,7 @@ class Zygote:
                 return self._fork(question)
             case Reap(pid):
                 self._children.pop(pid, None)
-                status = _reap(pid)
-                _end(self._followers.pop(pid, ()))
-                return Reaped(status)
+                return Reaped(self._reaper.reap(pid, self._followers.pop(pid, ())))
             case TakeOver(token):
                 living = (_living(pid, order, self._followers.get(pid, ())) for pid, order in self._children.items())
                 return Living(token, self._judged, tuple(living))
@@ -203,7 +203,7 @@ class Zygote:
                 pids.append(self._child(order, follow))
             pid = self._child(order, lead)
         except StartError:
-            _end(pids)
+            self._reaper.end(pids)
             raise
         self._children[pid], self._followers[pid] = order, tuple(pids)
         return Forked(pid, tuple(pids))
@@ -316,22 +316,6 @@ def _living(pid: int, order: Fork, followers: tuple[int, ...]) -> LivingChild:
 def _close(*ends: socket.socket) -> None:
     for end in ends:
         end.close()
-
-
-def _end(pids: Collection[int]) -> None:
-    """Kill and reap children. They cannot be others by now: nobody else reaps them."""
-    for pid in pids:
-        os.kill(pid, signal.SIGKILL)
-    for pid in pids:
-        _reap(pid)
-
-
-def _reap(pid: int) -> str:
-    try:
-        _, status = os.waitpid(pid, 0)
-    except ChildProcessError:
-        return "already reaped"
-    return exit_status(status)
 
 
 def use_gpu(uuid: str | None, index: int) -> int:

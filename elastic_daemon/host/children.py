@@ -81,8 +81,12 @@ class Processes:
         return frozenset(known & self._ranks.keys())
 
     async def _reap(self, pid: int) -> None:
+        """One that is ending, once it has ended: the driver of a lost GPU may hold it for ever."""
+        child = Child(pid, lambda _: None)
+        child.kill()  # it counts as gone, so that it must not go on
+        await child.exited.wait()
         with contextlib.suppress(ControlClosed):
-            await self._zygote.reap(Child(pid, lambda _: None))
+            await self._zygote.reap(child)
 
     @property
     def has_frontend(self) -> bool:

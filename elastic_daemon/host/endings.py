@@ -12,6 +12,9 @@ KILLED = ("killed by SIGKILL", "killed by SIGTERM", "exited with 0", "already re
 PROBE_OVERDUE = "killed by SIGALRM"
 """How a rank ends whose device hangs when it is probed: nobody returns from such a call."""
 
+_STOPS = (signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
+_STOPPED = ("T", "t")
+
 
 def exit_status(status: int) -> str:
     """`status`: as waitpid(2) gives it."""
@@ -24,12 +27,14 @@ def ending_of(pid: int) -> str | None:
     """Of a process that is ending or has ended, and is not reaped; None: the system does not say.
 
     It says so to its own user from the moment that nothing can save the process (proc_pid_stat(5), `exit_code`).
+    The same field has the signal that has stopped a process, or with which a debugger holds it: such a one lives.
     """
     try:
-        status = int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[-1])
-    except (OSError, ValueError, IndexError):
+        state, *_, code = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        status = int(code)
+    except (OSError, ValueError):
         return None
-    return exit_status(status) if status else None
+    return exit_status(status) if status and status not in _STOPS and state not in _STOPPED else None
 
 
 def _signal_name(number: int) -> str:

@@ -182,19 +182,24 @@ class Zygote:
         asyncio.get_running_loop().add_reader(self._process.pidfd, self._ended, on_exit)
         self._reader, self._writer = await asyncio.open_connection(sock=self._process.socket, limit=MAX_LINE_BYTES)
 
-    async def take_over(self) -> Living:
+    async def take_over(self, timeout_s: float) -> Living:
         """The first question of a supervisor that is not the first: who lives?
 
         The one before it may have died in the middle of a question, or before it had read the answer. Raises
-        ControlClosed.
+        ControlClosed, or StartError when the zygote hangs.
         """
         token = secrets.token_hex(8)
         self._writer.write(b"\n" + encode(TakeOver(token)))
-        while line := await self._reader.readline():
-            with contextlib.suppress(BadMessage):
-                answer = ANSWERS.decode(line)
-                if isinstance(answer, Living) and answer.token == token:
-                    return answer
+        try:
+            async with asyncio.timeout(timeout_s):
+                while line := await self._reader.readline():
+                    with contextlib.suppress(BadMessage):
+                        answer = ANSWERS.decode(line)
+                        if isinstance(answer, Living) and answer.token == token:
+                            return answer
+        except TimeoutError:
+            hangs = f"the zygote (pid {self.pid}) has not answered for {timeout_s:g} s"
+            raise StartError(f"{hangs}: no supervisor can take over without it") from None
         raise ControlClosed("the zygote has ended")
 
     async def ask(self, question: ToZygote, answered_by: type[AnswerT]) -> AnswerT:

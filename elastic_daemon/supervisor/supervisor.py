@@ -275,7 +275,7 @@ class Supervisor:
 
     async def _find_children(self, will: Will) -> Configured:
         """Of the supervisor before this one."""
-        living = await self._zygote.take_over()
+        living = await self._zygote.take_over(self.settings.start_timeout)
         assert living.judged is not None, "there is no will before the model is configured"
         self._children = living.children
         return configuration(living.judged, self.settings, len(will.legacy.wanted))

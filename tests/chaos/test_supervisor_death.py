@@ -11,6 +11,7 @@ from typing import Any
 import httpx
 import pytest
 
+from tests import proc
 from tests.e2e.cluster import Cluster, assert_right, under_load
 
 pytestmark = pytest.mark.chaos
@@ -69,6 +70,41 @@ def test_a_rank_dies_with_it(cluster: Cluster) -> None:
     assert shrink["ranks"] == [victim] and shrink["requests"]["lost"] == 0
     cluster.wait_for(lambda: victim in cluster.active(), 60)
     assert cluster.pid(victim) != rank
+
+
+def test_a_rank_that_is_stopped_meanwhile_is_not_taken_for_dead(cluster: Cluster) -> None:
+    """The zygote would wait for its end, and start nobody again."""
+    supervisor, victim = cluster.supervisor_pid, cluster.active()[-1]
+    rank = cluster.pid(victim)
+
+    def strike() -> None:
+        os.kill(rank, signal.SIGSTOP)
+        os.kill(supervisor, signal.SIGKILL)
+
+    assert_right(cluster, during=strike)
+    assert replaced(cluster, supervisor)["last_shrink"]["ranks"] == [victim]
+    cluster.wait_for(lambda: victim in cluster.active() and not proc.alive([rank]), 60)
+
+
+def test_a_front_end_that_is_stopped_meanwhile_stays_the_only_one(cluster: Cluster) -> None:
+    supervisor, [front_end] = cluster.supervisor_pid, cluster.titled("front end")
+    epoch = cluster.health()["epoch"]
+
+    def strike() -> None:
+        os.kill(front_end, signal.SIGSTOP)
+        os.kill(supervisor, signal.SIGKILL)
+        try:
+            cluster.wait_for(lambda: cluster.health()["epoch"] > epoch)
+        finally:
+            os.kill(front_end, signal.SIGCONT)
+
+    assert_right(cluster, during=strike)
+    replaced(cluster, supervisor)
+    victim = cluster.active()[-1]
+    rank = cluster.pid(victim)
+    cluster.kill(victim)
+    cluster.wait_for(lambda: victim in cluster.active() and cluster.pid(victim) != rank, 60)
+    assert cluster.titled("front end") == [front_end]
 
 
 def test_orders_of_operators_stand(cluster: Cluster) -> None:

@@ -41,6 +41,17 @@ def test_a_process_that_is_stopped_takes_its_rank(tmp_path: Path) -> None:
         cluster.verify_experts()
 
 
+def test_a_follower_that_does_not_end_keeps_nobody_from_starting(tmp_path):
+    with Cluster(tmp_path / "run", *OPTIONS, "--data-parallel-size", "2") as cluster:
+        core, follower = cluster.health()["ranks"][1]["pids"]
+        with proc.killed_and_held(follower):
+            cluster.wait_for(lambda: whole(cluster) and cluster.pid(1) != core, 60)
+            assert [event["pid"] for event in cluster.logged("process_stuck")] == [follower]
+            assert_right(cluster)
+        cluster.kill(1)
+        cluster.wait_for(lambda: proc.state(follower) == "")
+
+
 def test_an_xid_on_the_gpu_of_a_follower_takes_its_rank(tmp_path):
     with Cluster(tmp_path / "run", *OPTIONS, "-dp", "2") as cluster, Simulator.open(tmp_path / "run") as sim:
         until_heard(cluster, 4)

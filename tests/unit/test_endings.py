@@ -37,6 +37,20 @@ def test_what_waits_to_be_reaped_says_how_it_ended(code: str, ending: str | None
     assert ending_of(process.pid) is None
 
 
+@pytest.mark.parametrize("stop", [signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU])
+def test_a_process_that_is_stopped_has_not_ended(stop):
+    own = f"import signal; signal.signal({stop}, signal.SIG_DFL); " * (stop != signal.SIGSTOP)
+    code = f"{own}import os; os.kill(os.getpid(), {stop})"
+    with subprocess.Popen([sys.executable, "-c", code], process_group=0) as process:
+        try:
+            assert os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT).si_code == os.CLD_STOPPED
+            assert ending_of(process.pid) is None
+        finally:
+            process.kill()
+        os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
+        assert ending_of(process.pid) == "killed by SIGKILL"
+
+
 def test_it_is_known_as_soon_as_the_lifeline_comes_free(tmp_path: Path) -> None:
     """The process still has its memory to give back then."""
     hold = (

@@ -171,7 +171,7 @@ async def test_the_next_supervisor_passes_over_what_its_predecessor_has_left() -
     theirs.sendall(b'ed":false}]\n' + encode(Forked(5)) + encode(Living("of another", None, ())))
     zygote = Script(ours)
     await zygote.connect(lambda: None)
-    taking = asyncio.create_task(zygote.take_over())
+    taking = asyncio.create_task(zygote.take_over(60))
     assert await asyncio.to_thread(asked.readline) == b'["ForkRa\n'
     question = decoder.decode(await asyncio.to_thread(asked.readline))
     assert isinstance(question, TakeOver)
@@ -180,6 +180,15 @@ async def test_the_next_supervisor_passes_over_what_its_predecessor_has_left() -
     assert await taking == living
     asked.close()
     theirs.close()
+    zygote.end()
+
+
+async def test_a_zygote_that_hangs_is_not_waited_for_for_ever():
+    ours, theirs = socket.socketpair()
+    zygote = Script(ours)
+    await zygote.connect(lambda: None)
+    with theirs, pytest.raises(StartError, match=r"has not answered for 0\.05 s"):
+        await zygote.take_over(0.05)
     zygote.end()
 
 
