@@ -14,6 +14,8 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
 
+from tenacity import retry, retry_if_exception_type, stop_after_delay, wait_fixed
+
 from bench.command import say
 from bench.footprint import descendants
 from bench.soak_noise import burn, stall
@@ -142,8 +144,14 @@ class Faults:
             for _ in range(2):  # one that was forked in between has the limit of its parent
                 _limit_files(self.daemon.process.pid, resource.RLIM_INFINITY)
 
+    @retry(
+        retry=retry_if_exception_type(DaemonUnreachable),
+        stop=stop_after_delay(ORDER_TIMEOUT_S),
+        wait=wait_fixed(0.2),
+        reraise=True,
+    )
     async def restore(self) -> None:
-        """As many ranks as at the start are wanted."""
+        """As many ranks as at the start are wanted. The last fault may have left no supervisor to hear that yet."""
         body = {"new_data_parallel_size": self.ranks, "drain_timeout": ORDER_TIMEOUT_S}
         await self.daemon.post("/scale_elastic_ep", body, 2 * ORDER_TIMEOUT_S)
 
