@@ -186,7 +186,7 @@ class Zygote:
         """The first question of a supervisor that is not the first: who lives?
 
         The one before it may have died in the middle of a question, or before it had read the answer. Raises
-        ControlClosed, or StartError when the zygote hangs.
+        ControlClosed, also when the zygote hangs.
         """
         token = secrets.token_hex(8)
         self._writer.write(b"\n" + encode(TakeOver(token)))
@@ -199,7 +199,7 @@ class Zygote:
                             return answer
         except TimeoutError:
             hangs = f"the zygote (pid {self.pid}) has not answered for {timeout_s:g} s"
-            raise StartError(f"{hangs}: no supervisor can take over without it") from None
+            raise ControlClosed(f"{hangs}: no supervisor can take over without it") from None
         raise ControlClosed("the zygote has ended")
 
     async def ask(self, question: ToZygote, answered_by: type[AnswerT]) -> AnswerT:

@@ -189,6 +189,8 @@ class Supervisor:
             await self.service.prepare(either)
             checkpoint = ""
             if preparing.done():
+                if preparing.exception() is not None:
+                    await control.close()  # or asyncio writes a traceback for each child that is still connected
                 store, configured = await preparing
                 checkpoint = configured.judged.directory
                 self._ranks.meet_at(store.place)

@@ -187,7 +187,7 @@ async def test_a_zygote_that_hangs_is_not_waited_for_for_ever():
     ours, theirs = socket.socketpair()
     zygote = Script(ours)
     await zygote.connect(lambda: None)
-    with theirs, pytest.raises(StartError, match=r"has not answered for 0\.05 s"):
+    with theirs, pytest.raises(ControlClosed, match=r"has not answered for 0\.05 s"):
         await zygote.take_over(0.05)
     zygote.end()
 
