@@ -191,15 +191,17 @@ class Zygote:
         token = secrets.token_hex(8)
         self._writer.write(b"\n" + encode(TakeOver(token)))
         try:
-            async with asyncio.timeout(timeout_s):
-                while line := await self._reader.readline():
-                    with contextlib.suppress(BadMessage):
-                        answer = ANSWERS.decode(line)
-                        if isinstance(answer, Living) and answer.token == token:
-                            return answer
+            return await asyncio.wait_for(self._hear_living(token), timeout_s)
         except TimeoutError:
             hangs = f"the zygote (pid {self.pid}) has not answered for {timeout_s:g} s"
             raise ControlClosed(f"{hangs}: no supervisor can take over without it") from None
+
+    async def _hear_living(self, token: str) -> Living:
+        while line := await self._reader.readline():
+            with contextlib.suppress(BadMessage):
+                answer = ANSWERS.decode(line)
+                if isinstance(answer, Living) and answer.token == token:
+                    return answer
         raise ControlClosed("the zygote has ended")
 
     async def ask(self, question: ToZygote, answered_by: type[AnswerT]) -> AnswerT:

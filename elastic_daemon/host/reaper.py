@@ -14,8 +14,8 @@ from elastic_daemon.host.endings import ending_of, exit_status
 log = structlog.get_logger(__name__)
 
 PATIENCE_S = 5.0
-"""Processes have given their GPU's memory back by then, which the next rank there needs. The driver of a lost GPU may
-hold one for ever, SIGKILL or not."""
+"""For processes to give their GPU's memory back, which the next rank there needs. The driver of a lost GPU may hold one
+for ever, SIGKILL or not. The figure is an estimate: nobody has measured how long a rank that fills a GPU takes."""
 
 LOOK_S = 0.002
 

@@ -56,34 +56,32 @@ def test_a_kill_under_load_again_and_again(cluster: Cluster) -> None:
     cluster.verify_experts()
 
 
-def test_a_rank_dies_with_it(cluster: Cluster) -> None:
-    """Nobody is there to hear of it. The others wait in their collective until somebody is."""
-    supervisor, victim = cluster.supervisor_pid, cluster.active()[-1]
-    rank = cluster.pid(victim)
+@pytest.mark.parametrize(
+    "strikes",
+    [
+        (("supervisor", signal.SIGKILL), ("rank", signal.SIGKILL)),
+        (("rank", signal.SIGSTOP), ("supervisor", signal.SIGKILL)),
+    ],
+    ids=["killed", "stopped"],
+)
+def test_a_rank_is_lost_with_it(cluster: Cluster, strikes) -> None:
+    """Nobody is there to hear of it. The others wait in their collective until somebody is.
 
-    def kill() -> None:
-        os.kill(supervisor, signal.SIGKILL)
-        os.kill(rank, signal.SIGKILL)
-
-    assert_right(cluster, during=kill)
-    shrink = replaced(cluster, supervisor)["last_shrink"]
-    assert shrink["ranks"] == [victim] and shrink["requests"]["lost"] == 0
-    cluster.wait_for(lambda: victim in cluster.active(), 60)
-    assert cluster.pid(victim) != rank
-
-
-def test_a_rank_that_is_stopped_meanwhile_is_not_taken_for_dead(cluster: Cluster) -> None:
-    """The zygote would wait for its end, and start nobody again."""
+    One that is stopped must not be taken for dead: the zygote would wait for its end.
+    """
     supervisor, victim = cluster.supervisor_pid, cluster.active()[-1]
     rank = cluster.pid(victim)
 
     def strike() -> None:
-        os.kill(rank, signal.SIGSTOP)
-        os.kill(supervisor, signal.SIGKILL)
+        for whom, number in strikes:
+            os.kill({"supervisor": supervisor, "rank": rank}[whom], number)
 
     assert_right(cluster, during=strike)
-    assert replaced(cluster, supervisor)["last_shrink"]["ranks"] == [victim]
+    shrink = replaced(cluster, supervisor)["last_shrink"]
+    assert shrink["ranks"] == [victim] and shrink["requests"]["lost"] == 0
     cluster.wait_for(lambda: victim in cluster.active() and not proc.alive([rank]), 60)
+    assert cluster.pid(victim) != rank
+    assert not cluster.logged("process_stuck")
 
 
 def test_a_front_end_that_is_stopped_meanwhile_stays_the_only_one(cluster: Cluster) -> None:
