@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import json
 import math
-import os
 import time
 from pathlib import Path
 from typing import Any
@@ -22,6 +21,7 @@ FILE_NAME = "watchdog.json"
 WRITE_S = 0.5
 STALE_S = 3.0
 VERSION = 1
+UNWRITTEN = "the watchdog could not write what it knows; its log says why (status_not_written)"
 
 
 def status_path(runtime_dir: Path) -> Path:
@@ -37,9 +37,9 @@ def write_status(runtime_dir: Path, status: dict[str, Any]) -> None:
 
 
 def keep_fresh(runtime_dir: Path) -> None:
-    """The sign of life of a watchdog that cannot write what it knows."""
+    """The sign of life of a watchdog that cannot write what it knows. An empty file needs no room on a disk."""
     with contextlib.suppress(OSError):
-        os.utime(status_path(runtime_dir))
+        status_path(runtime_dir).touch(0o600)
 
 
 def status_age_s(runtime_dir: Path) -> float:
@@ -55,7 +55,9 @@ def read_status(runtime_dir: Path) -> dict[str, Any]:
     path = status_path(runtime_dir)
     try:
         age = status_age_s(runtime_dir)
-        status: dict[str, Any] = json.loads(path.read_bytes())
+        if not (contents := path.read_bytes()):
+            raise NotRunning(f"{path} is empty: {UNWRITTEN}")
+        status: dict[str, Any] = json.loads(contents)
     except FileNotFoundError as error:
         raise NotRunning(f"no watchdog in {runtime_dir}: start one with `elastic-watchdog run`") from error
     except (OSError, ValueError) as error:
@@ -81,6 +83,8 @@ def render(status: dict[str, Any]) -> str:
     age = status["age_s"]
     stale = f"  STALE: not written for {age:.0f} s, the watchdog is dead or hangs" if age > STALE_S else ""
     lines = [f"watchdog pid {status['pid']}, mode {status['mode']}, {_group(status)}{stale}"]
+    if (old_s := time.time() - status["written"]) > age + STALE_S:
+        lines.append(f"OLD: this is how things were {old_s:.0f} s ago: {UNWRITTEN}")
     driver = status["driver"]
     lines.append(
         f"driver {driver['version'] or 'not yet known'}{', ' + driver['trouble'] if driver['trouble'] else ''}"

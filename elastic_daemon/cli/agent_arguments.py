@@ -7,7 +7,8 @@ import socket
 from pathlib import Path
 
 from elastic_daemon.cli.order_arguments import Commands, add_command
-from elastic_daemon.settings.settings import Device, Settings, default_device, default_runtime_dir
+from elastic_daemon.settings.settings import Device, Settings, default_device
+from watchdog.runtime_dir import default_runtime_dir
 
 EXAMPLES = """\
 examples:

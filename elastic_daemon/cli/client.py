@@ -17,7 +17,8 @@ import httpx
 from elastic_daemon.cli.client_tls import client_tls, verification
 from elastic_daemon.errors import AnswerRefused, DaemonUnreachable
 from elastic_daemon.host.runtime_dir import http_socket
-from elastic_daemon.settings.settings import default_runtime_dir, key_header
+from elastic_daemon.settings.settings import key_header
+from watchdog.runtime_dir import default_runtime_dir
 
 TIMEOUT_S = 10.0
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import tempfile
 import time
 from pathlib import Path
 from typing import Final
@@ -17,6 +16,7 @@ from typing import Final
 from elastic_daemon.errors import StartError
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.host.runtime_files import FOLDERS, SOCKET_NAMES, Claim
+from watchdog.runtime_dir import in_temporary_dir
 
 MAX_SOCKET_PATH_BYTES = 107
 """What Linux takes for the path of a Unix socket."""
@@ -177,7 +177,7 @@ class RuntimeDir(RuntimePaths):
             if self._door is None:
                 return False
             try:
-                claim = _furnished(Path(tempfile.gettempdir(), f"elastic-daemon-{os.getuid()}-{os.getpid()}"))
+                claim = _furnished(in_temporary_dir(f"elastic-daemon-{os.getuid()}-{os.getpid()}"))
             except StartError as worse:
                 self.trouble = f"{error}; {worse}"
                 return False

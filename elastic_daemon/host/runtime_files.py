@@ -144,10 +144,9 @@ class Claim:
             if before.strip() and not before.strip().isdecimal():
                 lock.close()
                 raise StartError(f"{self.path / LOCK} is not the lock of a daemon: {ELSEWHERE}")
-            lock.seek(0)
-            lock.truncate(0)
-            lock.write(f"{os.getpid()}\n")
-            lock.flush()
+            with contextlib.suppress(OSError):  # a full disk has no room for the pid, and the lock holds without it
+                os.ftruncate(lock.fileno(), 0)
+                os.pwrite(lock.fileno(), b"%d\n" % os.getpid(), 0)
             return lock, bool(before)
 
     def _free_socket(self, name: str, patience_s: float) -> None:

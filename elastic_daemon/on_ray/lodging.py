@@ -6,12 +6,12 @@ import contextlib
 import fcntl
 import os
 import shutil
-import tempfile
 from pathlib import Path
 from typing import IO, NamedTuple
 
 from watchdog.heartbeat.layout import ProcessState
 from watchdog.heartbeat.process import process_state, start_time
+from watchdog.runtime_dir import in_temporary_dir
 
 
 class Known(NamedTuple):
@@ -37,7 +37,7 @@ class Lodging:
     @classmethod
     def towards(cls, first: str) -> Lodging:
         """That of an agent of the daemon at this address. Raises PermissionError when somebody else has it."""
-        path = Path(tempfile.gettempdir(), f"elastic-agent-{os.getuid()}-{first.replace(':', '-')}")
+        path = in_temporary_dir(f"elastic-agent-{os.getuid()}-{first.replace(':', '-')}")
         path.mkdir(mode=0o700, exist_ok=True)
         found = path.lstat()
         if found.st_uid != os.getuid() or found.st_mode & 0o077:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shlex
-import tempfile
 from enum import StrEnum
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
@@ -15,6 +14,7 @@ from pydantic import BaseModel, ConfigDict, Field, SecretStr, ValidationInfo, fi
 
 from elastic_daemon.settings.resolve import as_flags
 from elastic_daemon.settings.tls import Tls
+from watchdog.runtime_dir import default_runtime_dir
 
 BUNDLED_MODEL = Path(__file__).parents[1] / "models" / "tiny_moe"
 BUNDLED_NAME = "tiny-moe"
@@ -46,19 +46,6 @@ def default_device() -> Device:
     except PackageNotFoundError:
         return Device.CPU
     return Device.CPU if build.endswith("+cpu") else Device.CUDA
-
-
-def default_runtime_dir() -> Path:
-    """`$RUNTIME_DIRECTORY` of systemd, else `$XDG_RUNTIME_DIR/elastic-daemon`, else a private temporary directory."""
-    if directory := os.environ.get("RUNTIME_DIRECTORY"):
-        return Path(directory.split(":")[0])
-    if directory := os.environ.get("XDG_RUNTIME_DIR"):
-        return Path(directory, "elastic-daemon")
-    try:
-        temporary = tempfile.gettempdir()
-    except FileNotFoundError:  # none can be written to: whoever needs this one will say so
-        temporary = "/tmp"
-    return Path(temporary, f"elastic-daemon-{os.getuid()}")
 
 
 class Restore(StrEnum):

@@ -9,8 +9,9 @@ import pytest
 
 from elastic_daemon.api.access import access_rules
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.settings.settings import BUNDLED_MODEL, BUNDLED_NAME, Device, admin_header, default_runtime_dir
+from elastic_daemon.settings.settings import BUNDLED_MODEL, BUNDLED_NAME, Device, admin_header
 from elastic_daemon.settings.sources import CONFIG_VARIABLE, load_settings
+from watchdog.runtime_dir import default_runtime_dir
 
 pytestmark = pytest.mark.usefixtures("clean_environment")
 

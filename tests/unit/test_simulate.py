@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_daemon.settings.settings import default_runtime_dir as daemon_runtime_dir
+from elastic_daemon.settings.settings import Settings
 from watchdog.runtime_dir import default_runtime_dir
 from watchdog.simulate import add_simulate_parser, line, run_simulate
 from watchdog.simulator import GpuState, Simulator, build_libraries, create, library
@@ -198,4 +198,4 @@ def test_help(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
 def test_both_programs_meet_in_one_directory(clean_environment: pytest.MonkeyPatch, variables: dict[str, str]) -> None:
     for name, value in variables.items():
         clean_environment.setenv(name, value)
-    assert default_runtime_dir() == daemon_runtime_dir() == parse("list").runtime_dir
+    assert default_runtime_dir() == Settings().runtime_dir == parse("list").runtime_dir
