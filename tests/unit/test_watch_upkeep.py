@@ -6,6 +6,7 @@ from elastic_daemon.host.watchdog.upkeep import (
     BLIND_S,
     MAX_ENDS,
     MAX_GAP_S,
+    RETRY_S,
     STALE_S,
     START_S,
     WINDOW_S,
@@ -101,9 +102,26 @@ def test_pauses_grow_and_it_is_given_up_at_last() -> None:
     assert pauses == [0.5, 1.0, 2.0, 4.0, 8.0]
     world.upkeep.ended(world.now, "ended with exit status 3")
     assert world.upkeep.state is WatchState.GIVEN_UP
-    assert "not started any more" in (world.upkeep.trouble or "")
-    assert world.look(100, moving=True) == []
+    assert "ends again and again" in (world.upkeep.trouble or "")
+    assert world.look(RETRY_S - LOOK_S, moving=True) == []
     assert world.upkeep.state is WatchState.GIVEN_UP
+
+
+def test_one_that_was_given_up_is_tried_until_it_lives() -> None:
+    world = World()
+    for _ in range(MAX_ENDS + 1):
+        while not world.look(LOOK_S):
+            pass
+        world.upkeep.ended(world.now, "ended with exit status 1")
+    for _ in range(2 * MAX_ENDS):  # its first ends are long ago by then
+        assert world.look(RETRY_S) == [Deed.START]
+        assert world.look(START_S) == [Deed.KILL]
+        assert world.upkeep.state is WatchState.GIVEN_UP
+        world.upkeep.ended(world.now, "was killed by SIGKILL")
+        assert world.upkeep.state is WatchState.GIVEN_UP
+    assert world.look(RETRY_S) == [Deed.START]
+    world.look(1, moving=True)
+    assert (world.upkeep.state, world.upkeep.trouble) == (WatchState.ALIVE, None)
 
 
 def test_rare_ends_never_add_up() -> None:

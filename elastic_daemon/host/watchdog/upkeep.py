@@ -21,7 +21,9 @@ BLIND_S = 5.0
 """A driver that is slow to start, or stalls for a moment, is no trouble yet."""
 BACKOFF_S = (0.5, 10.0)
 MAX_ENDS, WINDOW_S = 5, 120.0
-"""After more ends than this in such a time it is not started any more."""
+"""After more ends than this in such a time it is given up: somebody has to look."""
+RETRY_S = 30.0
+"""Between two tries even then. What kept it from starting may pass, and without it nobody finds a rank that hangs."""
 
 
 class Deed(StrEnum):
@@ -30,7 +32,7 @@ class Deed(StrEnum):
 
 
 class WatchState(StrEnum):
-    """`down`: not there, or it does not move. `given up`: and is not started any more."""
+    """`down`: not there, or it does not move. `given up`: it ends again and again, and is only tried now and then."""
 
     OFF = "off"
     STARTING = "starting"
@@ -77,7 +79,7 @@ class Upkeep:
         """`sign`: whatever changes when it shows that it lives; None when there is nothing to see."""
         self._silent += min(max(0.0, now - self._looked), MAX_GAP_S)
         self._looked = now
-        if self.state in (WatchState.OFF, WatchState.GIVEN_UP):
+        if self.state is WatchState.OFF:
             return None
         if self._start_at is not None:
             return self._start(now, sign) if now >= self._start_at else None
@@ -96,9 +98,9 @@ class Upkeep:
         self._ends.append(now)
         while self._ends[0] < now - WINDOW_S:
             self._ends.popleft()
-        if len(self._ends) > MAX_ENDS:
-            self.state = WatchState.GIVEN_UP
-            self.trouble = f"{why}; it ended {len(self._ends)} times in {WINDOW_S:g} s and is not started any more"
+        if len(self._ends) > MAX_ENDS or self.state is WatchState.GIVEN_UP:
+            self.state, self._start_at = WatchState.GIVEN_UP, now + RETRY_S
+            self.trouble = f"{why}; it ends again and again, and is tried every {RETRY_S:g} s"
             return
         first, longest = BACKOFF_S
         pause = min(longest, first * 2.0 ** (len(self._ends) - 1))
@@ -117,6 +119,7 @@ class Upkeep:
             return None
         if not self._killed:
             self._killed = f"the watchdog has not moved for {STALE_S if self._alive else START_S:g} s"
-            self.state, self.trouble = WatchState.DOWN, f"{self._killed}; it is started again"
+            if self.state is not WatchState.GIVEN_UP:
+                self.state, self.trouble = WatchState.DOWN, f"{self._killed}; it is started again"
             return Deed.KILL
         return None
