@@ -138,11 +138,11 @@ class Faults:
         """Each write that would make a file longer fails, in all processes of the daemon and in those to come."""
         assert self.daemon.process is not None
         try:
-            _limit_files(self.daemon.process.pid, 0)
+            limit_files(self.daemon.process.pid, 0)
             await asyncio.sleep(self.drawn.uniform(*FULL_S))
         finally:
             for _ in range(2):  # one that was forked in between has the limit of its parent
-                _limit_files(self.daemon.process.pid, resource.RLIM_INFINITY)
+                limit_files(self.daemon.process.pid, resource.RLIM_INFINITY)
 
     @retry(
         retry=retry_if_exception_type(DaemonUnreachable),
@@ -156,7 +156,7 @@ class Faults:
         await self.daemon.post("/scale_elastic_ep", body, 2 * ORDER_TIMEOUT_S)
 
 
-def _limit_files(root: int, limit: int) -> None:
+def limit_files(root: int, limit: int) -> None:
     for pid in descendants(root):
         with contextlib.suppress(ProcessLookupError):
             _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)

@@ -1,4 +1,4 @@
-"""A control group of the kernel's that limits memory, as that of a container does."""
+"""A control group of the kernel's that limits memory or tasks, as that of a container does."""
 
 from __future__ import annotations
 
@@ -28,6 +28,17 @@ class Group:
     def limit(self, size: int) -> None:
         (self.path / ("memory.limit_in_bytes" if self._is_v1 else "memory.max")).write_text(str(size))
 
+    def limit_tasks(self, most: int | None) -> None:
+        """Processes and threads. Those that are there stay."""
+        (self.path / "pids.max").write_text("max" if most is None else str(most))
+
+    def add(self, pid: int) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            (self.path / "cgroup.procs").write_text(str(pid))
+
+    def members(self) -> list[str]:
+        return (self.path / "cgroup.procs").read_text().split()
+
     @property
     def held(self) -> int:
         """Bytes that the kernel cannot take back."""
@@ -41,7 +52,7 @@ class Group:
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
         """Processes that are started meanwhile stay in it."""
-        (self.path / "cgroup.procs").write_text(str(os.getpid()))
+        self.add(os.getpid())
         try:
             yield
         finally:
@@ -52,18 +63,18 @@ class Group:
 
 
 @contextlib.contextmanager
-def control_group() -> Iterator[Group]:
+def control_group(kind: str = "memory") -> Iterator[Group]:
     """Within that of this process, whose limits so go on to hold. Skips the test where there can be none."""
     paths = dict(line.split(":", 2)[1:] for line in OWN.read_text().splitlines())
-    home = GROUPS / "memory" / paths["memory"].strip("/") if "memory" in paths else GROUPS / paths[""].strip("/")
+    home = GROUPS / kind / paths[kind].strip("/") if kind in paths else GROUPS / paths[""].strip("/")
     made = home / f"elastic-test-{os.getpid()}"
     try:
         made.mkdir()
     except OSError:
         pytest.skip("no right to make control groups")
     try:
-        if not (made / "memory.stat").exists():
-            pytest.skip("control groups within that of the tests cannot limit memory")
+        if not any(made.glob(f"{kind}.*max*")):
+            pytest.skip(f"control groups within that of the tests cannot limit {kind}")
         yield Group(made, home)
     finally:
         made.rmdir()

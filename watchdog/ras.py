@@ -8,6 +8,7 @@ answer is none. It is asked only while some rank is suspected: it wakes a thread
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import socket
@@ -108,7 +109,8 @@ class RasWitness:
             if self._thread is None:
                 self._thread = ThreadPoolExecutor(1, "nccl-ras")
             self._asked_at = now
-            self._asking = self._thread.submit(self._ask)
+            with contextlib.suppress(RuntimeError):  # no thread: the heartbeats have to do
+                self._asking = self._thread.submit(self._ask)
         return self._report.unheard if now - self._answered_at < VALID_S else frozenset()
 
     def close(self) -> None:

@@ -32,6 +32,7 @@ from watchdog.probe import ProbePolicy, Prober, child_environment
 from watchdog.signals import SignalTable
 from watchdog.state import State
 from watchdog.status import WRITE_S, describe, keep_fresh, status_path, write_status
+from watchdog.threads import get_by_without_threads
 from watchdog.verdict import Policy, Verdict, as_json
 
 WATCH_S = 0.1
@@ -96,6 +97,7 @@ class Service:
 
     async def run(self) -> None:
         loop = asyncio.get_running_loop()
+        get_by_without_threads()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, self._stop.set)
         log.info(

@@ -43,6 +43,7 @@ from elastic_daemon.vllm_compat.configure import Deployment
 from elastic_daemon.wire.codec import MAX_LINE_BYTES
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
 from elastic_daemon.wire.zygote_messages import ForkFrontend
+from watchdog.threads import get_by_without_threads
 
 log = structlog.get_logger(__name__)
 
@@ -61,6 +62,7 @@ class ApiProcess:
         self._writer: asyncio.StreamWriter
 
     async def run(self) -> None:
+        get_by_without_threads()
         loop, order = asyncio.get_running_loop(), self._order
         loop.add_signal_handler(signal.SIGTERM, lambda: None)  # the front end says when to stop
         reader, self._writer = await asyncio.open_connection(sock=self._ends.words, limit=MAX_LINE_BYTES)

@@ -46,6 +46,7 @@ from elastic_daemon.wire.frontend_messages import (
     ToFrontend,
 )
 from elastic_daemon.wire.zygote_messages import ForkFrontend
+from watchdog.threads import get_by_without_threads
 
 log = structlog.get_logger(__name__)
 
@@ -73,6 +74,7 @@ class Frontend:
         self._writer: asyncio.StreamWriter
 
     async def run(self) -> None:
+        get_by_without_threads()
         order = self._order
         reader, self._writer = await asyncio.open_unix_connection(order.control, limit=MAX_LINE_BYTES)
         self._say(FrontendHello())

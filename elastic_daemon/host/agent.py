@@ -39,6 +39,7 @@ from elastic_daemon.wire.zygote_messages import Configure, ForkRank, Judged, Mod
 from watchdog.heartbeat.page import page_path
 from watchdog.heartbeat.remote_page import read_page
 from watchdog.notify import Notifier
+from watchdog.threads import get_by_without_threads
 
 log = structlog.get_logger(__name__)
 
@@ -129,6 +130,7 @@ class Agent:
 
     async def run(self) -> int:
         """Until `stop`. Returns the exit status."""
+        get_by_without_threads()
         self._ended = asyncio.get_running_loop().create_future()
         if self._place.device is Device.CUDA:
             self._watch(await self._find_gpus())

@@ -123,7 +123,7 @@ class Processes:
 
         try:
             follow(Path(lifeline), tell)
-        except OSError as error:
+        except (OSError, RuntimeError) as error:  # the latter: no thread. Its pidfd tells of its end, a little later
             log.warning("lifeline_missing", file=lifeline, error=str(error))
 
     async def fork_frontend(self, order: ForkFrontend) -> None:

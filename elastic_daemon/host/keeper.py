@@ -54,7 +54,8 @@ from watchdog.parent import die_with_parent
 
 log = structlog.get_logger(__name__)
 
-HANDED_ON: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+STOPS: Final = (signal.SIGTERM, signal.SIGINT)
+HANDED_ON: Final = (*STOPS, signal.SIGHUP)
 
 TURN_S: Final = 0.5
 """Between two looks at the runtime directory."""
@@ -150,25 +151,42 @@ class Keeper:
             if (heir := self._take_heir()) is not None:
                 supervisor, ours = heir.pid, heir.line
             else:
-                ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-                signal.pthread_sigmask(signal.SIG_BLOCK, HANDED_ON)
-                supervisor = os.fork()
+                if (forked := self._fork_when_possible(serving=left is not None)) is None:
+                    return self._end(1)
+                supervisor, ours = forked
                 if supervisor == 0:
-                    ours.close()
-                    return self._become_supervisor(theirs)
-                signal.pthread_sigmask(signal.SIG_UNBLOCK, HANDED_ON)
-                theirs.close()
+                    return self._become_supervisor(ours)
             if self._stop is not None:  # the one before has died while it stopped
                 os.kill(supervisor, self._stop)
             with ours:
                 status = self._look_after(supervisor, ours)
             self._vain = 0 if self._record.read() != left else self._vain + 1
             if (code := self._judge(status)) is not None:
-                self._end()
-                if self._service is not None:
-                    self._service.ended(code)
-                return code
+                return self._end(code)
             self._lives += 1
+
+    def _fork_when_possible(self, serving: bool) -> tuple[int, socket.socket] | None:
+        """As `_fork`. What has killed a supervisor may also leave no room for the next one, and ranks and front end go
+        on meanwhile. None: there is no room, and nobody is `serving` or the daemon is to stop."""
+        told = False
+        while True:
+            try:
+                return _fork()
+            except OSError as error:
+                if not told:
+                    log.error("supervisor_not_started", reason=error.strerror)
+                told = True
+            signals = self._signals.recv(64) if select.select([self._signals], [], [], TURN_S)[0] else b""
+            wish = None if self._service is None else self._service.look(serving=False)
+            if not serving or self._stop or wish or any(number in STOPS for number in signals):
+                return None
+            _reap_others(self._kin)  # zombies take room, too
+
+    @property
+    def _kin(self) -> set[int]:
+        """Children, but for the supervisor, whose ends are heard elsewhere."""
+        others = (self._heir, self._attendant)
+        return {self._zygote.pid, self._hub or 0, *(one.pid for one in others if one is not None)}
 
     def _become_supervisor(self, line: socket.socket) -> Kept:
         """Signals stay blocked until it can follow them."""
@@ -227,9 +245,7 @@ class Keeper:
                 output.look()
                 self._look_at_hub()
                 self._look_at_attendant()
-                heir = 0 if self._heir is None else self._heir.pid
-                attendant = 0 if self._attendant is None else self._attendant.pid
-                _reap_others({supervisor, self._zygote.pid, self._hub or 0, heir, attendant})
+                _reap_others({supervisor, *self._kin})
                 self._look_at_heir(supervisor, line)
                 if pidfd in ready:
                     return os.waitpid(supervisor, 0)[1]
@@ -315,7 +331,10 @@ class Keeper:
     def _look_at_hub(self) -> None:
         if self._hub is not None and (ended := os.waitpid(self._hub, os.WNOHANG))[0]:
             log.error("hub_died", status=exit_status(ended[1]))
-            self._open_door()
+            self._hub = None
+        if self._hub is None:
+            with contextlib.suppress(OSError):  # no memory, or too many processes: the next turn tries again
+                self._open_door()
 
     def _look_at_attendant(self) -> None:
         if self._attendant is None:
@@ -329,7 +348,7 @@ class Keeper:
         for number in signals:
             if number in HANDED_ON:
                 os.kill(supervisor, number)
-            if number in (signal.SIGTERM, signal.SIGINT):
+            if number in STOPS:
                 self._stop = signal.Signals(number)
 
     def _hear(self, line: socket.socket) -> bool:
@@ -390,7 +409,7 @@ class Keeper:
         log.error("supervisor_died", status=exit_status(status), replaced=not given_up)
         return 1 if given_up else None
 
-    def _end(self) -> None:
+    def _end(self, code: int) -> int:
         if self._heir is not None:
             self._heir.end()
         if self._attendant is not None:
@@ -402,6 +421,23 @@ class Keeper:
         self._runtime.close()
         for listener in self._listeners:
             listener.close()
+        if self._service is not None:
+            self._service.ended(code)
+        return code
+
+
+def _fork() -> tuple[int, socket.socket]:
+    """Of a supervisor: its pid, or 0 in it, and this process's end of the line between the two. Raises OSError."""
+    keepers, supervisors = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with keepers, supervisors:
+        signal.pthread_sigmask(signal.SIG_BLOCK, HANDED_ON)
+        pid = -1
+        try:
+            pid = os.fork()
+        finally:
+            if pid:
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, HANDED_ON)
+        return pid, socket.socket(fileno=(keepers if pid else supervisors).detach())
 
 
 def _reap_others(kin: set[int]) -> None:

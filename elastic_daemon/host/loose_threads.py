@@ -14,10 +14,14 @@ from typing import Any, NoReturn, TypeVar
 T = TypeVar("T")
 ABANDONED = "may be abandoned"
 """Name of threads for which the end of the process does not wait."""
+AGAIN_S = 0.2
 
 
 async def in_loose_thread(work: Callable[[], T]) -> T:
-    """As `asyncio.to_thread`, but for what takes seconds and is of no use once the daemon stops. Needs `leave`."""
+    """As `asyncio.to_thread`, but for what takes seconds and is of no use once the daemon stops. Needs `leave`.
+
+    Waits for as long as the host has no room for a thread.
+    """
     loop = asyncio.get_running_loop()
     result: asyncio.Future[T] = loop.create_future()
 
@@ -33,8 +37,13 @@ async def in_loose_thread(work: Callable[[], T]) -> T:
         with contextlib.suppress(RuntimeError):  # the loop has ended
             loop.call_soon_threadsafe(deliver, *found)
 
-    threading.Thread(target=run, name=ABANDONED, daemon=True).start()
-    return await result
+    while True:
+        try:
+            threading.Thread(target=run, name=ABANDONED, daemon=True).start()
+        except RuntimeError:
+            await asyncio.sleep(AGAIN_S)
+        else:
+            return await result
 
 
 def leave(code: int) -> NoReturn:

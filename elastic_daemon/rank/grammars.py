@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -16,6 +16,8 @@ import structlog
 from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.structured_output.request import StructuredOutputRequest
+
+from watchdog.threads import ThreadsOrCaller
 
 log = structlog.get_logger(__name__)
 
@@ -53,6 +55,13 @@ class GrammarLibraries:
         ours, theirs = (one.backend.allocate_token_bitmask(1).shape for one in (self._manager, manager))
         if ours != theirs:
             raise ValueError(f"masks of the structured output libraries differ: {tuple(ours)} and {tuple(theirs)}")
+
+
+def outlast_lack_of_threads(manager: StructuredOutputManager) -> None:
+    """Its pools start threads on demand, also for the rank's main thread, which must not end if there is none."""
+    for name, pool in vars(manager).items():
+        if isinstance(pool, ThreadPoolExecutor):
+            setattr(manager, name, ThreadsOrCaller(pool._max_workers, "grammars"))
 
 
 @dataclass

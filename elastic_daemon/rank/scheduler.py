@@ -21,7 +21,7 @@ from vllm.v1.core.single_type_kv_cache_manager import (
 )
 from vllm.v1.request import Request, RequestStatus
 
-from elastic_daemon.rank.grammars import GrammarLibraries, lead_grammar
+from elastic_daemon.rank.grammars import GrammarLibraries, lead_grammar, outlast_lack_of_threads
 from elastic_daemon.rank.kv_events import publishing_by_number
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.resume import are_scored, remember_output, restore_output, resumed_output
@@ -52,6 +52,7 @@ class ElasticScheduler(Scheduler):
         self._rubbish: set[int] = set()
         """Blocks where void steps may have left what is no number: to be cleaned until a step is complete."""
         manager = self.structured_output_manager
+        outlast_lack_of_threads(manager)
         if not VLLM.compiles_each_grammar_by_its_own_library:
             manager.grammar_init = GrammarLibraries(manager)
 

@@ -75,6 +75,7 @@ from elastic_daemon.wire.rank_messages import RankAction, Rendezvous
 from elastic_daemon.wire.zygote_messages import LivingChild, ModelFiles, Reach, Reached, TellFiles
 from watchdog.heartbeat.process import compiles
 from watchdog.notify import Notifier
+from watchdog.threads import get_by_without_threads
 
 log = structlog.get_logger(__name__)
 
@@ -128,6 +129,7 @@ class Supervisor:
         Returns the exit code; raises ElasticError when the start fails at once.
         """
         loop = asyncio.get_running_loop()
+        get_by_without_threads()
         ignored = signal.signal(signal.SIGHUP, signal.SIG_IGN) is signal.SIG_IGN  # until there is something to reload
         self._terminal = Terminal(has_terminal, ignored=ignored)
         self._exit = loop.create_future()

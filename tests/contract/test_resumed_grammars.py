@@ -140,6 +140,17 @@ def test_the_mask_tells_where_it_is(config: VllmConfig) -> None:
     assert bench.allows(request) == ";"
 
 
+def test_it_goes_on_where_no_thread_can_be_started(config: VllmConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(_thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    bench = Bench(config, ElasticScheduler)
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    request = bench.admit({"grammar": choice_as_grammar(CHOICE["choice"])}, bench.tokens("abc"))
+    bench.step()
+    assert bench.allows(request) == "ad"
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_request_that_starts_over_is_not_fed_again(config: VllmConfig, kind: type[ElasticScheduler]) -> None:
     bench = Bench(config, kind)

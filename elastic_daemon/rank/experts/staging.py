@@ -9,13 +9,13 @@ from __future__ import annotations
 import os
 from collections import deque
 from collections.abc import Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import chain, tee
 
 import torch
 
 from elastic_daemon.model_size.extents import Extent
+from watchdog.threads import ThreadsOrCaller
 
 READERS = 12
 """At most: each keeps a core busy, and memory is busy with these."""
@@ -117,7 +117,7 @@ class Staging:
         read are left out. Later batches are asked for and read meanwhile."""
         layouts, ahead = tee(map(_Layout.of, batches))
         unread = chain.from_iterable(layout.pieces(self._piece_bytes) for layout in ahead)
-        with ThreadPoolExecutor(self._readers, "staging") as readers:
+        with ThreadsOrCaller(self._readers, "staging") as readers:
             first = zip(self._pieces, unread, strict=False)
             filling = deque((piece, readers.submit(piece.fill, reads)) for piece, reads in first)
             for layout in layouts:

@@ -98,14 +98,12 @@ class Storing:
         self._epoch = 0
         self._staged: queue.SimpleQueue[_Staged] = queue.SimpleQueue()
         self._is_writing = threading.Event()
-        self._thread: threading.Thread | None = None
+        # Now: the first order comes after a loss, and a survivor that got no thread then would end.
+        threading.Thread(target=self._write, name="host-copies", daemon=True).start()
 
     def order(self, epoch: int, experts: Iterable[tuple[int, int, int]]) -> None:
         """Store these, (layer, slot, expert), in this epoch. An order has all that lack a copy, so that it takes the
         place of the one before."""
-        if self._thread is None:
-            self._thread = threading.Thread(target=self._write, name="host-copies", daemon=True)
-            self._thread.start()
         self._epoch = epoch
         self._wanted = deque(experts)
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
 
 import structlog
 import torch
+from tenacity import RetryCallState, retry, retry_if_exception_type, stop_after_delay, wait_fixed
 
 from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.host.expert_copies import HostCopies
@@ -17,6 +17,8 @@ from elastic_daemon.placement import SlotLoad, Source
 from elastic_daemon.rank.experts.direct import DirectLoads
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
 from elastic_daemon.rank.experts.respread import gb_per_s
+from elastic_daemon.vllm_compat.checkpoint_identity import CheckpointChanged
+from watchdog.threads import ThreadsOrCaller
 
 log = structlog.get_logger(__name__)
 
@@ -27,6 +29,10 @@ READERS = 4
 
 FEW_BYTES = 8 << 20
 """Less than this is read before threads would have started: milliseconds count in a recovery."""
+
+CHECKPOINT_PATIENCE_S = 20.0
+"""A storage may be away for a moment, and a survivor that ends for that takes minutes to come back. The rank does not
+park meanwhile: its table is right again only when all slots are loaded."""
 
 Found = dict[str, torch.Tensor] | HostCopyUnusable
 
@@ -86,6 +92,18 @@ def _load_copies(
     return TierLoad(written, time.monotonic() - started), unusable
 
 
+def _say_awaited(attempt: RetryCallState) -> None:
+    if attempt.attempt_number == 1 and attempt.outcome is not None:
+        log.warning("checkpoint_awaited", seconds=CHECKPOINT_PATIENCE_S, because=str(attempt.outcome.exception()))
+
+
+@retry(
+    retry=retry_if_exception_type((CheckpointChanged, OSError)),
+    stop=stop_after_delay(CHECKPOINT_PATIENCE_S),
+    wait=wait_fixed(0.2),
+    before_sleep=_say_awaited,
+    reraise=True,
+)
 def _load_checkpoint(slots: ExpertSlots, direct: DirectLoads, contents: list[SlotContent]) -> TierLoad:
     started = time.monotonic()
     plain = direct.from_checkpoint(contents)
@@ -111,6 +129,6 @@ def _bring(slots: ExpertSlots, copies: HostCopies, contents: list[SlotContent]) 
 
 def _in_parallel(read: Callable[[SlotContent], Found], contents: list[SlotContent]) -> Iterator[Found]:
     """What `read` finds for each, in order."""
-    with ThreadPoolExecutor(READERS, "host-copies") as readers:
+    with ThreadsOrCaller(READERS, "host-copies") as readers:
         for first in range(0, len(contents), READERS):
             yield from readers.map(read, contents[first : first + READERS])

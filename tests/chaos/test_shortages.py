@@ -1,0 +1,96 @@
+"""A second fault comes while the host lacks something: room on its disks, for processes, or the model's storage."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import shutil
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from bench.chaos_faults import limit_files
+from elastic_daemon.settings.settings import BUNDLED_MODEL
+from tests.contract.watchdog_daemon import until
+from tests.control_groups import control_group
+from tests.e2e.cluster import Cluster, assert_right
+
+pytestmark = [pytest.mark.chaos, pytest.mark.timeout(300)]
+
+MODEL = ("--served-model-name", "tiny-moe", "--dtype", "float32")
+LEAN = ("--data-parallel-size", "3", "--eplb-config", '{"num_redundant_experts": 8}')
+"""A loss takes experts along that no other rank has."""
+
+
+@contextlib.contextmanager
+def served(directory: Path, *options: str) -> Iterator[Cluster]:
+    shutil.copytree(BUNDLED_MODEL, directory / "model")
+    arguments = (str(directory / "model"), *MODEL, *LEAN, *options)
+    with Cluster(directory / "run", *arguments, env={"ELASTIC_RESTORE": "auto"}) as cluster:
+        wait_until_whole(cluster)
+        yield cluster
+
+
+def wait_until_whole(cluster: Cluster) -> None:
+    cluster.wait_for(lambda: cluster.active() == [0, 1, 2] and cluster.health()["watchdog"]["state"] == "alive", 120)
+
+
+def test_a_watchdog_starts_on_full_disks_and_finds_a_rank_that_hangs(tmp_path: Path) -> None:
+    with served(tmp_path) as cluster:
+        limit_files(cluster.process.pid, 0)
+        os.kill(cluster.health()["watchdog"]["pid"], signal.SIGKILL)
+        cluster.wait_for(lambda: len(cluster.events("watchdog_alive")) == 2, 30)
+        assert_right(cluster, during=lambda: os.kill(cluster.pid(1), signal.SIGSTOP))
+        assert "hung" in cluster.events("rank_excluded")[0]["reason"]
+        for _ in range(2):  # one that was forked in between has the limit of its parent
+            limit_files(cluster.process.pid, resource.RLIM_INFINITY)
+        wait_until_whole(cluster)
+
+
+def test_no_process_or_thread_can_be_started(tmp_path: Path) -> None:
+    with control_group("pids") as group, served(tmp_path) as cluster:
+        for pid in (cluster.process.pid, *cluster.descendants()):
+            group.add(pid)
+        survivors, supervisor = [cluster.pid(rank) for rank in (0, 2)], cluster.supervisor_pid
+        assert_right(cluster)  # vLLM starts a thread for the first request
+
+        group.limit_tasks(0)
+        assert_right(cluster, during=lambda: cluster.kill(1))
+        cluster.wait_for(lambda: "cannot be forked" in cluster.health()["reason"])
+        assert cluster.supervisor_pid == supervisor
+        assert_right(cluster, during=lambda: os.kill(supervisor, signal.SIGKILL))
+        cluster.wait_for(lambda: cluster.logged("supervisor_not_started"))
+        assert_right(cluster)
+
+        group.limit_tasks(None)
+        wait_until_whole(cluster)
+        assert [cluster.pid(rank) for rank in (0, 2)] == survivors
+        cluster.verify_experts()
+
+        group.limit_tasks(0)
+        os.kill(cluster.supervisor_pid, signal.SIGKILL)
+        cluster.wait_for(lambda: len(cluster.logged("supervisor_not_started")) == 2)
+        cluster.process.terminate()
+        assert cluster.process.wait(20) == 1, "a stop does not wait for room"
+        until(lambda: not group.members(), "all processes have ended", 30)
+
+
+def test_survivors_wait_for_a_checkpoint_that_is_away_for_a_moment(tmp_path: Path) -> None:
+    with served(tmp_path, "--host-expert-copies", "off") as cluster:
+        survivors = [cluster.pid(rank) for rank in (0, 2)]
+
+        def strike() -> None:
+            away = (tmp_path / "model").rename(tmp_path / "away")
+            cluster.kill(1)
+            try:
+                cluster.wait_for(lambda: cluster.logged("checkpoint_awaited"), 15)
+            finally:
+                away.rename(tmp_path / "model")
+
+        assert_right(cluster, during=strike)
+        assert [cluster.pid(rank) for rank in (0, 2)] == survivors
+        wait_until_whole(cluster)
+        cluster.verify_experts()

@@ -1,0 +1,44 @@
+"""Threads on a host that may have no room for another one: a limit of tasks is reached, or memory is short."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+def lacks_thread(error: RuntimeError) -> bool:
+    """Python has no class for this error."""
+    return "can't start new thread" in str(error)
+
+
+class ThreadsOrCaller(ThreadPoolExecutor):
+    """Where it would need another thread and gets none, whoever submits the work does it: that is only slower."""
+
+    def submit(self, work: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
+        outcome: Future[T] = Future()
+        taken = threading.Lock()  # work for which no thread was started stays in the queue, and others find it there
+
+        def run() -> None:
+            if taken.acquire(blocking=False) and outcome.set_running_or_notify_cancel():
+                try:
+                    outcome.set_result(work(*arguments, **options))
+                except BaseException as error:
+                    outcome.set_exception(error)
+
+        try:
+            super().submit(run)
+        except RuntimeError as error:
+            if not lacks_thread(error):
+                raise
+            run()
+        return outcome
+
+
+def get_by_without_threads() -> None:
+    """Have `asyncio.to_thread` of the running loop do its work in the loop if there is no thread for it."""
+    asyncio.get_running_loop().set_default_executor(ThreadsOrCaller(thread_name_prefix="asyncio"))
