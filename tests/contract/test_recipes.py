@@ -2,6 +2,7 @@
 
 import json
 import os
+import threading
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -131,6 +132,18 @@ def test_no_slot_gets_bytes_of_a_file_that_changes_meanwhile(prepared, tmp_path,
     with pytest.raises(CheckpointChanged):
         loads.from_checkpoint(LOST)
     assert slots.holds(LOST[0], before)
+
+
+def test_no_reader_outlives_a_load_that_fails(prepared, tmp_path, monkeypatch):
+    """It would write into the memory that the next try reads its experts to."""
+    monkeypatch.setattr(direct, "BATCH_BYTES", 1)
+    _, loads = prepared()
+    read = os.preadv
+    monkeypatch.setattr(os, "preadv", lambda *it: os.utime(tmp_path / "model.safetensors", (1, 1)) or read(*it))
+    with pytest.raises(CheckpointChanged) as failed:
+        loads.from_checkpoint(LOST)
+    assert failed.value.__traceback__ is not None, "it holds the frames of the load"
+    assert not [thread for thread in threading.enumerate() if thread.name.startswith("staging")]
 
 
 @pytest.mark.parametrize(("cached_s", "in_cache", "rest"), [(0, False, LOST[1:]), (0, True, []), (60, False, [])])
