@@ -54,7 +54,8 @@ class Heartbeats:
         """By incarnation: the page when it last changed."""
         self._stepped: dict[int, tuple[tuple[int, int], float]] = {}
         """By incarnation: its epoch and step, and since when; minus infinity for the first of an epoch."""
-        self._standstill: str | None = None
+        self.standstill: Finding | None = None
+        """That of the whole group, if it is confirmed and nobody can be blamed."""
         self.states: list[RankState] = []
         self.newest_epoch = 0
         """That the pages of bound ranks speak of."""
@@ -168,12 +169,11 @@ class Heartbeats:
         return round(now - before[1], 3) if before[1] > float("-inf") else None
 
     def _note_standstill(self, findings: Sequence[Finding]) -> None:
-        """Nobody to blame is worth one line, and no verdict."""
         nobody = next((one for one in findings if one.kind is FindingKind.NOBODY and one.confirmed), None)
-        reason = nobody.reason.value if nobody else None
-        if nobody is not None and reason != self._standstill:
-            log.warning("group_stands_still", epoch=nobody.epoch, reason=reason, seconds=round(nobody.seconds, 2))
-        self._standstill = reason
+        if nobody is not None and (self.standstill is None or self.standstill.reason is not nobody.reason):
+            seconds = round(nobody.seconds, 2)
+            log.warning("group_stands_still", epoch=nobody.epoch, reason=nobody.reason.value, seconds=seconds)
+        self.standstill = nobody
 
 
 def _words(page: Snapshot) -> tuple[object, ...]:

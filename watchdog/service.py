@@ -1,8 +1,8 @@
 """The watchdog process: children that ask the driver, heartbeats, judgement, the daemon.
 
-One event loop and four tasks: the watch (ten times a second: deadlines, heartbeats, judgement), the daemon's bindings
-(once a second), delivery of rulings, and the state file. What a child reports is judged when it comes, so an Xid needs
-no turn of any loop. If a task fails, the process ends: something that watches must not be half alive.
+One event loop and five tasks: the watch (ten times a second: deadlines, heartbeats, judgement), the daemon's bindings
+(once a second), delivery of rulings and of a standstill, and the state file. What a child reports is judged when it
+comes, so an Xid needs no turn of any loop. If a task fails, the process ends: what watches must not be half alive.
 """
 
 from __future__ import annotations
@@ -111,7 +111,13 @@ class Service:
             async with asyncio.TaskGroup() as tasks:
                 running = [
                     tasks.create_task(task)
-                    for task in (self._watch(), self._bind(), self._delivery.run(), self._keep_state())
+                    for task in (
+                        self._watch(),
+                        self._bind(),
+                        self._delivery.run(),
+                        self._tell_of_standstill(),
+                        self._keep_state(),
+                    )
                 ]
                 await self._stop.wait()
                 self._notifier.stopping(STOP_S)
@@ -218,6 +224,16 @@ class Service:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(BINDINGS_S):
                     await self._read_bindings.wait()
+
+    async def _tell_of_standstill(self) -> None:
+        """Again and again while it lasts: the daemon may not be there, or have its automation off."""
+        patience_s = self._settings.policy.standstill_s
+        while patience_s and self._settings.mode is Mode.ACT:
+            await asyncio.sleep(BINDINGS_S)
+            if (found := self._heartbeats.standstill) is not None and found.seconds >= found.limit_s + patience_s:
+                reason = f"the group has stood still for {found.seconds:.0f} s: {found.reason.value}"
+                with contextlib.suppress(DaemonError):
+                    await self._client.put_standstill(found.epoch, reason)
 
     def _follow_epoch(self) -> None:
         """Ranks are in a newer epoch than the bindings: read them now. Asked once for each, should they disagree."""

@@ -208,6 +208,9 @@ class Controller:
                 self._on_operator(event)
             case p.TelemetryVerdict():
                 self.enforcement.on_verdict(event)
+            case p.Standstill():
+                if self.capacity.automatic:
+                    self.faults.on_standstill(event)
             case p.GpusSeen():
                 self.capacity.gpus.see(event.gpus, self.core.now)
             case p.HostLost(ranks, status):

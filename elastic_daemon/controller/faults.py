@@ -1,4 +1,4 @@
-"""Faults without a death: a collective failed, or a regroup did, and no process has ended. Pure."""
+"""Faults without a death: a collective failed or does not end, or a regroup failed, and no process has ended. Pure."""
 
 from __future__ import annotations
 
@@ -30,6 +30,14 @@ class Faults:
                 if self._suspects.fault is None:  # a death may follow that explains it
                     self._suspects.fault = fault
                     core.deadlines.arm(Wait.GRACE, core.now + core.policy.fault_grace_s)
+
+    def on_standstill(self, event: p.Standstill) -> None:
+        """A fence frees all that only wait, and tells what heartbeats could not: a rank that hangs does not answer."""
+        core = self._core
+        if event.epoch == core.epoch and core.phase in COMPUTING and self._suspects.fault is None:
+            core.record("standstill", epoch=event.epoch, reason=event.reason)
+            self._suspects.fault = Fault(core.now, None, event.reason)
+            self.settle()
 
     def settle(self) -> None:
         """No death explains the fault, if there is one. The same members regroup, unless that has cured nothing for too

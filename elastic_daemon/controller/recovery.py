@@ -22,15 +22,15 @@ class Timer(StrEnum):
 
 
 class Fault(NamedTuple):
-    """The first one reported in an epoch."""
+    """The first one reported in an epoch. `rank`: None if it is of the whole group."""
 
     at: float
-    rank: int
+    rank: int | None
     error: str
 
     @property
     def reason(self) -> str:
-        return f"rank {self.rank}: {self.error}"
+        return self.error if self.rank is None else f"rank {self.rank}: {self.error}"
 
 
 class Recovery:
@@ -132,14 +132,15 @@ class FaultRun:
         self._length = 0
         self._blame.clear()
 
-    def fault(self, rank: int, may_exclude: bool) -> Remedy:
-        """One more, first reported by `rank`."""
+    def fault(self, rank: int | None, may_exclude: bool) -> Remedy:
+        """One more, first reported by `rank`, if by any."""
         if self._in_flight == 0 or self._delivered != self._delivered_before:
             self.lost_member()
             self._excluded = False
         self._delivered_before = self._delivered
         self._length += 1
-        self._blame[rank] += 1
+        if rank is not None:
+            self._blame[rank] += 1
         if self._length < self._limit:
             return Remedy.REGROUP
         self._length = 0

@@ -45,6 +45,7 @@ LEVELS: Final[Mapping[str, Level]] = {
             "supervisor_replaced",
             "supervisor_stalled",
             "target_ignored",
+            "standstill",
             "upgrade_failed",
             "verdict",
             "verdict_reconsidered",

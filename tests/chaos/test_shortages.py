@@ -94,3 +94,18 @@ def test_survivors_wait_for_a_checkpoint_that_is_away_for_a_moment(tmp_path: Pat
         assert [cluster.pid(rank) for rank in (0, 2)] == survivors
         wait_until_whole(cluster)
         cluster.verify_experts()
+
+
+def test_a_rank_that_has_no_heartbeat_page_hangs(tmp_path: Path) -> None:
+    """As one that started on a full disk. All others wait at one point, and nothing speaks against any rank."""
+    with served(tmp_path, "--watchdog-flags=--standstill 1") as cluster:
+        survivors = [cluster.pid(rank) for rank in (0, 2)]
+        Path(cluster.control("/watchdog/bindings").json()["ranks"][1]["heartbeat"]).unlink()
+        os.kill(cluster.health()["watchdog"]["pid"], signal.SIGKILL)  # it has the page open
+        cluster.wait_for(lambda: len(cluster.events("watchdog_alive")) == 2, 30)
+        assert_right(cluster, during=lambda: os.kill(cluster.pid(1), signal.SIGSTOP))
+        assert "all ranks wait at the same point" in cluster.events("standstill")[0]["reason"]
+        [lost] = cluster.events("rank_excluded")
+        assert (lost["rank"], "after it was fenced" in lost["reason"]) == (1, True)
+        wait_until_whole(cluster)
+        assert [cluster.pid(rank) for rank in (0, 2)] == survivors

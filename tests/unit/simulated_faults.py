@@ -112,7 +112,10 @@ class Faults:
             self.world.say(process, p.RankFailed(*process.identity, "list index out of range", False))
 
     def fault_only(self) -> None:
-        self.world.fault(self.rng.choice(self.world.processes), "a collective failed")
+        process = self.rng.choice(self.world.processes)
+        if self.rng.random() < 0.3:
+            return self.world.tell(p.Standstill(process.epoch, "all ranks wait"))
+        self.world.fault(process, "a collective failed")
 
     def verdict(self) -> None:
         """The watchdog accuses or clears a GPU with one or two ranks, right or wrong, or an older incarnation."""

@@ -207,6 +207,29 @@ def test_a_fault_without_a_death_regroups_the_same_members() -> None:
     assert (report.kind, report.ranks, report.cause) == (p.RecoveryKind.REGROUP, (), "rank 0: peer is gone")
 
 
+def test_a_group_that_stands_still_is_fenced_and_nobody_is_blamed() -> None:
+    shell = Shell().serve()
+    actions = shell.send(p.Standstill(1, "all wait"))
+    assert of(p.Fence, actions) == [p.Fence(rank, 2) for rank in range(4)]
+    assert set(shell.states()) == {RankState.ACTIVE}
+    assert not of(p.Fence, shell.send(p.Standstill(2, "all wait"))), "it is being fenced"
+    shell.recover(0, 1, 2, 3)
+    report = of(p.RecoveryDone, shell.actions)[-1].report
+    assert (report.kind, report.ranks, report.cause) == (p.RecoveryKind.REGROUP, (), "all wait")
+    assert not of(p.Fence, shell.send(p.Standstill(1, "all wait"))), "that group is no more"
+    shell.send(p.AutomationSwitched(False))
+    assert not of(p.Fence, shell.send(p.Standstill(2, "all wait")))
+    assert len(events("standstill", shell.actions)) == 1
+
+
+def test_a_group_that_stands_still_again_and_again_loses_a_rank() -> None:
+    shell = Shell(replace(POLICY, max_vain_faults=3)).serve()
+    for epoch in (1, 2, 3):
+        assert not of(p.KillRank, shell.send(p.Standstill(epoch, "all wait")))
+        recover(shell, 7)
+    assert [kill.rank for kill in of(p.KillRank, shell.send(p.Standstill(4, "all wait")))] == [3]
+
+
 def test_a_failed_regroup_is_tried_again_in_a_new_epoch() -> None:
     shell = Shell().serve()
     shell.exited(1)

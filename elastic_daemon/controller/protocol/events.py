@@ -241,6 +241,14 @@ class VerdictKind(StrEnum):
 
 
 @dataclass(frozen=True)
+class Standstill:
+    """The watchdog has seen the group of `epoch` stand still for too long, and can blame no rank."""
+
+    epoch: int
+    reason: str
+
+
+@dataclass(frozen=True)
 class TelemetryVerdict:
     """What the watchdog says about a GPU or a rank (`subject`), and so about `ranks`.
 
@@ -395,7 +403,7 @@ RankEvent = (
 )
 FrontendEvent = FrontendReady | FrontendExited | FrontendSynced | FrontendMoved
 OperatorEvent = StopRequested | DrainComplete | ScaleOrder | RankOrder | AutomationSwitched
-WatchdogEvent = TelemetryVerdict | GpusSeen | GpuReleased
+WatchdogEvent = TelemetryVerdict | Standstill | GpusSeen | GpuReleased
 Event = (
     RankEvent
     | FrontendEvent

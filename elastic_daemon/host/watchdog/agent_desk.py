@@ -15,7 +15,7 @@ import uvicorn
 from fastapi import FastAPI
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.host.watchdog.desk import GpusBody, VerdictBody
+from elastic_daemon.host.watchdog.desk import GpusBody, Refused, StandstillBody, VerdictBody
 from elastic_daemon.host.watchdog.gpus import AllowList, Listed
 from elastic_daemon.host.watchdog.routes import with_watchdog_routes
 from elastic_daemon.wire.host_messages import GpusThere, VerdictThere
@@ -65,6 +65,10 @@ class AgentDesk:
 
     def take(self, verdict: VerdictBody) -> None:
         self.tell(VerdictThere(verdict.model_dump(mode="json")))
+
+    def see_standstill(self, _: StandstillBody) -> None:
+        """Raises Refused."""
+        raise Refused(404, "only the first host has the heartbeats of all ranks")
 
     def release(self, gpu: str) -> None:
         """An operator takes it out of quarantine."""

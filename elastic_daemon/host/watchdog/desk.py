@@ -87,6 +87,15 @@ class GpusBody(BaseModel):
         return self
 
 
+class StandstillBody(BaseModel):
+    """Of the whole group (docs/watchdog.md)."""
+
+    model_config = ConfigDict(frozen=True, extra="ignore")
+
+    epoch: int
+    reason: str = Field(min_length=1, max_length=2000)
+
+
 class Refused(Exception):
     """Answered with `status`."""
 
@@ -211,6 +220,9 @@ class WatchdogDesk:
         self._deployment.tell(
             p.TelemetryVerdict(verdict.subject, ranks, verdict.verdict, verdict.act, verdict.why, judged)
         )
+
+    def see_standstill(self, body: StandstillBody) -> None:
+        self._deployment.tell(p.Standstill(body.epoch, body.reason))
 
     def _ranks(self, verdict: VerdictBody, snapshot: p.HealthSnapshot | None) -> tuple[p.Identity, ...]:
         """Whom it is about: nobody where a GPU has no rank on it. Raises Refused for a rank that is not there."""

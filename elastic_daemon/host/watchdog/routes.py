@@ -1,6 +1,6 @@
 """The watchdog's routes, for the Unix socket only: docs/watchdog.md.
 
-    GET /watchdog/bindings    PUT /watchdog/verdicts/{id}    PUT /watchdog/gpus
+    GET /watchdog/bindings    PUT /watchdog/verdicts/{id}    PUT /watchdog/gpus    PUT /watchdog/standstill
 
 Whoever can give a verdict can take ranks away. The socket's directory is private; no TCP port has these routes.
 """
@@ -16,7 +16,7 @@ from fastapi.responses import JSONResponse
 from pydantic import ValidationError
 from starlette.types import ASGIApp
 
-from elastic_daemon.host.watchdog.desk import GpusBody, Refused, VerdictBody
+from elastic_daemon.host.watchdog.desk import GpusBody, Refused, StandstillBody, VerdictBody
 
 
 class Desk(Protocol):
@@ -24,6 +24,7 @@ class Desk(Protocol):
 
     def bindings(self) -> dict[str, Any]: ...
     def see_gpus(self, body: GpusBody, /) -> None: ...
+    def see_standstill(self, body: StandstillBody, /) -> None: ...
     def take(self, verdict: VerdictBody, /) -> None: ...
 
 
@@ -54,6 +55,15 @@ def with_watchdog_routes(control: ASGIApp, desk: Desk | None) -> FastAPI:
 
         async def take(desk: Desk) -> None:
             desk.see_gpus(GpusBody.model_validate(await _json(request)))
+
+        return await _answer(desk, take)
+
+    @app.put("/watchdog/standstill")
+    async def standstill(request: Request) -> Response:
+        """Have a group fenced that stands still, with nobody to blame."""
+
+        async def take(desk: Desk) -> None:
+            desk.see_standstill(StandstillBody.model_validate(await _json(request)))
 
         return await _answer(desk, take)
 
