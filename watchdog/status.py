@@ -83,7 +83,7 @@ def render(status: dict[str, Any]) -> str:
     age = status["age_s"]
     stale = f"  STALE: not written for {age:.0f} s, the watchdog is dead or hangs" if age > STALE_S else ""
     lines = [f"watchdog pid {status['pid']}, mode {status['mode']}, {_group(status)}{stale}"]
-    if (old_s := time.time() - status["written"]) > age + STALE_S:
+    if (old_s := time.time() - status.get("written", math.inf)) > age + STALE_S:
         lines.append(f"OLD: this is how things were {old_s:.0f} s ago: {UNWRITTEN}")
     driver = status["driver"]
     lines.append(
