@@ -14,6 +14,7 @@ import pytest
 from elastic_daemon.cli.serve_process import ensure_home
 from elastic_daemon.settings.settings import Settings
 from watchdog.cli import make_parser
+from watchdog.runtime_dir import default_runtime_dir
 from watchdog.state import default_state_dir
 
 
@@ -69,3 +70,13 @@ def test_a_home_that_cannot_be_written_to(clean_environment: pytest.MonkeyPatch,
     before = os.environ["HOME"]
     ensure_home(tmp_path)
     assert os.environ["HOME"] == before, "models may be there"
+
+
+def test_no_temporary_directory(clean_environment: pytest.MonkeyPatch) -> None:
+    """With --runtime-dir none is needed."""
+
+    def none() -> str:
+        raise FileNotFoundError
+
+    clean_environment.setattr("tempfile.gettempdir", none)
+    assert default_runtime_dir().parent == Path("/tmp")
