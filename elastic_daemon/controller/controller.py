@@ -347,6 +347,8 @@ class Controller:
             # One hung rank keeps all others waiting: silence alone does not say which is at fault. The next fence
             # does, since every rank that is alive answers it.
             self.faults.regroup_failed(ranks, f"not done within {policy.regroup_timeout_s:g} s")
+        if due(Wait.RETRY, now):
+            self.group.regroup_if_ready()
         if due(Wait.GRACE, now):
             self.faults.settle()  # before all that is about this epoch: it ends here
         if due(Wait.SYNC, now):

@@ -17,6 +17,7 @@ class Wait(StrEnum):
     QUIESCE = "ranks to end their step"
     FENCE = "ranks to park"
     REGROUP = "ranks to regroup"
+    RETRY = "the pause before another regroup"
     SYNC = "the front end to place its requests"
     GRACE = "a death that explains the fault"
     SPREAD_START = "a quiet moment to spread experts"

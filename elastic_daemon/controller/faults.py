@@ -68,7 +68,11 @@ class Faults:
             reasons = dict.fromkeys((row.rank for row in joining), f"could not join: {error}")
             return group.lose(reasons, kill=True, by_device=True)
         if recovery.failed_regroups < core.policy.max_regroup_failures:
-            return group.new_epoch()
+            group.new_epoch()
+            if recovery.failed_regroups > 1:
+                # What keeps all ranks apart for a moment, as a link that is down, would cost one after the other.
+                core.deadlines.arm(Wait.RETRY, core.now + core.policy.backoff(recovery.failed_regroups - 1))
+            return None
         culprit = recovery.most_blamed(row.rank for row in core.ranks.members)
         why = f"{recovery.failed_regroups} regroups failed, the last: {error}"
         group.lose({culprit: why}, kill=True, by_device=True)

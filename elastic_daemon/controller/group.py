@@ -28,6 +28,7 @@ OF_THE_EPOCH = (
     Wait.QUIESCE,
     Wait.FENCE,
     Wait.REGROUP,
+    Wait.RETRY,
     Wait.SYNC,
     Wait.GRACE,
     Wait.HOLD,
@@ -231,7 +232,12 @@ class Group:
         self._experts.columns[event.rank] = event.column
         self.loading.pop(event.rank, None)
         deadlines.disarm(Wait.FENCE, event.rank)
-        if Wait.FENCE not in deadlines:
+        self.regroup_if_ready()
+
+    def regroup_if_ready(self) -> None:
+        """While fencing: once all members are parked, and the pause after a failed regroup is over."""
+        deadlines = self._core.deadlines
+        if Wait.FENCE not in deadlines and Wait.RETRY not in deadlines:
             self._regroup()
 
     def _regroup(self) -> None:

@@ -96,6 +96,24 @@ def test_survivors_wait_for_a_checkpoint_that_is_away_for_a_moment(tmp_path: Pat
         cluster.verify_experts()
 
 
+def test_survivors_have_no_file_descriptors_for_a_moment(tmp_path: Path) -> None:
+    nothing_to_load = ("--data-parallel-size", "3", "--eplb-config", '{"num_redundant_experts": 32}')
+    with Cluster(tmp_path, *nothing_to_load) as cluster:
+        survivors = [cluster.pid(rank) for rank in (0, 2)]
+        limits = resource.prlimit(survivors[0], resource.RLIMIT_NOFILE)
+
+        def strike() -> None:
+            for pid in survivors:
+                resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+            cluster.kill(1)
+            cluster.wait_for(lambda: len(cluster.events("regroup_failed")) >= 3, 15)
+            for pid in survivors:
+                resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
+
+        assert_right(cluster, during=strike)
+        assert [event["rank"] for event in cluster.events("rank_excluded")] == [1]
+
+
 def test_a_rank_that_has_no_heartbeat_page_hangs(tmp_path: Path) -> None:
     """As one that started on a full disk. All others wait at one point, and nothing speaks against any rank."""
     with served(tmp_path, "--watchdog-flags=--standstill 1") as cluster:

@@ -241,15 +241,41 @@ def test_a_failed_regroup_is_tried_again_in_a_new_epoch() -> None:
 
 
 def test_after_five_failed_regroups_the_rank_that_fails_most_is_given_up() -> None:
+    shell = Shell(replace(POLICY, restart_backoff_s=0.5)).serve()
+    shell.exited(1)
+    tried_at, kills = [], []
+    for rank in (2, 0, 2, 3, 0):
+        assert not kills
+        assert of(p.Regroup, shell.fenced(0, 2, 3)) or of(p.Regroup, shell.tick())
+        tried_at.append(shell.now)
+        kills = of(p.KillRank, shell.regroup_failed(rank))
+    assert tried_at == [0.0, 0.0, 0.5, 1.5, 3.5], "what keeps all apart for a moment costs none"
+    assert kills == [p.KillRank(2, 3, "5 regroups failed, the last: no route")]
+    assert of(p.Regroup, shell.fenced(0, 3))
+    assert not of(p.KillRank, shell.regroup_failed(0)), "a loss is progress: the count starts anew"
+
+
+def failed_twice() -> Shell:
     shell = Shell().serve()
     shell.exited(1)
-    for rank in (2, 0, 2, 3):
+    for _ in range(2):
         shell.fenced(0, 2, 3)
-        assert not of(p.KillRank, shell.regroup_failed(rank))
+        shell.regroup_failed(0)
+    return shell
+
+
+def test_a_death_ends_the_pause_before_another_regroup() -> None:
+    shell = failed_twice()
     shell.fenced(0, 2, 3)
-    assert of(p.KillRank, shell.regroup_failed(0)) == [p.KillRank(2, 3, "5 regroups failed, the last: no route")]
-    shell.fenced(0, 3)
-    assert not of(p.KillRank, shell.regroup_failed(0)), "a loss is progress: the count starts anew"
+    shell.exited(2)
+    assert [regroup.rank for regroup in of(p.Regroup, shell.fenced(0, 3))] == [0, 3]
+
+
+def test_no_regroup_follows_the_pause_until_all_are_parked() -> None:
+    shell = failed_twice()
+    shell.fenced(0, 2)
+    assert not of(p.Regroup, shell.tick())
+    assert [regroup.rank for regroup in of(p.Regroup, shell.fenced(3))] == [0, 2, 3]
 
 
 LOADING = Policy(target=5, experts=8, slots=3, load_timeout_s=20.0)
