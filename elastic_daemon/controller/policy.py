@@ -14,6 +14,10 @@ half a millisecond on a processor that others want too, and there may be thousan
 PATIENCE_S = 120.0
 """The most that a busy rank gets: if it hangs after all, clients wait for so long."""
 
+CHECKPOINT_PATIENCE_S = 20.0
+"""A storage may be away for a moment, and a survivor that ends for that takes minutes to come back. The rank does not
+park meanwhile: its table is right again only when all slots are loaded."""
+
 
 @dataclass(frozen=True)
 class Policy:

@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar
 import structlog
 from vllm.v1.core.sched.output import SchedulerOutput
 
-from elastic_daemon.controller.policy import PATIENCE_S
+from elastic_daemon.controller.policy import CHECKPOINT_PATIENCE_S, PATIENCE_S
 from elastic_daemon.rank.step_cost import StepCost
 from elastic_daemon.rank.stream_counters import StreamCounters
 from watchdog.heartbeat.errors import PageNotCreated
@@ -32,6 +32,8 @@ STRETCH = 4
 """Layers between two collectives, at most: some models begin with three dense ones."""
 TRANSFER_S = 5.0
 """For blocks from another server. Without RDMA, NIXL copies them in the thread that asks whether they have come."""
+BUSY_IN = {Phase.COMPILING: PATIENCE_S, Phase.LOADING: CHECKPOINT_PATIENCE_S}
+"""Seconds, whatever the steps are."""
 
 T = TypeVar("T")
 
@@ -169,7 +171,7 @@ class Steps:
     @property
     def busy_s(self) -> float:
         """How long this rank may go on with work that no fence ends. For any thread."""
-        return PATIENCE_S if self._page.phase is Phase.COMPILING else self._time_for(self._cost.layers)
+        return BUSY_IN.get(self._page.phase) or self._time_for(self._cost.layers)
 
     def _time_for(self, layers: int) -> float:
         return min(PATIENCE_S, self._layer_s * layers + self._transfer_s)

@@ -289,6 +289,8 @@ def test_a_long_prompt_is_announced_until_its_step_has_landed(tmp_path):
         assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
     page.set_phase(Phase.COMPILING)
     assert steps.busy_s == PATIENCE_S
+    page.set_phase(Phase.LOADING)
+    assert steps.busy_s == 20.0, "it may be waiting for the checkpoint"
 
 
 def test_so_are_blocks_from_another_server_also_in_steps_without_tokens(tmp_path):

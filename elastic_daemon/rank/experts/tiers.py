@@ -11,6 +11,7 @@ import structlog
 import torch
 from tenacity import RetryCallState, retry, retry_if_exception_type, stop_after_delay, wait_fixed
 
+from elastic_daemon.controller.policy import CHECKPOINT_PATIENCE_S
 from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.placement import SlotLoad, Source
@@ -29,10 +30,6 @@ READERS = 4
 
 FEW_BYTES = 8 << 20
 """Less than this is read before threads would have started: milliseconds count in a recovery."""
-
-CHECKPOINT_PATIENCE_S = 20.0
-"""A storage may be away for a moment, and a survivor that ends for that takes minutes to come back. The rank does not
-park meanwhile: its table is right again only when all slots are loaded."""
 
 Found = dict[str, torch.Tensor] | HostCopyUnusable
 
