@@ -9,7 +9,7 @@ import random
 import resource
 import signal
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any
@@ -135,14 +135,9 @@ class Faults:
         os.kill(supervisor_of(self.daemon), signal.SIGKILL)
 
     async def _fill_disk(self) -> None:
-        """Each write that would make a file longer fails, in all processes of the daemon and in those to come."""
         assert self.daemon.process is not None
-        try:
-            limit_files(self.daemon.process.pid, 0)
+        with full_disks(self.daemon.process.pid):
             await asyncio.sleep(self.drawn.uniform(*FULL_S))
-        finally:
-            for _ in range(2):  # one that was forked in between has the limit of its parent
-                limit_files(self.daemon.process.pid, resource.RLIM_INFINITY)
 
     @retry(
         retry=retry_if_exception_type(DaemonUnreachable),
@@ -156,7 +151,18 @@ class Faults:
         await self.daemon.post("/scale_elastic_ep", body, 2 * ORDER_TIMEOUT_S)
 
 
-def limit_files(root: int, limit: int) -> None:
+@contextlib.contextmanager
+def full_disks(root: int) -> Iterator[None]:
+    """Each write that would make a file longer fails, in this process, in all below it and in those to come."""
+    try:
+        _limit_files(root, 0)
+        yield
+    finally:
+        for _ in range(2):  # one that was forked in between has the limit of its parent
+            _limit_files(root, resource.RLIM_INFINITY)
+
+
+def _limit_files(root: int, limit: int) -> None:
     for pid in descendants(root):
         with contextlib.suppress(ProcessLookupError):
             _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.chaos_faults import limit_files
+from bench.chaos_faults import full_disks
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests.contract.watchdog_daemon import until
 from tests.control_groups import control_group
@@ -40,13 +40,11 @@ def wait_until_whole(cluster: Cluster) -> None:
 
 def test_a_watchdog_starts_on_full_disks_and_finds_a_rank_that_hangs(tmp_path: Path) -> None:
     with served(tmp_path) as cluster:
-        limit_files(cluster.process.pid, 0)
-        os.kill(cluster.health()["watchdog"]["pid"], signal.SIGKILL)
-        cluster.wait_for(lambda: len(cluster.events("watchdog_alive")) == 2, 30)
-        assert_right(cluster, during=lambda: os.kill(cluster.pid(1), signal.SIGSTOP))
-        assert "hung" in cluster.events("rank_excluded")[0]["reason"]
-        for _ in range(2):  # one that was forked in between has the limit of its parent
-            limit_files(cluster.process.pid, resource.RLIM_INFINITY)
+        with full_disks(cluster.process.pid):
+            os.kill(cluster.health()["watchdog"]["pid"], signal.SIGKILL)
+            cluster.wait_for(lambda: len(cluster.events("watchdog_alive")) == 2, 30)
+            assert_right(cluster, during=lambda: os.kill(cluster.pid(1), signal.SIGSTOP))
+            assert "hung" in cluster.events("rank_excluded")[0]["reason"]
         wait_until_whole(cluster)
 
 

@@ -126,3 +126,31 @@ def test_dead_rank_is_left_to_the_daemon(tmp_path: Path) -> None:
         until(lambda: watchdog.status()["ranks"][1]["finding"] == "dead", "the finding", 5)
         time.sleep(2.0)
         assert not watchdog.daemon.of(act=True)
+
+
+@contextlib.contextmanager
+def silent_group(directory: Path, *options: str) -> Iterator[Watchdog]:
+    """Two ranks that have joined an epoch, and never beat."""
+    directory.mkdir()
+    sim, daemon = create(directory, 2), DaemonRoutes(directory / "http.sock")
+    with contextlib.ExitStack() as stack:
+        pages = [HeartbeatWriter(directory, rank, incarnation_of(rank)) for rank in range(2)]
+        for page in pages:
+            stack.callback(page.close)
+            page.begin_epoch(1)
+        daemon.bind([gpu.uuid for gpu in sim.list()], {rank: page.path for rank, page in enumerate(pages)})
+        stack.enter_context(serving(daemon))
+        yield stack.enter_context(watching(directory, sim, daemon, *options))
+
+
+def test_only_a_watchdog_that_may_act_tells_of_a_standstill_and_again_while_it_lasts(tmp_path: Path) -> None:
+    with (
+        silent_group(tmp_path / "observes", "--standstill", "0.1", "--mode", "observe") as observes,
+        silent_group(tmp_path / "never", "--standstill", "0") as never,
+        silent_group(tmp_path / "acts", "--standstill", "0.1") as acts,
+    ):
+        until(lambda: observes.events("group_stands_still") and never.events("group_stands_still"), "the finding", 20)
+        before = len(told := acts.daemon.standstills)
+        until(lambda: len(told) >= before + 3, "word of the standstill", 20, acts.explain)
+        assert {body["epoch"] for body in told} == {1}
+        assert not observes.daemon.standstills and not never.daemon.standstills

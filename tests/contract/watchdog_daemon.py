@@ -64,6 +64,7 @@ class DaemonRoutes:
     refused: list[dict[str, Any]] = field(default_factory=list)
     gpus: list[list[dict[str, Any]]] = field(default_factory=list)
     """What came to `PUT /watchdog/gpus`, oldest first."""
+    standstills: list[dict[str, Any]] = field(default_factory=list)
     asked: int = 0
 
     def bind(self, gpus: list[str], pages: dict[int, Path] | None = None) -> None:
@@ -120,6 +121,9 @@ class _Handler(BaseHTTPRequestHandler):
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         if self.path == "/watchdog/gpus":
             self.routes.gpus.append(body["gpus"])
+            self.send_response(204)
+        elif self.path == "/watchdog/standstill":
+            self.routes.standstills.append(body)
             self.send_response(204)
         else:
             self.send_response(self.routes.take(self.path.rpartition("/")[2], body))
