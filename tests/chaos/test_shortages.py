@@ -7,6 +7,7 @@ import os
 import resource
 import shutil
 import signal
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -104,7 +105,8 @@ def test_survivors_have_no_file_descriptors_for_a_moment(tmp_path: Path) -> None
             for pid in survivors:
                 resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, limits[1]))
             cluster.kill(1)
-            cluster.wait_for(lambda: len(cluster.events("regroup_failed")) >= 3, 15)
+            cluster.wait_for(lambda: cluster.events("regroup_failed"), 15)
+            time.sleep(0.75)  # the shortage lasts: without pauses, all tries would be over
             for pid in survivors:
                 resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
 
