@@ -81,6 +81,7 @@ class Books:
         self.fenced: defaultdict[int, set[p.Identity]] = defaultdict(set)  # by epoch: who really said so
         self.regrouped: defaultdict[int, set[p.Identity]] = defaultdict(set)
         self.ready: set[p.Identity] = set()  # who has said that it is built
+        self.built: set[p.Identity] = set()  # the same, to any controller: an echo of that is no lie
         self.served: set[p.Identity] = set()  # who has been told to step
         self.left_out: set[int] = set()  # ranks that are not started again
         self.published: p.Snapshot | None = None
@@ -130,8 +131,9 @@ class Books:
                 self.dead.add((rank, incarnation))
             case p.RankFailed(rank, incarnation):
                 self.accused.add((rank, incarnation))
-            case p.RankReady(rank, incarnation) if true:
+            case p.RankReady(rank, incarnation) if true or (rank, incarnation) in self.built:
                 self.ready.add((rank, incarnation))
+                self.built.add((rank, incarnation))
             case p.RankFenced(rank, incarnation, epoch) if true:
                 self.fenced[epoch].add((rank, incarnation))
             case p.RankRegrouped(rank, incarnation, epoch) if true:
