@@ -181,6 +181,7 @@ class Controller:
         self.orders.advance()
         self.planned.advance()
         self.orders.advance()  # a departure may just have ended
+        self.capacity.fill()  # an order that was undone wants ranks again, and ranks that left have freed GPUs
         self.planned.wait_to_grow()
         if core.phase is Phase.SERVING:
             self.spreading.wait()

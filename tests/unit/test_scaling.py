@@ -107,6 +107,20 @@ def test_a_newcomer_with_whom_no_group_can_be_built_is_not_wanted_any_more() -> 
     assert shell.serving == [0, 1, 2, 3]
 
 
+def test_a_rank_that_is_wanted_again_starts_as_the_order_is_undone() -> None:
+    shell = Shell(SCALING).serve()
+    shell.exited(2, 3)
+    shell.recover(0, 1)
+    assert [start.rank for start in of(p.StartRank, shell.scale(3))] == [2]
+    for _ in range(SCALING.max_start_attempts - 1):
+        shell.failed(2)
+        while shell.state(2) is not RankState.STARTING:
+            shell.tick()
+    actions = shell.failed(2)
+    ended(shell, State.ROLLED_BACK, 4)
+    assert [start.rank for start in of(p.StartRank, actions)] == [3], "no other event may come"
+
+
 def test_time_is_over_before_ranks_have_started() -> None:
     shell = Shell(SCALING).serve()
     shell.scale(6, timeout_s=10.0)
