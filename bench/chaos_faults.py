@@ -153,7 +153,7 @@ class Faults:
 
 @contextlib.contextmanager
 def full_disks(root: int) -> Iterator[None]:
-    """Each write that would make a file longer fails, in this process, in all below it and in those to come."""
+    """Each write that would make a file longer fails, in process `root`, in all below it and in those to come."""
     try:
         _limit_files(root, 0)
         yield

@@ -104,7 +104,7 @@ class RankQuiesced:
 
 @dataclass(frozen=True)
 class RankBusy:
-    """It may need so many `seconds` before it answers the fence of this epoch: for a long prompt, or to compile."""
+    """It may need so many `seconds` before it answers this epoch's fence: for a long prompt, to compile or to load."""
 
     rank: int
     incarnation: int
