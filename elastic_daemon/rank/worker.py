@@ -35,8 +35,8 @@ from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
 from elastic_daemon.rank.experts.kernel_view import KernelView, Place
 from elastic_daemon.rank.experts.loading import load_drafting, load_elastic
-from elastic_daemon.rank.experts.moe_layers import resize
-from elastic_daemon.rank.experts.proof import prove_step
+from elastic_daemon.rank.experts.moe_layers import resize, routed_layers
+from elastic_daemon.rank.experts.proof import SameLayers, prove_step
 from elastic_daemon.rank.experts.respread import Mover
 from elastic_daemon.rank.experts.tiers import Loaded, load_slots
 from elastic_daemon.rank.faults import transfer_fault
@@ -174,7 +174,9 @@ class ElasticWorker:
 
     def rehearse(self) -> None:
         """Run the model alone for this group and those after a loss or two. Experts stay where they are, so that what
-        comes out is of no use. Needs the KV cache, and no connections; all is as before afterwards."""
+        comes out is of no use. Needs the KV cache, and no connections; all is as before afterwards.
+
+        Raises ConfigError if some steps go past expert layers."""
         started = time.monotonic()
         plan, runner = rank_plan(self.vllm_config), self.model_runner
         experts, layers = runner._moe_model.num_logical_experts, len(runner._moe_model.moe_layers)
@@ -183,13 +185,15 @@ class ElasticWorker:
         sizes: tuple[int, ...] = ()
         if self.parallel_config.enable_eplb:  # else no loss leaves a group
             sizes = group_sizes(len(plan.members), math.ceil(experts / plan.slots))
+        same_layers = SameLayers(routed_layers(runner._moe_model))
         for members in sizes:
             position = min(plan.position, members - 1)
             with self.groups.rehearsal(position, members):
                 self.adopt_group(initial(experts, layers, range(members), plan.slots))
                 for tokens in step_tokens(members, most, len(plan.members) * plan.slots, chosen):
                     own = math.ceil(tokens / members)
-                    with self.groups.rehearsal(position, members, missing=own * members - tokens):
+                    missing = own * members - tokens
+                    with self.groups.rehearsal(position, members, missing=missing), same_layers.step(own, members):
                         runner._dummy_run(own, skip_eplb=True)
         self.adopt_group(runner._loaded.placed)
         with ElasticWorker.rehearsal(self), torch.inference_mode():

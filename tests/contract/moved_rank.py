@@ -1,6 +1,6 @@
 """A rank takes each place of groups of all sizes: `python -m ... SCRATCH_DIR MEMBERS KERNEL [FLAG ...]`.
 
-It is made as the last of MEMBERS. KERNEL is `vllm` for the one that vLLM chooses, or one of `STAND_INS`, for CPUs.
+It is made as the last of MEMBERS. KERNEL is `vllm` for the one that vLLM chooses, one of `STAND_INS`, or `scaled`.
 
 Prints one JSON object: the `kernel`, why the rank was `refused`, and the places, as [position, members], in which an id
 gave anything but what the expert in its slot computes, or zero for that of another rank (`wrong`). `loaded_for`: the
@@ -60,6 +60,9 @@ def main(scratch, made_for, kernel, *flags):
     experts = layers[0].quant_method.moe_kernel.fused_experts
     if kernel in STAND_INS:
         pass_over_map(experts, STAND_INS[kernel])
+    if kernel == "scaled":  # as code of a model that gives each expert a weight which vLLM's layer does not know
+        scale = torch.nn.Parameter(torch.ones(layers[0].local_num_experts, 4), requires_grad=False)
+        layers[0].register_parameter("own_scale", scale)
     held = Held(layers, worker.model_runner.expert_slots, worker.column(), plan.position * plan.slots)
     found = {"kernel": type(experts).__name__, "refused": None, "wrong": []}
     with worker.rehearsal():
@@ -67,6 +70,9 @@ def main(scratch, made_for, kernel, *flags):
             prove(worker.vllm_config, held)
         except ConfigError as error:
             found["refused"] = str(error)
+            if kernel == "scaled":
+                print(json.dumps(found))
+                return
         own = outputs(worker, held, made_for)[held.first :]
     assert all(output.any() for output in own)
     choose, chosen_for = type(layers[0])._get_quant_method, set()

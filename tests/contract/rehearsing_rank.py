@@ -1,5 +1,7 @@
 """A rank that vLLM builds on CPU, alone, and that rehearses the groups to come: `python -m ... MODEL SCRATCH_DIR`.
 
+A third argument is one of `SHORT_CUTS`; the answer is then why the rank is `refused`.
+
 Prints one JSON object: the steps as [members, tokens of all of them, expert slots of the group], for how many requests
 it has computed logits, and whether it is as it was before.
 """
@@ -12,6 +14,7 @@ from typing import Any
 
 from vllm.v1.engine.core import EngineCore
 
+from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.worker import executor_worker
 from elastic_daemon.vllm_compat.configure import configure
 from elastic_daemon.vllm_compat.rank_config import for_rank
@@ -19,9 +22,26 @@ from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 
 RANKS, SURVIVE_LOSSES = 4, 2
 FLAGS = ("--max-model-len", "256", "--max-num-seqs", "8", "--max-num-batched-tokens", "256")
+SHORT_CUTS = {
+    "always": lambda layer, tokens, members: True,
+    "few tokens": lambda layer, tokens, members: layer == 1 and tokens <= 24,
+    "after a loss": lambda layer, tokens, members: layer == 1 and members == 2,
+}
 
 
-def main(model: str, scratch_dir: str) -> None:
+def go_past(worker, when):
+    """As code of a model that has a kernel of its own for some steps. `when`: of a layer's number, tokens, members."""
+    for number, layer in enumerate(worker.model_runner._moe_model.moe_layers):
+
+        def forward(hidden_states, *rest, number=number, usual=layer.forward, **more):
+            if when(number, len(hidden_states), worker.groups.ep.world_size):
+                return hidden_states
+            return usual(hidden_states, *rest, **more)
+
+        layer.forward = forward
+
+
+def main(model: str, scratch_dir: str, short_cut: str = "") -> None:
     deployment = configure(["--model", model, *FLAGS], RANKS, SURVIVE_LOSSES, "cpu")
     plan = RankPlan(RANKS - 1, tuple(range(RANKS)), deployment.slots, scratch_dir)
     core = EngineCore(for_rank(deployment.config, plan), LocalExecutor, False)
@@ -45,7 +65,13 @@ def main(model: str, scratch_dir: str) -> None:
     logits = []
     worker.get_model().logits_processor.register_forward_hook(lambda _, __, found: logits.append(len(found)))
     before = _state(worker)
-    worker.rehearse()
+    if short_cut:
+        go_past(worker, SHORT_CUTS[short_cut])
+    try:
+        worker.rehearse()
+    except ConfigError as error:
+        print(json.dumps({"refused": str(error)}))
+        return
     unchanged = _state(worker) == before
     print(json.dumps({"slots": deployment.slots, "steps": steps, "logits": logits, "unchanged": unchanged}))
 

@@ -23,3 +23,7 @@ def test_a_kernel_that_would_be_wrong_is_refused(tmp_path):
     found = moved(tmp_path, 1, "greedy")
     assert found["wrong"]
     assert "would compute the wrong experts" in found["refused"]
+
+
+def test_a_weight_that_only_the_code_of_the_model_loads_is_refused(tmp_path):
+    assert "adds own_scale to each expert" in moved(tmp_path, 2, "scaled")["refused"]

@@ -30,6 +30,16 @@ def test_a_rank_steps_as_in_smaller_groups_and_is_as_before(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize(
+    ("short_cut", "layer", "members"), [("always", 0, 4), ("few tokens", 1, 4), ("after a loss", 1, 2)]
+)
+def test_a_model_that_goes_past_expert_layers_is_refused(tmp_path, short_cut, layer, members):
+    arguments = (str(BUNDLED_MODEL), str(tmp_path), short_cut)
+    refused = nursery.answer("tests.contract.rehearsing_rank", *arguments, timeout_s=LIMIT_S)["refused"]
+    assert refused.startswith(f"model.layers.{layer}.")
+    assert f"in a step of size 1 in a group of {members} the model's code goes past it" in refused
+
+
+@pytest.mark.parametrize(
     ("members", "slots", "chosen"), [(4, 8, 2), (4, 6, 2), (4, 44, 8), (8, 36, 8), (16, 18, 8), (6, 10, 4)]
 )
 @pytest.mark.parametrize("quantized", [{"dtype": None}, {"dtype": "fp8_w8a8", "block_shape": [128, 128]}])

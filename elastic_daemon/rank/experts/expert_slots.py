@@ -21,6 +21,7 @@ from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.fused_moe.runner.moe_runner import MoERunner
 from vllm.utils.torch_utils import set_default_torch_dtype
 
+from elastic_daemon.errors import ConfigError
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.host.expert_sums import as_bytes
 from elastic_daemon.host.read_ahead import read_ahead, uncached
@@ -300,6 +301,11 @@ class ExpertSlots:
         processed = _per_slot(scratch)
         # Its parameters refer to it by their loaders. Until Python found that cycle, it would fill the device.
         vars(scratch).clear()
+        if foreign := self._weights(index).keys() - processed.keys():
+            raise ConfigError(
+                f"{layer.layer_name}: the model's code adds {min(foreign)} to each expert, and loads it in a way of "
+                "its own: that of a lost expert could not be loaded again"
+            )
         return processed
 
 

@@ -9,6 +9,8 @@ So a kernel stays in the group that it was made for, and the ids of experts are 
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
@@ -17,6 +19,7 @@ import torch
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
 from elastic_daemon.rank.groups.epoch_groups import NO_EXPERT
+from elastic_daemon.vllm_compat.changed import changed
 
 
 @dataclass(frozen=True)
@@ -82,6 +85,16 @@ class KernelView:
     def follow(self, place: Place) -> None:
         """Tokens come with the ids of a group in which this process has `place`."""
         self._translation = None if place == self._made else _translation(self._made, place, self._device)
+
+    def noting(self, note: Callable[[], None]) -> AbstractContextManager[None]:
+        """`note` is called whenever the kernel computes meanwhile."""
+        compute = self._compute
+
+        def noted(**given: Any) -> Any:
+            note()
+            return compute(**given)
+
+        return changed(self, _compute=noted)
 
     def __call__(self, *, topk_ids: torch.Tensor, **given: Any) -> Any:
         if (translation := self._translation) is not None:

@@ -10,11 +10,14 @@ its rank has another place in the group, as after the loss of a rank before it.
 
 from __future__ import annotations
 
+import contextlib
 import time
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
+from typing import NoReturn
 
 import structlog
 import torch
@@ -62,6 +65,42 @@ def _where(error: Exception) -> str:
     """Of an error that says nothing: the line that raised it."""
     frame = traceback.extract_tb(error.__traceback__)[-1]
     return f"{type(error).__name__} in {Path(frame.filename).name}: {frame.line}"
+
+
+class SameLayers:
+    """Proves that all steps enter the same expert layers.
+
+    Code of some models has kernels of its own for few tokens, or for a group of one. These go past the exchange, where
+    peers would wait for ever, and past the table of where experts are.
+    """
+
+    def __init__(self, layers: Sequence[RoutedExperts]) -> None:
+        self._layers = layers
+        self._first: tuple[str, set[str]] | None = None
+
+    @contextlib.contextmanager
+    def step(self, tokens: int, members: int) -> Iterator[None]:
+        """Around one of so many tokens of this rank. Raises ConfigError."""
+        entered: set[str] = set()
+        with contextlib.ExitStack() as stack:
+            for layer in self._layers:
+                stack.enter_context(KernelView.of(layer).noting(partial(entered.add, layer.layer_name)))
+            yield
+        this = f"a step of size {tokens} in a group of {members}"
+        first, before = self._first = self._first or (this, entered)
+        if not entered:
+            self._refuse(this, self._layers[0].layer_name)
+        if passed := before - entered:
+            self._refuse(this, min(passed))
+        if passed := entered - before:
+            self._refuse(first, min(passed))
+
+    @staticmethod
+    def _refuse(step: str, layer: str) -> NoReturn:
+        raise ConfigError(
+            f"{layer}: in {step} the model's code goes past it, by a kernel that knows neither other ranks nor experts "
+            "that move; another --moe-backend may do without that kernel"
+        )
 
 
 def prove(config: VllmConfig, held: Held) -> None:
