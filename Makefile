@@ -35,7 +35,7 @@ quick: setup ## lint, and the unit tests that take no time, in a minute
 test: setup ## run the checks and the tests, stage by stage
 	@bash scripts/test.sh --with-checks
 
-test-newer: setup ## test what differs with vLLM 0.35, whose Python code runs on CPU for that
+test-newer: setup ## test what differs with vLLM 0.35 and 0.36, whose Python code runs on CPU for that
 	@bash scripts/test_newer.sh
 
 test-pictures: setup ## test models that read pictures, with a torchvision that only these tests use

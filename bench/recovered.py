@@ -6,6 +6,7 @@ Each for a process of its own: vLLM sets up the device and its groups once.
 from __future__ import annotations
 
 import tempfile
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
@@ -13,7 +14,7 @@ from vllm import SamplingParams
 from vllm.config import set_current_vllm_config
 from vllm.engine.arg_utils import EngineArgs
 from vllm.platforms import current_platform
-from vllm.v1.engine import EngineCoreRequest
+from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequest
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
@@ -105,8 +106,15 @@ def _generate(core: EngineCore) -> Said:
         core.add_request(*core.preprocess_add_request(request))
     while core.scheduler.has_requests() or core.batch_queue:
         for outputs in (core.step_fn()[0] or {}).values():
-            for output in outputs.outputs:
-                assert output.new_logprobs is not None
-                chosen = output.new_logprobs.logprobs[:, 0].tolist()
-                said[output.request_id] += [list(pair) for pair in zip(output.new_token_ids, chosen, strict=True)]
+            for request_id, tokens in tokens_with_logprobs(outputs):
+                said[request_id] += tokens
     return list(said.values())
+
+
+def tokens_with_logprobs(step: EngineCoreOutputs) -> Iterator[tuple[str, list[list[float]]]]:
+    """Of each request of a step. All have asked for logprobs."""
+    together = getattr(step, "packed_logprobs", None)  # since vLLM 0.36
+    for place, output in enumerate(step.outputs):
+        own = output.new_logprobs if together is None else together.slice_request(place)
+        chosen = own.logprobs[:, 0].tolist()
+        yield output.request_id, [list(pair) for pair in zip(output.new_token_ids, chosen, strict=True)]

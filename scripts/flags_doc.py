@@ -32,6 +32,7 @@ from elastic_daemon.settings.vllm_flags import (  # noqa: E402
     REFUSED_LOAD_FORMATS,
     REFUSED_ON,
     SINCE_0_35,
+    SINCE_0_36,
     Refusal,
 )
 from scripts.generated_page import write_or_check  # noqa: E402
@@ -101,10 +102,12 @@ def render() -> str:
 
 
 def _newer() -> Iterator[str]:
-    yield "Of the flags on this page, only vLLM 0.35 has these:\n"
-    yield _spans({*HONOURED, *MOOT, *(refusal.flag for refusal in REFUSED)} & SINCE_0_35)
+    judged = {*HONOURED, *MOOT, *(refusal.flag for refusal in REFUSED)}
+    yield "Of the flags on this page, these came with vLLM 0.35:\n"
+    yield _spans(judged & SINCE_0_35)
     yield "\nIt has given up `disable-cascade-attn`, `mamba-cache-mode` and the variable `VLLM_USE_V2_MODEL_RUNNER`."
-    yield "The daemon still takes them, and the log says that they have no effect."
+    yield "The daemon still takes them, and the log says that they have no effect. These came with vLLM 0.36:\n"
+    yield _spans(judged & SINCE_0_36)
     yield ""
 
 

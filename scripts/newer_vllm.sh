@@ -15,7 +15,11 @@ folder=$(cd "$1" && pwd)
 version=${2:-0.35.0}
 python=$PWD/.venv/bin/python
 installed=$("$python" -c 'import sysconfig; print(sysconfig.get_path("platlib"))')
-needed=(triton==3.8.0 xgrammar==0.2.9 compressed-tensors==0.20.1 orjson) # that the installed one has otherwise
+needed=(triton==3.8.0 xgrammar==0.2.9 compressed-tensors==0.20.1) # that the installed one has otherwise
+case "$version" in
+  0.35.*) needed+=(orjson==3.13.0) ;;
+  *) needed+=(meteorjson==3.13.0 huggingface-hub==2.8.0) ;;
+esac
 
 "$python" -m pip download --quiet --no-deps --dest "$folder/wheel" --python-version 3.12 \
   --platform manylinux_2_28_x86_64 --only-binary=:all: "vllm==$version"

@@ -153,7 +153,7 @@ EXCEPTIONS = (
     (r"journalctl ", "systemd's journal, and a service that writes to it"),
     (r"systemd-(sysusers|tmpfiles) ", "root: it makes a user and directories of the machine"),
     (r"\.venv/bin/python -m pip install --no-deps -r requirements/nixl\.txt", "the network, and 59 MB of it"),
-    (r"pip install '\.\[cuda(-previous)?\]'", "the network, and gigabytes of it"),
+    (r"pip install '\.\[cuda(-previous|-next)?\]'", "the network, and gigabytes of it"),
     (r"uv pip compile ", "the network, and uv"),
     (r"hf download ", "the network, and gigabytes of it"),
     (r"bash scripts/newer_vllm\.sh ", "a package of half a gigabyte"),

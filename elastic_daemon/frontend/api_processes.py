@@ -47,6 +47,7 @@ from elastic_daemon.frontend.engine_client import ElasticClient
 from elastic_daemon.frontend.service import NotServed, not_handed_over
 from elastic_daemon.tasks import Tasks
 from elastic_daemon.telemetry.logs import configure_logging
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.wire.codec import MAX_LINE_BYTES
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
 
@@ -258,6 +259,7 @@ class ApiProcesses:
                     scheduler_stats=outputs.scheduler_stats if process is first else None,
                     timestamp=outputs.timestamp,
                     weight_version=outputs.weight_version,
+                    **VLLM.belonging_to(some, outputs),
                 )
                 process.send(packed(Kind.OUTPUTS, self._encoder.encode(share)))
 

@@ -17,6 +17,7 @@ from typing import Any
 import structlog
 import zmq
 import zmq.asyncio
+from msgspec.structs import replace
 from tenacity import AsyncRetrying, retry_if_exception, stop_after_delay, wait_fixed
 from vllm.config import VllmConfig
 from vllm.utils.network_utils import make_zmq_socket
@@ -331,11 +332,11 @@ class ElasticClient(HoldingClient):
         if outputs.wave_complete is not None and outputs.wave_complete >= self.current_wave:
             self.current_wave = outputs.wave_complete + 1
             self.engines_running = False
-        outputs.engine_index = rank
-        outputs.outputs = self._deliver(outputs.outputs, incarnation, time.monotonic())
+        ours = self._deliver(outputs.outputs, incarnation, time.monotonic())
         self._go_on_trying()
-        if outputs.outputs or outputs.scheduler_stats:
-            self.outputs_queue.put_nowait(outputs)
+        if ours or outputs.scheduler_stats:
+            told = replace(outputs, engine_index=rank, outputs=ours, **VLLM.belonging_to(ours, outputs))
+            self.outputs_queue.put_nowait(told)
 
     def _deliver(self, outputs: list[EngineCoreOutput], incarnation: int, now: float) -> list[EngineCoreOutput]:
         """Those that are for our clients, who know the request, not the attempt.

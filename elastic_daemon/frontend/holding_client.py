@@ -30,6 +30,7 @@ class HoldingClient(AsyncMPClient):
         self._renderer = None
         self._effective_attention_block_sizes: set[int | None] = set()
         self._kv_event_sources: dict[Any, Any] = {}
+        self._kv_cache_groups: list[Any] = []
         self.resources = BackgroundResources(ctx=context)
         self._finalizer = weakref.finalize(self, self.resources)
         self.engines_running = False

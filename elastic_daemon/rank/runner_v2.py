@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from vllm.v1.sample.ops.topk_topp_sampler import register_top_k_top_p_warmups
@@ -19,7 +20,14 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
     def _drafts_by_model(self) -> bool:
         return isinstance(self.speculator, DraftModelSpeculator)
 
-    def load_model(self, load_dummy_weights: bool = False, *_: Any, **__: Any) -> None:
+    def load_model(
+        self, *_: Any, weights_allocation_context: AbstractContextManager[Any] | None = None, **__: Any
+    ) -> None:
+        """vLLM 0.36 leaves it to its runner to enter what sets the allocator up for weights."""
+        with weights_allocation_context or nullcontext():
+            self._load_models()
+
+    def _load_models(self) -> None:
         with self.jit_warmup_registry.activate():
             model = self.load_elastic_model()
             if self.parallel_config.enable_eplb and self.device.type == "cuda":

@@ -34,7 +34,7 @@ class ElasticScheduler(Scheduler):
     """Knows what the steps in flight are to compute: nothing of that is there if their group ends before them.
 
     Some of it belongs to no request. A request may give up its blocks while a step that fills them is in flight: it was
-    aborted, or preempted. A step may copy the state of a recurrent layer to a block of the cache alone. The cache goes
+    aborted, or preempted. A step may put the state of a recurrent layer into a block of the cache alone. The cache goes
     on offering such blocks.
     """
 
@@ -63,6 +63,7 @@ class ElasticScheduler(Scheduler):
         self._met.difference_update(planned.finished_req_ids)
         self._met.update(new.req_id for new in planned.scheduled_new_reqs)
         self._in_flight[-1].update(copy.dst_block_id for copy in planned.kv_cache_block_copies or ())
+        self._in_flight[-1].update(VLLM.blocks_for_states(planned))
         if self._rubbish:
             planned.new_block_ids_to_zero = sorted(self._rubbish - self._blocks_that_load())
         if not self.running and self.connector is None:

@@ -37,6 +37,8 @@ SWITCHES = frozenset({
     "--use-replayssm", "--use-tqdm-on-load",
     "--checkpoint-prepare-on-startup", "--enable-extensible-kv-cache", "--enable-lora-embedding-modules",
     "--monokernel", "--shuffle-safetensors-files",
+    "--enable-prefill-hold", "--enable-prompt-token-ids", "--mm-encoder-fp8-scale-save-every-wrap",
+    "--release-weight-page-cache",
     "-dpe", "-dph", "-dpm", "-ep", "-h",
 })  # fmt: skip
 """They take none, and neither do their forms with `--no-`, nor those with `--disable-` in place of `--enable-`, or the

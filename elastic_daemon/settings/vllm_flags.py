@@ -71,6 +71,7 @@ HONOURED = frozenset(
         "enable_log_outputs",
         "enable_offline_docs",
         "enable_per_request_metrics",
+        "enable_prompt_token_ids",
         "enable_prompt_tokens_details",
         "enable_request_id_headers",
         "enable_server_load_tracking",
@@ -100,6 +101,7 @@ HONOURED = frozenset(
 NO_COORDINATOR = "the daemon takes the place of vLLM's coordinator"
 HALF_BATCHES = "it overlaps half-batches with an exchange of tokens that is not used here"
 OWN_NODE = "ranks move among GPUs, so that --numa-bind gives each the node that the kernel names for its GPU"
+NO_HOLD = "ranks do not hold prompts back for each other"
 OWN_PICTURES = "each request carries its pictures, so that any rank can take it over"
 
 MOOT = {
@@ -128,6 +130,12 @@ MOOT = {
     "mm_tensor_ipc": OWN_PICTURES,
     "max_lora_cls_labels": "pooling models are not served",
     "all2all_backend": "ranks exchange tokens in a way that survives the loss of a peer",
+    "all2all_timeout_seconds": "the daemon's own watchdog finds a rank that stands still",
+    "enable_prefill_hold": NO_HOLD,
+    "prefill_hold_max_wait": NO_HOLD,
+    "prefill_hold_ttft_weight": NO_HOLD,
+    "release_weight_page_cache": "a recovery may read the checkpoint again, and a rank that comes back does",
+    "endpoint_plugin_stop_timeout": NO_SUCH_ROUTES,
     "data_parallel_address": "the ranks of a host meet on loopback",
     "data_parallel_rpc_port": "the ranks of a host meet on a port that the daemon picks",
     "master_addr": "the ranks of a host meet on loopback",
@@ -169,6 +177,7 @@ REFUSED = (
     Refusal(
         "additional_config", "its switches for single models are not proven; some have flags of their own", (None, {})
     ),
+    Refusal("model_share_config", "experts move, so that the slots of one server are not another's", (None,)),
     Refusal("default_mm_loras", "adapters are chosen by the name of the model in a request only", (None,)),
     Refusal("enable_tower_connector_lora", "adapters of the parts that read pictures are not tried"),
     Refusal("enable_lora_embedding_modules", "adapters of the embedding are not tried"),
@@ -209,6 +218,8 @@ REFUSED_IN_PART = {
     "aux_output_config": "enable_return_routed_experts: as the flag of that name",
     "offload_group_size": "above 0, unless a rank is alone for good: steps would fetch the experts of the start",
     "engram_config": "embedding_across_dp, peer_group_size: a lost rank would take its part of the table along",
+    "attention_config": "hisparse_config: what a cut step has written to host memory would stay there",
+    "eplb_config": "initial_placement, and rebalance false: the daemon places experts, and moves them after a loss",
     "video_pruning_rate": "above 0: a request that goes on behind a pruned video would have wrong positions",
 }
 """Flags that `elastic_daemon/vllm_compat/` judges by what they lead to."""
@@ -232,6 +243,21 @@ SINCE_0_35 = frozenset(
     }
 )
 """Those in these tables, and in that of `vllm_arity`, which vLLM 0.32 does not have."""
+
+SINCE_0_36 = frozenset(
+    {
+        "all2all_timeout_seconds",
+        "enable_prefill_hold",
+        "enable_prompt_token_ids",
+        "endpoint_plugin_stop_timeout",
+        "mm_encoder_fp8_scale_save_every_wrap",
+        "model_share_config",
+        "prefill_hold_max_wait",
+        "prefill_hold_ttft_weight",
+        "release_weight_page_cache",
+    }
+)
+"""Those that 0.35 does not have either."""
 
 
 def misplaced(values: Mapping[str, Any], defaults: Mapping[str, Any]) -> list[str]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 import importlib
 from argparse import Namespace
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -15,11 +16,12 @@ import numpy as np
 import vllm
 from vllm.compilation.breakable_cudagraph import is_breakable_cudagraph_enabled
 from vllm.config import CompilationConfig, CUDAGraphMode, ParallelConfig, VllmConfig
+from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.core.sched.scheduler import Scheduler
-from vllm.v1.engine import EngineCoreRequest
+from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, EngineCoreRequest
 from vllm.v1.request import Request
 
-from elastic_daemon.vllm_compat.versions import V0_32, V0_35, release
+from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36, release
 
 MEASURED_SHARE = 0.92
 """Of the memory of a GPU, where the KV cache is sized before the warm-up: vLLM's own default."""
@@ -37,6 +39,8 @@ class Vllm032:
     """What a model is told while a whole step is captured. Sparse attention takes shortcuts in other steps."""
     promises_states = "get_kv_cache_spec"
     """The method by which a recurrent layer says that it can hand out a state from within a step."""
+    mistakes_single_tokens = True
+    """Whether some layers take their part of a step of one token for the whole."""
     twins_drilled = False
     """Whether the twins of published models have survived on a GPU. They prove tensor parallelism there, blocks from
     other servers, and DeepSeek-V4's format."""
@@ -48,6 +52,13 @@ class Vllm032:
 
     def settle_memory(self, args: Namespace) -> None:
         """Have the KV cache sized before a rank warms up: later groups need what it leaves."""
+
+    def graph_mode_given(self, compilation: CompilationConfig) -> CUDAGraphMode | None:
+        """By the user, before vLLM chooses one."""
+        return compilation.cudagraph_mode
+
+    def let_ranks_choose_adapters(self) -> None:
+        """Each has those on its device that its own requests name. Ranks need not agree: no adapter changes experts."""
 
     def shard_attention_by_heads(self, args: Namespace) -> None:
         """Among the processes of a rank, also for long prompts."""
@@ -71,6 +82,14 @@ class Vllm032:
         """A request as an engine can read it."""
         return request
 
+    def belonging_to(self, some: Sequence[EngineCoreOutput], step: EngineCoreOutputs) -> dict[str, Any]:
+        """The fields that a message needs beside `some` of the outputs of `step`, which keep their order."""
+        return {}
+
+    def blocks_for_states(self, step: SchedulerOutput) -> list[int]:
+        """Blocks of no request, to which this step writes states of recurrent layers from within a prompt."""
+        return []
+
     def forget_last_step(self, scheduler: Scheduler) -> None:
         """No request goes on from it."""
         scheduler.prev_step_scheduled_req_ids.clear()
@@ -91,6 +110,10 @@ class Vllm032:
         """Its moves that are under way, by number."""
         return books._jobs
 
+    def offloading_context(self, state: Any) -> Any:
+        """What its manager is told of a request, from what it has noted of that."""
+        return state.req_context
+
     def fail_store(self, manager: Any, job: Any, context: Any) -> None:
         """The blocks of this move will never be in host memory."""
         manager.complete_store(job.keys, context, success=False)
@@ -99,6 +122,9 @@ class Vllm032:
         """No request waits for blocks from host memory any more."""
         scheduler.finished_recving_kv_req_ids.clear()
         scheduler.failed_recving_kv_req_ids.clear()
+
+    def forget_failed_loads(self, moves: Any) -> None:
+        """Of the worker's half of the connector that offloads blocks: it tells of none that it has met so far."""
 
 
 class Vllm035(Vllm032):
@@ -164,5 +190,44 @@ class Vllm035(Vllm032):
         for request in tuple(scheduler._parked_reservations):
             scheduler._unreserve_parked(request)
 
+    def forget_failed_loads(self, moves: Any) -> None:
+        moves._failed_recving.clear()
 
-VLLM: Vllm032 = {V0_32: Vllm032, V0_35: Vllm035}[release(vllm.__version__)]()
+
+class Vllm036(Vllm035):
+    """For GPUs only."""
+
+    mistakes_single_tokens = False
+    twins_drilled = False
+
+    def graph_mode_given(self, compilation: CompilationConfig) -> CUDAGraphMode | None:
+        mode = compilation.cudagraph_mode
+        return mode if isinstance(mode, CUDAGraphMode) else None
+
+    def let_ranks_choose_adapters(self) -> None:
+        # vLLM would have all ranks hold the same ones for good, and refuse more of them than `--max-loras`.
+        importlib.import_module("vllm.lora.dp_manager").resolve_dp_lora_mode = lambda lora_config, parallel_config: None  # type: ignore[attr-defined]
+
+    def belonging_to(self, some: Sequence[EngineCoreOutput], step: EngineCoreOutputs) -> dict[str, Any]:
+        # The logprobs of all outputs lie in one table, and an output finds its rows by its place in the message.
+        table = step.packed_logprobs
+        if table is not None and len(some) != len(step.outputs):
+            places = {id(output): place for place, output in enumerate(step.outputs)}
+            rows = np.diff([*table.cu_num_generated_tokens, len(table.logprobs)]).tolist()
+            kept = (places[id(output)] for output in some)
+            table = table.gather_requests([(new, old, rows[old]) for new, old in enumerate(kept)], len(some))
+        return {"packed_logprobs": table}
+
+    def blocks_for_states(self, step: SchedulerOutput) -> list[int]:
+        groups = (step.mamba_prefill_checkpoints or {}).values()
+        return [block for by_request in groups for _, block in by_request.values()]
+
+    def offloading_context(self, state: Any) -> Any:
+        return state.make_req_context()
+
+    def forget_failed_loads(self, moves: Any) -> None:
+        super().forget_failed_loads(moves)
+        moves._rejected_loads.clear()
+
+
+VLLM: Vllm032 = {V0_32: Vllm032, V0_35: Vllm035, V0_36: Vllm036}[release(vllm.__version__)]()

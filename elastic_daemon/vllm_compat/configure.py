@@ -50,7 +50,7 @@ from elastic_daemon.vllm_compat.graph_modes import keep_graphs_of_pieces, keep_g
 from elastic_daemon.vllm_compat.hub_outage import do_without_hub_if_down
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor
 from elastic_daemon.vllm_compat.server_flags import judge
-from elastic_daemon.vllm_compat.versions import V0_35, check_version
+from elastic_daemon.vllm_compat.versions import V0_35, check_version, require_drilled
 
 log = structlog.get_logger(__name__)
 
@@ -139,6 +139,7 @@ def configure(
             f"{current_platform.device_type}; install the build for {device}, or change --device"
         )
     if device == "cuda":
+        require_drilled(experimental=experimental)
         _keep_cuda_untouched()
     retired_options.drop_variables()
     args = parse_flags(arguments)
@@ -164,6 +165,7 @@ def configure(
     args.use_tqdm_on_load = False  # four progress bars at once, in a log
     args.otlp_traces_endpoint = args.otlp_traces_endpoint or traces_endpoint(os.environ)
     VLLM.settle_memory(args)
+    VLLM.let_ranks_choose_adapters()
     if device == "cpu":
         args.kv_cache_memory_bytes = args.kv_cache_memory_bytes or CPU_KV_CACHE_BYTES
     elif ranks_per_gpu > 1:
@@ -183,6 +185,7 @@ def configure(
     redundant = args.eplb_config.num_redundant_experts
     shards = args.tensor_parallel_size
     alone = (max_ranks or ranks) == 1 and not redundant and shards == 1
+    implied.check_balancing(args.eplb_config, alone=alone)
     if not args.enforce_eager and not alone:
         keep_graphs = keep_graphs_of_pieces if shards == 1 else keep_graphs_that_end
         keep_graphs(args.compilation_config)

@@ -37,12 +37,12 @@ def keep_graphs_that_end(compilation: CompilationConfig) -> None:
     """Of a rank of several processes, which exchange something in each piece of a step. Whole steps are graphs, and
     pieces if they are asked for. These are captured where vLLM's code breaks a capture: nothing is compiled."""
     compilation.mode = CompilationMode.NONE
-    if (mode := compilation.cudagraph_mode) in (None, CUDAGraphMode.FULL):
+    if (mode := VLLM.graph_mode_given(compilation)) is None or mode == CUDAGraphMode.FULL:
         compilation.cudagraph_mode = CUDAGraphMode.FULL_DECODE_ONLY
     elif mode.has_piecewise_cudagraphs():
         compilation.cudagraph_mode = CUDAGraphMode.FULL_AND_PIECEWISE
         os.environ[BREAKABLE] = "1"
-    if mode not in (None, compilation.cudagraph_mode):
+    if mode is not None and mode != compilation.cudagraph_mode:
         log.warning(
             "flag_replaced",
             flag=f"--compilation-config cudagraph_mode {mode.name}",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from vllm.config import ModelConfig, VllmConfig
+from vllm.config import EPLBConfig, ModelConfig, VllmConfig
 
 from elastic_daemon.errors import ConfigError
 
@@ -23,6 +23,11 @@ def check(config: VllmConfig, *, alone: bool) -> None:
     _require_separate_requests(config.model_config)
     if config.aux_output_config.enabled:
         raise ConfigError("--aux-output-config is not supported: the record of a void step cannot be taken back yet")
+    if config.attention_config.hisparse_config is not None:
+        raise ConfigError(
+            "--attention-config hisparse_config is not supported: what a step that is cut has written to host memory "
+            "would stay there"
+        )
     if alone:
         return
     offload = config.offload_config
@@ -37,6 +42,20 @@ def check(config: VllmConfig, *, alone: bool) -> None:
                 f"--engram-config {option} is not supported: a lost rank would take its part of the table along; "
                 "leave it out, and each rank has all of it"
             )
+
+
+def check_balancing(balancing: EPLBConfig, *, alone: bool) -> None:
+    """Before vLLM makes its configuration: of options that it has since 0.36. Raises ConfigError."""
+    if getattr(balancing, "initial_placement", None) is not None:
+        raise ConfigError(
+            "--eplb-config initial_placement is not supported: the daemon places experts so that a loss leaves all of "
+            "them; leave it out"
+        )
+    if not alone and not getattr(balancing, "rebalance", True):
+        raise ConfigError(
+            "--eplb-config rebalance false is not supported: vLLM would have no way to move experts after a loss; with "
+            "a very large step_interval they move for nothing else"
+        )
 
 
 def _require_separate_requests(model: ModelConfig) -> None:

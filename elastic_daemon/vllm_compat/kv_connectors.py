@@ -59,6 +59,8 @@ def refusal(transfer: KVTransferConfig) -> str | None:
     name = transfer.kv_connector
     if name is None:
         return None
+    if getattr(transfer, "enable_kv_checksum", False):  # since vLLM 0.36
+        return "enable_kv_checksum: the sums of a step that is cut would be lost, or be of rubbish; leave it out"
     if children := transfer.kv_connector_extra_config.get("connectors"):
         reasons = (refusal(KVTransferConfig(**child)) for child in children)
         return f"{name}: {next(filter(None, reasons), 'name the one connector by itself')}"

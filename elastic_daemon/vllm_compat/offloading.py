@@ -26,6 +26,7 @@ BYTES: Final = "cpu_bytes_to_use"
 LEFT_OUT: Final = {
     "sync_load_budget_bytes": "blocks that are loaded within a step would count as complete if a fault cuts it",
     "async_init": "a rank sets its memory up before it joins: a fault could cut the one step that says it is ready",
+    "store_trigger": "blocks are kept when they are computed: to keep them later is not tried with steps that are cut",
 }
 """Options of vLLM's connector that only save time, and why they are not followed."""
 
@@ -64,7 +65,7 @@ class ElasticOffloadingConnector(OffloadingConnector):
         if self.drop_elsewhere is not None:
             self.drop_elsewhere(set(jobs))
         for job in jobs.values():
-            context = books._req_status[job.req_id].req_context
+            context = VLLM.offloading_context(books._req_status[job.req_id])
             if job.is_store:
                 VLLM.fail_store(manager, job, context)
             else:
@@ -80,6 +81,7 @@ def drop_moves(jobs: set[int]) -> None:
     moves = get_kv_transfer_group().connector_worker
     moves._unsubmitted_store_jobs.clear()
     moves._load_jobs.clear()
+    VLLM.forget_failed_loads(moves)
     moves.worker.wait(jobs)
     moves.worker.get_finished()
     moves._connector_worker_meta = OffloadingWorkerMetadata()

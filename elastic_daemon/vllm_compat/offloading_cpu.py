@@ -72,3 +72,6 @@ class CopyingWorker(OffloadingWorker):
 
     def wait(self, job_ids: set[int]) -> None:
         """None is under way."""
+
+    def make_compute_wait(self, job_ids: set[int]) -> None:
+        """Likewise."""

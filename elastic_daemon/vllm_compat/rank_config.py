@@ -6,7 +6,7 @@ import contextlib
 import copy
 from typing import Any
 
-from vllm.config import VllmConfig
+from vllm.config import ParallelConfig, VllmConfig
 
 from elastic_daemon.vllm_compat import kv_connectors, pictures
 from elastic_daemon.vllm_compat.changed import changed
@@ -34,10 +34,19 @@ class RankConfig(VllmConfig):
             super().__init__(**fields)
 
 
+class RankParallelConfig(ParallelConfig):
+    """The same of this part. vLLM 0.36 makes a copy of it to name the cache of FlashInfer's tuning."""
+
+    def __init__(self, **fields: Any) -> None:
+        with changed(fields["eplb_config"], num_redundant_experts=0, communicator=None):
+            super().__init__(**fields | {"enable_eplb": False})
+        self.enable_eplb = fields["enable_eplb"]
+
+
 def for_rank(config: VllmConfig, plan: RankPlan) -> VllmConfig:
     """Independent of that of all others."""
     own = copy.deepcopy(config)
-    own.__class__ = RankConfig
+    own.__class__, own.parallel_config.__class__ = RankConfig, RankParallelConfig
     give_plan(own, plan)
     kv_connectors.for_one_rank(own)
     pictures.keep_none(own)

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import structlog
+
 from elastic_daemon.errors import ConfigError, engine_missing
+
+log = structlog.get_logger(__name__)
 
 V0_32 = "0.32.0"
 V0_35 = "0.35.0"
+V0_36 = "0.36.0"
 
-VERSIONS = {"cpu": (V0_32,), "cuda": (V0_32, V0_35)}
+VERSIONS = {"cpu": (V0_32,), "cuda": (V0_32, V0_35, V0_36)}
 """By the value of `--device`."""
+UNDRILLED = (V0_36,)
+"""No daemon has survived kills on a GPU with these."""
 
 
 def release(version: str) -> str:
@@ -27,3 +34,18 @@ def check_version(device: str | None = None) -> None:
     if release(found) not in known:
         on = f" with --device {device}" if device is not None else ""
         raise ConfigError(f"{needed}{on} for its internals, this environment has {found}")
+
+
+def require_drilled(*, experimental: bool) -> None:
+    """Of the vLLM in this environment, on GPUs. Raises ConfigError, unless it may be an experiment."""
+    from vllm import __version__ as found
+
+    if release(found) not in UNDRILLED:
+        return
+    feature = f"vLLM {release(found)}"
+    if not experimental:
+        raise ConfigError(
+            f"{feature} is not proven on GPUs: install the extra `cuda`, which has {V0_35}, or take this one as it is "
+            "with --experimental"
+        )
+    log.warning("experimental", feature=feature)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import accumulate, chain
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import zmq
 import zmq.asyncio
 from vllm.sampling_params import SamplingParams
@@ -16,7 +18,11 @@ from vllm.v1.engine import (
     EngineCoreRequestType,
     FinishReason,
 )
+from vllm.v1.outputs import LogprobsLists
 from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
+
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.installed import has
 
 TIMEOUT_S = 10.0
 
@@ -55,8 +61,27 @@ class EngineEnd:
         await self.send(EngineCoreOutput(attempt_id, list(tokens), finish_reason=FinishReason.STOP if end else None))
 
     async def send(self, output: EngineCoreOutput) -> None:
-        outputs = EngineCoreOutputs(engine_index=self.incarnation, outputs=[output])
+        await self._send_step(outputs=[output])
+
+    async def say_with_logprobs(self, **tokens: list[int]) -> None:
+        """One step for these attempts. The logprob of a token is its negative."""
+        outputs = [EngineCoreOutput(attempt_id, own) for attempt_id, own in tokens.items()]
+        if has(V0_36):
+            *starts, _ = accumulate(map(len, tokens.values()), initial=0)
+            await self._send_step(outputs=outputs, packed_logprobs=_logprobs([*chain(*tokens.values())], starts))
+            return
+        for output in outputs:
+            output.new_logprobs = _logprobs(output.new_token_ids)
+        await self._send_step(outputs=outputs)
+
+    async def _send_step(self, **fields: Any) -> None:
+        outputs = EngineCoreOutputs(engine_index=self.incarnation, **fields)
         await self._output.send_multipart(MsgpackEncoder().encode(outputs))
+
+
+def _logprobs(tokens: list[int], starts: list[int] | None = None) -> LogprobsLists:
+    ids = np.array(tokens)[:, None]
+    return LogprobsLists(ids, -ids.astype(np.float32), np.ones(len(tokens), dtype=np.int32), starts)
 
 
 def input_address(directory: Path) -> str:

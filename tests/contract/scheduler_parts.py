@@ -11,6 +11,8 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.outputs import ModelRunnerOutput
 
 from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.installed import has
 
 
 def attention(block: int) -> Any:
@@ -35,14 +37,14 @@ def sliding(block: int, window: int) -> Any:
     return interface.KVCacheGroup.from_layers({"sliding": layer})
 
 
-def recurrent(block: int, page_bytes: int) -> Any:
+def recurrent(block: int, page_bytes: int, **more: Any) -> Any:
     """A group of one recurrent layer that keeps a state for so many tokens, and lets the prefix cache have it."""
     state = {"block_size": block, "shapes": ((16,),), "dtypes": (torch.float32,), "page_size_padded": page_bytes}
     if VLLM.has_runner_v1:
         return interface.KVCacheGroupSpec(["recurrent"], interface.MambaSpec(**state, mamba_cache_mode="align"))
     from vllm.v1.core.single_type_kv_cache_manager import MambaManager
 
-    layer = MambaManager.layer_config(interface.MambaSpec(**state), enable_prefix_caching=True)
+    layer = MambaManager.layer_config(interface.MambaSpec(**state), enable_prefix_caching=True, **more)
     return interface.KVCacheGroup.from_layers({"recurrent": layer})
 
 
@@ -52,7 +54,12 @@ def page_bytes(group: Any) -> int:
 
 
 def cache(blocks: int, *groups: Any) -> interface.KVCacheConfig:
-    return interface.KVCacheConfig(blocks, [], list(groups))
+    kept = interface.KVCacheConfig(blocks, [], list(groups))
+    if has(V0_36):
+        layers = frozenset(name for group in groups for name in group.kv_cache_specs)
+        kept.pipeline_stages = (interface.KVCacheStage(page_bytes(groups[0]), layers),)
+        kept.global_kv_cache_groups = groups
+    return kept
 
 
 def sampled(step: SchedulerOutput, tokens: Sequence[int]) -> ModelRunnerOutput:

@@ -34,7 +34,7 @@ from vllm.v1.engine import EngineCoreRequest
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
-from bench.recovered import DEVICE
+from bench.recovered import DEVICE, tokens_with_logprobs
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.placement import Placement, initial
 from elastic_daemon.rank.cpu_rotary import rotate_all_heads
@@ -106,9 +106,8 @@ def generate(
         core.add_request(*core.preprocess_add_request(request))
     while core.scheduler.has_requests():
         for outputs in (core.step_fn()[0] or {}).values():
-            for output in outputs.outputs:
-                chosen = output.new_logprobs.logprobs[:, 0].tolist()
-                said[output.request_id] += [list(pair) for pair in zip(output.new_token_ids, chosen, strict=True)]
+            for request_id, new in tokens_with_logprobs(outputs):
+                said[request_id] += new
     return list(said.values())
 
 

@@ -16,6 +16,7 @@ from vllm.config import VllmConfig
 from vllm.v1.engine import EngineCoreOutputs
 from vllm.v1.metrics.stats import SchedulerStats
 
+from bench.recovered import tokens_with_logprobs
 from elastic_daemon.api.listening import bind
 from elastic_daemon.frontend.admission import FEWEST, Waiting
 from elastic_daemon.frontend.api_messages import (
@@ -146,6 +147,18 @@ async def test_each_process_gets_the_tokens_of_its_clients(world: World) -> None
     await second.client.abort_requests_async(["other"])
     assert await world.rank.aborted() == ["other"]
     assert len(world.client.ledger) == 0
+
+
+async def test_each_client_gets_its_own_logprobs(world):
+    """Of a step that also has tokens for nobody. vLLM 0.36 finds them by the place of an output in its message."""
+    await world.serve()
+    first, second = world.processes
+    for process, name in ((first, "a"), (second, "b"), (first, "c")):
+        await process.client.add_request_async(request(name))
+        await world.rank.added()
+    await world.rank.say_with_logprobs(unknown=[1, 2], a=[3], b=[4, 5, 6], c=[7, 8])
+    assert dict(tokens_with_logprobs(await first.outputs())) == {"a": [[3, -3]], "c": [[7, -7], [8, -8]]}
+    assert dict(tokens_with_logprobs(await second.outputs())) == {"b": [[4, -4], [5, -5], [6, -6]]}
 
 
 async def test_requests_of_one_token_leave_the_queue_too(world: World) -> None:

@@ -1,4 +1,4 @@
-"""What is done otherwise with vLLM 0.35, as far as it shows without that version. Its symbols: test_vllm_source.py."""
+"""What is done otherwise with later versions of vLLM, as far as it shows without them. Symbols: test_vllm_source.py."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from vllm.v1.fault_tolerance import fault_tolerant_wrapper
 
 from elastic_daemon.rank.core import Parking
 from elastic_daemon.rank.groups.epoch_groups import EpochGroup, RehearsalProcessGroup
-from elastic_daemon.vllm_compat.by_version import MEASURED_SHARE, VLLM, Vllm032, Vllm035
+from elastic_daemon.vllm_compat.by_version import MEASURED_SHARE, VLLM, Vllm032, Vllm035, Vllm036
 from elastic_daemon.vllm_compat.rank_plan import AdditionalConfig, RankPlan
 from tests.contract.engine_ends import request
 
@@ -28,11 +28,12 @@ LATER: Vllm035 = object.__new__(Vllm035)
 """Without the modules that only that version has."""
 
 
-def test_both_do_the_same_things() -> None:
-    methods = {name for name, _ in inspect.getmembers(Vllm035) if not name.startswith("_")}
+@pytest.mark.parametrize("later", [Vllm035, Vllm036])
+def test_all_do_the_same_things(later) -> None:
+    methods = {name for name, _ in inspect.getmembers(later) if not name.startswith("_")}
     assert methods == {name for name, _ in inspect.getmembers(Vllm032) if not name.startswith("_")}
     for name in methods:
-        ours, theirs = getattr(Vllm035, name), getattr(Vllm032, name)
+        ours, theirs = getattr(later, name), getattr(Vllm032, name)
         if callable(ours):
             assert len(inspect.signature(ours).parameters) == len(inspect.signature(theirs).parameters), name
 
@@ -78,9 +79,10 @@ def test_parking_has_what_vllm_asks_a_sentinel_for() -> None:
     asked = set(re.findall(r"self\.ft_sentinel\.(\w+)", source))
     assert {"on_fault", "resumed"} <= asked
     refused = {"handle_command"}  # orders of vLLM's own fault tolerance, which the start refuses
+    refused |= {"pause_requested"}  # asked after such an order
     assert asked - refused <= set(dir(Parking(SimpleNamespace())))  # type: ignore[arg-type]
 
 
 def test_what_is_installed_is_one_of_them() -> None:
     found: Any = type(VLLM)
-    assert found in (Vllm032, Vllm035)
+    assert found in (Vllm032, Vllm035, Vllm036)

@@ -52,7 +52,7 @@ def test_graphs_that_outlive_a_group_are_always_there(given: str | None, taken: 
     compilation = parse_flags(arguments).compilation_config
     with structlog.testing.capture_logs() as logs:
         keep_graphs_of_pieces(compilation)
-    assert compilation.cudagraph_mode == (taken and CUDAGraphMode[taken])
+    assert VLLM.graph_mode_given(compilation) == (taken and CUDAGraphMode[taken])
     assert [line["event"] for line in logs] == ["flag_replaced"] * said
 
 

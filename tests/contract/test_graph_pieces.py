@@ -4,7 +4,7 @@ import pytest
 import torch
 from vllm.compilation.counter import compilation_counter
 from vllm.compilation.decorators import support_torch_compile
-from vllm.config import CompilationConfig, CompilationMode, VllmConfig, set_current_vllm_config
+from vllm.config import CompilationMode, CUDAGraphMode, VllmConfig, set_current_vllm_config
 from vllm.forward_context import set_forward_context
 
 pytestmark = pytest.mark.contract
@@ -23,10 +23,10 @@ def test_a_model_keeps_the_pieces_of_its_first_step(cuts, other_cuts, pieces, mo
 
     monkeypatch.setenv("VLLM_DISABLE_COMPILE_CACHE", "1")
     config = VllmConfig()
-    compilation = config.compilation_config = CompilationConfig(
-        mode=CompilationMode.VLLM_COMPILE, backend="eager", cudagraph_mode="NONE", compile_ranges_endpoints=[16]
-    )
-    compilation.compile_sizes = []
+    compilation = config.compilation_config
+    compilation.mode, compilation.backend = CompilationMode.VLLM_COMPILE, "eager"
+    compilation.cudagraph_mode = CUDAGraphMode.NONE
+    compilation.compile_ranges_endpoints, compilation.compile_sizes = [16], []
     torch.compiler.reset()
     with set_current_vllm_config(config), set_forward_context(None, config):
         layer = Layer(vllm_config=config)

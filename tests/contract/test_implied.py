@@ -6,13 +6,16 @@ import shutil
 import pytest
 from transformers import ZayaConfig
 from vllm.config import EngramConfig
+from vllm.config.attention import HiSparseConfig
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from elastic_daemon.vllm_compat import implied
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import configure
+from elastic_daemon.vllm_compat.versions import V0_36
 from tests.contract.families import with_tokenizer
+from tests.contract.installed import needs
 
 pytestmark = pytest.mark.contract
 on_runner_v2 = pytest.mark.skipif(VLLM.has_runner_v1, reason="on CPU this vLLM refuses it itself")
@@ -42,6 +45,25 @@ def test_weights_are_fetched_for_each_step_only_where_experts_stay():
     assert configured(*flags, ranks=1).offload_config.prefetch.offload_group_size == 2
     with pytest.raises(ConfigError, match="--offload-group-size is not supported with experts that move"):
         configured(*flags)
+
+
+@needs(V0_36)
+def test_vllm_neither_places_experts_nor_holds_them_still():
+    with pytest.raises(ConfigError, match="initial_placement is not supported"):
+        configured("--enable-eplb", "--eplb-config", '{"initial_placement": "plan.npz"}')
+    still = ("--eplb-config", '{"rebalance": false}')
+    with pytest.raises(ConfigError, match="rebalance false is not supported"):
+        configured(*still)
+    assert not configured(*still, ranks=1).parallel_config.enable_eplb
+
+
+def test_no_cache_is_written_to_host_memory_within_steps():
+    """vLLM 0.36 adds the connectors for that by itself."""
+    config = configured()
+    config.scheduler_config.scheduler_cls = None
+    config.attention_config.hisparse_config = HiSparseConfig()
+    with pytest.raises(ConfigError, match="hisparse_config is not supported"):
+        implied.check(config, alone=True)
 
 
 def test_no_table_is_spread_over_ranks():

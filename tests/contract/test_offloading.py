@@ -9,6 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import structlog
 import torch
 from vllm.config import KVTransferConfig
 from vllm.distributed import nixl_utils
@@ -22,6 +23,8 @@ from elastic_daemon.vllm_compat import kv_connectors, offloading
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import parse_flags
 from elastic_daemon.vllm_compat.offloading_cpu import CopyingWorker
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.installed import needs
 from tests.contract.moving_blocks import World
 from tests.contract.scheduler_parts import attention, cache, page_bytes, sliding
 
@@ -156,6 +159,21 @@ def test_where_blocks_of_other_servers_may_be_read(
     if why is None:
         with pytest.raises(ConfigError, match="pip install nixl"):
             kv_connectors.settle(args, device)
+
+
+@needs(V0_36)
+def test_blocks_with_checksums_are_refused():
+    summed = KVTransferConfig(kv_connector="OffloadingConnector", kv_role="kv_both", enable_kv_checksum=True)
+    assert kv_connectors.refusal(summed).startswith("enable_kv_checksum: ")
+
+
+@pytest.mark.parametrize("option", offloading.LEFT_OUT)
+def test_options_that_only_save_time_are_left_out(option):
+    given = transfer("OffloadingConnector", **{option: 1})
+    with structlog.testing.capture_logs() as logs:
+        offloading.install(given, "cpu")
+    assert option not in given.kv_connector_extra_config
+    assert [line["flag"] for line in logs] == [f"--kv-transfer-config {option}"]
 
 
 def test_host_memory_that_is_not_there_is_not_promised() -> None:

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import pytest
 from vllm.config import replace
+from vllm.lora.request import LoRARequest
 from vllm.model_executor.layers.mamba.gdn.qwen_gdn_linear_attn import _resolve_gdn_prefill_backend
 
+from elastic_daemon.frontend.holding_client import HoldingClient
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import configure
 from elastic_daemon.vllm_compat.rank_config import for_rank
 from elastic_daemon.vllm_compat.rank_plan import RankPlan, rank_plan
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.installed import needs
 
 pytestmark = pytest.mark.contract
 
@@ -39,11 +43,26 @@ def test_a_copy_is_taken_and_changes_nothing(flags, members, shards, tmp_path):
         assert copy.parallel_config.enable_eplb
         assert shared_parts(copy) == before
         assert rank_plan(copy) is rank_plan(config)
+    parallel = replace(config.parallel_config)
+    assert (parallel.enable_eplb, parallel.data_parallel_size) == (True, len(members))
+    assert shared_parts(config) == before
 
 
 def config_with(*flags):
     deployment = configure(["--model", str(BUNDLED_MODEL), *flags], 2, 1, "cpu")
     return for_rank(deployment.config, RankPlan(0, (0, 1), deployment.slots, ""))
+
+
+@needs(V0_36)
+async def test_there_may_be_more_adapters_than_a_device_holds():
+    """vLLM would have all ranks hold the same ones for good."""
+    from vllm.lora.dp_manager import create_dp_lora_manager
+
+    config = replace(config_with("--enable-lora", "--max-loras", "1", "--max-cpu-loras", "2"))
+    client = object.__new__(HoldingClient)
+    adapters = create_dp_lora_manager(config, client)
+    for number in (1, 2):
+        assert await adapters.add_lora(LoRARequest(str(number), number, "memory"))
 
 
 def test_layers_find_the_flags_that_travel_beside_the_plan():

@@ -75,6 +75,8 @@ def test_vllms_idle_loop_beats_until_work_comes() -> None:
         _notify_idle_state_callbacks=lambda: None,
         input_queue=source,
         _deferred_inputs=[],
+        _report_idle=lambda _: None,
+        _reported_idle=False,
         aborts_queue=queue.Queue(),
         process_input_queue_block=True,
         _handle_client_request=handle,

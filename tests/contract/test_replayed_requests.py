@@ -19,6 +19,8 @@ from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 from elastic_daemon.settings.vllm_flags import REFUSED, REFUSED_IN_PART
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.resume import RESUME_KEY, drop_repeated, resuming_params
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.installed import has
 
 pytestmark = pytest.mark.contract
 
@@ -92,12 +94,16 @@ SINCE_0_35 = {
     "_stop_token_ids_set": "goes on with the output",
 }
 """Fields that vLLM 0.32 lacks."""
+SINCE_0_36 = {"aux_objects": "never: aux_output_config"}
+GONE_SINCE_0_36 = {"new_logprobs"}
+"""They are in the message of the step."""
 
 
 def fields(of: type[msgspec.Struct], known: set[str]) -> set[str]:
     """All, but for new ones that are known too."""
     new = set() if VLLM.has_runner_v1 else SINCE_0_35.keys() - known
-    return set(of.__struct_fields__) - new
+    gone = GONE_SINCE_0_36 & known if has(V0_36) else set()
+    return set(of.__struct_fields__) - new - SINCE_0_36.keys() | gone
 
 
 def test_every_output_of_a_request_has_its_time() -> None:
@@ -113,7 +119,6 @@ def test_what_a_second_prefill_yields_is_dropped() -> None:
     whole = EngineCoreOutput(
         "r",
         [7],
-        new_logprobs=LogprobsLists(np.zeros((1, 1)), np.zeros((1, 1)), np.zeros(1)),
         new_prompt_logprobs_tensors=LogprobsTensors(one, one, one[0]),
         prompt_token_id_logprobs=one,
         prefill_stats=PrefillStats(),
@@ -121,6 +126,8 @@ def test_what_a_second_prefill_yields_is_dropped() -> None:
         stop_reason=7,
         events=events,
     )
+    if not has(V0_36):
+        whole.new_logprobs = LogprobsLists(np.zeros((1, 1)), np.zeros((1, 1)), np.zeros(1))
     before = {name: getattr(whole, name) for name in whole.__struct_fields__}
     drop_repeated(whole)
     changed = {name for name, value in before.items() if getattr(whole, name) is not value}

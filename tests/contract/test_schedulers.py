@@ -21,6 +21,8 @@ from vllm.v1.structured_output import StructuredOutputManager
 from elastic_daemon.rank.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.vllm_compat.changed import changed
 from elastic_daemon.vllm_compat.resume import resumed_output
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.installed import needs
 from tests.contract.scheduler_parts import attention, cache, page_bytes, recurrent, sampled
 
 pytestmark = pytest.mark.contract
@@ -335,3 +337,25 @@ def test_a_state_that_a_void_step_was_to_copy_leaves_the_cache() -> None:
     assert copy.dst_block_id not in scheduler._blocks_in_flight(scheduler.requests["void"])
     scheduler.void_steps()
     assert offered() == wide
+
+
+@needs(V0_36)
+@pytest.mark.parametrize("completes", [False, True])
+def test_a_state_from_within_a_void_step_leaves_the_cache(completes):
+    """The attention layers of the same prompt are computed again later, and the cache would offer both then."""
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=4)
+    config = arguments.create_engine_config()
+    config.cache_config.num_gpu_blocks = 64
+    layers = attention(BLOCK)
+    states = recurrent(BLOCK, page_bytes(layers), num_prefill_checkpoint_blocks=1, prefill_checkpoint_alignment=BLOCK)
+    scheduler = ElasticAsyncScheduler(config, cache(64, layers, states), StructuredOutputManager(config), BLOCK)
+    scheduler.add_request(request("first"))
+    step = scheduler.schedule()
+    ((_, number),) = step.mamba_prefill_checkpoints[1].values()
+    block = scheduler.kv_cache_manager.block_pool.blocks[number]
+    assert block.block_hash is not None, "vLLM offers it as soon as it is planned"
+    assert number not in scheduler.kv_cache_manager.get_block_ids("first")[1]
+    if completes:
+        complete(scheduler, step, 1)
+    scheduler.void_steps()
+    assert (block.block_hash is not None) == completes

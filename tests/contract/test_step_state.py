@@ -15,6 +15,8 @@ import torch
 from elastic_daemon.rank.step_state import RESTORED, StepState
 from elastic_daemon.rank.worker import ElasticModelRunner
 from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.installed import has
 from tests.contract.step_writes import held, written_in_steps
 
 pytestmark = pytest.mark.contract
@@ -122,6 +124,28 @@ SINCE_0_35 = {
     },
     "for pipelines, which the start refuses": {"Base._intermediate_hidden_states"},
     "set on other devices only": {"MuseSparkRouter.__dict__"},
+}
+SINCE_0_36 = {
+    "computed from the configuration or the weights alone": {
+        "FusedMoEConfig._defer_moe_finalize",
+        "FusedMoEConfig.defer_moe_finalize_max_num_tokens",
+    },
+    "an epoch brings its own tables": {"ExpertMapManager._expert_map_cpu"},
+    "written by each step before it is read": {"ErgoMoE._tp_shared"},
+    "of kernels that go past the expert layers, which the start refuses where experts move": {
+        "ZayaLowRowMoE.kernel",
+        "ZayaTrtllmMxFp8MoE._finalized",
+        "ZayaTrtllmMxFp8MoE.w2_weight",
+        "ZayaTrtllmMxFp8MoE.w2_weight_scale",
+        "ZayaTrtllmMxFp8MoE.w31_weight",
+        "ZayaTrtllmMxFp8MoE.w31_weight_scale",
+    },
+    "set on other devices only": {
+        "RDNAHybridW4A16Experts._cached_arange",
+        "RDNAHybridW4A16Experts._cached_inv_perm_buf",
+        "ZayaHipMoE.kernel",
+        "ZayaHipMoE.skinny",
+    },
 }
 GONE_SINCE = {
     "Glm5NextLinearAttention._merged_conv_weight",
@@ -234,6 +258,8 @@ def test_all_that_models_write_in_a_step_is_dropped_or_holds_nothing() -> None:
     known = set(RESTORED).union(*HOLDS_NOTHING.values())
     if not VLLM.has_runner_v1:
         known = known.union(*SINCE_0_35.values()) - GONE_SINCE
+    if has(V0_36):
+        known = known.union(*SINCE_0_36.values())
     found = written_in_steps()
     assert found - known == set(), "kept by a model, and perhaps beyond its step"
     assert known - found == set(), "no longer there: the tables are out of date"

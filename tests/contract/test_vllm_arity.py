@@ -14,9 +14,10 @@ from elastic_daemon.cli import make_parser
 from elastic_daemon.cli.serve_line import SHORT_FLAGS, own_flags, read_line
 from elastic_daemon.settings.resolve import flag_of
 from elastic_daemon.settings.vllm_arity import LETTERS, PERHAPS_ONE, SEVERAL, SWITCHES, words_taken
-from elastic_daemon.settings.vllm_flags import OURS, SINCE_0_35
+from elastic_daemon.settings.vllm_flags import OURS
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import parse_flags
+from tests.contract.installed import LATER_FLAGS
 
 pytestmark = pytest.mark.contract
 
@@ -40,7 +41,7 @@ def test_each_flag_and_each_abbreviation_takes_what_vllms_parser_gives_it(flags:
 
 
 def test_the_tables_name_flags_of_vllm(flags: dict[str, argparse.Action]) -> None:
-    missing = {flag_of(name) for name in SINCE_0_35} if VLLM.has_runner_v1 else {"--disable-cascade-attn"}
+    missing = {*map(flag_of, LATER_FLAGS), *([] if VLLM.has_runner_v1 else ["--disable-cascade-attn"])}
     assert {*SWITCHES, *SEVERAL, *PERHAPS_ONE} - missing <= flags.keys()
     assert {flag for flag in flags if len(flag) == 2} == {*LETTERS, "-h"} - {"-O"}, "its parser replaces -O"
 

@@ -23,7 +23,6 @@ from elastic_daemon.settings.vllm_flags import (
     REFUSED,
     REFUSED_LOAD_FORMATS,
     REFUSED_ON,
-    SINCE_0_35,
     Refusal,
     misplaced,
     moot,
@@ -36,12 +35,11 @@ from elastic_daemon.vllm_compat.configure import (
     parse_flags,
     slots_of,
 )
+from tests.contract.installed import LATER_FLAGS
 
 pytestmark = pytest.mark.contract
 
-MISSING = SINCE_0_35 if VLLM.has_runner_v1 else frozenset()
-"""Flags that this vLLM does not have yet."""
-TABLE = tuple(refusal for refusal in (*REFUSED, *REFUSED_ON["cpu"]) if refusal.flag not in MISSING)
+TABLE = tuple(refusal for refusal in (*REFUSED, *REFUSED_ON["cpu"]) if refusal.flag not in LATER_FLAGS)
 
 
 @pytest.fixture(scope="module")
@@ -88,8 +86,8 @@ def test_each_flag_of_vllms_server_is_judged(parser: argparse.ArgumentParser) ->
     judged = [*OURS, *HONOURED, *MOOT, *(refusal.flag for refusal in REFUSED)]
     assert len(judged) == len(set(judged)), "each in one table"
     assert {field.name for field in dataclasses.fields(importlib.import_module(VLLM.flags).FrontendArgs)} <= set(judged)
-    assert {*HONOURED, *MOOT} - MISSING <= options(parser).keys()
-    assert not MISSING & options(parser).keys()
+    assert {*HONOURED, *MOOT} - LATER_FLAGS <= options(parser).keys()
+    assert not LATER_FLAGS & options(parser).keys()
 
 
 GOES_BY_FLAGS = (
@@ -111,7 +109,7 @@ def test_flags_are_honoured_by_code_that_runs_here() -> None:
     ours = [Path(str(module.__file__)) for module in (app_rehearsal, openai_app, server_flags)]
     source = "".join(path.read_text(encoding="utf-8") for path in (*files, *ours))
     source = source.partition("class BaseFrontendArgs")[0] + source.partition("def resolve_default_chat")[2]
-    honoured = HONOURED - MISSING
+    honoured = HONOURED - LATER_FLAGS
     assert not [name for name in honoured if not re.search(rf'args[.,] ?"?{name}\b|"{name}"', source)]
 
 

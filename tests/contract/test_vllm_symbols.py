@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import structlog
 import torch
 import vllm
 from vllm.distributed.eplb.eplb_state import EplbLayerState, EplbState
@@ -36,7 +37,7 @@ from elastic_daemon.rank.groups.epoch_groups import EpochCommunicator, EpochGrou
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.resume import resumed_output, resuming_params
 from elastic_daemon.vllm_compat.symbols import RELIED_ON, ReliedOn
-from elastic_daemon.vllm_compat.versions import VERSIONS, check_version, release
+from elastic_daemon.vllm_compat.versions import VERSIONS, check_version, release, require_drilled
 
 pytestmark = pytest.mark.contract
 
@@ -125,6 +126,18 @@ def test_the_latest_one_is_taken_for_gpus_alone(monkeypatch: pytest.MonkeyPatch)
         check_version("cpu")
 
 
+def test_a_version_that_no_gpu_has_run_is_an_experiment(monkeypatch):
+    monkeypatch.setattr(vllm, "__version__", "0.36.0+cu130")
+    check_version("cuda")
+    with pytest.raises(ConfigError, match=r"vLLM 0\.36\.0 is not proven on GPUs: .* --experimental"):
+        require_drilled(experimental=False)
+    with structlog.testing.capture_logs() as logs:
+        require_drilled(experimental=True)
+        monkeypatch.setattr(vllm, "__version__", "0.35.0")
+        require_drilled(experimental=False)
+    assert [(line["event"], line["feature"]) for line in logs] == [("experimental", "vLLM 0.36.0")]
+
+
 def test_a_missing_vllm_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "vllm", None)
     with pytest.raises(ConfigError, match=r"0\.32\.0"):
@@ -142,7 +155,7 @@ def test_symbol(relied_on: ReliedOn) -> None:
 
 
 def test_symbols_are_listed_once_with_a_reason() -> None:
-    for version in ("0.32.0", "0.35.0"):
+    for version in VERSIONS["cuda"]:
         shapes = [(one.symbol, one.attributes) for one in RELIED_ON if one.holds_for(version)]
         assert len(shapes) == len(set(shapes))
     assert all(relied_on.why for relied_on in RELIED_ON)

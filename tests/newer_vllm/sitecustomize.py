@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import inspect
 import sys
 from dataclasses import replace
 from importlib.abc import Loader, MetaPathFinder
@@ -25,6 +26,29 @@ def copy_by_blocks(offloading: ModuleType) -> None:
     offloading.resolve_device_pointers = lambda blocks, _: blocks
 
 
+def mask_by_torch(sampling: ModuleType) -> None:
+    """The installed build lacks the kernel for top-k and top-p that later code has on CPU."""
+    sampling.apply_top_k_top_p_cpu = sampling.apply_top_k_top_p_pytorch
+
+
+def leave_out_states(kernels: ModuleType) -> None:
+    """Later code can ask kernels of recurrent layers for states from within a prompt. The installed ones give none."""
+
+    def older(name: str, known: int):
+        signature = inspect.signature(getattr(kernels, name))
+
+        def call(*arguments, **options):
+            given = signature.bind(*arguments, **options)
+            given.apply_defaults()
+            assert all(more is None for more in given.args[known:]), f"{name} is asked for states"
+            return getattr(kernels.torch.ops._C, name)(*given.args[:known])
+
+        return call
+
+    for name, known in (("mamba_chunk_scan_fwd_cpu", 10), ("chunk_gated_delta_rule_cpu", 12)):
+        setattr(kernels, name, older(name, known))
+
+
 def hurry(interpreter: ModuleType) -> None:
     """Triton's interpreter would replace each function of its language for each call, and check each sum."""
     patch, patched = interpreter._patch_lang, set()
@@ -45,6 +69,8 @@ CHANGED = {
     "elastic_daemon.rank.forkable": need_less,
     "triton.runtime.interpreter": hurry,
     "vllm.distributed.kv_transfer.kv_connector.v1.offloading.worker": copy_by_blocks,
+    "vllm.v1.sample.ops.topk_topp_sampler": mask_by_torch,
+    "vllm._cpu_ops": leave_out_states,
 }
 REPLACED = {"elastic_daemon.rank.runner_v1.cpu": Path(__file__).with_name("cpu_runner.py")}
 

@@ -169,6 +169,7 @@ VLLM_FLAGS = {refusal.option for refusal in (*REFUSED, *chain.from_iterable(REFU
 )
 NAMED_FLAGS_OF_VLLM = {
     "--attention-backend",
+    "--attention-config",
     "--code-revision",
     "--generation-config",
     "--revision",

@@ -12,7 +12,7 @@ from packaging.utils import canonicalize_name
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.parametrize("extra", ["cuda", "cuda-previous"])
+@pytest.mark.parametrize("extra", ["cuda", "cuda-next", "cuda-previous"])
 def test_a_lock_fits_its_extra(extra: str) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     lines = (ROOT / "requirements" / f"{extra}.txt").read_text().splitlines()

@@ -35,6 +35,7 @@ from elastic_daemon.rank.experts.moe_layers import (
 )
 from elastic_daemon.vllm_compat import pictures
 from elastic_daemon.vllm_compat.batch_invariance import VARIABLE
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.changed import changed
 from elastic_daemon.vllm_compat.complaints import complaint
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
@@ -152,7 +153,7 @@ def _load(
     balance_all_layers()
     with _naming_the_model(), _splitting_sequences(config.parallel_config), in_layout:
         model: torch.nn.Module = loader.load_model(vllm_config=config, model_config=model_config, prefix=prefix)
-    if plan.shards > 1:
+    if plan.shards > 1 and VLLM.mistakes_single_tokens:
         single_token.keep_whole(model)
     ((experts, placed),) = found
     if experts is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35
+from elastic_daemon.vllm_compat.versions import V0_36
 
 _LORA = "vllm.lora"
 _RUNNER = "vllm.v1.worker.lora_model_runner_mixin.LoRAModelRunnerMixin"
@@ -19,6 +20,12 @@ _OF_TENSORS = (
 )
 
 ADAPTERS = (
+    ReliedOn(
+        f"{_LORA}.dp_manager.resolve_dp_lora_mode",
+        "replaced: ranks need not hold the same adapters",
+        ("lora_config", "parallel_config"),
+        since=V0_36,
+    ),
     ReliedOn(
         f"{_LORA}.peft_helper.PEFTHelper.from_local_dir",
         "reads the configuration of an adapter",

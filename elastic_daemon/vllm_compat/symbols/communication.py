@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn
+from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_36
 from elastic_daemon.vllm_compat.versions import V0_35
 
 _GROUPS = "vllm.distributed.parallel_state"
 _TORCH = "torch._C._distributed_c10d"
+_OF_A_LAYER = ("self", "positions", "hidden_states", "residual", "llama_4_scaling")
 
 COMMUNICATION = (
     ReliedOn(
@@ -28,11 +29,16 @@ COMMUNICATION = (
         "vllm.model_executor.models.deepseek_v2.DeepseekV2DecoderLayer",
         "takes its part of a single token for the whole, and gets the whole",
         attributes=("use_sequence_parallel_moe",),
+        until=V0_35,
     ),
-    ReliedOn(
-        "vllm.model_executor.models.deepseek_v2.DeepseekV2DecoderLayer.forward",
-        "its positions tell a step of one token",
-        ("self", "positions", "hidden_states", "residual", "llama_4_scaling"),
+    *since_0_36(
+        ReliedOn(
+            "vllm.model_executor.models.deepseek_v2.DeepseekV2DecoderLayer.forward",
+            "its positions tell a step of one token",
+            _OF_A_LAYER,
+        ),
+        why="is told whether it gets a part of the tokens",
+        parameters=(*_OF_A_LAYER, "input_is_sequence_parallel"),
     ),
     ReliedOn(
         "vllm.config.PassConfig.default_fi_allreduce_fusion_max_size_mb",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35, stats_renamed
+from elastic_daemon.vllm_compat.versions import V0_36
 
 _CLIENT = "vllm.v1.engine.core_client"
 _SOCKET = ("ctx", "path", "socket_type", "bind", "identity", "linger", "router_handover", "listener")
@@ -121,6 +122,19 @@ ENGINE_CLIENT = (
             "wave_complete",
         ),
     ),
+    ReliedOn(
+        "vllm.v1.engine.EngineCoreOutputs",
+        "has the logprobs of its outputs, by their places",
+        attributes=("packed_logprobs",),
+        since=V0_36,
+    ),
+    ReliedOn(
+        "vllm.v1.outputs.LogprobsLists.gather_requests",
+        "takes those of some outputs",
+        ("self", "requests", "num_outputs"),
+        since=V0_36,
+    ),
+    ReliedOn(f"{_CLIENT}.MPClient", "compares the caches of ranks", attributes=("_kv_cache_groups",), since=V0_36),
     ReliedOn("vllm.v1.serial_utils.MsgpackEncoder.encode", "messages to ranks and from them", ("self", "obj")),
     ReliedOn("vllm.v1.serial_utils.MsgpackDecoder.decode", "messages of ranks", ("self", "bufs")),
     *since_0_35(

@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35, stats_renamed
+from dataclasses import replace
+
+from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, stats_renamed
+from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36
 
 _CORE = "vllm.v1.engine.core"
+_SYNC = ReliedOn(
+    "vllm.config.parallel.ParallelConfig.sync_dp_state",
+    "answered alike by respread.sync, which asks for more, and for no state of schedulers: ours hold no prompts",
+)
+_AGREED = ("dp_group", "has_unfinished", "pending_pause")
 
 ENGINE_CORE = (
     ReliedOn(
@@ -116,14 +124,9 @@ ENGINE_CORE = (
         "replaced: called on all ranks after each step; syncs when step_counter is 1 or a multiple of dp_sync_interval",
         ("self", "local_unfinished"),
     ),
-    *since_0_35(
-        ReliedOn(
-            "vllm.config.parallel.ParallelConfig.sync_dp_state",
-            "answered alike by respread.sync, which asks for one thing more",
-            ("dp_group", "has_unfinished", "pending_pause"),
-        ),
-        parameters=("self", "dp_group", "has_unfinished", "pending_pause"),
-    ),
+    replace(_SYNC, parameters=_AGREED, until=V0_32),
+    replace(_SYNC, parameters=("self", *_AGREED), since=V0_35, until=V0_35),
+    replace(_SYNC, parameters=("self", *_AGREED, "scheduler_state"), since=V0_36),
     ReliedOn(
         "vllm.v1.fault_tolerance.fault_tolerant_wrapper",
         "calls ft_sentinel.on_fault and waits for ft_sentinel.resumed",

@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn
+from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_36
 
 _MOE = "vllm.model_executor.layers.fused_moe"
 _LOADER = "vllm.model_executor.model_loader"
 _INTERFACES = "vllm.model_executor.models.interfaces"
+_OF_A_DISPATCH = (
+    "moe",
+    "quant_config",
+    "routing_tables",
+    "allow_new_interface",
+    "use_monolithic",
+    "all2all_manager",
+    "input_dtype",
+)
 
 EXPERTS = (
     ReliedOn(
@@ -65,18 +74,13 @@ EXPERTS = (
         "has the scratch memory of kernels, which is replaced when the group grows",
         attributes=("_current_workspaces", "is_locked"),
     ),
-    ReliedOn(
-        f"{_MOE}.all2all_utils.maybe_make_prepare_finalize",
-        "makes the dispatch of a rank that began alone",
-        (
-            "moe",
-            "quant_config",
-            "routing_tables",
-            "allow_new_interface",
-            "use_monolithic",
-            "all2all_manager",
-            "input_dtype",
+    *since_0_36(
+        ReliedOn(
+            f"{_MOE}.all2all_utils.maybe_make_prepare_finalize",
+            "makes the dispatch of a rank that began alone",
+            _OF_A_DISPATCH,
         ),
+        parameters=(*_OF_A_DISPATCH, "expert_input_alignment"),
     ),
     ReliedOn(
         f"{_MOE}.modular_kernel.FusedMoEKernel",

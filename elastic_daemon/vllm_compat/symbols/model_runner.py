@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35, until_0_32
+from elastic_daemon.vllm_compat.versions import V0_36
 
 _WORKER = "vllm.v1.worker"
 _RUNNER = f"{_WORKER}.gpu"
@@ -10,6 +11,20 @@ _MAMBA_2 = "vllm.model_executor.layers.mamba.mamba_mixer2.MambaMixer2"
 _LATENT = "vllm.model_executor.layers.attention.mla_attention"
 
 MODEL_RUNNER = (
+    ReliedOn(
+        "vllm.v1.worker.gpu.model_runner.GPUModelRunner.load_model",
+        "overridden: ours enters the context for weights itself",
+        (
+            "self",
+            "load_dummy_weights",
+            "args",
+            "model",
+            "weights_allocation_context",
+            "runtime_allocation_context",
+            "kwargs",
+        ),
+        since=V0_36,
+    ),
     ReliedOn(
         f"{_WORKER}.gpu_worker.init_worker_distributed_environment",
         "builds vLLM's own groups, for this rank alone",

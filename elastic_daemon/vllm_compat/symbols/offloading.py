@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35
-from elastic_daemon.vllm_compat.versions import V0_35
+from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36
 
 _TRANSFER = "vllm.distributed.kv_transfer"
 _CONNECTORS = f"{_TRANSFER}.kv_connector.v1"
+_MOVES = f"{_CONNECTORS}.offloading.worker.OffloadingConnectorWorker"
 _KEPT = "vllm.v1.kv_offload"
 _SCHEDULER = "vllm.v1.core.sched.scheduler.Scheduler"
+_OF_A_REQUEST = ReliedOn(
+    f"{_CONNECTORS}.offloading.state.RequestOffloadState", "tells the manager of it", attributes=("req_context",)
+)
 
 OFFLOADING = (
     ReliedOn(
@@ -39,7 +45,7 @@ OFFLOADING = (
         attributes=("is_store", "keys", "req_id", "trigger"),
     ),
     ReliedOn(
-        f"{_CONNECTORS}.offloading.worker.OffloadingConnectorWorker",
+        _MOVES,
         "has moves that wait, and those that are over",
         attributes=("_connector_worker_meta", "_load_jobs", "_unsubmitted_store_jobs", "worker"),
     ),
@@ -51,6 +57,14 @@ OFFLOADING = (
         ),
         parameters=("self", "keys", "req_context", "trigger", "success"),
     ),
+    replace(_OF_A_REQUEST, symbol=f"{_CONNECTORS}.offloading.scheduler.RequestOffloadState", until=V0_32),
+    replace(_OF_A_REQUEST, since=V0_35, until=V0_35),
+    replace(_OF_A_REQUEST, attributes=("make_req_context",), since=V0_36),
+    ReliedOn(
+        f"{_KEPT}.cpu.manager.CPUOffloadingManager.complete_load", "frees blocks", ("self", "keys", "req_context")
+    ),
+    ReliedOn(_MOVES, "tells of failed loads with the next step", attributes=("_failed_recving",), since=V0_35),
+    ReliedOn(_MOVES, "and of those that never began", attributes=("_rejected_loads",), since=V0_36),
     ReliedOn(f"{_KEPT}.cpu.spec.CPUOffloadingSpec", "keeps blocks in the memory of a rank", attributes=("num_chunks",)),
     ReliedOn(
         _SCHEDULER,

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from elastic_daemon.vllm_compat.versions import V0_32, V0_35, release
+from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36, release
 
 
 @dataclass(frozen=True)
@@ -34,6 +34,11 @@ class ReliedOn:
 def since_0_35(old: ReliedOn, **now: Any) -> tuple[ReliedOn, ReliedOn]:
     """A symbol in the shape that it had until 0.32, and in that since 0.35."""
     return replace(old, until=V0_32), replace(old, since=V0_35, **now)
+
+
+def since_0_36(old: ReliedOn, **now: Any) -> tuple[ReliedOn, ReliedOn]:
+    """A symbol in the shape that it had until 0.35, and in that since 0.36."""
+    return replace(old, until=V0_35), replace(old, since=V0_36, **now)
 
 
 def stats_renamed(old: ReliedOn) -> tuple[ReliedOn, ReliedOn]:

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn
-from elastic_daemon.vllm_compat.versions import V0_32, V0_35
+from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36
 
 _SCHED = "vllm.v1.core.sched"
 _GRAMMARS = "vllm.v1.structured_output"
 
 SCHEDULER = (
+    ReliedOn(
+        f"{_SCHED}.output.SchedulerOutput",
+        "names blocks that the cache offers before a step has written a state to them",
+        attributes=("mamba_prefill_checkpoints",),
+        since=V0_36,
+    ),
     ReliedOn(f"{_SCHED}.scheduler.EventPublisherFactory", "changed while a scheduler is made: ranks go by number"),
     ReliedOn("vllm.distributed.kv_events.EventPublisherFactory.create", "called in its place"),
     ReliedOn(

@@ -1,0 +1,23 @@
+"""Which vLLM the tests run with."""
+
+import pytest
+import vllm
+from packaging.version import Version
+
+from elastic_daemon.settings.vllm_flags import SINCE_0_35, SINCE_0_36
+from elastic_daemon.vllm_compat.versions import V0_35, V0_36
+
+
+def has(version):
+    """Whether it is this one, or a later one."""
+    return Version(vllm.__version__) >= Version(version)
+
+
+def needs(version):
+    return pytest.mark.skipif(not has(version), reason=f"came with vLLM {version}")
+
+
+LATER_FLAGS = frozenset().union(
+    *(flags for version, flags in ((V0_35, SINCE_0_35), (V0_36, SINCE_0_36)) if not has(version))
+)
+"""Those that it does not have yet."""
