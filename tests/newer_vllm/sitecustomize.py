@@ -32,21 +32,16 @@ def mask_by_torch(sampling: ModuleType) -> None:
 
 
 def leave_out_states(kernels: ModuleType) -> None:
-    """Later code can ask kernels of recurrent layers for states from within a prompt. The installed ones give none."""
+    """Later code has two more arguments for the kernel of Qwen's recurrent layers, and gives nothing for them."""
+    signature = inspect.signature(kernels.chunk_gated_delta_rule_cpu)
 
-    def older(name: str, known: int):
-        signature = inspect.signature(getattr(kernels, name))
+    def older(*arguments, **options):
+        given = signature.bind(*arguments, **options)
+        given.apply_defaults()
+        assert all(more is None for more in given.args[12:]), "it is asked for states from within a prompt"
+        return kernels.torch.ops._C.chunk_gated_delta_rule_cpu(*given.args[:12])
 
-        def call(*arguments, **options):
-            given = signature.bind(*arguments, **options)
-            given.apply_defaults()
-            assert all(more is None for more in given.args[known:]), f"{name} is asked for states"
-            return getattr(kernels.torch.ops._C, name)(*given.args[:known])
-
-        return call
-
-    for name, known in (("mamba_chunk_scan_fwd_cpu", 10), ("chunk_gated_delta_rule_cpu", 12)):
-        setattr(kernels, name, older(name, known))
+    kernels.chunk_gated_delta_rule_cpu = older
 
 
 def hurry(interpreter: ModuleType) -> None:
