@@ -110,7 +110,6 @@ class ElasticScheduler(Scheduler):
         cache, or a later request would read garbage.
         """
         unwritten, void = set().union(*self._in_flight), self._blocks_of_void_steps()
-        self.kv_cache_manager.evict_blocks(void)
         if self._leaves_rubbish:
             self._rubbish |= void
         self._met.clear()
@@ -122,6 +121,8 @@ class ElasticScheduler(Scheduler):
                 self._step_back(request)
                 continue
             self._compute_again(request)
+        # Only now: a request that gives up its blocks hands the cache the state that it began from, a void one too.
+        self.kv_cache_manager.evict_blocks(void)
         for request in self.requests.values():
             self._start_over(request)
         self.reset_encoder_cache()  # it names pictures that a void step was to encode

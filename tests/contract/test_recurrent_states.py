@@ -1,0 +1,98 @@
+"""States of recurrent layers in the prefix cache while steps are cut: vLLM's scheduler, with numbers in place of a
+model. A state is one number for all tokens so far, so whatever a request starts from can be checked."""
+
+import zlib
+
+import pytest
+import torch
+from vllm.sampling_params import SamplingParams
+from vllm.utils.hashing import sha256
+from vllm.v1.core.kv_cache_utils import get_request_block_hasher
+from vllm.v1.request import Request
+from vllm.v1.structured_output import StructuredOutputManager
+
+from elastic_daemon.rank.scheduler import ElasticAsyncScheduler, ElasticScheduler
+from elastic_daemon.vllm_compat.resume import restore_output, resuming_params
+from elastic_daemon.vllm_compat.versions import V0_35, V0_36
+from tests.contract.installed import has, needs
+from tests.contract.moving_blocks import World, continued
+from tests.contract.scheduler_parts import attention, cache, page_bytes, recurrent
+
+pytestmark = pytest.mark.contract
+
+BLOCK, BLOCKS = 16, 90
+RUBBISH = -1
+
+
+def state_of(tokens):
+    return zlib.crc32(bytes(tokens))
+
+
+class RecurrentWorld(World):
+    block = BLOCK
+
+    def __init__(self, kind, seed, within_steps):
+        """`within_steps`: whether the layer can hand out a state from within a prompt."""
+        super().__init__(seed, [])
+        self.within_steps = within_steps
+        config = self.config(kind)
+        config.cache_config.num_gpu_blocks, config.cache_config.mamba_cache_mode = BLOCKS, "align"
+        layers = attention(BLOCK)
+        able = {"num_prefill_checkpoint_blocks": 1, "prefill_checkpoint_alignment": 1} if within_steps else {}
+        kept = cache(BLOCKS, layers, recurrent(BLOCK, page_bytes(layers), **able))
+        kept.prefix_cache_retention_interval = config.cache_config.prefix_cache_retention_interval
+        self.scheduler = kind(config, kept, StructuredOutputManager(config), BLOCK)
+        self.cache = torch.full((BLOCKS,), RUBBISH)
+
+    def ask(self, name):
+        """Requests come in pairs, from one conversation: the same turn or the next. Some have been on another rank."""
+        if len(self.requests) % 2 == 0:
+            self.conversation = continued([self.random.randrange(100) for _ in range(10)], 120)
+            self.known = self.random.randrange(20, 90)
+        told = self.known + self.random.randrange(4)
+        prompt = self.random.choice((told, self.random.randrange(10, told)))
+        self.truth[name] = self.conversation[: told + self.random.randrange(1, 30)]
+        params = SamplingParams(max_tokens=len(self.truth[name]) - prompt, ignore_eos=True)
+        params = resuming_params(params, self.conversation[prompt:told])
+        hasher = get_request_block_hasher(BLOCK, sha256)
+        request = self.requests[name] = Request(name, self.conversation[:prompt], params, None, block_hasher=hasher)
+        restore_output(request)
+        self.scheduler.add_request(request)
+
+    def compute(self, planned, parts, *, cut=False):
+        def write(block, tokens):
+            self.cache[block] = RUBBISH if cut else state_of(tokens)
+
+        for copy in planned.kv_cache_block_copies or ():
+            self.cache[copy.dst_block_id] = self.cache[copy.src_block_id]
+        for part in parts.values():
+            if part.start and not cut:
+                found = self.cache[part.blocks[1][(part.start - 1) // self.block]]
+                assert found == state_of(part.tokens[: part.start]), f"the state after {part.start} tokens"
+        within = self.states_within(planned, parts) if self.within_steps else {}
+        for name, part in parts.items():
+            write(part.blocks[1][(part.end - 1) // self.block], part.tokens[: part.end])
+            if name in within:
+                offset, block = within[name]
+                write(block, part.tokens[: part.start + offset])
+
+    def states_within(self, planned, parts):
+        """By request: after how many tokens of the step a layer hands out a state, and to which block."""
+        if has(V0_36):
+            return (planned.mamba_prefill_checkpoints or {}).get(1, {})
+        from vllm.model_executor.layers.mamba.checkpoint import compute_mamba_prefill_checkpoints
+
+        found = {}
+        for name, part in parts.items():
+            lengths = [part.end], [part.end - part.start]
+            (offset,), (column,) = compute_mamba_prefill_checkpoints(*lengths, BLOCK, self.block, 1, BLOCK, 0)
+            if offset:
+                found[name] = offset, part.blocks[1][column]
+        return found
+
+
+@pytest.mark.parametrize(("kind", "in_flight"), [(ElasticScheduler, 1), (ElasticAsyncScheduler, 2)])
+@pytest.mark.parametrize("within_steps", [False, pytest.param(True, marks=needs(V0_35))])
+@pytest.mark.parametrize("seed", range(10))
+def test_a_request_starts_from_the_right_state_whatever_was_cut(kind, in_flight, within_steps, seed):
+    RecurrentWorld(kind, seed, within_steps).live(in_flight)
