@@ -52,6 +52,8 @@ PROVEN_WITH_PICTURES = frozenset(
     }
 )
 """Those that read pictures: `tests/chaos/test_pictures.py` compares them."""
+RENAMED = {"Qwen3OmniMoeThinkerForConditionalGeneration": "Qwen3OmniMoeForConditionalGeneration"}
+"""What vLLM calls some of them since 0.35."""
 PROVEN_OF_TRANSFORMERS = frozenset(
     {"Dots1ForCausalLM", "OlmoeForCausalLM", "Qwen2MoeForCausalLM", "SolarOpenForCausalLM"}
 )
@@ -122,7 +124,7 @@ def _unproven_model(model: ModelConfig, ranks: int, *, on_gpus: bool) -> str:
     if model.using_transformers_backend():
         name: str = model.architectures[0]
         return "" if name in PROVEN_OF_TRANSFORMERS else f"{name} by the code of transformers"
-    name = model.architecture
+    name = RENAMED.get(model.architecture, model.architecture)
     if on_gpus and name in PROVEN_ALONE_ON_GPUS:
         return "" if ranks == 1 else f"{name} on several ranks"
     return "" if name in PROVEN | PROVEN_WITH_PICTURES or (on_gpus and name in PROVEN_ON_GPUS) else name

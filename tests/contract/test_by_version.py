@@ -12,12 +12,14 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from vllm import ModelRegistry
 from vllm import config as vllm_config
 from vllm.v1.engine import core
 from vllm.v1.fault_tolerance import fault_tolerant_wrapper
 
 from elastic_daemon.rank.core import Parking
 from elastic_daemon.rank.groups.epoch_groups import EpochGroup, RehearsalProcessGroup
+from elastic_daemon.vllm_compat import tensor_parallel as sharded
 from elastic_daemon.vllm_compat.by_version import MEASURED_SHARE, VLLM, Vllm032, Vllm035, Vllm036
 from elastic_daemon.vllm_compat.rank_plan import AdditionalConfig, RankPlan
 from tests.contract.engine_ends import request
@@ -81,6 +83,13 @@ def test_parking_has_what_vllm_asks_a_sentinel_for() -> None:
     refused = {"handle_command"}  # orders of vLLM's own fault tolerance, which the start refuses
     refused |= {"pause_requested"}  # asked after such an order
     assert asked - refused <= set(dir(Parking(SimpleNamespace())))  # type: ignore[arg-type]
+
+
+def test_architectures_that_were_compared_are_known_by_vllms_names():
+    """Under another name one would be refused with tensor parallelism."""
+    known = {sharded.RENAMED.get(name, name) for name in ModelRegistry.get_supported_archs()}
+    proven = sharded.PROVEN | sharded.PROVEN_WITH_PICTURES | sharded.PROVEN_ON_GPUS | sharded.PROVEN_ALONE_ON_GPUS
+    assert proven - known == set()
 
 
 def test_what_is_installed_is_one_of_them() -> None:
