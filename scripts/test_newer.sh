@@ -27,6 +27,6 @@ for version in "$@"; do (
     tests/contract/test_api_processes.py::test_each_client_gets_its_own_logprobs \
     tests/e2e/test_named_ranks.py \
     tests/contract/test_{gpu_invariance,graph_modes,graph_pieces,implied,invariant_encoders,rank_config}.py \
-    tests/contract/test_{recurrent_states,replayed_requests,step_state,vllm_arity,vllm_flags}.py \
+    tests/contract/test_{engine_client,recurrent_states,replayed_requests,step_state,vllm_arity,vllm_flags}.py \
     tests/contract/test_{by_version,engine_fence,offloading,remote_blocks,retired_options,schedulers,step_graphs,workspace}.py
 ) done

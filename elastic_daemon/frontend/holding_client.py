@@ -43,6 +43,7 @@ class HoldingClient(AsyncMPClient):
     def _meet(self, membership: Membership) -> None:
         """Go by it from now on, and by what its new ranks say of themselves."""
         for incarnation in membership.ranks.keys() - self._membership.ranks.keys():
+            self._kv_cache_groups = []  # or vLLM 0.36 wants them alike: a rank on fewer GPUs may have other blocks
             self._apply_ready_response(base64.b64decode(membership.ready[incarnation]))
         self._membership = membership
         self.service.follow(membership)

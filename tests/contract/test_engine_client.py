@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 from collections.abc import AsyncIterator
-from dataclasses import dataclass, field
+from dataclasses import MISSING, dataclass, field, fields
 from pathlib import Path
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 import torch
 import zmq.asyncio
 from vllm.config import VllmConfig
-from vllm.v1.engine import EngineCoreOutput, EngineCoreRequest
+from vllm.v1.engine import EngineCoreOutput, EngineCoreReadyResponse, EngineCoreRequest
 from vllm.v1.metrics.stats import PrefillStats
 from vllm.v1.outputs import LogprobsTensors
 
@@ -19,8 +22,10 @@ from elastic_daemon.frontend.applied import Applied
 from elastic_daemon.frontend.engine_client import ElasticClient
 from elastic_daemon.frontend.ledger import MAX_DEATHS, Handover
 from elastic_daemon.vllm_compat.resume import RESUME_KEY
+from elastic_daemon.vllm_compat.versions import V0_36
 from elastic_daemon.wire.frontend_messages import Membership
 from tests.contract.engine_ends import TIMEOUT_S, EngineEnd, input_address, output_address, request
+from tests.contract.installed import needs
 
 A, B, C = 11, 12, 13
 RANKS = {A: 0, B: 1}
@@ -57,6 +62,17 @@ class World:
         outputs = await asyncio.wait_for(self.client.get_output_async(), TIMEOUT_S)
         (output,) = outputs.outputs
         return output.request_id, output.new_token_ids, output.finished
+
+
+def ready_with_blocks_of(size):
+    """What a rank says of itself."""
+    from vllm.v1.engine import KVCacheGroupMetadata
+
+    nothing = {int: 1, float: 1.0, str: "", bool: False}
+    needed = (one for one in fields(EngineCoreReadyResponse) if one.default is one.default_factory is MISSING)
+    said = {one.name: nothing.get(one.type) for one in needed}
+    said["kv_cache_groups"] = [KVCacheGroupMetadata(0, "mamba", size)]
+    return base64.b64encode(msgspec.msgpack.encode(said)).decode()
 
 
 def prompt_of(request: EngineCoreRequest) -> list[int]:
@@ -340,3 +356,13 @@ async def test_after_a_crash_the_requests_of_a_rank_are_tried_one_by_one(world: 
     assert world.client.explain(B, crashed=True) == "third"
     world.client.give_up(["third"])
     assert world.client.in_flight == 1
+
+
+@needs(V0_36)
+async def test_a_rank_may_come_back_with_blocks_of_another_size(world):
+    """As one of a model with recurrent layers does on fewer GPUs."""
+    world.client.vllm_config.model_config = SimpleNamespace(max_model_len=1)
+    for epoch, (incarnation, size) in enumerate(((A, 16), (B, 32)), 1):
+        ready = {incarnation: ready_with_blocks_of(size)}
+        await world.client.apply(Membership(epoch, True, True, "", {incarnation: 0}, ready))
+        assert [group.block_size for group in world.client.get_kv_cache_group_metadata()] == [size]
