@@ -48,6 +48,7 @@ from elastic_daemon.vllm_compat.checkpoint_pinning import take_commit
 from elastic_daemon.vllm_compat.complaints import complaint, complaint_of
 from elastic_daemon.vllm_compat.graph_modes import keep_graphs_of_pieces, keep_graphs_that_end, settle_graphs
 from elastic_daemon.vllm_compat.hub_outage import do_without_hub_if_down
+from elastic_daemon.vllm_compat.kernel_cache import keep_kernels_in_one_place
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor
 from elastic_daemon.vllm_compat.server_flags import judge
 from elastic_daemon.vllm_compat.versions import V0_35, check_version, require_drilled
@@ -141,6 +142,7 @@ def configure(
     if device == "cuda":
         require_drilled(experimental=experimental)
         _keep_cuda_untouched()
+        keep_kernels_in_one_place()
     retired_options.drop_variables()
     args = parse_flags(arguments)
     if args.model_tag is not None:
@@ -189,6 +191,7 @@ def configure(
     if not args.enforce_eager and not alone:
         keep_graphs = keep_graphs_of_pieces if shards == 1 else keep_graphs_that_end
         keep_graphs(args.compilation_config)
+    warms_up = args.kernel_config.enable_jit_warmup
     args.eplb_config.num_redundant_experts = 0  # vLLM checks it against balancing that it believes CPUs cannot do
     args.enable_eplb = args.enable_expert_parallel = False  # always on here, likewise
     try:
@@ -227,6 +230,9 @@ def configure(
     _make_elastic(config, ranks, max_ranks or ranks, slots * ranks - experts, device)
     if not alone:
         _balance_experts(config, one_host=one_host)
+        if device == "cuda" and args.enforce_eager:
+            # vLLM leaves the warm-up out then. All ranks would wait while one that has joined loads its kernels.
+            config.kernel_config.enable_jit_warmup = warms_up
     name = args.served_model_name[0] if args.served_model_name else args.model
     own_gpus = 0 if device == "cpu" else ranks_per_gpu
     servers = api_servers(args, config, ranks)

@@ -99,7 +99,7 @@ def split_at_experts(compilation: CompilationConfig) -> None:
 
 
 def _enforce_eager(config: VllmConfig, why: str) -> None:
-    """As vLLM does it with the flag, after the rest of the configuration is made."""
+    """As vLLM does it with the flag, after the rest of the configuration is made. Kernels are still warmed up."""
     log.warning(
         "flag_replaced",
         flag="--no-enforce-eager",
@@ -109,7 +109,6 @@ def _enforce_eager(config: VllmConfig, why: str) -> None:
     )
     compilation = config.compilation_config
     config.model_config.enforce_eager = True
-    config.kernel_config.enable_jit_warmup = False
     compilation.cudagraph_mode = CUDAGraphMode.NONE
     compilation.max_cudagraph_capture_size, compilation.cudagraph_capture_sizes = 0, []
 

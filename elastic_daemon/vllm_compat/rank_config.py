@@ -25,10 +25,13 @@ class RankConfig(VllmConfig):
 
     def __init__(self, **fields: Any) -> None:
         parallel, transfer = fields["parallel_config"], fields.get("kv_transfer_config")
+        kernels = fields["kernel_config"]
         with contextlib.ExitStack() as meanwhile:
             # vLLM believes that neither a CPU nor a rank without peers can balance experts.
             meanwhile.enter_context(changed(parallel, enable_eplb=False))
             meanwhile.enter_context(changed(parallel.eplb_config, num_redundant_experts=0))
+            # It would leave out the warm-up of an eager rank.
+            meanwhile.enter_context(changed(kernels, enable_jit_warmup=kernels.enable_jit_warmup))
             if transfer is not None:  # it would put its own connector in place of ours
                 meanwhile.enter_context(changed(transfer, kv_connector=transfer.kv_connector))
             super().__init__(**fields)

@@ -131,6 +131,7 @@ def test_ranks_of_several_processes_run_eagerly_where_no_whole_step_is_captured(
     with structlog.testing.capture_logs() as logs:
         settle_graphs(config, one_host=one_host)
     assert (compilation.cudagraph_mode, config.model_config.enforce_eager) == (CUDAGraphMode.NONE, True)
+    assert config.kernel_config.enable_jit_warmup
     assert [line["event"] for line in logs] == ["flag_replaced"]
 
 

@@ -21,7 +21,7 @@ pytestmark = pytest.mark.contract
 
 def shared_parts(config):
     parts = (config.parallel_config, config.scheduler_config, config.compilation_config, config.kv_transfer_config)
-    return [repr(vars(part)) for part in parts if part is not None]
+    return [repr(vars(part)) for part in parts if part is not None] + [config.kernel_config.enable_jit_warmup]
 
 
 @pytest.mark.parametrize(
@@ -37,6 +37,7 @@ def shared_parts(config):
 def test_a_copy_is_taken_and_changes_nothing(flags, members, shards, tmp_path):
     deployment = configure(["--model", str(BUNDLED_MODEL), *flags], 2, 1, "cpu")
     config = for_rank(deployment.config, RankPlan(0, members, deployment.slots, str(tmp_path), shards=shards))
+    config.kernel_config.enable_jit_warmup = True  # as on a GPU, also where it is eager
     before = shared_parts(config)
     of_language_model = config.with_hf_config(config.model_config.hf_config)
     for copy in (of_language_model, replace(of_language_model), replace(config)):

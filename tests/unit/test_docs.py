@@ -179,6 +179,8 @@ NAMED_FLAGS_OF_VLLM = {
     "--data-parallel-size-local",
     "--data-parallel-start-rank",
     "--compilation-config",
+    "--kernel-config",
+    "--no-enforce-eager",
     "--stream-interval",
     "--mm-processor-cache-gb",
     "--headless",
