@@ -111,6 +111,8 @@ class Zygote:
     def _configure(self, wanted: Configure) -> Judged:
         from elastic_daemon.frontend.app_rehearsal import rehearse
         from elastic_daemon.rank.forkable import prepare_forks
+        from elastic_daemon.rank.vocabulary import read_for_forks
+        from elastic_daemon.vllm_compat.changed import changed
         from elastic_daemon.vllm_compat.checkpoint_pinning import named_checkpoint, pin, pin_drafting
         from elastic_daemon.vllm_compat.configure import configure
         from elastic_daemon.vllm_compat.snapshots import Snapshots
@@ -134,7 +136,9 @@ class Zygote:
         self._checkpoint = pin(model, named)
         self._snapshots = Snapshots(wanted.stall_s, lambda news: self._connection.sendall(encode(news)))
         directory = self._snapshots.add_model(model, load_config)
-        self._snapshots.add_tokenizer(model, load_config)
+        if tokenizer := self._snapshots.add_tokenizer(model, load_config):
+            with changed(model, tokenizer=tokenizer):
+                read_for_forks(deployment.config)
         speculative = deployment.config.speculative_config
         if speculative is not None and (drafting := speculative.draft_model_config) and drafting is not model:
             pin_drafting(drafting)

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Tests what the daemon does otherwise with the versions of vLLM that have no build for CPUs: scripts/newer_vllm.sh makes
-# them run. Arguments name some of the versions.
+# Tests what the daemon does otherwise with the versions of vLLM that have no build for CPUs: scripts/newer_vllm.sh
+# makes them run. Arguments name some of the versions.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -26,6 +26,7 @@ for version in "$@"; do (
     tests/chaos/test_pictures.py::test_pictures_that_only_the_first_rank_has_seen_reach_those_that_come_later \
     tests/contract/test_api_processes.py::test_each_client_gets_its_own_logprobs \
     tests/e2e/test_named_ranks.py \
+    tests/contract/test_{kernel_cache,vocabulary}.py \
     tests/contract/test_{gpu_invariance,graph_modes,graph_pieces,implied,invariant_encoders,rank_config}.py \
     tests/contract/test_{engine_client,recurrent_states,replayed_requests,step_state,vllm_arity,vllm_flags}.py \
     tests/contract/test_{by_version,engine_fence,offloading,remote_blocks,retired_options,schedulers,step_graphs,workspace}.py

@@ -7,7 +7,7 @@ seconds, in which the main thread would look hung.
 from __future__ import annotations
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, cast
@@ -15,6 +15,7 @@ from typing import Any, cast
 import structlog
 from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
+from vllm.v1.structured_output.backend_types import StructuredOutputBackend
 from vllm.v1.structured_output.request import StructuredOutputRequest
 
 from watchdog.threads import ThreadsOrCaller
@@ -32,8 +33,8 @@ class GrammarLibraries:
     allow other tokens.
     """
 
-    def __init__(self, manager: StructuredOutputManager) -> None:
-        self._manager = manager
+    def __init__(self, manager: StructuredOutputManager, ready: Mapping[str, StructuredOutputBackend]) -> None:
+        self._manager, self._ready = manager, ready
         self._by_name: dict[str | None, StructuredOutputManager] = {}
 
     def __call__(self, request: Request) -> None:
@@ -44,7 +45,7 @@ class GrammarLibraries:
         if manager is None:
             # The first is the manager itself: its masks are used for all.
             manager = copy.copy(self._manager) if self._by_name else self._manager
-            manager.backend = None
+            manager.backend = self._ready.get(name or "")
         StructuredOutputManager.grammar_init(manager, request)
         if name not in self._by_name:
             self._check_masks(manager)

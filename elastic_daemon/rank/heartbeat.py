@@ -6,12 +6,13 @@ two looks into its queue, a waiting one between two looks at its collective, a p
 
 from __future__ import annotations
 
+import contextlib
 import mmap
 import queue
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 import structlog
 from vllm.v1.core.sched.output import SchedulerOutput
@@ -32,6 +33,8 @@ STRETCH = 4
 """Layers between two collectives, at most: some models begin with three dense ones."""
 TRANSFER_S = 5.0
 """For blocks from another server. Without RDMA, NIXL copies them in the thread that asks whether they have come."""
+SLIGHT_S = 0.1
+"""Logits that take less are not announced: the watchdog's limits have room for them."""
 BUSY_IN = {Phase.COMPILING: PATIENCE_S, Phase.LOADING: CHECKPOINT_PATIENCE_S}
 """Seconds, whatever the steps are."""
 
@@ -141,12 +144,22 @@ class BeatingQueue(queue.Queue[T]):
         return super().get(block, timeout)
 
 
+def sampled_rows(scheduled: SchedulerOutput) -> int:
+    """Of logits: one for each request, and for each token that was drafted."""
+    return len(scheduled.num_scheduled_tokens) + sum(map(len, scheduled.scheduled_spec_decode_tokens.values()))
+
+
 def step_phase(scheduled: SchedulerOutput) -> Phase:
     """PREFILL if the step computes a prompt, or anew what a request has had; DECODE if each goes on by a token."""
-    drafted = sum(map(len, scheduled.scheduled_spec_decode_tokens.values()))
-    one_each = len(scheduled.num_scheduled_tokens) + drafted
-    prefill = scheduled.scheduled_new_reqs or scheduled.total_num_scheduled_tokens > one_each
+    prefill = scheduled.scheduled_new_reqs or scheduled.total_num_scheduled_tokens > sampled_rows(scheduled)
     return Phase.PREFILL if prefill else Phase.DECODE
+
+
+class _Work(NamedTuple):
+    """What a step may take: in each layer, and once for its logits."""
+
+    layer_s: float = 0.0
+    logits_s: float = 0.0
 
 
 class Steps:
@@ -162,11 +175,13 @@ class Steps:
         self._per_step = page.granularity is Granularity.STEP
         self._count = 0
         self._cost = cost or StepCost()
-        self._in_flight: deque[float | None] = deque()
-        """What a layer of each may take; None of one that does not count."""
-        self._layer_s = self._transfer_s = 0.0
+        self._in_flight: deque[_Work | None] = deque()
+        """None for one that does not count."""
+        self._layer_s = self._logits_s = self._transfer_s = self._masks_s = 0.0
         self.reads_blocks: Callable[[], bool] = bool
         """Whether some are on their way from another server."""
+        self.scored_tokens: Callable[[SchedulerOutput], int] = lambda scheduled: 0
+        """How many tokens of prompts get logits in a step."""
 
     @property
     def busy_s(self) -> float:
@@ -174,11 +189,23 @@ class Steps:
         return BUSY_IN.get(self._page.phase) or self._time_for(self._cost.layers)
 
     def _time_for(self, layers: int) -> float:
-        return min(PATIENCE_S, self._layer_s * layers + self._transfer_s)
+        return min(PATIENCE_S, self._layer_s * layers + self._logits_s + self._transfer_s + self._masks_s)
 
     def _allow(self) -> None:
-        self._layer_s = sum(filter(None, self._in_flight))
+        self._layer_s = sum(work.layer_s for work in self._in_flight if work)
+        self._logits_s = sum(work.logits_s for work in self._in_flight if work)
         self._page.allow(self._time_for(self._cost.layers if self._per_step else STRETCH))
+
+    @contextlib.contextmanager
+    def making_masks(self) -> Iterator[None]:
+        """Of grammars. Nobody knows beforehand whether one takes microseconds, or a look at each token there is."""
+        self._masks_s = PATIENCE_S
+        self._allow()
+        try:
+            yield
+        finally:
+            self._masks_s = 0.0
+            self._allow()
 
     def forget(self) -> None:
         """The device is through with the steps of an epoch that is over."""
@@ -217,20 +244,23 @@ class Steps:
         if not scheduled.total_num_scheduled_tokens:
             self._in_flight.append(None)
             return
-        phase = step_phase(scheduled)
-        self._in_flight.append(layer_s := self._cost.layer_s(scheduled) if phase is Phase.PREFILL else 0.0)
-        if layer_s:
+        phase, rows, layer_s = step_phase(scheduled), sampled_rows(scheduled), 0.0
+        if phase is Phase.PREFILL:
+            rows, layer_s = rows + self.scored_tokens(scheduled), self._cost.layer_s(scheduled)
+        logits_s = rows * self._cost.row_s
+        self._in_flight.append(work := _Work(layer_s, logits_s if logits_s >= SLIGHT_S else 0.0))
+        if any(work):
             self._allow()
         self.begin(phase)
 
     def launch_idle(self) -> None:
         """The same of one without requests."""
-        self._in_flight.append(0.0)
+        self._in_flight.append(_Work())
         self.begin(Phase.DECODE)
 
     def land(self) -> None:
         """The output of the oldest step in flight is there. Nothing if the epoch that launched it is over."""
-        if self._in_flight and (layer_s := self._in_flight.popleft()) is not None:
+        if self._in_flight and (work := self._in_flight.popleft()) is not None:
             self.end()
-            if layer_s:
+            if any(work):
                 self._allow()

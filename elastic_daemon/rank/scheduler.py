@@ -23,6 +23,7 @@ from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon.rank.grammars import GrammarLibraries, lead_grammar, outlast_lack_of_threads
 from elastic_daemon.rank.kv_events import publishing_by_number
+from elastic_daemon.rank.vocabulary import grammar_libraries
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.resume import are_scored, remember_output, restore_output, resumed_output
 
@@ -53,8 +54,10 @@ class ElasticScheduler(Scheduler):
         """Blocks where void steps may have left what is no number: to be cleaned until a step is complete."""
         manager = self.structured_output_manager
         outlast_lack_of_threads(manager)
-        if not VLLM.compiles_each_grammar_by_its_own_library:
-            manager.grammar_init = GrammarLibraries(manager)
+        if VLLM.compiles_each_grammar_by_its_own_library:
+            manager.backends.update(grammar_libraries(vllm_config))
+        else:
+            manager.grammar_init = GrammarLibraries(manager, grammar_libraries(vllm_config))
 
     def schedule(self, *arguments: Any, **options: Any) -> SchedulerOutput:
         self._in_flight.append(set())
@@ -176,6 +179,11 @@ class ElasticScheduler(Scheduler):
         """One for each kind of attention in the model."""
         managers: Sequence[Any] = self.kv_cache_manager.coordinator.single_type_managers
         return managers
+
+    def scored_tokens(self, step: SchedulerOutput) -> int:
+        """Of requests that want scores of their prompts."""
+        planned = step.num_scheduled_tokens.items()
+        return sum(count for name, count in planned if count > 1 and are_scored(self.requests[name].sampling_params))
 
     def reads_blocks(self) -> bool:
         """Whether a request waits for those of another server."""

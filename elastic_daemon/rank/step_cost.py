@@ -1,7 +1,8 @@
-"""How long a healthy device may take for a step with prompts, so that nobody takes its rank for one that hangs.
+"""How long a healthy device may take for a step, so that nobody takes its rank for one that hangs.
 
 Attention grows with the tokens of a step times their context. The first long prompt of a day may take a hundred times
-as long as all steps that the watchdog has learnt from, on each rank that it comes to.
+as long as all steps that the watchdog has learnt from, on each rank that it comes to. So may the first step with
+many rows of logits, each as long as the vocabulary.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from vllm.v1.core.sched.output import SchedulerOutput
 
 SLOW_FLOPS = {"cpu": 5e9, "cuda": 1e14}
 """A core that others want too, and a tenth of what an H100 can do in bfloat16."""
+LOGIT_S = {"cpu": 5e-7, "cuda": 2e-9}
+"""To penalize, sort and rank one logit. A core that others wanted too took half of that."""
 PICTURE_S = 1.0
 """Counted in each layer for a picture or video. Its encoder runs before the first, and its size is not known here."""
 WIDEST_HEAD = 256
@@ -23,11 +26,13 @@ batches are to be invariant."""
 
 @dataclass(frozen=True)
 class StepCost:
-    """In one of the `layers`: `token_s` for each token, and `pair_s` for each that it attends to."""
+    """In one of the `layers`: `token_s` for each token, and `pair_s` for each that it attends to. Behind them:
+    `row_s` for each row of logits."""
 
     layers: int = 0
     token_s: float = 0.0
     pair_s: float = 0.0
+    row_s: float = 0.0
 
     @classmethod
     def of(cls, config: VllmConfig) -> StepCost:
@@ -35,8 +40,10 @@ class StepCost:
         weights = 12 * model.get_hidden_size() ** 2 / parallel.tensor_parallel_size  # as in a dense layer
         head = model.get_head_size() if envs.VLLM_BATCH_INVARIANT else min(model.get_head_size(), WIDEST_HEAD)
         heads = model.get_num_attention_heads(parallel) * head
-        flops = SLOW_FLOPS[config.device_config.device_type]
-        return cls(model.get_total_num_hidden_layers(), 2 * weights / flops, 4 * heads / flops)
+        device = config.device_config.device_type
+        flops = SLOW_FLOPS[device]
+        row_s = model.get_vocab_size() * (2 * model.get_hidden_size() / flops + LOGIT_S[device])
+        return cls(model.get_total_num_hidden_layers(), 2 * weights / flops, 4 * heads / flops, row_s)
 
     def layer_s(self, step: SchedulerOutput) -> float:
         cached = step.scheduled_cached_reqs

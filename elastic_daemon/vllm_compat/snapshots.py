@@ -66,17 +66,20 @@ class Snapshots:
         self._add(config, "model", texts)
         return weights
 
-    def add_tokenizer(self, config: ModelConfig, load_config: LoadConfig) -> None:
-        """After its model: vLLM chooses a tokenizer by the weights that lie beside it."""
-        if os.path.exists(config.tokenizer) or config.skip_tokenizer_init or envs.VLLM_USE_MODELSCOPE:
-            return
+    def add_tokenizer(self, config: ModelConfig, load_config: LoadConfig) -> str:
+        """After its model: vLLM chooses a tokenizer by the weights that lie beside it. Returns its place on this host,
+        empty if processes will not read it from there."""
+        if os.path.exists(config.tokenizer):
+            return str(config.tokenizer)
+        if config.skip_tokenizer_init or envs.VLLM_USE_MODELSCOPE:
+            return ""
         source = Source(config.tokenizer, config.tokenizer_revision, load_config.download_dir)
 
         def fetch() -> str:
             directory = _texts(source, config)
             return directory if directory and _has_same_tokenizer(directory, config) else ""
 
-        self._add(config, "tokenizer", download(source, fetch, self._stall_s, self._tell))
+        return self._add(config, "tokenizer", download(source, fetch, self._stall_s, self._tell))
 
     def use(self) -> None:
         """Have the configurations name directories, in a process that is about to read them.
@@ -89,13 +92,14 @@ class Snapshots:
             else:
                 setattr(snapshot.config, snapshot.field, snapshot.directory)
 
-    def _add(self, config: ModelConfig, field: str, directory: str) -> None:
+    def _add(self, config: ModelConfig, field: str, directory: str) -> str:
         if directory and config.code_revision is None:
             self._snapshots.append(_Snapshot(config, field, directory, tuple(Path(directory).iterdir())))
-            return
+            return directory
         reason = "--code-revision names other files" if directory else f"no directory here can stand for the {field}"
         hint = "a process that starts again needs the hub, unless you serve a directory"
         log.warning("no_snapshot", repository=getattr(config, field), reason=reason, hint=hint)
+        return ""
 
 
 def _texts(source: Source, config: ModelConfig) -> str:

@@ -295,6 +295,26 @@ def test_a_long_prompt_is_announced_until_its_step_has_landed(tmp_path):
     assert steps.busy_s == 20.0, "it may be waiting for the checkpoint"
 
 
+def test_so_are_many_rows_of_logits_and_masks(tmp_path):
+    def step(requests, tokens):
+        planned = SchedulerOutput.make_empty()
+        planned.num_scheduled_tokens = dict.fromkeys(map(str, range(requests)), tokens)
+        planned.total_num_scheduled_tokens = requests * tokens
+        return planned
+
+    page = HeartbeatWriter(tmp_path, 0, 1)
+    steps = Steps(page, cost=StepCost(row_s=0.01))
+    steps.scored_tokens = lambda planned: planned.total_num_scheduled_tokens
+    with PageReader(page.path) as reader:
+        for planned, expected_s in ((step(5, 1), 0), (step(200, 1), 2), (step(1, 999), 10)):
+            steps.launch(planned)
+            with steps.making_masks():
+                assert reader.read().allowance_ns / 1e9 == steps.busy_s == PATIENCE_S
+            assert reader.read().allowance_ns / 1e9 == steps.busy_s == expected_s
+            steps.land()
+            assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
+
+
 def test_so_are_blocks_from_another_server_also_in_steps_without_tokens(tmp_path):
     page = HeartbeatWriter(tmp_path, 0, 1)
     steps = Steps(page)

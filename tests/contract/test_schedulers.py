@@ -359,3 +359,10 @@ def test_a_state_from_within_a_void_step_leaves_the_cache(completes):
         complete(scheduler, step, 1)
     scheduler.void_steps()
     assert (block.block_hash is not None) == completes
+
+
+def test_only_prompts_that_are_scored_count_as_that(config: VllmConfig) -> None:
+    scheduler = make(ElasticScheduler, config)
+    scheduler.add_request(request("plain"))
+    scheduler.add_request(request("scored", prompt_logprobs=1))
+    assert scheduler.scored_tokens(scheduler.schedule()) == len(PROMPT)

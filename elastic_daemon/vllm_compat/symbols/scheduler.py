@@ -147,6 +147,20 @@ SCHEDULER = (
         until=V0_32,
     ),
     ReliedOn(
+        f"{_GRAMMARS}.StructuredOutputManager",
+        "is given grammar libraries that have read the vocabulary",
+        attributes=("backends",),
+        since=V0_35,
+    ),
+    ReliedOn(f"{_GRAMMARS}.backend_xgrammar.XgrammarBackend", "made before any request needs it"),
+    ReliedOn(f"{_GRAMMARS}.backend_guidance.GuidanceBackend", "made before any request needs it"),
+    ReliedOn(f"{_GRAMMARS}.backend_outlines.OutlinesBackend", "leaves what it has read with the tokenizer"),
+    ReliedOn(
+        "vllm.v1.core.sched.scheduler.Scheduler.get_grammar_bitmask",
+        "wrapped: makes the masks of a step, in the thread that steps",
+        ("self", "scheduler_output"),
+    ),
+    ReliedOn(
         f"{_GRAMMARS}.StructuredOutputManager._get_backend",
         "has a grammar library for each name that the front end chose: nothing is to be replaced",
         ("self", "backend_name"),
