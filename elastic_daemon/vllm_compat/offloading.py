@@ -95,7 +95,8 @@ def install(transfer: KVTransferConfig, device: str) -> None:
     for option, reason in LEFT_OUT.items():
         if extra.pop(option, None):
             log.warning("flag_without_effect", flag=f"--kv-transfer-config {option}", reason=reason)
-    kv_transfer_state._sync_engine_id_across_tp = lambda _: None  # it names the memory, and each process has its own
+    # It names the memory, and each process has its own.
+    kv_transfer_state._sync_engine_id_across_tp = lambda vllm_config: None
     if device == "cpu":
         extra.update(COPIES_ON_CPU)
     else:
