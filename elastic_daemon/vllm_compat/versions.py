@@ -15,7 +15,7 @@ V0_36 = "0.36.0"
 VERSIONS = {"cpu": (V0_32,), "cuda": (V0_32, V0_35, V0_36)}
 """By the value of `--device`."""
 UNDRILLED = (V0_36,)
-"""No daemon has survived kills on a GPU with these."""
+"""With these, no model but the bundled one has survived kills on a GPU."""
 
 
 def release(version: str) -> str:
