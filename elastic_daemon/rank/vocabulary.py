@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import pkgutil
+import signal
 from collections.abc import Iterator
 from functools import partial
 
@@ -29,6 +30,8 @@ LIBRARIES = {
 """Where vLLM has each. The front end chooses among them for each request, unless a flag names one."""
 OPENS_FILES = "outlines"
 """It may have a database, which forks cannot share. What it has read stays with the tokenizer."""
+TRIAL_S = 60
+"""A tokenizer that takes longer to load is left to the ranks, whose starts have a deadline."""
 
 _inherited: dict[str, StructuredOutputBackend] | None = None
 
@@ -51,6 +54,7 @@ def read_for_forks(config: VllmConfig) -> None:
 
 
 def _try_tokenizer(config: VllmConfig) -> None:
+    signal.alarm(TRIAL_S)
     cached_tokenizer_from_config(config.model_config)
     if len(os.listdir("/proc/self/task")) > 1 or torch.cuda.is_initialized():
         raise RuntimeError("it starts threads, or uses a GPU")

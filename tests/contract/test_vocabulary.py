@@ -52,9 +52,14 @@ def test_ranks_take_what_the_zygote_has_read(config):
     assert one is other
 
 
-@pytest.mark.parametrize("does", [lambda: threading.Thread(target=threading.Event().wait).start(), too_late])
-def test_the_zygote_loads_no_tokenizer_that_starts_a_thread_or_fails(config, monkeypatch, does):
+def hang():
+    threading.Event().wait()
+
+
+@pytest.mark.parametrize("does", [lambda: threading.Thread(target=hang).start(), too_late, hang])
+def test_the_zygote_loads_no_tokenizer_that_starts_a_thread_fails_or_hangs(config, monkeypatch, does):
     loaded = []
+    monkeypatch.setattr(vocabulary, "TRIAL_S", 1)
     monkeypatch.setattr(vocabulary, "cached_tokenizer_from_config", lambda _: loaded.append(does()))
     vocabulary.read_for_forks(config)
     assert (loaded, vocabulary._inherited) == ([], None)
