@@ -58,6 +58,7 @@ def test_latent_attention_computes_all_tokens_in_one_way(monkeypatch, variable, 
 
 def test_a_rank_is_given_the_time_for_that(monkeypatch):
     sizes = {"hidden_size": 7168, "head_size": 576, "num_attention_heads": 128, "total_num_hidden_layers": 61}
+    sizes["vocab_size"] = 129280
     config = SimpleNamespace(
         model_config=SimpleNamespace(**{f"get_{name}": lambda *_, size=size: size for name, size in sizes.items()}),
         parallel_config=SimpleNamespace(tensor_parallel_size=1),
