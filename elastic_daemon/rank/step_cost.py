@@ -16,7 +16,7 @@ from vllm.v1.core.sched.output import SchedulerOutput
 SLOW_FLOPS = {"cpu": 5e9, "cuda": 1e14}
 """A core that others want too, and a tenth of what an H100 can do in bfloat16."""
 LOGIT_S = {"cpu": 5e-7, "cuda": 2e-9}
-"""To penalize, sort and rank one logit. A core that others wanted too took half of that."""
+"""To penalize, sort and rank one logit. A core that others wanted too took half of that; a GPU's is an estimate."""
 PICTURE_S = 1.0
 """Counted in each layer for a picture or video. Its encoder runs before the first, and its size is not known here."""
 WIDEST_HEAD = 256

@@ -156,7 +156,7 @@ SCHEDULER = (
     ReliedOn(f"{_GRAMMARS}.backend_guidance.GuidanceBackend", "made before any request needs it"),
     ReliedOn(f"{_GRAMMARS}.backend_outlines.OutlinesBackend", "leaves what it has read with the tokenizer"),
     ReliedOn(
-        "vllm.v1.core.sched.scheduler.Scheduler.get_grammar_bitmask",
+        f"{_SCHED}.scheduler.Scheduler.get_grammar_bitmask",
         "wrapped: makes the masks of a step, in the thread that steps",
         ("self", "scheduler_output"),
     ),
