@@ -156,7 +156,7 @@ class Follower:
         while True:
             order, breaks = self._orders.get()
             self._is_void: Callable[[], bool] = lambda told=breaks: self._breaks != told  # type: ignore[misc]
-            together = order.method in STEPS if isinstance(order, Run) else order.name in ("move", "compare")
+            together = order.method in STEPS if isinstance(order, Run) else order.name in ("aim", "move", "compare")
             if together and (self._lost_peer or self._is_void()):
                 self._lost_peer = True  # what builds on it is void, too
                 continue
@@ -319,9 +319,12 @@ class Follower:
     def postpone(self, postponed: bool) -> None:
         self._own.mover.postponed = postponed
 
-    def move(self, layer: int, row: IntArray) -> None:
+    def aim(self, table: IntArray) -> None:
+        self._own.mover.aim(table)
+
+    def move(self, layer: int) -> None:
         """Raises PeerLost."""
-        self._own.mover.move(layer, row)
+        self._own.mover.move(layer)
 
     def forget_load(self) -> None:
         self._own.mover.forget_load()

@@ -100,9 +100,13 @@ class LeadingMover:
     def layers_unlike(self, table: IntArray) -> tuple[int, ...]:
         return self._own.layers_unlike(table)
 
-    def move(self, layer: int, row: IntArray) -> int:
-        self._followers.tell(Do("move", (layer, row)))
-        return self._own.move(layer, row)
+    def aim(self, table: IntArray) -> None:
+        self._followers.tell(Do("aim", (table,)))
+        self._own.aim(table)
+
+    def move(self, layer: int) -> int:
+        self._followers.tell(Do("move", (layer,)))
+        return self._own.move(layer)
 
     def forget_load(self) -> None:
         self._followers.tell(Do("forget_load"))

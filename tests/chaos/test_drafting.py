@@ -54,6 +54,20 @@ def test_all_drafts_stay_right(tmp_path: Path) -> None:
         assert after["accepted"] - before["accepted"] == after["draft"] - before["draft"] > 0
 
 
+def test_experts_that_draft_may_be_of_another_size(tmp_path: Path) -> None:
+    """As where a quantized checkpoint leaves the layer that drafts in bfloat16. They go to peers, and come back."""
+    drafting = nursery.answer("tests.contract.drafting_models", "wider", str(tmp_path / "model"), timeout_s=60)
+    arguments = ("--data-parallel-size", "3", "--survive-losses", "1", *drafting)
+    with Cluster(tmp_path / "run", *arguments, env={"ELASTIC_RESTORE": "auto"}) as cluster:
+        for ranks in (2, 3):
+            order = {"new_data_parallel_size": ranks}
+            httpx.post(f"{cluster.url}/scale_elastic_ep", json=order, timeout=120).raise_for_status()
+            cluster.verify_experts()
+        assert not cluster.events("rank_excluded")
+        assert any(move["bytes"] for move in cluster.logged("experts_respread"))
+        survive(cluster, 3)
+
+
 def test_multi_token_prediction(tmp_path: Path) -> None:
     """The layer that drafts is part of the checkpoint, and some of its drafts are right. Ranks have two processes."""
     drafting = nursery.answer("tests.contract.drafting_models", "mtp", str(tmp_path / "model"), timeout_s=60)

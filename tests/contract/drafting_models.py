@@ -6,6 +6,7 @@ python -m tests.contract.drafting_models METHOD DIRECTORY: writes what the metho
 from __future__ import annotations
 
 import json
+import shutil
 import sys
 from pathlib import Path
 
@@ -76,11 +77,29 @@ def write_eagle_head(directory: Path, target: Path) -> Path:
     return directory
 
 
+def write_wider(directory: Path) -> Path:
+    """The bundled model with experts twice as large, which compute the same."""
+    shutil.copytree(BUNDLED_MODEL, directory)
+    tensors = load_file(path := directory / "model.safetensors")
+    for name, one in tensors.items():
+        if ".experts." in name:  # zeros first: half of the bytes must not do
+            tensors[name] = torch.cat([torch.zeros_like(one), one], dim=int("down_proj" in name))
+    save_file(tensors, path, {"format": "pt"})
+    config = json.loads((directory / "config.json").read_text())
+    config["moe_intermediate_size"] *= 2
+    (directory / "config.json").write_text(json.dumps(config))
+    return directory
+
+
 def drafting_flags(method: str, directory: Path) -> tuple[str, ...]:
-    """Have two tokens drafted for the bundled model, or with `mtp` for one that can. Writes what that needs."""
+    """Have two tokens drafted for the bundled model, or with `mtp` for one that can. Writes what that needs.
+
+    `wider` is `draft_model` with larger experts than those that serve."""
     drafting, served = {"method": method, "num_speculative_tokens": 2}, ()
     if method == "mtp":
         served = ("--model", str(add_prediction_layer(write("glm4_moe", directory))), "--dtype", "float32")
+    elif method == "wider":
+        drafting |= {"method": "draft_model", "model": str(write_wider(directory))}
     elif method == "ngram":
         drafting["prompt_lookup_max"] = 2
     else:

@@ -23,13 +23,18 @@ from elastic_daemon.wire.rank_messages import FromRank
 from tests.contract.group_ranks import GroupRank
 
 EPOCH = 1
-PARAMETERS = ((6,), (2, 3))
-"""Shapes of one expert's parameters."""
+FORMATS = (
+    (((6,), torch.float32), ((2, 3), torch.float32)),
+    (((3,), torch.int16), ((700,), torch.int16), ((), torch.float64)),
+    (((6,), torch.int32), ((3, 2), torch.float32)),
+)
+"""Shapes and types of one expert's parameters, by layer: a checkpoint may quantize some layers and not others."""
 
 
 def weights_of(layer: int, expert: int) -> list[torch.Tensor]:
     """No two experts have the same."""
-    return [torch.full(shape, float(1000 * layer + 10 * expert + i)) for i, shape in enumerate(PARAMETERS)]
+    parameters = enumerate(FORMATS[layer % len(FORMATS)])
+    return [torch.full(shape, 1000 * layer + 10 * expert + i, dtype=dtype) for i, (shape, dtype) in parameters]
 
 
 class ServingRank(GroupRank):
@@ -53,6 +58,8 @@ class ServingRank(GroupRank):
         self._slots = column.shape[1]
         self._eplb = ElasticEplbState(ParallelConfig(), torch.device("cpu"))
         self._eplb.model_states["model"] = self._model_state(placement)
+        largest = max(sum(part.nbytes for part in layer) for layer in self._weights)
+        self._eplb._peers = EpochTransfers(self._groups.ep, largest)
         worker: Any = SimpleNamespace(
             vllm_config=SimpleNamespace(
                 additional_config=AdditionalConfig(RankPlan(self._rank, placement.ranks, self._slots, ""), {})
@@ -81,11 +88,11 @@ class ServingRank(GroupRank):
             last_expert_load=torch.ones((layers, placement.experts), dtype=torch.int64),
             model_name="",
             model=model,
-            expert_buffer=[torch.zeros_like(part) for part in self._weights[0]],
+            expert_buffer=[],
             rebalanced=False,
             eplb_stats=None,
             device_index=None,
-            communicator=EpochTransfers(self._groups.ep),
+            communicator=None,
         )
 
     def _column(self) -> IntArray:

@@ -238,7 +238,7 @@ def test_an_expert_may_get_all_copies_that_a_larger_group_has_to_spare(monkeypat
     state._resize(model, layers, after)
     model.last_expert_load = torch.tensor([[0, 100]])
     monkeypatch.setattr(eplb, "get_ep_group", lambda: SimpleNamespace(world_size=after))
-    state._commit(model, np.array([[0, 1, 1, 1, 1, 1, 1]]))
+    eplb._Routes.of(model, np.array([[0, 1, 1, 1, 1, 1, 1]])).commit(model)
     assert model.logical_replica_count.tolist() == [[1, 6]]
     assert model.logical_to_physical_map[0, 1].tolist() == [1, 2, 3, 4, 5, 6]
 

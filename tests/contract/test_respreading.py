@@ -32,10 +32,13 @@ class Table:
             raise ValueError("another size")
         return tuple(int(layer) for layer in np.flatnonzero((table != self.table).any(axis=1)))
 
-    def move(self, layer: int, row: IntArray) -> int:
+    def aim(self, table: IntArray) -> None:
+        self.aimed = table
+
+    def move(self, layer: int) -> int:
         if self.fails:
             raise PeerLost("gone")
-        self.table[layer] = row
+        self.table[layer] = self.aimed[layer]
         self.moves.append(layer)
         return 100
 

@@ -40,16 +40,15 @@ def served(state: Any, layer: int = 0) -> list[list[int]]:
 
 
 def test_one_copy_serves_unless_an_expert_is_hot(state: Any) -> None:
-    balancing: Any = object.__new__(ElasticEplbState)
-    balancing._commit(state, EVERYWHERE)
+    eplb._Routes.of(state, EVERYWHERE).commit(state)
     assert [len(slots) for slots in served(state)] == [1] * EXPERTS
     assert sorted(slot // EXPERTS for (slot,) in served(state)) == [0, 0, 1, 1], "each rank computes half of them"
     state.last_expert_load = torch.tensor([[900, 1, 1, 1], [1, 1, 1, 1]])
-    balancing._commit(state, EVERYWHERE)
+    eplb._Routes.of(state, EVERYWHERE).commit(state)
     assert served(state)[0] == [0, EXPERTS]
     assert [len(slots) for layer in range(LAYERS) for slots in served(state, layer)] == [2, 1, 1, 1, 1, 1, 1, 1]
     state.last_expert_load = torch.ones((LAYERS, EXPERTS), dtype=torch.int64)
-    balancing._commit(state, EVERYWHERE[1:], first=1)
+    eplb._Routes.of(state, EVERYWHERE).commit(state, 1)
     assert [len(slots) for slots in served(state)] == [2, 1, 1, 1], "another layer's"
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import chain
+
 import pytest
 import torch
 
@@ -15,6 +17,7 @@ PLANS = {
     "nothing": {},
     "one feeds all": {(0, peer): [3000, 3, 5000] for peer in (1, 2, 3)},
     "all feed one": {(peer, 3): [2500, 2500] for peer in (0, 1, 2)},
+    "to itself, too": {(2, 2): [5000, 1], (0, 2): [9]},
     "two of four, unequal": {(1, 2): [1], (2, 1): [ROUND // 2, 0, 7 * ROUND + 1]},
 }
 """Elements of the tensors that go from one rank to another."""
@@ -27,26 +30,25 @@ def weights(pair, sizes):
 
 class Exchanging(GroupRank):
     def exchange(self, plan):
-        """Whether all has come as it was sent, the bytes that came, and the most of each collective."""
-        group, sizes, came = self._groups.ep, [], {}
+        """Whether all has come as it was sent, and the bytes sent in each collective."""
+        group, sizes = self._groups.ep, []
         collective = group.device_group.alltoall_base
 
         def noted(output, tensor, *splits):
-            sizes.append(max(output.nbytes, tensor.nbytes))
+            sizes.append(tensor.nbytes)
             return collective(output, tensor, *splits)
 
         group.device_group.alltoall_base = noted
-        transfers = EpochTransfers(group, ROUND)
-        for (source, target), elements in plan.items():
-            if source == group.rank_in_group:
-                transfers.add_send(weights((source, target), elements), target, 0)
-            if target == group.rank_in_group:
-                came[source, target] = [torch.zeros(size, dtype=torch.bfloat16) for size in elements]
-                transfers.add_recv(came[source, target], source, 0)
-        transfers.execute()
-        transfers.execute()  # nothing is left
-        same = all(all(map(torch.equal, got, weights(pair, plan[pair]))) for pair, got in came.items())
-        return same, transfers.received_bytes, sizes
+        own, ranks = group.rank_in_group, range(RANKS)
+        sends = [weights((own, peer), plan.get((own, peer), [])) for peer in ranks]
+        wanted = [weights((peer, own), plan.get((peer, own), [])) for peer in ranks]
+        came = [[torch.zeros_like(one) for one in some] for some in wanted]
+        most = max(sum(2 * sum(plan[pair]) for pair in plan if pair[0] == rank) for rank in ranks)
+        transfers = EpochTransfers(group, sum(one.nbytes for some in wanted for one in some), ROUND)
+        arrived = transfers.exchange(sends, came, most)
+        assert not any(one.any() for some in came for one in some), "a death may still come"
+        arrived.deliver()
+        return all(map(torch.equal, chain(*came), chain(*wanted))), sizes
 
 
 @pytest.mark.parametrize("plan", PLANS.values(), ids=PLANS)
@@ -54,8 +56,7 @@ def test_all_arrives_and_no_round_is_large(plan):
     with running() as ranks:
         group = ranks.spawn(RANKS, Exchanging)
         build(group, "rounds")
-        same, received, sizes = zip(*all_do(group, "exchange", plan), strict=True)
+        same, sizes = zip(*all_do(group, "exchange", plan), strict=True)
     assert all(same)
-    assert list(received) == [sum(2 * sum(plan[pair]) for pair in plan if pair[1] == rank) for rank in range(RANKS)]
     assert len({len(own) for own in sizes}) == 1, "all take part in each round"
     assert all(size <= ROUND + RANKS * ALIGNMENT for own in sizes for size in own)

@@ -8,7 +8,10 @@ overwritten only after its transfer is complete, so at any moment a rank's colum
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import product
 from typing import Any
 
 import numpy as np
@@ -16,12 +19,12 @@ import structlog
 import torch
 from vllm.config import ModelConfig
 from vllm.distributed.eplb.eplb_state import EplbModelState, EplbState
-from vllm.distributed.eplb.rebalance_execute import move_from_buffer, move_to_buffer
 from vllm.distributed.parallel_state import get_ep_group, get_eplb_group
 from vllm.model_executor.models.interfaces import MixtureOfExperts
 
 from elastic_daemon.placement import IntArray, rebalance
 from elastic_daemon.placement.serving import serving
+from elastic_daemon.placement.transfers import transfers
 from elastic_daemon.rank.experts.expert_slots import SlotContent
 from elastic_daemon.rank.groups.transfers import EpochTransfers
 
@@ -29,6 +32,40 @@ log = structlog.get_logger(__name__)
 
 TransferHook = Callable[[int, str], None]
 """Called as hook(layer, point) at each boundary of a transfer; tests use it to die there."""
+
+
+@dataclass(frozen=True)
+class _Routes:
+    """What the slots hold and where tokens go, as vLLM's routers read it, on the device.
+
+    vLLM would share the tokens of an expert out among all its copies.
+    """
+
+    table: torch.Tensor
+    copies: torch.Tensor
+    count: torch.Tensor
+
+    @classmethod
+    def of(cls, state: EplbModelState, table: IntArray) -> _Routes:
+        copies, count = serving(table, get_ep_group().world_size, state.last_expert_load.cpu().numpy())
+        device = state.physical_to_logical_map.device
+        return cls(*(torch.tensor(part, device=device) for part in (table, copies, count)))
+
+    def commit(self, state: EplbModelState, layers: int | slice = slice(None)) -> None:
+        """Experts lie like this now in these layers."""
+        state.physical_to_logical_map[layers] = self.table[layers]
+        state.logical_to_physical_map[layers] = -1
+        state.logical_to_physical_map[layers, :, : self.copies.shape[2]] = self.copies[layers]
+        state.logical_replica_count[layers] = self.count[layers]
+
+
+@dataclass(frozen=True)
+class _Move:
+    """From the table `old` to `new`, both [layers, N * S]."""
+
+    old: IntArray
+    new: IntArray
+    routes: _Routes
 
 
 class ElasticEplbState(EplbState):
@@ -42,6 +79,8 @@ class ElasticEplbState(EplbState):
     balancing is asynchronous; else all layers move within the step."""
     postponed = False
     """Experts are on the move, on all ranks alike: balancing waits for its next turn."""
+    _move: _Move | None = None
+    _peers: EpochTransfers
 
     def adopt(self, model_config: ModelConfig, model: MixtureOfExperts, physical_to_logical: IntArray) -> None:
         """Start over with `physical_to_logical` [layers, N * S] and the group sizes of a new epoch.
@@ -56,7 +95,8 @@ class ElasticEplbState(EplbState):
             self.is_async = False  # vLLM's way: a thread with a communicator of its own, which nobody could abort
         (state,) = self.model_states.values()
         if first:
-            state.communicator = EpochTransfers(get_eplb_group())
+            state.communicator, state.expert_buffer = None, []  # the buffer fits only layers like the first
+            self._peers = EpochTransfers(get_eplb_group(), max(map(_size, model.expert_weights)))
         layers, physical = physical_to_logical.shape
         if first or physical != state.physical_to_logical_map.shape[1]:
             self._resize(state, layers, physical)
@@ -67,25 +107,13 @@ class ElasticEplbState(EplbState):
             self._propagate_shared_tensors(model, state.num_unpadded_tokens_tensors)
         # No step may change it in place: where one has balanced experts, it is a tensor of that step.
         state.last_expert_load = torch.ones_like(state.last_expert_load)
-        self._commit(state, physical_to_logical)
-        self.postponed = False
+        _Routes.of(state, physical_to_logical).commit(state)
+        self.postponed, self._move = False, None
         self.forget_load()
 
     def prepare_forward(self, model_config: ModelConfig, num_unpadded_tokens: int, *ubatches: Any, **more: Any) -> None:
         """Also before a step of the model that drafts tokens: its experts are in the same tables."""
         super().prepare_forward(self._model_config, num_unpadded_tokens, *ubatches, **more)
-
-    def _commit(self, state: EplbModelState, table: IntArray, first: int = 0) -> None:
-        """Experts lie as in `table` [layers, N * S] now, in the layers from `first` on, and their tokens go there.
-
-        vLLM would share the tokens of an expert out among all its copies.
-        """
-        layers = slice(first, first + len(table))
-        copies, count = serving(table, get_ep_group().world_size, state.last_expert_load[layers].cpu().numpy())
-        state.physical_to_logical_map[layers] = torch.from_numpy(table.copy())
-        state.logical_to_physical_map[layers] = -1
-        state.logical_to_physical_map[layers, :, : copies.shape[2]] = torch.from_numpy(copies)
-        state.logical_replica_count[layers] = torch.from_numpy(count)
 
     def forget_load(self) -> None:
         """Start the window anew: counts are by physical expert, and those stand for other experts now.
@@ -143,16 +171,42 @@ class ElasticEplbState(EplbState):
             raise ValueError(f"a table of {list(table.shape)} for a group of {list(current.shape)}")
         return tuple(int(layer) for layer in np.flatnonzero((current != table).any(axis=1)))
 
-    def move(self, layer: int, row: IntArray) -> int:
-        """Bring one layer to `row` [N * S], with all other ranks. Returns the bytes that this rank has received.
+    def aim(self, table: IntArray) -> None:
+        """Layers are to move to `table` [layers, N * S]. To route all of them takes little longer than one."""
+        (state,) = self.model_states.values()
+        self._move = _Move(state.physical_to_logical_map.cpu().numpy().copy(), table, _Routes.of(state, table))
+
+    def move(self, layer: int) -> int:
+        """Bring one layer to the table of `aim`, with all other ranks. Returns the bytes that this rank has received.
 
         Raises PeerLost; the layer is as before then.
         """
         (state,) = self.model_states.values()
-        assert isinstance(state.communicator, EpochTransfers)
-        before = state.communicator.received_bytes
-        self._move_layer(state, layer, torch.from_numpy(row.copy()), get_ep_group().device_group)
-        return state.communicator.received_bytes - before
+        move, group, weights = self._move, get_ep_group(), state.model.expert_weights[layer]
+        assert move is not None
+        ranks, own = range(group.world_size), group.rank_in_group
+        planned = transfers(move.old[layer], move.new[layer], len(ranks))
+        received = [one for one in planned if one.receiver == own]
+        sends: list[list[torch.Tensor]] = [[] for _ in ranks]
+        receives: list[list[torch.Tensor]] = [[] for _ in ranks]
+        for one in planned:
+            if one.sender == own:
+                sends[one.receiver] += [part[one.slot] for part in weights]
+        for one in received:
+            receives[one.sender] += [part[one.slots[0]] for part in weights]
+        expert_bytes = _size(weights) // len(weights[0])
+        most = max(Counter(one.sender for one in planned).values(), default=0)
+
+        self._boundary(layer, "transfer")
+        arrived = self._peers.exchange(sends, receives, most * expert_bytes)
+        self._boundary(layer, "commit")
+        arrived.deliver()
+        for first, *further in (one.slots for one in received):
+            for slot, part in product(further, weights):
+                part[slot].copy_(part[first])
+        move.routes.commit(state, layer)
+        self._boundary(layer, "done")
+        return expert_bytes * sum(one.sender != own for one in received)
 
     def rearrange(
         self,
@@ -177,15 +231,17 @@ class ElasticEplbState(EplbState):
             group = get_ep_group().device_group
             started = time.monotonic()
             old = state.physical_to_logical_map.cpu().numpy()
-            self._commit(state, old)  # copies that lie well may be the wrong ones to serve
+            _Routes.of(state, old).commit(state)  # copies that lie well may be the wrong ones to serve
             ranks = group.size() // self.parallel_config.tensor_parallel_size  # copies are to lie on different ones
             new = rebalance(load.cpu().numpy(), old, ranks)
             moved = int((new != old).sum())
             if moved and self.parallel_config.eplb_config.use_async and self.on_plan is not None:
                 self.on_plan(new)
                 return
+            if moved:
+                self.aim(new)
             for layer in self.layers_unlike(new):
-                self.move(layer, new[layer])
+                self.move(layer)
             if group.rank() == 0:
                 seconds = round(time.monotonic() - started, 4)
                 log.info("experts_rearranged", moved=moved, tokens=int(load.sum()), seconds=seconds)
@@ -194,34 +250,10 @@ class ElasticEplbState(EplbState):
                 if self.on_change is not None:
                     self.on_change()
 
-    def _move_layer(
-        self, state: EplbModelState, layer: int, new: torch.Tensor, group: torch.distributed.ProcessGroup
-    ) -> None:
-        weights = state.model.expert_weights[layer]
-        old = state.physical_to_logical_map[layer].cpu().numpy()
-        self._boundary(layer, "transfer")
-        metadata = move_to_buffer(
-            num_local_experts=weights[0].shape[0],
-            old_indices=old,
-            new_indices=new.numpy(),
-            expert_weights=weights,
-            expert_weights_buffers=state.expert_buffer,
-            stream=None,
-            ep_rank=group.rank(),
-            communicator=state.communicator,
-            layer_idx=layer,
-        )
-        self._boundary(layer, "commit")
-        move_from_buffer(
-            expert_weights=weights,
-            expert_weights_buffers=state.expert_buffer,
-            transfer_metadata=metadata,
-            new_indices=new.numpy(),
-            ep_rank=group.rank(),
-        )
-        self._commit(state, new.numpy()[None], layer)
-        self._boundary(layer, "done")
-
     def _boundary(self, layer: int, point: str) -> None:
         if self.on_transfer is not None:
             self.on_transfer(layer, point)
+
+
+def _size(weights: Sequence[torch.Tensor]) -> int:
+    return sum(part.nbytes for part in weights)

@@ -67,7 +67,8 @@ class Mover(Protocol):
     postponed: bool
 
     def layers_unlike(self, table: IntArray) -> tuple[int, ...]: ...
-    def move(self, layer: int, row: IntArray) -> int: ...
+    def aim(self, table: IntArray) -> None: ...
+    def move(self, layer: int) -> int: ...
     def forget_load(self) -> None: ...
 
 
@@ -168,7 +169,9 @@ class Respreading:
 
     def _move(self, progress: _Progress, layer: int) -> None:
         started = time.monotonic()
-        progress.bytes += self._mover.move(layer, progress.plan.table[layer])
+        if not progress.moved:
+            self._mover.aim(progress.plan.table)
+        progress.bytes += self._mover.move(layer)
         taken = time.monotonic() - started
         progress.moved += 1
         progress.seconds += taken

@@ -5,65 +5,66 @@ A rank may send and receive gigabytes of one layer, and vLLM gives the KV cache 
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 import torch
-from torch.distributed import ReduceOp
-from vllm.distributed.eplb.eplb_communicator import EplbCommunicator
 
 from elastic_daemon.rank.groups.epoch_groups import ALIGNMENT, EpochGroup, byte_view
 
 ROUND_BYTES = 128 << 20
-"""What a rank sends in one collective, and what it receives. Both take memory for as long."""
+"""What a rank sends in one collective. That takes memory for as long."""
+
+ByRank = Sequence[Sequence[torch.Tensor]]
+"""Contiguous tensors for each rank of the group, this one included."""
 
 
-class EpochTransfers(EplbCommunicator):
-    """Moves expert weights between ranks over the group of the current epoch.
+@dataclass(frozen=True)
+class Arrived:
+    """Bytes that wait in the spare memory, and where each piece of them belongs."""
 
-    vLLM's communicators are bound to groups that torch knows globally, for good. What two ranks exchange is matched by
-    order, so both sides must add it in the same one, which vLLM's plan ensures.
+    pieces: Sequence[torch.Tensor]
+    places: Sequence[torch.Tensor]
+
+    def deliver(self) -> None:
+        """Needs no peer, so that no death cuts it short."""
+        for piece, place in zip(self.pieces, self.places, strict=True):
+            place.copy_(piece)
+
+
+class EpochTransfers:
+    """Moves expert weights between ranks over the group of the current epoch, as bytes: layers may differ in format.
+
+    vLLM's communicators are bound to groups that torch knows globally, for good.
     """
 
-    def __init__(self, group: EpochGroup, round_bytes: int = ROUND_BYTES) -> None:
+    def __init__(self, group: EpochGroup, spare_bytes: int, round_bytes: int = ROUND_BYTES) -> None:
+        """`spare_bytes`: the most that this rank is ever to get in one exchange."""
         self._group = group
         self._round_bytes = round_bytes
-        self.received_bytes = 0
-        self._sends: dict[int, list[torch.Tensor]] = defaultdict(list)
-        self._receives: dict[int, list[torch.Tensor]] = defaultdict(list)
+        self._spare = torch.empty(spare_bytes, dtype=torch.uint8, device=group.device)
 
-    def add_send(self, tensors: list[torch.Tensor], dst_rank: int, expert_id: int) -> None:
-        self._sends[dst_rank] += tensors
+    def exchange(self, sends: ByRank, receives: ByRank, most: int) -> Arrived:
+        """With all other ranks. Nothing is written to `receives` yet. Raises PeerLost.
 
-    def add_recv(self, tensors: list[torch.Tensor], src_rank: int, expert_id: int) -> None:
-        self._receives[src_rank] += tensors
-
-    def execute(self) -> None:
-        """Complete all transfers. Raises PeerLost; what was to receive, vLLM's buffers, may hold anything then."""
-        ranks = range(self._group.world_size)
-        sends, receives = ([side.pop(rank, []) for rank in ranks] for side in (self._sends, self._receives))
-        sent, received = (sum(map(_size, side)) for side in (sends, receives))
-        most = torch.tensor([max(sent, received)], dtype=torch.int64, device="cpu")
-        torch.distributed.all_reduce(most, op=ReduceOp.MAX, group=self._group.cpu_group)
-        rounds = -(-int(most) // self._round_bytes)
+        What two ranks exchange is matched by order. `most`: the bytes of the rank that sends most, as all know them.
+        """
+        rounds = -(-most // self._round_bytes)
         outgoing, incoming = ([_shares(tensors, rounds) for tensors in side] for side in (sends, receives))
+        places: list[torch.Tensor] = []
+        filled = 0
         for _ in range(rounds):
-            self._exchange([next(shares) for shares in outgoing], [next(shares) for shares in incoming])
-        self.received_bytes += received
-
-    def _exchange(self, outgoing: Sequence[list[torch.Tensor]], incoming: Sequence[list[torch.Tensor]]) -> None:
-        """Bytes for each rank, and room for those of each."""
-        nothing = torch.empty(0, dtype=torch.uint8, device=self._group.device)
-        packed = torch.cat([nothing, *(part for parts in outgoing for part in parts)])
-        splits = [[_size(parts) for parts in side] for side in (incoming, outgoing)]
-        received = nothing.new_empty(sum(splits[0]))
-        self._group.device_group.alltoall_base(received, packed, *splits).wait()
+            sent, received = ([next(shares) for shares in side] for side in (outgoing, incoming))
+            splits = [[_size(parts) for parts in side] for side in (received, sent)]
+            packed = torch.cat([self._spare[:0], *(part for parts in sent for part in parts)])
+            room = self._spare.narrow(0, filled, sum(splits[0]))
+            self._group.device_group.alltoall_base(room, packed, *splits).wait()
+            del packed  # before the next one is made
+            places += [part for parts in received for part in parts]
+            filled += len(room)
+        pieces = self._spare[:filled].split_with_sizes([len(place) for place in places])
         self._group.device_group.synchronize()
-        start = 0
-        for parts in incoming:
-            for part in parts:
-                part.copy_(received[start : start + len(part)])
-                start += len(part)
+        return Arrived(pieces, places)
 
 
 def _size(tensors: Sequence[torch.Tensor]) -> int:

@@ -59,26 +59,4 @@ LOAD_BALANCING = (
             "physical_to_logical_map_buffer",
         ),
     ),
-    ReliedOn(
-        f"{_EPLB}.rebalance_execute.move_to_buffer",
-        "first half of a layer's transfer: writes buffers only",
-        (
-            "num_local_experts",
-            "old_indices",
-            "new_indices",
-            "expert_weights",
-            "expert_weights_buffers",
-            "stream",
-            "ep_rank",
-            "communicator",
-            "layer_idx",
-            "enable_migration_batching",
-            "migration_batches",
-        ),
-    ),
-    ReliedOn(
-        f"{_EPLB}.rebalance_execute.move_from_buffer",
-        "second half: no communication, so it cannot be cut short by a peer",
-        ("expert_weights", "expert_weights_buffers", "transfer_metadata", "new_indices", "ep_rank"),
-    ),
 )

@@ -1,0 +1,44 @@
+"""Who hands which expert to whom, when a layer changes from one table to another."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from typing import NamedTuple
+
+import numpy as np
+
+from elastic_daemon.placement.model import EMPTY, IntArray, PlacementError
+
+
+class Transfer(NamedTuple):
+    """What `sender` has in `slot` goes into `slots` of `receiver`, which may be the same. Ranks are dense indices."""
+
+    sender: int
+    slot: int
+    receiver: int
+    slots: tuple[int, ...]
+
+
+def transfers(old: IntArray, new: IntArray, ranks: int) -> list[Transfer]:
+    """From the row `old` [N * S] of a layer to `new`, in the same order for whoever asks.
+
+    A rank gets an expert once, and none that it has. The group waits for the rank that sends most, so the holder that
+    has sent least sends next. Raises PlacementError for an expert that nobody holds.
+    """
+    size = len(old) // ranks
+    changed = np.flatnonzero((old != new) & (new != EMPTY))
+    wanted: dict[tuple[int, int], list[int]] = defaultdict(list)
+    for place, expert in zip(changed.tolist(), new[changed].tolist(), strict=True):
+        wanted[expert, place // size].append(place % size)
+    holders: dict[int, dict[int, int]] = defaultdict(dict)
+    for place, expert in enumerate(old.tolist()):
+        holders[expert].setdefault(place // size, place % size)
+
+    sent, found = [0] * ranks, []
+    for expert, receiver in sorted(wanted, key=lambda want: len(holders[want[0]])):  # first where there is no choice
+        if not (held := holders[expert]):
+            raise PlacementError(f"no rank holds expert {expert}, which rank {receiver} is to get")
+        sender = receiver if receiver in held else min(held, key=sent.__getitem__)
+        sent[sender] += sender != receiver
+        found.append(Transfer(sender, held[sender], receiver, tuple(wanted[expert, receiver])))
+    return found
