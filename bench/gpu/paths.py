@@ -81,8 +81,12 @@ def be_peer(orders: Connection, _: Any, store: str, position: int) -> None:
 
 
 def from_peer() -> float:
+    """Of a GPU: one that has both peers takes in the bytes of both."""
+    import torch
+
     with pair(be_peer) as peers:
-        return min(float(peer.said(PEERS_S)) for peer in peers)
+        each = min(float(peer.said(PEERS_S)) for peer in peers)
+    return each if torch.cuda.device_count() > 1 else 2 * each
 
 
 def parser() -> argparse.ArgumentParser:

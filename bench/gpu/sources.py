@@ -1,4 +1,5 @@
-"""Part `sources`: how fast experts come from host memory, the checkpoint and peers, beside what each path can do."""
+"""Parts `sources` and `peers`: how fast experts come from host memory, the checkpoint and peers, beside what each path
+can do."""
 
 from __future__ import annotations
 
@@ -29,9 +30,7 @@ async def sources(life: Life, findings: Findings, trials: int) -> None:
     """Each trial has two kills. Before the second one the copies in host memory are deleted. At the end a rank
     leaves by order, and comes back: only then do peers hand over experts."""
     setting = life.setting
-    paths = await _paths(setting.model) if setting.device == "cuda" and setting.model is not None else {}
-    findings.figures["GB/s of the paths"] = paths or "not measured without a GPU and --model"
-    earlier = len(life.logged_events("experts_respread"))
+    paths, earlier = await _begin(life, findings)
     async with drills.disturbed(life, findings) as deployment:
         for rank, source in zip(drills.victims(life, 2 * trials), SOURCES * trials, strict=True):
             await life.until_copied()
@@ -53,7 +52,26 @@ async def sources(life: Life, findings: Findings, trials: int) -> None:
         )
         if paths:
             findings.bars.append(Bar(f"share of the path from {source}", ">=", SHARE_BAR, min(speeds) / paths[source]))
-    size, speed = largest_move(life.logged_events("experts_respread")[earlier:], setting.sharing)
+    _judge_peers(life, findings, paths, earlier)
+
+
+async def peers(life: Life, findings: Findings, trials: int) -> None:
+    """Nobody is killed, so that it runs under MPS too."""
+    paths, earlier = await _begin(life, findings)
+    await drills.scale(life, findings, trials)
+    _judge_peers(life, findings, paths, earlier)
+
+
+async def _begin(life: Life, findings: Findings) -> tuple[dict[str, float], int]:
+    """What the paths can do, and how many moves between peers have been logged before."""
+    setting = life.setting
+    paths = await _paths(setting.model) if setting.device == "cuda" and setting.model is not None else {}
+    findings.figures["GB/s of the paths"] = paths or "not measured without a GPU and --model"
+    return paths, len(life.logged_events("experts_respread"))
+
+
+def _judge_peers(life: Life, findings: Findings, paths: Mapping[str, float], earlier: int) -> None:
+    size, speed = largest_move(life.logged_events("experts_respread")[earlier:], life.setting.sharing)
     findings.figures |= {"bytes of the largest move between peers": size, "GB/s of a GPU from peer": speed}
     findings.bars.append(Bar("bytes from peers", ">=", 1, size))
     if paths:
