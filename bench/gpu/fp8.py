@@ -12,7 +12,7 @@ import json
 import re
 import shutil
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -25,9 +25,9 @@ FP8_MAX = 448.0
 """The largest number of e4m3."""
 
 
-def quantization_config(layers: int) -> dict[str, Any]:
-    """For config.json. What is ignored are linear layers that stay as they are."""
-    ignored = ["lm_head"]
+def quantization_config(layers: int, plain: Sequence[str] = ()) -> dict[str, Any]:
+    """For config.json. What is ignored are linear layers that stay as they are, and the experts `plain`."""
+    ignored = ["lm_head", *plain]
     for layer in range(layers):
         ignored += [f"model.layers.{layer}.self_attn.{name}_proj" for name in "qkvo"]
         ignored.append(f"model.layers.{layer}.mlp.gate")
@@ -40,7 +40,7 @@ def quantization_config(layers: int) -> dict[str, Any]:
     }
 
 
-def quantized(tensors: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+def quantized(tensors: Mapping[str, Any], plain: Collection[str] = ()) -> Iterator[tuple[str, Any]]:
     """The same tensors, with experts in FP8 and their scales beside them."""
     import torch
 
@@ -51,6 +51,9 @@ def quantized(tensors: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
         rows, columns = (_blocks(size) for size in tensor.shape)
         padded = torch.zeros(rows * BLOCK, columns * BLOCK)
         padded[: tensor.shape[0], : tensor.shape[1]] = tensor
+        if name.removesuffix(".weight") in plain:
+            yield name, padded.to(torch.bfloat16)
+            continue
         blocks = padded.view(rows, BLOCK, columns, BLOCK)
         scale = (blocks.abs().amax(dim=(1, 3)) / FP8_MAX).clamp(min=1e-12)
         weights = (blocks / scale[:, None, :, None]).clamp(-FP8_MAX, FP8_MAX)
@@ -62,14 +65,18 @@ def _blocks(size: int) -> int:
     return -(-size // BLOCK)
 
 
-def make(source: Path, target: Path) -> int:
-    """Write the checkpoint. Returns how many weights are in FP8. Raises OSError and ValueError."""
+def make(source: Path, target: Path, plain_layer: int | None = None) -> int:
+    """Write the checkpoint. Returns how many weights are in FP8. Raises OSError and ValueError.
+
+    `plain_layer`: its experts are in bfloat16, as some published checkpoints leave the last layer."""
     from safetensors.torch import load_file, save_file
 
     config = json.loads((source / "config.json").read_text())
     if "quantization_config" in config:
         raise ValueError(f"{source} is quantized already")
-    tensors = dict(quantized(load_file(source / WEIGHTS)))
+    found = load_file(source / WEIGHTS)
+    plain = [it.removesuffix(".weight") for it in found if QUANTIZED.search(it) and f".layers.{plain_layer}." in it]
+    tensors = dict(quantized(found, plain))
     target.mkdir(parents=True, exist_ok=True)
     for file in source.iterdir():
         if file.name not in (WEIGHTS, "config.json") and file.is_file():
@@ -77,7 +84,7 @@ def make(source: Path, target: Path) -> int:
     config |= {
         "dtype": "bfloat16",
         "moe_intermediate_size": _blocks(config["moe_intermediate_size"]) * BLOCK,
-        "quantization_config": quantization_config(config["num_hidden_layers"]),
+        "quantization_config": quantization_config(config["num_hidden_layers"], plain),
     }
     (target / "config.json").write_text(json.dumps(config, indent=2) + "\n")
     save_file(tensors, target / WEIGHTS, metadata={"format": "pt"})

@@ -65,3 +65,11 @@ def test_fp8(tmp_path: Path) -> None:
     said = drill(tmp_path, "--part", "fp8", "--model", str(tmp_path / "model"), "--logprobs")
     found = result(tmp_path, "fp8", said)
     assert found["verdict"] == "passed", (found["problems"], said[-4000:])
+
+
+def test_layers_of_two_formats_go_to_peers(tmp_path: Path) -> None:
+    fp8.make(BUNDLED_MODEL, tmp_path / "model", plain_layer=3)
+    said = drill(tmp_path, "--part", "scale", "--model", str(tmp_path / "model"), "--logprobs", "--tokens", "24")
+    found = result(tmp_path, "scale", said)
+    assert found["verdict"] == "passed", (found["problems"], said[-4000:])
+    assert found["figures"]["bytes of experts by source"]["peer"]
