@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from statistics import median
@@ -16,6 +17,8 @@ from elastic_daemon.cli.drill.report import percentile
 from elastic_daemon.errors import ElasticError
 
 SHOWN = ("tokens_per_s", "first_s", "first_p99_s", "between_s", "between_p99_s", "busiest")
+WAITS = 3
+"""For a first token, that a load should be measured for."""
 
 
 @dataclass(frozen=True, order=True)
@@ -159,7 +162,17 @@ class Steady(Report):
         for one in {(one.side, one.start_s): one for one in self.rounds}.values():  # rounds may share a life
             memory = (one.memory.get(name) for name in ("host", "gpu", "cache_tokens"))
             rest.add_row(one.side, f"{one.start_s:.1f}", *("-" if it is None else f"{it:.0f}" for it in memory))
-        return [speed, rest]
+        return [speed, rest, *self._too_short()]
+
+    def _too_short(self) -> list[str]:
+        """Requests that queue come and go in waves, and a window that holds few of these is mostly chance."""
+        notes = []
+        for load in self._loads():
+            wait_s = max(one.figures[load].first_s for one in self.rounds if load in one.figures)
+            if self.seconds < WAITS * wait_s:
+                wanted = f"--seconds {math.ceil(WAITS * wait_s)}"
+                notes.append(f"{load}: a first token takes {wait_s:.1f} s, so that figures are rough without {wanted}")
+        return notes
 
     def to_json(self) -> dict[str, Any]:
         return {**vars(self), "outcome": None, "rounds": [one.to_json() for one in self.rounds]}

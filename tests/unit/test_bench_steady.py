@@ -145,6 +145,15 @@ def test_a_round_is_compared_with_that_of_stock_beside_it():
     assert steady_of(*rounds).wrong() == []
 
 
+def test_a_window_that_is_short_beside_the_queue_is_pointed_out():
+    steady = steady_of(Round("ours", figures={Load(2000, 256): replace(FIGURES, first_s=6.1), Load(64, 1): FIGURES}))
+    steady.seconds = 8
+    (note,) = steady.tables()[2:]
+    assert note.startswith("256 clients") and note.endswith("--seconds 19")
+    steady.seconds = 19
+    assert not steady.tables()[2:]
+
+
 def test_servers_get_the_same_flags() -> None:
     setting = Setting("cuda", "/models/some", ranks=2, flags=("--max-model-len", "4096"))
     command = stock_arguments(Side("stock", Kind.STOCK, ("--seed", "1")), setting, 8000)
