@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -19,13 +20,13 @@ class Transfer(NamedTuple):
     slots: tuple[int, ...]
 
 
-def transfers(old: IntArray, new: IntArray, ranks: int) -> list[Transfer]:
-    """From the row `old` [N * S] of a layer to `new`, in the same order for whoever asks.
+def transfers(old: IntArray, new: IntArray, hosts: Sequence[int]) -> list[Transfer]:
+    """From the row `old` [N * S] of a layer to `new`, in the same order for whoever asks. `hosts`: of each rank.
 
-    A rank gets an expert once, and none that it has. The group waits for the rank that sends most, so the holder that
-    has sent least sends next. Raises PlacementError for an expert that nobody holds.
+    A rank gets an expert once, none that it has, and from its own host if it can. The group waits for the rank that
+    sends most, so the holder that has sent least sends next. Raises PlacementError for an expert that nobody holds.
     """
-    size = len(old) // ranks
+    size = len(old) // len(hosts)
     changed = np.flatnonzero((old != new) & (new != EMPTY))
     wanted: dict[tuple[int, int], list[int]] = defaultdict(list)
     for place, expert in zip(changed.tolist(), new[changed].tolist(), strict=True):
@@ -34,11 +35,12 @@ def transfers(old: IntArray, new: IntArray, ranks: int) -> list[Transfer]:
     for place, expert in enumerate(old.tolist()):
         holders[expert].setdefault(place // size, place % size)
 
-    sent, found = [0] * ranks, []
+    sent, found = [0] * len(hosts), []
     for expert, receiver in sorted(wanted, key=lambda want: len(holders[want[0]])):  # first where there is no choice
         if not (held := holders[expert]):
             raise PlacementError(f"no rank holds expert {expert}, which rank {receiver} is to get")
-        sender = receiver if receiver in held else min(held, key=sent.__getitem__)
+        near = [rank for rank in held if hosts[rank] == hosts[receiver]]
+        sender = receiver if receiver in held else min(near or held, key=sent.__getitem__)
         sent[sender] += sender != receiver
         found.append(Transfer(sender, held[sender], receiver, tuple(wanted[expert, receiver])))
     return found

@@ -16,7 +16,7 @@ def test_each_slot_gets_its_expert_and_nothing_travels_in_vain(ranks, slots, exp
     rng = np.random.default_rng(seed)
     old = rng.integers(EMPTY, experts, (ranks, slots))
     new = rng.choice([EMPTY, *old.flat], (ranks, slots))
-    found = transfers(old.ravel(), new.ravel(), ranks)
+    found = transfers(old.ravel(), new.ravel(), rng.integers(0, 3, ranks).tolist())
     held = old.copy()
     for one in found:
         held[one.receiver, list(one.slots)] = old[one.sender, one.slot]
@@ -30,9 +30,19 @@ def test_holders_share_the_sending():
     """Ranks 1 and 2 have the experts 0 to 2, and rank 1 alone has 3."""
     old = np.array([[9, 9, 9, 9], [0, 1, 2, 3], [0, 1, 2, 9]])
     new = np.array([[0, 1, 2, 3], *old[1:]])
-    assert Counter(one.sender for one in transfers(old.ravel(), new.ravel(), 3)) == {1: 2, 2: 2}
+    assert Counter(one.sender for one in transfers(old.ravel(), new.ravel(), [0] * 3)) == {1: 2, 2: 2}
+
+
+def test_only_what_a_host_lacks_comes_from_another():
+    old = np.array([[9, 9, 9], [0, 1, 2], [0, 1, 9]])
+    new = np.array([[0, 1, 2], *old[1:]])
+    assert {one.slots: one.sender for one in transfers(old.ravel(), new.ravel(), [7, 3, 7])} == {
+        (0,): 2,
+        (1,): 2,
+        (2,): 1,
+    }
 
 
 def test_an_expert_that_nobody_holds_is_an_error():
     with pytest.raises(PlacementError, match="no rank holds expert 5, which rank 1 is to get"):
-        transfers(np.array([0, 1]), np.array([0, 5]), 2)
+        transfers(np.array([0, 1]), np.array([0, 5]), [0, 0])

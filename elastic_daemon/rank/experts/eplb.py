@@ -185,7 +185,8 @@ class ElasticEplbState(EplbState):
         move, group, weights = self._move, get_ep_group(), state.model.expert_weights[layer]
         assert move is not None
         ranks, own = range(group.world_size), group.rank_in_group
-        planned = transfers(move.old[layer], move.new[layer], len(ranks))
+        hosts = [0 for _ in ranks] if group.by_host is None else group.by_host.hosts
+        planned = transfers(move.old[layer], move.new[layer], hosts)
         received = [one for one in planned if one.receiver == own]
         sends: list[list[torch.Tensor]] = [[] for _ in ranks]
         receives: list[list[torch.Tensor]] = [[] for _ in ranks]

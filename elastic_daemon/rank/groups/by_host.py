@@ -17,7 +17,7 @@ class ByHost:
     """Of one rank, at `position` in a group whose ranks are on `hosts` (any numbers, one for each rank)."""
 
     def __init__(self, hosts: Sequence[int], position: int) -> None:
-        self._hosts, self._position = tuple(hosts), position
+        self.hosts, self._position = tuple(hosts), position
         self._on: dict[int, list[int]] = {host: [] for host in sorted(set(hosts))}
         for rank, host in enumerate(hosts):
             self._on[host].append(rank)
@@ -28,16 +28,16 @@ class ByHost:
     def speaker(self, host: int, rank: int) -> int:
         """Who speaks on `host` for a rank: on its own host it does so itself."""
         there = self._on[host]
-        return rank if self._hosts[rank] == host else there[self._on[self._hosts[rank]].index(rank) % len(there)]
+        return rank if self.hosts[rank] == host else there[self._on[self.hosts[rank]].index(rank) % len(there)]
 
     def _served_by(self, position: int) -> list[int]:
         """Ranks that it speaks for, itself included, ascending."""
-        return [rank for rank in range(len(self._hosts)) if self.speaker(self._hosts[position], rank) == position]
+        return [rank for rank in range(len(self.hosts)) if self.speaker(self.hosts[position], rank) == position]
 
     def gather(self, group: Any, tensor: torch.Tensor) -> torch.Tensor:
         """The rows of all ranks, of which each has as many."""
-        rows, ranks = tensor.shape[0], len(self._hosts)
-        elsewhere = [self.speaker(host, self._position) for host in self._on if host != self._hosts[self._position]]
+        rows, ranks = tensor.shape[0], len(self.hosts)
+        elsewhere = [self.speaker(host, self._position) for host in self._on if host != self.hosts[self._position]]
         sent = [rows * (rank in elsewhere) for rank in range(ranks)]
         come = [rows * (rank in self._served and rank != self._position) for rank in range(ranks)]
         received = tensor.new_zeros((sum(come), *tensor.shape[1:]))
@@ -58,7 +58,7 @@ class ByHost:
 
     def reduce(self, group: Any, tensor: torch.Tensor, counts: Sequence[int]) -> torch.Tensor:
         """The sum over all ranks of the rows [total rows, width] that are this rank's. `counts`: rows of each rank."""
-        ranks, own, host = len(self._hosts), counts[self._position], self._hosts[self._position]
+        ranks, own, host = len(self.hosts), counts[self._position], self.hosts[self._position]
         sent = [0] * ranks
         for rank, count in enumerate(counts):
             sent[self.speaker(host, rank)] += count
@@ -80,6 +80,6 @@ class ByHost:
     def _make_order(self, counts: tuple[int, ...], device: torch.device) -> torch.Tensor:
         """Rows by who speaks for them here. It is the same for all layers of a step."""
         starts = [sum(counts[:rank]) for rank in range(len(counts))]
-        ranks = sorted(range(len(counts)), key=lambda rank: (self.speaker(self._hosts[self._position], rank), rank))
+        ranks = sorted(range(len(counts)), key=lambda rank: (self.speaker(self.hosts[self._position], rank), rank))
         rows = [row for rank in ranks for row in range(starts[rank], starts[rank] + counts[rank])]
         return torch.tensor(rows, dtype=torch.int64, device=device)
