@@ -233,6 +233,7 @@ def test_an_expert_may_get_all_copies_that_a_larger_group_has_to_spare(monkeypat
         SimpleNamespace(
             logical_to_physical_map=torch.full((layers, experts, before - experts + 1), -1),
             logical_replica_count=torch.zeros((layers, experts), dtype=torch.long),
+            expert_load_window=torch.zeros((1, layers, before)),
         ),
     )
     state._resize(model, layers, after)

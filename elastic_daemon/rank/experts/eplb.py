@@ -137,9 +137,8 @@ class ElasticEplbState(EplbState):
             state.logical_to_physical_map = torch.full(shape, -1, dtype=torch.int64, device=device)
         load = torch.zeros((layers, physical), dtype=torch.int32, device=device)
         state.expert_load_pass = state.expert_load_pass_buffer = load
-        state.expert_load_window = torch.zeros(
-            (self.expert_load_window_size, layers, physical), dtype=torch.int32, device=device
-        )
+        # It has 100 MB for a large model. A group that is no larger than any before needs no new memory this way.
+        state.expert_load_window.resize_(self.expert_load_window_size, layers, physical)
 
     def column(self, position: int, slots: int) -> IntArray:
         """What the slots of the rank at dense `position` hold now, [layers, slots]."""
