@@ -124,13 +124,13 @@ class Placement:
 class Source(StrEnum):
     """Where the bytes of a load come from, fastest first."""
 
-    PEER = "peer"  # a live rank's GPU
+    PEER = "peer"  # a live rank's GPU; `transfers` says whose
     HOST = "host"  # host memory
     CHECKPOINT = "checkpoint"  # the expert's slices on disk
 
 
 class SlotLoad(NamedTuple):
-    """Put `expert` into one slot, over `evicts` (an expert id, or EMPTY). `peer` is the rank to copy from, for PEER."""
+    """Put `expert` into one slot, over `evicts` (an expert id, or EMPTY)."""
 
     rank: int
     layer: int
@@ -138,7 +138,6 @@ class SlotLoad(NamedTuple):
     expert: int
     evicts: int
     source: Source
-    peer: int | None = None
 
 
 @dataclass(frozen=True)

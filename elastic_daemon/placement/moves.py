@@ -18,6 +18,7 @@ from elastic_daemon.placement.model import (
     RepairPlan,
     SlotLoad,
     Source,
+    copies,
     held_slots,
     require_slots,
     stacked,
@@ -50,20 +51,9 @@ def evacuate(placement: Placement, leaving: Iterable[int]) -> RepairPlan:
     As `repair`, but the source is PEER: a leaving rank, which still lives. CHECKPOINT only for what nobody holds.
     Raises NotEnoughSlots when the slots of those that stay are fewer than E.
     """
-    gone = sorted(set(leaving) & set(placement.ranks))
-    plan = repair(placement, set(placement.ranks) - set(gone))
-    holders: dict[tuple[int, int], list[int]] = {}
-    for rank in gone:
-        for layer, row in enumerate(placement.columns[rank].tolist()):
-            for expert in row:
-                holders.setdefault((layer, expert), []).append(rank)
-    sent = dict.fromkeys(gone, 0)
-    loads = list(plan.loads)
-    for number, load in enumerate(loads):
-        if senders := holders.get((load.layer, load.expert)):
-            peer = min(senders, key=sent.__getitem__)
-            sent[peer] += 1
-            loads[number] = load._replace(source=Source.PEER, peer=peer)
+    plan = repair(placement, set(placement.ranks) - set(leaving))
+    held = copies(placement)
+    loads = (load._replace(source=Source.PEER) if held[load.layer, load.expert] else load for load in plan.loads)
     return RepairPlan(placement.with_columns(plan.placement.columns), tuple(loads))
 
 
@@ -101,7 +91,7 @@ def respread(
     fill_empty(tables, tokens)
     spread_over_hosts(tables, goal)
     target = tables.table if tokens is None else balance(tables, tokens, goal)
-    return plan_between(start, target, host_copies, hosts)
+    return plan_between(start, target, host_copies)
 
 
 def rebalance(load: Load, physical_to_logical: IntArray, ranks: int) -> IntArray:

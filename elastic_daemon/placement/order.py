@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Mapping
 
 import numpy as np
 
 from elastic_daemon.placement.model import (
     EMPTY,
     HostCopies,
-    Hosts,
     IntArray,
     Placement,
     RepairPlan,
@@ -20,9 +18,7 @@ from elastic_daemon.placement.model import (
 )
 
 
-def plan_between(
-    start: Placement, target: IntArray, host_copies: HostCopies | None = None, hosts: Hosts | None = None
-) -> RepairPlan:
+def plan_between(start: Placement, target: IntArray, host_copies: HostCopies | None = None) -> RepairPlan:
     """Loads that change `start` into `target` [layers, N, S], layer by layer.
 
     What stays on a rank keeps its slot. Executed in order, no load overwrites the last live copy of an expert. A peer
@@ -30,7 +26,7 @@ def plan_between(
     single copies in a circle, one of these waits in a slot to spare meanwhile; where there is none, the circle stays
     as it was.
     """
-    sources = _Sources(start, host_copies, hosts)
+    copied = frozenset(host_copies or ())
     slots = start.slots_per_rank
     old = stacked(start)
     rows = zip(old.reshape(len(old), -1).tolist(), target.reshape(len(old), -1).tolist(), strict=True)
@@ -40,8 +36,10 @@ def plan_between(
         _keep_slots(before, after, slots)
         steps = _Steps(before, after, slots)
         steps.run()
-        sources.enter(layer, before)
-        loads += [sources.load(*divmod(at, slots), expert, evicts) for at, expert, evicts in steps.done]
+        held = set(before)
+        for at, expert, evicts in steps.done:
+            source = Source.PEER if expert in held else Source.HOST if (layer, expert) in copied else Source.CHECKPOINT
+            loads.append(SlotLoad(start.ranks[at // slots], layer, at % slots, expert, evicts, source))
         table.append(steps.now)
     columns = np.array(table, dtype=np.int64).reshape(old.shape)
     ranks = {rank: columns[:, index] for index, rank in enumerate(start.ranks)}
@@ -122,36 +120,3 @@ class _Steps:
             self._run_ready()
             self._load(at, held)
         return True
-
-
-class _Sources:
-    """Where loads come from: the rank itself, else a peer (on the same host if there is one) that sent least so far."""
-
-    def __init__(self, start: Placement, host_copies: HostCopies | None, hosts: Hosts | None) -> None:
-        self.ranks = start.ranks
-        self.host_copies = frozenset(host_copies or ())
-        self.host = [(hosts or {}).get(rank, "") for rank in start.ranks]
-        self.sent = [0] * len(start.ranks)
-        self.slots = start.slots_per_rank
-        self.layer = 0
-        self.holders: Mapping[int, list[int]] = {}
-
-    def enter(self, layer: int, row: list[int]) -> None:
-        """Sources are from now on what `row` [N * S] holds."""
-        self.layer = layer
-        holders: dict[int, list[int]] = {}
-        for at, expert in enumerate(row):
-            holders.setdefault(expert, []).append(at // self.slots)
-        self.holders = holders
-
-    def load(self, index: int, slot: int, expert: int, evicts: int) -> SlotLoad:
-        rank = self.ranks[index]
-        if not (holders := self.holders.get(expert)):
-            source = Source.HOST if (self.layer, expert) in self.host_copies else Source.CHECKPOINT
-            return SlotLoad(rank, self.layer, slot, expert, evicts, source)
-        host = self.host[index]
-        peer = holders[0]
-        if len(holders) > 1:
-            peer = min(holders, key=lambda other: (other != index, self.host[other] != host, self.sent[other]))
-        self.sent[peer] += 1
-        return SlotLoad(rank, self.layer, slot, expert, evicts, Source.PEER, self.ranks[peer])

@@ -22,7 +22,7 @@ from elastic_daemon.rank.experts.expert_slots import SlotContent
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.wire.rank_messages import as_column
 from tests.contract.group_ranks import RankProcess, Ranks, all_do, build, checked, running
-from tests.contract.respread_ranks import EPOCH, ServingRank
+from tests.contract.respread_ranks import EPOCH, ServingRank, weights_of
 
 pytestmark = pytest.mark.contract
 
@@ -92,13 +92,14 @@ def test_nothing_moves_before_the_last_rank_holds_the_plan_then_all_move_togethe
     step_on(group[0])
     finish(group)
     assert_all_hold(group, WANTED)
-    for rank in group:
+    for rank, before, after in zip(group, HELD.columns.values(), WANTED.columns.values(), strict=True):
         found = state(rank)
         (done,) = found["sent"]
         assert isinstance(done, p.RankRespread)
         assert (done.epoch, done.serial) == (EPOCH, 1)
         assert done.column == tuple(map(tuple, found["column"]))
-        assert done.bytes > 0
+        lacked = [(layer, int(e)) for layer in range(LAYERS) for e in set(after[layer]) - set(before[layer])]
+        assert done.bytes == sum(part.nbytes for expert in lacked for part in weights_of(*expert)) > 0
         assert found["window"] == 0, "load was counted for slots that hold other experts now"
 
 
@@ -242,6 +243,17 @@ def test_an_expert_may_get_all_copies_that_a_larger_group_has_to_spare(monkeypat
     eplb._Routes.of(model, np.array([[0, 1, 1, 1, 1, 1, 1]])).commit(model)
     assert model.logical_replica_count.tolist() == [[1, 6]]
     assert model.logical_to_physical_map[0, 1].tolist() == [1, 2, 3, 4, 5, 6]
+
+
+def test_a_group_that_is_no_larger_than_one_before_keeps_the_memory_of_the_load_window() -> None:
+    state = ElasticEplbState(ParallelConfig(), torch.device("cpu"))
+    state.expert_load_window_size = 5
+    model = SimpleNamespace(logical_to_physical_map=torch.zeros((2, 4, 9)), expert_load_window=torch.zeros((5, 2, 8)))
+    memory = model.expert_load_window.data_ptr()
+    for physical in (6, 4, 8):
+        state._resize(cast(EplbModelState, model), 2, physical)
+        assert model.expert_load_window.shape == (5, 2, physical)
+        assert model.expert_load_window.data_ptr() == memory
 
 
 def test_balancing_waits_while_experts_move_for_another_reason() -> None:

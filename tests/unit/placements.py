@@ -79,11 +79,7 @@ def check_steps(start: Placement, plan: RepairPlan) -> None:
                 np.count_nonzero(now.columns[load.rank][load.layer] == load.evicts) > 1
             )
         sources = holders(before, load.layer, load.expert)
-        if load.source is Source.PEER:
-            assert load.peer in sources
-        else:
-            assert load.peer is None
-            assert not sources
+        assert (load.source is Source.PEER) == bool(sources)
         now = now.after([load])
         assert load.evicts == EMPTY or holders(now, load.layer, load.evicts)
     assert now == plan.placement

@@ -20,7 +20,7 @@ from elastic_daemon.wire import zygote_messages as z
 from elastic_daemon.wire.codec import BadMessage, Decoder, encode
 
 PLACEMENT = Placement(3, {0: np.array([[0, 1]]), 2: np.array([[2, -1]])})
-LOADS = (SlotLoad(2, 0, 1, 0, -1, Source.HOST), SlotLoad(2, 0, 0, 2, 1, Source.PEER, 0))
+LOADS = (SlotLoad(2, 0, 1, 0, -1, Source.HOST), SlotLoad(2, 0, 0, 2, 1, Source.PEER))
 COLUMN = r.as_column(PLACEMENT.columns[2])
 SETTINGS = f.FrontendSettings(("one", "two"), None, True, 60.0, "info", 10, 5.0, 4096, False)
 

@@ -85,7 +85,7 @@ def test_subsets_and_replacements() -> None:
 
 def test_after_refuses_a_plan_made_for_other_tables() -> None:
     placement = placement_of(3, {0: [0, 1], 4: [1, 2]})
-    fits = SlotLoad(rank=4, layer=0, slot=0, expert=0, evicts=1, source=Source.PEER, peer=0)
+    fits = SlotLoad(rank=4, layer=0, slot=0, expert=0, evicts=1, source=Source.PEER)
     assert placement.after([fits]) == placement_of(3, {0: [0, 1], 4: [0, 2]})
     with pytest.raises(PlacementError, match="finds 0 in its slot"):
         placement.after([fits, fits])

@@ -163,12 +163,6 @@ def test_initial_and_respread_at_full_size_confine_no_expert_to_a_host(slots: in
     assert confined(respread(initial(256, 58, range(72), slots), range(72), hosts=hosts).placement, hosts) == 0
 
 
-def test_peers_on_the_same_host_are_asked_first() -> None:
-    placement = placement_of(2, {0: [0, 1], 1: [0, 1], 2: [0, 1]})
-    plan = respread(placement, range(4), hosts={0: "a", 1: "a", 2: "b", 3: "b"})
-    assert {(load.rank, load.peer) for load in plan.loads} == {(3, 2)}
-
-
 def test_hot_experts_get_the_copies_beyond_the_guaranteed_ones() -> None:
     load = np.array([[100, 1, 1, 1, 1, 1]])
     placement = initial(6, 1, range(4), 2)
@@ -177,23 +171,23 @@ def test_hot_experts_get_the_copies_beyond_the_guaranteed_ones() -> None:
     assert balancedness(plan.placement, load) > balancedness(placement, load)
 
 
-def circle(*ranks: list[int], into: list[list[int]]) -> tuple[list[tuple[int, int, int | None]], Placement]:
-    """(rank, expert, peer) of each load between two tables of one layer, and where they lead."""
+def circle(*ranks: list[int], into: list[list[int]]) -> tuple[list[tuple[int, int]], Placement]:
+    """(rank, expert) of each load between two tables of one layer, and where they lead."""
     start = placement_of(1 + max(map(max, ranks)), dict(enumerate(ranks)))
     plan = plan_between(start, np.array([into]))
     check_steps(start, plan)
-    return [(load.rank, load.expert, load.peer) for load in plan.loads], plan.placement
+    return [(load.rank, load.expert) for load in plan.loads], plan.placement
 
 
 def test_a_circle_of_single_copies_waits_in_a_slot_to_spare() -> None:
     loads, reached = circle([0, 1], [2, 3], [4, 5], [6, 5], into=[[2, 1], [0, 3], [4, 5], [6, 5]])
-    assert loads == [(2, 0, 0), (0, 2, 1), (1, 0, 0), (2, 5, 2)]
+    assert loads == [(2, 0), (0, 2), (1, 0), (2, 5)]
     assert reached == placement_of(7, {0: [2, 1], 1: [0, 3], 2: [4, 5], 3: [6, 5]})
 
 
 def test_a_circle_goes_through_a_slot_of_the_same_rank_without_a_detour() -> None:
     loads, reached = circle([0, 1], [2, 5], [4, 5], into=[[2, 1], [0, 5], [4, 5]])
-    assert loads == [(1, 0, 0), (0, 2, 1), (1, 5, 1)]
+    assert loads == [(1, 0), (0, 2), (1, 5)]
     assert reached == placement_of(6, {0: [2, 1], 1: [5, 0], 2: [4, 5]})
 
 
@@ -314,7 +308,7 @@ def test_evacuate_gives_those_that_stay_everything(placement: Placement, data: s
     for load in plan.loads:
         senders = holders(placement, load.layer, load.expert)
         assert load.rank in staying
-        assert load.peer in senders if senders else (load.source is Source.CHECKPOINT and load.peer is None)
+        assert load.source is (Source.PEER if senders else Source.CHECKPOINT)
 
 
 def test_evacuate_by_hand() -> None:
@@ -322,8 +316,8 @@ def test_evacuate_by_hand() -> None:
     assert evacuate(placement, [3]).loads == ()
     plan = evacuate(placement, [2, 3, 9])
     assert plan.loads == (
-        SlotLoad(rank=0, layer=0, slot=0, expert=2, evicts=0, source=Source.PEER, peer=2),
-        SlotLoad(rank=1, layer=0, slot=1, expert=3, evicts=1, source=Source.PEER, peer=3),
+        SlotLoad(rank=0, layer=0, slot=0, expert=2, evicts=0, source=Source.PEER),
+        SlotLoad(rank=1, layer=0, slot=1, expert=3, evicts=1, source=Source.PEER),
     )
     assert plan.placement.ranks == (0, 1, 2, 3)
 

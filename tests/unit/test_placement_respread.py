@@ -81,8 +81,8 @@ def test_respread_moves_an_expert_aside_when_the_free_slot_is_on_the_wrong_rank(
     # Expert 0 needs a second rank, but the only slot to spare is rank 0's duplicate of it.
     plan = respread(placement_of(3, {0: [0, 0], 1: [1, 2], 2: [1, 2]}), [0, 1, 2])
     assert plan.loads == (
-        SlotLoad(rank=0, layer=0, slot=0, expert=1, evicts=0, source=Source.PEER, peer=1),
-        SlotLoad(rank=1, layer=0, slot=0, expert=0, evicts=1, source=Source.PEER, peer=0),
+        SlotLoad(rank=0, layer=0, slot=0, expert=1, evicts=0, source=Source.PEER),
+        SlotLoad(rank=1, layer=0, slot=0, expert=0, evicts=1, source=Source.PEER),
     )
     assert expert_safety(plan.placement) == 1
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import product
 from typing import Any
@@ -26,7 +26,7 @@ from elastic_daemon.placement import IntArray, rebalance
 from elastic_daemon.placement.serving import serving
 from elastic_daemon.placement.transfers import transfers
 from elastic_daemon.rank.experts.expert_slots import SlotContent
-from elastic_daemon.rank.groups.transfers import EpochTransfers
+from elastic_daemon.rank.groups.transfers import EpochTransfers, size_of
 
 log = structlog.get_logger(__name__)
 
@@ -96,7 +96,7 @@ class ElasticEplbState(EplbState):
         (state,) = self.model_states.values()
         if first:
             state.communicator, state.expert_buffer = None, []  # the buffer fits only layers like the first
-            self._peers = EpochTransfers(get_eplb_group(), max(map(_size, model.expert_weights)))
+            self._peers = EpochTransfers(get_eplb_group(), max(map(size_of, model.expert_weights)))
         layers, physical = physical_to_logical.shape
         if first or physical != state.physical_to_logical_map.shape[1]:
             self._resize(state, layers, physical)
@@ -194,7 +194,7 @@ class ElasticEplbState(EplbState):
                 sends[one.receiver] += [part[one.slot] for part in weights]
         for one in received:
             receives[one.sender] += [part[one.slots[0]] for part in weights]
-        expert_bytes = _size(weights) // len(weights[0])
+        expert_bytes = size_of(weights) // len(weights[0])
         most = max(Counter(one.sender for one in planned).values(), default=0)
 
         self._boundary(layer, "transfer")
@@ -253,7 +253,3 @@ class ElasticEplbState(EplbState):
     def _boundary(self, layer: int, point: str) -> None:
         if self.on_transfer is not None:
             self.on_transfer(layer, point)
-
-
-def _size(weights: Sequence[torch.Tensor]) -> int:
-    return sum(part.nbytes for part in weights)

@@ -55,7 +55,7 @@ class EpochTransfers:
         filled = 0
         for _ in range(rounds):
             sent, received = ([next(shares) for shares in side] for side in (outgoing, incoming))
-            splits = [[_size(parts) for parts in side] for side in (received, sent)]
+            splits = [[size_of(parts) for parts in side] for side in (received, sent)]
             packed = torch.cat([self._spare[:0], *(part for parts in sent for part in parts)])
             room = self._spare.narrow(0, filled, sum(splits[0]))
             self._group.device_group.alltoall_base(room, packed, *splits).wait()
@@ -67,13 +67,13 @@ class EpochTransfers:
         return Arrived(pieces, places)
 
 
-def _size(tensors: Sequence[torch.Tensor]) -> int:
+def size_of(tensors: Sequence[torch.Tensor]) -> int:
     return sum(tensor.nbytes for tensor in tensors)
 
 
 def _shares(tensors: Sequence[torch.Tensor], rounds: int) -> Iterator[list[torch.Tensor]]:
     """Views of the bytes of contiguous tensors, for one round after the other. Sender and receiver cut alike."""
-    share = -(-_size(tensors) // (rounds * ALIGNMENT)) * ALIGNMENT
+    share = -(-size_of(tensors) // (rounds * ALIGNMENT)) * ALIGNMENT
     left = [byte_view(tensor) for tensor in reversed(tensors)]
     for _ in range(rounds):
         parts, room = [], share
