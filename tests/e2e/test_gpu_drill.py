@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from bench.gpu import fp8
+from bench.gpu.results import FAILED, PASSED
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests import nursery
 from tests.timing import SLACK_S
@@ -25,7 +26,7 @@ def run(*arguments: str) -> tuple[int, str]:
 
 def unmet(result: dict[str, Any]) -> list[str]:
     """What was wrong. Times may be longer by some slack: their bars are those of a GPU host."""
-    assert result["verdict"] in ("passed", "failed") and result["bars"], "it came to its end"
+    assert result["verdict"] in (PASSED, FAILED) and result["bars"], "it came to its end"
 
     def within(bar: dict[str, Any]) -> bool:
         slow = bar["what"].endswith(", s") and bar["value"] is not None and bar["value"] <= bar["limit"] + SLACK_S
@@ -64,6 +65,13 @@ def test_experts_come_from_the_checkpoint_when_their_copies_are_deleted(tmp_path
     found = json.loads((tmp_path / "sources.json").read_text())
     assert not unmet(found), said[-4000:]
     assert [trial["source"] for trial in found["trials"] if trial["bytes"]] == ["host", "checkpoint"]
+
+
+def test_experts_go_to_peers_when_half_of_the_ranks_leave(tmp_path):
+    _, said = run("--part", "peers", "--out", str(tmp_path), *SMALL, "--ranks", "4", "--tokens", "8")
+    found = json.loads((tmp_path / "peers.json").read_text())
+    assert not unmet(found), said[-4000:]
+    assert found["figures"]["bytes of the largest move between peers"] > 0
 
 
 def test_refused_cell_is_a_result_with_its_reason(tmp_path: Path) -> None:
