@@ -31,9 +31,11 @@ def transfers(old: IntArray, new: IntArray, hosts: Sequence[int]) -> list[Transf
     wanted: dict[tuple[int, int], list[int]] = defaultdict(list)
     for place, expert in zip(changed.tolist(), new[changed].tolist(), strict=True):
         wanted[expert, place // size].append(place % size)
+    asked = {expert for expert, _ in wanted}
     holders: dict[int, dict[int, int]] = defaultdict(dict)
     for place, expert in enumerate(old.tolist()):
-        holders[expert].setdefault(place // size, place % size)
+        if expert in asked:
+            holders[expert].setdefault(place // size, place % size)
 
     sent, found = [0] * len(hosts), []
     for expert, receiver in sorted(wanted, key=lambda want: len(holders[want[0]])):  # first where there is no choice

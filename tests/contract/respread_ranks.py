@@ -26,7 +26,7 @@ EPOCH = 1
 FORMATS = (
     (((6,), torch.float32), ((2, 3), torch.float32)),
     (((3,), torch.int16), ((700,), torch.int16), ((), torch.float64)),
-    (((6,), torch.int32), ((3, 2), torch.float32)),
+    (((6,), torch.int32), ((0,), torch.int32), ((3, 2), torch.float32)),
 )
 """Shapes and types of one expert's parameters, by layer: a checkpoint may quantize some layers and not others."""
 

@@ -20,12 +20,12 @@ PLANS = {
     "to itself, too": {(2, 2): [5000, 1], (0, 2): [9]},
     "two of four, unequal": {(1, 2): [1], (2, 1): [ROUND // 2, 0, 7 * ROUND + 1]},
 }
-"""Elements of the tensors that go from one rank to another."""
+"""Pairs of bytes in the tensors that go from one rank to another."""
 
 
 def weights(pair, sizes):
     generator = torch.Generator().manual_seed(RANKS * pair[0] + pair[1])
-    return [torch.randn(size, generator=generator).to(torch.bfloat16) for size in sizes]
+    return [torch.randint(256, (2 * size,), generator=generator, dtype=torch.uint8) for size in sizes]
 
 
 class Exchanging(GroupRank):

@@ -26,6 +26,7 @@ from elastic_daemon.placement import IntArray, rebalance
 from elastic_daemon.placement.serving import serving
 from elastic_daemon.placement.transfers import transfers
 from elastic_daemon.rank.experts.expert_slots import SlotContent
+from elastic_daemon.rank.groups.epoch_groups import byte_view
 from elastic_daemon.rank.groups.transfers import EpochTransfers, size_of
 
 log = structlog.get_logger(__name__)
@@ -181,7 +182,8 @@ class ElasticEplbState(EplbState):
         Raises PeerLost; the layer is as before then.
         """
         (state,) = self.model_states.values()
-        move, group, weights = self._move, get_ep_group(), state.model.expert_weights[layer]
+        move, group = self._move, get_ep_group()
+        weights = [byte_view(part).view(len(part), -1) for part in state.model.expert_weights[layer]]
         assert move is not None
         ranks, own = range(group.world_size), group.rank_in_group
         hosts = [0 for _ in ranks] if group.by_host is None else group.by_host.hosts

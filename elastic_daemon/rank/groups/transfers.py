@@ -10,13 +10,13 @@ from dataclasses import dataclass
 
 import torch
 
-from elastic_daemon.rank.groups.epoch_groups import ALIGNMENT, EpochGroup, byte_view
+from elastic_daemon.rank.groups.epoch_groups import ALIGNMENT, EpochGroup
 
 ROUND_BYTES = 128 << 20
 """What a rank sends in one collective. That takes memory for as long."""
 
 ByRank = Sequence[Sequence[torch.Tensor]]
-"""Contiguous tensors for each rank of the group, this one included."""
+"""Vectors of bytes for each rank of the group, this one included."""
 
 
 @dataclass(frozen=True)
@@ -62,7 +62,7 @@ class EpochTransfers:
             del packed  # before the next one is made
             places += [part for parts in received for part in parts]
             filled += len(room)
-        pieces = self._spare[:filled].split_with_sizes([len(place) for place in places])
+        pieces = self._spare[:filled].split_with_sizes([place.nbytes for place in places])
         self._group.device_group.synchronize()
         return Arrived(pieces, places)
 
@@ -72,16 +72,16 @@ def size_of(tensors: Sequence[torch.Tensor]) -> int:
 
 
 def _shares(tensors: Sequence[torch.Tensor], rounds: int) -> Iterator[list[torch.Tensor]]:
-    """Views of the bytes of contiguous tensors, for one round after the other. Sender and receiver cut alike."""
+    """Views of vectors of bytes, for one round after the other. Sender and receiver cut alike."""
     share = -(-size_of(tensors) // (rounds * ALIGNMENT)) * ALIGNMENT
-    left = [byte_view(tensor) for tensor in reversed(tensors)]
+    left = list(reversed(tensors))
     for _ in range(rounds):
         parts, room = [], share
         while left and room:
             part = left.pop()
-            if len(part) > room:
+            if part.nbytes > room:
                 left.append(part[room:])
                 part = part[:room]
             parts.append(part)
-            room -= len(part)
+            room -= part.nbytes
         yield parts
