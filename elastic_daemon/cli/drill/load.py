@@ -81,16 +81,21 @@ def stream_client(url: str, tls: ssl.SSLContext | None = None) -> httpx.AsyncCli
 
     `tls`: what its certificate is checked with; None: with the usual authorities.
     """
-    limits = httpx.Limits(max_connections=None, max_keepalive_connections=0)
+    transport = _Unpooled(httpx.create_ssl_context(verification(url, tls), trust_env=False))
     timeout = httpx.Timeout(SILENCE_TIMEOUT_S, connect=10)
-    return httpx.AsyncClient(
-        base_url=url,
-        verify=verification(url, tls),
-        timeout=timeout,
-        limits=limits,
-        trust_env=False,
-        headers=key_header(),
-    )
+    return httpx.AsyncClient(base_url=url, transport=transport, timeout=timeout, trust_env=False, headers=key_header())
+
+
+class _Unpooled(httpx.AsyncBaseTransport):
+    """A pool of httpx goes through all its connections whenever a request begins or ends: with thousands of streams
+    the clients would measure themselves."""
+
+    def __init__(self, tls: ssl.SSLContext) -> None:
+        self._tls = tls
+
+    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
+        own = httpx.AsyncHTTPTransport(self._tls, limits=httpx.Limits(max_keepalive_connections=0))
+        return await own.handle_async_request(request)
 
 
 async def run_stream(
