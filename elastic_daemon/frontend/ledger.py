@@ -21,6 +21,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
+from elastic_daemon.wire.attempt_ids import later_attempt
+
 R = TypeVar("R")
 """The engine's request type; the ledger only keeps it for a later attempt."""
 
@@ -250,7 +252,7 @@ class Ledger(Generic[R]):
         entry.owner = owner
         entry.came_with = len(entry.output)
         entry.attempts += 1
-        entry.attempt_id = f"{request_id}~{entry.attempts}"
+        entry.attempt_id = later_attempt(request_id, entry.attempts)
         self.attempts[entry.attempt_id] = entry
         self._load[owner] += 1
         return entry

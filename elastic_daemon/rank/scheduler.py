@@ -26,6 +26,7 @@ from elastic_daemon.rank.kv_events import publishing_by_number
 from elastic_daemon.rank.vocabulary import grammar_libraries
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.resume import are_scored, remember_output, restore_output, resumed_output
+from elastic_daemon.wire.attempt_ids import is_later_attempt
 
 KEEP_THEIR_PAST = (FullAttentionManager, SlidingWindowManager, ChunkedLocalAttentionManager)
 """Who has blocks that a step only adds to. They give up none that the last completed step still needs."""
@@ -50,6 +51,8 @@ class ElasticScheduler(Scheduler):
         """Whether nobody else cleans up behind void steps: on a CPU they fail before they write anything."""
         self._resumes = False
         """The next step is the first after void ones."""
+        self._out_of_turn = False
+        """A request that has moved here stands at the end of the queue."""
         self._rubbish: set[int] = set()
         """Blocks where void steps may have left what is no number: to be cleaned until a step is complete."""
         manager = self.structured_output_manager
@@ -61,6 +64,8 @@ class ElasticScheduler(Scheduler):
 
     def schedule(self, *arguments: Any, **options: Any) -> SchedulerOutput:
         self._in_flight.append(set())
+        if self._out_of_turn:
+            self._give_each_its_turn()
         with self._those_that_kept_blocks_first():
             planned = super().schedule(*arguments, **options)
         self._met.difference_update(planned.finished_req_ids)
@@ -72,6 +77,15 @@ class ElasticScheduler(Scheduler):
         if not self.running and self.connector is None:
             self._part_those_that_wait()
         return planned
+
+    def _give_each_its_turn(self) -> None:
+        """Requests that have moved here have waited elsewhere. Those whose answers have begun go first, as preempted
+        ones do, and all others in the order in which they came to the server. A queue by priority keeps its own."""
+        self._out_of_turn = False
+        in_turn = sorted(self.waiting, key=lambda request: (not _has_begun(request), request.arrival_time))
+        self.waiting.remove_requests(in_turn)
+        for request in in_turn:
+            self.waiting.add_request(request)
 
     @contextlib.contextmanager
     def _those_that_kept_blocks_first(self) -> Iterator[None]:
@@ -257,6 +271,7 @@ class ElasticScheduler(Scheduler):
         if output and request.use_structured_output:
             lead_grammar(request, output, self.structured_output_manager)
         super().add_request(request)
+        self._out_of_turn |= is_later_attempt(request.request_id)
 
     def _handle_blocked_waiting_request(self, request: Request) -> bool:
         """A request that came with output gets it as soon as its grammar has followed that, and never again.
@@ -270,6 +285,11 @@ class ElasticScheduler(Scheduler):
         if request.status == RequestStatus.PREEMPTED and request.request_id not in self._met:
             request.status = RequestStatus.WAITING
         return ready
+
+
+def _has_begun(request: Request) -> bool:
+    """Whether its client has tokens. A request that waits for its grammar has not got them back yet."""
+    return bool(request.num_output_tokens or resumed_output(request.sampling_params))
 
 
 class ElasticAsyncScheduler(ElasticScheduler, AsyncScheduler):

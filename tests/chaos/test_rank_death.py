@@ -6,11 +6,12 @@ import os
 import signal
 import time
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_right, assert_same, run_streams
+from tests.e2e.cluster import PROMPTS, START_TIMEOUT_S, Cluster, assert_right, assert_same, right_answers, run_streams
 
 pytestmark = pytest.mark.chaos
 
@@ -103,6 +104,17 @@ def test_second_death_during_the_recovery_of_the_first(whole: Cluster) -> None:
     whole.verify_experts()
     lost = {event["rank"] for event in whole.events("rank_excluded")[-2:]}
     assert lost == {1, 3}
+
+
+def test_answers_that_have_begun_go_on_before_those_that_wait(whole: Cluster) -> None:
+    """Two thirds of the requests wait for one of the 64 seats. Each survivor has a queue for two more rounds."""
+    prompts, tokens = PROMPTS * 12, 40
+    streams = run_streams(whole, prompts, tokens, during=lambda: whole.kill(2), at_tokens=64 * tokens // 2)
+    assert_same(streams, right_answers(prompts, tokens))
+    assert whole.health()["last_shrink"]["requests"]["replayed"] > 0
+    gaps = [max(pairwise(seen.arrivals), key=lambda pair: pair[1] - pair[0]) for seen in streams]
+    begun_meanwhile = [sum(since < other.arrivals[0] < until for other in streams) for since, until in gaps]
+    assert max(begun_meanwhile) <= 64
 
 
 def test_kill_in_prefill(whole: Cluster) -> None:

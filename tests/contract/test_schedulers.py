@@ -20,8 +20,9 @@ from vllm.v1.structured_output import StructuredOutputManager
 
 from elastic_daemon.rank.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.vllm_compat.changed import changed
-from elastic_daemon.vllm_compat.resume import resumed_output
+from elastic_daemon.vllm_compat.resume import restore_output, resumed_output, resuming_params
 from elastic_daemon.vllm_compat.versions import V0_36
+from elastic_daemon.wire.attempt_ids import later_attempt
 from tests.contract.installed import needs
 from tests.contract.scheduler_parts import attention, cache, page_bytes, recurrent, sampled
 
@@ -88,6 +89,42 @@ def test_requests_keep_what_came_back_and_nothing_else(
     assert again.num_scheduled_tokens == {"kept": 1}
     complete(scheduler, again, 3)
     assert list(kept.output_token_ids) == [1, 2, 3]
+
+
+def order_of_admission(policy, *arrivals):
+    """With one seat. Each of `arrivals`: name, when it came to the server, tokens that its client has, priority."""
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=1, scheduling_policy=policy)
+    scheduler = make(ElasticScheduler, arguments.create_engine_config())
+    for name, came, output, priority in arrivals:
+        one = request(name)
+        one.arrival_time, one.priority = came, priority
+        one.sampling_params = resuming_params(one.sampling_params, output)
+        restore_output(one)
+        scheduler.add_request(one)
+    admitted = []
+    for _ in arrivals:
+        step = scheduler.schedule()
+        complete(scheduler, step, 1)
+        admitted += step.num_scheduled_tokens
+        scheduler.finish_requests(admitted[-1], RequestStatus.FINISHED_ABORTED)
+    return admitted
+
+
+def test_requests_that_move_here_keep_their_turn():
+    waited, begun, begun_later = (later_attempt(name, 2) for name in ("waited", "begun", "begun later"))
+    own = ("old", 1, [], 0), ("young", 3, [], 0)
+    moved = (waited, 2, [], 0), (begun_later, 5, [7], 0), (begun, 4, [7, 8], 0)
+    assert order_of_admission("fcfs", *own, *moved) == [begun, begun_later, "old", waited, "young"]
+
+
+def test_the_queue_is_that_of_vllm_while_no_request_moves():
+    assert order_of_admission("fcfs", ("a~", 2, [], 0), ("3", 1, [], 0), ("c~2-ab", 0, [], 0)) == ["a~", "3", "c~2-ab"]
+
+
+def test_priorities_count_for_requests_that_move_too():
+    moved = later_attempt("moved", 2)
+    arrivals = ("low", 1, [], 2), ("high", 3, [], 0), (moved, 2, [7], 1)
+    assert order_of_admission("priority", *arrivals) == ["high", moved, "low"]
 
 
 def test_void_steps_do_not_count_towards_the_last_token(config: VllmConfig) -> None:
