@@ -11,6 +11,7 @@ import argparse
 import asyncio
 import json
 import random
+import shlex
 import sys
 import time
 from collections.abc import Sequence
@@ -198,6 +199,7 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--tensor-parallel-size", type=positive, default=1, metavar="T", help="processes of each rank (%(default)s)"
     )
+    parser.add_argument("--serve-args", type=shlex.split, default=[], metavar="FLAGS", help="more for the daemon")
     return parser
 
 
@@ -215,6 +217,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         *drafting,
         "--tensor-parallel-size",
         str(options.tensor_parallel_size),
+        *options.serve_args,
     )
     return conduct(
         chaos, live(chaos, name, RANKS, partial(disturb, chaos, options.clients, kinds), flags), options.json
