@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-WAVES_PER_EPOCH = 1_000_000
+WAVES_PER_EPOCH = 10**12
+"""Each request to an idle server is a wave, and an epoch may last for years."""
 
 
 def first_wave(epoch: int) -> int:
