@@ -160,9 +160,12 @@ def meet(store: Store, position: int, members: int, is_void: Callable[[], bool])
             listener = listening.enter_context(socket.create_server((address, 0), backlog=members))
             listener.settimeout(LOOK_UP_S)
             store.set(str(position), f"{address} {listener.getsockname()[1]} {token.hex()}")
-        for peer in range(position):
-            links[peer] = opened.enter_context(_go_to(store, peer, look_up))
-            links[peer].sendall(POSITION.pack(position))
+        for peer, place in enumerate(_places(store, position, look_up)):
+            address, port, word = place.decode().split()
+            link = links[peer] = opened.enter_context(socket.socket())
+            link.settimeout(CONNECT_TIMEOUT_S)
+            link.connect((address, int(port)))
+            link.sendall(bytes.fromhex(word) + POSITION.pack(position))
         while len(links) < members - 1:
             try:
                 link, _ = listener.accept()
@@ -178,17 +181,16 @@ def meet(store: Store, position: int, members: int, is_void: Callable[[], bool])
     return Mesh(links)
 
 
-def _go_to(store: Store, peer: int, look_up: Callable[[], None]) -> socket.socket:
-    while True:
+def _places(store: Store, peers: int, look_up: Callable[[], None]) -> list[bytes]:
+    """Where the first so many members listen. Asked for at once: one thread answers all members."""
+    names = [str(peer) for peer in range(peers)]
+    while names:
         try:
-            store.wait([str(peer)], timedelta(seconds=LOOK_UP_S))
-            break
+            store.wait(names, timedelta(seconds=LOOK_UP_S))
+            return store.multi_get(names)
         except DistStoreError:
             look_up()
-    address, port, token = store.get(str(peer)).decode().split()
-    link = socket.create_connection((address, int(port)), CONNECT_TIMEOUT_S)
-    link.sendall(bytes.fromhex(token))
-    return link
+    return []
 
 
 def _introduced(link: socket.socket, token: bytes) -> int | None:
