@@ -124,3 +124,11 @@ def test_report_of_the_fault() -> None:
     strike = fault.report(streams, delays, [*events, {"event": "rank_excluded", "rank": 2, "time": 1000.25}])
     assert strike is not None
     assert strike.detection_s == pytest.approx(0.25)
+
+
+def test_detection_ends_with_the_first_exclusion_after_the_kill() -> None:
+    """A rank may be excluded again when it comes back."""
+    fault = Fault([Recorder(1)], Moment(), 10)
+    fault.at, fault.wall_time = 2.0, 1000.0
+    events = [{"event": "rank_excluded", "rank": 1, "time": time} for time in (990.0, 1000.5, 1015.0)]
+    assert fault.report([stream()], [], events).detection_s == 0.5

@@ -169,7 +169,8 @@ class Fault:
             return None
         at = self.at
         hit = [stream for stream in streams if stream.ended > at]
-        excluded = {event["rank"]: event["time"] for event in events if event["event"] == "rank_excluded"}
+        since = [event for event in events if event["event"] == "rank_excluded" and event["time"] >= self.wall_time]
+        excluded = {event["rank"]: event["time"] for event in reversed(since)}  # the first time of each
         noticed = [excluded[victim.rank] for victim in self.victims if victim.rank in excluded]
         return Strike(
             ranks=tuple(victim.rank for victim in self.victims),
