@@ -328,7 +328,7 @@ class Controller:
     # Time.
 
     def _on_tick(self) -> None:
-        core, policy, now, due = self.core, self.core.policy, self.core.now, self.core.deadlines.pop_due
+        core, now, due = self.core, self.core.now, self.core.deadlines.pop_due
         if due(Wait.DRAIN, now):
             return self.stopping.part(TIME_OVER)
         if due(Wait.PARTING, now):
@@ -347,7 +347,7 @@ class Controller:
         if ranks := due(Wait.REGROUP, now):
             # One hung rank keeps all others waiting: silence alone does not say which is at fault. The next fence
             # does, since every rank that is alive answers it.
-            self.faults.regroup_failed(ranks, f"not done within {policy.regroup_timeout_s:g} s")
+            self.faults.regroup_failed(ranks, self.group.on_regroup_overdue())
         if due(Wait.RETRY, now):
             self.group.regroup_if_ready()
         if due(Wait.GRACE, now):

@@ -59,6 +59,7 @@ class Group:
         self._spreading = spreading
         self._regrouped: dict[int, Mapping[str, float]] = {}  # members that have, in this epoch, and how fast
         self.loading: dict[int, float] = {}  # until when members may load experts, and not hear of a fence
+        self._needed_s = 0.0  # what the last one took to connect, at least
         self._busy: set[int] = set()  # incarnations that have got more time to park
         self.recovery: Recovery | None = None  # the one under way, start-up's first regroup included
         self.reports: dict[p.RecoveryKind, p.RecoveryReport] = {}  # of each kind the last
@@ -190,6 +191,15 @@ class Group:
         policy = self._core.policy
         return policy.fence_timeout_s + policy.fence_layer_s * (self._experts.layers or 0)
 
+    @property
+    def regroup_timeout_s(self) -> float:
+        return self._core.policy.regroup_patience(self._needed_s)
+
+    def on_regroup_overdue(self) -> str:
+        """Returns what to tell of it."""
+        self._needed_s = self.regroup_timeout_s
+        return f"not done within {self._needed_s:.3g} s"
+
     def new_epoch(self, hold: bool = True) -> None:
         """Void the current epoch and fence every member in the next. The world stops here.
 
@@ -261,7 +271,7 @@ class Group:
         self.loading = {rank: core.now + core.policy.load_timeout_s * len(own) for rank, own in loads.items() if own}
         begins = max(self.loading.values(), default=core.now)  # all wait for who loads longest
         for rank in members:
-            core.deadlines.arm(Wait.REGROUP, begins + core.policy.regroup_timeout_s, rank)
+            core.deadlines.arm(Wait.REGROUP, begins + self.regroup_timeout_s, rank)
             core.emit(p.Regroup(rank, core.epoch, members, plan.placement, loads[rank], numbers))
 
     def on_regrouped(self, event: p.RankRegrouped) -> None:
@@ -278,7 +288,7 @@ class Group:
     def _resume(self) -> None:
         core, doubts = self._core, self._suspects.doubts
         assert self.recovery is not None
-        self.recovery.regrouped(self._regrouped.values(), core.now)
+        self._needed_s = self.recovery.regrouped(self._regrouped.values(), core.now)
         for row in core.ranks.members:
             if row.state is RankState.JOINING or (row.state is RankState.SUSPECT and not doubts.of(row.identity)):
                 core.ranks.move(row.rank, RankState.ACTIVE, core.now)

@@ -44,7 +44,7 @@ class Policy:
     quiesce_timeout_s: float = 1.0
     fence_timeout_s: float = 3.0
     fence_layer_s: float = 0.0  # more for each expert layer, whose collectives a device may have queued
-    regroup_timeout_s: float = 3.0
+    regroup_timeout_s: float = 3.0  # the least: see `regroup_patience`
     load_timeout_s: float = 2.0  # for each expert that a rank loads first, for which it cannot be interrupted
     max_regroup_failures: int = 5  # in a row, with the same members
     max_vain_faults: int = 10  # in a row without a death, before any request got a token
@@ -67,6 +67,14 @@ class Policy:
     def patience(self, failures: int) -> float:
         """Before the next start of a rank that has failed so often in a row: somebody has to mend something first."""
         return min(self._doubled(failures), self.max_patience_s)
+
+    def regroup_patience(self, needed_s: float) -> float:
+        """For the next regroup, if the last one took so long, or was given up after so long.
+
+        How long a group takes to connect grows with its size and depends on the network. Under a fixed limit one that
+        is slow would never be complete, and lose one healthy rank after the other.
+        """
+        return min(max(2 * needed_s, self.regroup_timeout_s), 4 * self.regroup_timeout_s)
 
     def _doubled(self, attempt: int) -> float:
         return self.restart_backoff_s * 2.0 ** min(attempt - 1, 32)

@@ -80,13 +80,15 @@ class Recovery:
         self._seconds[timer] += now - self._lap_began
         self._lap_began = now
 
-    def regrouped(self, seconds: Iterable[Mapping[str, float]], now: float) -> None:
-        """As `lap`, shared between regroup and repair by what the slowest rank says of its repair."""
+    def regrouped(self, seconds: Iterable[Mapping[str, float]], now: float) -> float:
+        """As `lap`, shared between regroup and repair by what the slowest rank says of its repair. Returns the share of
+        the former."""
         elapsed = now - self._lap_began
         repair = min(max((max(s.get("repair", 0.0), 0.0) for s in seconds), default=0.0), elapsed)
         self._seconds[Timer.REPAIR] += repair
         self._seconds[Timer.REGROUP] -= repair
         self.lap(Timer.REGROUP, now)
+        return elapsed - repair
 
     def report(self, epoch: int, first: bool, requests: RequestCounts | None, now: float) -> RecoveryReport:
         if first:

@@ -313,6 +313,33 @@ def test_silence_in_a_regroup_accuses_nobody_but_the_fence_finds_who_hangs() -> 
     shell.recover(0, 3)
 
 
+def waited_for(shell, *ranks):
+    """How long a regroup of these is waited for, of which none answers."""
+    assert of(p.Regroup, shell.fenced(*ranks)) or of(p.Regroup, shell.tick())
+    began = shell.now
+    assert of(p.Fence, shell.tick())
+    return shell.now - began
+
+
+def test_a_regroup_that_was_late_gets_more_time() -> None:
+    shell = Shell().serve()
+    shell.exited(1)
+    assert [waited_for(shell, 0, 2, 3) for _ in range(4)] == [3, 6, 12, 12]
+
+
+@pytest.mark.parametrize(("took_s", "next_time_s"), [(0.5, 3), (2.5, 5), (5.5, 11)])
+def test_a_group_that_is_slow_to_connect_has_that_time_after_the_next_loss(took_s, next_time_s) -> None:
+    shell = Shell(replace(POLICY, load_timeout_s=0.0)).serve()
+    shell.exited(1)
+    waited_for(shell, 0, 2, 3)
+    shell.fenced(0, 2, 3)
+    shell.now += took_s
+    shell.regrouped(0, 2, 3)
+    assert of(p.RecoveryDone, shell.tick())
+    shell.exited(2)
+    assert waited_for(shell, 0, 3) == next_time_s
+
+
 def test_a_front_end_that_does_not_get_in_step_delays_nothing() -> None:
     shell = Shell().serve()
     shell.exited(1)
