@@ -9,15 +9,13 @@ from collections import defaultdict
 from dataclasses import dataclass
 from enum import StrEnum
 
-import numpy as np
-
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.core import Core
 from elastic_daemon.controller.deadlines import Wait
 from elastic_daemon.controller.experts import Experts
 from elastic_daemon.controller.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import Rank
-from elastic_daemon.placement import Placement, copies, evacuate, respread
+from elastic_daemon.placement import Placement, evacuate, respread, single_copies
 
 
 def plan_spread(order: p.PlanSpread) -> p.SpreadPlanned:
@@ -195,13 +193,9 @@ class Spreading:
         if not self._core.policy.host_copies or placement is None:
             return
         wanted = defaultdict(list)
-        for layer, expert in np.argwhere(copies(placement) == 1).tolist():
+        for rank, layer, slot, expert in single_copies(placement):
             if (layer, expert) not in self._experts.host_copies:
-                for rank, column in placement.columns.items():
-                    held = np.flatnonzero(column[layer] == expert)
-                    if len(held):
-                        wanted[rank].append((layer, int(held[0]), expert))
-                        break
+                wanted[rank].append((layer, slot, expert))
         for rank, experts in wanted.items():
             if rank in self._stored:
                 self._tell_stored(rank)

@@ -29,6 +29,7 @@ from elastic_daemon.placement.model import (
     expert_safety,
     minimum_ranks,
     missing,
+    single_copies,
     slots_per_rank,
     survivable_losses,
 )
@@ -57,6 +58,7 @@ __all__ = [
     "rebalance",
     "repair",
     "respread",
+    "single_copies",
     "slots_per_rank",
     "survivable_losses",
 ]

@@ -169,12 +169,26 @@ def survivable_losses(experts: int, ranks: int, slots: int) -> int:
 
 def copies(placement: Placement) -> IntArray:
     """Number of distinct ranks that hold each expert, [layers, E]."""
-    return np.asarray((held_slots(placement) > 0).sum(axis=1), dtype=np.int64)
+    table = np.sort(stacked(placement))
+    counts = np.diff(table, prepend=EMPTY) > 0  # the first slot of a rank with that expert
+    layers, experts = placement.layers, placement.experts
+    numbers = table + experts * np.arange(layers)[:, None, None]
+    return np.bincount(numbers[counts], minlength=layers * experts).reshape(layers, experts)
 
 
 def missing(placement: Placement) -> tuple[tuple[int, int], ...]:
     """(layer, expert) pairs that no rank holds, ascending."""
     return tuple((int(layer), int(expert)) for layer, expert in np.argwhere(copies(placement) == 0))
+
+
+def single_copies(placement: Placement) -> list[tuple[int, int, int, int]]:
+    """(rank, layer, slot, expert) of each expert that one rank alone holds, by layer and expert; of its first slot."""
+    table, ranks = stacked(placement), np.array(placement.ranks)
+    alone = copies(placement)[np.arange(placement.layers)[:, None, None], table] == 1
+    layer, index, slot = np.nonzero(alone & (table != EMPTY))
+    expert = table[layer, index, slot]
+    _, first = np.unique(layer * placement.experts + expert, return_index=True)
+    return list(zip(*(part[first].tolist() for part in (ranks[index], layer, slot, expert)), strict=True))
 
 
 def expert_safety(placement: Placement, host_copies: HostCopies | None = None) -> int:

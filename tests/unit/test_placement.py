@@ -23,6 +23,7 @@ from elastic_daemon.placement import (
     minimum_ranks,
     missing,
     repair,
+    single_copies,
     slots_per_rank,
     survivable_losses,
 )
@@ -43,6 +44,19 @@ def test_slots_per_rank_is_the_least_that_survives(experts: int, ranks: int, dat
     losses = data.draw(st.integers(0, ranks - 1))
     slots = slots_per_rank(experts, ranks, losses)
     assert (ranks - losses) * slots >= experts > (ranks - losses) * (slots - 1)
+
+
+@no_deadline
+@given(st.one_of(fresh(), arbitrary()))
+def test_copies_and_single_ones_match_brute_force(placement: Placement) -> None:
+    counted, single = copies(placement), []
+    for layer, expert in np.ndindex(placement.layers, placement.experts):
+        ranks = holders(placement, layer, expert)
+        assert counted[layer, expert] == len(ranks)
+        if len(ranks) == 1:
+            (rank,) = ranks
+            single.append((rank, layer, placement.columns[rank][layer].tolist().index(expert), expert))
+    assert single_copies(placement) == single
 
 
 @given(st.integers(1, 60), st.integers(1, 20), st.integers(1, 60))
