@@ -163,6 +163,9 @@ class Controller:
         """Whether a stop was asked for."""
         return self.stopping.asked
 
+    def can_serve_without(self, ranks: Collection[p.Identity]) -> bool:
+        return self.core.holds_all(sum(row.identity not in ranks for row in self.core.ranks.members))
+
     def describe(self) -> str:
         return self.display.describe()
 

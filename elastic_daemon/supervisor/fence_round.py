@@ -24,6 +24,9 @@ class FenceRound:
         self._epoch = epoch
         self._waiting = set(hosts)
 
+    def waits_for(self, host: str) -> bool:
+        return host in self._waiting
+
     def pass_on(self, action: RankAction) -> tuple[RankAction, ...]:
         """What can be told now, of this and what was held back."""
         self._held.append(action)

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import math
 import os
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, assert_never
@@ -21,10 +22,17 @@ from elastic_daemon.wire import host_messages as m
 from elastic_daemon.wire.control_server import AgentPeer
 from elastic_daemon.wire.rank_messages import RankAction
 from elastic_daemon.wire.zygote_messages import Configure, Downloading, ForkRank, Judged
-from watchdog.heartbeat.remote_page import write_copy
+from watchdog.heartbeat.remote_page import mark_unheard, write_copy
 
 SILENT_S: Final = 1.5
 """A host that has said nothing for this long is lost, and its ranks with it. It says something ten times a second."""
+
+QUIET_S: Final = SILENT_S / 3
+"""One that has said nothing for this long may be lost too, and what is known of its ranks is old."""
+
+NEEDED_S: Final = 10.0
+"""In place of SILENT_S while nothing could be served without those that are quiet. To give them up frees no client,
+and their ranks would have to load again. The fault may well be that of this host's own link."""
 
 TURN_S: Final = 0.5
 """Between two looks, while nobody is held up."""
@@ -48,6 +56,8 @@ class _Host:
     store_port: int
     ranks: dict[p.Identity, tuple[int, ...]] = field(default_factory=dict)
     ready: bool = False
+    needed_at: float = -math.inf
+    """When it was last waited for although it was silent."""
 
 
 class Hosts:
@@ -76,6 +86,8 @@ class Hosts:
         """Called with each verdict of a watchdog elsewhere."""
         self.on_download: Callable[[str], None] = lambda _doing: None
         """Called when a host has got further with the download of the model."""
+        self.can_serve_without: Callable[[Collection[p.Identity]], bool] = lambda _ranks: True
+        """Whether the other members have a slot for every expert."""
         self._downloaded_at = 0.0
         self.expected: frozenset[p.Identity] = frozenset()
         """Ranks that lived elsewhere under the supervisor before this one: whoever else comes back was given up."""
@@ -263,10 +275,28 @@ class Hosts:
         """At who is silent. To be called by each turn of the control loop."""
         held_up = max(0.0, now - self._turned_at - 2 * TURN_S)  # nobody is silent while all stands still
         self._turned_at = now
-        for name, host in tuple(self._hosts.items()):
+        for host in self._hosts.values():
             host.heard_at += held_up
+        quiet = {name: host for name, host in self._hosts.items() if now - host.heard_at > QUIET_S}
+        ranks = {identity for host in quiet.values() for identity in host.ranks}
+        for _, incarnation in ranks:
+            with contextlib.suppress(OSError):  # it has none yet
+                mark_unheard(self._pages, incarnation)
+        needed = bool(ranks) and not self.can_serve_without(ranks)
+        for name, host in quiet.items():
             if now - host.heard_at > SILENT_S:
-                self._lose(name, f"nothing was heard of it for {SILENT_S:g} s")
+                self._on_silent(name, host, needed and bool(host.ranks), now)
+
+    def _on_silent(self, name: str, host: _Host, needed: bool, now: float) -> None:
+        if needed:
+            if host.needed_at < host.heard_at:
+                self._events.record("host_silent", {"host": name, "ranks": sorted(rank for rank, _ in host.ranks)})
+            host.needed_at = now
+        # Hosts that were cut off together are not heard again at the same moment. But no rank hears of a fence until
+        # all hosts have answered, and those that do not park are given up.
+        waited_for = now - host.needed_at <= SILENT_S and not self._round.waits_for(name)
+        if not waited_for or now - host.heard_at > NEEDED_S:
+            self._lose(name, f"nothing was heard of it for {now - host.heard_at:.1f} s")
 
     def _on_ready(self, name: str, host: _Host, judged: Judged, files: str) -> None:
         assert self._terms is not None

@@ -299,6 +299,7 @@ class Supervisor:
             uuids, settings.ranks_per_gpu, settings.gpu_probation, self._watch.barred, judged.shards, judged.widths
         )
         self._controller = Controller(self._policy, time.monotonic(), self._gpus)
+        self._hosts.can_serve_without = self._controller.can_serve_without
         return self._controller
 
     async def _take_over(self, configured: Configured, will: Will, store: Rendezvous) -> None:

@@ -29,6 +29,7 @@ LEVELS: Final[Mapping[str, Level]] = {
             "gpus_unread",
             "host_copies_dropped",
             "host_lost",
+            "host_silent",
             "host_refused",
             "operation_ended",
             "quiesce_overdue",

@@ -5,8 +5,10 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 from pathlib import Path
 
+import httpx
 import pytest
 
 from elastic_daemon.host.keeper import SILENT_S
@@ -50,6 +52,20 @@ def test_no_client_notices_what_happens_to_a_host(tmp_path: Path, socket_dir: Pa
             assert_right(one)
             other.speed_up()
             assert not one.events("host_lost")
+
+            # The link is away for a moment, while one rank here is out and the other could not serve alone.
+            def hiccup() -> None:
+                other.unplug()
+                one.wait_for(lambda: one.events("host_silent"))
+                time.sleep(1)  # of the outage: the watchdog would have named a rank by then
+                other.plug_in()
+
+            httpx.post(f"{one.url}/ranks/1/drain", json={}, timeout=60).raise_for_status()
+            assert_right(one, during=hiccup)
+            assert [row["pids"] for row in one.health()["ranks"]][2:] == pids[2:]
+            assert not one.events("host_lost")
+            httpx.post(f"{one.url}/ranks/1/release", json={}, timeout=60).raise_for_status()
+            one.wait_for(lambda: whole(one), 60)
 
             # The link is cut, and the other host lives on.
             assert_right(one, during=other.unplug)

@@ -209,6 +209,15 @@ def test_all_at_one_point_accuses_nobody() -> None:
     assert finding.confirmed
 
 
+def test_nobody_is_accused_for_the_time_in_which_a_host_was_not_heard() -> None:
+    judge, waiting = HeartbeatJudge(), page(0, **WAITING)
+    assert not observe(judge, [waiting, page(1, **BEHIND)], 0.9)
+    assert not observe(judge, [waiting, page(1, **BEHIND, process=ProcessState.UNHEARD)], 9.0)
+    assert not observe(judge, [waiting, page(1, **BEHIND)], 0.9)
+    [finding] = observe(judge, [waiting, page(1, **BEHIND)], 3.0)
+    assert (finding.kind, finding.rank, finding.confirmed) == (FindingKind.HUNG, 1, True)
+
+
 def test_all_silent_at_once_accuses_nobody() -> None:
     [finding] = observe(HeartbeatJudge(), [page(rank, phase=Phase.IDLE) for rank in range(4)], 5.0)
     assert (finding.kind, finding.reason) == (FindingKind.NOBODY, Reason.ALL_SILENT)

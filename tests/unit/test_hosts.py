@@ -18,7 +18,7 @@ from elastic_daemon.controller.gpu_pool import GpuPool, host_of
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.settings import Device
 from elastic_daemon.settings.sources import Sources
-from elastic_daemon.supervisor.hosts import SILENT_S, Hosts, Terms
+from elastic_daemon.supervisor.hosts import NEEDED_S, SILENT_S, Hosts, Terms
 from elastic_daemon.supervisor.rank_peers import rank_exit
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.vllm_compat.checkpoint_content import content_of
@@ -158,6 +158,58 @@ def test_a_silent_host_is_lost_with_all_its_ranks_at_once(world: World) -> None:
     assert lost.ranks == ((2, 7),)
     world.hosts.hear(agent, m.RankEnded(2, 7, None))
     assert len([event for event in world.told if isinstance(event, p.RankExited)]) == 0
+
+
+def two_of_which_one_is_needed(world):
+    """Each has a rank."""
+    agents = world.join(Agent("b")), world.join(Agent("c"))
+    world.hosts.start(("cpu-0@b",), ORDER)
+    world.hosts.start(("cpu-0@c",), replace(ORDER, rank=3, incarnation=8))
+    world.hosts.can_serve_without = lambda ranks: len(ranks) < 2
+    return agents
+
+
+def test_hosts_that_are_needed_are_waited_for_but_not_for_ever(world: World) -> None:
+    agents = two_of_which_one_is_needed(world)
+    world.look(NEEDED_S)
+    assert not any(agent.closed for agent in agents)
+    assert [event["host"] for event in world.events.since(0) if event["event"] == "host_silent"] == ["b", "c"]
+    world.look(0.25)
+    assert all(agent.closed for agent in agents)
+
+
+@pytest.mark.parametrize(("later_s", "is_lost"), [(SILENT_S, False), (SILENT_S + 0.25, True)])
+def test_hosts_that_were_cut_off_together_come_back_one_after_the_other(world: World, later_s, is_lost) -> None:
+    first, second = two_of_which_one_is_needed(world)
+    world.look(5)
+    for _ in range(int(later_s / 0.25)):
+        world.hosts.hear(first, m.Beat({}))
+        world.look(0.25)
+    assert (first.closed, second.closed) == (False, is_lost)
+
+
+def test_a_fence_does_not_wait_for_a_host_that_is_needed(world: World) -> None:
+    """Ranks here would not be told of it, and be given up."""
+    agents = two_of_which_one_is_needed(world)
+    world.look(3)
+    world.hosts.void(5)
+    world.look(0.25)
+    assert all(agent.closed for agent in agents)
+
+
+def test_the_watchdog_is_told_that_the_pages_of_a_quiet_host_are_old(world: World, tmp_path: Path) -> None:
+    agent = world.join(Agent())
+    world.hosts.start(("cpu-0@b",), ORDER)
+    (tmp_path / "b").mkdir()
+    HeartbeatWriter(tmp_path / "b", rank=2, incarnation=7)
+    beat = m.Beat({7: base64.b64encode(read_page(tmp_path / "b", 7)).decode()})
+    world.hosts.hear(agent, beat)
+    with PageReader(page_path(tmp_path, 7)) as reader:
+        for state in (ProcessState.RUNNING, ProcessState.UNHEARD):
+            world.look(0.5)
+            assert reader.read().process is state
+        world.hosts.hear(agent, beat)
+        assert reader.read().process is ProcessState.RUNNING
 
 
 def test_nobody_is_silent_while_the_supervisor_stands_still(world: World) -> None:

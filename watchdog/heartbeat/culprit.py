@@ -67,6 +67,8 @@ class HeartbeatJudge:
         out ranks that are known to be no members any more. `epoch`: the current one, if known; else the newest that
         a living rank is in. `unheard`: pids that NCCL's RAS has just missed. `shared`: some ranks are on one device.
         """
+        if any(page.process is ProcessState.UNHEARD for page in snapshots):
+            snapshots = ()  # its ranks seem to stand still, and others may wait for them: that is the daemon's to judge
         self._unheard = unheard
         credit_s = self._clock.credit_s(now_s)
         tracks = self._progress.update(snapshots, credit_s, self._clock.stalled)

@@ -120,6 +120,8 @@ class ProcessState(StrEnum):
     """It runs, and another process of its rank is stopped."""
     COMPILING = "compiling"
     """It, or another process of its rank, waits for a compiler of kernels."""
+    UNHEARD = "unheard"
+    """It is on another host, of which nothing is heard just now: the page is old."""
 
 
 STATES = tuple(ProcessState)

@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 
 from watchdog.heartbeat import layout
-from watchdog.heartbeat.layout import PAGE_BYTES, STATES, USED_BYTES, WORDS
+from watchdog.heartbeat.layout import PAGE_BYTES, STATES, USED_BYTES, WORDS, ProcessState
 from watchdog.heartbeat.page import page_path
 from watchdog.heartbeat.process import rank_state
 
@@ -37,6 +37,14 @@ def write_copy(runtime_dir: Path, incarnation: int, words: bytes) -> None:
         os.pwrite(fd, words, 0)
     finally:
         os.close(fd)
+
+
+def mark_unheard(runtime_dir: Path, incarnation: int) -> None:
+    """Until the next copy is written. Raises OSError when there is none."""
+    with open(page_path(runtime_dir, incarnation), "rb", buffering=0) as page:
+        words = list(WORDS.unpack(page.read(USED_BYTES)))
+    words[layout.STATE_ELSEWHERE] = 1 + STATES.index(ProcessState.UNHEARD)
+    write_copy(runtime_dir, incarnation, WORDS.pack(*words))
 
 
 def _create(path: Path, words: bytes) -> None:
