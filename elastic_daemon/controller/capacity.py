@@ -29,6 +29,7 @@ class Capacity:
         self.left_out: dict[int, str] = {}  # not to be started until an operator releases them, and why
         self.no_gpu: set[int] = set()  # cannot be started for want of one
         self.automatic = True  # whether verdicts are acted on and ranks restored
+        self.start_s = 0.0  # what the last start of a rank took
 
     @property
     def may_restore(self) -> bool:
@@ -111,7 +112,7 @@ class Capacity:
     def on_standby(self, row: Rank, gpu: str | None) -> None:
         """It has started. `gpu`: the one that it says it is on."""
         core = self._core
-        took_s = core.now - row.since
+        took_s = self.start_s = core.now - row.since
         core.ranks.move(row.rank, RankState.STANDBY, core.now)
         core.deadlines.disarm(Wait.RANK_START, row.rank)
         self._loaded.discard(row.identity)

@@ -345,8 +345,7 @@ class Controller:
         if ranks := due(Wait.QUIESCE, now):
             self.planned.on_quiesce_overdue(ranks)
         if ranks := due(Wait.FENCE, now):
-            why = f"not parked {self.group.fence_timeout_s:g} s after it was fenced"
-            self.group.lose(dict.fromkeys(ranks, why), kill=True)
+            self.group.on_fence_overdue(ranks)
         if ranks := due(Wait.REGROUP, now):
             # One hung rank keeps all others waiting: silence alone does not say which is at fault. The next fence
             # does, since every rank that is alive answers it.

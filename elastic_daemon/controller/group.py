@@ -38,6 +38,8 @@ OF_THE_EPOCH = (
     Wait.RECONSIDER,
 )
 
+RECOUNT_S = 0.5
+
 
 class Group:
     def __init__(
@@ -59,7 +61,8 @@ class Group:
         self._spreading = spreading
         self._regrouped: dict[int, Mapping[str, float]] = {}  # members that have, in this epoch, and how fast
         self.loading: dict[int, float] = {}  # until when members may load experts, and not hear of a fence
-        self._needed_s = 0.0  # what the last one took to connect, at least
+        self._awaited_since: float | None = None  # when ranks that are needed were first late to park
+        self._connect_s = 0.0  # what the last one took to connect, at least
         self._busy: set[int] = set()  # incarnations that have got more time to park
         self.recovery: Recovery | None = None  # the one under way, start-up's first regroup included
         self.reports: dict[p.RecoveryKind, p.RecoveryReport] = {}  # of each kind the last
@@ -193,12 +196,12 @@ class Group:
 
     @property
     def regroup_timeout_s(self) -> float:
-        return self._core.policy.regroup_patience(self._needed_s)
+        return self._core.policy.regroup_patience(self._connect_s)
 
     def on_regroup_overdue(self) -> str:
         """Returns what to tell of it."""
-        self._needed_s = self.regroup_timeout_s
-        return f"not done within {self._needed_s:.3g} s"
+        self._connect_s = self.regroup_timeout_s
+        return f"not done within {self._connect_s:.3g} s"
 
     def new_epoch(self, hold: bool = True) -> None:
         """Void the current epoch and fence every member in the next. The world stops here.
@@ -233,6 +236,22 @@ class Group:
             self._busy.add(event.incarnation)
             core.deadlines.arm(Wait.FENCE, due + event.seconds, event.rank)
 
+    def on_fence_overdue(self, ranks: tuple[int, ...]) -> None:
+        """To give up ranks that the others cannot serve without frees no client. One GPU that fails may hold up the
+        driver for all: they get as long again as it would take to start them anew."""
+        core, members = self._core, len(self._core.ranks.members)
+        since = core.now if self._awaited_since is None else self._awaited_since
+        until = since + min(self._capacity.start_s, core.policy.needed_s)
+        if core.now < until and core.holds_all(members) and not core.holds_all(members - len(ranks)):
+            if self._awaited_since is None:
+                core.record("fence_prolonged", epoch=core.epoch, ranks=ranks, seconds=round(until - since, 1))
+            self._awaited_since = since
+            for rank in ranks:  # if some of them park, the rest may not be needed
+                core.deadlines.arm(Wait.FENCE, min(until, core.now + RECOUNT_S), rank)
+            return
+        why = f"not parked {self.fence_timeout_s + core.now - since:.3g} s after it was fenced"
+        self.lose(dict.fromkeys(ranks, why), kill=True)
+
     def on_fenced(self, event: p.RankFenced) -> None:
         deadlines = self._core.deadlines
         if self._core.phase is not Phase.FENCING:
@@ -254,6 +273,7 @@ class Group:
         """All members are parked and have said what they hold: one plan for all, or none that could serve."""
         core = self._core
         self._busy.clear()
+        self._awaited_since = None
         self._lap()
         members = tuple(row.rank for row in core.ranks.members)
         if not core.holds_all(len(members)):
@@ -288,7 +308,7 @@ class Group:
     def _resume(self) -> None:
         core, doubts = self._core, self._suspects.doubts
         assert self.recovery is not None
-        self._needed_s = self.recovery.regrouped(self._regrouped.values(), core.now)
+        self._connect_s = self.recovery.regrouped(self._regrouped.values(), core.now)
         for row in core.ranks.members:
             if row.state is RankState.JOINING or (row.state is RankState.SUSPECT and not doubts.of(row.identity)):
                 core.ranks.move(row.rank, RankState.ACTIVE, core.now)

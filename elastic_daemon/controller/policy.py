@@ -44,6 +44,7 @@ class Policy:
     quiesce_timeout_s: float = 1.0
     fence_timeout_s: float = 3.0
     fence_layer_s: float = 0.0  # more for each expert layer, whose collectives a device may have queued
+    needed_s: float = 30.0  # more at the most, for ranks that the others could not serve without
     regroup_timeout_s: float = 3.0  # the least: see `regroup_patience`
     load_timeout_s: float = 2.0  # for each expert that a rank loads first, for which it cannot be interrupted
     max_regroup_failures: int = 5  # in a row, with the same members

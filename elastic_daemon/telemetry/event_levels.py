@@ -22,6 +22,7 @@ LEVELS: Final[Mapping[str, Level]] = {
         (
             "certificate_unreadable",
             "experimental",
+            "fence_prolonged",
             "frontend_not_in_step",
             "gpu_barred",
             "gpu_not_ours",
@@ -29,8 +30,8 @@ LEVELS: Final[Mapping[str, Level]] = {
             "gpus_unread",
             "host_copies_dropped",
             "host_lost",
-            "host_silent",
             "host_refused",
+            "host_silent",
             "operation_ended",
             "quiesce_overdue",
             "rank_excluded",

@@ -313,6 +313,51 @@ def test_silence_in_a_regroup_accuses_nobody_but_the_fence_finds_who_hangs() -> 
     shell.recover(0, 3)
 
 
+def late_to_park(start_s, *parked):
+    """Two of the four ranks hold every expert. One has died, and the deadline of the fence has just passed."""
+    shell = Shell()
+    shell.now = start_s
+    shell.serve().exited(1)
+    shell.fenced(*parked)
+    return shell, of(p.KillRank, shell.tick())
+
+
+def until_killed(shell):
+    began = shell.now
+    while not (kills := of(p.KillRank, shell.tick())):
+        assert shell.now < began + 60
+    return [kill.rank for kill in kills], shell.now - began
+
+
+@pytest.mark.parametrize(("start_s", "more_s"), [(4, 4), (90, 30)])
+def test_ranks_that_are_needed_get_the_time_that_a_start_takes(start_s, more_s) -> None:
+    shell, kills = late_to_park(start_s, 0)
+    assert not kills
+    assert until_killed(shell) == ([2, 3], more_s)
+    assert of(p.KillRank, shell.actions)[-1].reason == f"not parked {3 + more_s} s after it was fenced"
+
+
+def test_a_rank_that_is_not_needed_gets_no_more_time() -> None:
+    _, kills = late_to_park(90, 0, 2)
+    assert [kill.rank for kill in kills] == [3]
+
+
+def test_a_late_rank_is_given_up_as_soon_as_enough_others_have_parked() -> None:
+    shell, _ = late_to_park(90, 0)
+    shell.fenced(2)
+    assert until_killed(shell) == ([3], 0.5)
+
+
+def test_ranks_that_park_late_serve_on_and_have_that_time_again() -> None:
+    shell, _ = late_to_park(90)
+    for _ in range(40):
+        shell.tick()
+    shell.recover(0, 2, 3)
+    assert not of(p.KillRank, shell.actions)
+    shell.exited(2)
+    assert until_killed(shell) == ([0, 3], 33)
+
+
 def waited_for(shell, *ranks):
     """How long a regroup of these is waited for, of which none answers."""
     assert of(p.Regroup, shell.fenced(*ranks)) or of(p.Regroup, shell.tick())
