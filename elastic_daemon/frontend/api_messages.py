@@ -31,6 +31,8 @@ class Kind(IntEnum):
 class Ready:
     """It accepts connections."""
 
+    pid: int
+
 
 @dataclass(frozen=True)
 class Seen:

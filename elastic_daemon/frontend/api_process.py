@@ -36,6 +36,7 @@ from elastic_daemon.frontend.api_messages import (
 from elastic_daemon.frontend.api_processes import Ends
 from elastic_daemon.frontend.api_server import ApiServer, save_time
 from elastic_daemon.frontend.remote_client import RemoteClient
+from elastic_daemon.host.stacks import show_stacks_on_request
 from elastic_daemon.tasks import Tasks
 from elastic_daemon.telemetry.exposition import added
 from elastic_daemon.telemetry.logs import configure_logging
@@ -79,7 +80,7 @@ class ApiProcess:
             self._ends.connections.setblocking(False)
             loop.add_reader(self._ends.connections.fileno(), self._take_connections)
             save_time()
-            self._say(Ready())
+            self._say(Ready(os.getpid()))
             await serving
             for other in others:
                 other.cancel()
@@ -163,4 +164,5 @@ class ApiProcess:
 def run_api_process(deployment: Deployment, order: ForkFrontend, ends: Ends, waiting: Waiting) -> None:
     """Speak with clients until the front end says stop. Called in a fresh fork of the zygote."""
     configure_logging(order.settings.log_level)
+    show_stacks_on_request()
     uvloop.run(ApiProcess(deployment, order, ends, waiting).run())

@@ -1,14 +1,17 @@
 """Processes that speak with clients, as the front end's own one sees them: it has the ledger and asks the ranks.
 
 They parse requests and turn tokens into text, which is most of a front end's work. They end with the front end. If one
-of them crashes, the others go on; with fewer than half of them, the front end ends, and all start anew.
+of them crashes or hangs, the others go on; with fewer than half of them, the front end ends, and all start anew.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import math
+import os
+import signal
 import socket
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
@@ -45,6 +48,8 @@ from elastic_daemon.frontend.api_messages import (
 from elastic_daemon.frontend.api_server import Waits
 from elastic_daemon.frontend.engine_client import ElasticClient
 from elastic_daemon.frontend.service import NotServed, not_handed_over
+from elastic_daemon.host.silence import HUNG_S, LOOK_S, Silence
+from elastic_daemon.host.stacks import STACKS_DELAY_S
 from elastic_daemon.tasks import Tasks
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.by_version import VLLM
@@ -83,6 +88,8 @@ class _Process:
     """Connections that it was given."""
     seen: Seen = field(default_factory=lambda: Seen(0, 0, 0, 0, None))
     ready: asyncio.Event = field(default_factory=asyncio.Event)
+    pid: int | None = None
+    silence: Silence = field(default_factory=Silence)
     reader: Any = None
     writer: Any = None
 
@@ -105,6 +112,12 @@ class _Process:
             return False
         self.handed += 1
         return True
+
+    def signal(self, number: int) -> None:
+        """Only while its connection is open: afterwards the pid may be another's."""
+        if self.pid is not None and not self.writer.is_closing() and not self.reader.at_eof():
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(self.pid, number)
 
     def close(self) -> None:
         self.writer.close()
@@ -149,15 +162,27 @@ class ApiProcesses:
             if self.stopping:
                 self.stop()
             self.started = True
+            watching = tasks.create_task(self._end_those_that_hang())
             await asyncio.wait(hearing)
             forwarding.cancel()
+            watching.cancel()
+
+    async def _end_those_that_hang(self) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            await asyncio.sleep(LOOK_S)
+            for process in self._processes:
+                if process.silence.is_too_long(loop.time()):
+                    log.error("api_server_hung", pid=process.pid, seconds=HUNG_S)
+                    process.signal(signal.SIGUSR1)
+                    loop.call_later(STACKS_DELAY_S, process.signal, signal.SIGKILL)
 
     def _listen(self, listener: socket.socket) -> None:
         if not self.stopping:
             asyncio.get_running_loop().add_reader(listener.fileno(), self._accept, listener)
 
     def _accept(self, listener: socket.socket) -> None:
-        """Give new connections to the processes that have fewest."""
+        """Give new connections to the processes that have fewest, unless these have long said nothing."""
         for _ in range(AT_ONCE):
             try:
                 connection, _ = listener.accept()
@@ -169,7 +194,7 @@ class ApiProcesses:
                 loop.call_later(AGAIN_S, self._listen, listener)
                 return
             with connection:
-                idlest = sorted(self._processes, key=lambda one: one.connections)
+                idlest = sorted(self._processes, key=lambda one: (one.silence.silent_s > ANSWER_S, one.connections))
                 if not any(process.hand(connection) for process in idlest):
                     log.warning("connection_not_taken", hint="no API server takes one: are they stopped?")
 
@@ -201,10 +226,12 @@ class ApiProcesses:
 
     def _take(self, process: _Process, message: FromApi) -> None:
         match message:
-            case Ready():
+            case Ready(pid):
+                process.pid = pid
                 process.ready.set()
             case Seen():
                 process.seen = message
+                process.silence.end()
             case Abort(requests):
                 self._abort(requests)
             case Failed(question, answer) | Metrics(question, answer):

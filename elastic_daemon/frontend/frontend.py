@@ -27,6 +27,7 @@ from elastic_daemon.frontend.api_server import Api, ApiServer, save_time
 from elastic_daemon.frontend.applied import Applied
 from elastic_daemon.frontend.engine_client import ElasticClient
 from elastic_daemon.frontend.ledger import MAX_CRASHES, MAX_DEATHS
+from elastic_daemon.host.stacks import show_stacks_on_request
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.configure import Deployment
 from elastic_daemon.wire.codec import MAX_LINE_BYTES, Decoder, encode
@@ -265,4 +266,5 @@ async def _until_broken(reader: asyncio.StreamReader) -> AsyncIterator[ToFronten
 def run_frontend(deployment: Deployment, order: ForkFrontend, ends: tuple[Ends, ...] = ()) -> None:
     """Be the front end until told to drain. Called in a fresh fork of the zygote."""
     configure_logging(order.settings.log_level)  # a reload may have changed it since the zygote's start
+    show_stacks_on_request()
     uvloop.run(Frontend(deployment, order, ends).run())  # as vLLM's own server does: it sends tokens with less work

@@ -17,14 +17,12 @@ from elastic_daemon.host.endings import ending_of
 from elastic_daemon.host.launcher import Child, Zygote
 from elastic_daemon.host.lifeline import follow
 from elastic_daemon.host.niceness import give_way
+from elastic_daemon.host.stacks import STACKS_DELAY_S
 from elastic_daemon.tasks import Tasks
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire.zygote_messages import ForkFrontend, ForkRank, LivingChild
 
 log = structlog.get_logger(__name__)
-
-STACKS_DELAY_S = 0.05
-"""From the request for a rank's stacks to its SIGKILL."""
 
 
 class Processes:
@@ -110,8 +108,7 @@ class Processes:
         if child is not None and not doubtful:
             child.kill()
         elif child is not None:
-            child.signal(signal.SIGUSR1)  # its stacks, for the log: what was it doing?
-            asyncio.get_running_loop().call_later(STACKS_DELAY_S, child.kill)
+            _kill_after_stacks(child)
 
     def follow_rank(self, identity: Identity, lifeline: str) -> None:
         """Be told of its end by what it holds there."""
@@ -133,6 +130,10 @@ class Processes:
     def kill_frontend(self) -> None:
         if self._frontend is not None:
             self._frontend.kill()
+
+    def kill_hung_frontend(self) -> None:
+        if self._frontend is not None:
+            _kill_after_stacks(self._frontend)
 
     def kill_all(self) -> None:
         for child in self._children:
@@ -173,3 +174,8 @@ class Processes:
         except ControlClosed as error:
             status = str(error)
         self._on_frontend_exit(status)
+
+
+def _kill_after_stacks(child: Child) -> None:
+    child.signal(signal.SIGUSR1)  # for the log: what was it doing?
+    asyncio.get_running_loop().call_later(STACKS_DELAY_S, child.kill)

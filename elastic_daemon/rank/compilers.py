@@ -15,8 +15,8 @@ from typing import Any
 
 import structlog
 
+from elastic_daemon.host.stacks import show_stacks_on_request
 from elastic_daemon.rank.heartbeat import Page
-from elastic_daemon.rank.stacks import show_stacks_on_request
 from watchdog.heartbeat.layout import Phase
 
 log = structlog.get_logger(__name__)

@@ -27,6 +27,7 @@ from elastic_daemon.controller.protocol import Identity, RankStored
 from elastic_daemon.errors import ConfigError, ElasticError, PeerLost
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.host.fence_word import FenceWord
+from elastic_daemon.host.stacks import show_stacks_on_request
 from elastic_daemon.placement import IntArray, Placement, SlotLoad
 from elastic_daemon.rank.compilers import Compilers
 from elastic_daemon.rank.device_errors import one_line, speaks_against_device
@@ -57,7 +58,6 @@ from elastic_daemon.rank.heartbeat import NoPage
 from elastic_daemon.rank.locality import run_next_to
 from elastic_daemon.rank.probe import answering, probe
 from elastic_daemon.rank.process import CPU_NICENESS, device_of, hold_lifeline
-from elastic_daemon.rank.stacks import show_stacks_on_request
 from elastic_daemon.rank.step_cost import StepCost
 from elastic_daemon.rank.worker import ElasticWorker, executor_worker
 from elastic_daemon.telemetry.logs import bind_process, configure_logging

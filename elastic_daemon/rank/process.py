@@ -19,6 +19,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.host.lifeline import hold
+from elastic_daemon.host.stacks import show_stacks_on_request
 from elastic_daemon.rank.compilers import Compilers
 from elastic_daemon.rank.core import ElasticEngineCore
 from elastic_daemon.rank.device_errors import one_line, speaks_against_device
@@ -26,7 +27,6 @@ from elastic_daemon.rank.failure import Failure
 from elastic_daemon.rank.heartbeat import Page, Steps, open_page
 from elastic_daemon.rank.locality import run_next_to
 from elastic_daemon.rank.probe import probe
-from elastic_daemon.rank.stacks import show_stacks_on_request
 from elastic_daemon.rank.step_cost import StepCost
 from elastic_daemon.rank.stream_counters import StreamCounters
 from elastic_daemon.telemetry.logs import bind_process, configure_logging

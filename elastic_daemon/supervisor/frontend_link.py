@@ -11,6 +11,7 @@ import structlog
 from elastic_daemon.api.access import access_rules
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.host.endings import KILLED
+from elastic_daemon.host.silence import Silence
 from elastic_daemon.settings.settings import Settings
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics
@@ -43,6 +44,7 @@ class FrontendLink:
         self.in_flight_by_rank: dict[int, int] = {}
         self.refusing: str | None = None
         """Why it would refuse a request that came now, as of its last word."""
+        self.silence = Silence()
         self._events = events
         self._metrics = metrics
         self._tell = tell
@@ -117,6 +119,7 @@ class FrontendLink:
     def hear(self, peer: FrontendPeer, message: FrontendNews) -> None:
         if peer is not self._peer:
             return  # a predecessor
+        self.silence.end()
         match message:
             case p.FrontendReady() | p.FrontendSynced() | p.FrontendMoved():
                 self._tell(message)

@@ -44,6 +44,7 @@ from elastic_daemon.host.launcher import Zygote
 from elastic_daemon.host.links.hub import STORE_FILE
 from elastic_daemon.host.loose_threads import in_loose_thread
 from elastic_daemon.host.resident_checkpoint import keep_resident
+from elastic_daemon.host.silence import HUNG_S
 from elastic_daemon.host.watchdog.gpus import VISIBLE
 from elastic_daemon.host.watchdog.side import WatchdogSide
 from elastic_daemon.settings.settings import Device, Settings
@@ -507,6 +508,11 @@ class Supervisor:
         """At what may go without a word."""
         self._terminal.look(now)
         self._hosts.look(now)
+        if self._controller is None or not self._controller.frontend.is_ready:
+            self._frontend.silence.end()  # its start has a deadline of its own
+        elif self._frontend.silence.is_too_long(now):
+            self.events.record("frontend_hung", {"seconds": HUNG_S})
+            self._processes.kill_hung_frontend()
 
     def _dir_found(self, found: DirFound) -> None:
         if found.moved or found.trouble != self._runtime.trouble:

@@ -57,7 +57,16 @@ LEVELS: Final[Mapping[str, Level]] = {
         Level.WARNING,
     ),
     **dict.fromkeys(
-        ("exit", "frontend_exited", "hold_over", "requests_given_up", "requests_lost", "stopped", "unavailable"),
+        (
+            "exit",
+            "frontend_exited",
+            "frontend_hung",
+            "hold_over",
+            "requests_given_up",
+            "requests_lost",
+            "stopped",
+            "unavailable",
+        ),
         Level.ERROR,
     ),
 }

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import signal
 import socket
 import time
 from collections.abc import AsyncIterator
@@ -33,7 +35,7 @@ from elastic_daemon.frontend.api_messages import (
     read,
     word,
 )
-from elastic_daemon.frontend.api_processes import ApiProcesses, ends
+from elastic_daemon.frontend.api_processes import ANSWER_S, ApiProcesses, ends
 from elastic_daemon.frontend.engine_client import ElasticClient
 from elastic_daemon.frontend.frontend import Frontend
 from elastic_daemon.frontend.remote_client import RemoteClient
@@ -104,7 +106,7 @@ async def world(socket_dir: Path) -> AsyncIterator[World]:
         reader, writer = await asyncio.open_connection(sock=end.words)
         remote = RemoteClient(VllmConfig(), TIMEOUT_S, waiting, writer.write)
         processes.append(Process(reader, writer, end.connections, remote))
-        writer.write(word(Ready()))
+        writer.write(word(Ready(os.getpid())))
     following = [asyncio.ensure_future(process.follow()) for process in processes]
     await api.prepare()
     listener = bind("127.0.0.1", 0)
@@ -288,6 +290,21 @@ async def test_connections_go_to_the_process_that_has_fewest(world: World) -> No
         writer.close()
 
 
+async def test_no_connection_goes_to_a_process_that_says_nothing(world):
+    silent, busy = world.processes
+    busy.connections.setblocking(False)
+    async with asyncio.timeout(TIMEOUT_S):
+        while world.api._processes[0].silence.silent_s <= ANSWER_S:
+            busy.writer.write(word(Seen(100, 0, 0, 0, None)))
+            await asyncio.sleep(0.05)
+        _, writer = await asyncio.open_connection("127.0.0.1", world.port)
+        while not received(busy):
+            await asyncio.sleep(0.01)
+    silent.connections.setblocking(False)
+    assert not received(silent)
+    writer.close()
+
+
 async def test_the_others_go_on_when_one_crashes(world: World) -> None:
     await world.serve()
     first, second = world.processes
@@ -301,6 +318,24 @@ async def test_the_others_go_on_when_one_crashes(world: World) -> None:
     assert [one.new_token_ids for one in (await second.outputs()).outputs] == [[5]]
     world.client.outputs_queue.put_nowait(EngineCoreOutputs(scheduler_stats=SchedulerStats(num_running_reqs=3)))
     assert (await second.outputs()).scheduler_stats is not None, "it tells what ranks say of themselves now"
+
+
+async def test_one_that_says_nothing_for_long_is_ended(world, monkeypatch):
+    monkeypatch.setattr("elastic_daemon.host.silence.HUNG_S", 1.5)
+    children = [await asyncio.create_subprocess_exec("sleep", "60") for _ in world.processes]
+    for process, child in zip(world.processes, children, strict=True):
+        process.writer.write(word(Ready(child.pid)))
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            while children[0].returncode is None:
+                world.processes[1].writer.write(word(Seen(0, 0, 0, 0, None)))
+                await asyncio.sleep(0.05)
+        assert [child.returncode for child in children] == [-signal.SIGUSR1, None], "asked for its stacks first"
+    finally:
+        for child in children:
+            if child.returncode is None:
+                child.kill()
+            await child.wait()
 
 
 async def test_all_are_told_to_stop(world: World) -> None:

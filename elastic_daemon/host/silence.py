@@ -1,0 +1,35 @@
+"""Whether a process that speaks with clients hangs. Pure.
+
+It says something twice a second, from the loop that serves all of them. A parser that never ends stops that loop, and
+nothing else would tell.
+"""
+
+from __future__ import annotations
+
+HUNG_S = 60.0
+"""Long, since its end cuts answers that would go on if it came back."""
+
+LOOK_S = 1.0
+"""The most that counts of the time between two looks: who stood still itself has heard nobody."""
+
+
+class Silence:
+    """Of one process."""
+
+    def __init__(self) -> None:
+        self._looked_at: float | None = None
+        self.silent_s = 0.0
+
+    def end(self) -> None:
+        """It has said something."""
+        self.silent_s = 0.0
+
+    def is_too_long(self, now: float) -> bool:
+        """To be asked at least every LOOK_S. True once for each HUNG_S."""
+        if self._looked_at is not None:
+            self.silent_s += min(now - self._looked_at, LOOK_S)
+        self._looked_at = now
+        hung = self.silent_s >= HUNG_S
+        if hung:
+            self.end()
+        return hung
