@@ -9,11 +9,19 @@ from pathlib import Path
 KILLED = ("killed by SIGKILL", "killed by SIGTERM", "exited with 0", "already reaped")
 """How a rank ends for which no request is to blame, in the words of the process that reaps it."""
 
+BROKEN = ("uncorrectable ECC error", "uncorrectable NVLink error")
+"""What CUDA says of hardware alone (cudaErrorECCUncorrectable, cudaErrorNvlinkUncorrectable)."""
+
 PROBE_OVERDUE = "killed by SIGALRM"
 """How a rank ends whose device hangs when it is probed: nobody returns from such a call."""
 
 _STOPS = (signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
 _STOPPED = ("T", "t")
+
+
+def may_come_from_a_request(ending: str) -> bool:
+    """`ending`: how a rank has ended, or the error for which it is to be killed."""
+    return ending not in KILLED and not any(words in ending for words in BROKEN)
 
 
 def exit_status(status: int) -> str:

@@ -10,7 +10,7 @@ import structlog
 
 from elastic_daemon.api.access import access_rules
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.host.endings import KILLED
+from elastic_daemon.host.endings import may_come_from_a_request
 from elastic_daemon.host.silence import Silence
 from elastic_daemon.settings.settings import Settings
 from elastic_daemon.telemetry.events import EventLog
@@ -108,7 +108,7 @@ class FrontendLink:
         """
         if identity[1] not in self._explained and self._peer is not None:
             self._explained.add(identity[1])
-            self._peer.send(RankEnding(identity[1], crashed=status not in KILLED))
+            self._peer.send(RankEnding(identity[1], crashed=may_come_from_a_request(status)))
 
     def publish(self, snapshot: p.Snapshot) -> None:
         self.published = snapshot

@@ -137,6 +137,9 @@ async def test_one_that_says_nothing_is_not_waited_for_long(monkeypatch: pytest.
         (["killed by SIGKILL", "already reaped"], False),
         (["ValueError: a defect", "killed by SIGKILL"], True),
         (["exited with 0"], False),
+        (["AcceleratorError: CUDA error: uncorrectable ECC error encountered"], False),
+        (["RuntimeError: CUDA error: uncorrectable NVLink error detected during the execution"], False),
+        (["AcceleratorError: CUDA error: an illegal memory access was encountered"], True),
     ],
 )
 async def test_the_first_word_on_how_a_rank_ended_is_told_once(words: list[str], crashed: bool) -> None:
