@@ -37,7 +37,7 @@ PROOF_TOKENS = 2
 """So many tokens from one owner clear a request of the crashes before: one of its prefill, one of a step after it."""
 
 ROUNDS = 4
-"""With many suspects several are tried at once: so few that this many rounds, and a few more, are enough for all."""
+"""With many suspects several are tried at once: so few that this many rounds are enough for all."""
 
 
 @dataclass(slots=True)
@@ -88,6 +88,7 @@ class Ledger(Generic[R]):
         """By attempt id, those under way. To be read where a call for each token is too dear."""
         self._load: Counter[int] = Counter()
         self._ended_tokens = 0  # of requests that are here no more
+        self._suspected = 0  # requests, when the last crash became known
 
     @property
     def delivered(self) -> int:
@@ -191,6 +192,8 @@ class Ledger(Generic[R]):
         for entry in fallen.values():
             entry.fell_with = None
             entry.crashes += crashed
+        if crashed:
+            self._suspected = sum(entry.crashes > 0 for entry in self._entries.values())
         most = max((entry.crashes for entry in fallen.values()), default=0)
         if not crashed or most < MAX_CRASHES:
             return None
@@ -229,7 +232,7 @@ class Ledger(Generic[R]):
         """
         suspects = [entry for entry in self._entries.values() if entry.crashes]
         tried = Counter(entry.owner for entry in suspects)
-        at_once = math.ceil(tried[None] / (ROUNDS * len(takers)))
+        at_once = math.ceil(self._suspected / (ROUNDS * len(takers)))
         if any(entry.crashes >= MAX_CRASHES for entry in suspects):
             at_once = 1
         placed = []

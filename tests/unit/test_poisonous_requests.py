@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from elastic_daemon.frontend.ledger import MAX_CRASHES, MAX_DEATHS, PROOF_TOKENS, Ledger
+from elastic_daemon.frontend.ledger import MAX_CRASHES, MAX_DEATHS, PROOF_TOKENS, ROUNDS, Ledger
 
 Poison = Callable[[int, int], bool]
 """Called with the tokens that a request has, and those of them from its present owner, before it gets the next."""
@@ -204,4 +204,13 @@ def test_many_suspects_do_not_wait_long() -> None:
             entry = ledger.get(request_id)
             assert entry is not None and entry.owner is not None
             ledger.deliver(entry.attempt_id, entry.owner, [7] * PROOF_TOKENS, False)
-    assert rounds < 25
+    assert rounds == ROUNDS
+
+
+@pytest.mark.parametrize("place", [0, 77, 199])
+def test_one_among_many_suspects_ends_after_the_third_crash(place) -> None:
+    world = World(random.Random(0), 4, {f"r{place}": KINDS["its prefill"]})
+    for number in range(200):
+        world.ledger.admit(f"r{number}", 5, 0)
+    world.run(0)
+    assert (world.convicted, world.crashes, len(world.finished)) == ([f"r{place}"], 3, 199)
