@@ -39,6 +39,7 @@ OF_THE_EPOCH = (
 )
 
 RECOUNT_S = 0.5
+"""How often it is asked anew whether ranks that are late to park are needed."""
 
 
 class Group:
@@ -62,7 +63,7 @@ class Group:
         self._regrouped: dict[int, Mapping[str, float]] = {}  # members that have, in this epoch, and how fast
         self.loading: dict[int, float] = {}  # until when members may load experts, and not hear of a fence
         self._awaited_since: float | None = None  # when ranks that are needed were first late to park
-        self._connect_s = 0.0  # what the last one took to connect, at least
+        self._connect_s = 0.0  # what the last group took to connect, at least
         self._busy: set[int] = set()  # incarnations that have got more time to park
         self.recovery: Recovery | None = None  # the one under way, start-up's first regroup included
         self.reports: dict[p.RecoveryKind, p.RecoveryReport] = {}  # of each kind the last

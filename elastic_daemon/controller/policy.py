@@ -69,13 +69,13 @@ class Policy:
         """Before the next start of a rank that has failed so often in a row: somebody has to mend something first."""
         return min(self._doubled(failures), self.max_patience_s)
 
-    def regroup_patience(self, needed_s: float) -> float:
+    def regroup_patience(self, last_s: float) -> float:
         """For the next regroup, if the last one took so long, or was given up after so long.
 
         How long a group takes to connect grows with its size and depends on the network. Under a fixed limit one that
         is slow would never be complete, and lose one healthy rank after the other.
         """
-        return min(max(2 * needed_s, self.regroup_timeout_s), 4 * self.regroup_timeout_s)
+        return min(max(2 * last_s, self.regroup_timeout_s), 4 * self.regroup_timeout_s)
 
     def _doubled(self, attempt: int) -> float:
         return self.restart_backoff_s * 2.0 ** min(attempt - 1, 32)

@@ -9,7 +9,7 @@ a request which it had before, and may not have dropped yet, could not tell the 
 we.
 
 A request may be what ends the ranks that compute it. A rank that crashes makes all its requests suspects, until each
-has got its next token somewhere else. They are tried one at a time on each rank, so that the next crash tells which of
+has got its next token somewhere else. They are tried few at a time on each rank, so that the next crashes tell which of
 them it was. That one is given up. A rank that was killed from outside makes nobody a suspect.
 """
 
