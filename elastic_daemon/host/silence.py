@@ -6,6 +6,8 @@ nothing else would tell.
 
 from __future__ import annotations
 
+from watchdog.heartbeat.progress import ReaderClock
+
 HUNG_S = 60.0
 """Long, since its end cuts answers that would go on if it came back."""
 
@@ -17,7 +19,7 @@ class Silence:
     """Of one process."""
 
     def __init__(self) -> None:
-        self._looked_at: float | None = None
+        self._clock = ReaderClock(LOOK_S)
         self.silent_s = 0.0
 
     def end(self) -> None:
@@ -26,9 +28,7 @@ class Silence:
 
     def is_too_long(self, now: float) -> bool:
         """To be asked at least every LOOK_S. True once for each HUNG_S."""
-        if self._looked_at is not None:
-            self.silent_s += min(now - self._looked_at, LOOK_S)
-        self._looked_at = now
+        self.silent_s += self._clock.credit_s(now)
         hung = self.silent_s >= HUNG_S
         if hung:
             self.end()

@@ -169,11 +169,7 @@ def survivable_losses(experts: int, ranks: int, slots: int) -> int:
 
 def copies(placement: Placement) -> IntArray:
     """Number of distinct ranks that hold each expert, [layers, E]."""
-    table = np.sort(stacked(placement))
-    counts = np.diff(table, prepend=EMPTY) > 0  # the first slot of a rank with that expert
-    layers, experts = placement.layers, placement.experts
-    numbers = table + experts * np.arange(layers)[:, None, None]
-    return np.bincount(numbers[counts], minlength=layers * experts).reshape(layers, experts)
+    return np.asarray((held_slots(placement) > 0).sum(axis=1), dtype=np.int64)
 
 
 def missing(placement: Placement) -> tuple[tuple[int, int], ...]:

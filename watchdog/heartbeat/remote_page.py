@@ -17,8 +17,7 @@ from watchdog.heartbeat.process import rank_state
 
 def read_page(runtime_dir: Path, incarnation: int) -> bytes:
     """The words of a page on this host, with the state of its process. Raises OSError when it is not there."""
-    with open(page_path(runtime_dir, incarnation), "rb", buffering=0) as page:
-        words = list(WORDS.unpack(page.read(USED_BYTES)))
+    words = _words_of(runtime_dir, incarnation)
     state = rank_state(words[layout.PID], words[layout.PID_START], filter(None, words[layout.FOLLOWERS :]))
     words[layout.STATE_ELSEWHERE] = 1 + STATES.index(state)
     return WORDS.pack(*words)
@@ -41,10 +40,14 @@ def write_copy(runtime_dir: Path, incarnation: int, words: bytes) -> None:
 
 def mark_unheard(runtime_dir: Path, incarnation: int) -> None:
     """Until the next copy is written. Raises OSError when there is none."""
-    with open(page_path(runtime_dir, incarnation), "rb", buffering=0) as page:
-        words = list(WORDS.unpack(page.read(USED_BYTES)))
+    words = _words_of(runtime_dir, incarnation)
     words[layout.STATE_ELSEWHERE] = 1 + STATES.index(ProcessState.UNHEARD)
     write_copy(runtime_dir, incarnation, WORDS.pack(*words))
+
+
+def _words_of(runtime_dir: Path, incarnation: int) -> list[int]:
+    with open(page_path(runtime_dir, incarnation), "rb", buffering=0) as page:
+        return list(WORDS.unpack(page.read(USED_BYTES)))
 
 
 def _create(path: Path, words: bytes) -> None:
