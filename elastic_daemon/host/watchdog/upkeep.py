@@ -11,6 +11,7 @@ from collections.abc import Hashable
 from enum import StrEnum
 
 from elastic_daemon.settings.settings import WatchMode
+from watchdog.heartbeat.progress import ReaderClock
 
 STALE_S = 3.0
 """It writes twice a second."""
@@ -67,7 +68,8 @@ class Upkeep:
         self.state = WatchState.OFF if mode is WatchMode.OFF else WatchState.STARTING
         self.trouble: str | None = None
         self._mode = mode
-        self._looked = now
+        self._clock = ReaderClock(MAX_GAP_S)
+        self._clock.credit_s(now)
         self._silent = 0.0
         self._sign: Hashable = None
         self._alive = False  # it has given a sign since it was started
@@ -77,8 +79,7 @@ class Upkeep:
 
     def look(self, now: float, sign: Hashable) -> Deed | None:
         """`sign`: whatever changes when it shows that it lives; None when there is nothing to see."""
-        self._silent += min(max(0.0, now - self._looked), MAX_GAP_S)
-        self._looked = now
+        self._silent += self._clock.credit_s(now)
         if self.state is WatchState.OFF:
             return None
         if self._start_at is not None:
