@@ -17,6 +17,7 @@ from bench.exposition import samples_of
 from tests import proc
 from tests.e2e.cluster import Cluster, assert_right, under_load
 from tests.e2e.test_replacement import until_heard
+from tests.tools import require_room_for_copies
 from watchdog.heartbeat.layout import Phase
 from watchdog.heartbeat.reader import PageDirectory
 from watchdog.simulator import Simulator
@@ -79,6 +80,7 @@ def test_connections_break_again_and_again(tmp_path: Path) -> None:
 def test_any_process_is_killed_at_any_moment(tmp_path: Path) -> None:
     """Experts are spread over the processes of three ranks after each loss, and balanced all the time. Some have a
     single copy, which host memory has too."""
+    require_room_for_copies(tmp_path)
     balancing = json.dumps({"step_interval": 25, "window_size": 20})
     options = (*OPTIONS, "--data-parallel-size", "3", "--survive-losses", "1", "--eplb-config", balancing)
     chance = random.Random(0)

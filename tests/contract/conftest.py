@@ -1,10 +1,11 @@
-"""Simulated GPUs, and a process that sees them through pynvml."""
+"""Simulated GPUs, a process that sees them through pynvml, and a disk with room."""
 
 from __future__ import annotations
 
 import importlib.util
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -15,6 +16,12 @@ VLLM = importlib.util.find_spec("vllm")  # does not import it
 if VLLM is not None and not Path(str(VLLM.origin)).with_name("v1").joinpath("worker", "gpu_model_runner.py").exists():
     # Model runner V1, which vLLM 0.35 no longer has.
     collect_ignore = ["test_runner_v1.py", "test_sampling.py", "test_seeds.py"]
+
+
+@pytest.fixture
+def empty_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Copies of experts are refused on a file system that is nine tenths full, as that of the tests may be."""
+    monkeypatch.setattr("os.statvfs", lambda _: SimpleNamespace(f_bavail=1 << 40, f_blocks=1 << 40, f_frsize=1))
 
 
 @pytest.fixture(scope="session")

@@ -29,6 +29,8 @@ from elastic_daemon.host.expert_copies import (
     weights_in,
 )
 
+pytestmark = pytest.mark.usefixtures("empty_disk")
+
 DTYPES = (torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.uint8, torch.int64)
 
 

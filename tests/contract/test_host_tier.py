@@ -20,7 +20,7 @@ from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
 from elastic_daemon.rank.experts.staging import Staging
 from elastic_daemon.rank.experts.storing import Storing
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.usefixtures("empty_disk")]
 
 COLUMN = np.array([[4, 1, 2], [3, 0, 5]])
 WAIT_S = 10.0

@@ -13,7 +13,7 @@ from elastic_daemon.rank.experts import direct
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
 from elastic_daemon.rank.experts.staging import ALIGNMENT, Staging
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.usefixtures("empty_disk")]
 
 EXPERTS = 64
 DEVICE = torch.device("cuda:0" if torch.cuda.is_available() else "cpu")

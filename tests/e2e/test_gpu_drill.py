@@ -13,6 +13,7 @@ from bench.gpu.results import FAILED, PASSED
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests import nursery
 from tests.timing import SLACK_S
+from tests.tools import require_room_for_copies
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
@@ -61,6 +62,7 @@ def test_an_xid_moves_a_rank_to_a_spare_gpu(tmp_path: Path) -> None:
 
 
 def test_experts_come_from_the_checkpoint_when_their_copies_are_deleted(tmp_path):
+    require_room_for_copies(tmp_path)
     _, said = run("--part", "sources", "--out", str(tmp_path), *SMALL, "--ranks", "3")
     found = json.loads((tmp_path / "sources.json").read_text())
     assert not unmet(found), said[-4000:]
