@@ -11,7 +11,7 @@ from elastic_daemon.api.listening import bind
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.host.attendant import Attendant
 from elastic_daemon.host.keeper import Keeper, Kept
-from elastic_daemon.host.links.hub import Door
+from elastic_daemon.host.links.hub_process import Door
 from elastic_daemon.host.links.identity import server_side
 from elastic_daemon.host.links.interfaces import interface_of
 from elastic_daemon.host.runtime_dir import RuntimeDir

@@ -172,7 +172,7 @@ class ApiProcesses:
         while True:
             await asyncio.sleep(LOOK_S)
             for process in self._processes:
-                if process.silence.is_too_long(loop.time()):
+                if process.silence.is_too_long(loop.time(), HUNG_S):
                     log.error("api_server_hung", pid=process.pid, seconds=HUNG_S)
                     process.signal(signal.SIGUSR1)
                     loop.call_later(STACKS_DELAY_S, process.signal, signal.SIGKILL)

@@ -27,7 +27,7 @@ from elastic_daemon.host.endings import exit_status
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.host.heir import Estate, Heir
 from elastic_daemon.host.launcher import ZygoteLink, ZygoteProcess, adopt_orphans
-from elastic_daemon.host.links.hub import Door
+from elastic_daemon.host.links.hub_process import Door, HubProcess
 from elastic_daemon.host.runtime_dir import RuntimeDir, RuntimePaths
 from elastic_daemon.host.service_line import ServiceLine, Wish
 from elastic_daemon.host.shared_log import SharedLog
@@ -124,10 +124,9 @@ class Keeper:
         self._service = service
         adopt_orphans()
         self._zygote = ZygoteProcess(listeners, None if door is None else door.interface)
-        self._door = door
         self._environ = environ or {}
         self._attendant = attendant
-        self._hub: int | None = None
+        self._hub = None if door is None else HubProcess(door, listeners[0].getsockname()[:2])
         self._lives = self._vain = 0
         self._heard_at = 0.0
         self._ending = False
@@ -145,7 +144,8 @@ class Keeper:
         signal.set_wakeup_fd(self._wakes.fileno(), warn_on_full_buffer=False)
         gc.collect()
         gc.freeze()  # or each supervisor would look for garbage in all modules when it has least time for that
-        self._open_door()
+        if self._hub is not None:
+            self._hub.start(self._runtime.home)
         while True:
             left = self._record.read()  # before the next one lives, which may write at once
             if (heir := self._take_heir()) is not None:
@@ -185,8 +185,8 @@ class Keeper:
     @property
     def _kin(self) -> set[int]:
         """Children, but for the supervisor, whose ends are heard elsewhere."""
-        others = (self._heir, self._attendant)
-        return {self._zygote.pid, self._hub or 0, *(one.pid for one in others if one is not None)}
+        others = (self._heir, self._attendant, self._hub)
+        return {self._zygote.pid, *(one.pid for one in others if one is not None)}
 
     def _become_supervisor(self, line: socket.socket) -> Kept:
         """Signals stay blocked until it can follow them."""
@@ -243,7 +243,8 @@ class Keeper:
                 self._look_at_service(supervisor, line)
                 self._look_at_dir(line)
                 output.look()
-                self._look_at_hub()
+                if self._hub is not None:
+                    self._hub.look(self._runtime.home, now)
                 self._look_at_attendant()
                 _reap_others({supervisor, *self._kin})
                 self._look_at_heir(supervisor, line)
@@ -324,18 +325,6 @@ class Keeper:
             case Wish.STOP:
                 self._hand_on(bytes([signal.SIGTERM]), supervisor)
 
-    def _open_door(self) -> None:
-        if self._door is not None:
-            self._hub = self._door.fork_hub(self._runtime.home, self._listeners[0].getsockname()[:2])
-
-    def _look_at_hub(self) -> None:
-        if self._hub is not None and (ended := os.waitpid(self._hub, os.WNOHANG))[0]:
-            log.error("hub_died", status=exit_status(ended[1]))
-            self._hub = None
-        if self._hub is None:
-            with contextlib.suppress(OSError):  # no memory, or too many processes: the next turn tries again
-                self._open_door()
-
     def _look_at_attendant(self) -> None:
         if self._attendant is None:
             return
@@ -372,7 +361,7 @@ class Keeper:
             case StayAtPath():
                 self._runtime.stay_at_path()
                 if self._hub is not None:
-                    os.kill(self._hub, signal.SIGKILL)  # the next one has the path
+                    self._hub.kill()  # the next one has the path
             case LookAtDir():
                 self._look_at_dir(line, asked=True)
             case Ending():
@@ -415,7 +404,7 @@ class Keeper:
         if self._attendant is not None:
             self._attendant.end()
         if self._hub is not None:
-            os.kill(self._hub, signal.SIGKILL)
+            self._hub.kill()
         self._zygote.end()
         _reap_others(set())
         self._runtime.close()

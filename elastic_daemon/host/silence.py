@@ -1,6 +1,6 @@
-"""Whether a process that speaks with clients hangs. Pure.
+"""Whether a process that speaks with clients, or with other hosts, hangs. Pure.
 
-It says something twice a second, from the loop that serves all of them. A parser that never ends stops that loop, and
+It says something again and again, from the loop that serves all of them. A parser that never ends stops that loop, and
 nothing else would tell.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 from watchdog.heartbeat.progress import ReaderClock
 
 HUNG_S = 60.0
-"""Long, since its end cuts answers that would go on if it came back."""
+"""Of one that has clients. Long, since its end cuts answers that would go on if it came back."""
 
 LOOK_S = 1.0
 """The most that counts of the time between two looks: who stood still itself has heard nobody."""
@@ -26,10 +26,10 @@ class Silence:
         """It has said something."""
         self.silent_s = 0.0
 
-    def is_too_long(self, now: float) -> bool:
-        """To be asked at least every LOOK_S. True once for each HUNG_S."""
+    def is_too_long(self, now: float, hung_s: float) -> bool:
+        """To be asked at least every LOOK_S. True once for each `hung_s`."""
         self.silent_s += self._clock.credit_s(now)
-        hung = self.silent_s >= HUNG_S
+        hung = self.silent_s >= hung_s
         if hung:
             self.end()
         return hung

@@ -510,7 +510,7 @@ class Supervisor:
         self._hosts.look(now)
         if self._controller is None or not self._controller.frontend.is_ready:
             self._frontend.silence.end()  # its start has a deadline of its own
-        elif self._frontend.silence.is_too_long(now):
+        elif self._frontend.silence.is_too_long(now, HUNG_S):
             self.events.record("frontend_hung", {"seconds": HUNG_S})
             self._processes.kill_hung_frontend()
 

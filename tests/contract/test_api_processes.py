@@ -324,7 +324,7 @@ async def test_one_that_says_nothing_for_long_is_ended(world, monkeypatch):
     children = [await asyncio.create_subprocess_exec("sleep", "60") for _ in world.processes]
     for process, child in zip(world.processes, children, strict=True):
         process.writer.write(word(Ready(child.pid)))
-    monkeypatch.setattr("elastic_daemon.host.silence.HUNG_S", 1.5)  # until here both had the pid of this process
+    monkeypatch.setattr("elastic_daemon.frontend.api_processes.HUNG_S", 1.5)  # until here both had our pid
     try:
         async with asyncio.timeout(TIMEOUT_S):
             while children[0].returncode is None:

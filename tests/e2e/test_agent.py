@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import socket
@@ -104,6 +105,15 @@ def test_a_gpu_that_goes_bad_there_takes_its_rank_until_it_is_healed(cluster: Cl
     cluster.wait_for(lambda: cluster.health()["status"] == "ok", 60)
     (healed,) = [row for row in cluster.health()["ranks"] if row["host"] == "b"]
     assert healed["gpu"] != row["gpu"]
+    assert_right(cluster)
+
+
+def test_it_joins_another_hub_when_the_first_one_hangs(cluster: Cluster) -> None:
+    (hub,) = cluster.titled("hub")
+    assert_right(cluster, during=lambda: os.kill(hub, signal.SIGSTOP))
+    cluster.wait_for(lambda: len(cluster.events("host_joined")) == 2 and len(cluster.active()) == 2, 90)
+    assert len(cluster.logged("hub_hung")) == 1
+    assert not Path(f"/proc/{hub}").exists()
     assert_right(cluster)
 
 

@@ -10,7 +10,7 @@ def found_at(looks, heard=()):
     for now in looks:
         if now in heard:
             silence.end()
-        if silence.is_too_long(now):
+        if silence.is_too_long(now, HUNG_S):
             found.append(now)
     return found
 

@@ -6,24 +6,15 @@ It is no part of the supervisor, so that requests of ranks elsewhere go on while
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import os
-import signal
 import socket
 import ssl
-import sys
-import traceback
-from dataclasses import dataclass
 from ipaddress import ip_address
 from pathlib import Path
-from typing import NoReturn
 
 import structlog
 
 from elastic_daemon.host.links.relay import Ends, relay, watch
-from elastic_daemon.host.titles import set_title
 from elastic_daemon.wire.host_messages import OPEN, OPENED, Place
-from watchdog.parent import die_with_parent
 
 log = structlog.get_logger(__name__)
 
@@ -86,38 +77,3 @@ def reachable(public: Address) -> Address:
     if address.is_loopback:
         raise ConnectionRefusedError("the first host answers on loopback only")
     return ("127.0.0.1" if address.version == 4 else "::1") if address.is_unspecified else host, port
-
-
-@dataclass(frozen=True)
-class Door:
-    """`interface`: over which ranks of all hosts meet."""
-
-    listener: socket.socket
-    context: ssl.SSLContext
-    interface: str
-
-    def fork_hub(self, home: Path, public: Address) -> int:
-        """The pid of a hub, which lives no longer than this process."""
-        parent = os.getpid()
-        pid = os.fork()
-        if pid == 0:
-            _become_hub(parent, Hub(home, self.context, public), self.listener)
-        return pid
-
-
-def _become_hub(parent: int, hub: Hub, listener: socket.socket) -> NoReturn:
-    code = 1
-    try:
-        die_with_parent(parent)
-        os.setpgid(0, 0)  # what a terminal sends is for the keeper
-        signal.set_wakeup_fd(-1)
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            signal.signal(number, signal.SIG_IGN)
-        set_title("hub")
-        asyncio.run(hub.serve(listener))
-    except BaseException:
-        with contextlib.suppress(OSError):
-            traceback.print_exc()
-            sys.stderr.flush()
-    finally:
-        os._exit(code)
