@@ -130,16 +130,18 @@ class ElasticClient(HoldingClient):
             for call_id in self._utilities_of.pop(incarnation, set()):
                 if (future := self.utility_results.pop(call_id, None)) is not None and not future.done():
                     future.set_exception(NotServed("the rank that was asked has died"))
-        replayed, restarted = (
-            tuple(request_id for request_id in moved if request_id not in crashed_on)
-            for moved in (handover.replayed, handover.restarted)
-        )
-        self._handover = Handover(0, self._handover.replayed + replayed, self._handover.restarted + restarted)
+        before = self._handover
+        self._handover = Handover(0, before.replayed + handover.replayed, before.restarted + handover.restarted)
         return handover.given_up, crashed_on
 
     def _take_handover(self) -> Handover:
+        """Without the requests that have ended while they waited for a rank."""
         handover, self._handover = self._handover, Handover(0, (), ())
-        return Handover(len(self.ledger) - len(handover.moved), handover.replayed, handover.restarted)
+        replayed, restarted = (
+            tuple(request_id for request_id in moved if request_id in self.ledger)
+            for moved in (handover.replayed, handover.restarted)
+        )
+        return Handover(len(self.ledger) - len(replayed) - len(restarted), replayed, restarted)
 
     def _withdraw(self) -> dict[int, int] | None:
         """Take the requests of draining ranks away, which stop computing them. Returns how many, by rank."""

@@ -249,6 +249,17 @@ async def test_an_epoch_is_answered_once_whoever_drains(world: World) -> None:
     assert world.client.in_flight_by_rank() == {1: 0, 2: 2}
 
 
+async def test_requests_that_end_while_they_wait_for_a_rank_are_not_handed_over(world: World) -> None:
+    world.connect(A, B, C)
+    await world.serve(RANKS)
+    for request_id, owner, tokens in (("left", A, (7,)), ("kept", B, ()), ("moved", A, (7,))):
+        await world.begin(request_id, owner, *tokens)
+    world.epoch += 1
+    await world.client.apply(Membership(world.epoch, False, True, "", {B: 1}, {B: ""}))
+    await world.client.abort_requests_async(["left"])
+    assert await world.serve({B: 1, C: 0}) == Applied(Handover(1, ("moved",), ()))
+
+
 async def test_a_request_that_nobody_survives_is_given_up(world: World) -> None:
     world.connect(A, B)
     await world.serve(RANKS)
