@@ -51,6 +51,7 @@ from elastic_daemon.frontend.service import NotServed, not_handed_over
 from elastic_daemon.host.silence import HUNG_S, LOOK_S, Silence
 from elastic_daemon.host.stacks import STACKS_DELAY_S
 from elastic_daemon.tasks import Tasks
+from elastic_daemon.telemetry.exposition import without_gauges
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.wire.codec import MAX_LINE_BYTES
@@ -88,6 +89,8 @@ class _Process:
     """Connections that it was given."""
     seen: Seen = field(default_factory=lambda: Seen(0, 0, 0, 0, None))
     ready: asyncio.Event = field(default_factory=asyncio.Event)
+    metrics: str = ""
+    """As it last told them."""
     pid: int | None = None
     silence: Silence = field(default_factory=Silence)
     reader: Any = None
@@ -131,6 +134,8 @@ class ApiProcesses:
         """`lose`: to be told how many requests have been lost with a process."""
         self._client, self._lose = client, lose
         self._processes = [_Process(ends) for ends in some]
+        self._ended: list[_Process] = []
+        """What they have counted still counts: Prometheus takes a counter that falls for one that began anew."""
         self._fewest = math.ceil(len(some) / 2)
         self._of: dict[str, _Process] = {}
         """Who asked, by request."""
@@ -216,6 +221,8 @@ class ApiProcesses:
     def _go_on_without(self, process: _Process) -> None:
         """It has crashed. Raises SystemExit if too few are left."""
         self._processes.remove(process)
+        self._ended.append(process)
+        process.metrics = without_gauges(process.metrics)
         process.close()
         requests = [request_id for request_id, asked in self._of.items() if asked is process]
         self._abort(requests)
@@ -234,8 +241,11 @@ class ApiProcesses:
                 process.silence.end()
             case Abort(requests):
                 self._abort(requests)
-            case Failed(question, answer) | Metrics(question, answer):
+            case Failed(question, answer):
                 self._answered(question, answer)
+            case Metrics(question, texts):
+                process.metrics = "".join(texts)
+                self._answered(question)
             case Synced(question):
                 self._answered(question)
             case AskMetrics(question):
@@ -311,8 +321,8 @@ class ApiProcesses:
             asked.set_result(answer)
 
     async def _tell_metrics(self, process: _Process, asked: int) -> None:
-        answers = await self._ask([(one, TellMetrics) for one in self._processes])
-        process.tell(Metrics(asked, tuple(text for texts in answers if isinstance(texts, tuple) for text in texts)))
+        await self._ask([(one, TellMetrics) for one in self._processes])
+        process.tell(Metrics(asked, tuple(one.metrics for one in (*self._processes, *self._ended))))
 
     async def fail(self, requests: Iterable[str] | None, reason: str) -> int:
         wanted: dict[_Process, tuple[str, ...] | None] = dict.fromkeys(self._processes)
@@ -358,7 +368,8 @@ class ApiProcesses:
         seen = [process.seen for process in self._processes]
         reasons = [one.refusing for one in seen if one.refusing is not None]
         refusing = reasons[0] if seen and len(reasons) == len(seen) else None
-        return Waits(sum(one.refused for one in seen), refusing, sum(one.held for one in seen))
+        refused = sum(process.seen.refused for process in (*self._processes, *self._ended))
+        return Waits(refused, refusing, sum(one.held for one in seen))
 
     async def aclose(self) -> None:
         for process in self._processes:

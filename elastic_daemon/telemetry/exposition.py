@@ -8,6 +8,7 @@ are read here without that; for it this module knows their private attributes, a
 from __future__ import annotations
 
 import itertools
+import re
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -54,10 +55,12 @@ def added(texts: Sequence[str]) -> str:
     counts. A gauge that says what ranks do is set in one process only."""
     if len(texts) == 1:
         return texts[0]
+    families: dict[str, dict[str, float | None]] = {}  # the format wants the lines of each together
     found: dict[str, float | None] = {}
     adds = True
     for line in itertools.chain.from_iterable(text.splitlines() for text in texts):
         if line.startswith("#"):
+            found = families.setdefault(line.split(" ", 3)[2], {})
             found.setdefault(line)
             adds = not line.endswith(" gauge")
             continue
@@ -65,7 +68,13 @@ def added(texts: Sequence[str]) -> str:
         before = found.get(name)
         now = float(value)
         found[name] = now if before is None else before + now if adds else max(before, now)
-    return "".join([f"{name}\n" if value is None else f"{name} {_number(value)}\n" for name, value in found.items()])
+    lines = itertools.chain.from_iterable(family.items() for family in families.values())
+    return "".join([f"{name}\n" if value is None else f"{name} {_number(value)}\n" for name, value in lines])
+
+
+def without_gauges(text: str) -> str:
+    """What stays true of a process that has ended."""
+    return re.sub(r"^(# TYPE \S+ gauge\n)(?:[^#\n].*\n)*", r"\1", text, flags=re.MULTILINE)
 
 
 class _Read:

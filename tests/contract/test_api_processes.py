@@ -23,14 +23,17 @@ from elastic_daemon.api.listening import bind
 from elastic_daemon.frontend.admission import FEWEST, Waiting
 from elastic_daemon.frontend.api_messages import (
     TO_API,
+    AskMetrics,
     Fail,
     Failed,
     Kind,
+    Metrics,
     Ready,
     Seen,
     Stop,
     Sync,
     Synced,
+    TellMetrics,
     ToApi,
     read,
     word,
@@ -41,6 +44,7 @@ from elastic_daemon.frontend.frontend import Frontend
 from elastic_daemon.frontend.remote_client import RemoteClient
 from elastic_daemon.settings.settings import Settings
 from elastic_daemon.supervisor.frontend_link import frontend_settings
+from elastic_daemon.telemetry.exposition import added
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
 from tests.contract.engine_ends import TIMEOUT_S, EngineEnd, input_address, output_address, request
 
@@ -318,6 +322,29 @@ async def test_the_others_go_on_when_one_crashes(world: World) -> None:
     assert [one.new_token_ids for one in (await second.outputs()).outputs] == [[5]]
     world.client.outputs_queue.put_nowait(EngineCoreOutputs(scheduler_stats=SchedulerStats(num_running_reqs=3)))
     assert (await second.outputs()).scheduler_stats is not None, "it tells what ranks say of themselves now"
+
+
+async def test_no_count_falls_when_one_is_silent_or_crashes(world, monkeypatch):
+    def text(tokens, running):
+        return f"# TYPE tokens_total counter\ntokens_total {tokens}\n# TYPE running gauge\nrunning {running}\n"
+
+    async def metrics(*answers):
+        second.writer.write(word(AskMetrics(1)))
+        for process, answer in answers:
+            process.writer.write(word(Metrics((await process.told(TellMetrics)).question, (answer,))))
+        return added((await second.told(Metrics)).texts)
+
+    monkeypatch.setattr("elastic_daemon.frontend.api_processes.ANSWER_S", 0.5)
+    first, second = world.processes
+    first.writer.write(word(Seen(0, 0, 0, 7, None)))
+    assert await metrics((first, text(5.0, 3.0)), (second, text(1.0, 0.0))) == text(6.0, 3.0)
+    assert await metrics((second, text(2.0, 0.0))) == text(7.0, 3.0)
+    first.writer.close()
+    async with asyncio.timeout(TIMEOUT_S):
+        while not world.lost:
+            await asyncio.sleep(0.01)
+    assert await metrics((second, text(3.0, 1.0))) == text(8.0, 1.0)
+    assert world.api.waits.refused == 7
 
 
 async def test_one_that_says_nothing_for_long_is_ended(world, monkeypatch):

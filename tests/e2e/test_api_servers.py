@@ -80,8 +80,10 @@ def test_the_others_go_on_when_one_dies_and_all_start_anew_when_few_are_left(clu
     cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)
     with contextlib.ExitStack() as clients:
         streams = [clients.enter_context(long_stream(cluster, 500)) for _ in range(4 * SERVERS)]
+        answered = counted(cluster, "vllm:request_success_total")
         os.kill(before[0], signal.SIGKILL)
         [lost] = cluster.wait_for(lambda: cluster.events("requests_lost"))
+        assert counted(cluster, "vllm:request_success_total") >= answered, "Prometheus would take it for a restart"
         assert 0 < lost["count"] == sum(map(is_cut, streams)) < len(streams)
     assert cluster.control("/totals").json()["requests"]["lost"] == lost["count"], "at once, not with the next recovery"
     assert_right(cluster)

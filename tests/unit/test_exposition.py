@@ -95,3 +95,8 @@ def test_processes_are_told_as_one() -> None:
     assert "running 3.0" in lines
     assert 'seconds_bucket{le="1.0"} 2.0' in lines and "seconds_sum 1.5" in lines
     assert added(texts[:1]) == texts[0]
+
+
+def test_what_only_a_later_process_has_stands_with_its_family():
+    one, other = (f'# TYPE a counter\na{{of="{name}"}} 1.0\n# TYPE b counter\nb 1.0\n' for name in "xy")
+    assert added([one, other]) == '# TYPE a counter\na{of="x"} 1.0\na{of="y"} 1.0\n# TYPE b counter\nb 2.0\n'
