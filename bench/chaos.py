@@ -24,8 +24,9 @@ import openai
 from rich.table import Table
 
 from bench.changes import Event
-from bench.chaos_faults import Faults
-from bench.chaos_requests import KINDS, SERVE_FLAGS, Clients, Kind, Refused, merged, same
+from bench.chaos_blows import HOLD, Blows
+from bench.chaos_faults import ORDERS_END, Faults
+from bench.chaos_requests import KINDS, SERVE_FLAGS, TOKENS, Clients, Kind, Refused, merged, same
 from bench.command import make_parser, positive, say
 from bench.deployment import Feed, live, until_serving
 from bench.report import Report, conduct, figures_table
@@ -36,6 +37,8 @@ RANKS, SPARE = 4, 2
 LEAVING = 0.1
 """The share of requests whose client leaves before the answer is whole."""
 SHOWN = 500
+IDLE_S = 5.0
+"""By then /health knows that the last request has ended."""
 WATCHDOG = ("--watchdog-flags=--max-exclusions 100 --repeat-restarts 0",)
 """It would take GPUs away for good whose ranks fail as often as they do here, as it should."""
 BALANCING = ("--eplb-config", json.dumps({"window_size": 100, "step_interval": 400}))
@@ -62,10 +65,11 @@ class Accounts:
 
 @dataclass
 class Chaos(Report):
-    """`by_kind`: completed requests. `exclusions`: those that no fault explains."""
+    """`by_kind`: completed requests. `exclusions`: those that no fault explains. `blows`: requests may be lost."""
 
     seed: int = 0
     minutes: float = 10.0
+    blows: bool = False
     accounts: Accounts = field(default_factory=Accounts)
     by_kind: dict[str, int] = field(default_factory=dict)
     faults: dict[str, int] = field(default_factory=dict)
@@ -74,7 +78,8 @@ class Chaos(Report):
 
     def wrong(self) -> list[str]:
         found, accounts = [*super().wrong(), *self.exclusions], self.accounts
-        counts = {"without an end": accounts.open, "lost": accounts.lost, "altered": accounts.altered}
+        lost = 0 if self.blows else accounts.lost
+        counts = {"without an end": accounts.open, "lost": lost, "altered": accounts.altered}
         found += [f"{count} requests {what}" for what, count in counts.items() if count]
         if not accounts.completed:
             found.append("no request was completed")
@@ -120,8 +125,11 @@ class Callers:
             say(f"  refused: {error}")
             await asyncio.sleep(1)
         except (openai.OpenAIError, anthropic.AnthropicError) as error:
-            accounts.lost += 1
-            self._chaos.examples.append(f"{kind}: {type(error).__name__} after {len(parts)} parts: {error}")
+            accounts.lost += not isinstance(error, openai.APITimeoutError | anthropic.APITimeoutError)
+            if self._chaos.blows and _may_follow_a_blow(error):
+                await asyncio.sleep(1)
+            else:
+                self._chaos.examples.append(f"{kind}: {type(error).__name__} after {len(parts)} parts: {error}")
         else:
             accounts.completed += 1
             self._chaos.by_kind[str(kind)] = self._chaos.by_kind.get(str(kind), 0) + 1
@@ -139,11 +147,21 @@ class Callers:
         self._chaos.examples.append(f"{kind}: expected … {texts[0][cut]} …, got … {texts[1][cut]} …")
 
 
+def _may_follow_a_blow(error: Exception) -> bool:
+    """A connection was cut, or a stream that had begun has ended with an error."""
+    if isinstance(error, openai.APIStatusError | anthropic.APIStatusError):
+        return error.status_code == 200
+    return not isinstance(error, openai.APITimeoutError | anthropic.APITimeoutError)
+
+
 async def undisturbed(clients: Clients, kinds: Sequence[Kind]) -> dict[Kind, Any]:
-    """What each request is answered. Raises ElasticError where that is not the same twice."""
+    """What each request is answered. Raises ElasticError where one fails, or is not answered the same twice."""
 
     async def answer(kind: Kind) -> Any:
-        return merged([part async for part in clients.parts(kind)])
+        try:
+            return merged([part async for part in clients.parts(kind)])
+        except (Refused, openai.OpenAIError, anthropic.AnthropicError) as error:
+            raise ElasticError(f"undisturbed, {kind} fails: {error}") from error
 
     first, second = [await asyncio.gather(*map(answer, kinds)) for _ in range(2)]
     if unsure := [str(kind) for kind, one, other in zip(kinds, first, second, strict=True) if not same(one, other)]:
@@ -157,10 +175,14 @@ async def disturb(chaos: Chaos, callers: int, kinds: Sequence[Kind], daemon: Dae
         say("  what each request is answered undisturbed")
         reference = await undisturbed(clients, kinds)
         until = time.monotonic() + 60 * chaos.minutes
-        faults = Faults(daemon, random.Random(chaos.seed), RANKS, SPARE, chaos.faults)
+        orders_end = (*ORDERS_END, 400, 503) if chaos.blows else ORDERS_END
+        faults = Faults(daemon, random.Random(chaos.seed), RANKS, SPARE, chaos.faults, orders_end)
         asking = Callers(clients, reference, chaos)
         work = [faults.go_on(until), *(asking.go_on(number, until) for number in range(callers))]
-        tasks = [asyncio.create_task(one) for one in (_watch(feed, faults, chaos), *work)]
+        assert daemon.process is not None
+        blows = Blows(daemon.process.pid, random.Random(f"{chaos.seed} blows"), chaos.faults)
+        beside = blows.go_on(until) if chaos.blows else _watch(feed, faults, chaos)
+        tasks = [asyncio.create_task(one) for one in (beside, *work)]
         try:
             await asyncio.gather(*tasks[1:])
             await faults.restore()
@@ -170,6 +192,21 @@ async def disturb(chaos: Chaos, callers: int, kinds: Sequence[Kind], daemon: Dae
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
         chaos.problems += faults.troubles
+        if chaos.blows:
+            await _judge_what_is_left(daemon, clients, reference, chaos)
+
+
+async def _judge_what_is_left(daemon: Daemon, clients: Clients, reference: dict[Kind, Any], chaos: Chaos) -> None:
+    say("  what each request is answered afterwards")
+    after = await undisturbed(clients, tuple(reference))
+    chaos.problems += [
+        f"{kind}: another answer than before" for kind in after if not same(reference[kind], after[kind])
+    ]
+    deadline = time.monotonic() + IDLE_S
+    while (left := (await daemon.health())["in_flight"]) and time.monotonic() < deadline:
+        await asyncio.sleep(0.1)
+    if left:
+        chaos.problems.append(f"{left} requests are in flight that have no client")
 
 
 async def _watch(feed: Feed, faults: Faults, chaos: Chaos) -> None:
@@ -191,6 +228,12 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument("--minutes", type=float, default=10.0, metavar="N", help="default: %(default)g")
     parser.add_argument("--seed", type=int, metavar="N", help="of what happens; default: another one each time")
     parser.add_argument("--clients", type=positive, default=10, metavar="N", help="at once (%(default)s)")
+    parser.add_argument("--tokens", type=positive, default=TOKENS, metavar="N", help="of an answer (%(default)s)")
+    parser.add_argument(
+        "--blows",
+        action="store_true",
+        help="kill all ranks, the front end or an API server too: requests may fail, but none may hang or be altered",
+    )
     parser.add_argument(
         "--drafting",
         metavar="JSON",
@@ -206,15 +249,16 @@ def parser() -> argparse.ArgumentParser:
 def main(arguments: Sequence[str] | None = None) -> int:
     options = parser().parse_args(arguments)
     seed = options.seed if options.seed is not None else random.randrange(1 << 32)
-    chaos = Chaos(seed=seed, minutes=options.minutes)
+    chaos = Chaos(seed=seed, minutes=options.minutes, blows=options.blows)
     name = f"{chaos.minutes:g} minutes with seed {seed}"
-    kinds = [kind for kind in KINDS if kind.suits_drafts] if options.drafting else KINDS
+    kinds = [kind.cut_to(options.tokens) for kind in KINDS if kind.suits_drafts or not options.drafting]
     drafting = ("--speculative-config", options.drafting) if options.drafting else ()
     flags = (
         *WATCHDOG,
         *SERVE_FLAGS,
         *BALANCING,
         *drafting,
+        *(HOLD if options.blows else ()),
         "--tensor-parallel-size",
         str(options.tensor_parallel_size),
         *options.serve_args,

@@ -21,7 +21,7 @@ from bench.footprint import descendants
 from bench.soak_noise import burn, stall
 from bench.supervisor_restart import supervisor_of
 from elastic_daemon.cli.drill.daemon import Daemon, Victim
-from elastic_daemon.errors import ConfigError, DaemonUnreachable
+from elastic_daemon.errors import ConfigError, DaemonUnreachable, ElasticError
 from watchdog.simulator import Simulator
 
 PAUSE_S = (1.0, 6.0)
@@ -64,13 +64,14 @@ STRUCK = {Fault.KILL: 1, Fault.KILL_TWO: 2, Fault.HANG: 1, Fault.GPU: 1}
 @dataclass
 class Faults:
     """`ranks`: that serve at rest. `spare`: how many of them may be away at once. `excused`: until when the exclusion
-    of a rank is expected, by rank. `troubles`: orders that ended as none may."""
+    of a rank is expected, by rank. `troubles`: orders that ended otherwise than with `orders_end`."""
 
     daemon: Daemon
     drawn: random.Random
     ranks: int
     spare: int
     made: dict[str, int]
+    orders_end: Sequence[int] = ORDERS_END
     excused: dict[int, float] = field(default_factory=dict)
     troubles: list[str] = field(default_factory=list)
 
@@ -90,7 +91,7 @@ class Faults:
         while time.monotonic() < until:
             await asyncio.sleep(self.drawn.uniform(*PAUSE_S))
             fault = self.drawn.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
-            with contextlib.suppress(DaemonUnreachable, ConfigError):  # the latter: the rank has gone meanwhile
+            with contextlib.suppress(DaemonUnreachable, ConfigError, ProcessLookupError):  # it has gone meanwhile
                 health = await self.daemon.health()
                 rows = [row for row in health["ranks"] if row["state"] in ("active", "suspect") and row["pids"]]
                 away = self.ranks - len(rows)
@@ -127,12 +128,13 @@ class Faults:
         for size in (self.ranks - 1, self.ranks):
             body = {"new_data_parallel_size": size, "drain_timeout": ORDER_TIMEOUT_S}
             answer = await self.daemon.post("/scale_elastic_ep", body, 2 * ORDER_TIMEOUT_S)
-            if answer.status_code not in ORDERS_END:
+            if answer.status_code not in self.orders_end:
                 self.troubles.append(f"scale to {size}: {answer.status_code}: {answer.text}")
             await asyncio.sleep(self.drawn.uniform(*PAUSE_S))
 
     async def _kill_supervisor(self) -> None:
-        os.kill(supervisor_of(self.daemon), signal.SIGKILL)
+        with contextlib.suppress(ElasticError):  # a blow has come first
+            os.kill(supervisor_of(self.daemon), signal.SIGKILL)
 
     async def _fill_disk(self) -> None:
         assert self.daemon.process is not None

@@ -6,16 +6,18 @@ import json
 import math
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Self
 
 import anthropic
+import httpx2
 import openai
 
 from elastic_daemon.settings.settings import BUNDLED_NAME
 
 TOKENS = 160
+LENGTHS = ("max_tokens", "max_completion_tokens", "max_output_tokens", "min_tokens")
 TIMEOUT_S = 120.0
 UNSURE = "the tokens of this one are drawn: "
 SURE = "0 1 2 3 4 5 6 7 "
@@ -75,6 +77,14 @@ class Kind:
     def suits_drafts(self) -> bool:
         """vLLM takes it with speculative decoding, and nothing is drawn at random for it: drafts would change that."""
         return not {"seed", "logit_bias"} & {*self.fields, *self.more}
+
+    def cut_to(self, tokens: int) -> Kind:
+        """The same with so many tokens in place of TOKENS."""
+        fields, more = (
+            {name: value * tokens // TOKENS if name in LENGTHS else value for name, value in some.items()}
+            for some in (self.fields, self.more)
+        )
+        return replace(self, fields=fields, more=more)
 
 
 def _completion(name: str, prompt: Any = UNSURE, more: Mapping[str, Any] | None = None, **fields: Any) -> Kind:
@@ -173,8 +183,13 @@ class Clients:
         if not kind.streamed:
             yield answer.model_dump(mode="json")
             return
-        async for part in answer:
-            yield part.model_dump(mode="json")
+        try:
+            async for part in answer:
+                yield part.model_dump(mode="json")
+        except httpx2.TimeoutException as error:  # Anthropic's client hands them on as they are
+            raise anthropic.APITimeoutError(answer.response.request) from error
+        except httpx2.TransportError as error:
+            raise anthropic.APIConnectionError(request=answer.response.request) from error
 
 
 def merged(parts: list[dict[str, Any]]) -> Any:

@@ -14,6 +14,7 @@ import httpx
 
 from bench.changes import QUIET_S, Change, Event, Kind, change_of, excluded, rejoined, seen, struck
 from bench.command import say
+from bench.defects import defects_in
 from bench.load import Load, Outcome
 from bench.report import Report
 from elastic_daemon.cli.client import TIMEOUT_S
@@ -54,6 +55,8 @@ async def live(
             async with own_daemon(ranks, display, options) as daemon:
                 daemon.keep_log = True
                 await body(daemon)
+                assert daemon.log is not None
+                report.problems += defects_in(daemon.log.read_text(errors="replace"))
                 daemon.keep_log = report.needs_log()
     except ERRORS as error:
         report.problems.append(f"{name}: {type(error).__name__}: {error}")

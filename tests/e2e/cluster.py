@@ -22,6 +22,7 @@ from typing import Any
 import httpx
 from tokenizers import Tokenizer
 
+from bench.defects import defects_in
 from bench.footprint import descendants
 from elastic_daemon.cli.drill.load import prompts_for
 from elastic_daemon.settings.settings import BUNDLED_MODEL
@@ -104,6 +105,9 @@ class Cluster:
                 self.process.kill()
                 self.process.wait()
         self._log.close()
+        if sys.exc_info()[0] is None and self.log_path.exists():
+            defects = defects_in(self.log)
+            assert not defects, "\n".join(["the daemon has got over defects of its own:", *defects[:5]])
 
     @property
     def log(self) -> str:

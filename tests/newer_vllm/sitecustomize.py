@@ -27,8 +27,10 @@ def copy_by_blocks(offloading: ModuleType) -> None:
 
 
 def mask_by_torch(sampling: ModuleType) -> None:
-    """The installed build lacks the kernel for top-k and top-p that later code has on CPU."""
+    """The installed build lacks the kernel for top-k and top-p that later code has on CPU, and Triton's interpreter
+    fails on the one for GPUs."""
     sampling.apply_top_k_top_p_cpu = sampling.apply_top_k_top_p_pytorch
+    sampling.apply_top_k_top_p_triton = lambda logits, k, p, **_: sampling.apply_top_k_top_p_pytorch(logits, k, p)
 
 
 def leave_out_states(kernels: ModuleType) -> None:
