@@ -34,6 +34,7 @@ from vllm.v1.engine.core_client import EngineCoreClient
 
 from elastic_daemon.api.routes.app import ControlPlane, make_control_app
 from elastic_daemon.api.routes.openapi import control_document, merged
+from elastic_daemon.frontend.given_up import tell_on_all_routes
 from elastic_daemon.frontend.holding_client import HoldingClient
 from elastic_daemon.frontend.service import NotServed
 from elastic_daemon.vllm_compat import pictures
@@ -136,9 +137,8 @@ async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
         app.add_middleware(XRequestIdMiddleware)
     if args.enable_log_requests:
         _log_requests()
-    for handler in logging.getLogger("vllm").handlers:
-        handler.addFilter(_is_news)
     await init_app_state(llm, app.state, args, TASKS)
+    tell_on_all_routes(app.state)
     return app
 
 
@@ -156,11 +156,6 @@ def _log_requests() -> None:
     for name in REQUEST_LOGGERS:
         if not (logger := logging.getLogger(name)).isEnabledFor(logging.INFO):
             logger.setLevel(logging.INFO)
-
-
-def _is_news(record: logging.LogRecord) -> bool:
-    """Not the stack of a request that was not served: an event has counted it, and thousands may end at a time."""
-    return record.exc_info is None or not isinstance(record.exc_info[1], NotServed)
 
 
 def _with_control_routes(own: Callable[[], dict[str, Any]]) -> Callable[[], dict[str, Any]]:

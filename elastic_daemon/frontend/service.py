@@ -13,8 +13,10 @@ from elastic_daemon.wire.frontend_messages import Membership
 class NotServed(GracefulHTTPError):
     """A request could not be served within the hold timeout, or was given up. vLLM's handlers make a 503 of it."""
 
+    BEGINNING = "this request could not be served: "
+
     def __init__(self, reason: str) -> None:
-        super().__init__(f"this request could not be served: {reason}", HTTPStatus.SERVICE_UNAVAILABLE)
+        super().__init__(self.BEGINNING + reason, HTTPStatus.SERVICE_UNAVAILABLE)
         self.reason = reason
 
 

@@ -39,6 +39,8 @@ class Vllm032:
     """What a model is told while a whole step is captured. Sparse attention takes shortcuts in other steps."""
     promises_states = "get_kv_cache_spec"
     """The method by which a recurrent layer says that it can hand out a state from within a step."""
+    converts_errors_of_streams = False
+    """Whether an error in the stream of a chat reaches a client of /v1/messages."""
     mistakes_single_tokens = True
     """Whether some layers take their part of a step of one token for the whole."""
     twins_drilled = False
@@ -135,6 +137,7 @@ class Vllm035(Vllm032):
     compiles_each_grammar_by_its_own_library = True
     whole_step_mode = CUDAGraphMode.FULL
     promises_states = "get_cache_checkpoint_alignment"
+    converts_errors_of_streams = True
     twins_drilled = True
 
     def settle_memory(self, args: Namespace) -> None:

@@ -55,20 +55,6 @@ def test_kill_in_decode_then_the_next_while_idle_then_unavailable(
     assert time.monotonic() - started < 10
 
 
-def test_ranks_come_back_after_their_requests_have_ended(start_cluster: StartCluster) -> None:
-    cluster = start_cluster("--data-parallel-size", "2", "--hold-timeout", "0.2", "--restore", "auto")
-    streams = run_streams(cluster, during=lambda: cluster.kill(0, 1))
-    assert all(stream.error is not None for stream in streams)
-    cluster.wait_for(lambda: cluster.health()["status"] == "ok")
-    assert cluster.health()["last_shrink"]["requests"] == {
-        "kept": 0,
-        "replayed": 0,
-        "restarted": 0,
-        "lost": len(streams),
-    }
-    assert_right(cluster)
-
-
 def test_a_rank_killed_while_the_others_start_is_started_again(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path / "run", "--data-parallel-size", "2")
     try:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35
+from elastic_daemon.vllm_compat.versions import V0_32
 
 _SERVE = "vllm.entrypoints"
+_RESPONSES = f"{_SERVE}.openai.responses.serving.OpenAIServingResponses"
 
 SERVER = (
     *since_0_35(
@@ -37,6 +39,16 @@ SERVER = (
         ("chat_template",),
     ),
     ReliedOn(f"{_SERVE}.serve.exception_handling.register.init_exception_handler", "error bodies", ("app",)),
+    ReliedOn(_RESPONSES, "subclassed: a response that is given up has failed", attributes=("response_store",)),
+    ReliedOn(f"{_RESPONSES}.responses_stream_generator", "overridden: ends with an error event"),
+    ReliedOn(f"{_RESPONSES}.responses_background_stream_generator", "overridden: ends after that event"),
+    ReliedOn(f"{_RESPONSES}._run_background_request", "overridden: notes that it has failed"),
+    ReliedOn(
+        f"{_SERVE}.anthropic.serving.AnthropicServingMessages.message_stream_converter",
+        "overridden: tells why a stream ends",
+        ("self", "generator"),
+        until=V0_32,
+    ),
     ReliedOn("vllm.renderers.base.processor_cache_from_config", "changed: pictures are sent whole", ("vllm_config",)),
     ReliedOn("vllm.multimodal.cache.processor_only_cache_from_config", "takes its place", ("vllm_config",)),
     ReliedOn("vllm.envs.enable_envs_cache", "called once the front end serves, or a follower has its model", ()),

@@ -1,0 +1,88 @@
+"""How a request that is given up ends on the routes where vLLM does not expect that, and what is logged of it.
+
+vLLM would cut a stream of /v1/responses without a word, and have the client of a response in the background wait for
+ever. On /v1/messages, 0.32 would tell the client that it could not parse the error.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import AsyncIterator
+from http import HTTPStatus
+from typing import Any
+
+from openai.types.responses import ResponseErrorEvent
+from starlette.datastructures import State
+from vllm.entrypoints.anthropic.serving import AnthropicServingMessages
+from vllm.entrypoints.openai.responses.serving import OpenAIServingResponses
+from vllm.exceptions import GracefulHTTPError
+
+from elastic_daemon.frontend.service import NotServed
+from elastic_daemon.vllm_compat.by_version import VLLM
+
+STATUS = HTTPStatus.SERVICE_UNAVAILABLE
+
+
+class _Responses(OpenAIServingResponses):
+    async def responses_stream_generator(self, request: Any, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
+        events = 0
+        try:
+            async for event in super().responses_stream_generator(request, *arguments, **options):
+                events += 1
+                yield event
+        except NotServed as error:
+            self._has_failed(request.request_id)
+            yield _error_event(error.message, events)
+
+    async def responses_background_stream_generator(self, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
+        async for event in super().responses_background_stream_generator(*arguments, **options):
+            yield event
+            if isinstance(event, ResponseErrorEvent):
+                return
+
+    async def _run_background_request(self, request: Any, *arguments: Any, **options: Any) -> None:
+        try:
+            await super()._run_background_request(request, *arguments, **options)
+        except NotServed:
+            self._has_failed(request.request_id)
+
+    def _has_failed(self, response_id: str) -> None:
+        if (stored := self.response_store.get(response_id)) is not None:
+            stored.status = "failed"
+
+
+def _error_event(message: str, number: int) -> ResponseErrorEvent:
+    """With `error` as in other streams: OpenAI's clients raise for that, and would hand on the bare event."""
+    error = {"message": message, "type": STATUS.phrase, "param": None, "code": STATUS.value}
+    fields = {"type": "error", "code": "server_error", "message": message, "sequence_number": number, "error": error}
+    return ResponseErrorEvent.model_validate(fields)
+
+
+class _Messages(AnthropicServingMessages):
+    def message_stream_converter(self, generator: AsyncIterator[str]) -> Any:
+        return super().message_stream_converter(_raising(generator))
+
+
+async def _raising(chunks: AsyncIterator[str]) -> AsyncIterator[str]:
+    """The chunks of a chat, until one tells of an error."""
+    async for chunk in chunks:
+        if chunk.startswith('data: {"error"'):
+            error = json.loads(chunk.removeprefix("data: "))["error"]
+            raise GracefulHTTPError(error["message"], HTTPStatus(error["code"]))
+        yield chunk
+
+
+def _is_news(record: logging.LogRecord) -> bool:
+    """Not the stack of a request that was not served: an event has counted it, and thousands may end at a time."""
+    error = None if record.exc_info is None else record.exc_info[1]
+    return not str(error).startswith(NotServed.BEGINNING)  # vLLM hands the words on in errors of its own
+
+
+def tell_on_all_routes(state: State) -> None:
+    """`state`: of vLLM's application, with the handlers that vLLM has made."""
+    state.openai_serving_responses.__class__ = _Responses
+    if not VLLM.converts_errors_of_streams:
+        state.anthropic_serving_messages.__class__ = _Messages
+    for handler in logging.getLogger("vllm").handlers:
+        handler.addFilter(_is_news)

@@ -1,0 +1,61 @@
+"""No rank is left for longer than requests are held: each client is told so, in the way of its route."""
+
+from __future__ import annotations
+
+import asyncio
+
+import anthropic
+import openai
+import pytest
+
+from tests.e2e.cluster import Cluster, assert_right
+
+pytestmark = pytest.mark.chaos
+
+REASON = "could not be served: 16 experts need 16 slots"
+CHAT = [{"role": "user", "content": "count"}]
+LONG = {"model": "tiny-moe", "extra_body": {"temperature": 0, "ignore_eos": True}}
+TOKENS = 1500
+
+
+async def error_of(stream):
+    with pytest.raises((openai.APIError, anthropic.APIError)) as raised:
+        async for _ in stream:
+            pass
+    return str(raised.value)
+
+
+async def lose_all_ranks(cluster):
+    """Returns how many requests were in flight."""
+    options = {"api_key": "none", "max_retries": 0, "timeout": 30}
+    async with (
+        openai.AsyncOpenAI(base_url=f"{cluster.url}/v1", **options) as client,
+        anthropic.AsyncAnthropic(base_url=cluster.url, **options) as other,
+    ):
+        response = {"input": "count", "max_output_tokens": TOKENS, **LONG}
+        unstreamed = await client.responses.create(background=True, **response)
+        streams = [
+            await client.responses.create(stream=True, background=True, **response),
+            await client.responses.create(stream=True, **response),
+            await client.completions.create(stream=True, prompt="count", max_tokens=TOKENS, **LONG),
+            await client.chat.completions.create(stream=True, messages=CHAT, max_tokens=TOKENS, **LONG),
+            await other.messages.create(stream=True, messages=CHAT, max_tokens=TOKENS, **LONG),
+        ]
+        created, *_ = [await anext(stream) for stream in streams]
+        cluster.kill(0, 1)
+        for error in await asyncio.gather(*map(error_of, streams)):
+            assert REASON in error
+        for stored in (unstreamed, created.response):
+            assert (await client.responses.retrieve(stored.id)).status == "failed"
+        return len(streams) + 1
+
+
+def test_all_routes_say_why_and_the_ranks_come_back(tmp_path):
+    flags = ("--data-parallel-size", "2", "--hold-timeout", "0.2", "--restore", "auto")
+    with Cluster(tmp_path / "run", *flags, env={"VLLM_ENABLE_RESPONSES_API_STORE": "1"}) as cluster:
+        started = len(cluster.log)
+        lost = asyncio.run(lose_all_ranks(cluster))
+        cluster.wait_for(lambda: cluster.health()["status"] == "ok")
+        assert cluster.health()["last_shrink"]["requests"] == {"kept": 0, "replayed": 0, "restarted": 0, "lost": lost}
+        assert "Traceback" not in cluster.log[started:]
+        assert_right(cluster)
