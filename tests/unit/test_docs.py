@@ -14,6 +14,7 @@ from typing import get_args
 
 import pytest
 
+from bench.chaos import parser as chaos_parser
 from bench.control_plane import parser as control_plane_parser
 from bench.detection import parser as detection_parser
 from bench.elasticity import parser as elasticity_parser
@@ -231,6 +232,7 @@ FLAGS_OF_OTHERS = {
 def test_flags_exist(path: Path) -> None:
     benches = (
         bench_parser(),
+        chaos_parser(),
         control_plane_parser(),
         detection_parser(),
         elasticity_parser(),
