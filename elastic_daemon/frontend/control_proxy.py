@@ -117,7 +117,7 @@ class ControlProxy:
             if not await _set_within(self._there, ABSENCE_S):
                 raise httpx.ConnectError("it has died, and no other has taken its place")
             try:
-                return await self._ask_once(request)
+                return await _whole(await self._ask_once(request))
             except httpx.TransportError as error:
                 # An order may have been heard before the connection broke: it is not given twice.
                 again = isinstance(error, httpx.ConnectError) or request.method in ("GET", "HEAD")
@@ -131,6 +131,16 @@ class ControlProxy:
             if request.url.path not in PROBE_PATHS:
                 raise
             return await self._lasting.send(request)  # read to its end: the next probe needs the connection
+
+
+async def _whole(answer: httpx.Response) -> httpx.Response:
+    """Read, unless it is a stream: once a client has its beginning, the next supervisor cannot be asked instead."""
+    if "content-length" in answer.headers:
+        try:
+            await answer.aread()
+        finally:
+            await answer.aclose()
+    return answer
 
 
 async def _set_within(event: asyncio.Event, seconds: float) -> bool:

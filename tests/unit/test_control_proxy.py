@@ -142,3 +142,29 @@ async def test_probes_outlive_the_socket_s_file(socket_dir: Path, monkeypatch: p
 def test_headers_of_one_connection() -> None:
     headers = [(b"Connection", b"Close, x-a"), (b"X-A", b"1"), (b"x-b", b"2"), (b"Upgrade", b"h2c")]
     assert without(frozenset({b"connection", b"upgrade"}), headers) == [(b"x-b", b"2")]
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "status", "asked"),
+    [("GET", "/health", 200, 2), ("GET", "/metrics", 200, 2), ("POST", "/automation", 503, 1)],
+)
+async def test_a_supervisor_dies_in_the_middle_of_its_answer(socket_dir, method, path, status, asked):
+    """The next one is asked again, but not given an order twice."""
+    heard = []
+
+    async def answer(reader, writer):
+        heard.append(await reader.readuntil(b"\r\n\r\n"))
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n" + (b"whole" if len(heard) > 1 else b"wh"))
+        writer.close()
+        if len(heard) == 1:
+            proxy.supervisor_gone()
+            await asyncio.sleep(control_proxy.NOTICE_S)
+            await proxy.supervisor_there()
+
+    proxy = ControlProxy(inference, str(socket_dir / "http.sock"), own_metrics)
+    async with await asyncio.start_unix_server(answer, socket_dir / "http.sock"), serving(proxy) as (host, port):
+        async with httpx.AsyncClient(base_url=f"http://{host}:{port}", timeout=30) as client:
+            found = await client.request(method, path)
+    await proxy.aclose()
+    assert (found.status_code, found.text.endswith("whole")) == (status, status == 200)
+    assert sum(head.startswith(f"{method} {path} ".encode()) for head in heard) == asked
