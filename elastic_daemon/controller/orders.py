@@ -257,6 +257,8 @@ class Orders:
             return f"retire_ranks: {unknown} do not serve; {sorted(active)} do"
         if len(set(retire)) != len(retire):
             return "retire_ranks: a rank is named twice"
+        if target > len(active):
+            return f"retire_ranks: {len(active)} ranks serve, so none is to leave for {target}"
         if len(retire) != len(active) - target:
             return f"retire_ranks: {len(active)} ranks serve, so {len(active) - target} must leave for {target}"
         return None

@@ -318,7 +318,7 @@ def test_those_who_cannot_be_spared_any_more_stay() -> None:
         (2, (1, 1), "retire_ranks: a rank is named twice"),
         (2, (1,), "retire_ranks: 4 ranks serve, so 2 must leave for 2"),
         (3, (1, 2), "retire_ranks: 4 ranks serve, so 1 must leave for 3"),
-        (5, (1,), "retire_ranks: 4 ranks serve, so -1 must leave for 5"),
+        (5, (1,), "retire_ranks: 4 ranks serve, so none is to leave for 5"),
     ],
 )
 def test_what_cannot_be_is_refused_and_changes_nothing(target: int, retire: tuple[int, ...] | None, said: str) -> None:
