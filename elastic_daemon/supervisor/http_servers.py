@@ -28,6 +28,9 @@ from elastic_daemon.tasks import Tasks
 
 log = structlog.get_logger(__name__)
 
+LAST_ANSWERS_S = 1
+"""When the supervisor ends."""
+
 FOR_EVER_S = 10**8
 """Three years. Connections of our own processes stay: a new one needs the socket's file, which somebody may remove."""
 
@@ -85,16 +88,17 @@ class Answering:
         self._guard.rules = access_rules(settings)
         self._limits.max_body_bytes = settings.max_body_size
 
-    def close_public(self) -> None:
-        """Accept nothing more at once, and end when what was accepted is answered."""
+    def close_public(self, within_s: int | None = None) -> None:
+        """Accept nothing more at once, and end when what was accepted is answered: an order may take minutes."""
         if self._public is not None:
+            self._public.config.timeout_graceful_shutdown = within_s
             for server in getattr(self._public, "servers", ()):  # there are none before it has started
                 server.close()  # it would go on accepting for a tenth of a second
             self._public.should_exit = True
             self._public = None
 
     def close(self) -> None:
-        self.close_public()
+        self.close_public(LAST_ANSWERS_S)
         for server in self._internal:
             server.should_exit = True
 
@@ -107,7 +111,7 @@ class Answering:
             log_level="warning",
             access_log=False,
             workers=1,  # else $WEB_CONCURRENCY, which is meant for other servers
-            timeout_graceful_shutdown=1,
+            timeout_graceful_shutdown=LAST_ANSWERS_S,
             timeout_keep_alive=keep_alive_s,
             http=BoundedHttp,
             ws="none",  # no route has any

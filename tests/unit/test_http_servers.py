@@ -1,0 +1,32 @@
+"""The supervisor gives the public port to a front end."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+import httpx
+import pytest
+from starlette.responses import PlainTextResponse
+
+from elastic_daemon.settings.sources import Sources
+from elastic_daemon.supervisor.http_servers import Answering
+from elastic_daemon.tasks import Tasks
+
+pytestmark = pytest.mark.long
+
+
+async def test_an_order_that_it_has_taken_is_answered_however_long_it_takes():
+    async def slow(scope, receive, send):
+        answering.close_public()
+        await asyncio.sleep(1.5)  # longer than it waits at its own end
+        await PlainTextResponse("done")(scope, receive, send)
+
+    tasks = Tasks(pytest.fail)
+    with socket.create_server(("127.0.0.1", 0)) as public:
+        answering = Answering(slow, slow, [public], Sources({}, {}).load().settings, tasks)
+        answering.open_public()
+        async with httpx.AsyncClient(timeout=30) as client:
+            answer = await client.post(f"http://127.0.0.1:{public.getsockname()[1]}/scale_elastic_ep")
+        await tasks.settle(5)
+    assert (answer.status_code, answer.text) == (200, "done")
