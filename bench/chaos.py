@@ -26,6 +26,7 @@ from rich.table import Table
 from bench.changes import Event
 from bench.chaos_blows import HOLD, Blows
 from bench.chaos_faults import ORDERS_END, Faults
+from bench.chaos_orders import Operator
 from bench.chaos_requests import KINDS, SERVE_FLAGS, TOKENS, Clients, Kind, Refused, merged, same
 from bench.command import make_parser, positive, say
 from bench.deployment import Feed, live, until_serving
@@ -179,12 +180,15 @@ async def disturb(chaos: Chaos, callers: int, kinds: Sequence[Kind], daemon: Dae
         faults = Faults(daemon, random.Random(chaos.seed), RANKS, SPARE, chaos.faults, orders_end)
         asking = Callers(clients, reference, chaos)
         work = [faults.go_on(until), *(asking.go_on(number, until) for number in range(callers))]
-        assert daemon.process is not None
-        blows = Blows(daemon.process.pid, random.Random(f"{chaos.seed} blows"), chaos.faults)
-        beside = blows.go_on(until) if chaos.blows else _watch(feed, faults, chaos)
-        tasks = [asyncio.create_task(one) for one in (beside, *work)]
+        if chaos.blows:
+            assert daemon.process is not None
+            blows = Blows(daemon.process.pid, random.Random(f"{chaos.seed} blows"), chaos.faults)
+            operator = Operator(daemon.url, random.Random(f"{chaos.seed} orders"), RANKS, chaos.problems)
+            work += [blows.go_on(until), operator.go_on(until)]
+        working = [asyncio.create_task(one) for one in work]
+        tasks = working if chaos.blows else [*working, asyncio.create_task(_watch(feed, faults, chaos))]
         try:
-            await asyncio.gather(*tasks[1:])
+            await asyncio.gather(*working)
             await faults.restore()
             await until_serving(daemon, RANKS)
         finally:
@@ -232,7 +236,8 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--blows",
         action="store_true",
-        help="kill all ranks, the front end or an API server too: requests may fail, but none may hang or be altered",
+        help="also kill all ranks, the front end or an API server, and give orders at any moment: requests may fail, "
+        "but none may hang or be altered",
     )
     parser.add_argument(
         "--drafting",

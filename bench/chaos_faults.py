@@ -149,6 +149,9 @@ class Faults:
     )
     async def restore(self) -> None:
         """As many ranks as at the start are wanted. The last fault may have left no supervisor to hear that yet."""
+        await self.daemon.post("/automation", {"enabled": True}, ORDER_TIMEOUT_S)
+        for rank in range(self.ranks):
+            await self.daemon.post(f"/ranks/{rank}/release", {}, ORDER_TIMEOUT_S)
         body = {"new_data_parallel_size": self.ranks, "drain_timeout": ORDER_TIMEOUT_S}
         await self.daemon.post("/scale_elastic_ep", body, 2 * ORDER_TIMEOUT_S)
 

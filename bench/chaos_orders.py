@@ -1,0 +1,73 @@
+"""An operator in `bench.chaos --blows`, who asks and orders at any moment, also what cannot be done.
+
+The daemon may refuse an order, or give it up. But it answers each, and never with an error of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from dataclasses import dataclass
+from typing import Any
+
+import httpx
+
+ASKED = (
+    *("/health", "/readyz", "/metrics", "/totals", "/events", "/recoveries"),
+    *("/experts", "/experts/verify", "/placement", "/operations"),
+)
+ASKS_EVERY_S = 0.1
+ORDERS_EVERY_S = (0.0, 4.0)
+DRAIN_TIMEOUTS_S = (0.05, 0.5, 3.0, 20.0)
+ANSWER_S = 70.0
+SHOWN = 300
+
+
+@dataclass
+class Operator:
+    """`ranks`: that serve at rest. `troubles`: answers that none may be."""
+
+    url: str
+    drawn: random.Random
+    ranks: int
+    troubles: list[str]
+
+    async def go_on(self, until: float) -> None:
+        async with httpx.AsyncClient(base_url=self.url, timeout=ANSWER_S) as client, asyncio.TaskGroup() as calls:
+            calls.create_task(self._ask(client, until))
+            while time.monotonic() < until:
+                calls.create_task(self._call(client, "POST", *self._order()))
+                await asyncio.sleep(self.drawn.uniform(*ORDERS_EVERY_S))
+
+    async def _ask(self, client: httpx.AsyncClient, until: float) -> None:
+        while time.monotonic() < until:
+            for path in ASKED:
+                await self._call(client, "GET", path)
+                await asyncio.sleep(ASKS_EVERY_S)
+
+    def _order(self) -> tuple[str, dict[str, Any]]:
+        drawn = self.drawn
+        rank = f"/ranks/{drawn.randrange(self.ranks + 1)}"
+        how = {"drain_timeout": drawn.choice(DRAIN_TIMEOUTS_S), "wait": drawn.random() < 0.7}
+        orders: list[tuple[str, dict[str, Any]]] = [
+            *[("/scale_elastic_ep", {"new_data_parallel_size": drawn.randint(1, self.ranks), **how})] * 2,
+            (f"{rank}/drain", how),
+            (f"{rank}/exclude", {}),
+            *[(f"{rank}/release", {})] * 3,
+            ("/automation", {"enabled": drawn.random() < 0.8}),
+            ("/upgrade", {}),
+        ]
+        return drawn.choice(orders)
+
+    async def _call(self, client: httpx.AsyncClient, method: str, path: str, body: Any = None) -> None:
+        try:
+            answer = await client.request(method, path, json=body)
+        except httpx.TimeoutException:
+            self.troubles.append(f"{path} {body}: no answer")
+        except httpx.TransportError:
+            pass  # the front end was killed
+        else:
+            wrong_experts = path == "/experts/verify" and answer.is_success and not answer.json()["ok"]
+            if answer.status_code == 500 or wrong_experts:
+                self.troubles.append(f"{path} {body}: {answer.status_code}: {answer.text[:SHOWN]}")
