@@ -27,6 +27,6 @@ async def test_an_order_that_it_has_taken_is_answered_however_long_it_takes():
         answering = Answering(slow, slow, [public], Sources({}, {}).load().settings, tasks)
         answering.open_public()
         async with httpx.AsyncClient(timeout=30) as client:
-            answer = await client.post(f"http://127.0.0.1:{public.getsockname()[1]}/scale_elastic_ep")
+            answer = await client.post(f"http://127.0.0.1:{public.getsockname()[1]}/scale_elastic_ep", json={})
         await tasks.settle(5)
     assert (answer.status_code, answer.text) == (200, "done")
