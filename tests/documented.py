@@ -126,6 +126,7 @@ SMALLEST = {
     "bench.front_end": ("--help",),
     "bench.elasticity": ("--help",),
     "bench.soak": ("--help",),
+    "bench.chaos": ("--help",),
     "bench.straggler": ("--help",),
     "bench.control_plane": ("--help",),
     "bench.frontend_restart": ("--help",),
