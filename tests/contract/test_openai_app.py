@@ -15,7 +15,9 @@ from fastapi import FastAPI
 from starlette.datastructures import Headers
 from starlette.middleware.cors import CORSMiddleware
 from starlette.routing import Mount, Route
+from vllm.entrypoints.anthropic.serving import AnthropicServingMessages
 from vllm.entrypoints.openai.completion.serving import OpenAIServingCompletion
+from vllm.entrypoints.openai.responses.serving import OpenAIServingResponses
 from vllm.entrypoints.serve.utils.request_logger import RequestLogger
 
 from elastic_daemon.api.access import AccessRules
@@ -24,10 +26,15 @@ from elastic_daemon.frontend.service import NotServed
 from elastic_daemon.vllm_compat.configure import parse_flags
 
 
+async def bare_handlers(_llm, state, *_):
+    state.openai_serving_responses = object.__new__(OpenAIServingResponses)
+    state.anthropic_serving_messages = object.__new__(AnthropicServingMessages)
+
+
 async def make(*flags: str) -> FastAPI:
     """Without an engine behind it."""
     deployment: Any = mock.Mock(args=parse_flags(flags))
-    with mock.patch.object(openai_app, "init_app_state", mock.AsyncMock()):
+    with mock.patch.object(openai_app, "init_app_state", bare_handlers):
         return await openai_app.make_app(deployment, mock.Mock())
 
 
