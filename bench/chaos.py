@@ -25,7 +25,7 @@ from rich.table import Table
 
 from bench.changes import Event
 from bench.chaos_blows import HOLD, Blows
-from bench.chaos_faults import ORDERS_END, Faults
+from bench.chaos_faults import Faults
 from bench.chaos_orders import Operator
 from bench.chaos_requests import KINDS, SERVE_FLAGS, TOKENS, Clients, Kind, Refused, merged, same
 from bench.command import make_parser, positive, say
@@ -176,8 +176,7 @@ async def disturb(chaos: Chaos, callers: int, kinds: Sequence[Kind], daemon: Dae
         say("  what each request is answered undisturbed")
         reference = await undisturbed(clients, kinds)
         until = time.monotonic() + 60 * chaos.minutes
-        orders_end = (*ORDERS_END, 400, 503) if chaos.blows else ORDERS_END
-        faults = Faults(daemon, random.Random(chaos.seed), RANKS, SPARE, chaos.faults, orders_end)
+        faults = Faults(daemon, random.Random(chaos.seed), RANKS, SPARE, chaos.faults, chaos.blows)
         asking = Callers(clients, reference, chaos)
         work = [faults.go_on(until), *(asking.go_on(number, until) for number in range(callers))]
         if chaos.blows:

@@ -32,6 +32,8 @@ EXCUSED_S = 30.0
 """For so long after a fault the exclusion of its rank is no wonder."""
 ORDERS_END = (200, 408, 409)
 """Done, undone in time, or refused because another operation runs or no GPU is free."""
+ORDERS_END_IN_BLOWS = (*ORDERS_END, 400, 503)
+"""Or impossible by now, or forgotten with a supervisor."""
 
 
 class Fault(StrEnum):
@@ -64,14 +66,14 @@ STRUCK = {Fault.KILL: 1, Fault.KILL_TWO: 2, Fault.HANG: 1, Fault.GPU: 1}
 @dataclass
 class Faults:
     """`ranks`: that serve at rest. `spare`: how many of them may be away at once. `excused`: until when the exclusion
-    of a rank is expected, by rank. `troubles`: orders that ended otherwise than with `orders_end`."""
+    of a rank is expected, by rank. `troubles`: orders that ended as none may. `blows`: are dealt meanwhile."""
 
     daemon: Daemon
     drawn: random.Random
     ranks: int
     spare: int
     made: dict[str, int]
-    orders_end: Sequence[int] = ORDERS_END
+    blows: bool = False
     excused: dict[int, float] = field(default_factory=dict)
     troubles: list[str] = field(default_factory=list)
 
@@ -88,10 +90,11 @@ class Faults:
             Fault.DISK: lambda _: self._fill_disk(),
             Fault.SUPERVISOR: lambda _: self._kill_supervisor(),
         }
+        gone = (ElasticError, ProcessLookupError) if self.blows else (DaemonUnreachable, ConfigError)
         while time.monotonic() < until:
             await asyncio.sleep(self.drawn.uniform(*PAUSE_S))
             fault = self.drawn.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
-            with contextlib.suppress(DaemonUnreachable, ConfigError, ProcessLookupError):  # it has gone meanwhile
+            with contextlib.suppress(*gone):  # its victim has gone meanwhile, and it does not count
                 health = await self.daemon.health()
                 rows = [row for row in health["ranks"] if row["state"] in ("active", "suspect") and row["pids"]]
                 away = self.ranks - len(rows)
@@ -128,13 +131,12 @@ class Faults:
         for size in (self.ranks - 1, self.ranks):
             body = {"new_data_parallel_size": size, "drain_timeout": ORDER_TIMEOUT_S}
             answer = await self.daemon.post("/scale_elastic_ep", body, 2 * ORDER_TIMEOUT_S)
-            if answer.status_code not in self.orders_end:
+            if answer.status_code not in (ORDERS_END_IN_BLOWS if self.blows else ORDERS_END):
                 self.troubles.append(f"scale to {size}: {answer.status_code}: {answer.text}")
             await asyncio.sleep(self.drawn.uniform(*PAUSE_S))
 
     async def _kill_supervisor(self) -> None:
-        with contextlib.suppress(ElasticError):  # a blow has come first
-            os.kill(supervisor_of(self.daemon), signal.SIGKILL)
+        os.kill(supervisor_of(self.daemon), signal.SIGKILL)
 
     async def _fill_disk(self) -> None:
         assert self.daemon.process is not None
