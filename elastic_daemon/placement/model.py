@@ -32,8 +32,10 @@ class NotEnoughSlots(PlacementError):
     def __init__(self, needed: int, available: int, ranks: int) -> None:
         self.needed = needed
         self.available = available
-        have = "1 rank has" if ranks == 1 else f"{ranks} ranks have"
-        super().__init__(f"{needed} experts need {needed} slots per layer, but {have} only {available}")
+        have = {0: "no rank is left", 1: f"1 rank has only {available}"}.get(
+            ranks, f"{ranks} ranks have only {available}"
+        )
+        super().__init__(f"{needed} experts need {needed} slots per layer, but {have}")
 
 
 @dataclass(frozen=True, eq=False)

@@ -322,7 +322,7 @@ def test_repair_refuses_strangers_and_nobody() -> None:
     placement = placement_of(2, {0: [0, 1], 1: [1, 0]})
     with pytest.raises(PlacementError, match="known are"):
         repair(placement, [0, 7])
-    with pytest.raises(NotEnoughSlots, match="0 ranks have only 0"):
+    with pytest.raises(NotEnoughSlots, match="but no rank is left"):
         repair(placement, [])
 
 
