@@ -16,6 +16,7 @@ from typing import Any
 
 from tenacity import retry, retry_if_exception_type, stop_after_delay, wait_fixed
 
+from bench.chaos_orders import is_own_error
 from bench.command import say
 from bench.footprint import descendants
 from bench.soak_noise import burn, stall
@@ -32,8 +33,8 @@ EXCUSED_S = 30.0
 """For so long after a fault the exclusion of its rank is no wonder."""
 ORDERS_END = (200, 408, 409)
 """Done, undone in time, or refused because another operation runs or no GPU is free."""
-ORDERS_END_IN_BLOWS = (*ORDERS_END, 400, 503)
-"""Or impossible by now, or forgotten with a supervisor."""
+ORDERS_END_IN_BLOWS = (*ORDERS_END, 400, 500, 503)
+"""Or impossible by now, undone by another order, or forgotten with a supervisor."""
 
 
 class Fault(StrEnum):
@@ -131,7 +132,7 @@ class Faults:
         for size in (self.ranks - 1, self.ranks):
             body = {"new_data_parallel_size": size, "drain_timeout": ORDER_TIMEOUT_S}
             answer = await self.daemon.post("/scale_elastic_ep", body, 2 * ORDER_TIMEOUT_S)
-            if answer.status_code not in (ORDERS_END_IN_BLOWS if self.blows else ORDERS_END):
+            if answer.status_code not in (ORDERS_END_IN_BLOWS if self.blows else ORDERS_END) or is_own_error(answer):
                 self.troubles.append(f"scale to {size}: {answer.status_code}: {answer.text}")
             await asyncio.sleep(self.drawn.uniform(*PAUSE_S))
 

@@ -24,6 +24,11 @@ ANSWER_S = 70.0
 SHOWN = 300
 
 
+def is_own_error(answer: httpx.Response) -> bool:
+    """An order that was undone has the same status, as when the rank that it starts is excluded meanwhile."""
+    return answer.status_code == 500 and '"operation_id"' not in answer.text
+
+
 @dataclass
 class Operator:
     """`ranks`: that serve at rest. `troubles`: answers that none may be."""
@@ -69,5 +74,5 @@ class Operator:
             pass  # the front end was killed
         else:
             wrong_experts = path == "/experts/verify" and answer.is_success and not answer.json()["ok"]
-            if answer.status_code == 500 or wrong_experts:
+            if is_own_error(answer) or wrong_experts:
                 self.troubles.append(f"{path} {body}: {answer.status_code}: {answer.text[:SHOWN]}")
