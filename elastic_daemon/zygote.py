@@ -213,29 +213,40 @@ class Zygote:
         return Forked(pid, tuple(pids))
 
     def _fork_api_servers(self, order: ForkFrontend, count: int) -> Forked:
-        """The front end, and processes that speak with its clients."""
+        """The front end, processes that speak with its clients, and one that replaces them."""
         from elastic_daemon.frontend.admission import Waiting
         from elastic_daemon.frontend.api_process import run_api_process
-        from elastic_daemon.frontend.api_processes import ends
+        from elastic_daemon.frontend.api_zygote import ApiServers, Ends, ends, run_api_zygote
 
         ours, theirs = zip(*(ends() for _ in range(count)), strict=True)
+        asking, asked = socket.socketpair(type=socket.SOCK_SEQPACKET)
         waiting = Waiting(count)
 
-        def speak(process: int) -> None:
-            _close(*itertools.chain(*ours, *theirs[:process], *theirs[process + 1 :]))  # or it sees no end of the other
-            set_title(f"API server {process}")
-            waiting.use(process)
+        def close_all_but(*own: socket.socket) -> None:
+            """Or no process would see the end of another."""
+            _close(*{asking, asked, *itertools.chain(*ours, *theirs)}.difference(own))
+
+        def speak(number: int, own: Ends) -> None:
+            close_all_but(*own)
+            set_title(f"API server {number}")
+            waiting.use(number)
             self._require_texts()
-            run_api_process(self._deployment, order, theirs[process], waiting)
+            run_api_process(self._deployment, order, own, waiting)
+
+        def replace() -> None:
+            close_all_but(asked)
+            set_title("API zygote")
+            run_api_zygote(asked, lambda number, own: self._child(order, lambda: speak(number, own)))
 
         def lead() -> None:
-            _close(*itertools.chain(*theirs))
-            self._frontend(order, ours)
+            close_all_but(asking, *itertools.chain(*ours))
+            self._frontend(order, ApiServers(ours, waiting, asking))
 
         try:
-            return self._fork_together(order, lead, [functools.partial(speak, process) for process in range(count)])
+            first = (functools.partial(speak, number, own) for number, own in enumerate(theirs))
+            return self._fork_together(order, lead, [*first, replace])
         finally:
-            _close(*itertools.chain(*ours, *theirs))
+            close_all_but()
 
     def _child(self, order: Fork, body: Callable[[], None]) -> int:
         """The pid of a fork that does this and ends. Raises StartError."""
@@ -299,11 +310,11 @@ class Zygote:
             **of_shard,
         )
 
-    def _frontend(self, order: ForkFrontend, ends: tuple[Any, ...] = ()) -> None:
+    def _frontend(self, order: ForkFrontend, servers: Any = None) -> None:
         from elastic_daemon.frontend.frontend import run_frontend
 
         self._require_texts()
-        run_frontend(self._deployment, order, ends)
+        run_frontend(self._deployment, order, servers)
 
     def _require_texts(self) -> None:
         """A front end reads the tokenizer, long after the model was judged. Raises ConfigError."""

@@ -152,6 +152,10 @@ class Waiting:
         """So many wait here."""
         self._counts[self._own] = waiting
 
+    def forget(self, process: int) -> None:
+        """It has ended, and all that waited there."""
+        self._counts[process] = 0
+
     @property
     def elsewhere(self) -> int:
         return sum(self._counts) - self._counts[self._own]

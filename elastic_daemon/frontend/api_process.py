@@ -33,8 +33,8 @@ from elastic_daemon.frontend.api_messages import (
     read,
     word,
 )
-from elastic_daemon.frontend.api_processes import Ends
 from elastic_daemon.frontend.api_server import ApiServer, save_time
+from elastic_daemon.frontend.api_zygote import Ends
 from elastic_daemon.frontend.remote_client import RemoteClient
 from elastic_daemon.host.stacks import show_stacks_on_request
 from elastic_daemon.tasks import Tasks

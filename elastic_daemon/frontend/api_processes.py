@@ -1,7 +1,7 @@
 """Processes that speak with clients, as the front end's own one sees them: it has the ledger and asks the ranks.
 
 They parse requests and turn tokens into text, which is most of a front end's work. They end with the front end. If one
-of them crashes or hangs, the others go on; with fewer than half of them, the front end ends, and all start anew.
+of them crashes or hangs, the others go on, and a new one takes its place. With none left, the front end ends.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import math
 import os
 import signal
 import socket
@@ -17,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, assert_never
+from typing import Any, assert_never
 
 import structlog
 from vllm.exceptions import GracefulHTTPError
@@ -46,12 +45,13 @@ from elastic_daemon.frontend.api_messages import (
     word,
 )
 from elastic_daemon.frontend.api_server import Waits
+from elastic_daemon.frontend.api_zygote import ApiServers, Ends
 from elastic_daemon.frontend.engine_client import ElasticClient
 from elastic_daemon.frontend.service import NotServed, not_handed_over
 from elastic_daemon.host.silence import HUNG_S, LOOK_S, Silence
 from elastic_daemon.host.stacks import STACKS_DELAY_S
 from elastic_daemon.tasks import Tasks
-from elastic_daemon.telemetry.exposition import without_gauges
+from elastic_daemon.telemetry.exposition import added, without_gauges
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.wire.codec import MAX_LINE_BYTES
@@ -68,22 +68,16 @@ AGAIN_S = 1.0
 ANSWER_S = 2.0
 """For a question to a process."""
 
+START_S = HUNG_S
+"""For a new process to come to serve."""
 
-class Ends(NamedTuple):
-    """Of two sockets to a process: for messages, and for connections of clients."""
-
-    words: socket.socket
-    connections: socket.socket
-
-
-def ends() -> tuple[Ends, Ends]:
-    """For the front end, and for a process beside it."""
-    words, connections = socket.socketpair(), socket.socketpair()
-    return Ends(words[0], connections[0]), Ends(words[1], connections[1])
+RETRY_S = (1.0, 60.0)
+"""Until the next one, if it has not: at first, and at most. It doubles."""
 
 
 @dataclass(eq=False)
 class _Process:
+    number: int
     ends: Ends
     handed: int = 0
     """Connections that it was given."""
@@ -99,6 +93,10 @@ class _Process:
     @property
     def connections(self) -> int:
         return self.seen.connections + self.handed - self.seen.taken
+
+    async def connect(self) -> None:
+        self.ends.connections.setblocking(False)
+        self.reader, self.writer = await asyncio.open_connection(sock=self.ends.words, limit=MAX_LINE_BYTES)
 
     def send(self, packet: bytes) -> None:
         if not self.writer.is_closing():  # else it has died, which is about to be noticed
@@ -123,20 +121,23 @@ class _Process:
                 os.kill(self.pid, number)
 
     def close(self) -> None:
-        self.writer.close()
+        (self.writer or self.ends.words).close()
         self.ends.connections.close()
 
 
 class ApiProcesses:
     """Several processes that speak with clients, as one `Api`."""
 
-    def __init__(self, client: ElasticClient, some: Sequence[Ends], lose: Callable[[int], None]) -> None:
+    def __init__(self, client: ElasticClient, servers: ApiServers, lose: Callable[[int], None]) -> None:
         """`lose`: to be told how many requests have been lost with a process."""
-        self._client, self._lose = client, lose
-        self._processes = [_Process(ends) for ends in some]
-        self._ended: list[_Process] = []
-        """What they have counted still counts: Prometheus takes a counter that falls for one that began anew."""
-        self._fewest = math.ceil(len(some) / 2)
+        self._client, self._servers, self._lose = client, servers, lose
+        self._processes = [_Process(number, ends) for number, ends in enumerate(servers.first)]
+        """Those that take connections."""
+        self._replacing: set[asyncio.Task[_Process]] = set()
+        self._told: dict[type, ToApi] = {}
+        """The last message of each kind that a new process has to know, too."""
+        self._metrics_of_ended, self._refused_by_ended = "", 0
+        """They still count: Prometheus takes a counter that falls for one that began anew."""
         self._of: dict[str, _Process] = {}
         """Who asked, by request."""
         self._adding: dict[str, asyncio.Task[None]] = {}
@@ -149,14 +150,11 @@ class ApiProcesses:
 
     async def prepare(self) -> None:
         for process in self._processes:
-            process.reader, process.writer = await asyncio.open_connection(
-                sock=process.ends.words, limit=MAX_LINE_BYTES
-            )
-            process.ends.connections.setblocking(False)
+            await process.connect()
 
     async def serve(self, listeners: Sequence[socket.socket]) -> None:
         async with asyncio.TaskGroup() as tasks:
-            hearing = [tasks.create_task(self._hear(process)) for process in self._processes]
+            hearing = [tasks.create_task(self._keep(process)) for process in self._processes]
             forwarding = tasks.create_task(self._forward())
             for process in self._processes:
                 await process.ready.wait()
@@ -203,6 +201,53 @@ class ApiProcesses:
                 if not any(process.hand(connection) for process in idlest):
                     log.warning("connection_not_taken", hint="no API server takes one: are they stopped?")
 
+    async def _keep(self, process: _Process) -> None:
+        """Hear it, and each one that takes its place, until all stop."""
+        while True:
+            await self._hear(process)
+            if self.stopping:
+                return
+            self._go_on_without(process)
+            replacing = asyncio.create_task(self._replace(process.number))
+            self._replacing.add(replacing)
+            await asyncio.wait([replacing])
+            self._replacing.remove(replacing)
+            if replacing.cancelled():
+                return
+            process = replacing.result()
+
+    async def _replace(self, number: int) -> _Process:
+        wait_s = RETRY_S[0]
+        while True:
+            try:
+                async with asyncio.timeout(START_S):
+                    process = await self._start(number)
+            except (OSError, asyncio.IncompleteReadError) as error:
+                log.warning("api_server_not_started", number=number, error=type(error).__name__, again_s=wait_s)
+                await asyncio.sleep(wait_s)
+                wait_s = min(2 * wait_s, RETRY_S[1])
+            else:
+                log.info("api_server_replaced", number=number, pid=process.pid)
+                return process
+
+    async def _start(self, number: int) -> _Process:
+        """It gets no connection before it knows all that the others do: keys may have changed since the first start."""
+        process, known = _Process(number, self._servers.fork(number)), None
+        try:
+            await process.connect()
+            while known != self._told:
+                known = dict(self._told)
+                for message in (*known.values(), Sync(0)):
+                    process.tell(message)
+                while not isinstance(said := FROM_API.decode((await read(process.reader))[1][0]), Synced):
+                    if said is not None:
+                        self._take(process, said)
+        except BaseException:
+            process.close()
+            raise
+        self._processes.append(process)
+        return process
+
     async def _hear(self, process: _Process) -> None:
         while True:
             try:
@@ -215,20 +260,19 @@ class ApiProcesses:
                 self._adding[request.request_id] = asyncio.create_task(self._add(process, request))
             elif (message := FROM_API.decode(frames[0])) is not None:
                 self._take(process, message)
-        if not self.stopping:
-            self._go_on_without(process)
 
     def _go_on_without(self, process: _Process) -> None:
-        """It has crashed. Raises SystemExit if too few are left."""
+        """It has crashed. Raises SystemExit if none is left."""
         self._processes.remove(process)
-        self._ended.append(process)
-        process.metrics = without_gauges(process.metrics)
+        self._servers.waiting.forget(process.number)
+        self._metrics_of_ended = added((self._metrics_of_ended, without_gauges(process.metrics)))
+        self._refused_by_ended += process.seen.refused
         process.close()
         requests = [request_id for request_id, asked in self._of.items() if asked is process]
         self._abort(requests)
         self._lose(len(requests))
-        log.error("api_server_ended", requests=len(requests), left=len(self._processes))
-        if not self.started or len(self._processes) < self._fewest:
+        log.error("api_server_ended", number=process.number, requests=len(requests), left=len(self._processes))
+        if not self.started or not self._processes:
             raise SystemExit(1)
 
     def _take(self, process: _Process, message: FromApi) -> None:
@@ -322,7 +366,7 @@ class ApiProcesses:
 
     async def _tell_metrics(self, process: _Process, asked: int) -> None:
         await self._ask([(one, TellMetrics) for one in self._processes])
-        process.tell(Metrics(asked, tuple(one.metrics for one in (*self._processes, *self._ended))))
+        process.tell(Metrics(asked, (*(one.metrics for one in self._processes), self._metrics_of_ended)))
 
     async def fail(self, requests: Iterable[str] | None, reason: str) -> int:
         wanted: dict[_Process, tuple[str, ...] | None] = dict.fromkeys(self._processes)
@@ -339,6 +383,7 @@ class ApiProcesses:
         return sum(count for count in counts if isinstance(count, int))
 
     async def follow(self, membership: Membership) -> None:
+        self._told.pop(SupervisorGone, None)
         self._tell_all(membership)
 
     def supervisor_gone(self) -> None:
@@ -357,9 +402,12 @@ class ApiProcesses:
             listener = self._listeners.pop()
             loop.remove_reader(listener.fileno())
             listener.close()
+        for replacing in self._replacing:
+            replacing.cancel()
         self._tell_all(Stop(within_s))
 
     def _tell_all(self, message: ToApi) -> None:
+        self._told[type(message)] = message
         for process in self._processes:
             process.tell(message)
 
@@ -368,7 +416,7 @@ class ApiProcesses:
         seen = [process.seen for process in self._processes]
         reasons = [one.refusing for one in seen if one.refusing is not None]
         refusing = reasons[0] if seen and len(reasons) == len(seen) else None
-        refused = sum(process.seen.refused for process in (*self._processes, *self._ended))
+        refused = self._refused_by_ended + sum(one.refused for one in seen)
         return Waits(refused, refusing, sum(one.held for one in seen))
 
     async def aclose(self) -> None:

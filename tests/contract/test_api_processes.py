@@ -31,6 +31,7 @@ from elastic_daemon.frontend.api_messages import (
     Ready,
     Seen,
     Stop,
+    SupervisorGone,
     Sync,
     Synced,
     TellMetrics,
@@ -38,7 +39,8 @@ from elastic_daemon.frontend.api_messages import (
     read,
     word,
 )
-from elastic_daemon.frontend.api_processes import ANSWER_S, ApiProcesses, ends
+from elastic_daemon.frontend.api_processes import ANSWER_S, ApiProcesses
+from elastic_daemon.frontend.api_zygote import ApiServers, Ends, ends
 from elastic_daemon.frontend.engine_client import ElasticClient
 from elastic_daemon.frontend.frontend import Frontend
 from elastic_daemon.frontend.remote_client import RemoteClient
@@ -88,6 +90,23 @@ class World:
     processes: list[Process]
     port: int
     lost: list[int]
+    waiting: Waiting
+    zygote: socket.socket
+    following: list[asyncio.Future]
+
+    async def start(self, end: Ends) -> Process:
+        reader, writer = await asyncio.open_connection(sock=end.words)
+        remote = RemoteClient(VllmConfig(), TIMEOUT_S, self.waiting, writer.write)
+        process = Process(reader, writer, end.connections, remote)
+        writer.write(word(Ready(os.getpid())))
+        self.processes.append(process)
+        self.following.append(asyncio.ensure_future(process.follow()))
+        return process
+
+    async def asked_to_fork(self) -> tuple[int, Ends]:
+        self.zygote.settimeout(TIMEOUT_S)
+        said, found, _, _ = await asyncio.to_thread(socket.recv_fds, self.zygote, 4, 2)
+        return int.from_bytes(said, "little"), Ends(*(socket.socket(fileno=descriptor) for descriptor in found))
 
     async def serve(self, *, serving: bool = True, hold: bool = True) -> None:
         ranks = {RANK: 0} if serving else {}
@@ -104,32 +123,32 @@ async def world(socket_dir: Path) -> AsyncIterator[World]:
     context, waiting = zmq.asyncio.Context(), Waiting(2)
     ours, theirs = zip(*(ends() for _ in range(2)), strict=True)
     lost: list[int] = []
-    api = ApiProcesses(client, ours, lost.append)
-    processes = []
-    for end in theirs:
-        reader, writer = await asyncio.open_connection(sock=end.words)
-        remote = RemoteClient(VllmConfig(), TIMEOUT_S, waiting, writer.write)
-        processes.append(Process(reader, writer, end.connections, remote))
-        writer.write(word(Ready(os.getpid())))
-    following = [asyncio.ensure_future(process.follow()) for process in processes]
-    await api.prepare()
+    asking, asked = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    api = ApiProcesses(client, ApiServers(ours, waiting, asking), lost.append)
     listener = bind("127.0.0.1", 0)
-    port = listener.getsockname()[1]
+    world = World(
+        api, client, EngineEnd(context, socket_dir, RANK), [], listener.getsockname()[1], lost, waiting, asked, []
+    )
+    for end in theirs:
+        await world.start(end)
+    await api.prepare()
     serving = asyncio.ensure_future(api.serve([listener]))
     async with asyncio.timeout(TIMEOUT_S):
         while not api.started:
             await asyncio.sleep(0.01)
-    yield World(api, client, EngineEnd(context, socket_dir, RANK), processes, port, lost)
+    yield world
     if not api.stopping:
         api.stop()
-    for process in processes:
+    for process in world.processes:
         process.writer.close()
         process.connections.close()
         process.client.shutdown()
         process.client.resources.ctx.destroy(linger=0)
     await asyncio.wait_for(serving, TIMEOUT_S)
-    for one in following:
+    for one in world.following:
         one.cancel()
+    asking.close()
+    asked.close()
     await api.aclose()
     client.resources.ctx.destroy(linger=0)
     context.destroy(linger=0)
@@ -322,6 +341,59 @@ async def test_the_others_go_on_when_one_crashes(world: World) -> None:
     assert [one.new_token_ids for one in (await second.outputs()).outputs] == [[5]]
     world.client.outputs_queue.put_nowait(EngineCoreOutputs(scheduler_stats=SchedulerStats(num_running_reqs=3)))
     assert (await second.outputs()).scheduler_stats is not None, "it tells what ranks say of themselves now"
+
+
+async def test_those_who_waited_in_one_that_has_crashed_take_no_room_in_the_queue(world):
+    world.waiting.use(1)
+    world.waiting.say(64)
+    world.waiting.use(0)
+    assert world.waiting.elsewhere == 64
+    world.processes[1].writer.close()
+    _, end = await world.asked_to_fork()
+    with end.words, end.connections:
+        assert world.waiting.elsewhere == 0
+
+
+async def test_a_new_one_gets_clients_when_it_knows_all_that_the_others_do(world, monkeypatch):
+    monkeypatch.setattr("elastic_daemon.frontend.api_processes.ANSWER_S", 0.1)
+    await world.serve()
+    await world.api.adopt(frontend_settings(Settings(api_key=("second",))))
+    world.processes[1].writer.close()
+    number, end = await world.asked_to_fork()
+    new = await world.start(end)
+    assert (number, (await new.told(Membership)).serving, (await new.told(FrontendSettings)).keys) == (
+        1,
+        True,
+        ("second",),
+    )
+    asked = await new.told(Sync)
+    await world.api.adopt(frontend_settings(Settings(api_key=("third",))))
+    world.api.supervisor_gone()
+    new.writer.write(word(Synced(asked.question)))
+    assert (await new.told(FrontendSettings)).keys == ("third",)
+    await new.told(SupervisorGone)
+    asked = await new.told(Sync)
+    assert len(world.api._processes) == 1
+    new.writer.write(word(Synced(asked.question)))
+    await new.client.add_request_async(request("new"))
+    await world.rank.added()
+    await world.rank.say("new", 5)
+    assert [one.new_token_ids for one in (await new.outputs()).outputs] == [[5]]
+    assert len(world.api._processes) == 2
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_a_new_one_that_does_not_come_to_serve_is_tried_again(world, monkeypatch, hangs):
+    monkeypatch.setattr("elastic_daemon.frontend.api_processes.RETRY_S", (0.01, 0.01))
+    monkeypatch.setattr("elastic_daemon.frontend.api_processes.START_S", 0.2 if hangs else 600)
+    world.processes[0].writer.close()
+    _, end = await world.asked_to_fork()
+    with end.words, end.connections:
+        if not hangs:
+            end.words.close()
+        number, again = await world.asked_to_fork()
+    with again.words, again.connections:
+        assert (number, world.lost) == (0, [0])
 
 
 async def test_no_count_falls_when_one_is_silent_or_crashes(world, monkeypatch):

@@ -16,14 +16,22 @@ from tests.e2e.conftest import _short
 pytestmark = pytest.mark.e2e
 
 SERVERS = 3
-OPTIONS = ("--data-parallel-size", "2", "--api-server-count", str(SERVERS), "--max-waiting", "64", "--restore", "auto")
+GENERATED = "vllm:generation_tokens_total"
+OPTIONS = ("--data-parallel-size", "2", "--api-server-count", str(SERVERS), "--restore", "auto")
 PATIENT = ("--shutdown-timeout", "600")
 """The default's 5 s do not last for a stream where the processors are busy: CPU ranks give way to everybody."""
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with Cluster(_short(tmp_path_factory), *OPTIONS, *PATIENT) as running:
+def settings(tmp_path_factory):
+    file = tmp_path_factory.mktemp("settings") / "daemon.toml"
+    file.write_text("max-waiting = 64")
+    return file
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory, settings) -> Iterator[Cluster]:
+    with Cluster(_short(tmp_path_factory), *OPTIONS, *PATIENT, "--config", str(settings)) as running:
         yield running
 
 
@@ -34,6 +42,11 @@ def servers(cluster: Cluster) -> list[int]:
 def counted(cluster: Cluster, name: str) -> float:
     lines = httpx.get(f"{cluster.url}/metrics").text.splitlines()
     return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(f"{name}{{"))
+
+
+def replace(cluster, pid, replaced):
+    os.kill(pid, signal.SIGKILL)
+    cluster.wait_for(lambda: len(cluster.logged("api_server_replaced")) == replaced)
 
 
 @contextlib.contextmanager
@@ -55,9 +68,9 @@ def is_cut(lines):
 
 def test_clients_of_all_of_them_notice_no_kill(cluster: Cluster) -> None:
     assert len(servers(cluster)) == SERVERS
-    tokens = counted(cluster, "vllm:generation_tokens_total")
+    tokens = counted(cluster, GENERATED)
     assert_right(cluster, lambda: cluster.kill(0))
-    assert counted(cluster, "vllm:generation_tokens_total") - tokens == 16 * TOKENS, "of all processes together"
+    assert counted(cluster, GENERATED) - tokens == 16 * TOKENS, "of all processes together"
     cluster.wait_for(lambda: cluster.active() == [0, 1], 60)
 
 
@@ -75,8 +88,8 @@ def test_they_refuse_what_would_not_find_room_in_the_queue_of_all(cluster: Clust
         assert (answer.status_code, "at most 64 can wait" in answer.text) == (400, True)
 
 
-def test_the_others_go_on_when_one_dies_and_all_start_anew_when_few_are_left(cluster: Cluster) -> None:
-    ranks, before, front_end = [cluster.pid(rank) for rank in (0, 1)], servers(cluster), cluster.titled("front end")
+def test_the_others_go_on_when_one_dies(cluster: Cluster) -> None:
+    before, front_end = servers(cluster), cluster.titled("front end")
     cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)
     with contextlib.ExitStack() as clients:
         streams = [clients.enter_context(long_stream(cluster, 500)) for _ in range(4 * SERVERS)]
@@ -88,17 +101,40 @@ def test_the_others_go_on_when_one_dies_and_all_start_anew_when_few_are_left(clu
     assert cluster.control("/totals").json()["requests"]["lost"] == lost["count"], "at once, not with the next recovery"
     assert_right(cluster)
     assert cluster.titled("front end") == front_end
-    os.kill(before[1], signal.SIGKILL)
+
+
+def test_new_ones_take_their_places_with_the_settings_of_now(cluster, settings):
+    settings.write_text("max-waiting = 48")
+    cluster.process.send_signal(signal.SIGHUP)
+    cluster.wait_for(lambda: cluster.events("reloaded"))
+    cluster.wait_for(lambda: cluster.logged("api_server_replaced"))
+    before, front_end, tokens = servers(cluster), cluster.titled("front end"), counted(cluster, GENERATED)
+    for replaced, pid in enumerate(before, start=2):
+        replace(cluster, pid, replaced)
+    assert len(servers(cluster)) == SERVERS and not set(servers(cluster)) & set(before)
+    answer = httpx.post(f"{cluster.url}/v1/completions", json={"model": "tiny-moe", "prompt": ["a"] * 49})
+    assert "at most 48 can wait" in answer.text
+    assert_right(cluster, lambda: cluster.kill(1))
+    assert counted(cluster, GENERATED) - tokens == 16 * TOKENS
+    assert cluster.titled("front end") == front_end
+    cluster.wait_for(lambda: cluster.active() == [0, 1], 60)
+
+
+def test_all_start_anew_when_none_is_left(cluster):
+    cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)
+    ranks, before, lost = [cluster.pid(rank) for rank in (0, 1)], servers(cluster), cluster.events("requests_lost")
+    os.kill(*cluster.titled("API zygote"), signal.SIGKILL)  # which takes these along: all are its children by now
     cluster.wait_for(lambda: len(new := servers(cluster)) == SERVERS and not set(new) & set(before), 60)
     cluster.wait_for(lambda: cluster.health()["status"] == "ok", 60)
     assert_right(cluster)
     assert [cluster.pid(rank) for rank in (0, 1)] == ranks, "ranks go on with their weights"
-    assert cluster.events("requests_lost") == [lost], "all were answered before the front end ended"
+    assert cluster.events("requests_lost") == lost, "all were answered before the front end ended"
 
 
 def test_a_stop_lets_running_requests_finish(cluster: Cluster) -> None:
     """The last test: it ends the daemon."""
     lost = cluster.logged("requests_lost")
+    replace(cluster, servers(cluster)[0], len(cluster.logged("api_server_replaced")) + 1)
     assert_right(cluster, cluster.process.terminate)
     assert cluster.process.wait(30) == 0, "with its last request, long before the timeout"
     assert cluster.logged("requests_lost") == lost
