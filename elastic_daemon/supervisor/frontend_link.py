@@ -48,7 +48,7 @@ class FrontendLink:
         self._events = events
         self._metrics = metrics
         self._tell = tell
-        self._refused = 0  # by the front end that there is
+        self._refused: int | None = None  # by the front end that there is; None before its first report
         self._settings: FrontendSettings | None = None
         self._unadopted = 0  # how often the front end that there is was sent settings without saying that it has them
         self._waiting: list[tuple[Callable[[], None], asyncio.TimerHandle]] = []
@@ -58,7 +58,7 @@ class FrontendLink:
 
     def connected(self, peer: FrontendPeer) -> None:
         self._peer = peer
-        self._refused = 0
+        self._refused = None
         self.refusing = None
         self._unadopted = 0
         self._send_settings()  # they may have changed since it was forked
@@ -141,7 +141,8 @@ class FrontendLink:
 
     def _note_stats(self, stats: Stats) -> None:
         self.in_flight, self.in_flight_by_rank = stats.in_flight, stats.by_rank
-        self._metrics.refused(stats.refused - self._refused)
+        if self._refused is not None:  # else it has just started, or another supervisor has counted these
+            self._metrics.refused(stats.refused - self._refused)
         self._refused = stats.refused
         self.refusing = stats.refusing
         for gap in stats.gaps:

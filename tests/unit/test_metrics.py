@@ -99,12 +99,14 @@ def test_a_watchdog_that_is_missing() -> None:
     assert _rendered(Metrics(), view)["elastic_watchdog_up", ""] == 0
 
 
-def test_gaps_come_from_the_front_end(tmp_path: Any) -> None:
+def test_gaps_and_refusals_come_from_the_front_end(tmp_path: Any) -> None:
     supervisor = Supervisor(Settings(runtime_dir=tmp_path))
     peer: Any = object()
     supervisor._frontend._peer = peer
-    supervisor._frontend.hear(peer, Stats(2, {0: 2}, refused=1, refusing=None, gaps=(0.12, 3.0)))
+    supervisor._frontend.hear(peer, Stats(0, {}, refused=500, refusing=None, gaps=()))  # under another supervisor
+    supervisor._frontend.hear(peer, Stats(2, {0: 2}, refused=501, refusing=None, gaps=(0.12, 3.0)))
     samples = _rendered(supervisor.metrics)
+    assert samples["elastic_requests_refused_total", ""] == 1
     assert samples["elastic_client_gap_seconds_count", ""] == 2
     assert samples["elastic_client_gap_seconds_bucket", "0.15"] == 1
     assert samples["elastic_client_gap_seconds_sum", ""] == pytest.approx(3.12)
