@@ -217,6 +217,11 @@ class Keeper:
         )
 
     @property
+    def _ends(self) -> bool:
+        """Whether the daemon does, or was asked to."""
+        return self._ending or self._stop is not None
+
+    @property
     def _is_known(self) -> bool:
         """Whether the service manager knows that the daemon serves, if it has ever served."""
         return self._service is None or self._service.ready
@@ -291,7 +296,10 @@ class Keeper:
         """Tell of it when it is ready, and have it take over once the supervisor has resigned."""
         if self._heir is None:
             return
-        if self._resigns_at is not None:
+        if self._ends:  # the supervisor is not to be killed in the middle of that
+            self._heir.end()
+            self._heir = self._resigns_at = None
+        elif self._resigns_at is not None:
             if time.monotonic() >= self._resigns_at:
                 os.kill(supervisor, signal.SIGKILL)
         elif (word := self._heir.look()) is not None:
@@ -315,9 +323,8 @@ class Keeper:
         """Whether it is restarted, and what then becomes of this daemon."""
         if self._service is None:
             return
-        ends = self._ending or self._stop is not None
-        match self._service.look(serving=not ends and self._record.read() is not None):
-            case Wish.RENEW if ends:
+        match self._service.look(serving=not self._ends and self._record.read() is not None):
+            case Wish.RENEW if self._ends:
                 self._service.refuse("the daemon ends")
             case Wish.RENEW:
                 with contextlib.suppress(OSError):  # it has just ended, and the next one takes over anyway
@@ -328,10 +335,10 @@ class Keeper:
     def _look_at_attendant(self) -> None:
         if self._attendant is None:
             return
-        if self._stop is None and not self._ending:
-            self._attendant.look()
-        else:
+        if self._ends:
             self._attendant.end()
+        else:
+            self._attendant.look()
 
     def _hand_on(self, signals: bytes, supervisor: int) -> None:
         for number in signals:

@@ -43,6 +43,7 @@ class KeeperLine:
         self._on_dir, self._on_replace = on_dir, on_replace
         self._looked = asyncio.Event()
         self._heir: asyncio.Future[Prepared | Unfit] | None = None
+        self._no_heir: Unfit | None = None
         self._alive_at = 0.0
         asyncio.get_running_loop().add_reader(line, self._hear)
 
@@ -65,10 +66,17 @@ class KeeperLine:
 
     async def upgrade(self, terms: str) -> Prepared | Unfit:
         """Have a supervisor with the code that is installed now, if these are its terms. It waits until `resign`."""
+        if self._no_heir is not None:
+            return self._no_heir
         if self._heir is None or self._heir.done():
             self._heir = asyncio.get_running_loop().create_future()
             self._say(Upgrade(terms))
         return await asyncio.shield(self._heir)
+
+    def end_upgrades(self, reason: str) -> None:
+        """There is none from now on. Whoever waits for one is told so."""
+        self._no_heir = Unfit(reason)
+        self._answer(self._no_heir)
 
     def resign(self) -> None:
         """The heir takes the place of this process, which is killed."""
@@ -106,7 +114,10 @@ class KeeperLine:
             case Replace():
                 self._on_replace()
             case Prepared() | Unfit() as heir:
-                if self._heir is not None and not self._heir.done():
-                    self._heir.set_result(heir)
+                self._answer(heir)
             case _:
                 pass
+
+    def _answer(self, heir: Prepared | Unfit) -> None:
+        if self._heir is not None and not self._heir.done():
+            self._heir.set_result(heir)

@@ -424,6 +424,7 @@ class Supervisor:
     def _release_readers(self) -> None:
         """Who waits for something would hold up the end of the servers."""
         self.operations.close("the daemon stops")
+        self._keeper.end_upgrades("the daemon stops")
         self.events.end()
 
     def tell(self, event: p.Event, at: float | None = None) -> None:

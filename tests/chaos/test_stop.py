@@ -69,6 +69,17 @@ def test_they_go_on_when_the_supervisor_dies_meanwhile(tmp_path: Path, servers: 
         assert not cluster.logged("requests_lost")
 
 
+def test_a_stop_ends_an_upgrade(tmp_path):
+    with Cluster(tmp_path / "run", "--data-parallel-size", "2") as cluster, ThreadPoolExecutor() as pool:
+        answer = pool.submit(httpx.post, f"{cluster.url}/upgrade", json={}, timeout=60)
+        [heir] = cluster.wait_for(lambda: cluster.titled("next supervisor"))
+        os.kill(heir, signal.SIGSTOP)  # or it may be ready first
+        cluster.process.terminate()
+        assert (answer.result().status_code, answer.result().json()["error"]["message"]) == (409, "the daemon stops")
+        assert cluster.process.wait(60) == 0
+        assert not cluster.logged("upgraded")
+
+
 @pytest.mark.parametrize("servers", ["1", "2"])
 def test_a_request_that_no_rank_has_yet_is_answered_and_later_ones_are_refused(tmp_path: Path, servers: str) -> None:
     """Here its body is late. It also takes time to tokenize a long prompt, or to fetch a picture."""

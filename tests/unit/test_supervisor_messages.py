@@ -50,6 +50,7 @@ class Heard(Supervisor):
         super().__init__(sources.load().settings if sources is not None else Settings(), sources)
         self.told: asyncio.Queue[p.Event] = asyncio.Queue()
         self._terminal = Terminal(lambda: False, ignored=False)
+        self._keeper = SimpleNamespace(end_upgrades=lambda _: None)
         self._frontend.introduce(11, "response of 11")
         self._frontend.introduce(12, "response of 12")
 
