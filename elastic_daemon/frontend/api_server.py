@@ -10,7 +10,6 @@ import contextlib
 import gc
 import math
 import socket
-import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol, cast
@@ -210,7 +209,6 @@ class ApiServer:
         return fail_requests(self._llm, self._client, requests, reason)
 
     async def follow(self, membership: Membership) -> None:
-        self._client.watch.queue.departures.serving(membership.serving, time.monotonic())
         if membership.serving and not self._has_served:
             self._has_served = True
             describe_cache(self._llm)

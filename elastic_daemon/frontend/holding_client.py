@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import time
 import weakref
 from typing import Any
 
@@ -47,6 +48,7 @@ class HoldingClient(AsyncMPClient):
             self._apply_ready_response(base64.b64decode(membership.ready[incarnation]))
         self._membership = membership
         self.service.follow(membership)
+        self.watch.queue.departures.serving(membership.serving, time.monotonic())
 
     async def _queue_until_serving(self, request_id: str) -> None:
         """Raises NotServed."""

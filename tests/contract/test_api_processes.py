@@ -20,7 +20,7 @@ from vllm.v1.metrics.stats import SchedulerStats
 
 from bench.recovered import tokens_with_logprobs
 from elastic_daemon.api.listening import bind
-from elastic_daemon.frontend.admission import FEWEST, Waiting
+from elastic_daemon.frontend.admission import FEWEST, WINDOW_S, Waiting
 from elastic_daemon.frontend.api_messages import (
     TO_API,
     AskMetrics,
@@ -196,7 +196,10 @@ async def test_requests_of_one_token_leave_the_queue_too(world: World) -> None:
         await world.rank.say(str(number), 5, end=True)
         await process.outputs()
     assert process.client.watch.queue.waiting == 0
-    assert process.client.watch.queue.departures.rate(time.monotonic()) is not None
+    for client in (process.client, world.client):
+        departures, now = client.watch.queue.departures, time.monotonic()
+        assert departures.rate(now) is not None
+        assert departures.rate(now + WINDOW_S + 1) is None, "or it would keep something of each request for ever"
 
 
 async def test_what_ranks_say_of_themselves_is_counted_once(world: World) -> None:
