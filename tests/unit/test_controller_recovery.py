@@ -438,7 +438,7 @@ def test_without_any_rank_it_is_still_unavailable() -> None:
     shell = too_few()
     view = published(shell.exited(0))
     assert (view.status, view.epoch, view.active) == (Status.UNAVAILABLE, 5, ())
-    assert "0 ranks" in view.reason
+    assert "no rank is left" in view.reason
     assert not of(p.Exit, shell.actions)
 
 
