@@ -15,6 +15,7 @@ from elastic_daemon.wire.rank_messages import FromRank
 
 OLD = np.array([[0, 1], [2, 3], [4, 5]])
 NEW = np.array([[1, 0], [2, 3], [5, 4]])
+LAYER_S = 0.25
 
 
 class Table:
@@ -58,7 +59,7 @@ def sent() -> list[FromRank]:
 
 @pytest.fixture
 def part(table: Table, sent: list[FromRank]) -> Respreading:
-    return Respreading((3, 4), table, sent.append, lambda: table.table[:, :1])
+    return Respreading((3, 4), table, sent.append, lambda: table.table[:, :1], lambda: lambda: LAYER_S)
 
 
 def test_one_layer_a_step_and_only_those_that_change(part: Respreading, table: Table, sent: list[Any]) -> None:
@@ -72,8 +73,7 @@ def test_one_layer_a_step_and_only_those_that_change(part: Respreading, table: T
     part.advance()
     assert (table.moves, part.is_moving, table.postponed, table.resets) == ([0, 2], False, False, 1)
     (done,) = sent
-    assert done.seconds >= 0
-    assert done == p.RankRespread(3, 4, 2, 7, ((1,), (2,), (5,)), done.seconds, 200)
+    assert done == p.RankRespread(3, 4, 2, 7, ((1,), (2,), (5,)), 2 * LAYER_S, 200)
     part.advance()
     assert (len(sent), table.moves) == (1, [0, 2])
 

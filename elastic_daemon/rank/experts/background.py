@@ -14,6 +14,7 @@ from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.rank.experts.respread import Plan, Respreading, Sync, sync
 from elastic_daemon.rank.experts.storing import Storing
 from elastic_daemon.rank.heartbeat import Steps
+from elastic_daemon.rank.stopwatch import start_stopwatch
 from elastic_daemon.rank.worker import ElasticWorker
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
 from elastic_daemon.wire.rank_messages import FromRank, as_column
@@ -41,7 +42,9 @@ class Background:
         self._worker = worker
         self._epoch = 0
         runner = worker.model_runner
-        self._respreading = Respreading(identity, worker.mover, send, worker.column)
+        self._respreading = Respreading(
+            identity, worker.mover, send, worker.column, lambda: start_stopwatch(runner.device)
+        )
         runner.eplb_state.on_plan = lambda table: self._respreading.balance(self._epoch, table)
         runner.eplb_state.on_change = lambda: send(p.ColumnChanged(*identity, self._epoch, as_column(worker.column())))
         self._storing = (

@@ -8,7 +8,6 @@ and table of a layer change together: a fence may come after any layer, and what
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from torch.distributed import ProcessGroup, ReduceOp
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.placement import IntArray
+from elastic_daemon.rank.stopwatch import Stopwatch
 from elastic_daemon.wire.rank_messages import FromRank, as_column
 
 log = structlog.get_logger(__name__)
@@ -101,11 +101,13 @@ class Respreading:
         mover: Mover,
         send: Callable[[FromRank], None],
         column: Callable[[], IntArray],
+        start_stopwatch: Callable[[], Stopwatch],
     ) -> None:
         self._identity = identity
         self._mover = mover
         self._send = send
         self._column = column
+        self._start_stopwatch = start_stopwatch
         self._held: Plan | None = None
         self._progress: _Progress | None = None
 
@@ -168,11 +170,11 @@ class Respreading:
             self._report(progress)
 
     def _move(self, progress: _Progress, layer: int) -> None:
-        started = time.monotonic()
+        stop = self._start_stopwatch()
         if not progress.moved:
             self._mover.aim(progress.plan.table)
         progress.bytes += self._mover.move(layer)
-        taken = time.monotonic() - started
+        taken = stop()
         progress.moved += 1
         progress.seconds += taken
         progress.longest_s = max(progress.longest_s, taken)

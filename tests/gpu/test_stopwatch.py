@@ -1,0 +1,20 @@
+"""A stopwatch counts what a device does after its start, and not the step that was queued before."""
+
+import pytest
+import torch
+
+from elastic_daemon.rank.stopwatch import start_stopwatch
+
+pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")]
+
+CYCLES = 100_000_000
+
+
+def test_it_leaves_out_what_was_queued():
+    device = torch.device("cuda", 0)
+    torch.cuda._sleep(1)  # the first launch of a kernel waits for all others
+    whole = start_stopwatch(device)
+    torch.cuda._sleep(9 * CYCLES)
+    last = start_stopwatch(device)
+    torch.cuda._sleep(CYCLES)
+    assert 0.01 < last() / whole() < 0.5
