@@ -32,9 +32,12 @@ class NotEnoughSlots(PlacementError):
     def __init__(self, needed: int, available: int, ranks: int) -> None:
         self.needed = needed
         self.available = available
-        have = {0: "no rank is left", 1: f"1 rank has only {available}"}.get(
-            ranks, f"{ranks} ranks have only {available}"
-        )
+        if ranks == 0:
+            have = "no rank is left"
+        elif ranks == 1:
+            have = f"1 rank has only {available}"
+        else:
+            have = f"{ranks} ranks have only {available}"
         super().__init__(f"{needed} experts need {needed} slots per layer, but {have}")
 
 
