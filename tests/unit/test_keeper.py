@@ -21,7 +21,7 @@ from elastic_daemon.host import keeper
 from elastic_daemon.host.runtime_dir import RuntimeDir
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.wire.codec import encode
-from elastic_daemon.wire.keeper_messages import Alive, Ending, Notify, Upgrade
+from elastic_daemon.wire.keeper_messages import Alive, Ending, Notify, Prepared, Upgrade
 
 class Sleeper:
     def __init__(self, listeners, interface):
@@ -34,8 +34,19 @@ class Sleeper:
 def no_heir(*_):
     raise BlockingIOError(11, "too many processes")
 
+class ReadyHeir:
+    def __init__(self, estate, line, *_):
+        self.pid, self.line, self.word = 0, line, Prepared("2")
+    def look(self):
+        return self.word
+    def begin(self):
+        return False
+    def end(self):
+        self.line.close()
+
 keeper.ZygoteProcess = Sleeper
-keeper.Heir = no_heir
+keeper.Heir = ReadyHeir if "HEIR_IS_READY" in os.environ else no_heir
+keeper.RESIGN_S = 1.0
 keeper.SILENT_S = 3.0
 configure_logging()
 with socket.create_server(("127.0.0.1", 0)) as listener:
@@ -144,6 +155,18 @@ def test_an_heir_that_cannot_be_started_harms_nobody(socket_dir: Path) -> None:
     supervisor = 'say(Upgrade("terms"))\nprint(kept.line.recv(1000).decode())\nsys.exit(4)\n'
     code, said = run(socket_dir / "run", supervisor)
     assert (code, "it cannot be started: too many processes" in said) == (4, True), said
+
+
+def test_a_supervisor_that_stops_is_not_killed_for_its_heir(socket_dir, monkeypatch):
+    monkeypatch.setenv("HEIR_IS_READY", "1")
+    supervisor = """
+say(Upgrade("terms"))
+kept.line.recv(1000)
+say(Ending())
+time.sleep(2 * keeper.RESIGN_S)
+"""
+    code, said = run(socket_dir / "run", supervisor)
+    assert (code, said.count("life")) == (0, 1), said
 
 
 def test_an_heir_gets_the_settings_that_the_user_gave(monkeypatch: pytest.MonkeyPatch) -> None:
