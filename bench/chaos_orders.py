@@ -26,7 +26,12 @@ SHOWN = 300
 
 def is_own_error(answer: httpx.Response) -> bool:
     """An order that was undone has the same status, as when the rank that it starts is excluded meanwhile."""
-    return answer.status_code == 500 and '"operation_id"' not in answer.text
+    if answer.status_code != 500:
+        return False
+    try:
+        return answer.json().get("operation_id") is None
+    except ValueError:  # the plain text of the HTTP server
+        return True
 
 
 @dataclass
