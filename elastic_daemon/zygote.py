@@ -216,7 +216,7 @@ class Zygote:
         """The front end, processes that speak with its clients, and one that replaces them."""
         from elastic_daemon.frontend.admission import Waiting
         from elastic_daemon.frontend.api_process import run_api_process
-        from elastic_daemon.frontend.api_zygote import ApiServers, Ends, ends, run_api_zygote
+        from elastic_daemon.frontend.api_zygote import ApiPool, Ends, ends, run_api_zygote
 
         ours, theirs = zip(*(ends() for _ in range(count)), strict=True)
         asking, asked = socket.socketpair(type=socket.SOCK_SEQPACKET)
@@ -240,7 +240,7 @@ class Zygote:
 
         def lead() -> None:
             close_all_but(asking, *itertools.chain(*ours))
-            self._frontend(order, ApiServers(ours, waiting, asking))
+            self._frontend(order, ApiPool(ours, waiting, asking))
 
         try:
             first = (functools.partial(speak, number, own) for number, own in enumerate(theirs))

@@ -7,14 +7,11 @@ of them crashes or hangs, the others go on, and a new one takes its place. With 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
-import os
 import signal
 import socket
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, assert_never
 
@@ -23,6 +20,7 @@ from vllm.exceptions import GracefulHTTPError
 from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, EngineCoreRequest
 from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
+from elastic_daemon.frontend.api_handle import ApiHandle
 from elastic_daemon.frontend.api_messages import (
     FROM_API,
     Abort,
@@ -42,19 +40,18 @@ from elastic_daemon.frontend.api_messages import (
     ToApi,
     packed,
     read,
-    word,
 )
+from elastic_daemon.frontend.api_replacements import Replacements
 from elastic_daemon.frontend.api_server import Waits
-from elastic_daemon.frontend.api_zygote import ApiServers, Ends
+from elastic_daemon.frontend.api_zygote import ApiPool
 from elastic_daemon.frontend.engine_client import ElasticClient
 from elastic_daemon.frontend.service import NotServed, not_handed_over
-from elastic_daemon.host.silence import HUNG_S, LOOK_S, Silence
+from elastic_daemon.host.silence import HUNG_S, LOOK_S
 from elastic_daemon.host.stacks import STACKS_DELAY_S
 from elastic_daemon.tasks import Tasks
 from elastic_daemon.telemetry.exposition import added, without_gauges
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.wire.codec import MAX_LINE_BYTES
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
 
 log = structlog.get_logger(__name__)
@@ -68,77 +65,21 @@ AGAIN_S = 1.0
 ANSWER_S = 2.0
 """For a question to a process."""
 
-START_S = HUNG_S
-"""For a new process to come to serve."""
-
-RETRY_S = (1.0, 60.0)
-"""Until the next one, if it has not: at first, and at most. It doubles."""
-
-
-@dataclass(eq=False)
-class _Process:
-    number: int
-    ends: Ends
-    handed: int = 0
-    """Connections that it was given."""
-    seen: Seen = field(default_factory=lambda: Seen(0, 0, 0, 0, None))
-    ready: asyncio.Event = field(default_factory=asyncio.Event)
-    metrics: str = ""
-    """As it last told them."""
-    pid: int | None = None
-    silence: Silence = field(default_factory=Silence)
-    reader: Any = None
-    writer: Any = None
-
-    @property
-    def connections(self) -> int:
-        return self.seen.connections + self.handed - self.seen.taken
-
-    async def connect(self) -> None:
-        self.ends.connections.setblocking(False)
-        self.reader, self.writer = await asyncio.open_connection(sock=self.ends.words, limit=MAX_LINE_BYTES)
-
-    def send(self, packet: bytes) -> None:
-        if not self.writer.is_closing():  # else it has died, which is about to be noticed
-            self.writer.write(packet)
-
-    def tell(self, message: ToApi) -> None:
-        self.send(word(message))
-
-    def hand(self, connection: socket.socket) -> bool:
-        """Returns False if it cannot take it."""
-        try:
-            socket.send_fds(self.ends.connections, [b"\0"], [connection.fileno()])
-        except OSError:  # it has died, or stands still
-            return False
-        self.handed += 1
-        return True
-
-    def signal(self, number: int) -> None:
-        """Only while its connection is open: afterwards the pid may be another's."""
-        if self.pid is not None and not self.writer.is_closing() and not self.reader.at_eof():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(self.pid, number)
-
-    def close(self) -> None:
-        (self.writer or self.ends.words).close()
-        self.ends.connections.close()
-
 
 class ApiProcesses:
     """Several processes that speak with clients, as one `Api`."""
 
-    def __init__(self, client: ElasticClient, servers: ApiServers, lose: Callable[[int], None]) -> None:
+    def __init__(self, client: ElasticClient, pool: ApiPool, lose: Callable[[int], None]) -> None:
         """`lose`: to be told how many requests have been lost with a process."""
-        self._client, self._servers, self._lose = client, servers, lose
-        self._processes = [_Process(number, ends) for number, ends in enumerate(servers.first)]
+        self._client, self._pool, self._lose = client, pool, lose
+        self._processes = [ApiHandle(number, ends) for number, ends in enumerate(pool.first)]
         """Those that take connections."""
-        self._replacing: set[asyncio.Task[_Process]] = set()
         self._told: dict[type, ToApi] = {}
         """The last message of each kind that a new process has to know, too."""
+        self._replacements = Replacements(pool.fork, self._told, self._take, self._processes.append)
         self._metrics_of_ended, self._refused_by_ended = "", 0
         """They still count: Prometheus takes a counter that falls for one that began anew."""
-        self._of: dict[str, _Process] = {}
+        self._of: dict[str, ApiHandle] = {}
         """Who asked, by request."""
         self._adding: dict[str, asyncio.Task[None]] = {}
         self._questions = itertools.count(1)
@@ -201,54 +142,18 @@ class ApiProcesses:
                 if not any(process.hand(connection) for process in idlest):
                     log.warning("connection_not_taken", hint="no API server takes one: are they stopped?")
 
-    async def _keep(self, process: _Process) -> None:
+    async def _keep(self, process: ApiHandle) -> None:
         """Hear it, and each one that takes its place, until all stop."""
         while True:
             await self._hear(process)
             if self.stopping:
                 return
             self._go_on_without(process)
-            replacing = asyncio.create_task(self._replace(process.number))
-            self._replacing.add(replacing)
-            await asyncio.wait([replacing])
-            self._replacing.remove(replacing)
-            if replacing.cancelled():
+            if (new := await self._replacements.replace(process.number)) is None:
                 return
-            process = replacing.result()
+            process = new
 
-    async def _replace(self, number: int) -> _Process:
-        wait_s = RETRY_S[0]
-        while True:
-            try:
-                async with asyncio.timeout(START_S):
-                    process = await self._start(number)
-            except (OSError, asyncio.IncompleteReadError) as error:
-                log.warning("api_server_not_started", number=number, error=type(error).__name__, again_s=wait_s)
-                await asyncio.sleep(wait_s)
-                wait_s = min(2 * wait_s, RETRY_S[1])
-            else:
-                log.info("api_server_replaced", number=number, pid=process.pid)
-                return process
-
-    async def _start(self, number: int) -> _Process:
-        """It gets no connection before it knows all that the others do: keys may have changed since the first start."""
-        process, known = _Process(number, self._servers.fork(number)), None
-        try:
-            await process.connect()
-            while known != self._told:
-                known = dict(self._told)
-                for message in (*known.values(), Sync(0)):
-                    process.tell(message)
-                while not isinstance(said := FROM_API.decode((await read(process.reader))[1][0]), Synced):
-                    if said is not None:
-                        self._take(process, said)
-        except BaseException:
-            process.close()
-            raise
-        self._processes.append(process)
-        return process
-
-    async def _hear(self, process: _Process) -> None:
+    async def _hear(self, process: ApiHandle) -> None:
         while True:
             try:
                 kind, frames = await read(process.reader)
@@ -261,10 +166,10 @@ class ApiProcesses:
             elif (message := FROM_API.decode(frames[0])) is not None:
                 self._take(process, message)
 
-    def _go_on_without(self, process: _Process) -> None:
+    def _go_on_without(self, process: ApiHandle) -> None:
         """It has crashed. Raises SystemExit if none is left."""
         self._processes.remove(process)
-        self._servers.waiting.forget(process.number)
+        self._pool.waiting.forget(process.number)
         self._metrics_of_ended = added((self._metrics_of_ended, without_gauges(process.metrics)))
         self._refused_by_ended += process.seen.refused
         process.close()
@@ -275,7 +180,7 @@ class ApiProcesses:
         if not self.started or not self._processes:
             raise SystemExit(1)
 
-    def _take(self, process: _Process, message: FromApi) -> None:
+    def _take(self, process: ApiHandle, message: FromApi) -> None:
         match message:
             case Ready(pid):
                 process.pid = pid
@@ -305,7 +210,7 @@ class ApiProcesses:
                 adding.cancel()
         self._client.give_up(list(requests))
 
-    async def _add(self, process: _Process, request: EngineCoreRequest) -> None:
+    async def _add(self, process: ApiHandle, request: EngineCoreRequest) -> None:
         request_id, reason = request.request_id, None
         try:
             await self._client.add_request_async(request)
@@ -326,7 +231,7 @@ class ApiProcesses:
         while True:
             outputs = await self._client.get_output_async()
             first = self._processes[0]
-            shares: dict[_Process, list[EngineCoreOutput]] = defaultdict(list)
+            shares: dict[ApiHandle, list[EngineCoreOutput]] = defaultdict(list)
             if outputs.scheduler_stats is not None:
                 shares[first] = []
             for output in outputs.outputs:
@@ -344,11 +249,11 @@ class ApiProcesses:
                 )
                 process.send(packed(Kind.OUTPUTS, self._encoder.encode(share)))
 
-    async def _ask(self, asked: Iterable[tuple[_Process, Callable[[int], ToApi]]]) -> list[Any]:
+    async def _ask(self, asked: Iterable[tuple[ApiHandle, Callable[[int], ToApi]]]) -> list[Any]:
         """Each process its own question, of which this makes the message. An exception stands for an answer that has
         not come in time."""
 
-        async def one(process: _Process, message: Callable[[int], ToApi]) -> Any:
+        async def one(process: ApiHandle, message: Callable[[int], ToApi]) -> Any:
             question = next(self._questions)
             answer = self._answers[question] = asyncio.get_running_loop().create_future()
             try:
@@ -364,12 +269,12 @@ class ApiProcesses:
         if (asked := self._answers.get(question)) is not None and not asked.done():
             asked.set_result(answer)
 
-    async def _tell_metrics(self, process: _Process, asked: int) -> None:
+    async def _tell_metrics(self, process: ApiHandle, asked: int) -> None:
         await self._ask([(one, TellMetrics) for one in self._processes])
         process.tell(Metrics(asked, (*(one.metrics for one in self._processes), self._metrics_of_ended)))
 
     async def fail(self, requests: Iterable[str] | None, reason: str) -> int:
-        wanted: dict[_Process, tuple[str, ...] | None] = dict.fromkeys(self._processes)
+        wanted: dict[ApiHandle, tuple[str, ...] | None] = dict.fromkeys(self._processes)
         if requests is not None:
             some = [(self._of.get(request_id), request_id) for request_id in requests]
             wanted = {
@@ -402,8 +307,7 @@ class ApiProcesses:
             listener = self._listeners.pop()
             loop.remove_reader(listener.fileno())
             listener.close()
-        for replacing in self._replacing:
-            replacing.cancel()
+        self._replacements.give_up()
         self._tell_all(Stop(within_s))
 
     def _tell_all(self, message: ToApi) -> None:

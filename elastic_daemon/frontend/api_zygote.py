@@ -38,8 +38,8 @@ def ends() -> tuple[Ends, Ends]:
 
 
 @dataclass(frozen=True)
-class ApiServers:
-    """What a front end has of them. `first`: to those that were forked with it. `zygote`: to `run_api_zygote`."""
+class ApiPool:
+    """The API servers of a front end. `first`: to those that were forked with it. `zygote`: to `run_api_zygote`."""
 
     first: tuple[Ends, ...]
     waiting: Waiting

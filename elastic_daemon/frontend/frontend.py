@@ -24,7 +24,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.policy import PARTING_S
 from elastic_daemon.frontend.api_processes import ApiProcesses
 from elastic_daemon.frontend.api_server import Api, ApiServer, save_time
-from elastic_daemon.frontend.api_zygote import ApiServers
+from elastic_daemon.frontend.api_zygote import ApiPool
 from elastic_daemon.frontend.applied import Applied
 from elastic_daemon.frontend.engine_client import ElasticClient
 from elastic_daemon.frontend.ledger import MAX_CRASHES, MAX_DEATHS
@@ -63,11 +63,11 @@ LAST_WORDS_S = 1.0
 class Frontend:
     """Ties clients' servers, the engine client and the supervisor's instructions together."""
 
-    def __init__(self, deployment: Deployment, order: ForkFrontend, servers: ApiServers | None = None) -> None:
-        """`servers`: processes that speak with clients; None: this one does."""
+    def __init__(self, deployment: Deployment, order: ForkFrontend, pool: ApiPool | None = None) -> None:
+        """`pool`: processes that speak with clients; None: this one does."""
         self._deployment = deployment
         self._order = order
-        self._servers = servers
+        self._pool = pool
         self._lost = 0  # requests given up since the group last served
         self._ready = False
         self._last_words: asyncio.Future[None] | None = None
@@ -88,8 +88,8 @@ class Frontend:
             from elastic_daemon.telemetry.tracing import AttemptTraces
 
             client.watch.traces = AttemptTraces()
-        if self._servers is not None:
-            self._api = ApiProcesses(client, self._servers, partial(self._lose, reason="their API server has ended"))
+        if self._pool is not None:
+            self._api = ApiProcesses(client, self._pool, partial(self._lose, reason="their API server has ended"))
         else:
             self._api = ApiServer(self._deployment, order, client)
         await self._api.prepare()
@@ -264,8 +264,8 @@ async def _until_broken(reader: asyncio.StreamReader) -> AsyncIterator[ToFronten
             yield message
 
 
-def run_frontend(deployment: Deployment, order: ForkFrontend, servers: ApiServers | None = None) -> None:
+def run_frontend(deployment: Deployment, order: ForkFrontend, pool: ApiPool | None = None) -> None:
     """Be the front end until told to drain. Called in a fresh fork of the zygote."""
     configure_logging(order.settings.log_level)  # a reload may have changed it since the zygote's start
     show_stacks_on_request()
-    uvloop.run(Frontend(deployment, order, servers).run())  # as vLLM's own server: it sends tokens with less work
+    uvloop.run(Frontend(deployment, order, pool).run())  # as vLLM's own server: it sends tokens with less work

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 import zmq.asyncio
+from structlog.testing import capture_logs
 from vllm.config import VllmConfig
 from vllm.v1.engine import EngineCoreOutputs
 from vllm.v1.metrics.stats import SchedulerStats
@@ -40,7 +41,7 @@ from elastic_daemon.frontend.api_messages import (
     word,
 )
 from elastic_daemon.frontend.api_processes import ANSWER_S, ApiProcesses
-from elastic_daemon.frontend.api_zygote import ApiServers, Ends, ends
+from elastic_daemon.frontend.api_zygote import ApiPool, Ends, ends
 from elastic_daemon.frontend.engine_client import ElasticClient
 from elastic_daemon.frontend.frontend import Frontend
 from elastic_daemon.frontend.remote_client import RemoteClient
@@ -124,7 +125,7 @@ async def world(socket_dir: Path) -> AsyncIterator[World]:
     ours, theirs = zip(*(ends() for _ in range(2)), strict=True)
     lost: list[int] = []
     asking, asked = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    api = ApiProcesses(client, ApiServers(ours, waiting, asking), lost.append)
+    api = ApiProcesses(client, ApiPool(ours, waiting, asking), lost.append)
     listener = bind("127.0.0.1", 0)
     world = World(
         api, client, EngineEnd(context, socket_dir, RANK), [], listener.getsockname()[1], lost, waiting, asked, []
@@ -387,16 +388,19 @@ async def test_a_new_one_gets_clients_when_it_knows_all_that_the_others_do(world
 
 @pytest.mark.parametrize("hangs", [False, True])
 async def test_a_new_one_that_does_not_come_to_serve_is_tried_again(world, monkeypatch, hangs):
-    monkeypatch.setattr("elastic_daemon.frontend.api_processes.RETRY_S", (0.01, 0.01))
-    monkeypatch.setattr("elastic_daemon.frontend.api_processes.START_S", 0.2 if hangs else 600)
+    monkeypatch.setattr("elastic_daemon.frontend.api_replacements.RETRY_S", (0.01, 0.01))
+    monkeypatch.setattr("elastic_daemon.frontend.api_replacements.START_S", 0.2 if hangs else 600)
     world.processes[0].writer.close()
     _, end = await world.asked_to_fork()
-    with end.words, end.connections:
+    with end.words, end.connections, capture_logs() as said:
         if not hangs:
             end.words.close()
         number, again = await world.asked_to_fork()
     with again.words, again.connections:
         assert (number, world.lost) == (0, [0])
+    assert [(line["number"], line["again_s"]) for line in said if line["event"] == "api_server_not_started"] == [
+        (0, 0.01)
+    ]
 
 
 async def test_no_count_falls_when_one_is_silent_or_crashes(world, monkeypatch):

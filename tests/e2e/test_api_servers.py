@@ -44,9 +44,10 @@ def counted(cluster: Cluster, name: str) -> float:
     return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(f"{name}{{"))
 
 
-def replace(cluster, pid, replaced):
+def replace(cluster, pid):
+    before = len(cluster.logged("api_server_replaced"))
     os.kill(pid, signal.SIGKILL)
-    cluster.wait_for(lambda: len(cluster.logged("api_server_replaced")) == replaced)
+    cluster.wait_for(lambda: len(cluster.logged("api_server_replaced")) > before)
 
 
 @contextlib.contextmanager
@@ -101,16 +102,16 @@ def test_the_others_go_on_when_one_dies(cluster: Cluster) -> None:
     assert cluster.control("/totals").json()["requests"]["lost"] == lost["count"], "at once, not with the next recovery"
     assert_right(cluster)
     assert cluster.titled("front end") == front_end
+    cluster.wait_for(lambda: len(cluster.logged("api_server_replaced")) == len(cluster.logged("api_server_ended")))
 
 
 def test_new_ones_take_their_places_with_the_settings_of_now(cluster, settings):
     settings.write_text("max-waiting = 48")
     cluster.process.send_signal(signal.SIGHUP)
     cluster.wait_for(lambda: cluster.events("reloaded"))
-    cluster.wait_for(lambda: cluster.logged("api_server_replaced"))
     before, front_end, tokens = servers(cluster), cluster.titled("front end"), counted(cluster, GENERATED)
-    for replaced, pid in enumerate(before, start=2):
-        replace(cluster, pid, replaced)
+    for pid in before:
+        replace(cluster, pid)
     assert len(servers(cluster)) == SERVERS and not set(servers(cluster)) & set(before)
     answer = httpx.post(f"{cluster.url}/v1/completions", json={"model": "tiny-moe", "prompt": ["a"] * 49})
     assert "at most 48 can wait" in answer.text
@@ -122,8 +123,10 @@ def test_new_ones_take_their_places_with_the_settings_of_now(cluster, settings):
 
 def test_all_start_anew_when_none_is_left(cluster):
     cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)
+    for pid in servers(cluster):
+        replace(cluster, pid)
     ranks, before, lost = [cluster.pid(rank) for rank in (0, 1)], servers(cluster), cluster.events("requests_lost")
-    os.kill(*cluster.titled("API zygote"), signal.SIGKILL)  # which takes these along: all are its children by now
+    os.kill(*cluster.titled("API zygote"), signal.SIGKILL)  # which takes these along: all are its children now
     cluster.wait_for(lambda: len(new := servers(cluster)) == SERVERS and not set(new) & set(before), 60)
     cluster.wait_for(lambda: cluster.health()["status"] == "ok", 60)
     assert_right(cluster)
@@ -134,7 +137,7 @@ def test_all_start_anew_when_none_is_left(cluster):
 def test_a_stop_lets_running_requests_finish(cluster: Cluster) -> None:
     """The last test: it ends the daemon."""
     lost = cluster.logged("requests_lost")
-    replace(cluster, servers(cluster)[0], len(cluster.logged("api_server_replaced")) + 1)
+    replace(cluster, servers(cluster)[0])
     assert_right(cluster, cluster.process.terminate)
     assert cluster.process.wait(30) == 0, "with its last request, long before the timeout"
     assert cluster.logged("requests_lost") == lost

@@ -8,7 +8,7 @@ import pytest
 
 from elastic_daemon.errors import StartError
 from elastic_daemon.frontend.admission import Waiting
-from elastic_daemon.frontend.api_zygote import ApiServers, run_api_zygote
+from elastic_daemon.frontend.api_zygote import ApiPool, run_api_zygote
 from tests import proc
 
 
@@ -22,7 +22,7 @@ def fork_all():
         asking, asked = socket.socketpair(type=socket.SOCK_SEQPACKET)
         with asked:
             with asking:
-                made.extend(map(ApiServers((), Waiting(2), asking).fork, numbers))
+                made.extend(map(ApiPool((), Waiting(2), asking).fork, numbers))
             run_api_zygote(asked, fork)
         return made
 
@@ -62,4 +62,4 @@ def test_asking_fails_when_it_has_ended():
     asking, asked = socket.socketpair(type=socket.SOCK_SEQPACKET)
     asked.close()
     with asking, pytest.raises(BrokenPipeError):
-        ApiServers((), Waiting(1), asking).fork(0)
+        ApiPool((), Waiting(1), asking).fork(0)
