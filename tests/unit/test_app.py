@@ -61,7 +61,8 @@ async def test_nobody_is_ready_without_a_front_end(plane: Plane, client: httpx.A
     reason = "the front end is starting"
     assert (ready.status_code, ready.json()) == (503, {"ready": False, "status": "recovering", "reason": reason})
     assert (await client.head("/readyz")).status_code == 503
-    assert (await client.post("/v1/completions", json={})).status_code == 503
+    refused = await client.post("/v1/completions", json={})
+    assert (refused.status_code, refused.json()["error"]["message"]) == (503, f"not serving: {reason}")
 
 
 async def test_nobody_is_ready_while_a_request_would_be_refused(plane: Plane, client: httpx.AsyncClient) -> None:

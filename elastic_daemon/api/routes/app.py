@@ -116,7 +116,7 @@ def make_control_app(plane: ControlPlane, patience: Patience | None = None) -> F
         """Anything else is for the front end; who comes here found none."""
         if is_control_path(request.url.path):
             return _no_such_control_route(app.routes, request.scope)
-        reason = plane.health().to_json()["reason"] or "the front end is starting"
+        reason = plane.health().unready or "the front end is starting"
         return unavailable(f"not serving: {reason}")
 
     return app
