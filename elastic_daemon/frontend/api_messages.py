@@ -140,10 +140,9 @@ async def read(reader: asyncio.StreamReader) -> tuple[Kind, list[Any]]:
     """Raises asyncio.IncompleteReadError or ConnectionError at the end of the connection."""
     kind, count = _HEAD.unpack(await reader.readexactly(_HEAD.size))
     lengths: tuple[Any, ...] = struct.unpack(f"<{count}I", await reader.readexactly(_LENGTH.size * count))
-    whole = await reader.readexactly(sum(lengths))
-    frames: list[Any] = [whole[: lengths[0]]]
-    start = lengths[0]
-    for length in lengths[1:]:  # tensors, which torch wants in memory that it may write to
-        frames.append(bytearray(memoryview(whole)[start : start + length]))
+    whole = memoryview(await reader.readexactly(sum(lengths)))
+    frames, start = [], 0
+    for length in lengths:  # torch wants tensors in memory that it may write to, and small ones lie in the first frame
+        frames.append(bytearray(whole[start : start + length]))
         start += length
     return Kind(kind), frames

@@ -13,11 +13,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
+import torch
 import zmq.asyncio
 from structlog.testing import capture_logs
 from vllm.config import VllmConfig
 from vllm.v1.engine import EngineCoreOutputs
 from vllm.v1.metrics.stats import SchedulerStats
+from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
 from bench.recovered import tokens_with_logprobs
 from elastic_daemon.api.listening import bind
@@ -37,6 +39,7 @@ from elastic_daemon.frontend.api_messages import (
     Synced,
     TellMetrics,
     ToApi,
+    packed,
     read,
     word,
 )
@@ -185,6 +188,22 @@ async def test_each_client_gets_its_own_logprobs(world):
     await world.rank.say_with_logprobs(unknown=[1, 2], a=[3], b=[4, 5, 6], c=[7, 8])
     assert dict(tokens_with_logprobs(await first.outputs())) == {"a": [[3, -3]], "c": [[7, -7], [8, -8]]}
     assert dict(tokens_with_logprobs(await second.outputs())) == {"b": [[4, -4], [5, -5], [6, -6]]}
+
+
+@pytest.fixture
+def torch_warns_always():
+    torch.set_warn_always(True)
+    yield
+    torch.set_warn_always(False)
+
+
+@pytest.mark.filterwarnings("error:The given buffer is not writable")
+@pytest.mark.parametrize("size", [1, 10_000])
+async def test_tensors_come_without_a_warning_of_torch(size, torch_warns_always):
+    reader, sent = asyncio.StreamReader(), torch.arange(size)
+    reader.feed_data(packed(Kind.OUTPUTS, MsgpackEncoder().encode(sent)))
+    _, frames = await read(reader)
+    assert MsgpackDecoder(torch.Tensor).decode(frames).equal(sent)
 
 
 async def test_requests_of_one_token_leave_the_queue_too(world: World) -> None:
