@@ -27,12 +27,13 @@ def write_adapter(directory: Path, seed: int, modules: Sequence[str] = ATTENTION
         "gate": ("mlp.gate", hidden, model["num_experts"]),
         "down_proj": ("mlp.experts.3.down_proj", model["moe_intermediate_size"], hidden),
     }
+    last = {"lm_head": (hidden, model["vocab_size"])} if "lm_head" in modules else {}
     sizes = {
         f"model.layers.{number}.{name}": (inputs, outputs)
         for number in range(model["num_hidden_layers"])
-        for name, inputs, outputs in map(layers.__getitem__, modules)
+        for name, inputs, outputs in (layers[one] for one in modules if one not in last)
     }
-    return write_adapter_of(directory, sizes, seed, rank, **({"target_modules": list(modules)} | config))
+    return write_adapter_of(directory, sizes | last, seed, rank, **({"target_modules": list(modules)} | config))
 
 
 def write_adapter_of(directory, sizes, seed=0, rank=8, **config):

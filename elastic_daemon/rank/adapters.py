@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from vllm.config import VllmConfig
 from vllm.distributed.parallel_state import get_tp_group
-from vllm.lora.layers import BaseLayerWithLoRA, LoRAMapping
+from vllm.lora.layers import BaseLayerWithLoRA, LogitsProcessorWithLoRA, LoRAMapping
 from vllm.lora.layers.base_linear import BaseLinearLayerWithLoRA
 from vllm.lora.lora_model import LoRAModel
 from vllm.lora.model_manager import LRUCacheLoRAModelManager
@@ -32,6 +32,7 @@ from vllm.model_executor.models import supports_lora
 from vllm.model_executor.utils import get_packed_modules_mapping
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.rank.adapted_prompts import Slots, prompts_adapted
 from elastic_daemon.rank.adapted_tokens import AdaptedTokens, part_of
 from elastic_daemon.rank.adapter_layers import Layers, Size, misfit
 from elastic_daemon.rank.groups.sharded import Shard
@@ -207,6 +208,7 @@ class DenseLayers(LRUCacheLoRAModelManager):
         self._spare_slots = int(self.device.type == "cpu")
         super()._create_lora_modules()
         self._spare_slots = 0  # only layers have it: no adapter is to get there
+        self._head = next((one for one in self.modules.values() if isinstance(one, LogitsProcessorWithLoRA)), None)
         group = get_tp_group()
         self._shard = Shard(group.rank_in_group, group.world_size)
         if self._shard.count > 1:
@@ -223,10 +225,20 @@ class DenseLayers(LRUCacheLoRAModelManager):
 
     def _set_adapter_mapping(self, mapping: LoRAMapping) -> None:
         super()._set_adapter_mapping(mapping)
+        self._of_tokens = mapping.index_mapping
         if self._shard.count > 1:
             self._own_part.update_metadata(
                 part_of(mapping, self._shard), self.lora_index_to_id, self.lora_slots + 1, self.vocab_size
             )
+
+    def scoring(self, step: torch.Tensor) -> contextlib.AbstractContextManager[None]:
+        if self._head is None:
+            return contextlib.nullcontext()
+        return prompts_adapted(self.model, self._head, step, self._slots_of)
+
+    def _slots_of(self, tokens: slice) -> Slots:
+        slots = {adapter: slot for slot, adapter in enumerate(self.lora_index_to_id)}
+        return [slots[adapter] if adapter > 0 else None for adapter in self._of_tokens[tokens]]
 
 
 class RankAdapters(LRUCacheWorkerLoRAManager):
@@ -246,6 +258,11 @@ class RankAdapters(LRUCacheWorkerLoRAManager):
             raise ConfigError(f"--enable-lora: vLLM cannot adapt the model: {complaint_of(error)}") from error
         self._try_all()
         return adaptable
+
+    def scoring(self, step: torch.Tensor) -> contextlib.AbstractContextManager[None]:
+        """While the tokens of a step are sampled and its prompts are scored. `step`: its hidden states."""
+        layers: DenseLayers = self._adapter_manager
+        return layers.scoring(step)
 
     def _load_adapter(self, lora_request: LoRARequest) -> LoRAModel:
         adapter, model = self._adapters[lora_request.lora_name], self._adapter_manager.model

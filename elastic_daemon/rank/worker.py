@@ -70,6 +70,8 @@ class ElasticModelRunner:
     expert_slots: ExpertSlots
     _moe_model: MixtureOfExperts
     _step_state: StepState
+    execute_model_state: Any
+    """Of vLLM's runners: what the model has computed of a step whose tokens are yet to be sampled."""
     maybe_select_dummy_loras: Callable[..., contextlib.AbstractContextManager[None]]
     """Of vLLM's runners: says which adapters a step without requests is computed with."""
     reset_encoder_cache: Callable[[], None]
@@ -88,6 +90,13 @@ class ElasticModelRunner:
         """Called by vLLM's runners where adapters are served."""
         self.lora_manager = RankAdapters(vllm_config, device, getattr(model, "embedding_modules", {}))
         return self.lora_manager.create_lora_manager(model, vllm_config)
+
+    def sample_tokens(self, grammar_output: Any) -> Any:
+        """vLLM's runners score the prompts of a step here, too."""
+        step = self.execute_model_state
+        adapted = self.vllm_config.lora_config is not None and step is not None
+        with self.lora_manager.scoring(step.hidden_states) if adapted else contextlib.nullcontext():
+            return super().sample_tokens(grammar_output)  # type: ignore[misc]  # of vLLM's runners
 
     @contextlib.contextmanager
     def maybe_dummy_run_with_lora(

@@ -8,6 +8,7 @@ import shutil
 import signal
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +17,7 @@ import pytest
 
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests import nursery
-from tests.adapters import merge, write_adapter
+from tests.adapters import ATTENTION, merge, write_adapter
 from tests.chaos.test_drafting import drafts
 from tests.e2e.cluster import PROMPTS, Cluster, Stream, run_streams
 
@@ -26,6 +27,7 @@ TOKENS = 40
 MODELS = ("tiny-moe", "attention", "router", "scaled")
 ASKED = [(model, prompt) for prompt in PROMPTS[:5] for model in MODELS]
 """Each prompt goes to all of them at once: a prefix cache that mixed them up would show."""
+SCORED = list(range(40, 70))
 
 
 def assert_right(cluster: Cluster, expected: dict[str, list[list[int]]], **disturbance: Any) -> list[Stream]:
@@ -38,11 +40,27 @@ def assert_right(cluster: Cluster, expected: dict[str, list[list[int]]], **distu
     return streams
 
 
+def assert_scored(cluster, scores):
+    """Prompts of all models at once, each of another length, so that steps have several."""
+
+    def ask(model):
+        prompts = [SCORED[:length] for length in (2, 5, 17, len(SCORED))]
+        body = {"model": model, "prompt": prompts, "max_tokens": 5, "echo": True, "logprobs": 0}
+        answer = httpx.post(f"{cluster.url}/v1/completions", json=body, timeout=60)
+        assert answer.status_code == 200, answer.text
+        for prompt, choice in zip(prompts, answer.json()["choices"], strict=True):
+            found = choice["logprobs"]["token_logprobs"][1 : len(prompt)]
+            assert found == pytest.approx(scores[model][: len(found)], abs=1e-2), model
+
+    with ThreadPoolExecutor(2 * len(MODELS)) as clients:
+        list(clients.map(ask, 2 * MODELS))
+
+
 def write_all(root: Path) -> dict[str, Path]:
     return {
         "attention": write_adapter(root / "attention", 1),
         "router": write_adapter(root / "router", 2, ("q_proj", "gate", "o_proj"), rank=4),
-        "scaled": write_adapter(root / "scaled", 3, lora_alpha=12),
+        "scaled": write_adapter(root / "scaled", 3, (*ATTENTION, "lm_head"), lora_alpha=12),
     }
 
 
@@ -52,10 +70,30 @@ def adapters(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 
 @pytest.fixture(scope="module")
-def expected(adapters: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[list[int]]]:
-    """Tokens of stock vLLM, which serves each adapter as a model of its own."""
+def models(adapters, tmp_path_factory):
+    """Each adapter as a model of its own."""
     root = tmp_path_factory.mktemp("merged")
-    models = {"tiny-moe": BUNDLED_MODEL} | {name: merge(path, root / name) for name, path in adapters.items()}
+    return {"tiny-moe": BUNDLED_MODEL} | {name: merge(path, root / name) for name, path in adapters.items()}
+
+
+@pytest.fixture(scope="module")
+def scores(models):
+    """Log-probabilities of the tokens of SCORED, by transformers."""
+    import torch
+    from transformers import AutoModelForCausalLM
+
+    def score(path):
+        tokens = torch.tensor([SCORED])
+        with torch.no_grad():
+            logits = AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)(tokens).logits[0, :-1]
+        return logits.log_softmax(-1).gather(1, tokens[0, 1:, None]).flatten().tolist()
+
+    return {name: score(path) for name, path in models.items()}
+
+
+@pytest.fixture(scope="module")
+def expected(models) -> dict[str, list[list[int]]]:
+    """Tokens of stock vLLM."""
     prompts = json.dumps(PROMPTS[:5])
     return {
         name: nursery.answer("tests.e2e.stock_tokens", str(path), prompts, str(TOKENS), "8", timeout_s=200)
@@ -64,7 +102,7 @@ def expected(adapters: dict[str, Path], tmp_path_factory: pytest.TempPathFactory
 
 
 @pytest.fixture(scope="module")
-def cluster(adapters: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def cluster(adapters: dict[str, Path], models, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """Fewer fit into a step than there are: ranks load them again and again. Their files are gone once it serves."""
     modules = [f"{name}={path}" for name, path in adapters.items()]
     flags = ("--data-parallel-size", "3", "--enable-lora", "--max-loras", "2")
@@ -94,6 +132,10 @@ def test_streams_of_adapters_go_on(expected: dict[str, list[list[int]]], cluster
     cluster.verify_experts()
 
 
+def test_each_prompt_is_scored_with_its_own_adapter(scores, cluster):
+    assert_scored(cluster, scores)
+
+
 def test_ranks_join_and_leave_under_streams_of_adapters(expected: dict[str, list[list[int]]], cluster: Cluster) -> None:
     cluster.wait_for(lambda: cluster.health()["status"] == "ok", 60)
 
@@ -118,12 +160,13 @@ def test_another_front_end_knows_them(expected: dict[str, list[list[int]]], clus
     assert_right(cluster, expected)
 
 
-def test_ranks_of_two_processes(expected: dict[str, list[list[int]]], tmp_path: Path) -> None:
+def test_ranks_of_two_processes(expected: dict[str, list[list[int]]], scores, tmp_path: Path) -> None:
     """The router of an expert layer gets half of the tokens in each process, with adapters of several requests."""
     modules = [f"{name}={path}" for name, path in write_all(tmp_path).items()]
     flags = ("--data-parallel-size", "2", "--tensor-parallel-size", "2", "--enable-lora", "--max-loras", "2")
     core, follower = 0, 1
     with Cluster(tmp_path / "run", *flags, "--lora-modules", *modules, env={"ELASTIC_RESTORE": "auto"}) as cluster:
+        assert_scored(cluster, scores)
         for rank, victim in ((1, core), (0, follower)):
             lost = cluster.health()["ranks"][rank]["pids"]
             assert len(lost) == 2

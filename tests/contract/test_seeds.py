@@ -73,7 +73,8 @@ class Stock:
 
 class Runner(ElasticRunnerV1, Stock):
     def __init__(self) -> None:
-        self.requests = {}
+        self.requests, self.execute_model_state = {}, None
+        self.vllm_config = SimpleNamespace(lora_config=None)
         self.model_config = SimpleNamespace(get_vocab_size=lambda: VOCABULARY, use_fp64_gumbel=False)
         self.input_batch = SimpleNamespace(generators={0: generator(0), 2: generator(2), 3: generator(3)}, num_reqs=4)
         self.discard_request_mask = SimpleNamespace(np=np.array([False, True, True, False, True, True]))

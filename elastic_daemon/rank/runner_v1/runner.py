@@ -52,7 +52,7 @@ class ElasticRunnerV1(ElasticModelRunner):
         generators on CPU cannot be turned back, and raise. So none is drawn from for a token that nobody gets."""
         mask = self.discard_request_mask.np[: self.input_batch.num_reqs]
         with seeds.untouched(self.input_batch.generators, mask.nonzero()[0].tolist()):
-            return super().sample_tokens(grammar_output)  # type: ignore[misc]  # of vLLM's GPUModelRunner
+            return super().sample_tokens(grammar_output)
 
     def _forget_requests(self) -> None:
         self.execute_model_state = self.kv_connector_output = None

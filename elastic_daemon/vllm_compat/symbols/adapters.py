@@ -112,6 +112,15 @@ ADAPTERS = (
         ("self", "mapping", "lora_index_to_id", "max_loras", "vocab_size", "kwargs"),
     ),
     ReliedOn(
+        f"{_LORA}.layers.LogitsProcessorWithLoRA",
+        "the adapted head, which gets other kernels for prompts",
+    ),
+    ReliedOn(
+        f"{_LORA}.punica_wrapper.punica_base.PunicaWrapperBase.add_lora_logits",
+        "replaced for the tokens of prompts",
+        ("self", "y", "x", "lora_a_stacked", "lora_b_stacked", "scale", "buffer", "kwargs"),
+    ),
+    ReliedOn(
         "vllm.model_executor.models.utils.sequence_parallel_chunk_impl",
         "shares tokens out before an expert layer: equal parts, the last ones filled up",
         ("x",),
