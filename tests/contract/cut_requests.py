@@ -5,8 +5,8 @@ does with the requests of a rank that has died. All is in one process, so that t
 
 Prints one JSON object: for each feature, what a client gets of an undisturbed request, and what others got, by cut.
 
-With DRAFTS the model drafts so many tokens for itself, features are those for which nothing is drawn at random,
-and they are cut after each step only.
+With DRAFTS the model drafts so many tokens for itself, features are those for which nothing is drawn at random and
+two more that share their steps, and they are cut after each step only.
 """
 
 from __future__ import annotations
@@ -50,6 +50,8 @@ DRAWN = {"temperature": 1.0, "seed": 5}
 EURO = (73, 74, 75, 76, 77)
 """The bytes of é and €, each a token."""
 
+NAMED = (42, 3, 47)
+
 FEATURES: dict[str, dict[str, Any]] = {
     "greedy": {},
     "end_of_sequence": {**DRAWN, "ignore_eos": False},
@@ -72,6 +74,8 @@ FEATURES: dict[str, dict[str, Any]] = {
     "stop_included": {"stop": ["66476"], "include_stop_str_in_output": True, "prompt": SURE},
     "stop_never": {"stop": ["664760"], "prompt": SURE},
     "logprobs": {**DRAWN, "logprobs": 3},
+    "logprob_token_ids": {"logprob_token_ids": list(NAMED)},
+    "logprobs_of_many": {"logprobs": 20},
     "logprobs_flat": {"logprobs": 2, "flat_logprobs": True},
     "prompt_logprobs": {"prompt_logprobs": 2, "logprobs": 1},
     "in_intervals": {"stream_interval": 5},
@@ -206,7 +210,7 @@ def main(model: str, scratch_dir: str, drafts: str = "0") -> None:
     model = str(with_byte_tokens(Path(model), Path(scratch_dir, "model")))
     drafting = {"method": "draft_model", "model": model, "num_speculative_tokens": int(drafts)}
     more = ["--speculative-config", json.dumps(drafting)] if int(drafts) else []
-    features = CERTAIN if int(drafts) else tuple(FEATURES)
+    features = (*CERTAIN, "top_p", "top_k") if int(drafts) else tuple(FEATURES)
     deployment = configure(["--model", model, *FLAGS, *more], 1, 0, "cpu")
     config = for_rank(deployment.config, RankPlan(0, (0,), deployment.slots, scratch_dir))
     engine = LLMEngine(config, LocalExecutor, log_stats=False)

@@ -13,7 +13,7 @@ from bench.chaos_requests import same
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from elastic_daemon.vllm_compat.by_version import VLLM
 from tests import nursery
-from tests.contract.cut_requests import CERTAIN, FEATURES, TOKENS
+from tests.contract.cut_requests import CERTAIN, FEATURES, NAMED, TOKENS
 
 pytestmark = pytest.mark.contract
 
@@ -25,7 +25,6 @@ UNTRIED = {
     "_watermarking_skipped": "what vLLM makes of others",
     "detokenize": "of the front end, which keeps the request",
     "extra_args": "carries the output",
-    "logprob_token_ids": "vLLM's model runner V1 gives others in its batch these tokens' scores, too",
     "output_text_buffer_length": "what vLLM makes of others",
     "prompt_logprob_start": "scores of the prompt come with the first token",
     "prompt_logprob_token_ids": "scores of the prompt come with the first token",
@@ -65,12 +64,26 @@ def test_every_parameter_is_tried_or_has_a_reason() -> None:
 
 def test_features_show(seen: dict[str, Any]) -> None:
     texts = {feature: "".join(chunk[0] for chunk in chunks["0"]) for feature, chunks in seen["undisturbed"].items()}
+    scored = ("logprob_token_ids", "logprobs_flat", "logprobs_of_many")
     like_greedy = {feature for feature, text in texts.items() if text == texts["greedy"]}
-    assert like_greedy == {"greedy", "logprobs_flat", "prompt_logprobs", "in_intervals"}
+    assert like_greedy == {"greedy", "prompt_logprobs", "in_intervals", *scored}
     ends = {feature: chunks["0"][-1][3] for feature, chunks in seen["undisturbed"].items()}
     stopped = {feature for feature, reason in ends.items() if reason == "stop"}
     assert stopped == {"end_of_sequence", "min_tokens", "stop", "stop_included", "stop_of_many_bytes", "stop_token_ids"}
     assert len(seen["undisturbed"]["n"]) == 3
+
+
+def test_named_tokens_get_their_logprobs_and_other_requests_keep_theirs(seen):
+    named, many = (whole(seen["undisturbed"][name])["0"] for name in ("logprob_token_ids", "logprobs_of_many"))
+    compared = 0
+    for token, own, most_likely in zip(named[1], named[2], many[2], strict=True):
+        known = {one: logprob for one, _, logprob in most_likely}
+        assert len(known) == 20
+        assert {one for one, *_ in own} == {token, *NAMED}
+        both = [(logprob, known[one]) for one, _, logprob in own if one in known and one != token]
+        assert all(same(*pair) for pair in both)
+        compared += len(both)
+    assert compared > TOKENS
 
 
 @pytest.mark.parametrize("feature", FEATURES)

@@ -9,6 +9,7 @@ from vllm.v1.core.sched.output import GrammarOutput, SchedulerOutput
 
 from elastic_daemon.rank.runner_v1 import seeds
 from elastic_daemon.rank.runner_v1.drafting import load_by
+from elastic_daemon.rank.runner_v1.named_logprobs import named_logprobs
 from elastic_daemon.rank.worker import ElasticModelRunner
 
 
@@ -17,6 +18,7 @@ class ElasticRunnerV1(ElasticModelRunner):
     """Where speculative decoding is on."""
     requests: dict[str, Any]
     input_batch: Any
+    sampler: Any
     discard_request_mask: Any
     mamba_state_idx: dict[str, int]
     """By request: in which of its blocks the running state of recurrent layers is."""
@@ -53,6 +55,10 @@ class ElasticRunnerV1(ElasticModelRunner):
         mask = self.discard_request_mask.np[: self.input_batch.num_reqs]
         with seeds.untouched(self.input_batch.generators, mask.nonzero()[0].tolist()):
             return super().sample_tokens(grammar_output)
+
+    def _sample(self, logits: torch.Tensor | None, spec_decode_metadata: Any) -> Any:
+        with named_logprobs(self.sampler, self.input_batch):
+            return super()._sample(logits, spec_decode_metadata)  # type: ignore[misc]  # of vLLM's GPUModelRunner
 
     def _forget_requests(self) -> None:
         self.execute_model_state = self.kv_connector_output = None

@@ -33,6 +33,16 @@ RUNNER_V1 = (
         ("self", "grammar_output"),
     ),
     ReliedOn(
+        f"{_WORKER}.gpu_model_runner.GPUModelRunner._sample",
+        "extended: named tokens get their logprobs in another way",
+        ("self", "logits", "spec_decode_metadata"),
+    ),
+    ReliedOn(
+        "vllm.v1.sample.sampler.Sampler.gather_logprobs",
+        "extended: named tokens take the place of the most likely ones, behind the one that was sampled",
+        ("logprobs", "num_logprobs", "token_ids"),
+    ),
+    ReliedOn(
         f"{_WORKER}.gpu_model_runner.GPUModelRunner._zero_block_ids",
         "cleans blocks by `_kv_block_zeroer`, which is set",
         ("self", "block_ids"),
@@ -60,6 +70,7 @@ RUNNER_V1 = (
             "prev_req_id_to_index",
             "prev_sampled_token_ids",
             "sampled_token_ids_cpu",
+            "sampling_metadata",
         ),
     ),
     ReliedOn(
@@ -91,6 +102,11 @@ RUNNER_V1 = (
         "vllm.v1.sample.sampler.batched_count_greater_than",
         "replaced by what it compiles: not within a step",
         ("x", "values"),
+    ),
+    ReliedOn(
+        "vllm.v1.sample.rejection_sampler.expand_batch_to_tokens",
+        "replaced on CPU, where its kernel writes to a copy",
+        ("x", "cu_num_tokens", "num_tokens", "replace_from", "replace_to"),
     ),
     ReliedOn(
         "vllm.v1.sample.ops.topk_topp_sampler.TopKTopPSampler.forward_cpu",
