@@ -7,9 +7,9 @@ import torch
 from vllm.platforms import current_platform
 from vllm.v1.sample import rejection_sampler
 
-from elastic_daemon.rank.cpu_drafts import repeat_settings_for_drafts
+from elastic_daemon.rank.runner_v1.cpu_drafts import enable_drawn_drafts
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.filterwarnings("ignore:.*reduce_op. is deprecated")]
 
 LIKELY = torch.tensor([0.05, 0.4, 0.1, 0.25, 0.2])
 DRAFT, COPIES = 3, 4000
@@ -41,13 +41,23 @@ def first_tokens(drafter_draws):
     return tokens[:, 0].view(COPIES, len(REQUESTS))
 
 
-@pytest.mark.filterwarnings("ignore:.*reduce_op. is deprecated")
-@pytest.mark.parametrize("drafter_draws", [False, True])
-def test_tokens_are_as_likely_as_each_request_wants(monkeypatch, drafter_draws):
+@pytest.fixture(autouse=True)
+def as_in_a_rank(monkeypatch):
     current_platform.import_kernels()
     current_platform.register_triton_kernel_overrides()
-    monkeypatch.setattr(rejection_sampler, "expand_batch_to_tokens", rejection_sampler.expand_batch_to_tokens)
-    repeat_settings_for_drafts()
+    for name in ("apply_top_k_top_p", "expand_batch_to_tokens"):
+        monkeypatch.setattr(rejection_sampler, name, getattr(rejection_sampler, name))
+    enable_drawn_drafts()
+
+
+def test_a_step_may_have_no_drafts_left():
+    wanted = SimpleNamespace(temperature=torch.ones(1), top_k=torch.tensor([2]).int(), top_p=None, all_greedy=False)
+    logits = rejection_sampler.apply_sampling_constraints(torch.zeros(0, 5), torch.zeros(1).int(), wanted)
+    assert logits.shape == (0, 5)
+
+
+@pytest.mark.parametrize("drafter_draws", [False, True])
+def test_tokens_are_as_likely_as_each_request_wants(drafter_draws):
     torch.manual_seed(1)
     for (temperature, *_, possible), tokens in zip(REQUESTS, first_tokens(drafter_draws).T, strict=True):
         if possible is not None:

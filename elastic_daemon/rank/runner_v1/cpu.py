@@ -6,7 +6,7 @@ import torch
 from vllm.config import VllmConfig
 from vllm.v1.worker.cpu_model_runner import CPUModelRunner
 
-from elastic_daemon.rank.cpu_drafts import repeat_settings_for_drafts
+from elastic_daemon.rank.runner_v1.cpu_drafts import enable_drawn_drafts
 from elastic_daemon.rank.runner_v1.request_state import enable_resume
 from elastic_daemon.rank.runner_v1.runner import ElasticRunnerV1
 from elastic_daemon.rank.runner_v1.sampling import enable_sampling_without_compilation
@@ -18,7 +18,7 @@ class ElasticCPUModelRunner(ElasticRunnerV1, CPUModelRunner):
     def __init__(self, config: VllmConfig, device: torch.device) -> None:
         enable_resume()
         enable_sampling_without_compilation()
-        repeat_settings_for_drafts()
+        enable_drawn_drafts()
         super().__init__(config, device)
 
     def load_model(self, load_dummy_weights: bool = False) -> None:

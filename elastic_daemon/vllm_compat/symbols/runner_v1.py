@@ -109,6 +109,11 @@ RUNNER_V1 = (
         ("x", "cu_num_tokens", "num_tokens", "replace_from", "replace_to"),
     ),
     ReliedOn(
+        "vllm.v1.sample.rejection_sampler.apply_top_k_top_p",
+        "replaced on CPU, where it fails in a step without drafts",
+        ("logits", "k", "p"),
+    ),
+    ReliedOn(
         "vllm.v1.sample.ops.topk_topp_sampler.TopKTopPSampler.forward_cpu",
         "takes one integer from a generator for a token, or noise in float64",
         ("self", "logits", "generators", "k", "p"),

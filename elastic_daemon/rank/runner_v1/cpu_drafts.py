@@ -3,12 +3,17 @@
 vLLM then repeats the temperature, `top_k` and `top_p` of each request for each of its drafts. Its kernel for CPUs
 writes them to a copy in integers, and the sampler reads whatever was in the memory before. All requests of the step get
 wrong tokens, greedy ones too.
+
+A step may also be left without drafts, as when its requests reach the end of their context. With `top_k` that ends the
+rank.
 """
 
 from __future__ import annotations
 
 import torch
 from vllm.v1.sample import rejection_sampler
+
+_stock_top_k_top_p = rejection_sampler.apply_top_k_top_p
 
 
 def for_each_draft(
@@ -19,6 +24,11 @@ def for_each_draft(
     return x.masked_fill(x == replace_from, replace_to).repeat_interleave(drafts, output_size=num_tokens)
 
 
-def repeat_settings_for_drafts() -> None:
-    """Replace vLLM's function in this process. Idempotent."""
+def top_k_top_p(logits: torch.Tensor, k: torch.Tensor | None, p: torch.Tensor | None) -> torch.Tensor:
+    return _stock_top_k_top_p(logits, k, p) if len(logits) else logits
+
+
+def enable_drawn_drafts() -> None:
+    """Replace both functions of vLLM in this process. Idempotent."""
+    rejection_sampler.apply_top_k_top_p = top_k_top_p
     rejection_sampler.expand_batch_to_tokens = for_each_draft
