@@ -30,6 +30,7 @@ from elastic_daemon.frontend.applied import Applied
 from elastic_daemon.frontend.holding_client import HoldingClient
 from elastic_daemon.frontend.ledger import Entry, Handover, Ledger
 from elastic_daemon.frontend.prefilled import Prefilled
+from elastic_daemon.frontend.runner_limits import wrap_seed
 from elastic_daemon.frontend.service import NotServed, not_handed_over
 from elastic_daemon.tasks import Tasks
 from elastic_daemon.telemetry.trace_settings import ABORTED, GIVEN_UP, MOVED, RANK_LOST
@@ -194,6 +195,7 @@ class ElasticClient(HoldingClient):
     async def add_request_async(self, request: EngineCoreRequest) -> None:
         request.client_index = self.client_index
         disown_output(request.sampling_params)
+        wrap_seed(request.sampling_params)
         if request.abort_immediately:
             return await self._free_blocks_of(request)
         if self._prefilled is not None:

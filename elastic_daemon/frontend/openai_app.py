@@ -9,6 +9,7 @@ import logging
 import threading
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator, Set
+from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
@@ -36,8 +37,10 @@ from elastic_daemon.api.routes.app import ControlPlane, make_control_app
 from elastic_daemon.api.routes.openapi import control_document, merged
 from elastic_daemon.frontend.given_up import tell_on_all_routes
 from elastic_daemon.frontend.holding_client import HoldingClient
+from elastic_daemon.frontend.runner_limits import refuse_beyond_limits
 from elastic_daemon.frontend.service import NotServed
 from elastic_daemon.vllm_compat import pictures
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import Deployment
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor
 
@@ -90,6 +93,8 @@ def make_llm(deployment: Deployment, client: HoldingClient) -> AsyncLLM:
             log_requests=deployment.args.enable_log_requests,
         )
     llm.input_processor.vllm_config = _with_all_ranks(deployment.config)
+    if not VLLM.uses_runner_v1(deployment.config):
+        refuse_beyond_limits(llm.input_processor)
     return llm
 
 
@@ -116,6 +121,7 @@ async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
     args = deployment.args
     app = FastAPI(title="elastic-daemon", lifespan=lifespan, **_documents(args))
     app.state.args = args
+    app.state.server = SimpleNamespace()  # vLLM looks it up after each unexpected error, to end it if engines are dead
     app.root_path = args.root_path
     attach_models_router(app)
     register_generate_api_routers(app)

@@ -19,6 +19,7 @@ from vllm.entrypoints.anthropic.serving import AnthropicServingMessages
 from vllm.entrypoints.openai.completion.serving import OpenAIServingCompletion
 from vllm.entrypoints.openai.responses.serving import OpenAIServingResponses
 from vllm.entrypoints.serve.utils.request_logger import RequestLogger
+from vllm.v1.engine.exceptions import EngineGenerateError
 
 from elastic_daemon.api.access import AccessRules
 from elastic_daemon.frontend import openai_app
@@ -102,6 +103,17 @@ async def test_requests_that_were_not_served_leave_no_stacks_in_the_log(monkeypa
             logging.getLogger(OpenAIServingCompletion.__module__).exception("in a stream")
     logged = handler.stream.getvalue()
     assert "a defect" in logged and "the daemon stops" not in logged
+
+
+async def test_an_unexpected_error_is_answered_by_vllms_handler(app):
+    async def fails():
+        raise EngineGenerateError
+
+    app.add_api_route("/fails", fails)
+    app.state.engine_client = mock.Mock(errored=False)
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
+        answer = await client.get("/fails")
+    assert (answer.status_code, answer.json()["error"]["type"]) == (500, "InternalServerError")
 
 
 async def test_no_middleware_of_vllms_answers_before_ours(app: FastAPI) -> None:

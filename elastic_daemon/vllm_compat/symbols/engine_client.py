@@ -169,4 +169,9 @@ ENGINE_CLIENT = (
         "holds the rank that a request names against its configuration",
         attributes=("vllm_config",),
     ),
+    ReliedOn(
+        "vllm.v1.engine.input_processor.InputProcessor.assign_request_id",
+        "extended: refuses what model runner V2 has no room for",
+        ("request",),
+    ),
 )
