@@ -25,6 +25,7 @@ for version in "$@"; do (
     'tests/contract/test_kernel_view.py::test_a_kernel_is_right_in_each_place_of_smaller_and_larger_groups[2-noting]' \
     tests/chaos/test_pictures.py::test_pictures_that_only_the_first_rank_has_seen_reach_those_that_come_later \
     tests/contract/test_api_processes.py::test_each_client_gets_its_own_logprobs \
+    tests/chaos/test_adapters.py::test_each_prompt_is_scored_with_its_own_adapter \
     tests/e2e/test_{large_parameters,named_ranks}.py tests/chaos/test_given_up.py \
     tests/contract/test_{kernel_cache,runner_limits,vocabulary}.py \
     tests/contract/test_{gpu_invariance,graph_modes,graph_pieces,implied,invariant_encoders,rank_config}.py \

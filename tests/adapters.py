@@ -27,13 +27,14 @@ def write_adapter(directory: Path, seed: int, modules: Sequence[str] = ATTENTION
         "gate": ("mlp.gate", hidden, model["num_experts"]),
         "down_proj": ("mlp.experts.3.down_proj", model["moe_intermediate_size"], hidden),
     }
-    last = {"lm_head": (hidden, model["vocab_size"])} if "lm_head" in modules else {}
+    outer = {"lm_head": (hidden, model["vocab_size"]), "model.embed_tokens": (model["vocab_size"], hidden)}
     sizes = {
         f"model.layers.{number}.{name}": (inputs, outputs)
         for number in range(model["num_hidden_layers"])
-        for name, inputs, outputs in (layers[one] for one in modules if one not in last)
+        for name, inputs, outputs in (layers[one] for one in modules if one not in outer)
     }
-    return write_adapter_of(directory, sizes | last, seed, rank, **({"target_modules": list(modules)} | config))
+    sizes |= {name: size for name, size in outer.items() if name in modules}
+    return write_adapter_of(directory, sizes, seed, rank, **({"target_modules": list(modules)} | config))
 
 
 def write_adapter_of(directory, sizes, seed=0, rank=8, **config):
@@ -64,6 +65,7 @@ def merge(adapter: Path, directory: Path) -> Path:
         if ".lora_A." in name:
             own = name.removeprefix(PREFIX).replace("lora_A.", "")
             product = added[name.replace("lora_A", "lora_B")] @ first
+            product = product.T if "embed_tokens" in own else product
             weights[own] = weights[own] + config["lora_alpha"] / config["r"] * product
     save_file(weights, directory / "model.safetensors", metadata={"format": "pt"})
     return directory

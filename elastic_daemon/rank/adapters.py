@@ -37,6 +37,7 @@ from elastic_daemon.rank.adapted_tokens import AdaptedTokens, part_of
 from elastic_daemon.rank.adapter_layers import Layers, Size, misfit
 from elastic_daemon.rank.groups.sharded import Shard
 from elastic_daemon.vllm_compat.adapters import Adapter
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.complaints import complaint_of
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
 
@@ -168,6 +169,12 @@ def _changed_by(adapter: Adapter, model: torch.nn.Module) -> dict[str, Size]:
     return {layer: Size(tensors[True].shape[1], tensors[False].shape[0]) for layer, tensors in found.items()}
 
 
+def _changes_embeddings(adapter: Adapter, model: torch.nn.Module) -> bool:
+    """Whether it changes the embedding or the head. These cost time in each step once vLLM adapts them."""
+    names = {name for module in model.modules() for name in getattr(module, "embedding_modules", None) or ()}
+    return any(layer.rpartition(".")[2] in names for layer in _changed_by(adapter, model))
+
+
 def _renames(model: torch.nn.Module) -> Any:
     """From the names of a checkpoint to those of vLLM's model; None: they are the same."""
     mapper = getattr(model, "hf_to_vllm_mapper", None)
@@ -252,6 +259,8 @@ class RankAdapters(LRUCacheWorkerLoRAManager):
 
     def create_lora_manager(self, model: torch.nn.Module, vllm_config: VllmConfig) -> torch.nn.Module:
         """Make the dense layers of the model ready for adapters. Raises ConfigError."""
+        if any(_changes_embeddings(adapter, model) for adapter in self._adapters.values()):
+            VLLM.adapt_embeddings(self.lora_config)
         try:
             adaptable: torch.nn.Module = super().create_lora_manager(model, vllm_config)
         except (AssertionError, AttributeError, NotImplementedError, TypeError, ValueError) as error:

@@ -180,7 +180,6 @@ REFUSED = (
     Refusal("model_share_config", "experts move, so that the slots of one server are not another's", (None,)),
     Refusal("default_mm_loras", "adapters are chosen by the name of the model in a request only", (None,)),
     Refusal("enable_tower_connector_lora", "adapters of the parts that read pictures are not tried"),
-    Refusal("enable_lora_embedding_modules", "adapters of the embedding are not tried"),
     Refusal("enable_mixed_moe_lora_format", ADAPTED_EXPERTS),
     Refusal("enable_moe_shared_loras", ADAPTED_EXPERTS),
     Refusal("enable_return_routed_experts", "the record of a void step cannot be taken back yet"),

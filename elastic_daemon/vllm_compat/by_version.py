@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import vllm
 from vllm.compilation.breakable_cudagraph import is_breakable_cudagraph_enabled
-from vllm.config import CompilationConfig, CUDAGraphMode, ParallelConfig, VllmConfig
+from vllm.config import CompilationConfig, CUDAGraphMode, LoRAConfig, ParallelConfig, VllmConfig
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, EngineCoreRequest
@@ -75,6 +75,9 @@ class Vllm032:
     def uses_runner_v1(self, config: VllmConfig) -> bool:
         """On a GPU."""
         return not config.use_v2_model_runner
+
+    def adapt_embeddings(self, _: LoRAConfig) -> None:
+        """Let adapters change the embedding and the head, as this version always does."""
 
     def prepared(self, prepare: Any, step: Any, *, warmup: bool) -> Any:
         """A step of this size that is ready to be captured, as vLLM's runner prepares it."""
@@ -157,6 +160,11 @@ class Vllm035(Vllm032):
 
     def uses_runner_v1(self, _: VllmConfig) -> bool:
         return False
+
+    def adapt_embeddings(self, adapters: LoRAConfig) -> None:
+        adapters.enable_embedding_modules = True  # or it serves an adapter without these parts
+        # It would then score no prompt of any client, since its head cannot. Ours can (`rank/adapted_prompts.py`).
+        LoRAConfig.validate_prompt_logprobs = lambda *_: None
 
     def prepared(self, prepare: Any, step: Any, *, warmup: bool) -> Any:
         return prepare(step)

@@ -60,7 +60,7 @@ def write_all(root: Path) -> dict[str, Path]:
     return {
         "attention": write_adapter(root / "attention", 1),
         "router": write_adapter(root / "router", 2, ("q_proj", "gate", "o_proj"), rank=4),
-        "scaled": write_adapter(root / "scaled", 3, (*ATTENTION, "lm_head"), lora_alpha=12),
+        "scaled": write_adapter(root / "scaled", 3, (*ATTENTION, "lm_head", "model.embed_tokens"), lora_alpha=12),
     }
 
 

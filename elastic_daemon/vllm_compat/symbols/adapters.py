@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35
-from elastic_daemon.vllm_compat.versions import V0_36
+from elastic_daemon.vllm_compat.versions import V0_35, V0_36
 
 _LORA = "vllm.lora"
 _RUNNER = "vllm.v1.worker.lora_model_runner_mixin.LoRAModelRunnerMixin"
@@ -25,6 +25,17 @@ ADAPTERS = (
         "replaced: ranks need not hold the same adapters",
         ("lora_config", "parallel_config"),
         since=V0_36,
+    ),
+    ReliedOn(
+        "vllm.config.LoRAConfig.enable_embedding_modules",
+        "is set where an adapter changes the embedding or the head",
+        since=V0_35,
+    ),
+    ReliedOn(
+        "vllm.config.LoRAConfig.validate_prompt_logprobs",
+        "replaced then: prompts are scored with their adapters",
+        ("self", "params"),
+        since=V0_35,
     ),
     ReliedOn(
         f"{_LORA}.peft_helper.PEFTHelper.from_local_dir",
