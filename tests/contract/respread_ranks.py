@@ -64,7 +64,7 @@ class ServingRank(GroupRank):
             vllm_config=SimpleNamespace(
                 additional_config=AdditionalConfig(RankPlan(self._rank, placement.ranks, self._slots, ""), {})
             ),
-            model_runner=SimpleNamespace(eplb_state=self._eplb, expert_slots=None),
+            model_runner=SimpleNamespace(eplb_state=self._eplb, expert_slots=None, device=torch.device("cpu")),
             column=self._column,
             mover=self._eplb,
             groups=self._groups,
