@@ -50,7 +50,7 @@ def assert_scored(cluster, scores):
         assert answer.status_code == 200, answer.text
         for prompt, choice in zip(prompts, answer.json()["choices"], strict=True):
             found = choice["logprobs"]["token_logprobs"][1 : len(prompt)]
-            assert found == pytest.approx(scores[model][: len(found)], abs=1e-2), model
+            assert found == pytest.approx(scores[model][: len(prompt) - 1], abs=1e-2), model
 
     with ThreadPoolExecutor(2 * len(MODELS)) as clients:
         list(clients.map(ask, 2 * MODELS))

@@ -1,4 +1,4 @@
-"""No parameter of a request ends a rank, in either model runner."""
+"""Parameters for which model runner V2 has no room end no rank, in either runner."""
 
 import httpx
 import pytest
