@@ -18,6 +18,7 @@ from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests.contract.watchdog_daemon import until
 from tests.control_groups import control_group
 from tests.e2e.cluster import Cluster, assert_right
+from watchdog.heartbeat.findings import Reason
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(300)]
 
@@ -115,14 +116,15 @@ def test_survivors_have_no_file_descriptors_for_a_moment(tmp_path: Path) -> None
 
 
 def test_a_rank_that_has_no_heartbeat_page_hangs(tmp_path: Path) -> None:
-    """As one that started on a full disk. All others wait at one point, and nothing speaks against any rank."""
+    """As one that started on a full disk. All others wait, and nothing speaks against any rank."""
     with served(tmp_path, "--watchdog-flags=--standstill 1") as cluster:
         survivors = [cluster.pid(rank) for rank in (0, 2)]
         Path(cluster.control("/watchdog/bindings").json()["ranks"][1]["heartbeat"]).unlink()
         os.kill(cluster.health()["watchdog"]["pid"], signal.SIGKILL)  # it has the page open
         cluster.wait_for(lambda: len(cluster.events("watchdog_alive")) == 2, 30)
         assert_right(cluster, during=lambda: os.kill(cluster.pid(1), signal.SIGSTOP))
-        assert "all ranks wait at the same point" in cluster.events("standstill")[0]["reason"]
+        # It may have sent its part of a collective to one peer alone, which then waits in the next.
+        assert cluster.events("standstill")[0]["reason"].endswith((Reason.ALL_AT_ONE_POINT, Reason.UNTOLD))
         [lost] = cluster.events("rank_excluded")
         assert (lost["rank"], "after it was fenced" in lost["reason"]) == (1, True)
         wait_until_whole(cluster)
