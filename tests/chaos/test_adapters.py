@@ -136,6 +136,7 @@ def test_each_prompt_is_scored_with_its_own_adapter(scores, cluster):
     assert_scored(cluster, scores)
 
 
+@pytest.mark.thorough
 def test_ranks_join_and_leave_under_streams_of_adapters(expected: dict[str, list[list[int]]], cluster: Cluster) -> None:
     cluster.wait_for(lambda: cluster.health()["status"] == "ok", 60)
 
@@ -160,6 +161,7 @@ def test_another_front_end_knows_them(expected: dict[str, list[list[int]]], clus
     assert_right(cluster, expected)
 
 
+@pytest.mark.thorough
 def test_ranks_of_two_processes(expected: dict[str, list[list[int]]], scores, tmp_path: Path) -> None:
     """The router of an expert layer gets half of the tokens in each process, with adapters of several requests."""
     modules = [f"{name}={path}" for name, path in write_all(tmp_path).items()]
@@ -186,6 +188,7 @@ def test_ranks_of_two_processes(expected: dict[str, list[list[int]]], scores, tm
 
 
 @pytest.mark.parametrize("method", ["ngram", "eagle3"])
+@pytest.mark.thorough
 def test_tokens_are_drafted(method, expected: dict[str, list[list[int]]], tmp_path: Path) -> None:
     """Some drafts of the first are accepted. The second shares the embedding with the model."""
     modules = [f"{name}={path}" for name, path in write_all(tmp_path).items()]

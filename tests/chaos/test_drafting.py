@@ -54,6 +54,7 @@ def test_all_drafts_stay_right(tmp_path: Path) -> None:
         assert after["accepted"] - before["accepted"] == after["draft"] - before["draft"] > 0
 
 
+@pytest.mark.thorough
 def test_experts_that_draft_may_be_of_another_size(tmp_path: Path) -> None:
     """As where a quantized checkpoint leaves the layer that drafts in bfloat16. They go to peers, and come back."""
     drafting = nursery.answer("tests.contract.drafting_models", "wider", str(tmp_path / "model"), timeout_s=60)
@@ -68,6 +69,7 @@ def test_experts_that_draft_may_be_of_another_size(tmp_path: Path) -> None:
         survive(cluster, 3)
 
 
+@pytest.mark.thorough
 def test_multi_token_prediction(tmp_path: Path) -> None:
     """The layer that drafts is part of the checkpoint, and some of its drafts are right. Ranks have two processes."""
     drafting = nursery.answer("tests.contract.drafting_models", "mtp", str(tmp_path / "model"), timeout_s=60)

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.chaos
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.thorough
 def test_another_one_takes_its_place_and_ranks_stay(tmp_path):
     with Cluster(tmp_path / "run", "--data-parallel-size", "2") as cluster:
         ranks = [cluster.pid(rank) for rank in range(2)]

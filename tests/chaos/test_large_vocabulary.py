@@ -33,6 +33,7 @@ def cluster(tmp_path_factory):
 
 
 @pytest.mark.parametrize("work", WORK)
+@pytest.mark.thorough
 def test_no_rank_is_excluded(cluster, work):
     before = cluster.events("rank_excluded")
     body = {"prompt": "hello", "max_tokens": 3, "temperature": 1, "seed": 5} | WORK[work]

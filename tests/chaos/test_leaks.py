@@ -69,6 +69,7 @@ def _settled(pid: int) -> Usage:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.thorough
 def test_many_regroups_leave_memory_descriptors_and_threads_flat(tmp_path: Path) -> None:
     """A rank whose connections break again and again: faults without a death, the same members regroup each time."""
     fault = {"ELASTIC_FAULT_LINKS": json.dumps({"rank": 1, "every_s": 0.005, "after_steps": 5})}

@@ -75,6 +75,7 @@ def test_a_rank_dies_while_others_read_what_they_have_offloaded(socket_dir: Path
     ],
     ids=["ngram", "draft_model"],
 )
+@pytest.mark.thorough
 def test_tokens_that_are_drafted_stay_right(drafting: dict[str, object], cache: int, socket_dir: Path) -> None:
     """A model that drafts has blocks of its own, which come and go with the others."""
     tasks = long_tasks(18)
@@ -89,7 +90,7 @@ def test_tokens_that_are_drafted_stay_right(drafting: dict[str, object], cache: 
         assert loaded_tokens(cluster.url) > 0
 
 
-@pytest.mark.parametrize("shards", [1, 2])
+@pytest.mark.parametrize("shards", [1, pytest.param(2, marks=pytest.mark.thorough)])
 def test_steps_are_cut_while_blocks_come_and_go(shards: int, socket_dir: Path) -> None:
     """Connections break again and again, and no rank dies."""
     tasks = long_tasks(24)

@@ -75,7 +75,9 @@ def moved(cluster):
     return len(cluster.logged("request_readmitted"))
 
 
-@pytest.mark.parametrize("family", READERS)
+@pytest.mark.parametrize(
+    "family", [name if name == "qwen3_5" else pytest.param(name, marks=pytest.mark.thorough) for name in READERS]
+)
 def test_ranks_of_two_processes_go_on_after_a_kill(models, family, socket_dir):
     model = models(family)
     with Cluster(socket_dir / "run", *model.flags, "--data-parallel-size", "2", "--tensor-parallel-size", "2") as run:

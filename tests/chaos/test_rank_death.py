@@ -106,6 +106,7 @@ def test_second_death_during_the_recovery_of_the_first(whole: Cluster) -> None:
     assert lost == {1, 3}
 
 
+@pytest.mark.thorough
 def test_answers_that_have_begun_go_on_before_those_that_wait(whole: Cluster) -> None:
     """Two thirds of the requests wait for one of the 64 seats. Each survivor has a queue for two more rounds."""
     prompts, tokens = PROMPTS * 12, 40
@@ -137,6 +138,7 @@ def test_missing_experts_come_from_the_checkpoint(start_cluster: StartCluster) -
     cluster.verify_experts()
 
 
+@pytest.mark.thorough
 def test_three_of_five_ranks_may_go(start_cluster: StartCluster) -> None:
     cluster = start_cluster("--data-parallel-size", "5", "--survive-losses", "3")
     for victims in ((0,), (1, 2)):

@@ -163,6 +163,7 @@ def test_a_rank_that_dies_while_others_retire(service: Service, victim: int) -> 
 
 
 @pytest.mark.parametrize("delay_s", [0.02, 0.06, 0.1, 0.15])
+@pytest.mark.thorough
 def test_a_store_that_cannot_be_reached_while_the_group_changes(service: Service, delay_s: float) -> None:
     """The supervisor has it, and stands still: at the end of a step, in the fence, in the regroup, or after it."""
     supervisor = service.cluster.supervisor_pid
@@ -188,6 +189,7 @@ def holdings(cluster: Cluster) -> dict[str, int]:
     return held
 
 
+@pytest.mark.thorough
 def test_losses_and_orders_again_and_again(service: Service) -> None:
     cluster = service.cluster
 

@@ -42,6 +42,7 @@ def test_a_process_that_is_stopped_takes_its_rank(tmp_path: Path) -> None:
         cluster.verify_experts()
 
 
+@pytest.mark.thorough
 def test_a_follower_that_does_not_end_keeps_nobody_from_starting(tmp_path):
     with Cluster(tmp_path / "run", *OPTIONS, "--data-parallel-size", "2") as cluster:
         core, follower = cluster.health()["ranks"][1]["pids"]
@@ -53,6 +54,7 @@ def test_a_follower_that_does_not_end_keeps_nobody_from_starting(tmp_path):
         cluster.wait_for(lambda: proc.state(follower) == "")
 
 
+@pytest.mark.thorough
 def test_an_xid_on_the_gpu_of_a_follower_takes_its_rank(tmp_path):
     with Cluster(tmp_path / "run", *OPTIONS, "-dp", "2") as cluster, Simulator.open(tmp_path / "run") as sim:
         until_heard(cluster, 4)
@@ -63,6 +65,7 @@ def test_an_xid_on_the_gpu_of_a_follower_takes_its_rank(tmp_path):
         assert cluster.health()["last_shrink"]["ranks"] == [1]
 
 
+@pytest.mark.thorough
 def test_connections_break_again_and_again(tmp_path: Path) -> None:
     """Each time the group is built anew, within ranks too. Nobody dies."""
     fault = {"rank": None, "every_s": 0.7, "after_steps": 5}
@@ -99,6 +102,7 @@ def test_any_process_is_killed_at_any_moment(tmp_path: Path) -> None:
         assert sum(one.value for one in loaded if one.labels["source"] == "host") > 0
 
 
+@pytest.mark.thorough
 def test_the_supervisor_is_killed(tmp_path: Path) -> None:
     with Cluster(tmp_path / "run", *OPTIONS, "--data-parallel-size", "2") as cluster:
         before, supervisor = cluster.health(), cluster.supervisor_pid
@@ -111,6 +115,7 @@ def test_the_supervisor_is_killed(tmp_path: Path) -> None:
         cluster.verify_experts()
 
 
+@pytest.mark.thorough
 def test_the_supervisor_is_killed_while_a_rank_warms_up(tmp_path: Path) -> None:
     """The rank reads only afterwards where that one wanted it to meet others. A follower that is stopped holds it."""
     with (

@@ -31,7 +31,8 @@ from elastic_daemon.rank.heartbeat import NoPage, Page, open_page
 from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
 
 SPAWN = multiprocessing.get_context("forkserver")
-SPAWN.set_forkserver_preload([__name__])
+# What the server lacks, each process imports for itself, which takes seconds.
+SPAWN.set_forkserver_preload([__name__, "tests.contract.respread_ranks", "elastic_daemon.rank.following", "pytest"])
 
 ANSWER_TIMEOUT_S = 30.0
 MEETING_TIMEOUT_S = 2.0

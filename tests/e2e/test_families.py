@@ -42,6 +42,7 @@ def test_rearranging_experts_changes_no_token(tmp_path: Path) -> None:
         cluster.verify_experts()
 
 
+@pytest.mark.thorough
 def test_qwen3_moe_serves_and_survives(tmp_path: Path) -> None:
     model = checkpoint("qwen3_moe", tmp_path / "model")
     expected = stock_vllm(model)
@@ -63,6 +64,7 @@ def test_deepseek_v2_serves_and_survives(tmp_path: Path) -> None:
         cluster.verify_experts()
 
 
+@pytest.mark.thorough
 def test_experts_for_pictures_alone_are_not_shared_among_ranks(tmp_path):
     """The first picture would end its rank."""
     model = str(tmp_path / "model")

@@ -53,6 +53,7 @@ def test_trial_run(tmp_path: Path) -> None:
     assert status == 0 and "there is a result" in again
 
 
+@pytest.mark.thorough
 def test_an_xid_moves_a_rank_to_a_spare_gpu(tmp_path: Path) -> None:
     _, said = run("--part", "xid", "--serve-args=--spare-gpus 1", "--out", str(tmp_path), *SMALL)
     found = json.loads((tmp_path / "xid.json").read_text())
@@ -61,6 +62,7 @@ def test_an_xid_moves_a_rank_to_a_spare_gpu(tmp_path: Path) -> None:
     assert trial["rank"] == 1 and trial["gpu"] != trial["gpu_after"]
 
 
+@pytest.mark.thorough
 def test_experts_come_from_the_checkpoint_when_their_copies_are_deleted(tmp_path):
     require_room_for_copies(tmp_path)
     _, said = run("--part", "sources", "--out", str(tmp_path), *SMALL, "--ranks", "3")
@@ -69,6 +71,7 @@ def test_experts_come_from_the_checkpoint_when_their_copies_are_deleted(tmp_path
     assert [trial["source"] for trial in found["trials"] if trial["bytes"]] == ["host", "checkpoint"]
 
 
+@pytest.mark.thorough
 def test_experts_go_to_peers_when_half_of_the_ranks_leave(tmp_path):
     _, said = run("--part", "peers", "--out", str(tmp_path), *SMALL, "--ranks", "4", "--tokens", "8")
     found = json.loads((tmp_path / "peers.json").read_text())

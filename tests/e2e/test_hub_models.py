@@ -98,6 +98,7 @@ def test_it_is_downloaded_once_and_the_hub_is_not_needed_again(tmp_path, mirror)
         assert all(line.startswith("{") for line in cluster.log.splitlines())
 
 
+@pytest.mark.thorough
 def test_it_starts_from_the_cache_while_the_hub_is_down(tmp_path, mirror):
     mirror.status = 503
     cluster = from_hub(tmp_path, mirror)
@@ -133,6 +134,7 @@ def test_a_plan_downloads_no_weights(tmp_path, mirror):
     assert unknown.stderr.startswith("elastic-daemon: acme/unknown is no directory, and the hub does not give it: 404")
 
 
+@pytest.mark.thorough
 def test_a_host_that_joins_later_gets_the_commit_of_the_first(tmp_path, mirror):
     key = make_hosts_key(tmp_path / "hosts.pem")
     with socket.create_server(("127.0.0.1", 0)) as free:

@@ -19,6 +19,7 @@ def twin(directory, *mistakes):
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.thorough
 def test_a_twin_survives_and_a_wrong_expert_shows(tmp_path, monkeypatch):
     monkeypatch.setattr(twin_drill, "PROMPTS", twin_drill.PROMPTS[:4])
     right, wrong = twin(tmp_path / "right"), twin(tmp_path / "wrong", "layers.2.mlp.experts.3.down_proj")
