@@ -1,4 +1,4 @@
-"""How a request that is given up ends on the routes where vLLM does not expect that, and what is logged of it.
+"""How a request ends that is given up or fails, on the routes where vLLM does not expect that, and what is logged.
 
 vLLM would cut a stream of /v1/responses without a word, and have the client of a response in the background wait for
 ever. On /v1/messages, 0.32 would tell the client that it could not parse the error.
@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 from http import HTTPStatus
 from typing import Any
 
+import structlog
 from openai.types.responses import ResponseErrorEvent
 from starlette.datastructures import State
 from vllm.entrypoints.anthropic.serving import AnthropicServingMessages
@@ -21,7 +22,7 @@ from vllm.exceptions import GracefulHTTPError
 from elastic_daemon.frontend.service import NotServed
 from elastic_daemon.vllm_compat.by_version import VLLM
 
-STATUS = HTTPStatus.SERVICE_UNAVAILABLE
+log = structlog.get_logger(__name__)
 
 
 class _Responses(OpenAIServingResponses):
@@ -31,9 +32,8 @@ class _Responses(OpenAIServingResponses):
             async for event in super().responses_stream_generator(request, *arguments, **options):
                 events += 1
                 yield event
-        except NotServed as error:
-            self._has_failed(request.request_id)
-            yield _error_event(error.message, events)
+        except Exception as error:
+            yield _error_event(self._failure(request.request_id, error), events)
 
     async def responses_background_stream_generator(self, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
         async for event in super().responses_background_stream_generator(*arguments, **options):
@@ -44,19 +44,24 @@ class _Responses(OpenAIServingResponses):
     async def _run_background_request(self, request: Any, *arguments: Any, **options: Any) -> None:
         try:
             await super()._run_background_request(request, *arguments, **options)
-        except NotServed:
-            self._has_failed(request.request_id)
+        except Exception as error:
+            self._failure(request.request_id, error)
 
-    def _has_failed(self, response_id: str) -> None:
+    def _failure(self, response_id: str, error: Exception) -> Any:
+        """What a client would be told who waits for the whole response. vLLM checks parameters as late as this."""
         if (stored := self.response_store.get(response_id)) is not None:
             stored.status = "failed"
+        told = self.create_error_response(error).error
+        if told.code == HTTPStatus.INTERNAL_SERVER_ERROR:
+            log.error("response_failed", exc_info=error)
+        return told
 
 
-def _error_event(message: str, number: int) -> ResponseErrorEvent:
+def _error_event(told: Any, number: int) -> ResponseErrorEvent:
     """With `error` as in other streams: OpenAI's clients raise for that, and would hand on the bare event."""
-    error = {"message": message, "type": STATUS.phrase, "param": None, "code": STATUS.value}
-    fields = {"type": "error", "code": "server_error", "message": message, "sequence_number": number, "error": error}
-    return ResponseErrorEvent.model_validate(fields)
+    code = "server_error" if told.code >= HTTPStatus.INTERNAL_SERVER_ERROR else "invalid_request_error"
+    fields = {"type": "error", "code": code, "message": told.message, "param": told.param, "sequence_number": number}
+    return ResponseErrorEvent.model_validate({**fields, "error": told.model_dump()})
 
 
 class _Messages(AnthropicServingMessages):

@@ -37,7 +37,8 @@ from elastic_daemon.api.routes.app import ControlPlane, make_control_app
 from elastic_daemon.api.routes.openapi import control_document, merged
 from elastic_daemon.frontend.given_up import tell_on_all_routes
 from elastic_daemon.frontend.holding_client import HoldingClient
-from elastic_daemon.frontend.runner_limits import refuse_beyond_limits
+from elastic_daemon.frontend.request_checks import check_requests, require_objects
+from elastic_daemon.frontend.runner_limits import require_room
 from elastic_daemon.frontend.service import NotServed
 from elastic_daemon.vllm_compat import pictures
 from elastic_daemon.vllm_compat.by_version import VLLM
@@ -93,8 +94,8 @@ def make_llm(deployment: Deployment, client: HoldingClient) -> AsyncLLM:
             log_requests=deployment.args.enable_log_requests,
         )
     llm.input_processor.vllm_config = _with_all_ranks(deployment.config)
-    if not VLLM.uses_runner_v1(deployment.config):
-        refuse_beyond_limits(llm.input_processor)
+    of_runner = () if VLLM.uses_runner_v1(deployment.config) else (require_room,)
+    check_requests(llm.input_processor, (require_objects, *of_runner))
     return llm
 
 

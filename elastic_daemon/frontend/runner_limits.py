@@ -6,29 +6,14 @@ it over.
 
 from __future__ import annotations
 
-from typing import Any
-
 from vllm import envs
 from vllm.exceptions import VLLMValidationError
 from vllm.sampling_params import SamplingParams
-from vllm.v1.engine import EngineCoreRequest
 
 ALLOWED_TOKENS, BIASED_TOKENS, STOP_TOKENS = 1024, 1024, 128
 """Of one request, in the runner's tables. The module that has these numbers imports its kernels."""
 
 SEEDS = 1 << 64
-
-
-def refuse_beyond_limits(processor: Any) -> None:
-    """vLLM's input processor gives a request its id when it has read all of it, and nothing is kept of it yet."""
-    give_id = processor.assign_request_id
-
-    def assign_request_id(request: EngineCoreRequest) -> None:
-        if request.sampling_params is not None:
-            require_room(request.sampling_params)
-        give_id(request)
-
-    processor.assign_request_id = assign_request_id
 
 
 def require_room(params: SamplingParams) -> None:

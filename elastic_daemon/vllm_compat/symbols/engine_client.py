@@ -171,7 +171,7 @@ ENGINE_CLIENT = (
     ),
     ReliedOn(
         "vllm.v1.engine.input_processor.InputProcessor.assign_request_id",
-        "extended: refuses what model runner V2 has no room for",
+        "extended: refuses what an engine would end on",
         ("request",),
     ),
 )

@@ -42,6 +42,7 @@ SERVER = (
     ReliedOn(_RESPONSES, "subclassed: a response that is given up has failed", attributes=("response_store",)),
     ReliedOn(f"{_RESPONSES}.responses_stream_generator", "overridden: ends with an error event"),
     ReliedOn(f"{_RESPONSES}.responses_background_stream_generator", "overridden: ends after that event"),
+    ReliedOn(f"{_RESPONSES}.create_error_response", "called: status and words of that event"),
     ReliedOn(f"{_RESPONSES}._run_background_request", "overridden: notes that it has failed"),
     ReliedOn(
         f"{_SERVE}.anthropic.serving.AnthropicServingMessages.message_stream_converter",
