@@ -15,6 +15,7 @@ from vllm.v1.worker.gpu_worker import init_worker_distributed_environment
 
 from elastic_daemon.rank import cpu_invariance, invariant_encoders
 from elastic_daemon.rank.cpu import enable_expert_parallelism
+from elastic_daemon.rank.cpu_embedding import mask_tokens_eagerly
 from elastic_daemon.rank.cpu_linear import multiply_any_layout
 from elastic_daemon.rank.cpu_mamba import end_steps_at_blocks
 from elastic_daemon.rank.cpu_rotary import rotate_all_heads
@@ -34,6 +35,7 @@ class ElasticCPUWorker(ElasticWorker, CPUWorker):
         enable_expert_parallelism()
         rotate_all_heads()
         multiply_any_layout()
+        mask_tokens_eagerly()
         end_steps_at_blocks()
         if envs.VLLM_BATCH_INVARIANT:
             cpu_invariance.install(self.vllm_config)
@@ -51,16 +53,6 @@ class ElasticCPUWorker(ElasticWorker, CPUWorker):
         self.install_groups(self.device)
         set_random_seed(self.model_config.seed)
         self.model_runner = ElasticCPUModelRunner(self.vllm_config, self.device)
-
-    def prove_step(self) -> None:
-        """Where a model also takes pictures or embeddings, vLLM looks tokens up before a step, and not for one without
-        requests. With several processes torch compiles that, for seconds in which all ranks would wait."""
-        super().prove_step()
-        if self.model_config.supports_multimodal_inputs or self.model_config.enable_prompt_embeds:
-            ids = torch.zeros(self.scheduler_config.max_num_batched_tokens, dtype=torch.int32)
-            with self.rehearsal(), torch.inference_mode():
-                for tokens in (2, 1):
-                    self.model_runner.get_model().embed_input_ids(ids[:tokens])
 
     def connect(
         self, store: Store, prefix: str, position: int, members: int, is_void: Callable[[], bool], page: Page

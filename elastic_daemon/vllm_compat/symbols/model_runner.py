@@ -76,6 +76,10 @@ MODEL_RUNNER = (
         ),
     ),
     ReliedOn(
+        "vllm.model_executor.layers.vocab_parallel_embedding.get_masked_input_and_mask",
+        "patched on CPU: the same function, which torch does not compile",
+    ),
+    ReliedOn(
         "vllm.model_executor.layers.rotary_embedding.base.RotaryEmbedding.forward_cpu",
         "patched on CPU, where its kernel turns few of the heads of a query with three dimensions",
         ("self", "positions", "query", "key"),
