@@ -27,7 +27,7 @@ from bench.changes import Event
 from bench.chaos_blows import HOLD, Blows
 from bench.chaos_faults import Faults
 from bench.chaos_orders import Operator
-from bench.chaos_requests import KINDS, SERVE_FLAGS, TOKENS, Clients, Kind, Refused, merged, same
+from bench.chaos_requests import KINDS, SERVE_FLAGS, TOKENS, Clients, Kind, Refused, difference, merged, same
 from bench.command import make_parser, positive, say
 from bench.deployment import Feed, live, until_serving
 from bench.report import Report, conduct, figures_table
@@ -140,12 +140,9 @@ class Callers:
         expected = self._reference[kind]
         if same(expected, answer):
             return
-        texts = json.dumps(expected), json.dumps(answer)
         self._chaos.accounts.altered += 1
-        self._chaos.accounts.doubled += len(texts[1]) > len(texts[0])
-        at = next((at for at, (one, other) in enumerate(zip(*texts, strict=False)) if one != other), 0)
-        cut = slice(max(0, at - SHOWN // 2), at + SHOWN)
-        self._chaos.examples.append(f"{kind}: expected … {texts[0][cut]} …, got … {texts[1][cut]} …")
+        self._chaos.accounts.doubled += len(json.dumps(answer)) > len(json.dumps(expected))
+        self._chaos.examples.append(f"{kind}: {difference(expected, answer)}")
 
 
 def _may_follow_a_blow(error: Exception) -> bool:

@@ -54,10 +54,11 @@ TEXTS = ("text", "content", "delta", "arguments", "partial_json", "reasoning", "
 """Fields that come in parts."""
 MARKS = (
     *("id", "signature", "created", "created_at", "completed_at", "request_id", "item_id", "system_fingerprint"),
-    "sequence_number",
+    *("sequence_number", "call_id"),
 )
 """What differs between two answers to the same request. Parts are numbered, and a busy server joins some."""
 SCORES_DIFFER = 1e-3
+SHOWN = 300
 
 
 @dataclass(frozen=True, eq=False)
@@ -232,3 +233,16 @@ def same(one: Any, other: Any) -> bool:
     if isinstance(one, list) and isinstance(other, list):
         return len(one) == len(other) and all(map(same, one, other))
     return bool(one == other)
+
+
+def difference(expected: Any, answer: Any, place: str = "") -> str:
+    """The first one of two answers that are not the same."""
+    if isinstance(expected, list) and isinstance(answer, list) and len(expected) == len(answer):
+        expected, answer = dict(enumerate(expected)), dict(enumerate(answer))
+    if isinstance(expected, dict) and isinstance(answer, dict) and expected.keys() == answer.keys():
+        name = next(name for name in expected if not same(expected[name], answer[name]))
+        return difference(expected[name], answer[name], f"{place}/{name}")
+    texts = json.dumps(expected), json.dumps(answer)
+    at = next((at for at, (one, other) in enumerate(zip(*texts, strict=False)) if one != other), 0)
+    cut = slice(max(0, at - SHOWN // 2), at + SHOWN)
+    return f"at {place or '/'} expected … {texts[0][cut]} …, got … {texts[1][cut]} …"

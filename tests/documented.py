@@ -127,6 +127,7 @@ SMALLEST = {
     "bench.elasticity": ("--help",),
     "bench.soak": ("--help",),
     "bench.chaos": ("--help",),
+    "bench.parameters": ("--help",),
     "bench.straggler": ("--help",),
     "bench.control_plane": ("--help",),
     "bench.frontend_restart": ("--help",),
