@@ -30,7 +30,6 @@ def test_a_start_waits_for_a_compiler(tmp_path):
         assert not cluster.logged("rank_excluded")
 
 
-@pytest.mark.thorough
 def test_a_fence_waits_for_the_compiler_of_a_follower(tmp_path):
     with compiling(tmp_path, "-dp", "2", "-tp", "2") as cluster:
         survivor, victim = (row["pids"][-1] for row in cluster.health()["ranks"])

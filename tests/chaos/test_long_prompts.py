@@ -40,7 +40,6 @@ def assert_same(streams, reference):
 
 
 @pytest.mark.parametrize("family", families())
-@pytest.mark.thorough
 def test_ranks_of_two_processes_say_what_one_says(family, tmp_path):
     model = str(tmp_path / "model")
     status, said = nursery.run("tests.contract.families", family, model, timeout_s=60)

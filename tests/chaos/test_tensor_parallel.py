@@ -42,7 +42,6 @@ def test_a_process_that_is_stopped_takes_its_rank(tmp_path: Path) -> None:
         cluster.verify_experts()
 
 
-@pytest.mark.thorough
 def test_a_follower_that_does_not_end_keeps_nobody_from_starting(tmp_path):
     with Cluster(tmp_path / "run", *OPTIONS, "--data-parallel-size", "2") as cluster:
         core, follower = cluster.health()["ranks"][1]["pids"]
@@ -54,7 +53,6 @@ def test_a_follower_that_does_not_end_keeps_nobody_from_starting(tmp_path):
         cluster.wait_for(lambda: proc.state(follower) == "")
 
 
-@pytest.mark.thorough
 def test_an_xid_on_the_gpu_of_a_follower_takes_its_rank(tmp_path):
     with Cluster(tmp_path / "run", *OPTIONS, "-dp", "2") as cluster, Simulator.open(tmp_path / "run") as sim:
         until_heard(cluster, 4)
@@ -65,7 +63,6 @@ def test_an_xid_on_the_gpu_of_a_follower_takes_its_rank(tmp_path):
         assert cluster.health()["last_shrink"]["ranks"] == [1]
 
 
-@pytest.mark.thorough
 def test_connections_break_again_and_again(tmp_path: Path) -> None:
     """Each time the group is built anew, within ranks too. Nobody dies."""
     fault = {"rank": None, "every_s": 0.7, "after_steps": 5}
@@ -90,6 +87,7 @@ def test_any_process_is_killed_at_any_moment(tmp_path: Path) -> None:
     with Cluster(tmp_path / "run", *options) as cluster:
         cluster.wait_for(lambda: {event["rank"] for event in cluster.events("experts_stored")} == {0, 1, 2}, 60)
         with under_load(cluster):
+            cluster.wait_for(lambda: "experts_rearranged" in cluster.log, 90)
             for _ in range(2):
                 victim = chance.choice([pid for row in cluster.health()["ranks"] for pid in row["pids"]])
                 os.kill(victim, signal.SIGKILL)
@@ -97,12 +95,10 @@ def test_any_process_is_killed_at_any_moment(tmp_path: Path) -> None:
                 cluster.wait_for(lambda: whole(cluster), 90)
                 time.sleep(chance.uniform(0, 2))
         cluster.verify_experts()
-        assert cluster.log.count("experts_rearranged") > 0
         loaded = samples_of(httpx.get(f"{cluster.url}/metrics").text, "elastic_expert_load_bytes_total")
         assert sum(one.value for one in loaded if one.labels["source"] == "host") > 0
 
 
-@pytest.mark.thorough
 def test_the_supervisor_is_killed(tmp_path: Path) -> None:
     with Cluster(tmp_path / "run", *OPTIONS, "--data-parallel-size", "2") as cluster:
         before, supervisor = cluster.health(), cluster.supervisor_pid
@@ -115,7 +111,6 @@ def test_the_supervisor_is_killed(tmp_path: Path) -> None:
         cluster.verify_experts()
 
 
-@pytest.mark.thorough
 def test_the_supervisor_is_killed_while_a_rank_warms_up(tmp_path: Path) -> None:
     """The rank reads only afterwards where that one wanted it to meet others. A follower that is stopped holds it."""
     with (

@@ -25,7 +25,7 @@ from watchdog.heartbeat.process import rank_state, start_time
 
 pytestmark = pytest.mark.contract
 
-PATIENCE_S = 60
+PATIENCE_S = 120
 """The first process imports vLLM."""
 
 

@@ -83,7 +83,7 @@ def test_a_bad_gpu_takes_its_rank_which_returns_on_a_spare_one(cluster: Cluster)
     assert_same(run_streams(cluster), reference)
 
 
-@pytest.mark.parametrize("shards", [2, pytest.param(3, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("shards", [2, 3])
 def test_a_rank_alone_goes_on_with_the_gpus_that_are_left(tmp_path: Path, shards: int) -> None:
     model = BUNDLED_MODEL if shards == 2 else checkpoint("in_sixes", tmp_path / "model")
     options = (str(model), "--tensor-parallel-size", str(shards), "-dp", "1", "--gpu-probation", "1", *FLAGS)
