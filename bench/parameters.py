@@ -99,7 +99,7 @@ def answer_of(status: int, text: str, streamed: bool) -> Answer:
     errors = [part["error"] for part in parts if part.get("error")]
     if status == 200 and not errors:
         return Answer(status, _possible(merged(parts)))
-    error = errors[0] if errors else {"message": text}
+    error: dict[str, Any] = errors[0] if errors else {"message": text}
     return Answer(error.get("code") or (500 if status == 200 else status), error=str(error.get("message"))[:200])
 
 
