@@ -7,30 +7,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from bench.chaos_requests import CHAT, NAMED, SCHEMA, SURE, TOOL, UNSURE
+from bench.chaos_requests import NAMED, SCHEMA, SURE, TOOL
+from bench.drawn_prompts import TEXTS, Prompts
 
 Values = Mapping[str, Sequence[Any]]
 
 MOST_PARAMETERS = 5
 VOCABULARY = 128
 LAST = VOCABULARY - 1
-BLOCK = 32
-"""Tokens of a block of the cache on CPU, or a part of one."""
-
-
-def _tokens(count: int) -> list[int]:
-    return [40 + place % 50 for place in range(count)]
-
-
-PROMPTS = (
-    *(UNSURE, SURE, [40], [1], [40, 41] * 16, [[40], [41, 42]]),
-    *(_tokens(blocks * BLOCK + more) for blocks in (1, 2, 4) for more in (-1, 0, 1)),
-)
-TALKS = (
-    CHAT,
-    [{"role": "user", "content": "sort 42 7 93 15 8 61 30"}],
-    [*CHAT, {"role": "assistant", "content": "1 2"}, {"role": "user", "content": UNSURE * 3}],
-)
 PARAMETERS = TOOL["function"]["parameters"]  # type: ignore[index]
 
 EVERYWHERE: Values = {
@@ -124,19 +108,16 @@ class Request:
     body: Mapping[str, Any]
 
 
-def draw(chance: random.Random, models: Sequence[str], tokens: int, greedy: bool) -> Request:
+def draw(chance: random.Random, models: Sequence[str], tokens: int, greedy: bool, prompts: Prompts = TEXTS) -> Request:
     """One that is to get the same answer each time: it has a seed, or else no temperature."""
     (route,) = chance.choices(tuple(VALUES), SHARES)
     body: dict[str, Any] = {"model": chance.choice(models), "stream": chance.random() < 0.3, "temperature": 0}
-    if route == "/v1/completions":
-        body |= {"prompt": chance.choice(PROMPTS), "max_tokens": tokens}
-    elif route == "/v1/responses":
-        body |= {"input": chance.choice(TALKS), "max_output_tokens": tokens}
-    else:
-        body |= {"messages": chance.choice(TALKS), "max_tokens": tokens}
+    body |= {**chance.choice(prompts[route]), "max_output_tokens" if route == "/v1/responses" else "max_tokens": tokens}
     if "seed" in VALUES[route]:
         body |= {"seed": chance.randrange(100), "ignore_eos": chance.random() < 0.7}
         body["temperature"] = 0 if greedy else chance.choice((0, 0, 1e-7, 1e-4, 0.7, 0.7, 2))
     for name in chance.sample(tuple(VALUES[route]), chance.randint(1, MOST_PARAMETERS)):
         body = {**GOES_WITH.get((route, name), {}), **body, name: chance.choice(VALUES[route][name])}
+    if body.get("use_beam_search"):  # it passes no seed on, and shows the token that was drawn among the likeliest
+        body["temperature"] = 0
     return Request(route, body)

@@ -11,6 +11,7 @@ import argparse
 import asyncio
 import json
 import random
+import re
 import shlex
 import signal
 import sys
@@ -29,6 +30,7 @@ from bench.chaos import WATCHDOG
 from bench.chaos_requests import SERVE_FLAGS, difference, merged, same
 from bench.command import make_parser, positive, say
 from bench.deployment import Feed, live, until_serving
+from bench.drawn_prompts import TEXTS, Prompts, joined, with_embeddings, with_pictures
 from bench.drawn_requests import Request, draw
 from bench.report import Report, conduct, figures_table
 from elastic_daemon.cli.drill.daemon import Daemon, victims_of
@@ -39,7 +41,11 @@ NO_ANSWER = 0
 """In place of a status."""
 IMPOSSIBLE = -9999.0
 """What vLLM writes for minus infinity."""
+UNHANDLED = "Exception in ASGI application"
+"""What the log has of some requests that fail by themselves."""
 SHOWN = 10
+ENCODED = re.compile(r"[A-Za-z0-9+/=]{80,}")
+"""A picture or a tensor, which no report is to spell out."""
 
 
 @dataclass(frozen=True)
@@ -63,7 +69,7 @@ class Findings(Report):
     failing: dict[str, str] = field(default_factory=dict)
 
     def judge(self, request: Request, undisturbed: Answer, disturbed: Answer) -> None:
-        asked = f"{request.route} {json.dumps(request.body)}"
+        asked = f"{request.route} {ENCODED.sub('…', json.dumps(request.body))}"
         self.statuses[undisturbed.status] += 1
         if lacking := [one for one in (undisturbed, disturbed) if one.status in (NO_ANSWER, 503)]:
             self.problems.append(f"{asked}: not served: {lacking[0].error}")
@@ -75,7 +81,8 @@ class Findings(Report):
             self.failing[undisturbed.error] = min(self.failing.get(undisturbed.error, asked), asked, key=len)
 
     def wrong(self) -> list[str]:
-        found = super().wrong() or ([] if self.statuses[200] else ["no request was completed"])
+        found = [one for one in super().wrong() if not (self.failing and one.startswith(UNHANDLED))]
+        found = found or ([] if self.statuses[200] else ["no request was completed"])
         more = [f"and {len(found) - SHOWN} more"] if len(found) > SHOWN else []
         return [*found[:SHOWN], *more, f"do the same again with --seed {self.seed}"] if found else []
 
@@ -125,7 +132,7 @@ async def ask(client: httpx.AsyncClient, request: Request) -> Answer:
     return answer_of(response.status_code, response.text, request.body["stream"])
 
 
-async def rounds(findings: Findings, options: argparse.Namespace, daemon: Daemon) -> None:
+async def rounds(findings: Findings, options: argparse.Namespace, prompts: Prompts, daemon: Daemon) -> None:
     feed, until = Feed(daemon), time.monotonic() + 60 * options.minutes
     chance = random.Random(findings.seed)
     # A connection that has served an error of vLLM's may be closed at any moment.
@@ -133,7 +140,7 @@ async def rounds(findings: Findings, options: argparse.Namespace, daemon: Daemon
     async with httpx.AsyncClient(base_url=daemon.url, timeout=TIMEOUT_S, limits=limits) as client, feed.followed():
         models = [model["id"] for model in (await client.get("/v1/models")).json()["data"]]
         while time.monotonic() < until:
-            requests = [draw(chance, models, options.tokens, options.greedy) for _ in range(options.clients)]
+            requests = [draw(chance, models, options.tokens, options.greedy, prompts) for _ in range(options.clients)]
             await _twice(findings, requests, chance, client, daemon, feed)
             say(f"  {findings.statuses.total()} requests, {len(findings.problems)} problems")
 
@@ -174,6 +181,8 @@ def parser() -> argparse.ArgumentParser:
     parser.add_argument("--clients", type=positive, default=48, metavar="N", help="at once (%(default)s)")
     parser.add_argument("--tokens", type=positive, default=24, metavar="N", help="of an answer (%(default)s)")
     parser.add_argument("--greedy", action="store_true", help="no temperature: with drafts a seed fixes no tokens")
+    parser.add_argument("--embeddings", type=positive, metavar="WIDTH", help="also as prompts; the bundled model: 128")
+    parser.add_argument("--pictures", action="store_true", help="and videos, for a model that reads them")
     parser.add_argument("--serve-args", type=shlex.split, default=[], metavar="FLAGS", help="more for the daemon")
     return parser
 
@@ -182,8 +191,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = parser().parse_args(arguments)
     findings = Findings(seed=options.seed if options.seed is not None else random.randrange(1 << 32))
     name = f"{options.minutes:g} minutes with seed {findings.seed}"
-    flags = (*WATCHDOG, *SERVE_FLAGS, *options.serve_args)
-    return conduct(findings, live(findings, name, RANKS, partial(rounds, findings, options), flags), options.json)
+    flags, kinds = [*WATCHDOG, *SERVE_FLAGS, *options.serve_args], [TEXTS]
+    if options.embeddings:
+        flags.append("--enable-prompt-embeds")
+        kinds.append(with_embeddings(options.embeddings))
+    if options.pictures:
+        kinds.append(with_pictures())
+    asking = partial(rounds, findings, options, joined(*kinds))
+    return conduct(findings, live(findings, name, RANKS, asking, flags), options.json)
 
 
 if __name__ == "__main__":

@@ -1,23 +1,27 @@
-"""Requests that vLLM accepts, and an engine would end on, are refused before anything is kept of them."""
+"""Requests that vLLM accepts, and that would end an engine or harm others, are refused before anything is kept."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+import torch
 from vllm.exceptions import VLLMValidationError
 from vllm.sampling_params import SamplingParams
 from vllm.v1.engine import EngineCoreRequest
+
+from elastic_daemon.vllm_compat.finite import flaw_of
 
 OBJECTS = ("kv_transfer_params", "ec_transfer_params")
 """Fields of a request that vLLM keeps among its `vllm_xargs`, where a client may write anything under these names."""
 
 
 def check_requests(processor: Any, checks: Sequence[Callable[[SamplingParams], None]]) -> None:
-    """vLLM's input processor gives a request its id when it has read all of it."""
-    give_id = processor.assign_request_id
+    """vLLM's input processor gives a request its id when it has read all of it. `checks`: of its parameters."""
+    give_id, dtype = processor.assign_request_id, processor.model_config.dtype
 
     def assign_request_id(request: EngineCoreRequest) -> None:
+        require_finite(request, dtype)
         if request.sampling_params is not None:
             for check in checks:
                 check(request.sampling_params)
@@ -31,3 +35,25 @@ def require_objects(params: SamplingParams) -> None:
     for name in OBJECTS:
         if not isinstance((params.extra_args or {}).get(name), Mapping | None):
             raise VLLMValidationError(f"{name} has to be an object, and a field of the request", parameter="vllm_xargs")
+
+
+def require_finite(request: EngineCoreRequest, dtype: torch.dtype) -> None:
+    """Of embeddings, and of what vLLM has made of pictures and sounds. Raises VLLMValidationError."""
+    if request.prompt_embeds is not None and (flaw := flaw_of(request.prompt_embeds, dtype)):
+        raise VLLMValidationError(f"prompt_embeds have {flaw}", parameter="prompt_embeds")
+    for number, feature in enumerate(request.mm_features or (), start=1):
+        for name, field in (feature.data or {}).items():
+            for tensor in _tensors(field.data):
+                if flaw := flaw_of(tensor, dtype):
+                    raise VLLMValidationError(
+                        f"input {number} of the prompt ({feature.modality}) gives {name} with {flaw}: "
+                        "check it, and the request's mm_processor_kwargs"
+                    )
+
+
+def _tensors(nested: object) -> Iterator[torch.Tensor]:
+    if isinstance(nested, torch.Tensor):
+        yield nested
+    elif isinstance(nested, list | tuple):
+        for one in nested:
+            yield from _tensors(one)

@@ -22,6 +22,8 @@ from vllm.platforms import current_platform
 from vllm.transformers_utils.repo_utils import hf_api
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.vllm_compat.finite import flaw_of
+from elastic_daemon.vllm_compat.forks import in_fork
 from watchdog.text_files import user_path
 
 CONFIG = "adapter_config.json"
@@ -94,7 +96,16 @@ def _read(name: str, directory: Path, config: LoRAConfig | None, model: ModelCon
     except (TypeError, ValueError) as error:
         hint = "; raise --max-lora-rank" if "max_lora_rank" in str(error) else ""
         raise ConfigError(f"{CONFIG}: {str(error).rstrip('.')}{hint}") from error
-    return Adapter(name, helper, _tensors(directory))
+    tensors = _tensors(directory)
+    in_fork(lambda: _require_finite(tensors, config.lora_dtype), "checks the weights of an adapter")
+    return Adapter(name, helper, tensors)
+
+
+def _require_finite(tensors: Mapping[str, torch.Tensor], dtype: torch.dtype) -> None:
+    """Leaves threads behind, where torch may take several."""
+    for name, tensor in tensors.items():
+        if flaw := flaw_of(tensor, dtype):
+            raise ConfigError(f"{name} has {flaw}; take weights from before its training diverged")
 
 
 def _tensors(directory: Path) -> dict[str, torch.Tensor]:
@@ -107,6 +118,8 @@ def _tensors(directory: Path) -> dict[str, torch.Tensor]:
         if file.suffix == ".safetensors":
             return safetensors.torch.load(content)
         tensors: dict[str, torch.Tensor] = torch.load(io.BytesIO(content), map_location="cpu", weights_only=True)
+        if not all(map(torch.is_tensor, tensors.values())):
+            raise ValueError("it holds more than weights")
         return tensors
     except OSError as error:
         raise ConfigError(f"{file.name}: {error.strerror}") from error

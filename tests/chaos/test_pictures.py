@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import functools
+import io
 import json
+import math
 from importlib.util import find_spec
 
 import httpx
 import pytest
 
+from bench.media import picture, sound
 from tests import nursery
 from tests.adapters import write_adapter_of
-from tests.contract.picture_questions import LENGTH, READERS, SAMPLING, picture, sound
+from tests.contract.picture_questions import LENGTH, READERS, SAMPLING
 from tests.e2e.cluster import Cluster, Trigger, assert_same, run_streams
 
 pytestmark = [
@@ -137,6 +141,20 @@ def test_a_picture_of_one_tile_ends_no_rank(models, socket_dir):
         answer = httpx.post(f"{run.url}/v1/chat/completions", json=body, timeout=200).raise_for_status()
         assert answer.json()["usage"]["completion_tokens"] == SAMPLING["max_tokens"]
         assert run.active() == [0, 1]
+
+
+def test_a_sound_that_would_leave_nan_in_the_cache_is_refused(models, socket_dir):
+    import soundfile
+
+    model, file = models("qwen3_omni"), io.BytesIO()
+    soundfile.write(file, [0.0, math.nan] * 8000, 16000, "FLOAT", format="WAV")
+    part = {"type": "input_audio", "input_audio": {"data": base64.b64encode(file.getvalue()).decode(), "format": "wav"}}
+    body = {"messages": [{"role": "user", "content": [picture(1), part]}], **SAMPLING}
+    with Cluster(socket_dir / "run", *model.flags, "-dp", "1", "--survive-losses", "0") as run:
+        answer = httpx.post(f"{run.url}/v1/chat/completions", json=body, timeout=200)
+        assert answer.status_code == 400
+        assert "input 2 of the prompt (audio) gives input_audio_features with the value nan" in answer.text
+        model.assert_as_stock(run)
 
 
 def test_an_adapter_that_also_changes_the_encoder_serves_text_alone(models, socket_dir):

@@ -2,47 +2,13 @@
 
 from __future__ import annotations
 
-import base64
-import io
-import wave
 from dataclasses import dataclass
 
-import numpy as np
-from PIL import Image
+from bench.media import picture, sound, text, video
 
 LENGTH = 1024
 SAMPLING = {"temperature": 0, "max_tokens": 80, "ignore_eos": True}
 """Answers are long, so that they are still under way when a kill comes that their first tokens have set off."""
-
-
-def _encoded(seed, width, height, kind):
-    colours = np.random.default_rng(seed).integers(0, 255, (4, 4, 3), dtype=np.uint8)
-    file = io.BytesIO()
-    Image.fromarray(colours).resize((width, height)).save(file, kind)
-    return base64.b64encode(file.getvalue()).decode()
-
-
-def picture(seed, width=128, height=96):
-    return {"type": "image_url", "image_url": {"url": f"data:image/png;base64,{_encoded(seed, width, height, 'png')}"}}
-
-
-def video(seed):
-    frames = ",".join(_encoded(10 * seed + frame, 128, 96, "jpeg") for frame in range(6))
-    return {"type": "video_url", "video_url": {"url": f"data:video/jpeg;base64,{frames}"}}
-
-
-def sound(hertz, length_s):
-    """A tone that rises."""
-    time_s = np.arange(int(length_s * 16000)) / 16000
-    file = io.BytesIO()
-    with wave.open(file, "wb") as written:
-        written.setparams((1, 2, 16000, 0, "NONE", ""))
-        written.writeframes((20000 * np.sin(2 * np.pi * hertz * time_s * (1 + time_s))).astype("<i2").tobytes())
-    return {"type": "input_audio", "input_audio": {"data": base64.b64encode(file.getvalue()).decode(), "format": "wav"}}
-
-
-def text(words):
-    return {"type": "text", "text": words}
 
 
 @dataclass(frozen=True)

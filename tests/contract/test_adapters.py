@@ -8,6 +8,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import torch
+from safetensors.torch import load_file, save_file
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.settings import BUNDLED_MODEL
@@ -52,6 +54,22 @@ def test_what_is_wrong_with_files(tmp_path: Path) -> None:
     assert refusal(f"a={path}").startswith("it has no weights: adapter_model.safetensors, ")
     (path / "adapter_config.json").write_text("{")
     assert refusal(f"a={path}").startswith("adapter_config.json: ")
+
+
+@pytest.mark.parametrize(("value", "dtype"), [("nan", "float32"), ("-inf", "bfloat16"), ("70000", "float16")])
+def test_weights_that_would_leave_nan_in_the_cache(tmp_path, value, dtype):
+    file = write_adapter(tmp_path / "a", 1) / "adapter_model.safetensors"
+    tensors = load_file(file)
+    tensors[max(tensors)][3, 5] = float(value)
+    save_file(tensors, file)
+    assert refusal(f"a={file.parent}", "--dtype", dtype).startswith(f"{max(tensors)} has the value {value}, where")
+
+
+def test_the_state_of_a_training_in_place_of_weights(tmp_path):
+    file = write_adapter(tmp_path / "a", 1) / "adapter_model.safetensors"
+    torch.save({"step": 7, "weights": load_file(file)}, file.with_suffix(".bin"))
+    file.unlink()
+    assert refusal(f"a={file.parent}") == "adapter_model.bin cannot be read: it holds more than weights"
 
 
 def test_what_vllm_cannot_do_or_was_not_told_to(tmp_path: Path) -> None:
