@@ -20,6 +20,9 @@ class ElasticRunnerV1(ElasticModelRunner):
     input_batch: Any
     sampler: Any
     discard_request_mask: Any
+    enable_prompt_embeds: bool
+    is_token_ids: Any
+    inputs_embeds: Any
     mamba_state_idx: dict[str, int]
     """By request: in which of its blocks the running state of recurrent layers is."""
 
@@ -48,6 +51,20 @@ class ElasticRunnerV1(ElasticModelRunner):
                 tokens = len(state.output_token_ids)
                 seeds.advance(state.generator, tokens, config.get_vocab_size(), config.use_fp64_gumbel)
         return corrections
+
+    def _preprocess(self, scheduler_output: SchedulerOutput, *arguments: Any, **options: Any) -> Any:
+        """vLLM looks up only those places of a step that have no embedding yet, and adapters of the embedding count
+        all places. So all are looked up, and those that had one get it back."""
+        prepare = super()._preprocess  # type: ignore[misc]  # of vLLM's GPUModelRunner
+        if not self.enable_prompt_embeds or self.vllm_config.lora_config is None:
+            return prepare(scheduler_output, *arguments, **options)
+        is_token = self.is_token_ids.np[: scheduler_output.total_num_scheduled_tokens]
+        places = (~is_token).nonzero()[0].tolist()
+        given = self.inputs_embeds.gpu[places]
+        is_token[:] = True
+        prepared = prepare(scheduler_output, *arguments, **options)
+        self.inputs_embeds.gpu[places] = given
+        return prepared
 
     def sample_tokens(self, grammar_output: GrammarOutput | None) -> Any:
         """vLLM samples after each part of a long prefill too, throws the token away, and turns the generator back:

@@ -14,8 +14,8 @@ RUNNER_V1 = (
     ),
     ReliedOn(
         f"{_WORKER}.gpu_model_runner.CachedRequestState",
-        "patched: a resumed request starts with its output",
-        attributes=("generator", "output_token_ids", "sampling_params"),
+        "patched: a resumed request starts with its output, and embeddings have a token",
+        attributes=("generator", "output_token_ids", "sampling_params", "prompt_token_ids", "prompt_is_token_ids"),
     ),
     ReliedOn(
         f"{_WORKER}.gpu_model_runner.GPUModelRunner._execute_mm_encoder",
@@ -26,6 +26,11 @@ RUNNER_V1 = (
         f"{_WORKER}.gpu_model_runner.GPUModelRunner._update_states",
         "called to forget all requests; extended: builds CachedRequestState, with a fresh generator",
         ("self", "scheduler_output"),
+    ),
+    ReliedOn(
+        f"{_WORKER}.gpu_model_runner.GPUModelRunner._preprocess",
+        "extended: with adapters it looks up all places, by `is_token_ids`, and writes to `inputs_embeds`",
+        ("self", "scheduler_output", "num_input_tokens", "intermediate_tensors"),
     ),
     ReliedOn(
         f"{_WORKER}.gpu_model_runner.GPUModelRunner.sample_tokens",
