@@ -27,7 +27,7 @@ EVERYWHERE: Values = {
 OPENAI: Values = {
     **EVERYWHERE,
     "min_p": (0, 0.1, 1),
-    "seed": (0, -2, 2**63 - 1, -(2**63)),
+    "seed": (0, -9, 2**63 - 1, -(2**63)),
     "presence_penalty": (-2, 2),
     "frequency_penalty": (-2, 1),
     "repetition_penalty": (1e-9, 0.5, 2, 1e30),

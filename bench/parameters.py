@@ -43,6 +43,8 @@ IMPOSSIBLE = -9999.0
 """What vLLM writes for minus infinity."""
 UNHANDLED = "Exception in ASGI application"
 """What the log has of some requests that fail by themselves."""
+CACHED = ("cached_tokens", "cache_write_tokens", "cache_read_input_tokens", "cache_creation_input_tokens")
+"""These depend on what was asked before."""
 SHOWN = 10
 ENCODED = re.compile(r"[A-Za-z0-9+/=]{80,}")
 """A picture or a tensor, which no report is to spell out."""
@@ -113,7 +115,7 @@ def answer_of(status: int, text: str, streamed: bool) -> Answer:
 def _possible(value: Any) -> Any:
     """Without tokens that cannot come. All have the same logprob, and any may fill up a list of the likeliest."""
     if isinstance(value, dict):
-        return {name: _possible(one) for name, one in value.items() if not _is_impossible(one)}
+        return {name: _possible(one) for name, one in value.items() if name not in CACHED and not _is_impossible(one)}
     if isinstance(value, list):
         return [_possible(one) for one in value if not _is_impossible(one)]
     return value

@@ -137,11 +137,12 @@ _ARRIVAL: ContextVar[_Arrival | None] = ContextVar("arrival", default=None)
 
 
 class Waiting:
-    """How many requests wait in each of several processes, in memory that they share."""
+    """How many requests wait in each of several processes, and how many are unfinished, in memory that they share."""
 
     def __init__(self, processes: int) -> None:
         """To be made before they are forked."""
         self._counts = memoryview(mmap.mmap(-1, processes * 8)).cast("q")
+        self._unfinished = memoryview(mmap.mmap(-1, processes * 8)).cast("q")
         self._own = 0
 
     def use(self, process: int) -> None:
@@ -152,9 +153,17 @@ class Waiting:
         """So many wait here."""
         self._counts[self._own] = waiting
 
+    def say_unfinished(self, requests: int) -> None:
+        """So many wait or run here."""
+        self._unfinished[self._own] = requests
+
+    def unfinished(self) -> int:
+        """In all processes."""
+        return sum(self._unfinished)
+
     def forget(self, process: int) -> None:
-        """It has ended, and all that waited there."""
-        self._counts[process] = 0
+        """It has ended, and all its requests."""
+        self._counts[process] = self._unfinished[process] = 0
 
     @property
     def elsewhere(self) -> int:

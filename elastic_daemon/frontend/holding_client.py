@@ -38,6 +38,7 @@ class HoldingClient(AsyncMPClient):
         self.engine_ranks_managed = list(range(config.parallel_config.elastic_ep_max_dp_size))
         self.outputs_queue: asyncio.Queue[EngineCoreOutputs | Exception] = asyncio.Queue()
         self.service = Service(hold_timeout_s)
+        self.everywhere = waiting
         self.watch = RequestWatch(waiting)
         self._membership = Membership(0, False, True, "starting", {}, {})
 

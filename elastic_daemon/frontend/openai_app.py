@@ -10,6 +10,7 @@ import threading
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator, Set
 from types import SimpleNamespace
+from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
@@ -96,6 +97,9 @@ def make_llm(deployment: Deployment, client: HoldingClient) -> AsyncLLM:
     llm.input_processor.vllm_config = _with_all_ranks(deployment.config)
     of_runner = () if VLLM.uses_runner_v1(deployment.config) else (require_room,)
     check_requests(llm.input_processor, (require_objects, *of_runner))
+    if (everywhere := client.everywhere) is not None:  # --max-num-queued-reqs is for all API servers together
+        counts = SimpleNamespace(set_num_requests=everywhere.say_unfinished, get_num_requests=everywhere.unfinished)
+        llm.admission_stats = llm.output_processor.admission_stats = counts
     return llm
 
 

@@ -16,6 +16,7 @@ from tests.e2e.conftest import _short
 pytestmark = pytest.mark.e2e
 
 SERVERS = 3
+MOST_REQUESTS = 20
 GENERATED = "vllm:generation_tokens_total"
 OPTIONS = ("--data-parallel-size", "2", "--api-server-count", str(SERVERS), "--restore", "auto")
 PATIENT = ("--shutdown-timeout", "600")
@@ -31,7 +32,8 @@ def settings(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory, settings) -> Iterator[Cluster]:
-    with Cluster(_short(tmp_path_factory), *OPTIONS, *PATIENT, "--config", str(settings)) as running:
+    limits = ("--config", str(settings), "--max-num-queued-reqs", str(MOST_REQUESTS))
+    with Cluster(_short(tmp_path_factory), *OPTIONS, *PATIENT, *limits) as running:
         yield running
 
 
@@ -87,6 +89,16 @@ def test_they_refuse_what_would_not_find_room_in_the_queue_of_all(cluster: Clust
     with httpx.Client(base_url=cluster.url, timeout=30) as client:
         answer = client.post("/v1/completions", json={"model": "tiny-moe", "prompt": ["a"] * 65, "max_tokens": 1})
         assert (answer.status_code, "at most 64 can wait" in answer.text) == (400, True)
+
+
+def test_vllms_limit_of_requests_holds_for_all_together(cluster):
+    body = {"model": "tiny-moe", "prompt": "a", "max_tokens": 1}
+    with contextlib.ExitStack() as clients:
+        streams = [clients.enter_context(long_stream(cluster, 1900)) for _ in range(MOST_REQUESTS)]
+        assert httpx.post(f"{cluster.url}/v1/completions", json=body, timeout=30).status_code == 503
+        streams[0].close()
+        cluster.wait_for(lambda: httpx.post(f"{cluster.url}/v1/completions", json=body, timeout=30).is_success)
+    cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)
 
 
 def test_the_others_go_on_when_one_dies(cluster: Cluster) -> None:

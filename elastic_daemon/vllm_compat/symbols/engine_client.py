@@ -146,8 +146,8 @@ ENGINE_CLIENT = (
     ReliedOn("vllm.exceptions.GracefulHTTPError.__init__", "a 503 with a reason", ("self", "message", "http_status")),
     ReliedOn(
         "vllm.v1.engine.output_processor.OutputProcessor",
-        "requests in flight are ended with an error",
-        attributes=("request_states",),
+        "requests in flight are ended with an error; their number is told to other API servers",
+        attributes=("request_states", "admission_stats"),
     ),
     ReliedOn(
         "vllm.v1.engine.output_processor.OutputProcessor.abort_requests",
@@ -162,7 +162,7 @@ ENGINE_CLIENT = (
     ReliedOn(
         "vllm.v1.engine.async_llm.AsyncLLM",
         "the front end",
-        attributes=("engine_core", "input_processor", "output_processor"),
+        attributes=("engine_core", "input_processor", "output_processor", "admission_stats"),
     ),
     ReliedOn(
         "vllm.v1.engine.input_processor.InputProcessor",
@@ -171,7 +171,7 @@ ENGINE_CLIENT = (
     ),
     ReliedOn(
         "vllm.v1.engine.input_processor.InputProcessor.assign_request_id",
-        "extended: refuses what an engine would end on",
+        "extended: refuses what an engine would end on, or what would harm other requests",
         ("request",),
     ),
 )
