@@ -1,4 +1,4 @@
-"""`--kv-events-config`: a rank tells routers which blocks it has, on a port of its own.
+"""`--kv-events-config`, `--ec-events-config`: a rank tells routers which blocks and pictures it has, on its own port.
 
 vLLM takes port and name from a rank's place in its group. Two ranks may start in the same place, one after the other,
 and a router names a rank by its number.
@@ -19,7 +19,7 @@ from elastic_daemon.vllm_compat.rank_plan import rank_plan
 
 def publishing_by_number(config: VllmConfig) -> contextlib.AbstractContextManager[None]:
     """While a scheduler is made."""
-    if config.kv_events_config is None:
+    if config.kv_events_config is None and getattr(config, "ec_events_config", None) is None:
         return contextlib.nullcontext()
     number = rank_plan(config).rank
     factory = SimpleNamespace(create=lambda events, _place: EventPublisherFactory.create(events, number))

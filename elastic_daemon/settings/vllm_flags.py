@@ -136,6 +136,8 @@ MOOT = {
     "prefill_hold_ttft_weight": NO_HOLD,
     "release_weight_page_cache": "a recovery may read the checkpoint again, and a rank that comes back does",
     "endpoint_plugin_stop_timeout": NO_SUCH_ROUTES,
+    "profiler_config": "the routes that start and stop a profile are not served",
+    "weight_transfer_config": "the routes that change weights are not served: a recovery would bring the old ones back",
     "data_parallel_address": "the ranks of a host meet on loopback",
     "data_parallel_rpc_port": "the ranks of a host meet on a port that the daemon picks",
     "master_addr": "the ranks of a host meet on loopback",
