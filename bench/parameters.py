@@ -84,7 +84,8 @@ class Findings(Report):
 
     def wrong(self) -> list[str]:
         found = [one for one in super().wrong() if not (self.failing and one.startswith(UNHANDLED))]
-        found = found or ([] if self.statuses[200] else ["no request was completed"])
+        if not found and self.statuses[200] <= self.statuses[500]:
+            found = [f"too little was tried: {self.statuses[200]} requests were completed, {self.statuses[500]} failed"]
         more = [f"and {len(found) - SHOWN} more"] if len(found) > SHOWN else []
         return [*found[:SHOWN], *more, f"do the same again with --seed {self.seed}"] if found else []
 

@@ -53,6 +53,7 @@ def test_what_fails_both_times_is_listed():
     failed = answer_of(500, json.dumps({"error": {"message": "no token", "code": 500}}), False)
     findings = judged(failed, failed)
     assert (list(findings.failing), findings.problems) == (["no token"], [])
+    assert findings.wrong()[0].startswith("too little was tried")
 
 
 def test_every_parameter_is_drawn_and_no_request_is_left_to_chance():
