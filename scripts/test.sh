@@ -49,6 +49,11 @@ end_checks() {
   if ((status)); then exit "$status"; fi
 }
 
+# pytest ends with 0 too where it has skipped every test, as those for GPUs on a machine without one.
+all_skipped() {
+  grep -qE '<testsuite [^>]*skipped="([0-9]+)" tests="\1"' "$1"
+}
+
 passed=() skipped=()
 for stage in "${stages[@]}"; do
   paths=()
@@ -70,7 +75,10 @@ for stage in "${stages[@]}"; do
   read -ra how <<<"${HOW[$stage]}"
   pytest=pytest
   if [[ "$stage" == contract ]]; then pytest=tests.warm_pytest; fi # its tests import vLLM themselves
-  .venv/bin/python -m "$pytest" "${how[@]}" "${paths[@]}" "${pytest_args[@]}" || status=$?
+  report="$(mktemp)"
+  .venv/bin/python -m "$pytest" --junit-xml="$report" "${how[@]}" "${paths[@]}" "${pytest_args[@]}" || status=$?
+  if ((status == 0)) && all_skipped "$report"; then status=5; fi
+  rm -f "$report"
   end_checks
   case "$status" in
     0)
@@ -78,7 +86,7 @@ for stage in "${stages[@]}"; do
       passed+=("$stage")
       ;;
     5)
-      printf '[test] stage %s: no test selected, skipped\n' "$stage"
+      printf '[test] stage %s: no test has run, skipped\n' "$stage"
       skipped+=("$stage")
       ;;
     *)
