@@ -55,7 +55,7 @@ class Answer:
     """`content`: of an error only its code, for its text may name the request."""
 
     status: int
-    content: Any = None
+    content: Any = field(default=None, repr=False)
     error: str = field(default="", compare=False)
 
 
