@@ -10,7 +10,6 @@ import threading
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator, Set
 from types import SimpleNamespace
-from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
