@@ -307,6 +307,7 @@ class Zygote:
             self._checkpoint,
             adapters=self._deployment.adapters,
             shards=order.shards or self._deployment.shards,
+            incarnation=order.incarnation,
             **of_shard,
         )
 

@@ -25,6 +25,7 @@ from vllm.model_executor.layers.fused_moe.prepare_finalize.no_dp_ep import (
     MoEPrepareAndFinalizeNoDPEPMonolithic,
 )
 from vllm.model_executor.models.interfaces import MixtureOfExperts
+from vllm.utils.torch_utils import set_random_seed
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
 from elastic_daemon.host.expert_copies import HostCopies
@@ -215,6 +216,13 @@ class ElasticWorker:
         """Steps meanwhile seem to be those of the planned group."""
         plan = rank_plan(self.vllm_config)
         return self.groups.rehearsal(plan.position, len(plan.members))
+
+    def compile_or_warm_up_model(self) -> Any:
+        """vLLM then seeds a rank by its place in the group. One that came back would repeat the samples that clients
+        got before, or draw the same as a peer that started in that place."""
+        times = super().compile_or_warm_up_model()  # type: ignore[misc]  # of vLLM's worker
+        set_random_seed(self.vllm_config.model_config.seed, rank_plan(self.vllm_config).incarnation - 1)
+        return times
 
     def prove_step(self) -> None:
         """Run the model alone. Raises ConfigError with what the device lacks."""

@@ -24,7 +24,8 @@ class RankPlan:
     model is; None where that is a commit of the hub. `on_read`: called for each tensor and kernel of its start.
     `adapters`: those that it serves beside the model. `shard`: which of the rank's `shards` processes this is.
     `followers`: descriptors by which the first of them, which has the engine core, tells the others what to do.
-    `on_failure`: called with the `Failure` of one of these, in a thread of its own.
+    `on_failure`: called with the `Failure` of one of these, in a thread of its own. `incarnation`: the number of
+    this start among those of all ranks, from 1.
     """
 
     rank: int
@@ -39,6 +40,7 @@ class RankPlan:
     shards: int = 1
     followers: tuple[int, ...] = ()
     on_failure: Callable[[Any], None] = lambda failure: None
+    incarnation: int = 1
 
     @property
     def own_slots(self) -> int:
