@@ -184,6 +184,8 @@ NAMED_FLAGS_OF_VLLM = {
     "--kernel-config",
     "--no-enforce-eager",
     "--stream-interval",
+    "--max-num-queued-tokens",
+    "--ec-events-config",
     "--mm-processor-cache-gb",
     "--headless",
     "--dp-sync-interval",

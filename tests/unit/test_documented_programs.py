@@ -105,7 +105,8 @@ def shell(line: str, where: Path) -> None:
 @pytest.mark.parametrize("line", matching(MADE))
 def test_make_calls_what_it_should(line: str, tree: Path) -> None:
     shell(line, tree)
-    calls = [call for call in (tree / "calls").read_text().splitlines() if "tests.nursery" not in call]
+    noted = re.sub(r" --junit-xml=\S+", "", (tree / "calls").read_text())  # a temporary file
+    calls = [call for call in noted.splitlines() if "tests.nursery" not in call]
     assert split(calls) == split(MAKES[line])  # checks run beside the first tests
 
 
