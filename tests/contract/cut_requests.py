@@ -40,8 +40,10 @@ from elastic_daemon.vllm_compat.resume import drop_repeated, restore_output
 
 CONTEXT = 256
 TOKENS = 24
+THOUGHT = {"reasoning_start_str": "q", "reasoning_end_str": "enough"}
 FLAGS = ("--dtype", "float32", "--max-model-len", str(CONTEXT), "--max-num-seqs", "256",
-         "--kv-cache-memory-bytes", str(256 << 20), "--no-async-scheduling")  # fmt: skip
+         "--kv-cache-memory-bytes", str(256 << 20), "--no-async-scheduling",
+         "--reasoning-config", json.dumps(THOUGHT))  # fmt: skip
 
 UNSURE = "the tokens of this one are drawn: "
 SURE = "0 1 2 3 4 5 6 7 "
@@ -88,6 +90,7 @@ FEATURES: dict[str, dict[str, Any]] = {
     "special_tokens": {**DRAWN, "skip_special_tokens": False, "allowed_token_ids": [0, 2, 40, 41]},
     "final_only": {**DRAWN, "output_kind": RequestOutputKind.FINAL_ONLY, "logprobs": 1},
     "repetition_detection": {"prompt": SURE, "repetition_detection": {"max_pattern_size": 9, "min_count": 2}},
+    "thinking_token_budget": {"prompt": f"{THOUGHT['reasoning_start_str']}{SURE}", "thinking_token_budget": 20},
 }
 """What differs from a greedy request of TOKENS tokens; `prompt` is one of its own."""
 

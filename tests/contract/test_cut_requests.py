@@ -32,7 +32,6 @@ UNTRIED = {
     "skip_clone": "of the front end, which keeps the request",
     "skip_reading_prefix_cache": "no rank has anything of a request that comes to it",
     "spaces_between_special_tokens": "of the front end, which keeps the request",
-    "thinking_token_budget": "counts anew on model runner V1: docs/limits.md",
     "trace_decode_token_ids": "of model runner V2",
     "watermarking": "of model runner V2",
 }

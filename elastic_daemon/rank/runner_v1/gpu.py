@@ -11,6 +11,7 @@ from vllm.v1.worker.gpu_model_runner import GPUModelRunner
 from elastic_daemon.rank.runner_v1.request_state import enable_resume
 from elastic_daemon.rank.runner_v1.runner import ElasticRunnerV1
 from elastic_daemon.rank.runner_v1.sampling import enable_sampling_without_compilation
+from elastic_daemon.rank.runner_v1.thinking import enable_resumed_thinking
 from elastic_daemon.vllm_compat.changed import changed
 
 
@@ -19,6 +20,7 @@ class ElasticGPUModelRunner(ElasticRunnerV1, GPUModelRunner):
 
     def __init__(self, config: VllmConfig, device: torch.device) -> None:
         enable_resume()
+        enable_resumed_thinking()
         enable_sampling_without_compilation()
         super().__init__(config, device)
 

@@ -109,6 +109,24 @@ RUNNER_V1 = (
         ("x", "values"),
     ),
     ReliedOn(
+        "vllm.v1.sample.thinking_budget_state.ThinkingBudgetStateHolder._update_think_state",
+        "extended, in a class that takes the place of this one: goes through the output that a request brings",
+        ("self", "state"),
+    ),
+    ReliedOn(
+        "vllm.v1.sample.thinking_budget_state.ThinkingBudgetStateHolder.sync_batch",
+        "extended: rows of `_state` move by process_dict_updates",
+        ("self", "batch_update"),
+    ),
+    ReliedOn(
+        "vllm.v1.sample.logits_processor.builtin.process_dict_updates",
+        "called to move rows",
+        ("req_entries", "batch_update", "new_state"),
+    ),
+    ReliedOn(
+        "vllm.v1.sample.logits_processor.interface.BatchUpdate", "split", attributes=("added", "moved", "removed")
+    ),
+    ReliedOn(
         "vllm.v1.sample.rejection_sampler.expand_batch_to_tokens",
         "replaced on CPU, where its kernel writes to a copy",
         ("x", "cu_num_tokens", "num_tokens", "replace_from", "replace_to"),
