@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
+from torch.utils.weak import WeakIdKeyDictionary
 from vllm.exceptions import VLLMValidationError
 from vllm.sampling_params import SamplingParams
 from vllm.v1.engine import EngineCoreRequest
@@ -19,9 +20,10 @@ OBJECTS = ("kv_transfer_params", "ec_transfer_params")
 def check_requests(processor: Any, checks: Sequence[Callable[[SamplingParams], None]]) -> None:
     """vLLM's input processor gives a request its id when it has read all of it. `checks`: of its parameters."""
     give_id, dtype = processor.assign_request_id, processor.model_config.dtype
+    checked = WeakIdKeyDictionary()
 
     def assign_request_id(request: EngineCoreRequest) -> None:
-        require_finite(request, dtype)
+        require_finite(request, dtype, checked)
         if request.sampling_params is not None:
             for check in checks:
                 check(request.sampling_params)
@@ -37,18 +39,22 @@ def require_objects(params: SamplingParams) -> None:
             raise VLLMValidationError(f"{name} has to be an object, and a field of the request", parameter="vllm_xargs")
 
 
-def require_finite(request: EngineCoreRequest, dtype: torch.dtype) -> None:
-    """Of embeddings, and of what vLLM has made of pictures and sounds. Raises VLLMValidationError."""
+def require_finite(request: EngineCoreRequest, dtype: torch.dtype, checked: WeakIdKeyDictionary) -> None:
+    """Of embeddings, and of what vLLM has made of pictures and sounds. Raises VLLMValidationError.
+
+    `checked`: tensors that have passed. vLLM's cache brings the same ones with each turn of a chat, and each beam.
+    """
     if request.prompt_embeds is not None and (flaw := flaw_of(request.prompt_embeds, dtype)):
         raise VLLMValidationError(f"prompt_embeds have {flaw}", parameter="prompt_embeds")
     for number, feature in enumerate(request.mm_features or (), start=1):
         for name, field in (feature.data or {}).items():
             for tensor in _tensors(field.data):
-                if flaw := flaw_of(tensor, dtype):
+                if tensor not in checked and (flaw := flaw_of(tensor, dtype)):
                     raise VLLMValidationError(
                         f"input {number} of the prompt ({feature.modality}) gives {name} with {flaw}: "
                         "check it, and the request's mm_processor_kwargs"
                     )
+                checked[tensor] = True
 
 
 def _tensors(nested: object) -> Iterator[torch.Tensor]:

@@ -143,17 +143,26 @@ def test_a_picture_of_one_tile_ends_no_rank(models, socket_dir):
         assert run.active() == [0, 1]
 
 
-def test_a_sound_that_would_leave_nan_in_the_cache_is_refused(models, socket_dir):
+def test_sounds_and_pictures_that_would_leave_nan_in_the_cache_are_refused(models, socket_dir):
     import soundfile
 
     model, file = models("qwen3_omni"), io.BytesIO()
     soundfile.write(file, [0.0, math.nan] * 8000, 16000, "FLOAT", format="WAV")
     part = {"type": "input_audio", "input_audio": {"data": base64.b64encode(file.getvalue()).decode(), "format": "wav"}}
     body = {"messages": [{"role": "user", "content": [picture(1), part]}], **SAMPLING}
-    with Cluster(socket_dir / "run", *model.flags, "-dp", "1", "--survive-losses", "0") as run:
+    with Cluster(
+        socket_dir / "run", *model.flags, "-dp", "1", "--survive-losses", "0", "--trust-request-mm-kwargs"
+    ) as run:
         answer = httpx.post(f"{run.url}/v1/chat/completions", json=body, timeout=200)
         assert answer.status_code == 400
         assert "input 2 of the prompt (audio) gives input_audio_features with the value nan" in answer.text
+        # Twice, since the second time vLLM's cache has them.
+        scaled = {"mm_processor_kwargs": {"rescale_factor": 1e30}}
+        for _ in range(2):
+            body = {"messages": [{"role": "user", "content": [picture(1)]}], **SAMPLING, **scaled}
+            answer = httpx.post(f"{run.url}/v1/chat/completions", json=body, timeout=200)
+            assert answer.status_code == 400
+            assert "input 1 of the prompt (image) gives pixel_values with the value" in answer.text
         model.assert_as_stock(run)
 
 
