@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import contextlib
 from types import SimpleNamespace
+from typing import Any
 
 from vllm.config import VllmConfig
-from vllm.distributed.kv_events import EventPublisherFactory
+from vllm.distributed.kv_events import EventPublisher, EventPublisherFactory
 from vllm.v1.core.sched import scheduler
 
 from elastic_daemon.vllm_compat.changed import changed
@@ -19,8 +20,8 @@ from elastic_daemon.vllm_compat.rank_plan import rank_plan
 
 def publishing_by_number(config: VllmConfig) -> contextlib.AbstractContextManager[None]:
     """While a scheduler is made."""
-    if config.kv_events_config is None and getattr(config, "ec_events_config", None) is None:
-        return contextlib.nullcontext()
-    number = rank_plan(config).rank
-    factory = SimpleNamespace(create=lambda events, _place: EventPublisherFactory.create(events, number))
-    return changed(scheduler, EventPublisherFactory=factory)
+
+    def create(events: Any, place: int) -> EventPublisher:
+        return EventPublisherFactory.create(events, place if events is None else rank_plan(config).rank)
+
+    return changed(scheduler, EventPublisherFactory=SimpleNamespace(create=create))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 from argparse import Namespace
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -65,8 +65,14 @@ def read_adapters(args: Namespace, config: LoRAConfig | None, model: ModelConfig
         try:
             found.append(_read(module.name, _directory(module.path), config, model))
         except ConfigError as error:
-            raise ConfigError(f"--lora-modules {module.name}={module.path}: {error}") from error
+            raise _refusal(module, error) from error
+    if config is not None and found:
+        in_fork(lambda: _require_finite(wanted, found, config.lora_dtype), "checks the weights of adapters")
     return tuple(found)
+
+
+def _refusal(module: Any, reason: object) -> ConfigError:
+    return ConfigError(f"--lora-modules {module.name}={module.path}: {reason}")
 
 
 def _directory(path: str) -> Path:
@@ -96,16 +102,15 @@ def _read(name: str, directory: Path, config: LoRAConfig | None, model: ModelCon
     except (TypeError, ValueError) as error:
         hint = "; raise --max-lora-rank" if "max_lora_rank" in str(error) else ""
         raise ConfigError(f"{CONFIG}: {str(error).rstrip('.')}{hint}") from error
-    tensors = _tensors(directory)
-    in_fork(lambda: _require_finite(tensors, config.lora_dtype), "checks the weights of an adapter")
-    return Adapter(name, helper, tensors)
+    return Adapter(name, helper, _tensors(directory))
 
 
-def _require_finite(tensors: Mapping[str, torch.Tensor], dtype: torch.dtype) -> None:
+def _require_finite(modules: Sequence[Any], adapters: Sequence[Adapter], dtype: torch.dtype) -> None:
     """Leaves threads behind, where torch may take several."""
-    for name, tensor in tensors.items():
-        if flaw := flaw_of(tensor, dtype):
-            raise ConfigError(f"{name} has {flaw}; take weights from before its training diverged")
+    for module, adapter in zip(modules, adapters, strict=True):
+        for name, tensor in adapter.tensors.items():
+            if flaw := flaw_of(tensor, dtype):
+                raise _refusal(module, f"{name} has {flaw}; take weights from before its training diverged")
 
 
 def _tensors(directory: Path) -> dict[str, torch.Tensor]:
