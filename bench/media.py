@@ -52,8 +52,8 @@ def tensor(values: np.ndarray) -> str:
     return _encoded(file)
 
 
-def embeddings(seed: int, tokens: int, width: int, scale: float = 0.1) -> str:
-    return tensor((np.random.default_rng(seed).standard_normal((tokens, width)) * scale).astype(np.float32))
+def embeddings(seed: int, tokens: int, width: int) -> str:
+    return tensor((np.random.default_rng(seed).standard_normal((tokens, width)) * 0.1).astype(np.float32))
 
 
 def embedded(data: str) -> dict[str, Any]:

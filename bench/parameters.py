@@ -83,7 +83,10 @@ class Findings(Report):
             self.failing[undisturbed.error] = min(self.failing.get(undisturbed.error, asked), asked, key=len)
 
     def wrong(self) -> list[str]:
-        found = [one for one in super().wrong() if not (self.failing and one.startswith(UNHANDLED))]
+        found = super().wrong()
+        # Each request is asked twice.
+        if sum(one.startswith(UNHANDLED) for one in found) <= 2 * self.statuses[500]:
+            found = [one for one in found if not one.startswith(UNHANDLED)]
         if not found and self.statuses[200] <= self.statuses[500]:
             found = [f"too little was tried: {self.statuses[200]} requests were completed, {self.statuses[500]} failed"]
         more = [f"and {len(found) - SHOWN} more"] if len(found) > SHOWN else []

@@ -65,14 +65,14 @@ def test_a_penalty_does_not_depend_on_earlier_prompts(cluster):
 
 def test_steps_have_them_beside_tokens_whose_embedding_is_adapted(cluster, adapter, tmp_path):
     merged = merge(adapter, tmp_path / "merged")
-    prompts, bodies = [], []
+    prompts, bodies, lost = [], [], cluster.events("rank_excluded")
     for prompt in PROMPTS[:4]:
         given = tensor(embeddings_of(cluster, prompt, merged))
         prompts += [None, prompt, prompt]
         bodies += [{"model": "adapted", "prompt_embeds": given}, {"model": "adapted"}, {}]
     said = [one.token_ids for one in run_streams(cluster, prompts, 8, bodies=bodies)]
     assert said[0::3] == said[1::3] != said[2::3] == [one.token_ids for one in right_answers(PROMPTS[:4], 8)]
-    assert not cluster.events("rank_excluded")
+    assert cluster.events("rank_excluded") == lost
 
 
 def test_they_get_the_answers_of_their_tokens_through_a_kill(cluster):

@@ -6,7 +6,7 @@ import random
 import pytest
 
 from bench.drawn_requests import VALUES, Request, draw
-from bench.parameters import NO_ANSWER, Answer, Findings, answer_of
+from bench.parameters import NO_ANSWER, UNHANDLED, Answer, Findings, answer_of
 
 ASKED = Request("/v1/completions", {"prompt": "a"})
 
@@ -54,6 +54,16 @@ def test_what_fails_both_times_is_listed():
     findings = judged(failed, failed)
     assert (list(findings.failing), findings.problems) == (["no token"], [])
     assert findings.wrong()[0].startswith("too little was tried")
+
+
+def test_a_request_that_fails_explains_two_tracebacks_at_most():
+    failed = answer_of(500, "Internal Server Error", False)
+    findings = judged(failed, failed)
+    findings.statuses[200] = 9
+    findings.problems += [UNHANDLED] * 2
+    assert not findings.wrong()
+    findings.problems.append(UNHANDLED)
+    assert findings.wrong()[0] == UNHANDLED
 
 
 def test_every_parameter_is_drawn_and_no_request_is_left_to_chance():
