@@ -9,6 +9,7 @@ from vllm.config import VllmConfig
 from vllm.v1.attention.backends.registry import AttentionBackendEnum
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.vllm_compat.by_version import VLLM
 
 log = structlog.get_logger(__name__)
 
@@ -21,7 +22,11 @@ def settle(config: VllmConfig, device: str) -> None:
         return
     if device == "cpu":
         _require_kernels_of_cpu(config)
-    elif config.kernel_config.enable_flashinfer_autotune:
+        return
+    if VLLM.varying_layers:
+        reason = f"this vLLM chooses the kernels of some {VLLM.varying_layers} by the size of a step; 0.35 does not"
+        log.warning("tokens_may_differ", reason=reason)
+    if config.kernel_config.enable_flashinfer_autotune:
         config.kernel_config.enable_flashinfer_autotune = False
         log.info(
             "flag_replaced",

@@ -43,6 +43,10 @@ class Vllm032:
     """Whether an error in the stream of a chat reaches a client of /v1/messages."""
     mistakes_single_tokens = True
     """Whether some layers take their part of a step of one token for the whole."""
+    varying_layers = "routers and quantized layers"
+    """Whose kernels on a GPU go by the size of a step, also where batches are to be invariant."""
+    masks_by_the_size_of_a_step = True
+    """Whether the number of requests chooses the kernel for `top_p`."""
     twins_drilled = False
     """Whether the twins of published models have survived on a GPU. They prove tensor parallelism there, blocks from
     other servers, and DeepSeek-V4's format."""
@@ -141,6 +145,7 @@ class Vllm035(Vllm032):
     whole_step_mode = CUDAGraphMode.FULL
     promises_states = "get_cache_checkpoint_alignment"
     converts_errors_of_streams = True
+    varying_layers = ""
     twins_drilled = True
 
     def settle_memory(self, args: Namespace) -> None:
@@ -209,6 +214,7 @@ class Vllm036(Vllm035):
     """For GPUs only."""
 
     mistakes_single_tokens = False
+    masks_by_the_size_of_a_step = False
     twins_drilled = False
 
     def graph_mode_given(self, compilation: CompilationConfig) -> CUDAGraphMode | None:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35, until_0_32
-from elastic_daemon.vllm_compat.versions import V0_36
+from elastic_daemon.vllm_compat.versions import V0_35, V0_36
 
 _WORKER = "vllm.v1.worker"
 _RUNNER = f"{_WORKER}.gpu"
 _MAMBA_2 = "vllm.model_executor.layers.mamba.mamba_mixer2.MambaMixer2"
+_MASKS = "vllm.v1.sample.ops.topk_topp_triton"
 _LATENT = "vllm.model_executor.layers.attention.mla_attention"
 
 MODEL_RUNNER = (
@@ -211,4 +212,11 @@ MODEL_RUNNER = (
         "has the cache of a layer, and what its bytes stand for",
         attributes=("kv_cache", "kv_cache_dtype"),
     ),
+    ReliedOn(
+        f"{_MASKS}.apply_top_k_top_p_triton",
+        "wrapped where batches are to be invariant, under this name in topk_topp_sampler",
+        until=V0_35,
+    ),
+    ReliedOn(f"{_MASKS}._SPLIT_MAX_BATCH", "with more rows, top-p has another kernel", until=V0_35),
+    ReliedOn(f"{_MASKS}._topp_split_count", "wrapped there too: its first argument is the rows", until=V0_35),
 )

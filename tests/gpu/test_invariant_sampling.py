@@ -1,0 +1,35 @@
+"""With `VLLM_BATCH_INVARIANT=1`, top-k and top-p leave a row the same tokens in steps of every size."""
+
+import pytest
+import torch
+
+pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")]
+
+ROWS, WORDS = 200, 151_936
+
+
+@pytest.fixture(scope="module")
+def mask():
+    from vllm.v1.sample.ops.topk_topp_sampler import apply_top_k_top_p
+
+    from elastic_daemon.rank import invariant_sampling
+
+    invariant_sampling.install()
+    return apply_top_k_top_p
+
+
+@pytest.mark.parametrize("top_k", [None, (WORDS, 20)])
+def test_a_row_keeps_what_it_keeps_alone(mask, top_k):
+    torch.manual_seed(0)
+    logits = (3 * torch.randn(ROWS, WORDS, device="cuda")).bfloat16().float() / 0.6  # many are equal
+    p = torch.full((ROWS,), 0.95, device="cuda")
+    k = top_k and torch.tensor(top_k * (ROWS // len(top_k)), dtype=torch.int32, device="cuda")
+
+    def in_steps_of(rows):
+        parts = [slice(first, first + rows) for first in range(0, ROWS, rows)]
+        return torch.cat([mask(logits[part].clone(), None if k is None else k[part], p[part]) for part in parts])
+
+    alone = in_steps_of(1)
+    assert alone.isinf().any(dim=-1).all()
+    for rows in (7, 64, 65, ROWS):
+        assert torch.equal(in_steps_of(rows), alone), rows
