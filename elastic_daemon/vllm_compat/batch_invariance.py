@@ -14,6 +14,8 @@ from elastic_daemon.vllm_compat.by_version import VLLM
 log = structlog.get_logger(__name__)
 
 VARIABLE = "VLLM_BATCH_INVARIANT"
+UNTIMED = {"deterministic": True, "benchmark_combo_kernel": False}
+"""For torch's compiler. Else each rank finds by its own timing which norms share a kernel, and how that adds."""
 
 
 def settle(config: VllmConfig, device: str) -> None:
@@ -26,6 +28,7 @@ def settle(config: VllmConfig, device: str) -> None:
     if VLLM.varying_layers:
         reason = f"this vLLM chooses the kernels of some {VLLM.varying_layers} by the size of a step; 0.35 does not"
         log.warning("tokens_may_differ", reason=reason)
+    config.compilation_config.inductor_compile_config.update(UNTIMED)
     if config.kernel_config.enable_flashinfer_autotune:
         config.kernel_config.enable_flashinfer_autotune = False
         log.info(
