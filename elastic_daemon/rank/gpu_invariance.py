@@ -7,17 +7,27 @@ round differently. So prompts take the second one too, where its kernel can do t
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager
+
 import structlog
 import torch
 from vllm import envs
 from vllm.config import VllmConfig
+from vllm.model_executor.determinism import batch_invariant
 from vllm.model_executor.layers.attention.mla_attention import MLAAttention, QueryLenSupport
 from vllm.model_executor.layers.mamba.abstract import MambaBase
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.batch_invariance import VARIABLE
+from elastic_daemon.vllm_compat.changed import changed
 
 log = structlog.get_logger(__name__)
+
+
+def nccl_unpinned() -> AbstractContextManager[None]:
+    """While vLLM enters this mode. It would hold NCCL to one channel, so that sums have a fixed order: all tokens and
+    experts would then travel at a small part of their speed. Sums of ranks are exact here, in any order."""
+    return changed(batch_invariant, pin_nccl_env=lambda _: None)
 
 
 def settle(config: VllmConfig, model: torch.nn.Module) -> None:

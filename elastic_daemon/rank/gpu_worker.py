@@ -15,7 +15,7 @@ from vllm.utils.flashinfer import flashinfer_get_hybrid_num_tokens_buckets, has_
 from vllm.v1.worker.gpu_worker import Worker
 from vllm.v1.worker.workspace import current_workspace_manager
 
-from elastic_daemon.rank import invariant_encoders, invariant_sampling
+from elastic_daemon.rank import gpu_invariance, invariant_encoders, invariant_sampling
 from elastic_daemon.rank.experts import exact_sums
 from elastic_daemon.rank.finite_blocks import FiniteBlocks
 from elastic_daemon.rank.groups.epoch_groups import EpochConnections
@@ -44,7 +44,7 @@ class ElasticGPUWorker(ElasticWorker, Worker):
             invariant_encoders.install()
             invariant_sampling.install()
         os.environ.update(RANK_ENVIRONMENT)
-        with alone(self.parallel_config):
+        with alone(self.parallel_config), gpu_invariance.nccl_unpinned():
             super().init_device()
         self._prepared = prepare(self.device)
 

@@ -1,17 +1,21 @@
 """What a rank on a GPU makes of the layers of its model with `VLLM_BATCH_INVARIANT=1`. No kernel runs."""
 
+import os
 from types import SimpleNamespace
 
 import pytest
 import torch
 from structlog.testing import capture_logs
+from torch._inductor import config as inductor
+from vllm.model_executor.determinism import batch_invariant
 from vllm.model_executor.layers.attention.mla_attention import MLAAttention, MLACommonMetadataBuilder, QueryLenSupport
 from vllm.model_executor.layers.mamba.mamba_mixer2 import MambaMixer2
+from vllm.utils import nccl
 from vllm.v1.attention.backends.mla.cpu_mla import CPUMLABackend
 from vllm.v1.attention.backends.utils import split_decodes_and_prefills
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.rank.gpu_invariance import VARIABLE, settle
+from elastic_daemon.rank.gpu_invariance import VARIABLE, nccl_unpinned, settle
 from elastic_daemon.rank.step_cost import StepCost
 
 pytestmark = pytest.mark.contract
@@ -74,6 +78,19 @@ def test_a_kernel_that_cannot_do_that_is_named_once():
         settle(CONFIG, torch.nn.Sequential(*(bare(MLAAttention, attn_backend=CPUMLABackend) for _ in range(2))))
     assert [(line["event"], line["reason"].split()[0]) for line in logs] == [("tokens_may_differ", "CPU_MLA")]
     assert prefills(CPUMLABackend) == 1
+
+
+def test_nccl_keeps_its_channels(monkeypatch):
+    def entered():
+        monkeypatch.setattr(os, "environ", {})
+        with inductor.patch(batch_invariant=False):
+            batch_invariant.override_envs_for_invariance()
+        return {name for name in os.environ if name.startswith("NCCL_")}
+
+    monkeypatch.setattr(nccl, "_unpinned_env", None)
+    assert "NCCL_MAX_NCHANNELS" in entered()
+    with nccl_unpinned():
+        assert entered() == {"NCCL_LAUNCH_MODE"}
 
 
 def test_recurrent_layers_are_refused():

@@ -13,6 +13,7 @@ import torch
 from elastic_daemon.rank.groups import epoch_groups
 from elastic_daemon.rank.groups.epoch_groups import Done, EpochCommunicator, EpochGroup
 from elastic_daemon.rank.groups.partial_sums import partial_sums
+from elastic_daemon.rank.groups.sharded import ExactCommunicator
 
 TOKENS, CHOSEN, WIDTH = 5, 8, 400
 
@@ -55,6 +56,35 @@ def test_the_sum_is_that_of_one_rank_only_if_none_rounds() -> None:
     for parts in (outputs.split([4, 4], dim=1), outputs.split([1, 5, 2], dim=1), outputs.split([2] * 4, dim=1)):
         assert torch.equal(home(list(parts), exact=True), alone)
         assert not torch.equal(home(list(parts), exact=False), alone)
+
+
+class Ring:
+    """The connections of a shard, which add in the type of the tensors, from the part of shard `first` on."""
+
+    def __init__(self, parts, first):
+        self._parts = parts[first:] + parts[:first]
+
+    def allreduce(self, tensors):
+        tensors[0].copy_(sum(part.to(tensors[0].dtype) for part in self._parts))
+        return Done()
+
+    def alltoall_base(self, received, sent, *_):
+        received.zero_()
+        return self.allreduce([received[:TOKENS]])
+
+
+@pytest.mark.parametrize(("kind", "alike"), [(EpochCommunicator, False), (ExactCommunicator, True)])
+def test_four_shards_have_one_sum_in_any_order(kind, alike):
+    torch.manual_seed(0)
+    parts, sums = list(torch.randn(4, TOKENS, WIDTH).bfloat16()), []
+    for first in range(4):
+        ring = Ring(parts, first)
+        shard = kind(SimpleNamespace(world_size=4, rank_in_group=0, by_host=None, cpu_group=ring, device_group=ring))
+        sums.append(torch.stack([shard.all_reduce(parts[0].clone()), shard.reduce_scatter(parts[0].repeat(4, 1), 0)]))
+    assert sums[0].dtype == torch.bfloat16
+    assert (
+        all(torch.equal(one, sum(part.double() for part in parts).bfloat16().expand_as(one)) for one in sums) is alike
+    )
 
 
 def test_what_another_layer_has_left_is_not_taken() -> None:

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 from torch.distributed import Store
+from vllm import envs
 from vllm.distributed import parallel_state
 
 from elastic_daemon.errors import PeerLost
@@ -132,6 +133,20 @@ class ShardedCommunicator(EpochCommunicator):
         return combined
 
 
+class ExactCommunicator(EpochCommunicator):
+    """Adds in float64, which holds these sums exactly. NCCL's order of adding goes by a token's place in its step."""
+
+    def all_reduce(self, tensor: torch.Tensor) -> torch.Tensor:
+        return tensor.copy_(super().all_reduce(_wide(tensor)))
+
+    def reduce_scatter(self, tensor: torch.Tensor, dim: int = -1) -> torch.Tensor:
+        return super().reduce_scatter(_wide(tensor), dim).to(tensor.dtype)
+
+
+def _wide(tensor: torch.Tensor) -> torch.Tensor:
+    return tensor.double() if tensor.is_floating_point() else tensor
+
+
 @dataclass
 class ShardedGroups(EpochGroups):
     """Those of a shard: `tp` is the one within its rank."""
@@ -151,6 +166,8 @@ class ShardedGroups(EpochGroups):
             shard=shard,
         )
         groups.ep.device_communicator = ShardedCommunicator(groups.ep, groups.dp)
+        if envs.VLLM_BATCH_INVARIANT and shard.count > 2:  # two numbers have one sum in any order
+            groups.tp.device_communicator = ExactCommunicator(groups.tp)
         groups.take_over()
         before, parallel_state._TP = parallel_state.get_tp_group(), groups.tp
         before.destroy()

@@ -217,6 +217,11 @@ MODEL_RUNNER = (
         "wrapped where batches are to be invariant, under this name in topk_topp_sampler",
         until=V0_35,
     ),
+    ReliedOn(
+        "vllm.model_executor.determinism.batch_invariant.pin_nccl_env",
+        "does nothing while a worker on a GPU enters that mode",
+        ("pins",),
+    ),
     ReliedOn(f"{_MASKS}._SPLIT_MAX_BATCH", "with more rows, top-p has another kernel", until=V0_35),
     ReliedOn(f"{_MASKS}._topp_split_count", "wrapped there too: its first argument is the rows", until=V0_35),
 )
