@@ -14,14 +14,17 @@ import torch
 from vllm import envs
 from vllm.config import VllmConfig
 from vllm.model_executor.determinism import batch_invariant
+from vllm.model_executor.layers.attention.attention import Attention
 from vllm.model_executor.layers.attention.mla_attention import MLAAttention, QueryLenSupport
 from vllm.model_executor.layers.mamba.abstract import MambaBase
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.vllm_compat.batch_invariance import VARIABLE
+from elastic_daemon.vllm_compat.batch_invariance import VARIABLE, flash_attention_varies
 from elastic_daemon.vllm_compat.changed import changed
 
 log = structlog.get_logger(__name__)
+
+FLASH_ATTENTION_OF_HOPPER = 3
 
 
 def nccl_unpinned() -> AbstractContextManager[None]:
@@ -47,6 +50,15 @@ def settle(config: VllmConfig, model: torch.nn.Module) -> None:
             builder.reorder_batch_threshold = config.scheduler_config.max_num_batched_tokens
         else:
             log.warning("tokens_may_differ", reason=f"{backend.get_name()} rounds prompts in another way than output")
+    for what in {_variation(layer) for layer in layers if isinstance(layer, Attention)} - {""}:
+        reason = f"with {what}, FlashAttention may round prompts in another way than output; TRITON_ATTN does not"
+        log.warning("tokens_may_differ", reason=reason)
     for layer in layers:
         if getattr(layer, "_use_min_latency_gemm", False):  # DeepSeek's kernel for steps of up to 16 tokens
             layer._use_min_latency_gemm = False
+
+
+def _variation(layer: Attention) -> str:
+    if getattr(layer.impl, "vllm_flash_attn_version", None) != FLASH_ATTENTION_OF_HOPPER:
+        return ""
+    return flash_attention_varies(layer.head_size, layer.sliding_window, layer.kv_cache_dtype)

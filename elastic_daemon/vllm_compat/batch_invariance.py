@@ -14,6 +14,7 @@ from elastic_daemon.vllm_compat.by_version import VLLM
 log = structlog.get_logger(__name__)
 
 VARIABLE = "VLLM_BATCH_INVARIANT"
+STEADY_HEAD = 128
 UNTIMED = {"deterministic": True, "benchmark_combo_kernel": False}
 """For torch's compiler. Else each rank finds by its own timing which norms share a kernel, and how that adds."""
 
@@ -28,6 +29,7 @@ def settle(config: VllmConfig, device: str) -> None:
     if VLLM.varying_layers:
         reason = f"this vLLM chooses the kernels of some {VLLM.varying_layers} by the size of a step; 0.35 does not"
         log.warning("tokens_may_differ", reason=reason)
+    _choose_attention(config)
     config.compilation_config.inductor_compile_config.update(UNTIMED)
     if config.kernel_config.enable_flashinfer_autotune:
         config.kernel_config.enable_flashinfer_autotune = False
@@ -36,6 +38,36 @@ def settle(config: VllmConfig, device: str) -> None:
             flag="--enable-flashinfer-autotune",
             instead="--no-enable-flashinfer-autotune",
             reason=f"each rank would choose kernels by its own timing, and {VARIABLE} asks for equal sums",
+        )
+
+
+def flash_attention_varies(head_size: int, window: int | None, cache_dtype: str) -> str:
+    """With what FlashAttention 3 may add a token's keys in other tiles in a prompt than in decoding. Empty: nothing.
+
+    The output of a request that moves is a prompt. Tiles go by the longest query of a step
+    (https://github.com/vllm-project/vllm/issues/51902), and in a window they begin with that of their first query.
+    """
+    varying = {
+        "a sliding window": bool(window),
+        "a KV cache in FP8": cache_dtype.startswith("fp8"),
+        f"heads of {head_size}": head_size != STEADY_HEAD,
+    }
+    return next((what for what, given in varying.items() if given), "")
+
+
+def _choose_attention(config: VllmConfig) -> None:
+    """Triton's tiles lie in the same places in all steps. Ranks say it if a layer has FlashAttention all the same."""
+    model, attention = config.model_config, config.attention_config
+    if model.use_mla or attention.backend is not None:
+        return
+    cache = config.cache_config.cache_dtype
+    if what := flash_attention_varies(model.get_head_size(), model.get_sliding_window(), cache):
+        attention.backend = AttentionBackendEnum.TRITON_ATTN
+        log.info(
+            "flag_replaced",
+            flag="--attention-backend auto",
+            instead=attention.backend.name,
+            reason=f"with {what}, FlashAttention may round prompts in another way than output",
         )
 
 

@@ -5,15 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from structlog.testing import capture_logs
-from torch._inductor import config as inductor
-from vllm.config import AttentionConfig, CompilationConfig
+from vllm.config import AttentionConfig
 from vllm.model_executor.layers.utils import dispatch_cpu_unquantized_gemm
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.cpu_invariance import ROWS, multiply_heads_in_blocks, multiply_in_blocks, sigmoid
-from elastic_daemon.vllm_compat.batch_invariance import UNTIMED, VARIABLE, settle
-from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.batch_invariance import VARIABLE, settle
 from tests.contract.families import FAMILIES
 from tests.contract.invariant_ranks import TAKEN_OVER_AT
 from tests.contract.sharded_ranks import told
@@ -65,18 +62,6 @@ def test_so_are_adapters_and_latent_attention_with_amx(monkeypatch, adapters, ba
     )
     with pytest.raises(ConfigError, match=said):
         settle(config, "cpu")
-
-
-def test_a_gpu_tunes_nothing_and_names_layers_that_may_vary(monkeypatch):
-    monkeypatch.setenv(VARIABLE, "1")
-    kernels = SimpleNamespace(enable_flashinfer_autotune=True)
-    compilation = CompilationConfig(inductor_compile_config={"combo_kernels": True, "benchmark_combo_kernel": True})
-    with capture_logs() as logs:
-        settle(SimpleNamespace(kernel_config=kernels, compilation_config=compilation), "cuda")
-    assert not kernels.enable_flashinfer_autotune
-    with inductor.patch(UNTIMED):  # it knows these names
-        assert compilation.inductor_compile_config.items() >= UNTIMED.items() | {("combo_kernels", True)}
-    assert any(line["event"] == "tokens_may_differ" for line in logs) is bool(VLLM.varying_layers)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])

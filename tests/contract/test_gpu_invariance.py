@@ -7,7 +7,9 @@ import pytest
 import torch
 from structlog.testing import capture_logs
 from torch._inductor import config as inductor
+from vllm.config import AttentionConfig, CompilationConfig
 from vllm.model_executor.determinism import batch_invariant
+from vllm.model_executor.layers.attention.attention import Attention
 from vllm.model_executor.layers.attention.mla_attention import MLAAttention, MLACommonMetadataBuilder, QueryLenSupport
 from vllm.model_executor.layers.mamba.mamba_mixer2 import MambaMixer2
 from vllm.utils import nccl
@@ -17,6 +19,8 @@ from vllm.v1.attention.backends.utils import split_decodes_and_prefills
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.gpu_invariance import VARIABLE, nccl_unpinned, settle
 from elastic_daemon.rank.step_cost import StepCost
+from elastic_daemon.vllm_compat import batch_invariance
+from elastic_daemon.vllm_compat.by_version import VLLM
 
 pytestmark = pytest.mark.contract
 
@@ -78,6 +82,56 @@ def test_a_kernel_that_cannot_do_that_is_named_once():
         settle(CONFIG, torch.nn.Sequential(*(bare(MLAAttention, attn_backend=CPUMLABackend) for _ in range(2))))
     assert [(line["event"], line["reason"].split()[0]) for line in logs] == [("tokens_may_differ", "CPU_MLA")]
     assert prefills(CPUMLABackend) == 1
+
+
+def configured(head=128, window=None, cache="auto", latent=False, backend=None):
+    """For a GPU. Also returns the log."""
+    config = SimpleNamespace(
+        model_config=SimpleNamespace(use_mla=latent, get_head_size=lambda: head, get_sliding_window=lambda: window),
+        attention_config=AttentionConfig(backend=backend),
+        cache_config=SimpleNamespace(cache_dtype=cache),
+        kernel_config=SimpleNamespace(enable_flashinfer_autotune=True),
+        compilation_config=CompilationConfig(inductor_compile_config={"benchmark_combo_kernel": True, "debug": True}),
+    )
+    with capture_logs() as logs:
+        batch_invariance.settle(config, "cuda")
+    return config, logs
+
+
+def test_no_rank_chooses_kernels_by_its_timing():
+    config, _ = configured()
+    assert not config.kernel_config.enable_flashinfer_autotune
+    with inductor.patch(config.compilation_config.inductor_compile_config):
+        assert (inductor.deterministic, inductor.benchmark_combo_kernel, inductor.debug) == (True, False, True)
+
+
+def test_a_version_whose_layers_vary_is_named():
+    assert any(line["event"] == "tokens_may_differ" for line in configured()[1]) is bool(VLLM.varying_layers)
+
+
+@pytest.mark.parametrize(
+    ("model", "backend"),
+    [
+        ({}, None),
+        ({"head": 64}, "TRITON_ATTN"),
+        ({"window": 128}, "TRITON_ATTN"),
+        ({"cache": "fp8_e4m3"}, "TRITON_ATTN"),
+        ({"head": 576, "latent": True}, None),
+        ({"head": 64, "backend": "FLASH_ATTN"}, "FLASH_ATTN"),
+    ],
+    ids=str,
+)
+def test_attention_has_tiles_that_do_not_go_by_the_step(model, backend):
+    assert configured(**model)[0].attention_config.backend == AttentionConfig(backend=backend).backend
+
+
+@pytest.mark.parametrize(("version", "window", "named"), [(3, 128, 1), (3, None, 0), (2, 128, 0), (None, 128, 0)])
+def test_layers_that_have_other_tiles_all_the_same_are_named_once(version, window, named):
+    kernel = SimpleNamespace(vllm_flash_attn_version=version) if version else object()
+    layer = {"impl": kernel, "head_size": 128, "sliding_window": window, "kv_cache_dtype": "auto"}
+    with capture_logs() as logs:
+        settle(CONFIG, torch.nn.Sequential(bare(Attention, **layer), bare(Attention, **layer)))
+    assert [line["event"] for line in logs if "a sliding window" in line["reason"]] == ["tokens_may_differ"] * named
 
 
 def test_nccl_keeps_its_channels(monkeypatch):

@@ -209,8 +209,13 @@ MODEL_RUNNER = (
     ReliedOn("vllm.v1.kv_cache_interface.KVCacheConfig.needs_kv_cache_zeroing", "whether vLLM clears blocks itself"),
     ReliedOn(
         "vllm.model_executor.layers.attention.attention.Attention",
-        "has the cache of a layer, and what its bytes stand for",
-        attributes=("kv_cache", "kv_cache_dtype"),
+        "has the cache of a layer, what its bytes stand for, and what FlashAttention chooses its tiles by",
+        attributes=("head_size", "impl", "kv_cache", "kv_cache_dtype", "sliding_window"),
+    ),
+    ReliedOn(
+        "vllm.v1.attention.backends.flash_attn.FlashAttentionImpl",
+        "says which FlashAttention a layer has",
+        attributes=("vllm_flash_attn_version",),
     ),
     ReliedOn(
         f"{_MASKS}.apply_top_k_top_p_triton",
