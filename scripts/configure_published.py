@@ -1,7 +1,7 @@
 """Has vLLM's build for CUDA configure the commands of docs/compatibility.md, each with its model's real configuration.
 
     python3.12 -m venv FOLDER
-    FOLDER/bin/pip install '.[cuda]' -c requirements/cuda.txt -r requirements/nixl.txt
+    FOLDER/bin/pip install '.[cuda]' -c requirements/cuda.txt -r requirements/nixl.txt pytest
     FOLDER/bin/python scripts/configure_published.py [MODEL ...]
 
 It takes no GPU, a C compiler, 10 GB of disk and some minutes. NVML is the simulated driver with eight H200, and CUDA's
