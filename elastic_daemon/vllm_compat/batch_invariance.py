@@ -44,8 +44,8 @@ def settle(config: VllmConfig, device: str) -> None:
 def flash_attention_varies(head_size: int, window: int | None, cache_dtype: str) -> str:
     """With what FlashAttention 3 may add a token's keys in other tiles in a prompt than in decoding. Empty: nothing.
 
-    The output of a request that moves is a prompt. Tiles go by the longest query of a step
-    (https://github.com/vllm-project/vllm/issues/51902), and in a window they begin with that of their first query.
+    The output of a request that moves is a prompt. Tiles go by the longest query of a step (issues 51902 and 54035 of
+    vLLM), and in a window they begin with that of their first query.
     """
     varying = {
         "a sliding window": bool(window),

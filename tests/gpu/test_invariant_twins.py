@@ -6,9 +6,11 @@ import torch
 if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
+from bench.gpu.checkpoint import Shape, make
 from bench.gpu.life import GPU_ENVIRONMENT
 from elastic_daemon.cli.drill import rounding
-from tests.contract import twins
+from elastic_daemon.vllm_compat.by_version import VLLM
+from tests.contract import families, twins
 from tests.e2e.cluster import Cluster
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(600)]
@@ -16,12 +18,32 @@ pytestmark = [pytest.mark.gpu, pytest.mark.timeout(600)]
 FLAGS = ("--device", "cuda", "--data-parallel-size", "2", "--ranks-per-gpu", "2", "--max-model-len", "1024")
 
 
-@pytest.mark.skipif(torch.cuda.get_device_capability()[0] != 9, reason="only Hopper has a kernel for it")
-async def test_latent_attention(tmp_path):
-    model = twins.write("deepseek-ai/DeepSeek-V3", tmp_path / "twin", quantized=False)
+async def assert_each_bit_stays(directory, model, *flags):
     environment = {**GPU_ENVIRONMENT, "VLLM_BATCH_INVARIANT": "1"}
-    with Cluster(tmp_path / "run", str(model), *FLAGS, "--enforce-eager", env=environment, warm=False) as cluster:
+    with Cluster(directory / "run", str(model), *FLAGS, *flags, env=environment, warm=False) as cluster:
         decoded = await rounding.decode(cluster.url, "count 1 to 9 =")
         cluster.kill(1)
         assert await rounding.deviation(cluster.url, decoded) == 0
-        assert not cluster.logged("tokens_may_differ")
+        assert len(cluster.logged("tokens_may_differ")) == bool(VLLM.varying_layers)
+
+
+@pytest.mark.parametrize(
+    ("head", "flags"),
+    [(128, ["--no-enforce-eager"]), (64, ["--enforce-eager"]), (128, ["--enforce-eager", "--kv-cache-dtype", "fp8"])],
+    ids=["compiled", "small-heads", "fp8-cache"],
+)
+async def test_attention(tmp_path, head, flags):
+    shape = Shape(layers=2, hidden=256, expert=128, heads=8, kv_heads=2, head=head, vocabulary=256)
+    make(tmp_path / "model", shape, "bfloat16")
+    await assert_each_bit_stays(tmp_path, tmp_path / "model", *flags)
+
+
+async def test_sliding_windows(tmp_path):
+    model = families.write("gpt_oss", tmp_path / "model")
+    await assert_each_bit_stays(tmp_path, model, "--enforce-eager", "--dtype", "bfloat16")
+
+
+@pytest.mark.skipif(torch.cuda.get_device_capability()[0] != 9, reason="only Hopper has a kernel for it")
+async def test_latent_attention(tmp_path):
+    model = twins.write("deepseek-ai/DeepSeek-V3", tmp_path / "twin", quantized=False)
+    await assert_each_bit_stays(tmp_path, model, "--enforce-eager")
