@@ -7,19 +7,13 @@ from vllm.config import VllmConfig
 from vllm.v1.worker.cpu_model_runner import CPUModelRunner
 
 from elastic_daemon.rank.runner_v1.cpu_drafts import enable_drawn_drafts
-from elastic_daemon.rank.runner_v1.request_state import enable_resume
 from elastic_daemon.rank.runner_v1.runner import ElasticRunnerV1
-from elastic_daemon.rank.runner_v1.sampling import enable_sampling_without_compilation
-from elastic_daemon.rank.runner_v1.thinking import enable_resumed_thinking
 
 
 class ElasticCPUModelRunner(ElasticRunnerV1, CPUModelRunner):
     """vLLM's CPU model runner, with experts and groups that change."""
 
     def __init__(self, config: VllmConfig, device: torch.device) -> None:
-        enable_resume()
-        enable_resumed_thinking()
-        enable_sampling_without_compilation()
         enable_drawn_drafts()
         super().__init__(config, device)
 

@@ -4,25 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-import torch
-from vllm.config import VllmConfig
 from vllm.v1.worker.gpu_model_runner import GPUModelRunner
 
-from elastic_daemon.rank.runner_v1.request_state import enable_resume
 from elastic_daemon.rank.runner_v1.runner import ElasticRunnerV1
-from elastic_daemon.rank.runner_v1.sampling import enable_sampling_without_compilation
-from elastic_daemon.rank.runner_v1.thinking import enable_resumed_thinking
 from elastic_daemon.vllm_compat.changed import changed
 
 
 class ElasticGPUModelRunner(ElasticRunnerV1, GPUModelRunner):
     """vLLM's model runner of the first generation, with experts and groups that change."""
-
-    def __init__(self, config: VllmConfig, device: torch.device) -> None:
-        enable_resume()
-        enable_resumed_thinking()
-        enable_sampling_without_compilation()
-        super().__init__(config, device)
 
     def load_model(self, load_dummy_weights: bool = False, **_: Any) -> None:
         with self.jit_warmup_registry.activate():

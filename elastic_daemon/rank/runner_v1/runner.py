@@ -5,11 +5,15 @@ from __future__ import annotations
 from typing import Any
 
 import torch
+from vllm.config import VllmConfig
 from vllm.v1.core.sched.output import GrammarOutput, SchedulerOutput
 
 from elastic_daemon.rank.runner_v1 import seeds
 from elastic_daemon.rank.runner_v1.drafting import load_by
 from elastic_daemon.rank.runner_v1.named_logprobs import named_logprobs
+from elastic_daemon.rank.runner_v1.request_state import enable_resume
+from elastic_daemon.rank.runner_v1.sampling import enable_sampling_without_compilation
+from elastic_daemon.rank.runner_v1.thinking import enable_resumed_thinking
 from elastic_daemon.rank.worker import ElasticModelRunner
 
 
@@ -25,6 +29,12 @@ class ElasticRunnerV1(ElasticModelRunner):
     inputs_embeds: Any
     mamba_state_idx: dict[str, int]
     """By request: in which of its blocks the running state of recurrent layers is."""
+
+    def __init__(self, config: VllmConfig, device: torch.device) -> None:
+        enable_resume()
+        enable_resumed_thinking()
+        enable_sampling_without_compilation()
+        super().__init__(config, device)  # type: ignore[call-arg]  # of vLLM's GPUModelRunner
 
     def load_elastic_model(self) -> torch.nn.Module:
         model = super().load_elastic_model()
