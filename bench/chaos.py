@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
 import random
 import shlex
 import sys
@@ -25,7 +26,7 @@ from rich.table import Table
 
 from bench.changes import Event
 from bench.chaos_blows import HOLD, Blows
-from bench.chaos_faults import Faults
+from bench.chaos_faults import HANGING, Faults
 from bench.chaos_orders import Operator
 from bench.chaos_requests import KINDS, SERVE_FLAGS, TOKENS, Clients, Kind, Refused, difference, merged, same
 from bench.command import make_parser, positive, say
@@ -264,6 +265,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         str(options.tensor_parallel_size),
         *options.serve_args,
     )
+    os.environ.update(HANGING)
     return conduct(
         chaos, live(chaos, name, RANKS, partial(disturb, chaos, options.clients, kinds), flags), options.json
     )

@@ -25,6 +25,8 @@ from elastic_daemon.cli.drill.daemon import Daemon, Victim
 from elastic_daemon.errors import ConfigError, DaemonUnreachable, ElasticError
 from watchdog.simulator import Simulator
 
+HANGING = {"ELASTIC_FAULT_HANG": '{"rank": null}'}
+"""For the environment of the daemon."""
 PAUSE_S = (1.0, 6.0)
 REPLACED_S = (2.0, 8.0)
 FULL_S = (1.0, 4.0)
@@ -40,7 +42,8 @@ ORDERS_END_IN_BLOWS = (*ORDERS_END, 400, 500, 503)
 class Fault(StrEnum):
     KILL = "rank killed"
     KILL_TWO = "two ranks killed"
-    HANG = "rank stopped"
+    STOP = "rank stopped"
+    HANG = "rank hangs in a call"
     STALL = "rank stalled"
     BURN = "competing process"
     GPU = "GPU lost and replaced"
@@ -52,6 +55,7 @@ class Fault(StrEnum):
 WEIGHTS = {
     Fault.KILL: 5,
     Fault.KILL_TWO: 1,
+    Fault.STOP: 2,
     Fault.HANG: 3,
     Fault.STALL: 3,
     Fault.BURN: 1,
@@ -60,7 +64,7 @@ WEIGHTS = {
     Fault.DISK: 2,
     Fault.SUPERVISOR: 2,
 }
-STRUCK = {Fault.KILL: 1, Fault.KILL_TWO: 2, Fault.HANG: 1, Fault.GPU: 1}
+STRUCK = {Fault.KILL: 1, Fault.KILL_TWO: 2, Fault.STOP: 1, Fault.HANG: 1, Fault.GPU: 1}
 """How many ranks are lost."""
 
 
@@ -83,7 +87,8 @@ class Faults:
         acts: Mapping[Fault, Callable[[list[dict[str, Any]]], Awaitable[object]]] = {
             Fault.KILL: lambda rows: self._signal(rows[:1], signal.SIGKILL),
             Fault.KILL_TWO: lambda rows: self._signal(rows[:2], signal.SIGKILL),
-            Fault.HANG: lambda rows: self._signal(rows[:1], signal.SIGSTOP),
+            Fault.STOP: lambda rows: self._signal(rows[:1], signal.SIGSTOP),
+            Fault.HANG: lambda rows: self._signal(rows[:1], signal.SIGUSR2),
             Fault.STALL: lambda rows: stall(self._one_of(rows[0]["pids"])),
             Fault.BURN: lambda _: burn(self.drawn.uniform(2, 5)),
             Fault.GPU: lambda rows: self._lose_gpu(rows[0]),

@@ -91,6 +91,7 @@ running, SIGHUP is a reload again.
 | `CUDA_VISIBLE_DEVICES` | [which GPUs](operations.md#which-gpus-are-used) the daemon may ever use |
 | `NOTIFY_SOCKET`, `WATCHDOG_USEC`, `WATCHDOG_PID` | systemd sets them: [deploy.md](deploy.md#what-systemd-is-told) |
 | `ELASTIC_FAULT_TRANSFER`, `ELASTIC_FAULT_LINKS` | [faults for tests](architecture.md#faults-on-request) |
+| `ELASTIC_FAULT_HANG` | [a hang for tests](architecture.md#faults-on-request) |
 
 The daemon sets some variables for its ranks, whatever the environment says: they talk over loopback (`VLLM_HOST_IP`,
 `GLOO_SOCKET_IFNAME`, `NCCL_SOCKET_IFNAME`), and vLLM's fallback to pickle is off (`VLLM_ALLOW_INSECURE_SERIALIZATION`

@@ -57,7 +57,7 @@ POLICY_HELP = {
     "quarantine_window_s": "length of that window",
     "repeat_restarts": "hung ranks after which their GPU is drained (0: never)",
     "repeat_window_s": "length of that window",
-    "standstill_s": "a group that stands still for so long, with no rank to blame, is built anew (0: never)",
+    "standstill_s": "a group that stands still, with no rank to blame, is built anew within this time (0: never)",
 }
 
 

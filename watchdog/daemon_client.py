@@ -4,7 +4,7 @@
     PUT /watchdog/verdicts/{id}  200 or 204: taken in (again, if it was known); 409: the epoch is stale;
                                  404: no such GPU or rank; 422 or another 4xx: refused for good
     PUT /watchdog/gpus           204; 503: the daemon is not configured yet; body: see fitness.py
-    PUT /watchdog/standstill     204; body: {"epoch": 7, "reason": "…"}
+    PUT /watchdog/standstill     204; body: {"epoch": 7, "reason": "…", "patience_s": 29.0}
 
 The body of a verdict:
 
@@ -61,8 +61,9 @@ class DaemonClient:
         """Raises DaemonNotReady for 5xx, too."""
         _check(await self._send("PUT", "/watchdog/gpus", {"gpus": [gpu.as_json() for gpu in gpus]}))
 
-    async def put_standstill(self, epoch: int, reason: str) -> None:
-        _check(await self._send("PUT", "/watchdog/standstill", {"epoch": epoch, "reason": reason}))
+    async def put_standstill(self, epoch: int, reason: str, patience_s: float) -> None:
+        body = {"epoch": epoch, "reason": reason, "patience_s": patience_s}
+        _check(await self._send("PUT", "/watchdog/standstill", body))
 
     async def _send(self, method: str, path: str, body: Any = None) -> Answer:
         try:

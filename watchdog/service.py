@@ -30,6 +30,7 @@ from watchdog.memory import give_back
 from watchdog.notify import Notifier, Supervision
 from watchdog.probe import ProbePolicy, Prober, child_environment
 from watchdog.signals import SignalTable
+from watchdog.standstill import Standstills
 from watchdog.state import State
 from watchdog.status import WRITE_S, describe, keep_fresh, status_path, write_status
 from watchdog.threads import get_by_without_threads
@@ -227,13 +228,16 @@ class Service:
 
     async def _tell_of_standstill(self) -> None:
         """Again and again while it lasts: the daemon may not be there, or have its automation off."""
-        patience_s = self._settings.policy.standstill_s
-        while patience_s and self._settings.mode is Mode.ACT:
-            await asyncio.sleep(BINDINGS_S)
-            if (found := self._heartbeats.standstill) is not None and found.seconds >= found.limit_s + patience_s:
+        longest_s = self._settings.policy.standstill_s
+        standstills = Standstills(longest_s)
+        while longest_s and self._settings.mode is Mode.ACT:
+            await asyncio.sleep(WATCH_S)
+            found, ranks = self._heartbeats.standstill, {one.incarnation for one in self._docket.bindings.ranks}
+            if (patience_s := standstills.see(found, ranks, time.monotonic())) is not None and found is not None:
                 reason = f"the group has stood still for {found.seconds:.0f} s: {found.reason.value}"
                 with contextlib.suppress(DaemonError):
-                    await self._client.put_standstill(found.epoch, reason)
+                    await self._client.put_standstill(found.epoch, reason, patience_s)
+                await asyncio.sleep(BINDINGS_S)
 
     def _follow_epoch(self) -> None:
         """Ranks are in a newer epoch than the bindings: read them now. Asked once for each, should they disagree."""

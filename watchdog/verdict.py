@@ -70,8 +70,8 @@ class Policy:
     stall_s: float = 1.0
     """How long a rank must stand still to confirm an Xid of its GPU."""
     standstill_s: float = 30.0
-    """How much longer than a rank may hang the whole group may stand still. Far longer: if all ranks are only slow,
-    none answers the fence in time, and all are lost."""
+    """How much longer than a rank may hang the whole group may stand still, at the most. Far longer: if all ranks
+    are only slow, none answers a fence, and all are lost."""
 
 
 @dataclass(frozen=True)

@@ -340,7 +340,7 @@ class Controller:
             why, by_device = self.capacity.lateness(core.ranks[rank])
             self.group.lose({rank: why}, kill=True, by_device=by_device)
         self.capacity.on_pause_over(due(Wait.RANK_RESTART, now))
-        for pause in (Wait.GPU, Wait.START):
+        for pause in (Wait.GPU, Wait.START, Wait.FIRST_PARKED):
             due(pause, now)  # what waited for them begins by itself
         if ranks := due(Wait.QUIESCE, now):
             self.planned.on_quiesce_overdue(ranks)

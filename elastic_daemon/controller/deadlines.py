@@ -16,6 +16,7 @@ class Wait(StrEnum):
     JOIN = "ranks to join"
     QUIESCE = "ranks to end their step"
     FENCE = "ranks to park"
+    FIRST_PARKED = "any rank to park"
     REGROUP = "ranks to regroup"
     RETRY = "the pause before another regroup"
     SYNC = "the front end to place its requests"
@@ -38,6 +39,7 @@ OF_OTHERS: Final = (
     Wait.RANK_START,
     Wait.QUIESCE,
     Wait.FENCE,
+    Wait.FIRST_PARKED,
     Wait.REGROUP,
     Wait.SYNC,
     Wait.GRACE,

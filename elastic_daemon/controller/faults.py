@@ -38,6 +38,7 @@ class Faults:
             core.record("standstill", epoch=event.epoch, reason=event.reason)
             self._suspects.fault = Fault(core.now, None, event.reason)
             self.settle()
+            self._group.await_first_parked(event.patience_s)
 
     def settle(self) -> None:
         """No death explains the fault, if there is one. The same members regroup, unless that has cured nothing for too

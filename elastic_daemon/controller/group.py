@@ -8,7 +8,7 @@ fences every member first.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity import Capacity
@@ -27,6 +27,7 @@ from elastic_daemon.placement import NotEnoughSlots, repair
 OF_THE_EPOCH = (
     Wait.QUIESCE,
     Wait.FENCE,
+    Wait.FIRST_PARKED,
     Wait.REGROUP,
     Wait.RETRY,
     Wait.SYNC,
@@ -230,6 +231,13 @@ class Group:
         if not core.ranks.members:
             self._regroup()
 
+    def await_first_parked(self, patience_s: float) -> None:
+        """No rank is known to be well: all may be slow, as under a driver that holds them up. One that parks shows that
+        the others could, and their time begins then."""
+        core = self._core
+        if core.phase is Phase.FENCING:
+            core.deadlines.arm(Wait.FIRST_PARKED, core.now + patience_s + self.fence_timeout_s)
+
     def on_busy(self, event: p.RankBusy) -> None:
         """To give up a healthy rank would make two losses of one. It gets its time once, however many fences come."""
         core, due = self._core, self._core.deadlines.of(Wait.FENCE).get(event.rank)
@@ -241,17 +249,21 @@ class Group:
         """To give up ranks that the others cannot serve without frees no client. One GPU that fails may hold up the
         driver for all: they get as long again as it would take to start them anew."""
         core, members = self._core, len(self._core.ranks.members)
+        if Wait.FIRST_PARKED in core.deadlines:
+            return self._recount(ranks, core.now + RECOUNT_S)
         since = core.now if self._awaited_since is None else self._awaited_since
         until = since + min(self._capacity.start_s, core.policy.needed_s)
         if core.now < until and core.holds_all(members) and not core.holds_all(members - len(ranks)):
             if self._awaited_since is None:
                 core.record("fence_prolonged", epoch=core.epoch, ranks=ranks, seconds=round(until - since, 1))
             self._awaited_since = since
-            for rank in ranks:  # if some of them park, the rest may not be needed
-                core.deadlines.arm(Wait.FENCE, min(until, core.now + RECOUNT_S), rank)
-            return
+            return self._recount(ranks, min(until, core.now + RECOUNT_S))  # if some park, the rest may not be needed
         why = f"not parked {self.fence_timeout_s + core.now - since:.3g} s after it was fenced"
         self.lose(dict.fromkeys(ranks, why), kill=True)
+
+    def _recount(self, ranks: Iterable[int], at: float) -> None:
+        for rank in ranks:
+            self._core.deadlines.arm(Wait.FENCE, at, rank)
 
     def on_fenced(self, event: p.RankFenced) -> None:
         deadlines = self._core.deadlines
@@ -262,6 +274,10 @@ class Group:
         self._experts.columns[event.rank] = event.column
         self.loading.pop(event.rank, None)
         deadlines.disarm(Wait.FENCE, event.rank)
+        if Wait.FIRST_PARKED in deadlines:
+            deadlines.disarm(Wait.FIRST_PARKED)
+            due = self._core.now + self.fence_timeout_s
+            self._recount((rank for rank, at in deadlines.of(Wait.FENCE).items() if at < due), due)
         self.regroup_if_ready()
 
     def regroup_if_ready(self) -> None:

@@ -4,6 +4,8 @@
   the second time that this layer moves, be it by balancing or by a respread.
 - `ELASTIC_FAULT_LINKS={"rank": 1, "every_s": 0.2}` breaks rank 1's connections again and again: faults without a death.
   With `"after_steps": 20`, only once 20 steps of the epoch are done.
+- `ELASTIC_FAULT_HANG={"rank": null}` has SIGUSR2 hang the main thread of a process of a rank, as a call to a driver
+  may. Unlike SIGSTOP, that is nothing that the kernel tells of.
 
 `"rank": null` means every rank.
 
@@ -41,6 +43,12 @@ def transfer_fault(rank: int) -> Callable[[int, str], None] | None:
                 os.kill(os.getpid(), signal.SIGKILL)
 
     return die_there
+
+
+def hang_on_request(rank: int) -> None:
+    """If the environment asks for it. From the main thread."""
+    if _wanted("ELASTIC_FAULT_HANG", rank) is not None:
+        signal.signal(signal.SIGUSR2, lambda *_: threading.Event().wait())
 
 
 def break_links(rank: int, abort: Callable[[], int], steps: Callable[[], int]) -> None:

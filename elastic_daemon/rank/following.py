@@ -36,6 +36,7 @@ from elastic_daemon.rank.experts.expert_slots import SlotContent
 from elastic_daemon.rank.experts.storing import Storing
 from elastic_daemon.rank.experts.tiers import Loaded
 from elastic_daemon.rank.failure import Failure
+from elastic_daemon.rank.faults import hang_on_request
 from elastic_daemon.rank.followers import (
     Alive,
     BreakFree,
@@ -333,6 +334,7 @@ class Follower:
 def run_follower(config: VllmConfig, order: ForkRank, descriptor: int) -> None:
     """Be a follower of the core of `order` until either ends. Called in a fresh fork of the zygote."""
     show_stacks_on_request()
+    hang_on_request(order.rank)
     configure_logging(order.log_level)
     if config.device_config.device_type == "cpu":
         os.nice(CPU_NICENESS)

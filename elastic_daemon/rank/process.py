@@ -24,6 +24,7 @@ from elastic_daemon.rank.compilers import Compilers
 from elastic_daemon.rank.core import ElasticEngineCore
 from elastic_daemon.rank.device_errors import one_line, speaks_against_device
 from elastic_daemon.rank.failure import Failure
+from elastic_daemon.rank.faults import hang_on_request
 from elastic_daemon.rank.heartbeat import Page, Steps, open_page
 from elastic_daemon.rank.locality import run_next_to
 from elastic_daemon.rank.probe import probe
@@ -68,6 +69,7 @@ def hold_lifeline(directory: Path, name: str) -> str | None:
 def run_rank(config: VllmConfig, order: ForkRank) -> None:
     """Be the rank of `order` until the process ends. Called in a fresh fork of the zygote."""
     show_stacks_on_request()
+    hang_on_request(order.rank)
     configure_logging(order.log_level)  # a reload may have changed it since the zygote's start
     identity = rank, incarnation = order.rank, order.incarnation
     bind_process(rank=rank)

@@ -37,6 +37,7 @@ OTHER_VARIABLES = frozenset(
         "ELASTIC_NVML_SIMULATOR",
         "ELASTIC_FAULT_TRANSFER",
         "ELASTIC_FAULT_LINKS",
+        "ELASTIC_FAULT_HANG",
     }
 )
 """Variables of ours that are no settings of `serve`."""

@@ -117,7 +117,7 @@ def test_survivors_have_no_file_descriptors_for_a_moment(tmp_path: Path) -> None
 
 def test_a_rank_that_has_no_heartbeat_page_hangs(tmp_path: Path) -> None:
     """As one that started on a full disk. All others wait, and nothing speaks against any rank."""
-    with served(tmp_path, "--watchdog-flags=--standstill 1") as cluster:
+    with served(tmp_path, "--watchdog-flags=--standstill 3600") as cluster:
         survivors = [cluster.pid(rank) for rank in (0, 2)]
         Path(cluster.control("/watchdog/bindings").json()["ranks"][1]["heartbeat"]).unlink()
         os.kill(cluster.health()["watchdog"]["pid"], signal.SIGKILL)  # it has the page open

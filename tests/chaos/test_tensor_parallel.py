@@ -13,6 +13,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from bench.chaos_faults import HANGING
 from bench.exposition import samples_of
 from tests import proc
 from tests.e2e.cluster import Cluster, assert_right, under_load
@@ -40,6 +41,17 @@ def test_a_process_that_is_stopped_takes_its_rank(tmp_path: Path) -> None:
         assert "one of its processes is stopped" in cluster.events("rank_excluded")[0]["reason"]
         cluster.wait_for(lambda: whole(cluster), 60)
         cluster.verify_experts()
+
+
+def test_followers_of_two_ranks_hang_in_a_call(tmp_path):
+    """No page tells of it, and the third rank waits as the others do."""
+    options = (*OPTIONS, "-dp", "3", "--survive-losses", "2", "--watchdog-flags=--standstill 3600")
+    with Cluster(tmp_path / "run", *options, env=HANGING) as cluster:
+        first, *others = cluster.health()["ranks"]
+        assert_right(cluster, during=lambda: [os.kill(rank["pids"][1], signal.SIGUSR2) for rank in others])
+        assert sorted(event["rank"] for event in cluster.events("rank_excluded")) == [1, 2]
+        assert cluster.health()["ranks"][0]["pids"] == first["pids"]
+        assert not cluster.events("rank_fault"), "a follower has stood still for its half minute"
 
 
 def test_a_follower_that_does_not_end_keeps_nobody_from_starting(tmp_path):

@@ -152,5 +152,5 @@ def test_only_a_watchdog_that_may_act_tells_of_a_standstill_and_again_while_it_l
         until(lambda: observes.events("group_stands_still") and never.events("group_stands_still"), "the finding", 20)
         before = len(told := acts.daemon.standstills)
         until(lambda: len(told) >= before + 3, "word of the standstill", 20, acts.explain)
-        assert {body["epoch"] for body in told} == {1}
+        assert {(body["epoch"], body["patience_s"]) for body in told} == {(1, 0)}
         assert not observes.daemon.standstills and not never.daemon.standstills

@@ -114,7 +114,7 @@ class Faults:
     def fault_only(self) -> None:
         process = self.rng.choice(self.world.processes)
         if self.rng.random() < 0.3:
-            return self.world.tell(p.Standstill(process.epoch, "all ranks wait"))
+            return self.world.tell(p.Standstill(process.epoch, "all ranks wait", 4.0 * (process.rank % 3)))
         self.world.fault(process, "a collective failed")
 
     def verdict(self) -> None:

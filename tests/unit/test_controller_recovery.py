@@ -222,6 +222,33 @@ def test_a_group_that_stands_still_is_fenced_and_nobody_is_blamed() -> None:
     assert len(events("standstill", shell.actions)) == 1
 
 
+def killed_until(shell, until_s):
+    killed = []
+    while shell.controller.next_deadline() <= until_s:
+        killed += [kill.rank for kill in of(p.KillRank, shell.tick())]
+    shell.now = until_s
+    return killed
+
+
+@pytest.mark.parametrize("first_s", [0.0, 2.9, 25.0])
+def test_after_a_standstill_the_time_to_park_begins_when_one_rank_has_parked(first_s):
+    shell = Shell().serve()
+    shell.send(p.Standstill(1, "all wait", patience_s=29.0))
+    assert not killed_until(shell, first_s)
+    shell.fenced(0, 1)
+    assert not killed_until(shell, first_s + POLICY.fence_timeout_s - 0.1)
+    shell.fenced(2)
+    assert killed_until(shell, first_s + POLICY.fence_timeout_s) == [3]
+
+
+def test_ranks_of_which_none_parks_are_given_up_when_the_patience_is_over():
+    shell = Shell().serve()
+    shell.send(p.Standstill(1, "all wait", patience_s=29.0))
+    shell.send(p.Stalled(10.0))
+    assert not killed_until(shell, 39.0 + POLICY.fence_timeout_s - 0.1)
+    assert killed_until(shell, 39.0 + POLICY.fence_timeout_s + 0.5) == [0, 1, 2, 3]
+
+
 def test_a_group_that_stands_still_again_and_again_loses_a_rank() -> None:
     shell = Shell(replace(POLICY, max_vain_faults=3)).serve()
     for epoch in (1, 2, 3):

@@ -347,3 +347,49 @@ def test_a_rank_whose_follower_waits_for_a_stopped_process_is_not_blamed(state: 
     assert not observe(HeartbeatJudge(), pages, 0.8)
     [finding] = observe(HeartbeatJudge(), pages, 3.0)
     assert (finding.kind, finding.rank, finding.confirmed) == (FindingKind.HUNG, 1, True)
+
+
+INSIDE = {"entered": (5, 0, 0, 0), "completed": (4, 0, 0, 0)}
+
+
+@pytest.mark.parametrize(
+    ("places", "blamed"),
+    [
+        ((BEHIND, WAITING, WAITING), 0),
+        ((INSIDE, WAITING, WAITING), 0),
+        ((BEHIND, BEHIND, BEHIND), None),
+        ((BEHIND, BEHIND, WAITING), None),
+        ((INSIDE, BEHIND, WAITING), None),
+        ((INSIDE, BEHIND, BEHIND), None),
+    ],
+)
+def test_a_rank_of_several_processes_is_blamed_only_if_all_others_are_further_on(places, blamed):
+    """A follower that hangs may have sent its part to some of its like, and not to others."""
+    pages = [page(rank, followers=(200 + rank,), **place) for rank, place in enumerate(places)]
+    [finding] = observe(HeartbeatJudge(), pages, 5.0)
+    assert (finding.rank, finding.confirmed) == (blamed, True)
+    assert (finding.reason is Reason.WITHIN_RANKS) is (blamed is None)
+
+
+def test_ranks_stand_still_also_if_they_beat_while_they_wait_for_their_followers():
+    pages = [page(rank, followers=(200 + rank,), **BEHIND) for rank in range(2)]
+    [finding] = observe(HeartbeatJudge(), pages, 5.0, beating=frozenset({0, 1}))
+    assert finding.reason is Reason.WITHIN_RANKS
+
+
+@pytest.mark.parametrize("others", [(), (Phase.IDLE,), (Phase.COMPILING,)])
+def test_a_rank_of_several_processes_that_keeps_nobody_waiting_may_take_its_time(others):
+    pages = [page(rank, followers=(200 + rank,), phase=phase) for rank, phase in enumerate((Phase.DECODE, *others))]
+    assert not observe(HeartbeatJudge(), pages, 20.0, beating=frozenset({1}))
+
+
+def test_one_that_hangs_beyond_several_who_wait_is_a_standstill():
+    [finding] = observe(HeartbeatJudge(), [page(0, **INSIDE), page(1, **INSIDE), page(2, **BEHIND)], 5.0)
+    assert (finding.kind, finding.reason) == (FindingKind.NOBODY, Reason.UNTOLD)
+
+
+@pytest.mark.parametrize(("layers", "graph_s"), [(1, 0.0), (60, 7.0)])
+def test_a_graph_has_the_allowance_for_all_of_its_layers(layers, graph_s):
+    pages = [page(rank, entered=(layers, layers, 0, 0), allowance_ns=500_000_000) for rank in range(2)]
+    [finding] = observe(HeartbeatJudge(), pages, 5.0)
+    assert finding.graph_s == graph_s

@@ -14,6 +14,9 @@ The rules, in terms of a rank that has not advanced for its limit (`intervals`):
 - it is idle and its main loop does not turn, while those of others do: hung.
 - else, if the group stands still: the one whose process NCCL's RAS does not hear, if it is one alone; else nobody.
 
+A rank of several processes may wait for one of its own, which waits for a process of another rank. No page counts that.
+So its counters speak against it only if all others are further on.
+
 Ranks of older epochs, and those that load, are parked or regroup, are compared with nobody.
 """
 
@@ -28,6 +31,9 @@ from watchdog.heartbeat.layout import Collective, Phase, ProcessState, Snapshot,
 from watchdog.heartbeat.nccl import WITNESS_CODES
 from watchdog.heartbeat.progress import Progress, ReaderClock, Track
 from watchdog.heartbeat.straggler import StragglerPolicy, StragglerWatch
+
+ALLOWED_FOR = 8
+"""Collectives in the layers that an allowance is made for. A CUDA graph is inside all of its own at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +141,8 @@ class HeartbeatJudge:
             "async_errors": {track.page.rank: track.page.async_error for track in group.tracks},
         }
         confirmed = seconds >= limit + self._policy.intervals.confirm_s
-        return [Finding(FindingKind.NOBODY, None, None, epoch, confirmed, reason, seconds, limit, evidence=evidence)]
+        found = FindingKind.NOBODY, None, None, epoch, confirmed, reason, seconds, limit
+        return [Finding(*found, evidence=evidence, graph_s=group.graph_s())]
 
     def _slow(self, group: _Group, slow: Mapping[int, float], hung: set[int | None]) -> list[Finding]:
         return [
@@ -227,27 +234,34 @@ class _Group:
         if track.page.phase is Phase.IDLE:
             return self._blame_idle(track, limit)
         behind = self.behind_s(track)
-        return (Reason.BEHIND, behind) if behind >= limit else None
+        return (Reason.BEHIND, behind) if behind >= limit and not self._may_wait_for_others(track) else None
 
     def standstill(self) -> tuple[Reason, float, float] | None:
         """Why the group stands still, for how long, and the limit that this passed; None while it need not."""
         limit = max((self.limit_s(track) for track in self.tracks), default=0.0) + self._confirm_s
-        if not self._waiting:
+        outside = [track for track in self.tracks if not track.page.in_collective]
+        busy = [track for track in outside if track.page.phase is not Phase.IDLE]
+        within = any(track.page.followers for track in busy)
+        if not self._waiting and not (within and len(busy) == len(self.tracks) > 1):
             silent = min((track.silent_s for track in self.tracks), default=0.0)
             return (Reason.ALL_SILENT, silent, limit) if len(self.tracks) > 1 and silent >= limit else None
-        stuck = max(track.stuck_s for track in self._waiting)
+        stuck = min([max(track.stuck_s for track in self._waiting or busy), *(track.stuck_s for track in busy)])
         if stuck < limit:
             return None
-        outside = [track for track in self.tracks if not track.page.in_collective]
-        if any(track.page.phase is not Phase.IDLE for track in outside):
-            return None  # it computes, within its limit, and others wait for it
-        if outside:
+        if busy:
+            reason = Reason.WITHIN_RANKS if within else Reason.UNTOLD
+        elif outside:
             reason = Reason.NOT_JOINED
         elif len({track.page.entered_total for track in self.tracks}) == 1:
             reason = Reason.ALL_AT_ONE_POINT
         else:
             reason = Reason.UNTOLD
         return reason, stuck, limit
+
+    def graph_s(self) -> float:
+        """How much longer than its limit a step may take whose collectives are counted all at once."""
+        at_once = max(ahead(track.page.entered_total, track.page.completed_total) for track in self.tracks)
+        return self._allowance_s * max(0.0, at_once / ALLOWED_FOR - 1)
 
     def _blame_inside(self, track: Track, limit: float) -> tuple[Reason, float] | None:
         if track.silent_s < limit:
@@ -259,7 +273,14 @@ class _Group:
             return Reason.SILENT_IN_COLLECTIVE, track.silent_s
         alone_s = min(one.stuck_s for one in self.tracks)
         left_behind = bool(others) and all(_has_left(peer, track) for peer in others)
-        return (Reason.SILENT_IN_COLLECTIVE, alone_s) if left_behind and alone_s >= limit else None
+        if left_behind and alone_s >= limit and not self._may_wait_for_others(track):
+            return Reason.SILENT_IN_COLLECTIVE, alone_s
+        return None
+
+    def _may_wait_for_others(self, track: Track) -> bool:
+        """For a process of another rank, of which no page tells."""
+        stepping = (peer for peer in self.tracks if peer is not track and peer.page.phase is not Phase.IDLE)
+        return bool(track.page.followers) and not all(_is_ahead(peer, track) for peer in stepping)
 
     def _blame_idle(self, track: Track, limit: float) -> tuple[Reason, float] | None:
         if track.silent_s < limit:

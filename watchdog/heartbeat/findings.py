@@ -32,6 +32,7 @@ class Reason(StrEnum):
     SLOW = "its peers wait for it again and again"
     ALL_AT_ONE_POINT = "all ranks wait at the same point"
     ALL_SILENT = "all ranks are silent at once"
+    WITHIN_RANKS = "ranks may wait for processes of their own, and none can be told from the others"
     NOT_JOINED = "ranks whose idle loops turn do not join the collective that others wait in"
     UNTOLD = "several ranks wait behind their peers and none can be told from the others"
 
@@ -43,6 +44,7 @@ class Finding:
     `confirmed`: it held for long enough to act on, or a second source agrees; else only to suspect. `seconds`: for how
     long the rank (or group) has been silent or stuck, in the reader's time without its own stalls. `limit_s`: the
     threshold that passed. `slowdown`: of a straggler, its work per collective relative to its peers' median.
+    `graph_s`: of a standstill, how long beyond the limit a step in CUDA graphs may still be at work.
     """
 
     kind: FindingKind
@@ -55,3 +57,4 @@ class Finding:
     limit_s: float = 0.0
     slowdown: float | None = None
     evidence: Mapping[str, object] = field(default_factory=dict)
+    graph_s: float = 0.0

@@ -242,10 +242,14 @@ class VerdictKind(StrEnum):
 
 @dataclass(frozen=True)
 class Standstill:
-    """The watchdog has seen the group of `epoch` stand still for too long, and can blame no rank."""
+    """The watchdog has seen the group of `epoch` stand still for too long, and can blame no rank.
+
+    `patience_s`: all ranks may be slow for so much longer, and none is given up.
+    """
 
     epoch: int
     reason: str
+    patience_s: float = 0.0
 
 
 @dataclass(frozen=True)

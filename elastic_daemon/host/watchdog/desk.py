@@ -94,6 +94,7 @@ class StandstillBody(BaseModel):
 
     epoch: int
     reason: str = Field(min_length=1, max_length=2000)
+    patience_s: float = Field(default=0.0, ge=0, allow_inf_nan=False)
 
 
 class Refused(Exception):
@@ -222,7 +223,7 @@ class WatchdogDesk:
         )
 
     def see_standstill(self, body: StandstillBody) -> None:
-        self._deployment.tell(p.Standstill(body.epoch, body.reason))
+        self._deployment.tell(p.Standstill(body.epoch, body.reason, body.patience_s))
 
     def _ranks(self, verdict: VerdictBody, snapshot: p.HealthSnapshot | None) -> tuple[p.Identity, ...]:
         """Whom it is about: nobody where a GPU has no rank on it. Raises Refused for a rank that is not there."""

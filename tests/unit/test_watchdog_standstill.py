@@ -1,0 +1,58 @@
+"""When a group that stands still is fenced."""
+
+import itertools
+
+import pytest
+
+from watchdog.heartbeat.findings import Finding, FindingKind, Reason
+from watchdog.standstill import REMEMBERED_S, SOONEST_S, Standstills
+
+LIMIT_S, LONGEST_S, TICK_S = 2.0, 30.0, 0.25
+
+
+class Group:
+    def __init__(self, ranks=(1, 2, 3), longest_s=LONGEST_S):
+        self.ranks, self.epoch, self.now = set(ranks), 1, 0.0
+        self._standstills = Standstills(longest_s)
+
+    def stand(self, for_s=60.0, reason=Reason.ALL_AT_ONE_POINT, **more):
+        """After how long beyond the limit it is fenced; None if it goes on by itself before."""
+        for tick in range(int(for_s / TICK_S) + 1):
+            self.now += TICK_S
+            seconds = LIMIT_S + tick * TICK_S
+            found = Finding(FindingKind.NOBODY, None, None, self.epoch, True, reason, seconds, LIMIT_S, **more)
+            self.patience_s = self._standstills.see(found, set(self.ranks), self.now)
+            if self.patience_s is not None:
+                self.epoch += 1
+                return tick * TICK_S
+        assert self._standstills.see(None, set(self.ranks), self.now) is None
+        return None
+
+
+def test_each_hang_is_fenced_soon_and_slow_ranks_keep_the_rest_of_the_time():
+    group = Group()
+    for replacement in range(4, 10):
+        assert (group.stand(), group.patience_s) == (SOONEST_S, LONGEST_S - SOONEST_S)
+        group.ranks = {1, 2, replacement}
+
+
+def test_a_step_that_is_only_slow_ends_after_a_few_fences_and_has_none_afterwards():
+    group = Group()
+    assert list(itertools.takewhile(bool, (group.stand(for_s=6.0) for _ in range(10)))) == [1.0, 2.0, 4.0]
+    assert [group.stand(for_s=11.0), group.stand()] == [None, 22.0]
+    assert (group.stand(), group.patience_s) == (LONGEST_S, 0.0)
+    group.now += REMEMBERED_S
+    assert group.stand() == SOONEST_S
+
+
+def test_a_fence_that_would_free_nobody_comes_last():
+    assert Group().stand(reason=Reason.ALL_SILENT) == Group(ranks=[1]).stand() == LONGEST_S
+
+
+@pytest.mark.parametrize(("graph_s", "due_s"), [(0.1, SOONEST_S), (7.0, 7.0), (900.0, LONGEST_S)])
+def test_a_long_prompt_in_graphs_gets_its_time(graph_s, due_s):
+    assert Group().stand(graph_s=graph_s) == due_s
+
+
+def test_an_operator_may_want_it_sooner():
+    assert Group(longest_s=0.5).stand() == 0.5
