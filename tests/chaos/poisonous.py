@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import torch
+from vllm import SamplingParams
 from vllm.v1.sample.logits_processor import BatchUpdate, LogitsProcessor, MoveDirectionality
 
 
@@ -35,3 +36,18 @@ class Poisonous(LogitsProcessor):
         if any(len(output) == fails_at for fails_at, output in self._rows.values()):
             raise ValueError("a defect in somebody's logits processor")
         return logits
+
+
+class Unreadable(Poisonous):
+    """Ranks fail as they read a request with `unreadable` in its `vllm_xargs`, in the thread that hears all."""
+
+    def __init__(self, *_):
+        super().__init__()
+        check = SamplingParams._verify_args
+
+        def fail_or_check(params):
+            if "unreadable" in (params.extra_args or {}):
+                raise MemoryError
+            check(params)
+
+        SamplingParams._verify_args = fail_or_check

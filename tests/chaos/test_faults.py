@@ -51,3 +51,13 @@ def test_a_request_that_crashes_ranks_takes_two_and_no_other_request(tmp_path: P
         cluster.wait_for(lambda: len(cluster.active()) == 2)  # all may have been answered before the group was whole
         assert len(cluster.events("rank_excluded")) == 2
         cluster.verify_experts()
+
+
+def test_a_rank_that_hears_no_requests_any_more_ends(tmp_path):
+    """Its heart would go on beating, and all requests that it is given would wait for ever."""
+    flags = ("-dp", "2", "--restore", "auto", "--logits-processors", "tests.chaos.poisonous:Unreadable")
+    with Cluster(tmp_path / "run", *flags) as cluster:
+        [guilty] = run_streams(cluster, PROMPTS[:1], bodies=[{"vllm_xargs": {"unreadable": 1}}])
+        assert "given up after" in guilty.error
+        assert all("MemoryError" in event["reason"] for event in cluster.events("rank_excluded"))
+        assert_right(cluster)
