@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
+import msgspec
 import torch
 from torch.utils.weak import WeakIdKeyDictionary
 from vllm.exceptions import VLLMValidationError
@@ -27,6 +28,7 @@ def check_requests(processor: Any, checks: Sequence[Callable[[SamplingParams], N
         if request.sampling_params is not None:
             for check in checks:
                 check(request.sampling_params)
+        require_encodable(request)
         give_id(request)
 
     processor.assign_request_id = assign_request_id
@@ -37,6 +39,18 @@ def require_objects(params: SamplingParams) -> None:
     for name in OBJECTS:
         if not isinstance((params.extra_args or {}).get(name), Mapping | None):
             raise VLLMValidationError(f"{name} has to be an object, and a field of the request", parameter="vllm_xargs")
+
+
+def require_encodable(request: EngineCoreRequest) -> None:
+    """JSON has room for more than a message to a rank. Raises VLLMValidationError."""
+    written = msgspec.structs.replace(request, prompt_token_ids=None, prompt_is_token_ids=None, mm_features=None)
+    try:
+        msgspec.msgpack.encode(written, enc_hook=lambda _: None)
+    except UnicodeEncodeError as error:
+        half = ascii(error.object[error.start])
+        raise VLLMValidationError(f"a parameter has {half}, half of a surrogate pair: send whole characters") from error
+    except OverflowError as error:
+        raise VLLMValidationError("a parameter has an integer of more than 64 bits") from error
 
 
 def require_finite(request: EngineCoreRequest, dtype: torch.dtype, checked: WeakIdKeyDictionary) -> None:

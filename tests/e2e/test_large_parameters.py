@@ -1,5 +1,7 @@
 """Parameters that an engine would end on, as those for which model runner V2 has no room, are refused."""
 
+import json
+
 import httpx
 import openai
 import pytest
@@ -30,11 +32,16 @@ def cluster(tmp_path_factory):
         ({"vllm_xargs": {"kv_transfer_params": 0}}, 400),
         ({"vllm_xargs": {"kv_transfer_params": "x"}}, 400),
         ({"vllm_xargs": {"ec_transfer_params": [1]}}, 400),
+        ({"stop": "\U0001f600", "vllm_xargs": {"own": 2**64 - 1}}, 200),
+        ({"stop": "\ud83d"}, 400),
+        ({"request_id": "\ud83d"}, 400),
+        ({"vllm_xargs": {"own": 2**64}}, 400),
     ],
 )
 def test_it_is_served_or_refused(cluster, fields, status):
     body = {"model": "tiny-moe", "prompt": "count", "max_tokens": 2, **fields}
-    answer = httpx.post(f"{cluster.url}/v1/completions", json=body, timeout=120)
+    kind = {"content-type": "application/json"}
+    answer = httpx.post(f"{cluster.url}/v1/completions", content=json.dumps(body), headers=kind, timeout=120)
     assert answer.status_code == status, answer.text
     assert not cluster.events("rank_excluded")
     cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)
