@@ -9,8 +9,8 @@ The rules, in terms of a rank that has not advanced for its limit (`intervals`):
   told to join, and is not broken.
 - it is inside a collective, as are others: they wait for each other, and counters alone do not tell who stopped. Hung
   is one that the kernel says is stopped; or is silent although ranks look up from waits in this kind of collective;
-  or, where nobody looks up, the only one that all others have left behind. They may wait in a later collective, or
-  have found no more work.
+  or, where nobody looks up, the only one whose collective all others have completed. They may wait in a later
+  collective, or have found no more work.
 - it is idle and its main loop does not turn, while those of others do: hung.
 - else, if the group stands still: the one whose process NCCL's RAS does not hear, if it is one alone; else nobody.
 
@@ -27,13 +27,14 @@ from dataclasses import dataclass, field
 
 from watchdog.heartbeat.findings import Finding, FindingKind, Reason
 from watchdog.heartbeat.intervals import IntervalPolicy, SilenceLimits
-from watchdog.heartbeat.layout import Collective, Phase, ProcessState, Snapshot, ahead
+from watchdog.heartbeat.layout import Collective, Granularity, Phase, ProcessState, Snapshot, ahead
 from watchdog.heartbeat.nccl import WITNESS_CODES
 from watchdog.heartbeat.progress import Progress, ReaderClock, Track
 from watchdog.heartbeat.straggler import StragglerPolicy, StragglerWatch
 
 ALLOWED_FOR = 8
 """Collectives in the layers that an allowance is made for. A CUDA graph is inside all of its own at once."""
+_OF_DEVICES = (Collective.DISPATCH, Collective.COMBINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,7 +281,7 @@ class _Group:
     def _may_wait_for_others(self, track: Track) -> bool:
         """For a process of another rank, of which no page tells."""
         stepping = (peer for peer in self.tracks if peer is not track and peer.page.phase is not Phase.IDLE)
-        return bool(track.page.followers) and not all(_is_ahead(peer, track) for peer in stepping)
+        return bool(track.page.followers) and not all(_has_gone_on(peer, track) for peer in stepping)
 
     def _blame_idle(self, track: Track, limit: float) -> tuple[Reason, float] | None:
         if track.silent_s < limit:
@@ -303,10 +304,17 @@ class _Group:
 
 
 def _has_left(peer: Track, track: Track) -> bool:
-    """Whether the collective that `track` is in is over for this peer."""
-    if peer.page.in_collective:
+    """Whether the collective that `track` is in is over for this peer. Its host may be further on, and its device
+    wait there still."""
+    kind = track.page.collective
+    return kind is not None and ahead(peer.page.completed[kind], track.page.completed[kind]) > 0
+
+
+def _has_gone_on(peer: Track, track: Track) -> bool:
+    """Whether this peer has begun to compute what `track` has not. A host that syncs may only be ahead of a device."""
+    if peer.page.granularity is Granularity.COLLECTIVE:
         return _is_ahead(peer, track)
-    return ahead(peer.page.completed_total, track.page.entered_total) >= 0
+    return any(ahead(peer.page.entered[kind], track.page.entered[kind]) > 0 for kind in _OF_DEVICES)
 
 
 def _is_ahead(peer: Track, track: Track) -> bool:

@@ -101,10 +101,16 @@ class Progress:
         track.silent_s = 0.0
         track.disturbed = False
         same_position = _position(before) == _position(page)
-        if same_position and not before.torn and not page.torn and (collective := page.waited_for) is not None:
+        if same_position and not before.torn and not page.torn and (collective := _host_waits_in(page)) is not None:
             self.looked_up.add(collective)
         track.stuck_s = track.stuck_s + credit_s if same_position else 0.0
         return track
+
+
+def _host_waits_in(page: Snapshot) -> Collective | None:
+    """A host that beats while its device is in a collective does something else: it would not, if it waited."""
+    kind = page.waited_for
+    return kind if kind is Collective.SYNC or page.granularity is Granularity.COLLECTIVE else None
 
 
 def _tells_of_the_rank(before: Snapshot, page: Snapshot) -> bool:

@@ -60,6 +60,9 @@ ABORT_PATIENCE_S = 1.5
 FIRST_BYTES = 1 << 16
 """What each member sends to each in the first collectives, which are there to connect them."""
 
+ON_A_DEVICE = {**KINDS, "allreduce": Collective.COMBINE}
+"""The counters of syncs are the host's: a device would write its own numbers over them."""
+
 
 def _free_bytes(device: torch.device) -> int:
     """Of the GPU's memory, whoever uses it: others that share the GPU change it at the same time."""
@@ -270,7 +273,7 @@ class NcclProcessGroup:
         return self._start("_reduce_scatter_base", output, tensor, _on_this_stream(ReduceScatterOptions()))
 
     def _start(self, name: str, *arguments: Any) -> NcclWork:
-        return self._counted(KINDS[name], lambda: getattr(self._group, name)(*arguments))
+        return self._counted(ON_A_DEVICE[name], lambda: getattr(self._group, name)(*arguments))
 
     def _counted(self, kind: Collective, start: Callable[[], Any]) -> NcclWork:
         with self._abort.in_use(), self._capturing.noting() if self._capturing else contextlib.nullcontext():
