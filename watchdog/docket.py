@@ -377,9 +377,14 @@ class Docket:
         if not judgement.holds_others_up:
             self._restarts.append(now)
             return
-        places = next((one.places for one in self.bindings.ranks if (one.rank, one.incarnation) == target), {})
-        if len(places) == 1:  # of several GPUs nobody knows which it was
-            self.state.add_restart(next(iter(places)), wall)
+        for binding in self.bindings.ranks:
+            if (binding.rank, binding.incarnation) == target:
+                self.count_hang(binding, wall)
+
+    def count_hang(self, binding: Binding, wall: float) -> None:
+        """Against the GPU of this rank. Of several GPUs nobody knows which it was."""
+        if len(binding.places) == 1:
+            self.state.add_restart(next(iter(binding.places)), wall)
 
 
 def _only_suspect(judgement: Judgement) -> Judgement:

@@ -30,7 +30,7 @@ from watchdog.memory import give_back
 from watchdog.notify import Notifier, Supervision
 from watchdog.probe import ProbePolicy, Prober, child_environment
 from watchdog.signals import SignalTable
-from watchdog.standstill import Standstills
+from watchdog.standstill import Standstills, given_up
 from watchdog.state import State
 from watchdog.status import WRITE_S, describe, keep_fresh, status_path, write_status
 from watchdog.threads import get_by_without_threads
@@ -230,10 +230,17 @@ class Service:
         """Again and again while it lasts: the daemon may not be there, or have its automation off."""
         longest_s = self._settings.policy.standstill_s
         standstills = Standstills(longest_s)
+        fenced: Bindings | None = None
         while longest_s and self._settings.mode is Mode.ACT:
             await asyncio.sleep(WATCH_S)
-            found, ranks = self._heartbeats.standstill, {one.incarnation for one in self._docket.bindings.ranks}
-            if (patience_s := standstills.see(found, ranks, time.monotonic())) is not None and found is not None:
+            found, bindings = self._heartbeats.standstill, self._docket.bindings
+            if fenced is not None and fenced.epoch < self._heartbeats.newest_epoch <= bindings.epoch:
+                if (hung := given_up(fenced, bindings)) is not None:
+                    self._docket.count_hang(hung, time.time())
+                fenced = None
+            patience_s = standstills.see(found, {one.incarnation for one in bindings.ranks}, time.monotonic())
+            if found is not None and patience_s is not None:
+                fenced = bindings
                 reason = f"the group has stood still for {found.seconds:.0f} s: {found.reason.value}"
                 with contextlib.suppress(DaemonError):
                     await self._client.put_standstill(found.epoch, reason, patience_s)

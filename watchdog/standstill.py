@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Set
 from dataclasses import dataclass
 
+from watchdog.bindings import Binding, Bindings
 from watchdog.heartbeat.findings import Finding, Reason
 
 SOONEST_S = 1.0
@@ -46,3 +47,13 @@ class Standstills:
         if len(ranks) > 1 and found.reason is not Reason.ALL_SILENT:  # else a fence would free nobody
             due_s = min(due_s, max(SOONEST_S, found.graph_s, *(2 * one.lasted_s for one in self._over)))
         return max(0.0, self._longest_s - present.lasted_s) if present.lasted_s >= due_s else None
+
+
+def given_up(fenced: Bindings, after: Bindings) -> Binding | None:
+    """The rank that has not answered the fence of a standstill, if it is one alone. `after`: of the next group.
+
+    The fence begins an epoch, and so does the loss: a rank that is gone after one was lost for another reason.
+    """
+    left = {one.incarnation for one in after.ranks}
+    lost = [one for one in fenced.ranks if one.incarnation not in left]
+    return lost[0] if len(lost) == 1 and after.instance == fenced.instance and after.epoch > fenced.epoch + 1 else None

@@ -117,15 +117,17 @@ def test_survivors_have_no_file_descriptors_for_a_moment(tmp_path: Path) -> None
 
 def test_a_rank_that_has_no_heartbeat_page_hangs(tmp_path: Path) -> None:
     """As one that started on a full disk. All others wait, and nothing speaks against any rank."""
-    with served(tmp_path, "--watchdog-flags=--standstill 3600") as cluster:
+    with served(tmp_path, "--watchdog-flags=--standstill 3600 --repeat-restarts 1") as cluster:
         survivors = [cluster.pid(rank) for rank in (0, 2)]
+        gpu = cluster.health()["ranks"][1]["gpu"]
         Path(cluster.control("/watchdog/bindings").json()["ranks"][1]["heartbeat"]).unlink()
         os.kill(cluster.health()["watchdog"]["pid"], signal.SIGKILL)  # it has the page open
         cluster.wait_for(lambda: len(cluster.events("watchdog_alive")) == 2, 30)
         assert_right(cluster, during=lambda: os.kill(cluster.pid(1), signal.SIGSTOP))
         # It may have sent its part of a collective to one peer alone, which then waits in the next.
         assert cluster.events("standstill")[0]["reason"].endswith((Reason.ALL_AT_ONE_POINT, Reason.UNTOLD))
-        [lost] = cluster.events("rank_excluded")
+        lost = cluster.events("rank_excluded")[0]
         assert (lost["rank"], "after it was fenced" in lost["reason"]) == (1, True)
-        wait_until_whole(cluster)
+        verdict = cluster.wait_for(lambda: cluster.events("verdict"))[0]
+        assert (verdict["gpu"], verdict["signal"]) == (gpu, "repeat_offender")
         assert [cluster.pid(rank) for rank in (0, 2)] == survivors

@@ -4,8 +4,9 @@ import itertools
 
 import pytest
 
+from watchdog.bindings import Binding, Bindings
 from watchdog.heartbeat.findings import Finding, FindingKind, Reason
-from watchdog.standstill import REMEMBERED_S, SOONEST_S, Standstills
+from watchdog.standstill import REMEMBERED_S, SOONEST_S, Standstills, given_up
 
 LIMIT_S, LONGEST_S, TICK_S = 2.0, 30.0, 0.25
 
@@ -56,3 +57,20 @@ def test_a_long_prompt_in_graphs_gets_its_time(graph_s, due_s):
 
 def test_an_operator_may_want_it_sooner():
     assert Group(longest_s=0.5).stand() == 0.5
+
+
+@pytest.mark.parametrize(
+    ("epoch", "left", "instance", "hung"),
+    [
+        pytest.param(9, (1, 3), "a", 2, id="one did not answer"),
+        pytest.param(9, (1, 3, 4), "a", 2, id="and is back"),
+        pytest.param(8, (1, 2, 3), "a", None, id="all answered"),
+        pytest.param(8, (1, 3), "a", None, id="one died before the fence"),
+        pytest.param(9, (1,), "a", None, id="the driver may have held up several"),
+        pytest.param(9, (1, 3), "b", None, id="another daemon"),
+    ],
+)
+def test_who_has_hung(epoch, left, instance, hung):
+    fenced = Bindings(7, tuple(Binding(one, one) for one in (1, 2, 3)), instance="a")
+    found = given_up(fenced, Bindings(epoch, tuple(Binding(one, one) for one in left), instance=instance))
+    assert (found and found.incarnation) == hung
