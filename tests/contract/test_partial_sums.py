@@ -9,11 +9,12 @@ from typing import Any, cast
 import pytest
 import structlog
 import torch
+from vllm.distributed import parallel_state
 
 from elastic_daemon.rank.groups import epoch_groups
 from elastic_daemon.rank.groups.epoch_groups import Done, EpochCommunicator, EpochGroup
 from elastic_daemon.rank.groups.partial_sums import partial_sums
-from elastic_daemon.rank.groups.sharded import ExactCommunicator
+from elastic_daemon.rank.groups.sharded import ExactCommunicator, Shard, ShardedGroups
 
 TOKENS, CHOSEN, WIDTH = 5, 8, 400
 
@@ -85,6 +86,16 @@ def test_four_shards_have_one_sum_in_any_order(kind, alike):
     assert (
         all(torch.equal(one, sum(part.double() for part in parts).bfloat16().expand_as(one)) for one in sums) is alike
     )
+
+
+@pytest.mark.parametrize(("invariant", "shards", "exact"), [("1", 4, True), ("1", 2, False), ("0", 4, False)])
+def test_only_who_needs_it_adds_exactly(monkeypatch, invariant, shards, exact):
+    monkeypatch.setenv("VLLM_BATCH_INVARIANT", invariant)
+    monkeypatch.setattr(ShardedGroups, "take_over", lambda _: None)
+    monkeypatch.setattr(parallel_state, "_TP", SimpleNamespace(destroy=lambda: None))
+    monkeypatch.setattr(partial_sums, "shards", partial_sums.shards)
+    ShardedGroups.install_shard(0, 2, Shard(0, shards), torch.device("cpu"))
+    assert isinstance(parallel_state.get_tp_group().device_communicator, ExactCommunicator) is exact
 
 
 def test_what_another_layer_has_left_is_not_taken() -> None:
