@@ -422,7 +422,7 @@ class ElasticEngineCore(DPEngineCoreProc):
             self.worker.release()
             self._control.send(p.RegroupFailed(*self._identity, epoch, str(error)))
             return False
-        self._steps.begin_epoch(epoch)  # from here on it answers for its part in this group, also before it steps
+        self._steps.begin_epoch(epoch, alone=members == 1)  # it answers for its part from here on, also before it steps
         seconds = {"repair": repaired - started, "group": time.monotonic() - repaired}
         tiers = {str(source): (tier.bytes, tier.seconds) for source, tier in loaded.tiers.items()}
         self._control.send(p.RankRegrouped(*self._identity, epoch, seconds, tiers, loaded.unusable))

@@ -173,7 +173,7 @@ class Steps:
         self._page = page
         self._counters = counters
         self._per_step = page.granularity is Granularity.STEP
-        self._count = 0
+        self._count, self._alone = 0, False
         self._cost = cost or StepCost()
         self._in_flight: deque[_Work | None] = deque()
         """None for one that does not count."""
@@ -194,7 +194,7 @@ class Steps:
     def _allow(self) -> None:
         self._layer_s = sum(work.layer_s for work in self._in_flight if work)
         self._logits_s = sum(work.logits_s for work in self._in_flight if work)
-        self._page.allow(self._time_for(self._cost.layers if self._per_step else STRETCH))
+        self._page.allow(self._time_for(self._cost.layers if self._per_step or self._alone else STRETCH))
 
     @contextlib.contextmanager
     def making_masks(self) -> Iterator[None]:
@@ -212,8 +212,9 @@ class Steps:
         self._in_flight.clear()
         self._allow()
 
-    def begin_epoch(self, epoch: int) -> None:
-        self._count = 0
+    def begin_epoch(self, epoch: int, alone: bool = False) -> None:
+        """`alone`: no collective shows how far a step has come."""
+        self._count, self._alone = 0, alone
         self.forget()
         self._page.begin_epoch(epoch)
 

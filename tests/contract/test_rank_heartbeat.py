@@ -324,3 +324,14 @@ def test_so_are_blocks_from_another_server_also_in_steps_without_tokens(tmp_path
             steps.launch(SchedulerOutput.make_empty())
             steps.land()
             assert reader.read().allowance_ns / 1e9 == steps.busy_s == expected_s
+
+
+def test_a_rank_alone_asks_for_the_time_of_all_its_layers(tmp_path):
+    page = open_page(str(tmp_path), 0, 1)
+    steps, asked = Steps(page, cost=StepCost(layers=40, token_s=1e-3)), []
+    for alone in (False, True):
+        steps.begin_epoch(1, alone)
+        steps.launch(scheduled({"a": 500}, new=1))
+        asked.append(read(tmp_path).allowance_ns / 1e9)
+    assert asked == pytest.approx([2.0, 20.0])
+    page.close()

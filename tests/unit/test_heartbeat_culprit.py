@@ -393,3 +393,16 @@ def test_a_graph_has_the_allowance_for_all_of_its_layers(layers, graph_s):
     pages = [page(rank, entered=(layers, layers, 0, 0), allowance_ns=500_000_000) for rank in range(2)]
     [finding] = observe(HeartbeatJudge(), pages, 5.0)
     assert finding.graph_s == graph_s
+
+
+@pytest.mark.parametrize(
+    ("phase", "granularity", "found"),
+    [
+        (Phase.DECODE, Granularity.DEVICE, [Reason.ALL_SILENT]),
+        (Phase.IDLE, Granularity.COLLECTIVE, [Reason.ALL_SILENT]),
+        (Phase.DECODE, Granularity.COLLECTIVE, []),
+    ],
+)
+def test_a_rank_alone_stands_still_unless_it_computes_on_a_cpu(phase, granularity, found):
+    findings = observe(HeartbeatJudge(), [page(0, phase=phase, granularity=granularity)], 5.0)
+    assert [finding.reason for finding in findings] == found

@@ -245,7 +245,9 @@ class _Group:
         within = any(track.page.followers for track in busy)
         if not self._waiting and not (within and len(busy) == len(self.tracks) > 1):
             silent = min((track.silent_s for track in self.tracks), default=0.0)
-            return (Reason.ALL_SILENT, silent, limit) if len(self.tracks) > 1 and silent >= limit else None
+            # Nothing bounds a step of one alone on a CPU.
+            bounded = len(self.tracks) > 1 or all(one.page.granularity is not Granularity.COLLECTIVE for one in busy)
+            return (Reason.ALL_SILENT, silent, limit) if bounded and self.tracks and silent >= limit else None
         stuck = min([max(track.stuck_s for track in self._waiting or busy), *(track.stuck_s for track in busy)])
         if stuck < limit:
             return None
