@@ -38,7 +38,7 @@ class Faults:
             core.record("standstill", epoch=event.epoch, reason=event.reason)
             self._suspects.fault = Fault(core.now, None, event.reason)
             self.settle()
-            self._group.await_first_parked(event.patience_s)
+            self._group.be_patient(event.patience_s)
 
     def settle(self) -> None:
         """No death explains the fault, if there is one. The same members regroup, unless that has cured nothing for too
@@ -68,11 +68,13 @@ class Faults:
             # The others have worked together before: to grow is not worth a longer pause.
             reasons = dict.fromkeys((row.rank for row in joining), f"could not join: {error}")
             return group.lose(reasons, kill=True, by_device=True)
-        if recovery.failed_regroups < core.policy.max_regroup_failures:
+        most = core.policy.max_regroup_failures
+        if recovery.failed_regroups < most or core.now < recovery.patient_until:
             group.new_epoch()
             if recovery.failed_regroups > 1:
                 # What keeps all ranks apart for a moment, as a link that is down, would cost one after the other.
-                core.deadlines.arm(Wait.RETRY, core.now + core.policy.backoff(recovery.failed_regroups - 1))
+                pause_s = core.policy.backoff(min(recovery.failed_regroups, most - 1) - 1)
+                core.deadlines.arm(Wait.RETRY, core.now + pause_s)
             return None
         culprit = recovery.most_blamed(row.rank for row in core.ranks.members)
         why = f"{recovery.failed_regroups} regroups failed, the last: {error}"

@@ -231,11 +231,12 @@ class Group:
         if not core.ranks.members:
             self._regroup()
 
-    def await_first_parked(self, patience_s: float) -> None:
-        """No rank is known to be well: all may be slow, as under a driver that holds them up. One that parks shows that
-        the others could, and their time begins then."""
+    def be_patient(self, patience_s: float) -> None:
+        """After a standstill. A driver may hold up all ranks for a while, or a link between them be down. One rank that
+        parks shows that the others could, and their time begins then."""
         core = self._core
-        if core.phase is Phase.FENCING:
+        if core.phase is Phase.FENCING and self.recovery is not None:
+            self.recovery.patient_until = core.now + patience_s
             core.deadlines.arm(Wait.FIRST_PARKED, core.now + patience_s + self.fence_timeout_s)
 
     def on_busy(self, event: p.RankBusy) -> None:

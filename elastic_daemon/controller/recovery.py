@@ -41,6 +41,7 @@ class Recovery:
         self.lost: tuple[Identity, ...] = ()
         self.joining: tuple[Identity, ...] = ()
         self.failed_regroups = 0  # in a row, with the same members
+        self.patient_until = now  # so long regroups may fail, however often
         self._blame: Counter[int] = Counter()
         self._seconds = dict.fromkeys(Timer, 0.0)
         self._began = evidence_at

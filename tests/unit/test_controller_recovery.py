@@ -249,6 +249,17 @@ def test_ranks_of_which_none_parks_are_given_up_when_the_patience_is_over():
     assert killed_until(shell, 39.0 + POLICY.fence_timeout_s + 0.5) == [0, 1, 2, 3]
 
 
+def test_a_link_that_is_down_costs_no_rank_before_the_patience_is_over():
+    shell = Shell().serve()
+    shell.send(p.Standstill(1, "all wait", patience_s=29.0))
+    while not of(p.KillRank, shell.actions):
+        if not of(p.Regroup, shell.fenced(0, 1, 2, 3)):
+            assert of(p.Regroup, shell.tick())
+        shell.regroup_failed(2)
+    assert 29.0 <= shell.now <= 31.0
+    assert [kill.rank for kill in of(p.KillRank, shell.actions)] == [2]
+
+
 def test_a_group_that_stands_still_again_and_again_loses_a_rank() -> None:
     shell = Shell(replace(POLICY, max_vain_faults=3)).serve()
     for epoch in (1, 2, 3):

@@ -244,7 +244,7 @@ class VerdictKind(StrEnum):
 class Standstill:
     """The watchdog has seen the group of `epoch` stand still for too long, and can blame no rank.
 
-    `patience_s`: all ranks may be slow for so much longer, and none is given up.
+    `patience_s`: for so much longer all ranks may be slow, or out of reach of each other, and none is given up.
     """
 
     epoch: int
