@@ -406,3 +406,12 @@ def test_a_graph_has_the_allowance_for_all_of_its_layers(layers, graph_s):
 def test_a_rank_alone_stands_still_unless_it_computes_on_a_cpu(phase, granularity, found):
     findings = observe(HeartbeatJudge(), [page(0, phase=phase, granularity=granularity)], 5.0)
     assert [finding.reason for finding in findings] == found
+
+
+def test_the_time_in_which_one_rank_has_compiled_is_no_standstill():
+    """The step that all are in afterwards may last until the next observation."""
+    judge, waiting = HeartbeatJudge(), page(0, **WAITING)
+    assert not observe(judge, [waiting, page(1, phase=Phase.COMPILING, **BEHIND)], 20.0)
+    assert not observe(judge, [waiting, page(1, **WAITING)], 1.0)
+    [finding] = observe(judge, [waiting, page(1, **WAITING)], 3.0)
+    assert (finding.kind, finding.seconds) == (FindingKind.NOBODY, pytest.approx(4.0))

@@ -248,7 +248,7 @@ class _Group:
             # Nothing bounds a step of one alone on a CPU.
             bounded = len(self.tracks) > 1 or all(one.page.granularity is not Granularity.COLLECTIVE for one in busy)
             return (Reason.ALL_SILENT, silent, limit) if bounded and self.tracks and silent >= limit else None
-        stuck = min([max(track.stuck_s for track in self._waiting or busy), *(track.stuck_s for track in busy)])
+        stuck = min(track.stuck_s for track in (*self._waiting, *busy))
         if stuck < limit:
             return None
         if busy:
