@@ -59,6 +59,17 @@ def role_of(title: str) -> str:
     return "watchdog" if "watchdog" in title else ""
 
 
+def in_role(role: str, pids: Iterable[int]) -> Iterator[int]:
+    """Those of them that have it. Any may end while they are looked at."""
+    for pid in pids:
+        try:
+            found = role_of(title(pid))
+        except OSError:
+            continue
+        if found == role:
+            yield pid
+
+
 def _link_targets(folder: Path) -> Iterator[str]:
     """Of the links in it, such as /proc/PID/fd."""
     for name in os.listdir(folder):

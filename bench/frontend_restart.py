@@ -22,7 +22,7 @@ from rich.table import Table
 
 from bench.command import make_parser, positive
 from bench.deployment import live, undisturbed
-from bench.footprint import descendants, role_of, title
+from bench.footprint import descendants, in_role
 from bench.load import Strike
 from bench.report import Bar, Report, conduct, ratio, spreads
 from elastic_daemon.cli.drill.daemon import Daemon
@@ -77,7 +77,7 @@ async def kill(report: Restarts, daemon: Daemon) -> None:
     since = max(event["id"] for event in before)
     report.starts += [event["seconds"] for event in before if event["event"] == "serving"]
     assert daemon.process is not None
-    (frontend,) = (pid for pid in descendants(daemon.process.pid) if role_of(title(pid)) == "front end")
+    (frontend,) = in_role("front end", descendants(daemon.process.pid))
     strike = Strike(lambda: os.kill(frontend, signal.SIGKILL), KILL_AT * STREAMS * TOKENS)
     streams = asyncio.create_task(run_streams(daemon.url, prompts_for(STREAMS), TOKENS, strike.token))
     async with asyncio.timeout(GIVE_UP_S):

@@ -22,7 +22,7 @@ from rich.table import Table
 from bench.changes import AFTER_S, Event
 from bench.command import make_parser, positive
 from bench.deployment import Deployment, clock_offset_s, live, under_load, undisturbed, until_serving
-from bench.footprint import descendants, role_of, title
+from bench.footprint import descendants, in_role
 from bench.load import Window
 from bench.report import Bar, Report, conduct, ratio, spreads
 from elastic_daemon.cli.drill.daemon import Daemon
@@ -60,9 +60,8 @@ class Takeovers(Report):
 def supervisor_of(daemon: Daemon) -> int:
     """The process that supervises at present. Raises ElasticError when there is none."""
     assert daemon.process is not None
-    for pid in descendants(daemon.process.pid):
-        if role_of(title(pid)) == "supervisor":
-            return pid
+    for pid in in_role("supervisor", descendants(daemon.process.pid)):
+        return pid
     raise ElasticError("there is no supervisor")
 
 
