@@ -59,5 +59,5 @@ def test_a_rank_that_hears_no_requests_any_more_ends(tmp_path):
     with Cluster(tmp_path / "run", *flags) as cluster:
         [guilty] = run_streams(cluster, PROMPTS[:1], bodies=[{"vllm_xargs": {"unreadable": 1}}])
         assert "given up after" in guilty.error
-        assert all("MemoryError" in event["reason"] for event in cluster.events("rank_excluded"))
+        assert {event["reason"] for event in cluster.events("rank_excluded")} == {"MemoryError"}
         assert_right(cluster)

@@ -19,6 +19,7 @@ from tests.contract.watchdog_daemon import until
 from tests.control_groups import control_group
 from tests.e2e.cluster import Cluster, assert_right
 from watchdog.heartbeat.findings import Reason
+from watchdog.state import State
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(300)]
 
@@ -117,7 +118,7 @@ def test_survivors_have_no_file_descriptors_for_a_moment(tmp_path: Path) -> None
 
 def test_a_rank_that_has_no_heartbeat_page_hangs(tmp_path: Path) -> None:
     """As one that started on a full disk. All others wait, and nothing speaks against any rank."""
-    with served(tmp_path, "--watchdog-flags=--standstill 3600 --repeat-restarts 1") as cluster:
+    with served(tmp_path, "--watchdog-flags=--standstill 3600") as cluster:
         survivors = [cluster.pid(rank) for rank in (0, 2)]
         gpu = cluster.health()["ranks"][1]["gpu"]
         Path(cluster.control("/watchdog/bindings").json()["ranks"][1]["heartbeat"]).unlink()
@@ -126,8 +127,9 @@ def test_a_rank_that_has_no_heartbeat_page_hangs(tmp_path: Path) -> None:
         assert_right(cluster, during=lambda: os.kill(cluster.pid(1), signal.SIGSTOP))
         # It may have sent its part of a collective to one peer alone, which then waits in the next.
         assert cluster.events("standstill")[0]["reason"].endswith((Reason.ALL_AT_ONE_POINT, Reason.UNTOLD))
-        lost = cluster.events("rank_excluded")[0]
+        [lost] = cluster.events("rank_excluded")
         assert (lost["rank"], "after it was fenced" in lost["reason"]) == (1, True)
-        verdict = cluster.wait_for(lambda: cluster.events("verdict"))[0]
-        assert (verdict["gpu"], verdict["signal"]) == (gpu, "repeat_offender")
+        wait_until_whole(cluster)
         assert [cluster.pid(rank) for rank in (0, 2)] == survivors
+        [kept] = cluster.wait_for(lambda: list(tmp_path.rglob("watchdog-state.json")))
+        cluster.wait_for(lambda: len(State.load(kept.parent).record(gpu).history.restarts) == 1)
