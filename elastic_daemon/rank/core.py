@@ -32,11 +32,9 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ControlClosed, Fenced, PeerLost
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.placement import SlotLoad
-from elastic_daemon.rank.device_errors import one_line
 from elastic_daemon.rank.experts.background import Background, open_copies
 from elastic_daemon.rank.experts.proof import Held, prove, prove_step
 from elastic_daemon.rank.experts.tiers import Loaded
-from elastic_daemon.rank.failure import Failure
 from elastic_daemon.rank.faults import break_links
 from elastic_daemon.rank.groups.host_group import HostProcessGroup, peer_fault
 from elastic_daemon.rank.groups.store_client import StoreClient
@@ -130,16 +128,6 @@ class ElasticEngineCore(DPEngineCoreProc):
         # Here, between the making of vLLM's queues and their first use.
         self.input_queue: queue.Queue[tuple[EngineCoreRequestType, Any]] = BeatingQueue(self._page.beat)
         self.output_queue = Outputs(self._addresses.outputs[0], self._identity[1])
-
-    def process_input_sockets(self, *arguments: Any, **options: Any) -> None:
-        """Body of vLLM's input thread. Without it this rank would beat on, and hear of no request and no wave."""
-        try:
-            super().process_input_sockets(*arguments, **options)
-        except Exception as error:
-            log.exception("rank_failed", error=one_line(error))
-            self.plan.on_failure(Failure.of(error, by_device=False))
-        finally:
-            os._exit(1)
 
     def process_output_sockets(self, *_: Any, **__: Any) -> None:
         """Body of vLLM's output thread, for which `Outputs` leaves nothing to do."""

@@ -111,6 +111,14 @@ class StartingCore(ElasticEngineCore):
                 raise ConfigError(reason) from error
             raise
 
+    def process_input_sockets(self, *arguments: Any, **options: Any) -> None:
+        """Body of vLLM's input thread. Without it this rank would beat on, and hear of no request and no wave."""
+        try:
+            with telling_why(self._control, self._identity, lambda _: False):
+                super().process_input_sockets(*arguments, **options)
+        finally:
+            os._exit(1)
+
     def prove_model(self) -> None:
         """What comes last before it is ready."""
         super().prove_model()
