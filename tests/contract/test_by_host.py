@@ -16,6 +16,7 @@ pytestmark = pytest.mark.contract
 
 WIDTH = 3
 HOSTS = [(0, 1), (0, 0, 1, 1), (0, 0, 0, 1), (0, 1, 1, 1, 2), (1, 0, 1, 0, 0), (0, 0, 1, 1, 2, 2, 2)]
+COUNTS = [(2, 2, 2, 2, 2, 2, 2), (3, 0, 5, 1, 0, 2, 4), (0, 0, 1, 0, 0, 0, 0)]
 
 
 class Wires:
@@ -76,16 +77,17 @@ class Counted(Wires):
 
 
 @pytest.mark.parametrize("hosts", HOSTS, ids=str)
-def test_all_get_the_rows_of_all(hosts: tuple[int, ...]) -> None:
-    rows, wires = 2, Counted(hosts)
-    everything = torch.randn(len(hosts), rows, WIDTH)
-    found = wires.run(lambda own, group, rank: own.gather(group, everything[rank]))
-    assert all(torch.equal(one, everything.flatten(0, 1)) for one in found)
-    assert wires.crossed == rows * len(hosts) * (len(set(hosts)) - 1), "once to each other host"
+@pytest.mark.parametrize("counts", COUNTS, ids=str)
+def test_all_get_the_rows_of_all(hosts: tuple[int, ...], counts: tuple[int, ...]) -> None:
+    counts, wires = counts[: len(hosts)], Counted(hosts)
+    everything = torch.randn(sum(counts), WIDTH)
+    found = wires.run(lambda own, group, rank: own.gather(group, everything.split(counts)[rank], counts))
+    assert all(torch.equal(one, everything) for one in found)
+    assert wires.crossed == sum(counts) * (len(set(hosts)) - 1), "once to each other host"
 
 
 @pytest.mark.parametrize("hosts", HOSTS, ids=str)
-@pytest.mark.parametrize("counts", [(2, 2, 2, 2, 2, 2, 2), (3, 0, 5, 1, 0, 2, 4), (0, 0, 1, 0, 0, 0, 0)], ids=str)
+@pytest.mark.parametrize("counts", COUNTS, ids=str)
 def test_each_gets_the_sum_for_its_own_rows(hosts: tuple[int, ...], counts: tuple[int, ...]) -> None:
     counts, wires = counts[: len(hosts)], Counted(hosts)
     parts = torch.randn(len(hosts), sum(counts), WIDTH, dtype=torch.float64)

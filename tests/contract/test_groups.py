@@ -312,6 +312,54 @@ def test_dispatch_and_combine(ranks: Ranks, counts: list[int], hosts: tuple[int,
         torch.testing.assert_close(combined, total[starts[position] : starts[position + 1]])
 
 
+def test_a_long_prompt_on_one_rank_is_sent_once(monkeypatch):
+    """Padded to it, the tokens of the others would be as many bytes each."""
+    counts, store, sent, exchange = [500, 1, 2, 1], HashStore(), [], Mesh.exchange
+
+    def counted(mesh, outgoing, *rest):
+        sent.extend(part.nbytes for part in outgoing.values())
+        exchange(mesh, outgoing, *rest)
+
+    def gather(position):
+        connections = HostGroup(store, "epoch/1", position, len(counts))
+        group = groups.EpochGroup("ep", position, len(counts), torch.device("cpu"))
+        group.bind(connections.host, connections.device)
+        (everyone,) = group.device_communicator.all_gatherv([torch.ones(counts[position], HIDDEN)], counts)
+        connections.close()
+        return everyone
+
+    monkeypatch.setattr(Mesh, "exchange", counted)
+    with ThreadPoolExecutor(len(counts)) as threads:
+        everyone, *_ = threads.map(gather, range(len(counts)))
+    assert sum(sent) == (len(counts) - 1) * everyone.nbytes
+
+
+class PassedOver(groups.PlannedProcessGroup):
+    """As the collectives that a device has queued when their group is aborted."""
+
+    def allgatherv(self, *_):
+        return groups.Done()
+
+    allgather_each = allgatherv
+
+
+@pytest.mark.parametrize("alike", [False, True], ids=["packed", "as in a graph"])
+@pytest.mark.parametrize("ids", [torch.int32, torch.int64], ids=str)
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float8_e4m3fn], ids=str)
+def test_a_gather_that_is_passed_over_gives_no_expert_any_work(monkeypatch, alike, ids, dtype):
+    monkeypatch.setattr(groups, "get_forward_context", lambda: SimpleNamespace(dp_metadata=None))
+    group = groups.EpochGroup("ep", 0, 3, torch.device("cpu"))
+    group.bind(*[PassedOver(3, 0)] * 2)
+    group.experts, communicator = 4, group.device_communicator
+    if alike:
+        communicator.all_gatherv = lambda tensors, _: communicator._gather_alike(tensors)
+    own = torch.ones(2, 8).to(dtype), torch.ones(2, TOP_K), torch.ones(2, TOP_K, dtype=ids)
+    hidden, weights, chosen = communicator.dispatch(*own)
+    assert chosen.tolist() == [[groups.NO_EXPERT] * TOP_K] * 6
+    assert hidden.float().abs().max() < 1e-5
+    assert weights.abs().max() < 1e-5
+
+
 def test_expert_ids_that_a_broken_gather_has_left_are_ids_of_experts(monkeypatch: pytest.MonkeyPatch) -> None:
     """A device goes on with whatever is in the buffer; ids out of range would end its context."""
     monkeypatch.setattr(groups, "get_forward_context", lambda: SimpleNamespace(dp_metadata=None))

@@ -32,8 +32,8 @@ class Others:
     def __init__(self, others: list[torch.Tensor]) -> None:
         self._others = others
 
-    def alltoall_base(self, received: torch.Tensor, sent: torch.Tensor, *_: Any) -> Done:
-        received.copy_(torch.cat([sent[:TOKENS], *self._others]))
+    def reduce_scatterv(self, summed: torch.Tensor, sent: torch.Tensor, *_: Any) -> Done:
+        torch.sum(torch.stack([sent[:TOKENS], *self._others]), dim=0, out=summed)
         return Done()
 
 
@@ -69,9 +69,8 @@ class Ring:
         tensors[0].copy_(sum(part.to(tensors[0].dtype) for part in self._parts))
         return Done()
 
-    def alltoall_base(self, received, sent, *_):
-        received.zero_()
-        return self.allreduce([received[:TOKENS]])
+    def reduce_scatterv(self, summed, sent, *_):
+        return self.allreduce([summed])
 
 
 @pytest.mark.parametrize(("kind", "alike"), [(EpochCommunicator, False), (ExactCommunicator, True)])

@@ -1,4 +1,4 @@
-"""Exchange among ranks of several hosts in two steps, so that nothing crosses from one host to another twice.
+"""Exchange among CPU ranks of several hosts in two steps, so that nothing crosses from one host to another twice.
 
 On each host every rank elsewhere has one that speaks for it: it takes what comes from there for all of its host, and
 sends back what its host has to say, summed up.
@@ -34,38 +34,30 @@ class ByHost:
         """Ranks that it speaks for, itself included, ascending."""
         return [rank for rank in range(len(self.hosts)) if self.speaker(self.hosts[position], rank) == position]
 
-    def gather(self, group: Any, tensor: torch.Tensor) -> torch.Tensor:
-        """The rows of all ranks, of which each has as many."""
-        rows, ranks = tensor.shape[0], len(self.hosts)
+    def gather(self, group: Any, tensor: torch.Tensor, counts: Sequence[int]) -> torch.Tensor:
+        """The rows of all ranks. `counts`: rows of each rank."""
+        ranks = len(self.hosts)
         elsewhere = [self.speaker(host, self._position) for host in self._on if host != self.hosts[self._position]]
-        sent = [rows * (rank in elsewhere) for rank in range(ranks)]
-        come = [rows * (rank in self._served and rank != self._position) for rank in range(ranks)]
+        sent = [len(tensor) * (rank in elsewhere) for rank in range(ranks)]
+        come = [counts[rank] * (rank in self._served and rank != self._position) for rank in range(ranks)]
         received = tensor.new_zeros((sum(come), *tensor.shape[1:]))
         group.alltoall_base(received, torch.cat([tensor] * len(elsewhere)), come, sent).wait()
-        before = rows * self._served.index(self._position)
+        before = sum(come[: self._position])
         block = torch.cat([received[:before], tensor, received[before:]])
 
-        served = {rank: self._served_by(rank) for rank in self._here}
-        sent = [len(block) * (rank in served) for rank in range(ranks)]
-        come = [rows * len(served.get(rank, ())) for rank in range(ranks)]
-        everybody = tensor.new_zeros((ranks * rows, *tensor.shape[1:]))
-        group.alltoall_base(everybody, torch.cat([block] * len(served)), come, sent).wait()
-        order = [rank for peer in self._here for rank in served[peer]]
-        if order == sorted(order):
-            return everybody
-        gathered = everybody.view(ranks, rows, *tensor.shape[1:])
-        return gathered[torch.tensor(order, device=tensor.device).argsort()].flatten(0, 1)
+        sent = [len(block) * (rank in self._here) for rank in range(ranks)]
+        everybody = tensor.new_zeros((sum(counts), *tensor.shape[1:]))
+        group.alltoall_base(everybody, torch.cat([block] * len(self._here)), self._rows_spoken_for(counts), sent).wait()
+        return torch.empty_like(everybody).index_copy_(0, self._order(tuple(counts)), everybody)
 
     def reduce(self, group: Any, tensor: torch.Tensor, counts: Sequence[int]) -> torch.Tensor:
         """The sum over all ranks of the rows [total rows, width] that are this rank's. `counts`: rows of each rank."""
         ranks, own, host = len(self.hosts), counts[self._position], self.hosts[self._position]
-        sent = [0] * ranks
-        for rank, count in enumerate(counts):
-            sent[self.speaker(host, rank)] += count
+        sent = self._rows_spoken_for(counts)
         total = sent[self._position]
         come = [total * (rank in self._here) for rank in range(ranks)]
         parts = tensor.new_zeros((total * len(self._here), tensor.shape[1]))
-        group.alltoall_base(parts, tensor[self._order(tuple(counts), tensor.device)], come, sent).wait()
+        group.alltoall_base(parts, tensor[self._order(tuple(counts))], come, sent).wait()
         sums = parts.view(len(self._here), total, tensor.shape[1]).sum(dim=0)
 
         before = sum(counts[rank] for rank in self._served if rank < self._position)
@@ -77,9 +69,16 @@ class ByHost:
         group.alltoall_base(parts, others, come, sent).wait()
         return sums[before : before + own] + parts.view(len(speakers), own, tensor.shape[1]).sum(dim=0)
 
-    def _make_order(self, counts: tuple[int, ...], device: torch.device) -> torch.Tensor:
+    def _rows_spoken_for(self, counts: Sequence[int]) -> list[int]:
+        """By each rank, on this host."""
+        rows = [0] * len(counts)
+        for rank, count in enumerate(counts):
+            rows[self.speaker(self.hosts[self._position], rank)] += count
+        return rows
+
+    def _make_order(self, counts: tuple[int, ...]) -> torch.Tensor:
         """Rows by who speaks for them here. It is the same for all layers of a step."""
         starts = [sum(counts[:rank]) for rank in range(len(counts))]
         ranks = sorted(range(len(counts)), key=lambda rank: (self.speaker(self.hosts[self._position], rank), rank))
         rows = [row for rank in ranks for row in range(starts[rank], starts[rank] + counts[rank])]
-        return torch.tensor(rows, dtype=torch.int64, device=device)
+        return torch.tensor(rows, dtype=torch.int64)

@@ -59,6 +59,11 @@ class PlannedProcessGroup:
 NO_EXPERT = -1
 """What vLLM has for expert id where a batch is only padded; kernels pass over it."""
 
+UNFILLED = 0x80
+"""Each byte of what a gather is to fill, and all there is after one that was aborted or passed over. As an id it is
+negative, so of no expert; as a float of any width it is next to nothing. Zeros would send the tokens of all ranks to
+the first expert, several times each, and the recovery would wait for the rank that has it."""
+
 ALIGNMENT = 512
 """Bytes, of tensors that share an allocation: kernels expect what torch's allocator gives."""
 
@@ -86,16 +91,12 @@ class RehearsalProcessGroup(PlannedProcessGroup):
             self._allgather_base(output, tensor)
         return Done()
 
-    def alltoall_base(
-        self, output: torch.Tensor, tensor: torch.Tensor, output_splits: list[int], input_splits: list[int]
-    ) -> Done:
-        start = sum(input_splits[: self.position])
-        own = tensor[start : start + input_splits[self.position]]
-        output.view(self.members, *own.shape).copy_(own.expand(self.members, *own.shape))
+    def allgatherv(self, output: torch.Tensor, tensor: torch.Tensor, counts: list[int]) -> Done:
+        torch.cat([tensor[:count] for count in counts], out=output)
         return Done()
 
-    def _reduce_scatter_base(self, output: torch.Tensor, tensor: torch.Tensor) -> Done:
-        torch.mul(tensor.view(self.members, *output.shape)[self.position], self.members, out=output)
+    def reduce_scatterv(self, output: torch.Tensor, tensor: torch.Tensor, counts: list[int]) -> Done:
+        torch.mul(tensor.split_with_sizes(counts)[self.position], self.members, out=output)
         return Done()
 
     def allreduce(self, tensors: list[torch.Tensor]) -> Done:
@@ -108,8 +109,8 @@ class EpochCommunicator:
     """Dispatch and combine of expert-parallel layers, for groups of any size including one.
 
     vLLM's CPU communicator has neither `all_gatherv` nor `reduce_scatterv`, and its all2all managers are bound to
-    groups of the start. Here one `all_gather` moves hidden states, weights and ids together, and one `all_to_all`
-    brings partial outputs home, where they are added in rank order, so that the sum does not depend on timing.
+    groups of the start. Here one collective moves hidden states, weights and ids together, and one brings the sums of
+    partial outputs home. Neither pads: where one rank has the thousands of tokens of a prompt, most have few.
     """
 
     def __init__(self, group: EpochGroup) -> None:
@@ -133,24 +134,24 @@ class EpochCommunicator:
         group = self._group.device_group
         return group.parts(counts) if isinstance(group, RehearsalProcessGroup) else counts
 
+    def _by_host(self, tensor: torch.Tensor) -> ByHost | None:
+        """The rings of NCCL enter each host once by themselves."""
+        return self._group.by_host if tensor.is_cpu else None
+
     def all_gatherv(self, tensors: list[torch.Tensor], counts: list[int]) -> list[torch.Tensor]:
         """Concatenate every rank's rows. `tensors[i]` is [rows, ...]; `counts` are the rows of each rank, or zero."""
-        rows = max(counts)
-        if rows == 0:
+        if not any(counts):
             return list(tensors)  # on every rank alike: nobody waits for a collective
-        if tensors[0].is_cuda and min(counts) == rows:
+        if tensors[0].is_cuda and len(set(counts)) == 1:
             return self._gather_alike(tensors)
         flat = [t.reshape(t.shape[0], math.prod(t.shape[1:])).contiguous().view(torch.uint8) for t in tensors]
         widths = [t.shape[1] for t in flat]
-        packed = flat[0].new_zeros((rows, sum(widths)))
-        torch.cat(flat, dim=1, out=packed[: flat[0].shape[0]])
-        if self._group.by_host is not None and packed.is_cpu:  # NCCL sends nothing twice by itself
-            gathered = self._group.by_host.gather(self._group.device_group, packed)
+        packed = torch.cat(flat, dim=1)  # for one kernel of NCCL: each that is queued would hold up a recovery
+        if (by_host := self._by_host(packed)) is not None:
+            gathered = by_host.gather(self._group.device_group, packed, counts)
         else:
-            gathered = packed.new_zeros((self.world_size * rows, packed.shape[1]))  # what is left if it is aborted
-            self._group.device_group._allgather_base(gathered, packed).wait()
-        if any(count != rows for count in counts):
-            gathered = torch.cat([gathered[i * rows : i * rows + count] for i, count in enumerate(counts)])
+            gathered = packed.new_full((sum(counts), packed.shape[1]), UNFILLED)
+            self._group.device_group.allgatherv(gathered, packed, counts).wait()
         outputs, start = [], 0
         for tensor, width in zip(tensors, widths, strict=True):
             part = gathered[:, start : start + width].contiguous().view(tensor.dtype)
@@ -162,7 +163,7 @@ class EpochCommunicator:
         """Where all ranks have as many rows, as in each CUDA graph: two kernels, and nothing is packed or unpacked."""
         sizes = [self.world_size * tensor.nbytes for tensor in tensors]
         rooms = [size + -size % ALIGNMENT for size in sizes]
-        memory = tensors[0].new_zeros(sum(rooms), dtype=torch.uint8)  # what is left if it is aborted
+        memory = tensors[0].new_full((sum(rooms),), UNFILLED, dtype=torch.uint8)
         parts = [room[:size] for room, size in zip(memory.split_with_sizes(rooms), sizes, strict=True)]
         self._group.device_group.allgather_each(parts, [byte_view(tensor.contiguous()) for tensor in tensors]).wait()
         return [part.view(t.dtype).view(-1, *t.shape[1:]) for part, t in zip(parts, tensors, strict=True)]
@@ -173,18 +174,13 @@ class EpochCommunicator:
         """Sum [total rows, width] over ranks; returns this rank's rows. `into`: memory that it may use for them."""
         if not any(counts):
             return tensor
-        if self._group.by_host is not None:
-            return self._group.by_host.reduce(self._group.device_group, tensor, counts)
-        own = counts[self._group.rank_in_group]
-        if tensor.is_cuda and len(set(counts)) == 1:  # one kernel, where the other way takes three
-            if into is None or into.dtype != tensor.dtype or not into.is_contiguous():
-                into = tensor.new_empty((own, tensor.shape[1]))
-            summed = into.zero_()  # or NaN of old memory might be sampled after an abort
-            self._group.device_group._reduce_scatter_base(summed, tensor.contiguous()).wait()
-            return summed
-        received = tensor.new_zeros((self.world_size * own, tensor.shape[1]))  # or NaN of old memory might be sampled
-        self._group.device_group.alltoall_base(received, tensor.contiguous(), [own] * self.world_size, counts).wait()
-        return received.view(self.world_size, own, tensor.shape[1]).sum(dim=0)
+        if (by_host := self._by_host(tensor)) is not None:
+            return by_host.reduce(self._group.device_group, tensor, counts)
+        if into is None or into.dtype != tensor.dtype or not into.is_contiguous():
+            into = tensor.new_empty((counts[self._group.rank_in_group], tensor.shape[1]))
+        summed = into.zero_()  # or NaN of old memory might be sampled after an abort
+        self._group.device_group.reduce_scatterv(summed, tensor.contiguous(), counts).wait()
+        return summed
 
     def dispatch(
         self,

@@ -18,7 +18,9 @@ from watchdog.heartbeat.layout import Collective
 
 KINDS = {
     "_allgather_base": Collective.DISPATCH,
+    "allgather": Collective.DISPATCH,
     "alltoall_base": Collective.COMBINE,
+    "reduce_scatter": Collective.COMBINE,
     "_reduce_scatter_base": Collective.COMBINE,
     "allreduce": Collective.SYNC,
 }
@@ -95,6 +97,20 @@ class HostProcessGroup:
     def _allgather_base(self, output: torch.Tensor, tensor: torch.Tensor) -> Done:
         with self._counted("_allgather_base"):
             self._exchange([_bytes(tensor)] * self._members, _split(output.view(self._members, -1)))
+        return Done()
+
+    def allgatherv(self, output: torch.Tensor, tensor: torch.Tensor, counts: list[int]) -> Done:
+        """`counts`: the rows of each member."""
+        with self._counted("allgather"):
+            self._exchange([_bytes(tensor)] * self._members, _split(output, counts))
+        return Done()
+
+    def reduce_scatterv(self, output: torch.Tensor, tensor: torch.Tensor, counts: list[int]) -> Done:
+        """`counts`: the rows of `tensor` whose sums each member gets."""
+        parts = tensor.new_empty((self._members, *output.shape))
+        with self._counted("reduce_scatter"):
+            self._exchange(_split(tensor, counts), _split(parts))
+        torch.sum(parts, dim=0, out=output)
         return Done()
 
     def alltoall_base(

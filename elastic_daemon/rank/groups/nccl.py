@@ -127,6 +127,10 @@ def _connect(store: Store, position: int, members: int, device: torch.device, me
         group._allgather_base(received, sent[:FIRST_BYTES]).wait()
         group.alltoall_base(received, sent, splits, splits).wait()
         group._reduce_scatter_base(sent[:FIRST_BYTES], received).wait()
+        uneven = list(received[:-1].split(FIRST_BYTES))
+        own = sent[: len(uneven[position])]
+        group.allgather([uneven], [own]).wait()
+        group.reduce_scatter([own], [uneven]).wait()
     # Not asked for with `query`: that holds the GIL, while the driver may hold it up until an older group is freed.
     first = torch.cuda.Event(blocking=True)
     first.record()
@@ -263,6 +267,20 @@ class NcclProcessGroup:
 
         return self._counted(Collective.DISPATCH, gather)
 
+    def allgatherv(self, output: torch.Tensor, tensor: torch.Tensor, counts: list[int]) -> NcclWork:
+        """`counts`: the rows of each member. Where they differ, torch has NCCL make a broadcast from each, all in one
+        kernel. That is on a stream of its own, and in no graph."""
+        return self._start("allgather", [list(output.split_with_sizes(counts))], [tensor])
+
+    def reduce_scatterv(self, output: torch.Tensor, tensor: torch.Tensor, counts: list[int]) -> NcclWork:
+        """`counts`: the rows of `tensor` whose sums each member gets. Where they differ, it is a reduction to each.
+
+        Sums grow on their way round the ring: with an all-to-all, a member would get its rows once from each other.
+        """
+        if len(set(counts)) == 1:
+            return self._reduce_scatter_base(output, tensor)
+        return self._start("reduce_scatter", [output], [list(tensor.split_with_sizes(counts))])
+
     def alltoall_base(
         self, output: torch.Tensor, tensor: torch.Tensor, output_splits: list[int], input_splits: list[int]
     ) -> NcclWork:
@@ -288,7 +306,7 @@ class NcclProcessGroup:
         return NcclWork(work, lambda: self._complete(kind))
 
     def _leave_nccl_group(self) -> None:
-        """An all-to-all is a group of sends and receives for NCCL, which torch leaves open when one of them fails.
+        """An all-to-all, or a collective of uneven parts, is a group of calls that torch leaves open when one fails.
 
         NCCL's depth of groups is one for all communicators of a thread: until it is 0 again, it takes all collectives
         of later epochs without starting any. In no group this is an error of NCCL's, and nothing else.
