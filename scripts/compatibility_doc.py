@@ -105,7 +105,8 @@ other three, of DeepSeek-V3 and Kimi-K2, on CPU in bfloat16.
 
 The last columns are what [`elastic-daemon plan`](planning.md#the-plan-command) computes: the weights on each GPU, with
 the copies of experts that the daemon adds; how many ranks may be lost at once; and the smallest of H100, H200 and B200
-that has a twentieth of its memory left beside the weights and what vLLM leaves free.
+that has a twentieth of its memory left beside the weights and what vLLM leaves free. Steps may have to be
+[smaller](planning.md#the-plan-command) there than the command has them.
 
 | model | GPUs | published in | | weights | losses | fits |
 |---|---|---|---|---|---|---|

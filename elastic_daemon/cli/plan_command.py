@@ -20,6 +20,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.model_size import ModelSize, read_model_size
 from elastic_daemon.model_size.description import description_of
 from elastic_daemon.model_size.reading import text_config
+from elastic_daemon.model_size.scratch import SHARE, USUAL_TOKENS, Scratch
 from elastic_daemon.placement import PlacementError
 
 MIB: Final = 2**20
@@ -45,12 +46,14 @@ def plan(arguments: argparse.Namespace) -> int:
     except PlacementError as error:
         raise ConfigError(str(error)) from error
     best = recommended(found, gpu_bytes)
+    scratch = Scratch.of(config, ranks)
+    tokens = scratch.fewer(USUAL_TOKENS, SHARE * best.kv_bytes) if scratch and best else None
     if arguments.json:
-        print(
-            json.dumps(as_json(model, failures, found, best) | ({"restart": asdict(alone)} if alone else {}), indent=2)
-        )
+        body = as_json(model, failures, found, best) | {"recommended_max_num_batched_tokens": tokens}
+        print(json.dumps(body | ({"restart": asdict(alone)} if alone else {}), indent=2))
     else:
-        make_console().print(plan_view(model, ranks, failures, found, best, shards, alone))
+        advice = [_smaller_steps(scratch, tokens)] if scratch and tokens else []
+        make_console().print(Group(plan_view(model, ranks, failures, found, best, shards, alone), *advice))
     return 0 if best else 1
 
 
@@ -153,6 +156,14 @@ def percent(unavailability: float) -> str:
     while digits < 12 and down < 10 ** (1 - digits):
         digits += 1
     return f"{100 - down:.{digits}f}%"
+
+
+def _smaller_steps(scratch: Scratch, tokens: int) -> Text:
+    return Text(
+        f"recommended: --max-num-batched-tokens {tokens}; expert kernels then take {gib(scratch.bytes_with(tokens))} "
+        f"GiB of what is left, and {gib(scratch.bytes_with(USUAL_TOKENS))} with {USUAL_TOKENS}",
+        style="bold",
+    )
 
 
 def _verdict(best: Option | None) -> Text:

@@ -16,7 +16,6 @@ from typing import Any
 import structlog
 import torch
 from vllm.config import VllmConfig
-from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.platforms import current_platform
 from vllm.usage.usage_lib import UsageContext
 from vllm.utils.argparse_utils import FlexibleArgumentParser
@@ -51,6 +50,7 @@ from elastic_daemon.vllm_compat.hub_outage import do_without_hub_if_down
 from elastic_daemon.vllm_compat.kernel_cache import keep_kernels_in_one_place
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor
 from elastic_daemon.vllm_compat.server_flags import judge
+from elastic_daemon.vllm_compat.small_steps import engine_arguments
 from elastic_daemon.vllm_compat.versions import V0_35, check_version, require_drilled
 
 log = structlog.get_logger(__name__)
@@ -159,6 +159,7 @@ def configure(
         raise ConfigError("; ".join(problems))
     for flag, why in moot(vars(args), defaults).items():
         log.warning("flag_without_effect", flag=flag, reason=why)
+    arguments_of_engine = engine_arguments(args, ranks)
     vars(args).update((name, defaults[name]) for name in MOOT if name in defaults)  # else vLLM would act on them
     judge(args)
     require_place(args.model)
@@ -196,7 +197,7 @@ def configure(
     args.enable_eplb = args.enable_expert_parallel = False  # always on here, likewise
     try:
         with inspection.by_forks():
-            engine_args = AsyncEngineArgs.from_cli_args(args)
+            engine_args = arguments_of_engine.from_cli_args(args)
             do_without_hub_if_down(args)  # only now, or vLLM would have put a directory in place of the repository
             config = engine_args.create_engine_config(UsageContext.OPENAI_API_SERVER)
     except StartError:
@@ -226,7 +227,7 @@ def configure(
     batch_invariance.settle(config, device)
     slots = math.ceil(slots_of(experts, ranks, survive_losses, redundant) / shards) * shards
     if device == "cuda":
-        memory_forecast.warn_of_weights(config, ranks, survive_losses, slots, partial(_room, config, ranks_per_gpu))
+        memory_forecast.warn_of_memory(config, ranks, survive_losses, slots, partial(_room, config, ranks_per_gpu))
     _make_elastic(config, ranks, max_ranks or ranks, slots * ranks - experts, device)
     if not alone:
         _balance_experts(config, one_host=one_host)

@@ -1,4 +1,4 @@
-"""Whether the weights of a rank fit its GPUs, said before minutes are spent on loading them."""
+"""Whether the weights and the steps of a rank fit its GPUs, said before minutes are spent on loading."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from typing import TYPE_CHECKING, Any
 import structlog
 
 from elastic_daemon.model_size import ModelSize, read_model_size
+from elastic_daemon.model_size.reading import text_config
+from elastic_daemon.model_size.scratch import SHARE, Scratch
 from elastic_daemon.placement import slots_per_rank
 
 if TYPE_CHECKING:
@@ -19,14 +21,15 @@ log = structlog.get_logger(__name__)
 GIB = 1 << 30
 
 
-def warn_of_weights(
+def warn_of_memory(
     config: VllmConfig, ranks: int, survive_losses: int, slots: int, find_room: Callable[[], float]
 ) -> None:
     """`find_room`: says how many bytes a rank may use of each of its GPUs, one of which may not answer. Says nothing of
     a model whose size is not known."""
     shards = config.parallel_config.tensor_parallel_size
     try:
-        size, room = read_model_size(_directory(config.model_config)), find_room()
+        directory = _directory(config.model_config)
+        size, scratch, room = read_model_size(directory), Scratch.of(text_config(directory), ranks), find_room()
     except Exception as error:  # of any kind: an estimate keeps no model from being served
         log.debug("size_unknown", reason=str(error))
         return
@@ -35,6 +38,20 @@ def warn_of_weights(
             "weights_too_large",
             reason=f"they take {needed / GIB:.0f} GiB of each GPU, where {room / GIB:.0f} GiB can be used",
             hint=what_fits(size, ranks, survive_losses, shards, room),
+        )
+    elif scratch is not None:
+        _warn_of_steps(config, scratch, ranks, room - needed)
+
+
+def _warn_of_steps(config: VllmConfig, scratch: Scratch, ranks: int, left: float) -> None:
+    """`left`: by the weights, and by a KV cache of a given size."""
+    tokens = config.scheduler_config.max_num_batched_tokens
+    if fewer := scratch.fewer(tokens, left if config.cache_config.kv_cache_memory_bytes else SHARE * left):
+        log.warning(
+            "steps_too_large",
+            reason=f"expert kernels take about {scratch.bytes_with(tokens) / GIB:.1f} GiB of each GPU for {ranks} x "
+            f"{tokens} tokens, where {left / GIB:.1f} GiB are left",
+            hint=f"--max-num-batched-tokens {fewer} takes {scratch.bytes_with(fewer) / GIB:.1f} GiB",
         )
 
 

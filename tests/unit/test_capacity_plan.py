@@ -28,6 +28,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.model_size import ModelSize, moe_layers, read_model_size
 from elastic_daemon.placement import PlacementError, expert_safety, initial, survivable_losses
 from elastic_daemon.settings.settings import BUNDLED_MODEL
+from tests.contract.published_models import MODELS
 
 TINY_MOE = BUNDLED_MODEL
 DEEPSEEK = ModelSize(experts=256, layers=58, expert_bytes=44e6, other_bytes=17e9)
@@ -330,6 +331,15 @@ def test_plan_as_json(capsys: pytest.CaptureFixture[str]) -> None:
     assert body["model"]["experts"] == 16
     assert [row["survive_losses"] for row in body["options"]] == [0, 1, 2, 3]
     assert body["recommended_survive_losses"] == 2
+    assert body["recommended_max_num_batched_tokens"] is None
+
+
+def test_plan_recommends_smaller_steps_to_many_ranks(tmp_path, capsys):
+    model = str(MODELS["deepseek-ai/DeepSeek-V3"].write(tmp_path))
+    assert run(model, *SIXTEEN) == 0
+    assert capsys.readouterr().out.splitlines()[-1].startswith("recommended: --max-num-batched-tokens 1024; ")
+    assert run(model, *SIXTEEN, "--json") == 0
+    assert json.loads(capsys.readouterr().out)["recommended_max_num_batched_tokens"] == 1024
 
 
 def test_plan_without_room_says_so(capsys: pytest.CaptureFixture[str]) -> None:

@@ -1,4 +1,4 @@
-"""A warning before weights are loaded that do not fit."""
+"""A warning before weights are loaded that do not fit, or leave no room for the steps."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from elastic_daemon.vllm_compat.memory_forecast import GIB, warn_of_weights
+from elastic_daemon.vllm_compat.memory_forecast import GIB, warn_of_memory
 from tests.contract.published_models import MODELS
 
 
@@ -24,9 +24,11 @@ def warned(directory: Path, room: float | None, **how: Any) -> list[dict[str, An
     config: Any = SimpleNamespace(
         parallel_config=SimpleNamespace(tensor_parallel_size=how.pop("shards", 1)),
         model_config=SimpleNamespace(model=str(directory), revision=None),
+        scheduler_config=SimpleNamespace(max_num_batched_tokens=how.pop("tokens", 2048)),
+        cache_config=SimpleNamespace(kv_cache_memory_bytes=how.pop("cache", None)),
     )
     with capture_logs() as logs:
-        warn_of_weights(config, survive_losses=1, find_room=partial(answer, room), **how)
+        warn_of_memory(config, survive_losses=1, find_room=partial(answer, room), **how)
     return [dict(entry) for entry in logs if entry["log_level"] == "warning"]
 
 
@@ -47,6 +49,25 @@ def test_what_does_not_fit_is_said_with_what_does(model: str, how: dict[str, Any
 
 def test_what_fits_is_no_matter(tmp_path: Path) -> None:
     assert not warned(MODELS["deepseek-ai/DeepSeek-V3"].write(tmp_path), ranks=8, slots=37, room=129 * GIB)
+
+
+@pytest.mark.parametrize(
+    ("ranks", "slots", "room", "how", "hint"),
+    [
+        (16, 18, 73, {}, "--max-num-batched-tokens 1024 takes 3.7 GiB"),
+        (72, 4, 129, {}, "--max-num-batched-tokens 2048 takes 33.5 GiB"),
+        (16, 18, 129, {}, None),
+        (16, 18, 100, {}, "--max-num-batched-tokens 4096 takes 14.9 GiB"),
+        (16, 18, 100, {"cache": 29 * GIB}, None),
+        (16, 18, 62, {"tokens": 256}, None),
+    ],
+)
+def test_steps_of_many_ranks_that_leave_the_cache_little_are_said_with_smaller_ones(
+    tmp_path, ranks, slots, room, how, hint
+):
+    directory = MODELS["deepseek-ai/DeepSeek-V3"].write(tmp_path)
+    found = warned(directory, room * GIB, ranks=ranks, slots=slots, **{"tokens": 8192, **how})
+    assert [(entry["event"], entry["hint"]) for entry in found] == [("steps_too_large", hint)] * bool(hint)
 
 
 def test_a_model_of_unknown_size_is_served(tmp_path: Path) -> None:

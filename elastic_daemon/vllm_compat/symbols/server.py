@@ -29,6 +29,11 @@ SERVER = (
         ReliedOn(f"{_SERVE}.launchers.cli_args.validate_parsed_serve_args", "what vLLM refuses at once", ("args",)),
         symbol=f"{_SERVE}.common.cli_args.validate_parsed_serve_args",
     ),
+    ReliedOn(
+        "vllm.engine.arg_utils.AsyncEngineArgs.get_batch_defaults", "overridden: small steps", ("cls", "world_size")
+    ),
+    ReliedOn("vllm.config.ParallelConfig.use_batched_dp_moe", "which backends come with small steps"),
+    ReliedOn("vllm.config.SchedulerConfig.DEFAULT_MAX_NUM_BATCHED_TOKENS_FOR_BATCHED_DP", "their tokens"),
     ReliedOn("vllm.tool_parsers.ToolParserManager.list_registered", "names of parsers"),
     ReliedOn("vllm.reasoning.ReasoningParserManager.list_registered", "names of parsers"),
     ReliedOn("vllm.utils.import_utils.import_from_path", "plugins", ("module_name", "file_path")),
