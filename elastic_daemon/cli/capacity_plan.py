@@ -108,13 +108,28 @@ def options(
         raise PlacementError(f"{ranks * shards} GPUs with {gpu_bytes / GIB:g} GiB each can serve nothing")
     found: list[Option] = []
     for losses in range(ranks):
-        slots = math.ceil(slots_per_rank(model.experts, ranks, losses) / shards) * shards
+        slots = _slots(model, ranks, losses, shards)
         if found and found[-1].slots_per_rank == slots:
             continue
         found.append(_option(model, ranks, slots, gpu_bytes, failures, shards, config))
         if not found[-1].fits or len(found) == MOST_OPTIONS:
             break
     return found
+
+
+def without_a_host(
+    model: ModelSize, ranks: int, local_ranks: int, gpu_bytes: float, failures: Failures, shards: int = 1
+) -> Option | None:
+    """What `--survive-hosts 1` takes with `local_ranks` on a host; None if that has all. Raises PlacementError."""
+    if local_ranks < 1:
+        raise PlacementError(f"a host has one rank at least, not {local_ranks}")
+    if local_ranks >= ranks:
+        return None
+    return _option(model, ranks, _slots(model, ranks, local_ranks, shards), gpu_bytes, failures, shards, UNKNOWN)
+
+
+def _slots(model: ModelSize, ranks: int, losses: int, shards: int) -> int:
+    return math.ceil(slots_per_rank(model.experts, ranks, losses) / shards) * shards
 
 
 def recommended(found: Sequence[Option], gpu_bytes: float) -> Option | None:

@@ -11,7 +11,7 @@ from elastic_daemon.cli.order_arguments import add_command
 PLAN_EXAMPLES = """\
 examples:
   elastic-daemon plan ./model --data-parallel-size 16 --gpu-memory 80
-  elastic-daemon plan ./model --data-parallel-size 72 --gpu-memory 141 --mtbf-hours 20000 --repair-hours 72
+  elastic-daemon plan ./model --data-parallel-size 72 --local-ranks 8 --gpu-memory 141 --mtbf-hours 20000
   elastic-daemon plan --experts 256 --layers 58 --expert-bytes 44e6 --other-bytes 17e9 \\
                       --data-parallel-size 16 --gpu-memory 80 --json
   elastic-daemon plan ./model --data-parallel-size 1 --tensor-parallel-size 8 --gpu-memory 80
@@ -30,6 +30,7 @@ def add_plan_command(commands: argparse._SubParsersAction[argparse.ArgumentParse
     plan.add_argument(
         "--tensor-parallel-size", type=int, default=1, metavar="T", help="GPUs of each rank (default: %(default)s)"
     )
+    plan.add_argument("--local-ranks", type=int, metavar="L", help="ranks of a host: also show what its loss takes")
     plan.add_argument("--gpu-memory", type=_amount, required=True, metavar="GIB", help="memory of one GPU")
     plan.add_argument("--experts", type=int, metavar="E", help="without MODEL: routed experts per layer")
     plan.add_argument("--layers", type=int, metavar="L", help="without MODEL: layers with experts")

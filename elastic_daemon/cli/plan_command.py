@@ -13,7 +13,16 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from elastic_daemon.cli.capacity_plan import GIB, Failures, Option, Restart, options, recommended, restart
+from elastic_daemon.cli.capacity_plan import (
+    GIB,
+    Failures,
+    Option,
+    Restart,
+    options,
+    recommended,
+    restart,
+    without_a_host,
+)
 from elastic_daemon.cli.console import age, make_console
 from elastic_daemon.cli.failure_rates import RECOVERY_S
 from elastic_daemon.errors import ConfigError
@@ -43,16 +52,20 @@ def plan(arguments: argparse.Namespace) -> int:
             recovery_s = alone.seconds if alone else RECOVERY_S
         failures = Failures(arguments.mtbf_hours, arguments.repair_hours, recovery_s)
         found = options(model, ranks, gpu_bytes, failures, shards, config)
+        local = arguments.local_ranks
+        host = None if local is None else without_a_host(model, ranks, local, gpu_bytes, failures, shards)
     except PlacementError as error:
         raise ConfigError(str(error)) from error
     best = recommended(found, gpu_bytes)
     scratch = Scratch.of(config, ranks)
     tokens = scratch.fewer(USUAL_TOKENS, SHARE * best.kv_bytes) if scratch and best else None
     if arguments.json:
-        body = as_json(model, failures, found, best) | {"recommended_max_num_batched_tokens": tokens}
+        body = as_json(model, failures, found, best)
+        body |= {"recommended_max_num_batched_tokens": tokens, "survive_host": _row(host) if host else None}
         print(json.dumps(body | ({"restart": asdict(alone)} if alone else {}), indent=2))
     else:
         advice = [_smaller_steps(scratch, tokens)] if scratch and tokens else []
+        advice += [] if local is None else [_loss_of_a_host(host)]
         make_console().print(Group(plan_view(model, ranks, failures, found, best, shards, alone), *advice))
     return 0 if best else 1
 
@@ -69,22 +82,22 @@ def model_size(arguments: argparse.Namespace, directory: Path | None) -> ModelSi
     return ModelSize(**sizes)
 
 
+def _row(option: Option) -> dict[str, object]:
+    return {
+        **asdict(option),
+        "fits": option.fits,
+        "availability": option.availability,
+        "unavailability": option.unavailability,
+        "downtime_s_per_year": option.downtime_s_per_year,
+    }
+
+
 def as_json(model: ModelSize, failures: Failures, found: Sequence[Option], best: Option | None) -> dict[str, object]:
-    rows = [
-        {
-            **asdict(option),
-            "fits": option.fits,
-            "availability": option.availability,
-            "unavailability": option.unavailability,
-            "downtime_s_per_year": option.downtime_s_per_year,
-        }
-        for option in found
-    ]
     recommended_losses = best.survive_losses if best else None
     return {
         "model": asdict(model),
         "failures": asdict(failures),
-        "options": rows,
+        "options": [_row(option) for option in found],
         "recommended_survive_losses": recommended_losses,
     }
 
@@ -163,6 +176,16 @@ def _smaller_steps(scratch: Scratch, tokens: int) -> Text:
         f"recommended: --max-num-batched-tokens {tokens}; expert kernels then take {gib(scratch.bytes_with(tokens))} "
         f"GiB of what is left, and {gib(scratch.bytes_with(USUAL_TOKENS))} with {USUAL_TOKENS}",
         style="bold",
+    )
+
+
+def _loss_of_a_host(option: Option | None) -> Text:
+    if option is None:
+        return Text("one host has all ranks: nobody serves on when it fails, as it may when a GPU falls off the bus")
+    left = f"{gib(option.kv_bytes)} GiB are left" if option.fits else "that does not fit: it takes more hosts"
+    return Text(
+        f"to serve through the loss of a host: --survive-hosts 1, with {option.slots_per_rank} slots per rank and "
+        f"{gib(option.weight_bytes)} GiB of weights; {left}"
     )
 
 

@@ -342,6 +342,22 @@ def test_plan_recommends_smaller_steps_to_many_ranks(tmp_path, capsys):
     assert json.loads(capsys.readouterr().out)["recommended_max_num_batched_tokens"] == 1024
 
 
+@pytest.mark.parametrize(
+    ("ranks", "slots", "said"),
+    [
+        (32, 11, "--survive-hosts 1, with 11 slots per rank and 42.0 GiB of weights; 31.6 GiB are left"),
+        (16, 32, "that does not fit: it takes more hosts"),
+        (8, None, "one host has all ranks"),
+    ],
+)
+def test_plan_says_what_it_takes_to_lose_a_host(capsys, ranks, slots, said):
+    arguments = *BY_HAND, "--data-parallel-size", str(ranks), "--local-ranks", "8", "--gpu-memory", "80"
+    run(*arguments)
+    assert said in capsys.readouterr().out.splitlines()[-1]
+    run(*arguments, "--json")
+    assert (json.loads(capsys.readouterr().out)["survive_host"] or {}).get("slots_per_rank") == slots
+
+
 def test_plan_without_room_says_so(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(*BY_HAND, "--data-parallel-size", "4", "--gpu-memory", "80") == 1
     assert "nothing fits" in capsys.readouterr().out
@@ -353,6 +369,7 @@ def test_plan_without_room_says_so(capsys: pytest.CaptureFixture[str]) -> None:
         ((*SIXTEEN,), "give MODEL, a directory with config.json, or else --experts, --layers"),
         ((str(TINY_MOE), "--experts", "3", *SIXTEEN), "leave them out with MODEL"),
         ((*BY_HAND, "--data-parallel-size", "0", "--gpu-memory", "80"), "0 GPUs"),
+        ((*BY_HAND, *SIXTEEN, "--local-ranks", "0"), "a host has one rank at least"),
         ((*BY_HAND, *SIXTEEN, "--mtbf-hours", "0"), "failure rates"),
         ((*BY_HAND, "--layers", "0", *SIXTEEN), "positive sizes"),
         ((*BY_HAND, *SIXTEEN, "--recovery-seconds", "inf"), "--recovery-seconds: expected a finite number"),
