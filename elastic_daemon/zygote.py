@@ -23,7 +23,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NoReturn, assert_never
 
 from elastic_daemon.errors import ConfigError, ElasticError, StartError, engine_missing
-from elastic_daemon.host.links.fabrics import warn_of_unused_fabrics
+from elastic_daemon.host.links.fabrics import warn_of_multicast, warn_of_unused_fabrics
 from elastic_daemon.host.reaper import Reaper
 from elastic_daemon.host.stacks import dump_no_core
 from elastic_daemon.host.titles import set_title
@@ -149,6 +149,8 @@ class Zygote:
         refuse_forks_with_cuda()
         if has_cuda():
             gpu_survey.let_go()
+            if wanted.max_ranks != 1:
+                warn_of_multicast()
             if not wanted.one_host:
                 warn_of_unused_fabrics()
         # Children share the heap as it is now; collecting it there would only copy its pages.

@@ -52,6 +52,8 @@ CHILD_ENVIRONMENT = {
     "NCCL_CUMEM_ENABLE": "0",
     # Peers would have to map the buffers of each graph, and to let go of them after a death.
     "NCCL_GRAPH_REGISTER": "0",
+    # NCCL takes multicast on every host with NVSwitches. No abort ends its wait for peers in the driver.
+    "NCCL_NVLS_ENABLE": "0",
     "VLLM_NO_USAGE_STATS": "1",
     "VLLM_LOGGING_LEVEL": "ERROR",
     "TORCH_CPP_LOG_LEVEL": "ERROR",

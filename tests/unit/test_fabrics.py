@@ -1,13 +1,14 @@
-"""Which fast ways between hosts NCCL will not take, on hosts that are folders."""
+"""Which fast ways NCCL will not take, on hosts that are folders, and which it should not."""
 
 from __future__ import annotations
 
 import ctypes.util
 
 import pytest
+from structlog.testing import capture_logs
 
-from elastic_daemon.host.launcher import CHILD_ENVIRONMENT
-from elastic_daemon.host.links.fabrics import unused_fabrics
+from elastic_daemon.host.launcher import CHILD_ENVIRONMENT, child_environment
+from elastic_daemon.host.links.fabrics import unused_fabrics, warn_of_multicast
 
 CARDS = ("sys/class/infiniband_verbs/uverbs0", "sys/class/infiniband_verbs/uverbs1")
 DEVICE, CHANNEL = "dev/infiniband/uverbs1", "dev/nvidia-caps-imex-channels/channel0"
@@ -33,3 +34,14 @@ def test_only_what_is_there_and_not_switched_off_is_missed(tmp_path, monkeypatch
         (tmp_path / name).touch()
     unused = list(unused_fabrics(CHILD_ENVIRONMENT | variables, tmp_path))
     assert [said in one for one in unused] == ([True] if said else [])
+
+
+@pytest.mark.parametrize(("given", "warned"), [(None, False), ("0", False), ("1", True), ("2", True)])
+def test_multicast_is_off_unless_somebody_asks_for_it_who_is_warned(monkeypatch, given, warned):
+    monkeypatch.delenv("NCCL_NVLS_ENABLE", raising=False)
+    if given is not None:
+        monkeypatch.setenv("NCCL_NVLS_ENABLE", given)
+    monkeypatch.setenv("NCCL_NVLS_ENABLE", child_environment()["NCCL_NVLS_ENABLE"])
+    with capture_logs() as logs:
+        warn_of_multicast()
+    assert [line["event"] for line in logs] == ["recovery_may_hang"] * warned

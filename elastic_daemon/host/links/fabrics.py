@@ -1,4 +1,4 @@
-"""Fast ways between hosts that this one has and NCCL will not take. It takes a slower one then, and says nothing."""
+"""Fast ways between GPUs that NCCL leaves unused, or takes although a recovery cannot leave them. It says neither."""
 
 from __future__ import annotations
 
@@ -15,6 +15,16 @@ log = structlog.get_logger(__name__)
 def warn_of_unused_fabrics() -> None:
     for fabric in unused_fabrics(os.environ):
         log.warning("fabric_unused", reason=fabric)
+
+
+def warn_of_multicast() -> None:
+    """Images of some clouds ask for it."""
+    if (value := os.environ.get("NCCL_NVLS_ENABLE")) != "0":
+        log.warning(
+            "recovery_may_hang",
+            reason=f"with NCCL_NVLS_ENABLE={value} ranks wait for each other in the driver, where no abort frees them",
+            hint="unset it, or set it to 0",
+        )
 
 
 def unused_fabrics(environment: Mapping[str, str], root: Path = Path("/")) -> Iterator[str]:

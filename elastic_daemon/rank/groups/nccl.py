@@ -42,6 +42,8 @@ RANK_ENVIRONMENT = {
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
     "TORCH_NCCL_PROPAGATE_ERROR": "0",
+    # It would abort the process at an error of the device, before the rank has said what it was.
+    "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0",
     # It would sleep four times as long, with the lock that every collective takes, when NCCL has found an error.
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",
 }
