@@ -24,8 +24,8 @@ class Wires:
 
     def __init__(self, hosts: tuple[int, ...]) -> None:
         self.hosts = hosts
-        self.crossed = 0
-        """Rows that have gone from one host to another."""
+        self.crossed: list[int] = []
+        """Rows that have gone from one host to another. Threads would lose some in a sum."""
         self._sent: dict[int, list[torch.Tensor]] = {}
         self._all = threading.Barrier(len(hosts), timeout=20)
 
@@ -68,7 +68,7 @@ class Counted(Wires):
         exchange = end.alltoall_base
 
         def counted(output: torch.Tensor, tensor: torch.Tensor, come: list[int], sent: list[int]) -> Done:
-            self.crossed += sum(rows for other, rows in enumerate(sent) if self.hosts[other] != self.hosts[rank])
+            self.crossed.extend(rows for other, rows in enumerate(sent) if self.hosts[other] != self.hosts[rank])
             done: Done = exchange(output, tensor, come, sent)
             return done
 
@@ -83,7 +83,7 @@ def test_all_get_the_rows_of_all(hosts: tuple[int, ...], counts: tuple[int, ...]
     everything = torch.randn(sum(counts), WIDTH)
     found = wires.run(lambda own, group, rank: own.gather(group, everything.split(counts)[rank], counts))
     assert all(torch.equal(one, everything) for one in found)
-    assert wires.crossed == sum(counts) * (len(set(hosts)) - 1), "once to each other host"
+    assert sum(wires.crossed) == sum(counts) * (len(set(hosts)) - 1), "once to each other host"
 
 
 @pytest.mark.parametrize("hosts", HOSTS, ids=str)
@@ -94,4 +94,4 @@ def test_each_gets_the_sum_for_its_own_rows(hosts: tuple[int, ...], counts: tupl
     found = wires.run(lambda own, group, rank: own.reduce(group, parts[rank], counts))
     for one, expected in zip(found, parts.sum(dim=0).split(counts), strict=True):
         torch.testing.assert_close(one, expected)
-    assert wires.crossed == sum(counts) * (len(set(hosts)) - 1), "a sum from each other host"
+    assert sum(wires.crossed) == sum(counts) * (len(set(hosts)) - 1), "a sum from each other host"
