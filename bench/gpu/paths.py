@@ -71,6 +71,7 @@ def be_peer(orders: Connection, _: Any, store: str, position: int) -> None:
 
     from elastic_daemon.rank.groups.nccl import NcclProcessGroup  # builds of torch for CPUs have no NCCL
 
+    os.environ.pop("NCCL_MAX_P2P_NCHANNELS", None)  # what the path can do, not what ranks take of it
     device = torch.device("cuda", position % torch.cuda.device_count())
     torch.cuda.set_device(device)
     group = NcclProcessGroup(torch.distributed.FileStore(store), position, 2, device)

@@ -54,6 +54,8 @@ CHILD_ENVIRONMENT = {
     "NCCL_GRAPH_REGISTER": "0",
     # NCCL takes multicast on every host with NVSwitches. No abort ends its wait for peers in the driver.
     "NCCL_NVLS_ENABLE": "0",
+    # Only experts move between pairs of ranks. NCCL's 32 would take 2.6 GiB of each of 8 GPUs, anew in each recovery.
+    "NCCL_MAX_P2P_NCHANNELS": "8",
     "VLLM_NO_USAGE_STATS": "1",
     "VLLM_LOGGING_LEVEL": "ERROR",
     "TORCH_CPP_LOG_LEVEL": "ERROR",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import torch
@@ -107,12 +108,15 @@ class ElasticGPUWorker(ElasticWorker, Worker):
             return NcclGroup(store, prefix, position, members, self.device, is_void, page, count)
 
         def make_group(
-            store: Store, prefix: str, place: int, size: int, void: Callable[[], bool], told: Page
+            store: Store, prefix: str, place: int, size: int, void: Callable[[], bool], told: Page, pairs: bool = False
         ) -> NcclGroup:
             counted = count if told is page else None  # not what happens within the rank
-            return NcclGroup(store, prefix, place, size, self.device, void, told, counted)
+            return NcclGroup(store, prefix, place, size, self.device, void, told, counted, pairs)
 
-        return ShardedConnections(store, prefix, position, members, self.groups.shard, is_void, page, make_group)
+        moving = partial(make_group, pairs=True)
+        return ShardedConnections(
+            store, prefix, position, members, self.groups.shard, is_void, page, make_group, moving
+        )
 
     @property
     def random_state(self) -> tuple[Any, ...]:

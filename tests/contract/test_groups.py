@@ -17,8 +17,9 @@ from torch.distributed import AllreduceOptions, HashStore, ReduceOp, TCPStore
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.groups import epoch_groups as groups
 from elastic_daemon.rank.groups.host_group import HostGroup
+from elastic_daemon.rank.groups.leavable import never
 from elastic_daemon.rank.groups.mesh import TOKEN_BYTES, Mesh
-from elastic_daemon.rank.groups.sharded import ShardedCommunicator
+from elastic_daemon.rank.groups.sharded import Shard, ShardedCommunicator, ShardedConnections
 from elastic_daemon.rank.heartbeat import NoPage
 from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
 from tests.contract.group_ranks import MEETING_TIMEOUT_S, RankProcess, Ranks, all_do, build, checked, running
@@ -381,6 +382,16 @@ def test_ids_are_bounded_too_where_each_process_of_a_rank_has_all_its_tokens(mon
     tensors = (torch.randn((1, HIDDEN)), torch.rand((1, TOP_K)), torch.tensor([[1, 1 << 30]], dtype=torch.int32))
     with own.rehearsal(0, 2):
         assert ShardedCommunicator(own.ep, own.dp).dispatch(*tensors)[2].tolist() == [[1, 3]] * 2
+
+
+def test_of_the_three_groups_of_a_shard_only_that_of_all_is_made_for_moves():
+    """On GPUs such a group takes memory for each pair of its members."""
+
+    def maker(moves):
+        return lambda *_: SimpleNamespace(host=None, moves=moves)
+
+    met = ShardedConnections(HashStore(), "epoch/1", 0, 2, Shard(1, 2), never, None, maker(False), maker(True))
+    assert [group.moves for group in (met.ranks, met.all, met.within)] == [False, True, False]
 
 
 def test_tensors_that_are_gathered_side_by_side_are_whole_and_aligned():

@@ -108,11 +108,13 @@ def _wait_for_room(device: torch.device, is_void: Callable[[], bool]) -> None:
         running[0].wait(0.05)
 
 
-def _connect(store: Store, position: int, members: int, device: torch.device, meeting: Meeting[Any]) -> Any:
+def _connect(
+    store: Store, position: int, members: int, device: torch.device, pairs: bool, meeting: Meeting[Any]
+) -> Any:
     """A group whose first collectives are complete. Waits for members, for ever if one is gone. Raises RuntimeError.
 
     What a communicator needs for a kind of collective it makes in the first of that kind: so there is one here of each
-    that a step has. Later, the main thread would wait there for members.
+    that a step has. Later, the main thread would wait there for members. `pairs`: an all-to-all too.
     """
     torch.cuda.set_device(device)  # which is current differs from thread to thread
     options = ProcessGroupNCCL.Options()
@@ -125,14 +127,14 @@ def _connect(store: Store, position: int, members: int, device: torch.device, me
     group.allreduce([torch.ones(1, device=device)]).wait()
     if members > 1:
         sent, received = torch.zeros(2, members * FIRST_BYTES, dtype=torch.uint8, device=device)
-        splits = [FIRST_BYTES] * members
         group._allgather_base(received, sent[:FIRST_BYTES]).wait()
-        group.alltoall_base(received, sent, splits, splits).wait()
         group._reduce_scatter_base(sent[:FIRST_BYTES], received).wait()
         uneven = list(received[:-1].split(FIRST_BYTES))
         own = sent[: len(uneven[position])]
         group.allgather([uneven], [own]).wait()
         group.reduce_scatter([own], [uneven]).wait()
+        if pairs:
+            group.alltoall_base(received, sent, [FIRST_BYTES] * members, [FIRST_BYTES] * members).wait()
     # Not asked for with `query`: that holds the GIL, while the driver may hold it up until an older group is freed.
     first = torch.cuda.Event(blocking=True)
     first.record()
@@ -151,8 +153,11 @@ class NcclProcessGroup:
         device: torch.device,
         is_void: Callable[[], bool] = never,
         count: CollectiveCount | None = None,
+        pairs: bool = True,
     ) -> None:
         """Meet the others and make the communicator, first collective included, which does not count.
+
+        `pairs`: connect each member to each other, for experts to move. That takes time and memory for each of them.
 
         Raises:
             PeerLost: NCCL could not connect all members; or `is_void()` said meanwhile that nobody waits for it.
@@ -168,7 +173,7 @@ class NcclProcessGroup:
         try:
             own = store.clone()  # one that a thread waits at is locked for all others
             own.set_timeout(MEETING_TIMEOUT)
-            self._group, self._abort = meet(partial(_connect, own, position, members, device), is_void)
+            self._group, self._abort = meet(partial(_connect, own, position, members, device, pairs), is_void)
         except (RuntimeError, PeerLost) as error:
             raise PeerLost(f"NCCL group of {members} was not complete: {error}") from error
         self._async_error = async_error_of(self._group)
@@ -353,11 +358,13 @@ class NcclGroup:
         is_void: Callable[[], bool] = never,
         page: Page | None = None,
         count: CollectiveCount | None = None,
+        pairs: bool = True,
     ) -> None:
         """Meet the other members at `store` under `prefix`, first over sockets: NCCL has no patience of its own.
 
         `page`: heartbeat of this rank. What the hosts agree on is counted in it, and NCCL's asynchronous error is
         reported there. `count`: counts collectives on the device, where it can; else the engine core counts steps.
+        `pairs`: experts move over this group.
 
         Raises:
             PeerLost: a member did not show up in time.
@@ -367,7 +374,7 @@ class NcclGroup:
         started, free = time.monotonic(), _free_bytes(device)
         try:
             meeting = PrefixStore(f"{prefix}/nccl", store)
-            self.device = NcclProcessGroup(meeting, position, members, device, is_void, count)
+            self.device = NcclProcessGroup(meeting, position, members, device, is_void, count, pairs)
         except PeerLost:
             self._hosts.close()
             raise

@@ -68,18 +68,22 @@ class ShardedConnections:
         is_void: Callable[[], bool] = never,
         page: Page | None = None,
         make_group: MakeGroup = HostGroup,
+        make_moving: MakeGroup = HostGroup,
     ) -> None:
-        """Meet all other shards. `position` and `members` count ranks. Raises PeerLost."""
+        """Meet all other shards. `position` and `members` count ranks. Raises PeerLost.
+
+        `make_moving`: makes the one group over which experts move, that of all shards.
+        """
         self._groups: list[EpochConnections] = []
         page = page or NoPage()
         places = (
-            (f"{prefix}/shard-{shard.index}", position, members, page),
-            (f"{prefix}/all", shard.among_all(position), members * shard.count, page),
-            (f"{prefix}/rank-{position}", shard.index, shard.count, _BeatingPage(page)),
+            (make_group, f"{prefix}/shard-{shard.index}", position, members, page),
+            (make_moving, f"{prefix}/all", shard.among_all(position), members * shard.count, page),
+            (make_group, f"{prefix}/rank-{position}", shard.index, shard.count, _BeatingPage(page)),
         )
         try:
-            for name, place, size, told in places:
-                self._groups.append(make_group(store, name, place, size, is_void, told))
+            for make, name, place, size, told in places:
+                self._groups.append(make(store, name, place, size, is_void, told))
         except PeerLost:
             self.close()
             raise
