@@ -384,6 +384,14 @@ def test_ids_are_bounded_too_where_each_process_of_a_rank_has_all_its_tokens(mon
         assert ShardedCommunicator(own.ep, own.dp).dispatch(*tensors)[2].tolist() == [[1, 3]] * 2
 
 
+def test_sums_come_home_to_the_memory_that_the_experts_have_written():
+    """vLLM has them write to the output of the layer if it has as many rows: where no other rank has a token."""
+    group = groups.EpochGroup("ep", 0, 2, torch.device("cpu"))
+    group.bind(*[groups.RehearsalProcessGroup(2, 0)] * 2)
+    output = torch.ones(3, HIDDEN)
+    assert torch.equal(group.device_communicator.reduce_scatterv(output, [3, 0], output), torch.full((3, HIDDEN), 2.0))
+
+
 def test_of_the_three_groups_of_a_shard_only_that_of_all_is_made_for_moves():
     """On GPUs such a group takes memory for each pair of its members."""
 

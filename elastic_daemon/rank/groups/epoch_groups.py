@@ -176,7 +176,8 @@ class EpochCommunicator:
             return tensor
         if (by_host := self._by_host(tensor)) is not None:
             return by_host.reduce(self._group.device_group, tensor, counts)
-        if into is None or into.dtype != tensor.dtype or not into.is_contiguous():
+        # Where no other rank has a token, vLLM has experts write to the output of the layer: the two may be one.
+        if into is None or into.dtype != tensor.dtype or not into.is_contiguous() or len(into) == len(tensor):
             into = tensor.new_empty((counts[self._group.rank_in_group], tensor.shape[1]))
         summed = into.zero_()  # or NaN of old memory might be sampled after an abort
         self._group.device_group.reduce_scatterv(summed, tensor.contiguous(), counts).wait()
