@@ -10,7 +10,6 @@ import pytest
 import torch
 from torch.distributed import PrefixStore, TCPStore
 
-from bench.members import start
 from elastic_daemon.errors import PeerLost
 
 if not torch.cuda.is_available():
@@ -18,7 +17,7 @@ if not torch.cuda.is_available():
 
 from elastic_daemon.rank.groups import nccl
 from elastic_daemon.rank.groups.epoch_groups import EpochGroup
-from tests.gpu.test_step_graphs import ENVIRONMENT, FREED_S, MET_S, STARTED_S, abort_when
+from tests.gpu.nccl_members import FREED_S, MET_S, abort_when, lose, three_members
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(300)]
 
@@ -61,14 +60,9 @@ def take_part(orders, void, port):
 
 
 @pytest.fixture
-def members(monkeypatch):
-    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    for name, value in ENVIRONMENT.items():
-        monkeypatch.setenv(name, value)
-    started = [start(take_part, store.port) for _ in range(3)]
-    yield started
-    for member in started:
-        member.kill()
+def members():
+    with three_members(take_part) as started:
+        yield started
 
 
 def assert_right(members):
@@ -78,13 +72,7 @@ def assert_right(members):
 
 
 def test_all_get_what_they_should_before_and_after_a_death(members):
-    assert [member.said(STARTED_S) for member in members] == ["ready"] * 3
     assert_right(members)
     victim, *survivors = members
-    victim.kill()
-    for survivor in survivors:
-        survivor.void.set()
-    assert [survivor.said(FREED_S + 2.0) for survivor in survivors] == [True, True]
-    for survivor in survivors:
-        survivor.void.clear()
+    lose(victim, survivors)
     assert_right(survivors)

@@ -14,20 +14,18 @@ import pytest
 import torch
 from torch.distributed import PrefixStore, TCPStore
 
-from bench.members import Member, start
+from bench.members import Member
 from elastic_daemon.errors import PeerLost
-from elastic_daemon.host.launcher import CHILD_ENVIRONMENT
 
 if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
 from elastic_daemon.rank.groups import nccl
+from tests.gpu.nccl_members import FREED_S, MET_S, abort_when, lose, three_members
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(300)]
 
-ENVIRONMENT = {**CHILD_ENVIRONMENT, **nccl.RANK_ENVIRONMENT, "NCCL_MULTI_RANK_GPU_ENABLE": "1"}
 LAYERS, ROWS, WIDTH = 24, 8, 256
-STARTED_S, MET_S, FREED_S = 120.0, 30.0, 10.0
 
 
 class Step:
@@ -87,26 +85,10 @@ def take_part(orders: Connection, void: Any, port: int) -> None:
         orders.send(group.ended.wait(FREED_S))
 
 
-def abort_when(void: Any, group: Any) -> None:
-    """As a rank's control thread does, which hears of a fence."""
-    void.wait()
-    group.abort()
-
-
 @pytest.fixture
 def members() -> Iterator[list[Member]]:
-    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    with pytest.MonkeyPatch.context() as patched:
-        for name, value in ENVIRONMENT.items():
-            patched.setenv(name, value)
-        started = [start(take_part, store.port) for _ in range(3)]
-    try:
-        for member in started:
-            assert member.said(STARTED_S) == "ready"
+    with three_members(take_part) as started:
         yield started
-    finally:
-        for member in started:
-            member.kill()
 
 
 def test_survivors_leave_graphs_whose_collectives_lost_a_member(members: list[Member]) -> None:
@@ -115,12 +97,7 @@ def test_survivors_leave_graphs_whose_collectives_lost_a_member(members: list[Me
     assert [member.said(MET_S) for member in members] == [1.0, 1.0, 1.0]
     time.sleep(0.3)  # replays are under way, whichever
     *survivors, victim = members
-    victim.kill()
-    for survivor in survivors:
-        survivor.void.set()
-    assert [survivor.said(FREED_S + 2.0) for survivor in survivors] == [True, True]
-    for survivor in survivors:
-        survivor.void.clear()
+    lose(victim, survivors)
     for position, survivor in enumerate(survivors):
         survivor.orders.send(("two", position, 2))
     assert [survivor.said(MET_S) for survivor in survivors] == [0.5, 0.5]

@@ -1,0 +1,48 @@
+"""Processes that form groups over real NCCL, on one GPU that they share. Builds of torch for CPUs cannot import it."""
+
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+from torch.distributed import TCPStore
+
+from bench.members import start
+from elastic_daemon.host.launcher import CHILD_ENVIRONMENT
+from elastic_daemon.rank.groups import nccl
+
+ENVIRONMENT = {**CHILD_ENVIRONMENT, **nccl.RANK_ENVIRONMENT, "NCCL_MULTI_RANK_GPU_ENABLE": "1"}
+STARTED_S, MET_S, FREED_S = 120.0, 30.0, 10.0
+
+
+@contextlib.contextmanager
+def three_members(take_part):
+    """Each runs `take_part(orders, void, port of the store)`, and has said that it is ready."""
+    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    with pytest.MonkeyPatch.context() as patched:
+        for name, value in ENVIRONMENT.items():
+            patched.setenv(name, value)
+        started = [start(take_part, store.port) for _ in range(3)]
+    try:
+        for member in started:
+            assert member.said(STARTED_S) == "ready"
+        yield started
+    finally:
+        for member in started:
+            member.kill()
+
+
+def abort_when(void, group):
+    """As a rank's control thread does, which hears of a fence."""
+    void.wait()
+    group.abort()
+
+
+def lose(victim, survivors):
+    """Both survivors leave their group, and may meet in another one afterwards."""
+    victim.kill()
+    for survivor in survivors:
+        survivor.void.set()
+    assert [survivor.said(FREED_S + 2.0) for survivor in survivors] == [True, True]
+    for survivor in survivors:
+        survivor.void.clear()
