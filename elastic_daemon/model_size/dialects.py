@@ -19,6 +19,10 @@ SYNONYMS: Final = {
     "moe_layer_start_index": "first_k_dense_replace",  # ERNIE
     "moe_layer_interval": "decoder_sparse_step",  # ERNIE
     "interleave_moe_layer_step": "decoder_sparse_step",  # Llama 4
+    **dict.fromkeys(
+        ("num_experts_per_token", "experts_per_token", "top_k_experts", "moe_topk", "moe_top_k", "moe_k"),
+        "num_experts_per_tok",
+    ),
 }
 
 WITH_EXPERTS: Final = {"mlp_layer_types": "sparse", "layers_block_type": "moe", "hybrid_override_pattern": "E"}

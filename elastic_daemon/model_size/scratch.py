@@ -9,12 +9,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-CHOSEN: Final = (
-    *("num_experts_per_tok", "num_experts_per_token", "experts_per_token"),
-    *("top_k_experts", "moe_topk", "moe_top_k", "moe_k"),
-)
-"""What configurations call the number of experts of a token."""
-
 NUMBER_BYTES: Final = 2
 """What experts put out has 16 bits, also where their weights have fewer."""
 
@@ -36,8 +30,8 @@ class Scratch:
 
     @classmethod
     def of(cls, config: Mapping[str, Any], ranks: int) -> Scratch | None:
-        """By Triton's kernel of vLLM; others take about as much. None where the configuration does not tell."""
-        chosen = next((config[name] for name in CHOSEN if config.get(name)), None)
+        """By Triton's kernel of vLLM; others take about as much. None unless `config`, in common words, tells."""
+        chosen = config.get("num_experts_per_tok")
         outer = config.get("moe_latent_size") or config.get("hidden_size")
         inner = config.get("moe_intermediate_size") or config.get("intermediate_size")
         if not (isinstance(chosen, int) and isinstance(outer, int) and isinstance(inner, int)):

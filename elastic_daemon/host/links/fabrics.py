@@ -18,7 +18,7 @@ def warn_of_unused_fabrics() -> None:
 
 
 def warn_of_multicast() -> None:
-    """Images of some clouds ask for it."""
+    """The environment wins over the daemon's default."""
     if (value := os.environ.get("NCCL_NVLS_ENABLE")) != "0":
         log.warning(
             "recovery_may_hang",
