@@ -16,7 +16,7 @@ from typing import Final
 from elastic_daemon.cli.failure_rates import MTBF_HOURS, RECOVERY_S, REPAIR_HOURS, START_BYTES_PER_S
 from elastic_daemon.model_size import ModelSize
 from elastic_daemon.model_size.splitting import UNKNOWN, Config, widths
-from elastic_daemon.placement import PlacementError, minimum_ranks, slots_per_rank, survivable_losses
+from elastic_daemon.placement import PlacementError, evenly_shared, minimum_ranks, slots_per_rank, survivable_losses
 
 GIB: Final = 2**30
 HOURS_PER_YEAR: Final = 8766.0
@@ -129,7 +129,7 @@ def without_a_host(
 
 
 def _slots(model: ModelSize, ranks: int, losses: int, shards: int) -> int:
-    return math.ceil(slots_per_rank(model.experts, ranks, losses) / shards) * shards
+    return evenly_shared(slots_per_rank(model.experts, ranks, losses), shards)
 
 
 def recommended(found: Sequence[Option], gpu_bytes: float) -> Option | None:

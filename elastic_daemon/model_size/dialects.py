@@ -72,6 +72,14 @@ def _listed(config: Mapping[str, Any]) -> list[int] | None:
     return None
 
 
+def widths_of_expert(config: Mapping[str, Any]) -> tuple[str, str]:
+    """The keys for what an expert takes in, and for its inner width."""
+    return (
+        "moe_latent_size" if config.get("moe_latent_size") else "hidden_size",
+        "moe_intermediate_size" if config.get("moe_intermediate_size") else "intermediate_size",
+    )
+
+
 def matrices_of_expert(config: Mapping[str, Any]) -> int:
     """Nemotron's have no gate."""
     return 2 if config.get("mlp_hidden_act") == "relu2" else 3

@@ -12,7 +12,13 @@ from typing import Any, Final
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.model_size import other_weights
-from elastic_daemon.model_size.dialects import THINKER, in_common_words, matrices_of_expert, moe_layers
+from elastic_daemon.model_size.dialects import (
+    THINKER,
+    in_common_words,
+    matrices_of_expert,
+    moe_layers,
+    widths_of_expert,
+)
 from elastic_daemon.model_size.extents import stored_tensors
 from elastic_daemon.model_size.size import ModelSize
 from elastic_daemon.model_size.weight_formats import UnknownFormat, bytes_per_weight
@@ -98,8 +104,7 @@ def _required(config: Mapping[str, Any], name: str, directory: Path) -> int:
 
 
 def _computed_expert_bytes(config: Mapping[str, Any], directory: Path) -> float:
-    inner = config.get("moe_intermediate_size") or _required(config, "intermediate_size", directory)
-    outer = config.get("moe_latent_size") or _required(config, "hidden_size", directory)
+    outer, inner = (_required(config, name, directory) for name in widths_of_expert(config))
     weights = matrices_of_expert(config) * outer * inner
     last = config["num_hidden_layers"] - 1
     try:

@@ -9,6 +9,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from elastic_daemon.model_size.dialects import widths_of_expert
+
 NUMBER_BYTES: Final = 2
 """What experts put out has 16 bits, also where their weights have fewer."""
 
@@ -32,8 +34,7 @@ class Scratch:
     def of(cls, config: Mapping[str, Any], ranks: int) -> Scratch | None:
         """By Triton's kernel of vLLM; others take about as much. None unless `config`, in common words, tells."""
         chosen = config.get("num_experts_per_tok")
-        outer = config.get("moe_latent_size") or config.get("hidden_size")
-        inner = config.get("moe_intermediate_size") or config.get("intermediate_size")
+        outer, inner = map(config.get, widths_of_expert(config))
         if not (isinstance(chosen, int) and isinstance(outer, int) and isinstance(inner, int)):
             return None
         of_expert = max(inner, outer) + max(2 * inner, outer)

@@ -161,6 +161,11 @@ def slots_per_rank(experts: int, ranks: int, survive_losses: int) -> int:
     return -(-experts // (ranks - survive_losses))
 
 
+def evenly_shared(slots: int, shards: int) -> int:
+    """Rounded up, so that each of a rank's `shards` processes has as many."""
+    return -(-slots // shards) * shards
+
+
 def minimum_ranks(experts: int, slots: int) -> int:
     """Fewest ranks with `slots` slots each that hold every expert: ceil(E / S)."""
     require_positive(experts=experts, slots=slots)

@@ -22,7 +22,7 @@ from vllm.utils.argparse_utils import FlexibleArgumentParser
 
 from elastic_daemon.errors import ConfigError, StartError
 from elastic_daemon.model_size.splitting import widths
-from elastic_daemon.placement import PlacementError, slots_per_rank
+from elastic_daemon.placement import PlacementError, evenly_shared, slots_per_rank
 from elastic_daemon.settings.model_place import require_place
 from elastic_daemon.settings.resolve import flag_of
 from elastic_daemon.settings.settings import Settings
@@ -225,7 +225,7 @@ def configure(
     tensor_parallel.check(config, max_ranks or ranks, experimental=experimental)
     pictures.settle(config)
     batch_invariance.settle(config, device)
-    slots = math.ceil(slots_of(experts, ranks, survive_losses, redundant) / shards) * shards
+    slots = evenly_shared(slots_of(experts, ranks, survive_losses, redundant), shards)
     if device == "cuda":
         memory_forecast.warn_of_memory(config, ranks, survive_losses, slots, partial(_room, config, ranks_per_gpu))
     _make_elastic(config, ranks, max_ranks or ranks, slots * ranks - experts, device)

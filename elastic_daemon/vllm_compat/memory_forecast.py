@@ -11,7 +11,7 @@ import structlog
 from elastic_daemon.model_size import ModelSize, read_model_size
 from elastic_daemon.model_size.reading import text_config
 from elastic_daemon.model_size.scratch import SHARE, Scratch
-from elastic_daemon.placement import slots_per_rank
+from elastic_daemon.placement import evenly_shared, slots_per_rank
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
@@ -58,7 +58,7 @@ def _warn_of_steps(config: VllmConfig, scratch: Scratch, ranks: int, left: float
 def what_fits(size: ModelSize, ranks: int, survive_losses: int, shards: int, room: float) -> str:
     """With how much less redundancy."""
     for losses in range(min(survive_losses, ranks) - 1, -1, -1):
-        slots = -(-slots_per_rank(size.experts, ranks, losses) // shards) * shards
+        slots = evenly_shared(slots_per_rank(size.experts, ranks, losses), shards)
         if (needed := size.bytes_with(slots) / shards) <= room:
             return f"--survive-losses {losses} takes {needed / GIB:.0f} GiB"
     return "it takes more GPUs, or larger ones: see `elastic-daemon plan`"
