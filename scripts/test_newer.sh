@@ -26,7 +26,7 @@ for version in "$@"; do (
     tests/chaos/test_pictures.py::test_pictures_that_only_the_first_rank_has_seen_reach_those_that_come_later \
     tests/contract/test_api_processes.py::test_each_client_gets_its_own_logprobs \
     tests/chaos/test_adapters.py::test_each_prompt_is_scored_with_its_own_adapter \
-    tests/e2e/test_{large_parameters,named_ranks}.py tests/chaos/test_given_up.py \
+    tests/e2e/test_{kv_events,large_parameters,named_ranks}.py tests/chaos/test_given_up.py \
     tests/contract/test_{kernel_cache,runner_limits,vocabulary}.py \
     tests/contract/test_{gpu_invariance,graph_modes,graph_pieces,implied,invariant_encoders,invariant_sampling,rank_config}.py \
     tests/contract/test_{engine_client,recurrent_states,replayed_requests,step_state,vllm_arity,vllm_flags}.py \

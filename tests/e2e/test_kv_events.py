@@ -2,6 +2,8 @@
 
 import itertools
 import json
+import socket
+from importlib.util import find_spec
 
 import httpx
 import msgspec
@@ -14,11 +16,21 @@ from tests.e2e.two_servers import free_ports
 pytestmark = pytest.mark.e2e
 
 RANKS = 3
+PUBLISHES_PICTURES = find_spec("vllm.config.ec_events") is not None
+
+
+def config_of(cache, port):
+    return json.dumps({f"enable_{cache}_cache_events": True, "publisher": "zmq", "endpoint": f"tcp://*:{port}"})
+
+
+def listens(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
 def test_a_rank_keeps_its_port_in_another_place_of_the_group(socket_dir):
-    first = free_ports(RANKS)
-    events = json.dumps({"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"tcp://*:{first}"})
+    first = free_ports(2 * RANKS)
+    events = config_of("kv", first)
     prompts = itertools.count()
 
     def heard_from(rank):
@@ -37,9 +49,10 @@ def test_a_rank_keeps_its_port_in_another_place_of_the_group(socket_dir):
             _time, _events, number = msgspec.msgpack.decode(router.recv_multipart()[-1])[:3]
             return number
 
-    with Cluster(
-        socket_dir / "run", "-dp", str(RANKS), "--kv-events-config", events, env={"ELASTIC_RESTORE": "auto"}
-    ) as run:
+    flags = ["-dp", str(RANKS), "--kv-events-config", events]
+    if PUBLISHES_PICTURES:
+        flags += ["--ec-events-config", config_of("ec", first + RANKS)]
+    with Cluster(socket_dir / "run", *flags, env={"ELASTIC_RESTORE": "auto"}) as run:
         assert [heard_from(rank) for rank in range(RANKS)] == [0, 1, 2]
         httpx.post(f"{run.url}/ranks/0/drain", json={}, timeout=200).raise_for_status()
         httpx.post(f"{run.url}/scale_elastic_ep", json={"new_data_parallel_size": 2}, timeout=200).raise_for_status()
@@ -47,3 +60,5 @@ def test_a_rank_keeps_its_port_in_another_place_of_the_group(socket_dir):
         run.kill(2)  # it comes back as the second of two, and rank 1 has the second port
         run.wait_for(lambda: run.active() == [1, 2] and run.pid(2) != before, 60)
         assert [heard_from(rank) for rank in (1, 2)] == [1, 2]
+        if PUBLISHES_PICTURES:
+            assert [listens(first + RANKS + rank) for rank in range(RANKS)] == [False, True, True]
