@@ -10,6 +10,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -17,7 +18,7 @@ import structlog
 import torch
 from torch.distributed import Store
 from vllm.config import ModelConfig, ParallelConfig, VllmConfig, set_current_vllm_config
-from vllm.distributed.parallel_state import get_pcp_group, get_tp_group
+from vllm.distributed.parallel_state import get_ep_group, get_pcp_group, get_tp_group
 from vllm.model_executor.layers.fused_moe.all2all_utils import maybe_make_prepare_finalize
 from vllm.model_executor.layers.fused_moe.config import FusedMoEConfig, FusedMoEParallelConfig
 from vllm.model_executor.layers.fused_moe.prepare_finalize.no_dp_ep import (
@@ -34,7 +35,7 @@ from elastic_daemon.rank.adapters import RankAdapters, leave_unadapted
 from elastic_daemon.rank.experts.direct import DirectLoads
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
-from elastic_daemon.rank.experts.kernel_view import KernelView, Place
+from elastic_daemon.rank.experts.kernel_view import KernelView, Place, members_for_kernels
 from elastic_daemon.rank.experts.loading import load_drafting, load_elastic
 from elastic_daemon.rank.experts.moe_layers import resize, routed_layers
 from elastic_daemon.rank.experts.proof import SameLayers, prove_step
@@ -142,7 +143,9 @@ class ElasticModelRunner:
         self.expert_slots = self._loaded.slots
         self.eplb_state = ElasticEplbState(self.parallel_config, self.device)
         self.eplb_state.on_transfer = transfer_fault(rank_plan(self.vllm_config).rank)
-        self.eplb_state.adopt(self.model_config, self._moe_model, self._loaded.placed.physical_to_logical())
+        made_for = get_ep_group().world_size * rank_plan(self.vllm_config).own_slots
+        table = self._loaded.placed.physical_to_logical()[:, :made_for]
+        self.eplb_state.adopt(self.model_config, self._moe_model, table)
 
     @torch.inference_mode()  # as the steps that made it: what they allocate can be changed nowhere else
     def forget_requests(self) -> None:
@@ -182,6 +185,21 @@ class ElasticWorker:
             self.groups = ShardedGroups.install_shard(plan.position, len(plan.members), shard, device)
         self.groups.bound_ids(plan.slots * len(plan.members))
 
+    def load_model(self, *arguments: Any, **options: Any) -> None:
+        """If kernels are made for a part of the planned group, it goes on as if that had grown."""
+        plan, parallel = rank_plan(self.vllm_config), self.parallel_config
+        load = partial(super().load_model, *arguments, **options)  # type: ignore[misc]  # of vLLM's worker
+        experts = self.vllm_config.model_config.get_num_experts()
+        members = members_for_kernels(len(plan.members), plan.slots, experts)
+        if members == len(plan.members):
+            load()
+            return
+        set_data_parallel(parallel, members, plan.position % members)
+        parallel.eplb_config.num_redundant_experts = members * plan.slots - experts
+        with self.groups.rehearsal(plan.position % members, members):
+            load()
+        self.adopt_group(self.model_runner._loaded.placed)
+
     def rehearse(self) -> None:
         """Run the model alone for this group and those after a loss or two. Experts stay where they are, so that what
         comes out is of no use. Needs the KV cache, and no connections; all is as before afterwards.
@@ -200,7 +218,8 @@ class ElasticWorker:
             position = min(plan.position, members - 1)
             with self.groups.rehearsal(position, members):
                 self.adopt_group(initial(experts, layers, range(members), plan.slots))
-                for tokens in step_tokens(members, most, len(plan.members) * plan.slots, chosen):
+                ids = KernelView.of(runner._moe_model.moe_layers[0].routed_experts).ids
+                for tokens in step_tokens(members, most, ids, chosen):
                     own = math.ceil(tokens / members)
                     missing = own * members - tokens
                     with self.groups.rehearsal(position, members, missing=missing), same_layers.step(own, members):

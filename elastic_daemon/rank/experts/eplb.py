@@ -7,6 +7,7 @@ overwritten only after its transfer is complete, so at any moment a rank's colum
 
 from __future__ import annotations
 
+import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -28,6 +29,8 @@ from elastic_daemon.placement.transfers import transfers
 from elastic_daemon.rank.experts.expert_slots import SlotContent
 from elastic_daemon.rank.groups.epoch_groups import byte_view
 from elastic_daemon.rank.groups.transfers import EpochTransfers, size_of
+from elastic_daemon.rank.rehearsal import ALIGNED
+from elastic_daemon.vllm_compat.changed import changed
 
 log = structlog.get_logger(__name__)
 
@@ -49,6 +52,8 @@ class _Routes:
     @classmethod
     def of(cls, state: EplbModelState, table: IntArray) -> _Routes:
         copies, count = serving(table, get_ep_group().world_size, state.last_expert_load.cpu().numpy())
+        most = state.logical_to_physical_map.shape[2]  # more would be several on one rank, which relieves nobody
+        copies, count = copies[:, :, :most], count.clip(max=most)
         device = state.physical_to_logical_map.device
         return cls(*(torch.tensor(part, device=device) for part in (table, copies, count)))
 
@@ -92,7 +97,9 @@ class ElasticEplbState(EplbState):
         first = not self.model_states
         if first:
             self._model_config = model_config
-            self.add_model(model, model_config)
+            # vLLM refuses more than 1023 slots to spare, and its tables are replaced below.
+            with changed(model, num_redundant_experts=0, num_physical_experts=model.num_logical_experts):
+                self.add_model(model, model_config)
             self.is_async = False  # vLLM's way: a thread with a communicator of its own, which nobody could abort
         (state,) = self.model_states.values()
         if first:
@@ -132,10 +139,9 @@ class ElasticEplbState(EplbState):
         device = self.device
         table = torch.full((layers, physical), -1, dtype=torch.int64, device=device)
         state.physical_to_logical_map = state.physical_to_logical_map_buffer = table
-        logical = state.logical_to_physical_map.shape[1]
-        if state.logical_to_physical_map.shape[2] <= physical - logical:  # one expert may get all copies to spare
-            shape = (layers, logical, physical - logical + 1)
-            state.logical_to_physical_map = torch.full(shape, -1, dtype=torch.int64, device=device)
+        copies = ALIGNED * math.ceil(get_ep_group().world_size / ALIGNED)  # no kernel is compiled anew for it
+        shape = (layers, state.logical_to_physical_map.shape[1], copies)
+        state.logical_to_physical_map = torch.full(shape, -1, dtype=torch.int64, device=device)
         load = torch.zeros((layers, physical), dtype=torch.int32, device=device)
         state.expert_load_pass = state.expert_load_pass_buffer = load
         # It has 100 MB for a large model. A group that is no larger than any before needs no new memory this way.

@@ -4,11 +4,13 @@ Many kernels note which physical experts are theirs when they are made, and pass
 Others size their scratch memory by the group, or are compiled and tuned for it. After a loss a rank has another place
 in a smaller group, and such a kernel would compute the tokens of a neighbour's experts with its own weights.
 
-So a kernel stays in the group that it was made for, and the ids of experts are translated for it.
+So a kernel stays in the group that it was made for, and the ids of experts are translated for it. Where a group
+has more slots than kernels can tell apart, they are made for a part of it.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
@@ -20,6 +22,15 @@ from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
 from elastic_daemon.rank.groups.epoch_groups import NO_EXPERT
 from elastic_daemon.vllm_compat.changed import changed
+
+MOST_IDS = 992
+"""That vLLM's `moe_align_block_size` takes on a GPU. With more, its kernels of Marlin and Humming fail, and it passes
+over those of Triton: a rank that joins a larger group would get another kernel than its peers."""
+
+
+def members_for_kernels(members: int, slots: int, experts: int) -> int:
+    """Of the group that a rank has its kernels made for. vLLM wants a slot for each of the `experts` there."""
+    return min(members, max(MOST_IDS // slots, math.ceil(experts / slots)))
 
 
 @dataclass(frozen=True)
@@ -45,6 +56,11 @@ class Place:
         physical = max(self.physical, 2 * self.slots)
         return replace(self, first=self.own.stop % physical, physical=physical)
 
+    @property
+    def ids(self) -> int:
+        """How many a kernel that was made for this place is told of elsewhere: one at least is not its own."""
+        return max(self.physical, self.slots + 1, min(2 * self.slots, MOST_IDS))
+
 
 @dataclass(frozen=True)
 class _Translation:
@@ -60,7 +76,7 @@ def _translation(made: Place, now: Place, device: torch.device) -> _Translation:
     ids = torch.full((now.physical + 1,), made.neighbour.first, dtype=torch.int32)
     ids[now.own] = torch.arange(made.own.start, made.own.stop)
     ids[NO_EXPERT] = NO_EXPERT
-    slots = torch.full((made.neighbour.physical,), NO_EXPERT, dtype=torch.int32)
+    slots = torch.full((made.ids,), NO_EXPERT, dtype=torch.int32)
     slots[made.own] = torch.arange(made.slots)
     return _Translation(ids.to(device), slots.to(device))
 
@@ -85,6 +101,11 @@ class KernelView:
     def follow(self, place: Place) -> None:
         """Tokens come with the ids of a group in which this process has `place`."""
         self._translation = None if place == self._made else _translation(self._made, place, self._device)
+
+    @property
+    def ids(self) -> int:
+        """How many the kernel is told of now."""
+        return self._made.physical if self._translation is None else self._made.ids
 
     def noting(self, note: Callable[[], None]) -> AbstractContextManager[None]:
         """`note` is called whenever the kernel computes meanwhile."""
