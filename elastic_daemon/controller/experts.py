@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Sequence
+
 import numpy as np
 
 from elastic_daemon.controller.membership import Rank
 from elastic_daemon.controller.policy import Policy
-from elastic_daemon.controller.protocol import Column
+from elastic_daemon.controller.protocol import Column, Layout
 from elastic_daemon.placement import Placement
 
 
@@ -15,6 +18,7 @@ class Experts:
         self._experts, self._slots = policy.experts, policy.slots
         self.layers: int | None = None  # MoE layers, as the first rank that was ready said
         self.columns: dict[int, Column] = {}  # what parked ranks say they hold
+        self.layouts: dict[int, Layout | None] = {}  # what each rank said when it was last ready
         self.placement: Placement | None = None  # of the last group that was planned, and of what has moved since
         self.host_copies: set[tuple[int, int]] = set()  # (layer, expert)
 
@@ -30,6 +34,19 @@ class Experts:
         if any(not -1 <= expert < experts for row in column for expert in row):
             return f"reports an expert outside -1..{experts - 1}"
         return None
+
+    def laid_out_otherwise(self, ranks: Sequence[int]) -> dict[int, str]:
+        """Those of these ready ranks that could not exchange experts with most, and why. Of as many, the first win."""
+        layouts = {rank: layout for rank in ranks if (layout := self.layouts.get(rank)) is not None}
+        counts = Counter(layout.digest for layout in layouts.values())
+        if len(counts) < 2:
+            return {}
+        usual = max(layouts, key=lambda rank: counts[layouts[rank].digest])
+        return {
+            rank: f"it lays experts out for {layout.kernels}, and rank {usual} otherwise, for {layouts[usual].kernels}"
+            for rank, layout in layouts.items()
+            if layout.digest != layouts[usual].digest
+        }
 
     def held_by(self, ranks: tuple[int, ...]) -> Placement:
         """By these parked ranks, as they say."""

@@ -81,6 +81,11 @@ class Group:
         self._experts.learn_layers(event.layers)
         if error := self._experts.error(event.column):
             return self.lose({row.rank: error}, kill=True)
+        self._experts.layouts[row.rank] = event.layout
+        if self._core.phase is not Phase.STARTING:  # else it is not known yet what most have
+            others = [other.rank for other in self._core.ranks.where(*MEMBERS, RankState.STANDBY)]
+            if unlike := self._experts.laid_out_otherwise([*others, row.rank]):
+                return self.lose(unlike, kill=True, doubtful=False)
         self._experts.columns[row.rank] = event.column
         self._capacity.on_standby(row, event.gpu)
 
@@ -91,6 +96,9 @@ class Group:
         pending = any(map(capacity.is_awaited, capacity.wanted))
         overdue = Wait.START not in core.deadlines
         if core.holds_all(len(standby)) and (overdue or not pending):
+            if unlike := self._experts.laid_out_otherwise([row.rank for row in standby]):
+                self.lose(unlike, kill=True, doubtful=False)
+                return self.open()
             core.deadlines.disarm(Wait.START)
             if not capacity.may_restore:  # from here on it takes an order
                 core.deadlines.clear(Wait.RANK_RESTART)

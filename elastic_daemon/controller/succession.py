@@ -84,7 +84,12 @@ class Succession:
             incarnation=core.ranks.last_incarnation,
             ranks=tuple(
                 p.LegacyRank(
-                    row.rank, row.incarnation, row.starts, gpus.places_of(row.rank), row.state is not RankState.STARTING
+                    row.rank,
+                    row.incarnation,
+                    row.starts,
+                    gpus.places_of(row.rank),
+                    row.state is not RankState.STARTING,
+                    self._experts.layouts.get(row.rank),
                 )
                 for row in alive
             ),
@@ -152,5 +157,6 @@ class Succession:
         core.ranks.adopt(one.rank, one.incarnation, one.starts, core.now)
         if ready:
             core.ranks.move(one.rank, RankState.STANDBY, core.now)
+            self._experts.layouts[one.rank] = one.layout
         else:
             core.deadlines.arm(Wait.RANK_START, core.now + core.policy.start_timeout_s, one.rank)

@@ -332,12 +332,12 @@ class ElasticEngineCore(DPEngineCoreProc):
         break_links(self.plan.rank, self.worker.groups.abort, lambda: self.step_counter)
         ready = base64.b64encode(msgspec.msgpack.encode(self._make_ready_response())).decode()
         self._control.introduce(Introduction(ready))
-        column = as_column(self.worker.column())
+        column, layout = as_column(self.worker.column()), self.worker.layout()
         if isinstance(self.worker, LeadingWorker):  # all have loaded their models
             self.worker.followers.watch()
             self._page.name_followers(self.worker.followers.pids)
         gpu = uuid_of(self.worker.model_runner.device)
-        self._control.introduce(p.RankReady(*self._identity, len(column), column, gpu))
+        self._control.introduce(p.RankReady(*self._identity, len(column), column, gpu, layout))
         self.park()
         self.run_busy_loop()
 

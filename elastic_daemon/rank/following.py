@@ -23,7 +23,7 @@ from vllm.envs import enable_envs_cache
 from vllm.v1.outputs import ModelRunnerOutput
 
 from elastic_daemon.controller.policy import PATIENCE_S
-from elastic_daemon.controller.protocol import Identity, RankStored
+from elastic_daemon.controller.protocol import Identity, Layout, RankStored
 from elastic_daemon.errors import ConfigError, ElasticError, PeerLost
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.host.fence_word import FenceWord
@@ -254,6 +254,9 @@ class Follower:
 
     def column(self) -> IntArray:
         return self._own.column()
+
+    def layout(self) -> Layout | None:
+        return self._own.layout()
 
     def wrong_slots(self) -> list[SlotContent]:
         return self._own.wrong_slots()

@@ -14,7 +14,8 @@ from vllm.config import VllmConfig
 from vllm.v1.core.sched.output import GrammarOutput
 from vllm.v1.outputs import ModelRunnerOutput
 
-from elastic_daemon.errors import PeerLost
+from elastic_daemon.controller.protocol import Layout
+from elastic_daemon.errors import ConfigError, PeerLost
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.placement import IntArray, Placement, SlotLoad
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
@@ -139,6 +140,18 @@ class LeadingWorker(ElasticWorker):
     def column(self) -> IntArray:
         self.followers.start("column")
         return np.concatenate([self.own_column(), *self.followers.answers()], axis=1)
+
+    def layout(self) -> Layout | None:
+        """Raises ConfigError where its processes could not exchange experts."""
+        self.followers.start("layout")
+        own = self.own_layout
+        for other in self.followers.answers():
+            if own is not None and other.digest != own.digest:
+                raise ConfigError(
+                    f"one process of this rank lays experts out for {own.kernels}, and another otherwise, for "
+                    f"{other.kernels}: give it GPUs of one kind"
+                )
+        return own
 
     def wrong_slots(self) -> list[SlotContent]:
         self.followers.start("wrong_slots")

@@ -10,7 +10,7 @@ import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -29,6 +29,7 @@ from vllm.model_executor.models.interfaces import MixtureOfExperts
 from vllm.utils.torch_utils import set_random_seed
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
+from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.placement import IntArray, Placement, SlotLoad, initial
 from elastic_daemon.rank.adapters import RankAdapters, leave_unadapted
@@ -279,6 +280,20 @@ class ElasticWorker:
         """The same in a copy on the device, without waiting for it."""
         state: ElasticEplbState = self.model_runner.eplb_state
         return state.device_column(self.groups.ep.rank_in_group, rank_plan(self.vllm_config).own_slots)
+
+    def layout(self) -> Layout | None:
+        """Of this rank's experts. None where each rank has each of them once, so that none ever moves."""
+        return self.own_layout
+
+    @cached_property
+    def own_layout(self) -> Layout | None:
+        """Of those of this process."""
+        experts = self.vllm_config.model_config.get_num_experts()
+        if not self.parallel_config.enable_eplb or rank_plan(self.vllm_config).slots == experts:
+            return None
+        slots: ExpertSlots = self.model_runner.expert_slots
+        with set_current_vllm_config(self.vllm_config):
+            return slots.layout()
 
     def wrong_slots(self) -> list[SlotContent]:
         """Slots whose weights are not those of the expert they stand for."""

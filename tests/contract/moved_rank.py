@@ -1,10 +1,11 @@
 """A rank takes each place of groups of all sizes: `python -m ... SCRATCH_DIR MEMBERS KERNEL [FLAG ...]`.
 
-It is made as the last of MEMBERS. KERNEL is `vllm` for the one that vLLM chooses, one of `STAND_INS`, or `scaled`.
+It is made as the last of MEMBERS. KERNEL is `vllm` for the one that vLLM chooses, one of `STAND_INS`, `scaled`,
+`swapping`, or `bounded`: it tells fewer experts apart than two ranks have slots.
 
 Prints one JSON object: the `kernel`, why the rank was `refused`, and the places, as [position, members], in which an id
 gave anything but what the expert in its slot computes, or zero for that of another rank (`wrong`). `loaded_for`: the
-sizes of groups for which vLLM chose a kernel when experts were loaded again.
+sizes of groups for which vLLM chose a kernel when experts were loaded again. `layout`: its digest.
 """
 
 import json
@@ -13,11 +14,14 @@ import sys
 import torch
 from vllm.config import set_current_vllm_config
 from vllm.forward_context import set_forward_context
+from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedExperts
 from vllm.platforms import current_platform
 from vllm.v1.engine.core import EngineCore
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.placement import initial
+from elastic_daemon.rank import cpu
+from elastic_daemon.rank.experts import kernel_view
 from elastic_daemon.rank.experts.proof import Held, _output, _same, prove
 from elastic_daemon.rank.worker import executor_worker
 from elastic_daemon.settings.settings import BUNDLED_MODEL
@@ -44,6 +48,28 @@ def pass_over_map(experts, slot_of):
     experts.apply = lambda **given: apply(**{**given, "expert_map": own_map})
 
 
+def bound(most):
+    """As vLLM's kernels on a GPU, with a smaller number."""
+    kernel_view.MOST_IDS, apply = most, cpu.apply_local_experts
+
+    def bounded(experts, **given):
+        assert max(given["global_num_experts"], given["topk_ids"].max() + 1) <= most
+        apply(experts, **given)
+
+    cpu.apply_local_experts = bounded
+
+
+def swap_halves():
+    """Of the first matrix, as FlashInfer's kernels want it."""
+    process = CPUUnquantizedExperts.process_weights_after_loading
+
+    def swapping(experts, layer):
+        layer.w13_weight.data = layer.w13_weight.roll(layer.w13_weight.shape[1] // 2, dims=1)
+        process(experts, layer)
+
+    CPUUnquantizedExperts.process_weights_after_loading = swapping
+
+
 def outputs(worker, held, members):
     """Of each physical id. In a rehearsal all members seem to compute the same."""
     config, layer = worker.vllm_config, held.layers[0]
@@ -55,6 +81,10 @@ def main(scratch, made_for, kernel, *flags):
     made_for, device = int(made_for), current_platform.device_type
     deployment = configure([*FLAGS, *flags], made_for, made_for - 1, device, max_ranks=MOST_RANKS, experimental=True)
     plan = RankPlan(made_for - 1, tuple(range(made_for)), deployment.slots, scratch)
+    if kernel == "bounded":
+        bound(deployment.slots + 4)
+    if kernel == "swapping":
+        swap_halves()
     worker = executor_worker(EngineCore(for_rank(deployment.config, plan), LocalExecutor, False).model_executor)
     layers = [layer.routed_experts for layer in worker.model_runner._moe_model.moe_layers]
     experts = layers[0].quant_method.moe_kernel.fused_experts
@@ -89,6 +119,7 @@ def main(scratch, made_for, kernel, *flags):
                 worker.model_runner._dummy_run(MOST_TOKENS, skip_eplb=True)
         with set_current_vllm_config(worker.vllm_config):
             assert not held.slots.wrong_slots(held.column)
+            found["layout"] = held.slots.layout().digest
     print(json.dumps({**found, "loaded_for": sorted(chosen_for)}))
 
 

@@ -19,6 +19,17 @@ def test_a_kernel_is_right_in_each_place_of_smaller_and_larger_groups(tmp_path, 
     assert found["loaded_for"] == [members], "the kernel for another group may have another layout"
 
 
+def test_a_kernel_is_made_for_as_many_ranks_as_it_can_tell_apart(tmp_path):
+    found = moved(tmp_path, 4, "bounded")
+    assert (found["refused"], found["wrong"], found["loaded_for"]) == (None, [], [1])
+
+
+def test_the_layout_goes_by_the_kernel_and_not_by_the_group(tmp_path):
+    made = [(1, "vllm"), (2, "vllm"), (2, "swapping")]
+    alone, second, swapped = (moved(tmp_path, members, kernel)["layout"] for members, kernel in made)
+    assert alone == second != swapped
+
+
 def test_a_kernel_that_would_be_wrong_is_refused(tmp_path):
     found = moved(tmp_path, 1, "greedy")
     assert found["wrong"]

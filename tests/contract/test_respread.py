@@ -224,9 +224,10 @@ def test_a_slot_that_was_loaded_is_in_the_column_at_once() -> None:
     assert state.column(0, SLOTS).tolist() == HELD.columns[HELD.ranks[0]].tolist()
 
 
-def test_an_expert_may_get_all_copies_that_a_larger_group_has_to_spare(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The table of vLLM 0.35 has room for those that the first group had to spare."""
-    experts, layers, before, after = 2, 1, 3, 7
+@pytest.mark.parametrize(("ranks", "serve"), [(21, 20), (3, 16)], ids=["all", "more-than-ranks"])
+def test_an_expert_may_be_served_by_each_rank_of_a_larger_group(monkeypatch, ranks, serve):
+    experts, layers, before, after = 2, 1, 3, 21
+    monkeypatch.setattr(eplb, "get_ep_group", lambda: SimpleNamespace(world_size=ranks))
     state = ElasticEplbState(ParallelConfig(), torch.device("cpu"))
     state.expert_load_window_size = 1
     model = cast(
@@ -239,13 +240,13 @@ def test_an_expert_may_get_all_copies_that_a_larger_group_has_to_spare(monkeypat
     )
     state._resize(model, layers, after)
     model.last_expert_load = torch.tensor([[0, 100]])
-    monkeypatch.setattr(eplb, "get_ep_group", lambda: SimpleNamespace(world_size=after))
-    eplb._Routes.of(model, np.array([[0, 1, 1, 1, 1, 1, 1]])).commit(model)
-    assert model.logical_replica_count.tolist() == [[1, 6]]
-    assert model.logical_to_physical_map[0, 1].tolist() == [1, 2, 3, 4, 5, 6]
+    eplb._Routes.of(model, np.array([[0] + [1] * 20])).commit(model)
+    assert model.logical_replica_count.tolist() == [[1, serve]]
+    assert model.logical_to_physical_map[0, 1, :serve].tolist() == list(range(1, serve + 1))
 
 
-def test_a_group_that_is_no_larger_than_one_before_keeps_the_memory_of_the_load_window() -> None:
+def test_a_group_that_is_no_larger_than_one_before_keeps_the_memory_of_the_load_window(monkeypatch) -> None:
+    monkeypatch.setattr(eplb, "get_ep_group", lambda: SimpleNamespace(world_size=2))
     state = ElasticEplbState(ParallelConfig(), torch.device("cpu"))
     state.expert_load_window_size = 5
     model = SimpleNamespace(logical_to_physical_map=torch.zeros((2, 4, 9)), expert_load_window=torch.zeros((5, 2, 8)))

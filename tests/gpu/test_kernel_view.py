@@ -7,6 +7,8 @@ import sys
 import pytest
 import torch
 
+from bench.gpu.checkpoint import Shape, make
+
 pytestmark = [
     pytest.mark.gpu,
     pytest.mark.timeout(600),
@@ -14,12 +16,22 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("backend", ["auto", "triton"])
-@pytest.mark.parametrize("members", ["1", "2"])
-def test_a_kernel_is_right_in_each_place_of_smaller_and_larger_groups(tmp_path, members, backend):
-    flags = ("--dtype", "bfloat16", "--moe-backend", backend, "--no-enable-flashinfer-autotune")
+def assert_right(tmp_path, members, backend, *more):
+    flags = ("--dtype", "bfloat16", "--moe-backend", backend, "--no-enable-flashinfer-autotune", *more)
     command = [sys.executable, "-m", "tests.contract.moved_rank", str(tmp_path), members, "vllm", *flags]
     ended = subprocess.run(command, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr[-4000:]
     found = json.loads(ended.stdout.splitlines()[-1])
     assert (found["refused"], found["wrong"]) == (None, []), found
+
+
+@pytest.mark.parametrize("backend", ["auto", "triton"])
+@pytest.mark.parametrize("members", ["1", "2"])
+def test_a_kernel_is_right_in_each_place_of_smaller_and_larger_groups(tmp_path, members, backend):
+    assert_right(tmp_path, members, backend)
+
+
+@pytest.mark.parametrize("backend", ["auto", "triton"])
+def test_two_ranks_hold_512_experts_each(tmp_path, backend):
+    make(tmp_path / "model", Shape(layers=1, hidden=256, experts=512, expert=128, heads=4, kv_heads=2, vocabulary=256))
+    assert_right(tmp_path, "2", backend, "--model", str(tmp_path / "model"))

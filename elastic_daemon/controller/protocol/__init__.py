@@ -30,6 +30,7 @@ from elastic_daemon.controller.protocol.actions import (
 from elastic_daemon.controller.protocol.base import (
     Column,
     Identity,
+    Layout,
 )
 from elastic_daemon.controller.protocol.events import (
     AutomationSwitched,
@@ -111,6 +112,7 @@ __all__ = [
     "Identity",
     "KillFrontend",
     "KillRank",
+    "Layout",
     "Legacy",
     "LegacyRank",
     "OperationChanged",

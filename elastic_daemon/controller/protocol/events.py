@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from elastic_daemon.controller.protocol.base import Column, Identity
+from elastic_daemon.controller.protocol.base import Column, Identity, Layout
 from elastic_daemon.placement import Placement
 
 
@@ -35,7 +35,7 @@ class RankReady:
     """Constructed alone, weights loaded, parked.
 
     `layers`: how many have experts. `column`: the experts that its slots hold. `gpu`: the UUID of the GPU that it found
-    itself on, None on CPU.
+    itself on, None on CPU. `layout`: of its experts; None where none of them ever moves.
     """
 
     rank: int
@@ -43,6 +43,7 @@ class RankReady:
     layers: int
     column: Column
     gpu: str | None = None
+    layout: Layout | None = None
 
 
 @dataclass(frozen=True)

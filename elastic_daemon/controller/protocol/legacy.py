@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from elastic_daemon.controller.protocol.base import Layout
+
 
 @dataclass(frozen=True)
 class LegacyRank:
@@ -20,6 +22,7 @@ class LegacyRank:
     starts: int
     gpus: tuple[str, ...]
     ready: bool
+    layout: Layout | None = None
 
 
 @dataclass(frozen=True)

@@ -112,4 +112,5 @@ def open_copies(directory: str | None, worker: ElasticWorker) -> HostCopies | No
     writer = f"rank-{plan.rank}-{plan.shard}"
     # Of a model of the hub some ranks know the snapshot, and others the repository.
     name = model.served_model_name if plan.checkpoint is None else plan.checkpoint.directory
-    return HostCopies(Path(directory), f"{name} {model.revision} {model.dtype}", writer)
+    layout = worker.own_layout  # a rank that was there before may have had another one
+    return HostCopies(Path(directory), f"{name} {model.revision} {model.dtype} {layout and layout.digest}", writer)

@@ -21,6 +21,7 @@ from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.fused_moe.runner.moe_runner import MoERunner
 from vllm.utils.torch_utils import set_default_torch_dtype
 
+from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.host.expert_sums import as_bytes
@@ -254,6 +255,22 @@ class ExpertSlots:
         """The same for layers that treat their experts alike."""
         weights = [(name, part.dtype, part.shape) for name, part in _per_slot(self._layers[layer]).items()]
         return type(self._layers[layer].quant_method), type(self._homes[layer].model), *weights
+
+    def layout(self) -> Layout:
+        """By what loading makes of the first expert, in one layer of each kind. vLLM chooses kernels by the device, by
+        what is installed, and by the group, and many have the same shapes with their numbers in another order."""
+        firsts: dict[object, int] = {}
+        for index in range(len(self._layers)):
+            firsts.setdefault(self.kind(index), index)
+        digest = hashlib.blake2b(digest_size=16)
+        for index in firsts.values():
+            parts = [(name, part.dtype, part.shape, part.stride()) for name, part in self.row(index, 0).items()]
+            _, fresh = self._fresh(index, [SlotContent(index, 0, 0)])
+            digest.update(repr((index, parts, _digest(fresh, 0))).encode())
+        kernels = [self._layers[index].quant_method.moe_kernel.fused_experts for index in firsts.values()]
+        names = " and ".join(dict.fromkeys(type(kernel).__name__ for kernel in kernels))
+        device = torch.cuda.get_device_name(self.device) if self.device.type == "cuda" else self.device.type
+        return Layout(digest.hexdigest(), f"{names} on {device}")
 
     def row(self, layer: int, slot: int) -> dict[str, torch.Tensor]:
         """The weights in a slot themselves. For any thread."""
