@@ -13,7 +13,7 @@ from elastic_daemon.controller.phases import COMPUTING, STEPPING, Phase
 from elastic_daemon.controller.placement_view import PlacementView
 from elastic_daemon.controller.protocol import HealthSnapshot, Publish, RankHealth, RecoveryKind, Snapshot
 from elastic_daemon.controller.suspects import Suspects
-from elastic_daemon.placement import expert_safety, survivable_losses
+from elastic_daemon.placement import survivable_losses
 
 
 class Display:
@@ -91,12 +91,7 @@ class Display:
 
     def snapshot(self) -> HealthSnapshot:
         core, gpus = self._core, self._capacity.gpus
-        placement, reports = self._experts.placement, self._group.reports
-        safety = None
-        if placement is not None:
-            left = {row.rank for row in core.group} & set(placement.ranks)
-            safety = expert_safety(placement.restricted(left), self._experts.host_copies) if left else -1
-        active = len(core.group)
+        reports, active = self._group.reports, len(core.group)
         return HealthSnapshot(
             status=self.status,
             reason=self.reason,
@@ -104,7 +99,7 @@ class Display:
             epoch=core.epoch,
             target=len(self._capacity.wanted),
             active=active,
-            expert_safety=safety,
+            expert_safety=self._experts.safety({row.rank for row in core.group}),
             survivable_losses=survivable_losses(core.policy.experts, active, core.policy.slots),
             ranks=tuple(
                 RankHealth(row.rank, row.state, row.since, row.reason, row.incarnation, gpus.of(row.rank))

@@ -4,13 +4,22 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 import numpy as np
 
 from elastic_daemon.controller.membership import Rank
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.protocol import Column, Layout
-from elastic_daemon.placement import Placement
+from elastic_daemon.placement import Placement, expert_safety
+
+
+@dataclass(frozen=True)
+class _Safety:
+    placement: Placement
+    ranks: set[int]
+    copies: frozenset[tuple[int, int]]
+    losses: int
 
 
 class Experts:
@@ -21,6 +30,7 @@ class Experts:
         self.layouts: dict[int, Layout | None] = {}  # what each rank said when it was last ready
         self.placement: Placement | None = None  # of the last group that was planned, and of what has moved since
         self.host_copies: set[tuple[int, int]] = set()  # (layer, expert)
+        self._safety: _Safety | None = None  # the last that was asked for
 
     def learn_layers(self, layers: int) -> None:
         if self.layers is None:
@@ -47,6 +57,16 @@ class Experts:
             for rank, layout in layouts.items()
             if layout.digest != layouts[usual].digest
         }
+
+    def safety(self, ranks: set[int]) -> int | None:
+        """That of these ranks. It is asked for many times a second, and takes milliseconds with a large model."""
+        if (placement := self.placement) is None:
+            return None
+        left, known = ranks & set(placement.ranks), self._safety
+        if not (known and known.placement is placement and known.ranks == left and known.copies == self.host_copies):
+            losses = expert_safety(placement.restricted(left), self.host_copies) if left else -1
+            known = self._safety = _Safety(placement, left, frozenset(self.host_copies), losses)
+        return known.losses
 
     def held_by(self, ranks: tuple[int, ...]) -> Placement:
         """By these parked ranks, as they say."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import chain
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -203,8 +204,8 @@ def expert_safety(placement: Placement, host_copies: HostCopies | None = None) -
     An expert with a copy in host memory is safe against any number, so the answer is at most N - 1.
     """
     holders = copies(placement)
-    for layer, expert in host_copies or ():
-        holders[layer, expert] = len(placement.ranks)
+    layers, experts = np.fromiter(chain.from_iterable(host_copies or ()), dtype=np.int64).reshape(-1, 2).T
+    holders[layers, experts] = len(placement.ranks)
     return int(holders.min()) - 1
 
 
