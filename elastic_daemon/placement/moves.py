@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import compress
+from operator import itemgetter
 
 import numpy as np
 
@@ -19,13 +21,14 @@ from elastic_daemon.placement.model import (
     SlotLoad,
     Source,
     copies,
-    held_slots,
     require_slots,
     stacked,
 )
 from elastic_daemon.placement.order import plan_between
 from elastic_daemon.placement.spread import clear_duplicates, fill_empty, raise_copies, spread_over_hosts
 from elastic_daemon.placement.tables import Tables
+
+Index = int | IntArray
 
 
 def repair(placement: Placement, survivors: Iterable[int], host_copies: HostCopies | None = None) -> RepairPlan:
@@ -38,11 +41,12 @@ def repair(placement: Placement, survivors: Iterable[int], host_copies: HostCopi
     """
     kept = set(survivors)
     require_slots(placement.experts, len(kept), placement.slots_per_rank)
-    edit = _Edit(placement.restricted(kept), host_copies)
-    for layer, expert in np.argwhere(edit.copies == 0).tolist():
-        edit.load(layer, expert)
+    edit = _Edit(placement.restricted(kept))
+    while (lost := edit.copies[:, :-1] == 0).any():
+        layers = np.flatnonzero(lost.any(axis=1))
+        edit.load(layers, lost[layers].argmax(axis=1))
     _even_out(edit)
-    return edit.plan()
+    return edit.plan(host_copies)
 
 
 def evacuate(placement: Placement, leaving: Iterable[int]) -> RepairPlan:
@@ -94,7 +98,7 @@ def respread(
     return plan_between(start, target, host_copies)
 
 
-def rebalance(load: Load, physical_to_logical: IntArray, ranks: int) -> IntArray:
+def rebalance(load: Load, physical_to_logical: IntArray, ranks: int, hosts: Hosts | None = None) -> IntArray:
     """The table [layers, N * S] to change to, for `load` [layers, E]: `respread` over N dense ranks.
 
     To be used as the policy of vLLM's expert load balancer. Raises PlacementError if the table cannot be split over
@@ -104,7 +108,7 @@ def rebalance(load: Load, physical_to_logical: IntArray, ranks: int) -> IntArray
     if table.ndim != 2 or tokens.ndim != 2 or ranks < 1 or table.shape[1] % ranks:
         raise PlacementError(f"{list(table.shape)} slots and load {list(tokens.shape)} do not fit {ranks} ranks")
     placement = Placement(tokens.shape[1], dict(enumerate(np.split(table, ranks, axis=1))))
-    return respread(placement, placement.ranks, load=tokens).placement.physical_to_logical()
+    return respread(placement, placement.ranks, load=tokens, hosts=hosts).placement.physical_to_logical()
 
 
 def _even_out(edit: _Edit) -> None:
@@ -112,66 +116,80 @@ def _even_out(edit: _Edit) -> None:
 
     Sound for repairs only: their loads read from no rank, so none depends on the place of another.
     """
-    moved = True
+    received, moved = edit.received, True
     while moved:  # ends: each move lowers the sum of squared loads
-        moved = False
-        for number, load in enumerate(edit.loads):
-            index = edit.start.ranks.index(load.rank)
-            held = edit.held[load.layer]
-            if load.evicts == EMPTY or held[index, load.evicts]:
-                continue  # it cost no copy here, it would there
-            holders = np.flatnonzero(held[:, load.evicts])
-            other = int(holders[edit.received[holders].argmin()])
-            if edit.received[index] - edit.received[other] < 2:
+        moved, fewest = False, min(received)
+        for number, (layer, index, slot, expert, evicts) in enumerate(edit.loads):
+            if received[index] - fewest < 2 or evicts == EMPTY or edit.held[layer, index, evicts]:
+                continue  # in the last two cases it cost no copy here, and would there
+            other = min(np.flatnonzero(edit.held[layer, :, evicts]).tolist(), key=received.__getitem__)
+            if received[index] - received[other] < 2:
                 continue
-            slot = int((edit.table[load.layer, other] == load.evicts).argmax())
-            edit.put(load.layer, index, load.slot, load.evicts)
-            edit.put(load.layer, other, slot, load.expert)
-            edit.received[[index, other]] += -1, 1
-            edit.loads[number] = load._replace(rank=edit.start.ranks[other], slot=slot)
+            place = int((edit.table[layer, other] == evicts).argmax())
+            edit.put(layer, index, slot, evicts)
+            edit.put(layer, other, place, expert)
+            received[index] -= 1
+            received[other] += 1
+            edit.loads[number] = layer, other, place, expert, evicts
             moved = True
 
 
 class _Edit:
-    """A placement under repair, and the loads so far. Ranks are dense indices in here."""
+    """A placement under repair, and the loads so far. Ranks are dense indices in here.
 
-    def __init__(self, start: Placement, host_copies: HostCopies | None) -> None:
+    Clients wait for it, and a large model loses thousands of experts: so all layers are repaired side by side.
+    """
+
+    def __init__(self, start: Placement) -> None:
         self.start = start
-        self.host_copies = frozenset(host_copies or ())
         self.table = stacked(start)  # [layers, N, S]
-        self.held = held_slots(start)  # [layers, N, E]
-        self.copies: IntArray = (self.held > 0).sum(axis=1)  # [layers, E]
-        self._rows = np.arange(len(start.ranks))[:, None] * start.experts  # where those of a rank begin in `held`
-        self.received = np.zeros(len(start.ranks), dtype=np.int64)  # loads per rank
-        self.loads: list[SlotLoad] = []
+        layers, ranks, _ = self.table.shape
+        # The next two have one more expert, the last, which stands for EMPTY.
+        self.held = np.zeros((layers, ranks, start.experts + 1), dtype=np.int16)  # slots of each rank that hold each
+        np.add.at(self.held, (np.arange(layers)[:, None, None], np.arange(ranks)[:, None], self.table), np.int16(1))
+        self.copies: IntArray = (self.held > 0).sum(axis=1)  # [layers, E + 1]
+        self.received = [0] * ranks  # loads per rank
+        self.loads: list[tuple[int, int, int, int, int]] = []  # layer, rank, slot, expert, what it evicts
 
-    def load(self, layer: int, expert: int) -> None:
-        """Bring an expert that nobody has into the slot that is missed least; among equals, fewest loads so far."""
-        table, held, copies = self.table[layer], self.held[layer], self.copies[layer]
-        spare = copies.take(table)
-        spare[spare == 1] = 0
+    def load(self, layers: IntArray, experts: IntArray) -> None:
+        """Bring an expert that nobody has to each of these layers, into the slot that is missed least; among equals, to
+        the rank with fewest loads so far."""
+        table, (_, ranks, width) = self.table[layers], self.held.shape
         # Flat indices: several times as fast. Where the slot is empty they are of anything.
-        spare[held.take(table + self._rows) > 1] = len(held) + 1  # a duplicate within its rank
-        spare[table == EMPTY] = len(held) + 2
-        key = np.where(spare > 0, spare * (self.received.max() + 1) - self.received[:, None], 0)
-        index, slot = divmod(int(key.argmax()), spare.shape[1])
-        source = Source.HOST if (layer, expert) in self.host_copies else Source.CHECKPOINT
-        evicts = self.put(layer, index, slot, expert)
-        self.received[index] += 1
-        self.loads.append(SlotLoad(self.start.ranks[index], layer, slot, expert, evicts, source))
+        spare = self.copies.take(table + layers[:, None, None] * width)
+        rows = (layers[:, None] * ranks + np.arange(ranks)) * width
+        spare[self.held.take(table + rows[:, :, None]) > 1] = ranks + 1  # a duplicate within its rank
+        spare[table == EMPTY] = ranks + 2
+        best, chosen = spare.max(axis=2), []
+        for equals in (best == best.max(axis=1, keepdims=True)).tolist():
+            chosen.append(min(compress(range(ranks), equals), key=self.received.__getitem__))
+            self.received[chosen[-1]] += 1
+        slots = spare[np.arange(len(layers)), chosen].argmax(axis=1)
+        evicts = self.put(layers, np.array(chosen), slots, experts)
+        self.loads += zip(layers.tolist(), chosen, slots.tolist(), experts.tolist(), evicts.tolist(), strict=True)
 
-    def put(self, layer: int, index: int, slot: int, expert: int) -> int:
-        """Change the tables alone; returns what the slot held."""
-        before = int(self.table[layer, index, slot])
+    def put(self, layer: Index, index: Index, slot: Index, expert: Index) -> IntArray:
+        """Change the tables alone, in each layer once at most; returns what the slots held."""
+        before: IntArray = self.table[layer, index, slot]
         self.table[layer, index, slot] = expert
-        for changed, by in ((before, -1), (expert, 1)):
-            if changed != EMPTY:
-                had = self.held[layer, index, changed]
-                self.held[layer, index, changed] = had + by
-                if had == 0 or had + by == 0:
-                    self.copies[layer, changed] += by
+        self.held[layer, index, before] -= 1
+        self.copies[layer, before] -= self.held[layer, index, before] == 0
+        self.copies[layer, expert] += self.held[layer, index, expert] == 0
+        self.held[layer, index, expert] += 1
         return before
 
-    def plan(self) -> RepairPlan:
-        columns = {rank: self.table[:, index] for index, rank in enumerate(self.start.ranks)}
-        return RepairPlan(Placement(self.start.experts, columns), tuple(self.loads))
+    def plan(self, host_copies: HostCopies | None) -> RepairPlan:
+        ranks, copied = self.start.ranks, frozenset(host_copies or ())
+        loads = (
+            SlotLoad(
+                ranks[index],
+                layer,
+                slot,
+                expert,
+                evicts,
+                Source.HOST if (layer, expert) in copied else Source.CHECKPOINT,
+            )
+            for layer, index, slot, expert, evicts in sorted(self.loads, key=itemgetter(0, 3))
+        )
+        columns = {rank: self.table[:, index] for index, rank in enumerate(ranks)}
+        return RepairPlan(Placement(self.start.experts, columns), tuple(loads))

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from bench.placement import LOST, works
+from bench.placement import SIZES, works
 from elastic_daemon.placement import (
     EMPTY,
     NotEnoughSlots,
@@ -322,10 +322,10 @@ def test_evacuate_by_hand() -> None:
     assert plan.placement.ranks == (0, 1, 2, 3)
 
 
-@pytest.mark.parametrize("slots", LOST)
-def test_plans_of_the_largest_size_keep_every_expert(slots: int) -> None:
+@pytest.mark.parametrize("size", SIZES, ids=str)
+def test_plans_of_the_largest_size_keep_every_expert(size) -> None:
     """How long they take is measured by `bench.placement`."""
-    for name, work in works(slots).items():
+    for name, work in works(size).items():
         answer = work()
         after = answer.placement if isinstance(answer, RepairPlan) else answer
         assert isinstance(after, Placement)

@@ -8,6 +8,7 @@ later, the model's own code is given these tensors again.
 
 from __future__ import annotations
 
+import functools
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -46,9 +47,12 @@ def one_by_one(model: torch.nn.Module, weights: Weights) -> Weights:
 
     Some of it copies a tensor with all experts as a whole, but takes each expert by itself, too, as `experts.ID.NAME`.
     """
-    if not any(hasattr(module, "_try_load_streamed_expert") for module in model.modules()):
-        return weights
-    return _split(weights)
+    return _split(weights) if _takes_single_experts(model) else weights
+
+
+@functools.cache  # a repair asks for each layer, and a rank keeps its models for life
+def _takes_single_experts(model: torch.nn.Module) -> bool:
+    return any(hasattr(module, "_try_load_streamed_expert") for module in model.modules())
 
 
 def _split(weights: Weights) -> Iterator[tuple[str, torch.Tensor]]:
