@@ -203,9 +203,12 @@ async def eplb(life: Life, findings: Findings, trials: int) -> None:
     def done() -> list[dict[str, Any]]:
         return life.logged_events("experts_rearranged")  # as one rank after the other tells of them
 
+    def turns() -> int:
+        return len(done()) + len(life.logged_events("load_counted"))  # it may be balanced already
+
     async def once_more() -> None:
-        before, deadline = len(done()), time.monotonic() + REARRANGE_TIMEOUT_S
-        while len(done()) <= before:
+        before, deadline = turns(), time.monotonic() + REARRANGE_TIMEOUT_S
+        while turns() <= before:
             if time.monotonic() > deadline:
                 raise ElasticError(f"no rearrangement of experts within {REARRANGE_TIMEOUT_S:g} s of load")
             await asyncio.sleep(0.2)

@@ -196,6 +196,11 @@ class Controller:
         if self.core.phase is Phase.STARTING:
             self.group.open()
 
+    @property
+    def _is_quiet(self) -> bool:
+        """Whether the group serves, and nothing else goes on."""
+        return self.core.phase is Phase.SERVING and self.planned.departure is None
+
     # Events.
 
     def _hear(self, event: p.Event) -> None:
@@ -221,8 +226,7 @@ class Controller:
                 current = filter(None, (self.core.ranks.current(*identity) for identity in ranks))
                 self.group.lose({row.rank: status for row in current})
             case p.SpreadPlanned():
-                quiet = self.core.phase is Phase.SERVING and self.planned.departure is None
-                self.spreading.on_planned(event, is_quiet=quiet)
+                self.spreading.on_planned(event, is_quiet=self._is_quiet)
             case p.GpuReleased():
                 self.capacity.release_gpu(event.uuid)
             case p.CopiesDropped():
@@ -273,6 +277,9 @@ class Controller:
                 self.spreading.on_respread(event, row)
             case p.RankStored():
                 self.spreading.on_stored(event)
+            case p.LoadCounted():
+                if self._is_quiet:
+                    self.spreading.on_load(event)
             case p.ColumnChanged():
                 self.spreading.on_column(event, row)
             case _:
@@ -362,7 +369,7 @@ class Controller:
             self.planned.grow()
         if due(Wait.SPREAD, now):
             self.spreading.on_overdue()
-        if due(Wait.SPREAD_START, now) and core.phase is Phase.SERVING and self.planned.departure is None:
+        if due(Wait.SPREAD_START, now) and self._is_quiet:
             self.spreading.spread_for_safety()
         if due(Wait.RECONSIDER, now):
             self.enforcement.reconsider()

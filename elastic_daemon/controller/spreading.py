@@ -1,4 +1,5 @@
-"""Experts move while the group serves: spread anew after each change of it, copied to host memory where copies are few.
+"""Experts move while the group serves: spread anew after each change of it, balanced by their load, and copied to
+host memory where copies are few.
 
 Pure. At most one move is under way. A new epoch voids it: what ranks then say they hold is what counts.
 """
@@ -19,13 +20,14 @@ from elastic_daemon.placement import Placement, evacuate, respread, single_copie
 
 
 def plan_spread(order: p.PlanSpread) -> p.SpreadPlanned:
-    plan = respread(order.placement, order.placement.ranks, order.host_copies, hosts=order.hosts)
+    plan = respread(order.placement, order.placement.ranks, order.host_copies, order.tokens, order.hosts)
     return p.SpreadPlanned(order.number, plan.placement, len(plan.loads))
 
 
 class Purpose(StrEnum):
     SAFETY = "safety"  # as many copies as slots allow
     EVACUATION = "evacuation"  # the ranks that stay come to hold every expert
+    BALANCE = "balance"  # ranks come to have as much to do; every minute or so, and no event tells of it
 
 
 @dataclass
@@ -62,7 +64,7 @@ class Spreading:
         self._move: _Move | None = None
         self._serial = 0
         self._plans = 0
-        self._awaited: int | None = None  # number of the plan that is being made
+        self._awaited: Purpose | None = None  # of the last plan, while it is being made
         self._due = False  # the group has changed since experts were spread
         self._stored: dict[int, _Stored] = {}
 
@@ -92,15 +94,22 @@ class Spreading:
         if not move.waiting:
             self._move = None
             core.deadlines.disarm(Wait.SPREAD)
+            if move.purpose is Purpose.BALANCE:
+                return self.wait_to_store()
             seconds = round(core.now - move.began, 4)
             core.record("experts_spread", epoch=core.epoch, purpose=move.purpose, bytes=move.bytes, seconds=seconds)
             if move.purpose is Purpose.SAFETY:
                 self.store_single_copies()
 
     def on_column(self, event: p.ColumnChanged, row: Rank) -> None:
-        """vLLM's balancing has moved experts."""
+        """Ranks have balanced experts by themselves."""
         self._experts.on_moved(row, event.column)
         self.wait_to_store()
+
+    def on_load(self, event: p.LoadCounted) -> None:
+        """The group serves. Balancing gives way to all else: the load is counted again."""
+        if self._move is None and self._awaited is None and not self._due:
+            self._plan(Purpose.BALANCE, event.tokens)
 
     def on_stored(self, event: p.RankStored) -> None:
         self._experts.host_copies.update(event.experts)
@@ -139,29 +148,32 @@ class Spreading:
 
     def spread_for_safety(self) -> None:
         """The group serves, and nothing else goes on."""
-        core, placement = self._core, self._experts.placement
         if self._move is not None:
             return  # comes again when it is over
         self._due = False
-        if not core.policy.respread:
+        if not self._core.policy.respread:
             return self.store_single_copies()
+        self._plan(Purpose.SAFETY)
+
+    def _plan(self, purpose: Purpose, tokens: tuple[tuple[int, ...], ...] | None = None) -> None:
+        core, placement = self._core, self._experts.placement
         assert placement is not None
         members = [row.rank for row in core.ranks.members]
         self._plans += 1
-        self._awaited = self._plans
+        self._awaited = purpose
         copied, hosts = frozenset(self._experts.host_copies), self._gpus.hosts_of(members)
-        core.emit(p.PlanSpread(self._plans, placement.restricted(members), copied, hosts))
+        core.emit(p.PlanSpread(self._plans, placement.restricted(members), copied, hosts, tokens))
 
     def on_planned(self, plan: p.SpreadPlanned, *, is_quiet: bool) -> None:
         """`is_quiet`: the group serves, and nothing else goes on."""
-        if plan.number != self._awaited:
+        if self._awaited is None or plan.number != self._plans:
             return  # the group has changed since
-        self._awaited = None
+        purpose, self._awaited = self._awaited, None
         if not is_quiet or self._move is not None:
-            self._due = True
+            self._due |= purpose is Purpose.SAFETY
         elif plan.loads:
-            self._begin(plan.placement, Purpose.SAFETY, plan.loads)
-        else:
+            self._begin(plan.placement, purpose, plan.loads)
+        elif purpose is Purpose.SAFETY:
             self.store_single_copies()
 
     def evacuate(self, ranks: list[int]) -> None:
@@ -177,9 +189,10 @@ class Spreading:
         self._serial += 1
         self._move = _Move(self._serial, purpose, {row.identity for row in members}, core.now)
         core.deadlines.arm(Wait.SPREAD, core.now + core.policy.spread_timeout_s)
-        core.record("spreading_experts", epoch=core.epoch, purpose=purpose, loads=loads)
+        if not (balancing := purpose is Purpose.BALANCE):
+            core.record("spreading_experts", epoch=core.epoch, purpose=purpose, loads=loads)
         for row in members:
-            core.emit(p.Respread(row.rank, core.epoch, self._serial, placement))
+            core.emit(p.Respread(row.rank, core.epoch, self._serial, placement, balancing))
 
     def wait_to_store(self) -> None:
         """More may move at once: each layer is told of by itself."""

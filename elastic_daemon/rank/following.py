@@ -147,8 +147,6 @@ class Follower:
             self._copies = copies
             slots, column = worker.model_runner.expert_slots, worker.device_column
             self._storing = Storing(self._identity, slots, copies, column, self._stored, self._wake)
-        state = worker.model_runner.eplb_state
-        state.on_plan = lambda _: None  # the core orders each layer that moves
         self._worker = worker
         enable_envs_cache()  # as vLLM's workers do, or each layer of a step without a graph looks variables up
 

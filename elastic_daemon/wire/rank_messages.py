@@ -52,6 +52,7 @@ RankNews = (
     | p.RegroupFailed
     | p.RankRespread
     | p.RankStored
+    | p.LoadCounted
     | p.ColumnChanged
 )
 FromRank = RankHello | RankNews | Reply

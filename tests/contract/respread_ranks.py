@@ -44,7 +44,6 @@ class ServingRank(GroupRank):
         self.sent: list[FromRank] = []
         self.steps = 0
         self._busy = True
-        self._balanced: tuple[int, IntArray] | None = None
 
     def hold_experts(self, placement: Placement) -> None:
         """Load this rank's column of `placement` and set up balancing over it."""
@@ -104,10 +103,6 @@ class ServingRank(GroupRank):
     def finish_requests(self) -> None:
         self._busy = False
 
-    def balance_in_step(self, step: int, placement: Placement) -> None:
-        """In that step balancing comes to `placement`, as on all ranks."""
-        self._balanced = (step, placement.physical_to_logical())
-
     def serve(self) -> int:
         """Step until no rank has a reason to go on, as the busy loop of an engine. Returns the number of steps."""
         while self._step():
@@ -123,9 +118,6 @@ class ServingRank(GroupRank):
             self._background.take(self._orders.popleft())
         self.gather()
         self.steps += 1
-        if self._balanced is not None and self._balanced[0] == self.steps:
-            assert self._eplb.on_plan is not None
-            self._eplb.on_plan(self._balanced[1])
         self._background.advance()
         running = self._background.sync(self._groups.dp.cpu_group, self._busy, False).running
         return running

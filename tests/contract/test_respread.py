@@ -20,7 +20,6 @@ from elastic_daemon.rank.experts import eplb
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.expert_slots import SlotContent
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.wire.rank_messages import as_column
 from tests.contract.group_ranks import RankProcess, Ranks, all_do, build, checked, running
 from tests.contract.respread_ranks import EPOCH, ServingRank, weights_of
 
@@ -150,21 +149,6 @@ def test_plans_of_another_epoch_or_size_are_not_followed(group: list[RankProcess
     finish(group)
     assert_all_hold(group, HELD)
     assert all(not state(rank)["sent"] for rank in group)
-
-
-def test_balancing_moves_a_layer_after_each_step_and_then_a_waiting_plan(group: list[RankProcess]) -> None:
-    all_do(group, "finish_requests")
-    all_do(group, "balance_in_step", 1, WANTED)
-    for rank in group:
-        order(rank, respread(1, HELD))
-        rank.start("serve")
-    assert {checked(rank.answer()) for rank in group} == {LAYERS + LAYERS}
-    assert_all_hold(group, HELD)
-    for rank in group:
-        column, done = state(rank)["sent"]
-        assert isinstance(column, p.ColumnChanged) and column.epoch == EPOCH
-        assert column.column == as_column(WANTED.columns[WANTED.ranks[group.index(rank)]])
-        assert isinstance(done, p.RankRespread) and done.serial == 1
 
 
 @pytest.mark.parametrize("after_layers", range(LAYERS))

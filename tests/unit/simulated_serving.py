@@ -104,6 +104,7 @@ class Serving:
                         world.fault(peer, "poison")
                     continue
                 self.move_experts(group)
+                self.count_load(group[0])
                 self.respread(group)
                 for peer in group:
                     if peer.requests:
@@ -120,6 +121,13 @@ class Serving:
         if self.rng.random() < 0.5:
             for peer in dict.fromkeys((one, other)):  # in an order that a seed gives again
                 world.say(peer, p.ColumnChanged(*peer.identity, peer.epoch, peer.frozen_column))
+
+    def count_load(self, first: Process) -> None:
+        world = self.world
+        if self.rng.random() < 0.01:
+            experts = range(world.policy.experts)
+            tokens = tuple(tuple(self.rng.randrange(10) ** 3 for _ in experts) for _ in range(world.layers))
+            world.say(first, p.LoadCounted(*first.identity, first.epoch, tokens))
 
     def respread(self, group: list[Process]) -> None:
         """Once all know of a move, it is made; some layers only, when a fence comes between."""

@@ -40,6 +40,7 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         p.RegroupFailed(2, 7, 5, "nobody came"),
         p.RankRespread(2, 7, 5, 9, COLUMN, 0.5, 1 << 40),
         p.RankStored(2, 7, 5, ((0, 0), (0, 2)), 0.5, 100),
+        p.LoadCounted(2, 7, 5, COLUMN),
         p.ColumnChanged(2, 7, 5, COLUMN),
         r.Reply(3, [[0, 1, 2]], None),
     ),

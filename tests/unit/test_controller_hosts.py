@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import Status
-from tests.unit.driver import POLICY, Shell, events, of
+from elastic_daemon.placement import missing
+from tests.unit.driver import LAYERS, POLICY, Shell, events, of
 
 REBOOT = "reboot the node"
 TWO_HOSTS = ("GPU-0", "GPU-1", "GPU-2", "GPU-3@b", "GPU-4@b", "GPU-5@b")
@@ -88,3 +90,10 @@ def test_ranks_that_are_needed_are_given_up_one_by_one(gpus):
     shell = serving(gpus, slots=6)
     shell.exited(0)
     assert [fail_until_somebody_goes(shell, rank) for rank in (4, 3)] == [[4], [3]]
+
+
+def test_balancing_leaves_a_copy_of_each_expert_on_each_host():
+    shell = serving(slots=6)
+    tokens = np.random.default_rng(0).zipf(1.5, (LAYERS, POLICY.experts)).tolist()
+    placement = of(p.Respread, shell.send(p.LoadCounted(*shell.identity(0), 1, tokens)))[0].placement
+    assert missing(placement.without((0, 1, 2))) == missing(placement.without((3, 4, 5))) == ()

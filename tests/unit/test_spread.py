@@ -11,7 +11,7 @@ from elastic_daemon.controller.membership import RankState
 from elastic_daemon.controller.phases import Phase
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.spreading import STORED_EVERY_S
-from elastic_daemon.placement import Placement, Source, copies
+from elastic_daemon.placement import Placement, Source, balancedness, copies
 from tests.unit.driver import LAYERS, POLICY, Shell, events, of
 
 SPREADING = replace(POLICY, target=5, respread=True)
@@ -296,3 +296,37 @@ def test_so_do_those_of_a_spread_that_is_late() -> None:
     assert events("spread_late", shell.actions) and stores(shell) == []
     shell.tick()
     assert stores(shell)
+
+
+def count_load(shell):
+    """All tokens want what the first rank holds."""
+    tokens = tuple(tuple(100 * (expert in row) for expert in range(POLICY.experts)) for row in shell.column(0))
+    return tokens, shell.send(p.LoadCounted(*shell.identity(0), shell.controller.epoch, tokens))
+
+
+def test_a_load_that_was_counted_is_balanced_without_an_event():
+    shell = Shell().serve().settle()
+    tokens, actions = count_load(shell)
+    moves = of(p.Respread, actions)
+    assert [(move.rank, move.balancing) for move in moves] == [(rank, True) for rank in range(4)]
+    assert balancedness(moves[0].placement, tokens) > balancedness(shell.first_placement(), tokens)
+    assert count_load(shell)[1] == [], "one move at a time"
+    assert not of(p.RecordEvent, actions + shell.respread(0, 1, 2, 3)), "they would crowd out those of faults"
+    assert shell.controller.next_deadline() is None
+
+
+def test_balancing_gives_way_to_a_recovery_and_to_the_copies_after_it():
+    shell = Shell(SPREADING).serve().settle()
+    shell.exited(2)
+    assert count_load(shell)[1] == []
+    assert count_load(shell.recover(0, 1, 3, 4))[1] == []
+    assert {move.balancing for move in of(p.Respread, shell.tick())} == {False}
+
+
+def test_an_expert_that_balancing_leaves_single_is_copied_to_host_memory():
+    shell = Shell(COPYING).serve().settle()
+    placement = of(p.Respread, count_load(shell)[1])[0].placement
+    assert singles(placement) - set(stores(shell))
+    shell.respread(0, 1, 2, 3)
+    shell.tick()
+    assert singles(placement) <= set(stores(shell))

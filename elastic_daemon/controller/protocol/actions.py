@@ -93,13 +93,14 @@ class Resume:
 class Respread:
     """Move experts, while the group serves, until it holds them as in `placement`. Sent to every member.
 
-    `serial`: the number of this move.
+    `serial`: the number of this move. `balancing`: it is for the load alone.
     """
 
     rank: int
     epoch: int
     serial: int
     placement: Placement
+    balancing: bool = False
 
 
 @dataclass(frozen=True)
@@ -171,13 +172,15 @@ class PlanSpread:
     """Work out where copies of experts should be, beside all else: with hundreds of ranks it takes long. Answered by
     `SpreadPlanned` with the same `number`.
 
-    `host_copies`: (layer, expert) in host memory. `hosts`: of each rank, None: there is one.
+    `host_copies`: (layer, expert) in host memory. `hosts`: of each rank, None: there is one. `tokens`: of each
+    expert in each layer, if experts are to be balanced.
     """
 
     number: int
     placement: Placement
     host_copies: frozenset[tuple[int, int]]
     hosts: Mapping[int, str] | None
+    tokens: tuple[tuple[int, ...], ...] | None = None
 
 
 @dataclass(frozen=True)

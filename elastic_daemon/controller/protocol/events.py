@@ -181,8 +181,19 @@ class RankStored:
 
 
 @dataclass(frozen=True)
+class LoadCounted:
+    """It is time to balance. `tokens`: of each expert in each layer, lately and in the whole group. Said by its first
+    member."""
+
+    rank: int
+    incarnation: int
+    epoch: int
+    tokens: tuple[tuple[int, ...], ...]
+
+
+@dataclass(frozen=True)
 class ColumnChanged:
-    """vLLM's load balancing has moved experts: `column` is what this rank holds now."""
+    """Load balancing has moved experts within a step: `column` is what this rank holds now."""
 
     rank: int
     incarnation: int
@@ -405,6 +416,7 @@ RankEvent = (
     | RegroupFailed
     | RankRespread
     | RankStored
+    | LoadCounted
     | ColumnChanged
 )
 FrontendEvent = FrontendReady | FrontendExited | FrontendSynced | FrontendMoved

@@ -45,7 +45,7 @@ class Background:
         self._respreading = Respreading(
             identity, worker.mover, send, worker.column, lambda: start_stopwatch(runner.device)
         )
-        runner.eplb_state.on_plan = lambda table: self._respreading.balance(self._epoch, table)
+        runner.eplb_state.on_load = lambda load: send(p.LoadCounted(*identity, self._epoch, as_column(load)))
         runner.eplb_state.on_change = lambda: send(p.ColumnChanged(*identity, self._epoch, as_column(worker.column())))
         self._storing = (
             Storing(identity, runner.expert_slots, copies, worker.device_column, send, wake)
@@ -74,7 +74,9 @@ class Background:
 
     def _hold(self, order: p.Respread) -> bool:
         try:
-            self._respreading.hold(Plan(order.epoch, order.serial, order.placement.physical_to_logical()))
+            self._respreading.hold(
+                Plan(order.epoch, order.serial, order.placement.physical_to_logical(), order.balancing)
+            )
         except ValueError as error:
             log.error("respread_refused", serial=order.serial, error=str(error))
             return False

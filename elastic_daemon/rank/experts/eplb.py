@@ -20,7 +20,7 @@ import structlog
 import torch
 from vllm.config import ModelConfig
 from vllm.distributed.eplb.eplb_state import EplbModelState, EplbState
-from vllm.distributed.parallel_state import get_ep_group, get_eplb_group
+from vllm.distributed.parallel_state import get_dp_group, get_ep_group, get_eplb_group
 from vllm.model_executor.models.interfaces import MixtureOfExperts
 
 from elastic_daemon.placement import IntArray, rebalance
@@ -80,9 +80,9 @@ class ElasticEplbState(EplbState):
     on_transfer: TransferHook | None = None
     on_change: Callable[[], None] | None = None
     """Called on all ranks when balancing has changed what they hold."""
-    on_plan: Callable[[IntArray], None] | None = None
-    """Called on all ranks at the same step with the table [layers, N * S] that they are to move to layer by layer, if
-    balancing is asynchronous; else all layers move within the step."""
+    on_load: Callable[[IntArray], None] | None = None
+    """Called in the first process of the group with the tokens of each expert [layers, E], if balancing is
+    asynchronous."""
     postponed = False
     """Experts are on the move, on all ranks alike: balancing waits for its next turn."""
     _move: _Move | None = None
@@ -224,7 +224,8 @@ class ElasticEplbState(EplbState):
     ) -> None:
         """Balance experts by the load of the window, layer by layer, each layer whole or not at all.
 
-        With vLLM's `use_async`, its default, a layer moves after each step from here on, and no step waits for more.
+        With vLLM's `use_async`, its default, the load is only told of, and the supervisor plans. For a large model that
+        takes half a second, in which no rank would step.
 
         By our own policy: vLLM's knows no ranks, and takes the last copy but one from experts that few tokens want.
         """
@@ -240,12 +241,15 @@ class ElasticEplbState(EplbState):
             started = time.monotonic()
             old = state.physical_to_logical_map.cpu().numpy()
             _Routes.of(state, old).commit(state)  # copies that lie well may be the wrong ones to serve
-            ranks = group.size() // self.parallel_config.tensor_parallel_size  # copies are to lie on different ones
-            new = rebalance(load.cpu().numpy(), old, ranks)
-            moved = int((new != old).sum())
-            if moved and self.parallel_config.eplb_config.use_async and self.on_plan is not None:
-                self.on_plan(new)
+            if self.parallel_config.eplb_config.use_async:
+                if group.rank() == 0 and self.on_load is not None:
+                    log.info("load_counted", tokens=int(load.sum()))
+                    self.on_load(load.cpu().numpy())
                 return
+            ranks = get_dp_group()  # copies are to lie on different ones
+            hosts = None if ranks.by_host is None else dict(enumerate(map(str, ranks.by_host.hosts)))
+            new = rebalance(load.cpu().numpy(), old, ranks.world_size, hosts)
+            moved = int((new != old).sum())
             if moved:
                 self.aim(new)
             for layer in self.layers_unlike(new):

@@ -74,12 +74,13 @@ class Mover(Protocol):
 
 @dataclass(frozen=True)
 class Plan:
-    """`serial` is NO_PLAN for one that the ranks have computed themselves."""
+    """`balancing`: it is for the load alone."""
 
     epoch: int
     serial: int
     table: IntArray
     """[layers, N * S]"""
+    balancing: bool = False
 
 
 @dataclass
@@ -144,13 +145,6 @@ class Respreading:
             return
         plan, self._held = self._held, None
         assert plan is not None and plan.serial == serial
-        self._start(plan)
-
-    def balance(self, epoch: int, table: IntArray) -> None:
-        """All ranks have come to `table` at this step, and none is moving: they begin without asking."""
-        self._start(Plan(epoch, NO_PLAN, table))
-
-    def _start(self, plan: Plan) -> None:
         self._progress = _Progress(plan, deque(self._mover.layers_unlike(plan.table)))
         self._mover.postponed = True
 
@@ -182,7 +176,7 @@ class Respreading:
     def _report(self, progress: _Progress) -> None:
         plan, seconds = progress.plan, progress.seconds
         log.info(
-            "experts_rearranged" if plan.serial == NO_PLAN else "experts_respread",
+            "experts_rearranged" if plan.balancing else "experts_respread",
             serial=plan.serial,
             layers=progress.moved,
             bytes=progress.bytes,
@@ -191,10 +185,7 @@ class Respreading:
             gb_per_s=gb_per_s(progress.bytes, seconds),
         )
         column = as_column(self._column())
-        if plan.serial == NO_PLAN:
-            self._send(p.ColumnChanged(*self._identity, plan.epoch, column))
-        else:
-            self._send(p.RankRespread(*self._identity, plan.epoch, plan.serial, column, seconds, progress.bytes))
+        self._send(p.RankRespread(*self._identity, plan.epoch, plan.serial, column, seconds, progress.bytes))
 
 
 def gb_per_s(size: int, seconds: float) -> float:
