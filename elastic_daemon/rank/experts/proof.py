@@ -41,7 +41,7 @@ TOLERANCE = 1e-3
 
 @dataclass(frozen=True)
 class Held:
-    """The expert slots of a rank. `first`: the physical id of slot 0 in the group that it was made for."""
+    """The expert slots of a rank. `first`: the physical id of slot 0 in its planned group."""
 
     layers: Sequence[RoutedExperts]
     slots: ExpertSlots
