@@ -96,10 +96,14 @@ def loads_of(plan: object) -> str:
     return f", {len(plan.loads):,} loads" if isinstance(plan, RepairPlan) else ""
 
 
-def main() -> None:
+def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.placement", description=__doc__.splitlines()[0])
     parser.add_argument("--trials", type=positive, default=TRIALS, metavar="N", help=f"of each plan ({TRIALS})")
-    trials = parser.parse_args().trials
+    return parser
+
+
+def main() -> None:
+    trials = make_parser().parse_args().trials
     for size in SIZES:
         stock_s = cpu_s(stock(size), trials)
         print(f"\n{size.ranks} x {size.slots} slots, {size.lost} lost; vLLM's policy takes {stock_s * 1e3:.0f} ms")
