@@ -82,7 +82,7 @@ class Faults:
 
     def break_rank(self) -> None:
         world = self.world
-        process = self.rng.choice(world.processes)
+        process = world.processes[self.rng.choice(sorted(world.processes))]
         if self.rng.random() < 0.7:
             world.kill(process, "signal 9")
         elif process.works:
