@@ -87,7 +87,9 @@ class Spreading:
     def on_respread(self, event: p.RankRespread, row: Rank) -> None:
         self._experts.on_moved(row, event.column)  # also when it is late
         core, move = self._core, self._move
-        if move is None or event.serial != move.serial:
+        if move is None:
+            return self.wait_to_store()  # what it has left single
+        if event.serial != move.serial:
             return
         move.waiting.discard(row.identity)
         move.bytes += event.bytes
@@ -135,7 +137,7 @@ class Spreading:
     def on_overdue(self) -> None:
         """Ranks that are late hold what they hold: nothing is wrong but the time."""
         move, self._move = self._move, None
-        if move is not None:
+        if move is not None and move.purpose is not Purpose.BALANCE:
             ranks = sorted(rank for rank, _ in move.waiting)
             self._core.record("spread_late", epoch=self._core.epoch, purpose=move.purpose, ranks=ranks)
             self.wait_to_store()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import numpy as np
+import pytest
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.membership import RankState
@@ -323,10 +324,13 @@ def test_balancing_gives_way_to_a_recovery_and_to_the_copies_after_it():
     assert {move.balancing for move in of(p.Respread, shell.tick())} == {False}
 
 
-def test_an_expert_that_balancing_leaves_single_is_copied_to_host_memory():
+@pytest.mark.parametrize("late", [False, True], ids=["in-time", "between-long-steps"])
+def test_an_expert_that_balancing_leaves_single_is_copied_to_host_memory(late):
     shell = Shell(COPYING).serve().settle()
     placement = of(p.Respread, count_load(shell)[1])[0].placement
     assert singles(placement) - set(stores(shell))
+    if late:
+        assert shell.tick() == []
     shell.respread(0, 1, 2, 3)
     shell.tick()
     assert singles(placement) <= set(stores(shell))
