@@ -80,9 +80,12 @@ class Faults:
         if process.works:
             self.world.hang(process)
 
+    def any_process(self):
+        return self.world.processes[self.rng.choice(sorted(self.world.processes))]
+
     def break_rank(self) -> None:
         world = self.world
-        process = world.processes[self.rng.choice(sorted(world.processes))]
+        process = self.any_process()
         if self.rng.random() < 0.7:
             world.kill(process, "signal 9")
         elif process.works:
@@ -107,13 +110,13 @@ class Faults:
 
     def defect(self) -> None:
         """An error of its own ends a rank, whatever it is doing."""
-        process = self.rng.choice(self.world.processes)
+        process = self.any_process()
         if process.works:
             process.mode, process.loads = "faulted", ()
             self.world.say(process, p.RankFailed(*process.identity, "list index out of range", False))
 
     def fault_only(self) -> None:
-        process = self.rng.choice(self.world.processes)
+        process = self.any_process()
         if self.rng.random() < 0.3:
             return self.world.tell(p.Standstill(process.epoch, "all ranks wait", 4.0 * (process.rank % 3)))
         self.world.fault(process, "a collective failed")
@@ -191,7 +194,7 @@ class Faults:
 
     def poison_links(self) -> None:
         """From now on one rank breaks every step that it is in."""
-        self.world.poison.rank = self.rng.choice(self.world.processes).identity
+        self.world.poison.rank = self.any_process().identity
 
     def zombie(self) -> None:
         """Somebody repeats himself, or speaks for another time."""
