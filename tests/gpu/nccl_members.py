@@ -16,13 +16,13 @@ STARTED_S, MET_S, FREED_S = 120.0, 30.0, 10.0
 
 
 @contextlib.contextmanager
-def three_members(take_part):
+def started_members(take_part, count=3, environment=ENVIRONMENT):
     """Each runs `take_part(orders, void, port of the store)`, and has said that it is ready."""
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     with pytest.MonkeyPatch.context() as patched:
-        for name, value in ENVIRONMENT.items():
+        for name, value in environment.items():
             patched.setenv(name, value)
-        started = [start(take_part, store.port) for _ in range(3)]
+        started = [start(take_part, store.port) for _ in range(count)]
     try:
         for member in started:
             assert member.said(STARTED_S) == "ready"

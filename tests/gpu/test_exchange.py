@@ -17,7 +17,7 @@ if not torch.cuda.is_available():
 
 from elastic_daemon.rank.groups import nccl
 from elastic_daemon.rank.groups.epoch_groups import EpochGroup
-from tests.gpu.nccl_members import FREED_S, MET_S, abort_when, lose, three_members
+from tests.gpu.nccl_members import FREED_S, MET_S, abort_when, lose, started_members
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(300)]
 
@@ -61,7 +61,7 @@ def take_part(orders, void, port):
 
 @pytest.fixture
 def members():
-    with three_members(take_part) as started:
+    with started_members(take_part) as started:
         yield started
 
 

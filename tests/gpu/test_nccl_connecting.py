@@ -15,7 +15,7 @@ import pytest
 import torch
 from torch.distributed import PrefixStore, TCPStore
 
-from bench.members import Member, start
+from bench.members import Member
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.groups import nccl_meeting
 from elastic_daemon.rank.groups.nccl_abort import NcclAbort
@@ -25,6 +25,7 @@ if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
 from elastic_daemon.rank.groups import nccl
+from tests.gpu.nccl_members import started_members
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(300)]
 
@@ -33,7 +34,7 @@ SURVIVORS = 2
 BEFORE, MADE = "before it connects", "between the communicator and its first collectives"
 AT_S = (0.02, 0.1, 0.3, 0.6)
 """After the victim has begun to connect: wherever that is."""
-STARTED_S, STOPPED_S, LEFT_S, MET_S = 120.0, 20.0, 1.0, 20.0
+STOPPED_S, LEFT_S, MET_S = 20.0, 1.0, 20.0
 
 
 def stop_self() -> None:
@@ -85,18 +86,8 @@ def connect_all(orders: Connection, void: Any, port: int) -> None:
 @pytest.fixture(scope="module")
 def members() -> Iterator[list[Member]]:
     """The survivors first, and a victim for each case behind them."""
-    store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    with pytest.MonkeyPatch.context() as patched:
-        for name, value in ENVIRONMENT.items():
-            patched.setenv(name, value)
-        started = [start(connect_all, store.port) for _ in range(SURVIVORS + 2 * (2 + len(AT_S)))]
-    try:
-        for member in started:
-            assert member.said(STARTED_S) == "ready"
+    with started_members(connect_all, SURVIVORS + 2 * (2 + len(AT_S)), ENVIRONMENT) as started:
         yield started
-    finally:
-        for member in started:
-            member.kill()
 
 
 @pytest.mark.parametrize("first", [False, True], ids=["a-later-member", "position-0"])

@@ -21,7 +21,7 @@ if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
 from elastic_daemon.rank.groups import nccl
-from tests.gpu.nccl_members import FREED_S, MET_S, abort_when, lose, three_members
+from tests.gpu.nccl_members import FREED_S, MET_S, abort_when, lose, started_members
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(300)]
 
@@ -87,7 +87,7 @@ def take_part(orders: Connection, void: Any, port: int) -> None:
 
 @pytest.fixture
 def members() -> Iterator[list[Member]]:
-    with three_members(take_part) as started:
+    with started_members(take_part) as started:
         yield started
 
 
