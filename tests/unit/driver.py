@@ -255,3 +255,7 @@ def too_few() -> Shell:
         shell.exited(rank)
     shell.fenced(0)
     return shell
+
+
+def killed(actions):
+    return [kill.rank for kill in of(p.KillRank, actions)]

@@ -11,7 +11,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.placement import missing
-from tests.unit.driver import LAYERS, POLICY, Shell, events, of
+from tests.unit.driver import LAYERS, POLICY, Shell, events, killed, of
 
 REBOOT = "reboot the node"
 TWO_HOSTS = ("GPU-0", "GPU-1", "GPU-2", "GPU-3@b", "GPU-4@b", "GPU-5@b")
@@ -24,10 +24,6 @@ def serving(gpus=TWO_HOSTS, slots=8) -> Shell:
 def reboot_wanted(shell, gpu, *ranks):
     own = tuple(map(shell.identity, ranks))
     return shell.send(p.TelemetryVerdict(gpu, own, p.VerdictKind.EXCLUDE, True, REBOOT, shell.now, of_host=True))
-
-
-def killed(actions):
-    return [kill.rank for kill in of(p.KillRank, actions)]
 
 
 @pytest.mark.parametrize(("rank", "there", "others"), [(4, [3, 4, 5], [0, 1, 2]), (0, [0, 1, 2], [3, 4, 5])])

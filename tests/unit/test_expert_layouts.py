@@ -6,7 +6,7 @@ import pytest
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.membership import Status
-from tests.unit.driver import LAYERS, POLICY, Shell, of
+from tests.unit.driver import LAYERS, POLICY, Shell, killed, of
 from tests.unit.test_succession import take_over
 
 USUAL, OTHER = p.Layout("1", "Triton on H100"), p.Layout("2", "Cutlass on B200")
@@ -15,10 +15,6 @@ RESTORING = replace(POLICY, restore=True)
 
 def ready(shell, layout, *ranks):
     return shell.send(*(p.RankReady(*shell.identity(rank), LAYERS, shell.column(rank), None, layout) for rank in ranks))
-
-
-def killed(actions):
-    return [kill.rank for kill in of(p.KillRank, actions)]
 
 
 def until_started_again(shell, rank):

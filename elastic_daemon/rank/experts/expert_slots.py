@@ -256,18 +256,22 @@ class ExpertSlots:
         weights = [(name, part.dtype, part.shape) for name, part in _per_slot(self._layers[layer]).items()]
         return type(self._layers[layer].quant_method), type(self._homes[layer].model), *weights
 
-    def layout(self) -> Layout:
-        """By what loading makes of the first expert, in one layer of each kind. vLLM chooses kernels by the device, by
-        what is installed, and by the group, and many have the same shapes with their numbers in another order."""
+    def first_of_each_kind(self) -> list[int]:
+        """The numbers of these layers."""
         firsts: dict[object, int] = {}
         for index in range(len(self._layers)):
             firsts.setdefault(self.kind(index), index)
-        digest = hashlib.blake2b(digest_size=16)
-        for index in firsts.values():
+        return list(firsts.values())
+
+    def layout(self) -> Layout:
+        """By what loading makes of the first expert, in one layer of each kind. vLLM chooses kernels by the device, by
+        what is installed, and by the group, and many have the same shapes with their numbers in another order."""
+        firsts, digest = self.first_of_each_kind(), hashlib.blake2b(digest_size=16)
+        for index in firsts:
             parts = [(name, part.dtype, part.shape, part.stride()) for name, part in self.row(index, 0).items()]
             _, fresh = self._fresh(index, [SlotContent(index, 0, 0)])
             digest.update(repr((index, parts, _digest(fresh, 0))).encode())
-        kernels = [self._layers[index].quant_method.moe_kernel.fused_experts for index in firsts.values()]
+        kernels = [self._layers[index].quant_method.moe_kernel.fused_experts for index in firsts]
         names = " and ".join(dict.fromkeys(type(kernel).__name__ for kernel in kernels))
         device = torch.cuda.get_device_name(self.device) if self.device.type == "cuda" else self.device.type
         return Layout(digest.hexdigest(), f"{names} on {device}")

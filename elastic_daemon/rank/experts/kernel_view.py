@@ -10,7 +10,6 @@ has more slots than kernels can tell apart, they are made for a part of it.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
@@ -20,6 +19,7 @@ from typing import Any
 import torch
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
+from elastic_daemon.placement import minimum_ranks
 from elastic_daemon.rank.groups.epoch_groups import NO_EXPERT
 from elastic_daemon.vllm_compat.changed import changed
 
@@ -30,7 +30,7 @@ over those of Triton: a rank that joins a larger group would get another kernel 
 
 def members_for_kernels(members: int, slots: int, experts: int) -> int:
     """Of the group that a rank has its kernels made for. vLLM wants a slot for each of the `experts` there."""
-    return min(members, max(MOST_IDS // slots, math.ceil(experts / slots)))
+    return min(members, max(MOST_IDS // slots, minimum_ranks(experts, slots)))
 
 
 @dataclass(frozen=True)

@@ -109,17 +109,14 @@ def prove(config: VllmConfig, held: Held) -> None:
     Needs a group to rehearse in: layers ask their peers for tokens.
     """
     started = time.monotonic()
-    proven: dict[object, int] = {}
+    proven = held.slots.first_of_each_kind()
     # Without a number of tokens, or vLLM would ask the peers for theirs.
     with set_current_vllm_config(config), set_forward_context(None, config), torch.inference_mode():
-        for index, layer in enumerate(held.layers):
-            kind = held.slots.kind(index)
-            if kind not in proven:
-                proven[kind] = index
-                _prove_layer(held, index, layer)
-                if config.parallel_config.elastic_ep_max_dp_size > 1:
-                    _prove_other_place(held, layer)
-    log.info("experts_proven", layers=list(proven.values()), seconds=round(time.monotonic() - started, 3))
+        for index in proven:
+            _prove_layer(held, index, held.layers[index])
+            if config.parallel_config.elastic_ep_max_dp_size > 1:
+                _prove_other_place(held, held.layers[index])
+    log.info("experts_proven", layers=proven, seconds=round(time.monotonic() - started, 3))
 
 
 def _prove_layer(held: Held, index: int, layer: RoutedExperts) -> None:
