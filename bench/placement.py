@@ -49,17 +49,24 @@ def zipf_load(generator: np.random.Generator, experts: int) -> IntArray:
     return generator.zipf(1.5, (LAYERS, experts)).clip(max=10_000).astype(np.int64)
 
 
-def stock(size: Size) -> Work:
-    """vLLM's plan for the load of `works`, from the same placement."""
+def stock_plan(load: IntArray, table: IntArray, ranks: int) -> IntArray:
+    """The table [layers, N * S] that vLLM's policy changes `table` to."""
     import torch  # with vLLM it takes seconds, which a wrong argument does not wait for
     from vllm.distributed.eplb.policy import DefaultEplbPolicy
 
-    load = torch.from_numpy(zipf_load(np.random.default_rng(0), size.experts))
-    before = torch.from_numpy(size.first().physical_to_logical()).long()
     groups = nodes = 1
-    return partial(
-        DefaultEplbPolicy.rebalance_experts, load, size.ranks * size.slots, groups, nodes, size.ranks, before
+    before = torch.tensor(table, dtype=torch.int64)
+    return np.asarray(
+        DefaultEplbPolicy.rebalance_experts(torch.from_numpy(load), table.shape[1], groups, nodes, ranks, before)
     )
+
+
+def stock(size: Size) -> Work:
+    """vLLM's plan for the load of `works`, from the same placement."""
+    load = zipf_load(np.random.default_rng(0), size.experts)
+    work = partial(stock_plan, load, size.first().physical_to_logical(), size.ranks)
+    work()  # imports
+    return work
 
 
 def works(size: Size) -> dict[str, Work]:

@@ -116,6 +116,7 @@ HELP = r"elastic-daemon COMMAND --help"
 BENCHES = r"(\.venv/bin/)?python -m (bench(?:\.\w+)+)"
 SMALLEST = {
     "bench.placement": ("--trials", "1"),  # of two layers
+    "bench.balance": ("--help",),  # tests/unit/test_placement_balance.py and test_tally.py compute its rows
     "bench.heartbeat_cost": ("--seconds", "0.02"),
     "bench.expert_copies": ("--mib", "1", "--experts", "2", "--passes", "1"),
     "bench.gpu.draws": ("--streams", "1", "--tokens", "2"),

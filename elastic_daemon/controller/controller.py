@@ -278,8 +278,7 @@ class Controller:
             case p.RankStored():
                 self.spreading.on_stored(event)
             case p.LoadCounted():
-                if self._is_quiet:
-                    self.spreading.on_load(event)
+                self.spreading.on_load(event, is_quiet=self._is_quiet)
             case p.ColumnChanged():
                 self.spreading.on_column(event, row)
             case _:

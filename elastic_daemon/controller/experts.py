@@ -10,7 +10,7 @@ import numpy as np
 
 from elastic_daemon.controller.membership import Rank
 from elastic_daemon.controller.policy import Policy
-from elastic_daemon.controller.protocol import Column, Layout
+from elastic_daemon.controller.protocol import Column, Layout, Tokens
 from elastic_daemon.placement import Placement, expert_safety
 
 
@@ -30,6 +30,7 @@ class Experts:
         self.layouts: dict[int, Layout | None] = {}  # what each rank said when it was last ready
         self.placement: Placement | None = None  # of the last group that was planned, and of what has moved since
         self.host_copies: set[tuple[int, int]] = set()  # (layer, expert)
+        self.tokens: Tokens | None = None  # the last load that was counted: it outlasts its group
         self._safety: _Safety | None = None  # the last that was asked for
 
     def learn_layers(self, layers: int) -> None:

@@ -318,7 +318,7 @@ class Group:
         begins = max(self.loading.values(), default=core.now)  # all wait for who loads longest
         for rank in members:
             core.deadlines.arm(Wait.REGROUP, begins + self.regroup_timeout_s, rank)
-            core.emit(p.Regroup(rank, core.epoch, members, plan.placement, loads[rank], numbers))
+            core.emit(p.Regroup(rank, core.epoch, members, plan.placement, loads[rank], numbers, self._experts.tokens))
 
     def on_regrouped(self, event: p.RankRegrouped) -> None:
         deadlines = self._core.deadlines

@@ -20,7 +20,9 @@ from elastic_daemon.placement import Placement, evacuate, respread, single_copie
 
 
 def plan_spread(order: p.PlanSpread) -> p.SpreadPlanned:
-    plan = respread(order.placement, order.placement.ranks, order.host_copies, order.tokens, order.hosts)
+    plan = respread(
+        order.placement, order.placement.ranks, order.host_copies, order.tokens, order.hosts, order.excesses
+    )
     return p.SpreadPlanned(order.number, plan.placement, len(plan.loads))
 
 
@@ -108,10 +110,12 @@ class Spreading:
         self._experts.on_moved(row, event.column)
         self.wait_to_store()
 
-    def on_load(self, event: p.LoadCounted) -> None:
-        """The group serves. Balancing gives way to all else: the load is counted again."""
-        if self._move is None and self._awaited is None and not self._due:
-            self._plan(Purpose.BALANCE, event.tokens)
+    def on_load(self, event: p.LoadCounted, *, is_quiet: bool) -> None:
+        """Balancing gives way to all else: the load is counted again."""
+        self._experts.tokens = event.tokens
+        busy = self._move is not None or self._awaited is not None or self._due
+        if is_quiet and not busy and event.excesses is not None:
+            self._plan(Purpose.BALANCE, event.excesses)
 
     def on_stored(self, event: p.RankStored) -> None:
         self._experts.host_copies.update(event.experts)
@@ -157,14 +161,16 @@ class Spreading:
             return self.store_single_copies()
         self._plan(Purpose.SAFETY)
 
-    def _plan(self, purpose: Purpose, tokens: tuple[tuple[int, ...], ...] | None = None) -> None:
+    def _plan(self, purpose: Purpose, excesses: tuple[float, ...] | None = None) -> None:
         core, placement = self._core, self._experts.placement
         assert placement is not None
         members = [row.rank for row in core.ranks.members]
         self._plans += 1
         self._awaited = purpose
         copied, hosts = frozenset(self._experts.host_copies), self._gpus.hosts_of(members)
-        core.emit(p.PlanSpread(self._plans, placement.restricted(members), copied, hosts, tokens))
+        core.emit(
+            p.PlanSpread(self._plans, placement.restricted(members), copied, hosts, self._experts.tokens, excesses)
+        )
 
     def on_planned(self, plan: p.SpreadPlanned, *, is_quiet: bool) -> None:
         """`is_quiet`: the group serves, and nothing else goes on."""

@@ -1,6 +1,6 @@
 """Load: how evenly a placement spreads it, and few moves that spread it better.
 
-The slots that hold an expert are taken to share its tokens alike, which is what vLLM's choice of copies comes to.
+Tokens count for the copies that `serving` sends them to, as ranks do.
 """
 
 from __future__ import annotations
@@ -9,7 +9,8 @@ from typing import Final
 
 import numpy as np
 
-from elastic_daemon.placement.model import FloatArray, IntArray, Load, Placement, PlacementError
+from elastic_daemon.placement.model import Excesses, FloatArray, IntArray, Load, Placement, PlacementError, stacked
+from elastic_daemon.placement.serving import excess, most_for_one, serving
 from elastic_daemon.placement.tables import BoolArray, Tables
 
 TOLERANCE: Final = 0.05
@@ -24,9 +25,6 @@ STEP: Final = 0.005
 EXCHANGE_GAIN: Final = 0.1
 """A copy changes from one expert to another only where the load per copy of the first was this much higher than that of
 the other becomes."""
-
-SMALL: Final = 0.3
-"""An expert whose copies have less load than this share of the mean rank load needs no more of them."""
 
 DETOUR: Final = 0.005
 """A trade of two single copies has to take that much more off: on the way one of them waits in a slot to spare, which
@@ -48,45 +46,52 @@ def tokens_per_expert(load: Load, layers: int, experts: int) -> FloatArray:
 
 def balancedness(placement: Placement, load: Load) -> float:
     """Mean rank load over the highest, each summed over layers first, as vLLM reports it. 1.0 without load."""
-    tables = Tables(placement)
-    loads = rank_loads(tables, tokens_per_expert(load, placement.layers, placement.experts))
+    loads = rank_loads(stacked(placement), tokens_per_expert(load, placement.layers, placement.experts))
     highest = loads.max(axis=1).sum()
     return float(loads.mean(axis=1).sum() / highest) if highest > 0 else 1.0
 
 
-def rank_loads(tables: Tables, load: FloatArray) -> FloatArray:
-    """Tokens that each rank computes, [layers, N]."""
-    share = load / np.maximum(tables.slots, 1)
-    loads: FloatArray = np.einsum("lne,le->ln", tables.held, share, optimize=True)
+def rank_loads(table: IntArray, load: FloatArray) -> FloatArray:
+    """Tokens that each rank of a table [layers, N, S] computes, [layers, N]."""
+    loads: FloatArray = _slot_loads(table, load).sum(axis=2)
     return loads
 
 
-def balance(tables: Tables, load: FloatArray, goal: int) -> IntArray:
+def _slot_loads(table: IntArray, load: FloatArray) -> FloatArray:
+    return serving(table.reshape(len(table), -1), table.shape[1], load).slot_loads(load, table.shape)
+
+
+def balance(tables: Tables, load: FloatArray, goal: int, excesses: Excesses | None = None) -> IntArray:
     """The table [layers, N, S] with a cooler hottest rank in each layer that is out of balance. No slot is empty.
 
     First hot experts get copies of cold ones that have more than `goal`, which costs one load each; then experts of
     the hottest rank trade places with colder ones. Every copy stays the only one on its rank, and no expert comes to
     have several copies on one host alone. `tables` is used up.
     """
-    before, heat = tables.table.copy(), rank_loads(tables, load)
-    hottest, mean = heat.max(axis=1), heat.mean(axis=1)
-    layers = np.flatnonzero(hottest > (1 + TOLERANCE) * mean)
+    before, now = tables.table.copy(), excess(rank_loads(tables.table, load))
+    if excesses is not None:
+        now = np.minimum(now, excesses)
+    layers = np.flatnonzero(now > TOLERANCE)
     if not len(layers):
         return before
-    _exchange_copies(tables, load, heat, layers, goal)
-    _trade_places(tables, load, heat, layers)
-    worth = heat.max(axis=1) < hottest - WORTH * mean
+    _exchange_copies(tables, load, layers, goal)
+    _trade_places(tables, _slot_loads(tables.table, load), layers)
+    worth = excess(rank_loads(tables.table, load)) < now - WORTH
     return np.where(worth[:, None, None], tables.table, before)
 
 
-def _exchange_copies(tables: Tables, load: FloatArray, heat: FloatArray, layers: IntArray, goal: int) -> None:
-    """In each step the expert with most load per copy takes the copy of which least is missed, on the coldest rank."""
-    mean = heat.mean(axis=1)
+def _exchange_copies(tables: Tables, load: FloatArray, layers: IntArray, goal: int) -> None:
+    """In each step the expert with most load per copy takes the copy of which least is missed, on the coldest rank.
+
+    That rank is guessed as if all copies served: which ones do changes with each step.
+    """
+    heat: FloatArray = np.einsum("lne,le->ln", tables.held, load / tables.slots, optimize=True)
+    most = most_for_one(load, heat.shape[1])
     done = tables.copies >= heat.shape[1]
     while True:
         share = np.where(done[layers], -1.0, load[layers] / tables.slots[layers])
         hot, hottest = share.argmax(axis=1), share.max(axis=1)
-        wanting = hottest > SMALL * mean[layers]
+        wanting = hottest > most[layers]
         layers, hot, hottest = layers[wanting], hot[wanting], hottest[wanting]
         if not len(layers):
             return
@@ -150,12 +155,13 @@ def _exchange(
     heat[layers] += (tables.held[layers, :, both] * after[:, :, None] - held * before[:, :, None]).sum(axis=0)
 
 
-def _trade_places(tables: Tables, load: FloatArray, heat: FloatArray, layers: IntArray) -> None:
-    """In each step one expert of the hottest rank trades places with one of a colder rank.
+def _trade_places(tables: Tables, share: FloatArray, layers: IntArray) -> None:
+    """In each step one expert of the hottest rank trades places with one of a colder rank. `share`: the tokens of each
+    slot, which go along.
 
     Ends: each trade leaves fewer ranks as hot as the hottest was.
     """
-    share, number = load / tables.slots, heat.shape[1]
+    heat, number = share.sum(axis=2), share.shape[1]
     # A trade of two single copies needs a slot for one of them to wait in.
     layers = layers[(tables.copies[layers] > 1).any(axis=1)]
     while len(layers) and number > 1:
@@ -176,7 +182,9 @@ def _trade(tables: Tables, share: FloatArray, heat: FloatArray, layers: IntArray
     mine, theirs = tables.table[at, here, own], tables.table[at, there, other]
     tables.put(at, here, own, theirs)
     tables.put(at, there, other, mine)
-    less = share[at, mine] - share[at, theirs]
+    less = share[at, here, own] - share[at, there, other]
+    share[at, here, own] -= less
+    share[at, there, other] += less
     heat[at, here] -= less
     heat[at, there] += less
     return worth
@@ -189,17 +197,24 @@ def _best_trade(
     at = layers[:, None]
     mine = tables.table[layers, hottest]  # [layers, S]
     theirs = tables.table[at, partners]  # [layers, partners, S]
-    less = share[at, mine][:, :, None, None] - share[at[:, :, None], theirs][:, None]
-    colder = heat[at, partners][:, None, :, None] + less
-    worst = np.maximum(heat[layers, hottest][:, None, None, None] - less, colder)
     comes = tables.present[at[:, :, None], partners[:, None, :], mine[:, :, None]] == 0  # [layers, S, partners]
     goes = tables.present[at[:, :, None], hottest[:, None, None], theirs] == 0  # [layers, partners, S]
     if tables.hosts > 1:
         here, there = tables.host[hottest][:, None, None], tables.host[partners]
         comes &= ~tables.move_confines(at[:, :, None], mine[:, :, None], here, there[:, None, :])
         goes &= ~tables.move_confines(at[:, :, None], theirs, there[:, :, None], here)
-    alone = tables.copies[at, mine][:, :, None, None] == 1, tables.copies[at[:, :, None], theirs][:, None] == 1
-    worst += (alone[0] & alone[1]) * (DETOUR * heat[layers].mean(axis=1)[:, None, None, None])
-    worst = np.where(comes[:, :, :, None] & goes[:, None], worst, np.inf).reshape(len(layers), -1)
-    best = worst.argmin(axis=1)
-    return worst[np.arange(len(layers)), best], np.unravel_index(best, less.shape[1:])
+    # All pairs of slots are millions: what can be is worked out for each side alone, and the rest in single precision.
+    given, taken = share[layers, hottest][:, :, None], share[at, partners]
+    hot = _pairs(
+        np.add, np.where(comes, heat[layers, hottest][:, None, None] - given, np.inf), np.where(goes, taken, np.inf)
+    )
+    worst = np.maximum(hot, _pairs(np.subtract, heat[at, partners][:, None] + given, taken), out=hot)
+    detour = (tables.copies[at, mine] == 1) * (DETOUR * heat[layers].mean(axis=1, keepdims=True))
+    worst += _pairs(np.multiply, detour[:, :, None], tables.copies[at[:, :, None], theirs] == 1)
+    best = np.unravel_index(worst.reshape(len(layers), -1).argmin(axis=1), worst.shape[1:])
+    return worst[(np.arange(len(layers)), *best)], best
+
+
+def _pairs(operation: np.ufunc, mine: FloatArray, theirs: FloatArray | BoolArray) -> FloatArray:
+    """[layers, S, partners, S], of [layers, S, partners] and [layers, partners, S]."""
+    return operation(mine.astype(np.float32)[:, :, :, None], theirs.astype(np.float32)[:, None])

@@ -14,6 +14,7 @@ import numpy.typing as npt
 IntArray = npt.NDArray[np.int64]
 FloatArray = npt.NDArray[np.float64]
 Load = npt.ArrayLike  # tokens per expert, [layers, E]
+Excesses = npt.ArrayLike  # what the hottest rank has over the mean load, as a share of that, [layers]
 Hosts = Mapping[int, str]  # rank -> name of the host it is on
 HostCopies = Collection[tuple[int, int]]  # (layer, expert) pairs that also have a copy in host memory
 

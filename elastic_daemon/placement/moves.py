@@ -11,6 +11,7 @@ import numpy as np
 from elastic_daemon.placement.balance import balance, tokens_per_expert
 from elastic_daemon.placement.model import (
     EMPTY,
+    Excesses,
     HostCopies,
     Hosts,
     IntArray,
@@ -67,6 +68,7 @@ def respread(
     host_copies: HostCopies | None = None,
     load: Load | None = None,
     hosts: Hosts | None = None,
+    excesses: Excesses | None = None,
 ) -> RepairPlan:
     """Loads after which `expert_safety` on `ranks` is as high as slots allow: min(N, N * S // E) copies of everything.
 
@@ -76,6 +78,7 @@ def respread(
 
     `load` [layers, E]: tokens per expert; slots beyond the guaranteed copies go to the hottest experts, and the
     hottest rank of each layer is relieved (`balance`). None: nothing is known, and nothing moves for balance.
+    `excesses`: those of this load by the routes that ranks use; a layer has to become better than that.
     `hosts`: the host of each rank, all on one without it; no expert with several copies has them all on one host, if
     that is possible, so that with two copies of everything the loss of a whole host needs no disk read.
 
@@ -94,11 +97,13 @@ def respread(
     raise_copies(tables, goal)
     fill_empty(tables, tokens)
     spread_over_hosts(tables, goal)
-    target = tables.table if tokens is None else balance(tables, tokens, goal)
+    target = tables.table if tokens is None else balance(tables, tokens, goal, excesses)
     return plan_between(start, target, host_copies)
 
 
-def rebalance(load: Load, physical_to_logical: IntArray, ranks: int, hosts: Hosts | None = None) -> IntArray:
+def rebalance(
+    load: Load, physical_to_logical: IntArray, ranks: int, hosts: Hosts | None = None, excesses: Excesses | None = None
+) -> IntArray:
     """The table [layers, N * S] to change to, for `load` [layers, E]: `respread` over N dense ranks.
 
     To be used as the policy of vLLM's expert load balancer. Raises PlacementError if the table cannot be split over
@@ -108,7 +113,9 @@ def rebalance(load: Load, physical_to_logical: IntArray, ranks: int, hosts: Host
     if table.ndim != 2 or tokens.ndim != 2 or ranks < 1 or table.shape[1] % ranks:
         raise PlacementError(f"{list(table.shape)} slots and load {list(tokens.shape)} do not fit {ranks} ranks")
     placement = Placement(tokens.shape[1], dict(enumerate(np.split(table, ranks, axis=1))))
-    return respread(placement, placement.ranks, load=tokens, hosts=hosts).placement.physical_to_logical()
+    return respread(
+        placement, placement.ranks, load=tokens, hosts=hosts, excesses=excesses
+    ).placement.physical_to_logical()
 
 
 def _even_out(edit: _Edit) -> None:

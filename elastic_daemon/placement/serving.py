@@ -1,55 +1,122 @@
-"""Which copies of an expert its tokens go to.
+"""Which copies of an expert its tokens go to, and what each slot then has to do.
 
 A rank reads the weights of each expert that it computes, which takes most of a step with few tokens. So one copy of an
-expert serves, and the others wait for a loss, unless it has more to do than a rank on average.
+expert serves, and the others wait for a loss, unless it has more tokens than `most_for_one`.
 """
 
 from __future__ import annotations
 
+from typing import Final, NamedTuple
+
 import numpy as np
 
-from elastic_daemon.placement.model import IntArray
+from elastic_daemon.placement.model import EMPTY, FloatArray, IntArray
+from elastic_daemon.placement.tables import BoolArray
+
+SMALL: Final = 0.3
+"""Up to this share of the mean rank load, an expert's tokens can be evened out by other experts."""
+
+HOT: Final = 1.5
+"""Up to so many times the mean, an expert is as all others: where a rank serves few, it would read all its slots."""
 
 
-def serving(table: IntArray, ranks: int, load: IntArray) -> tuple[IntArray, IntArray]:
-    """Of a table [layers, N * S] of what the slots hold: the slots of the copies that serve, [layers, experts, copies],
-    and how many do, [layers, experts]. What is left over of the former is -1.
+class Routes(NamedTuple):
+    """`copies`: the slots of the copies that serve, [layers, experts, copies], and -1 in what is left over. `number`:
+    how many do, [layers, experts]."""
 
-    `load`: tokens of each expert, [layers, experts].
+    copies: IntArray
+    number: IntArray
+
+    def slot_loads(self, load: IntArray | FloatArray, shape: tuple[int, ...]) -> FloatArray:
+        """Tokens that each slot computes, in the `shape` [layers, N, S]."""
+        layer, expert, copy = np.unravel_index(np.flatnonzero(self.copies >= 0), self.copies.shape)
+        loads = np.zeros(shape)
+        flat = loads.reshape(len(loads), -1)
+        flat[layer, self.copies[layer, expert, copy]] = load[layer, expert] / self.number[layer, expert]
+        return loads
+
+    def replaced(self, layers: BoolArray, other: Routes) -> Routes:
+        """With the routes of `other` in these layers."""
+        copies = np.full((*self.number.shape, max(self.copies.shape[2], other.copies.shape[2])), -1)
+        for routes, where in ((self, ~layers), (other, layers)):
+            copies[where, :, : routes.copies.shape[2]] = routes.copies[where]
+        return Routes(copies, np.where(layers[:, None], other.number, self.number))
+
+
+def most_for_one(load: FloatArray, ranks: int) -> FloatArray:
+    """The most tokens of an expert that go to one copy, [layers]. Never more than a rank has on average."""
+    of_a_rank = load.sum(axis=1) / ranks
+    most: FloatArray = np.clip(HOT * load.mean(axis=1), SMALL * of_a_rank, of_a_rank)
+    return most
+
+
+def serving(table: IntArray, ranks: int, load: IntArray | FloatArray) -> Routes:
+    """For a table [layers, N * S] of what the slots hold. `load`: tokens of each expert, [layers, experts].
+
+    Clients wait for it in each recovery.
     """
     layers, physical = table.shape
-    experts = load.shape[1]
-    each = np.arange(layers)
-    by_expert = np.argsort(table, axis=1, kind="stable")
-    count = np.zeros((layers, experts + 1), dtype=np.int64)
-    np.add.at(count, (each[:, None], table), 1)  # empty slots are counted last
-    empty, count = count[:, -1:], count[:, :-1]
-    first = empty + np.cumsum(count, axis=1) - count
-    number = np.arange(max(1, int(count.max())))
-    held = number < count[:, :, None]
-    at = np.minimum(first[:, :, None] + number, physical - 1)
-    copies = np.where(held, np.take_along_axis(by_expert, at.reshape(layers, -1), axis=1).reshape(at.shape), -1)
-    rank = copies // (physical // ranks)
+    held = _Held(table, load.shape[1])
+    wanted = load.astype(np.float64) + 1  # also those that nobody has asked for yet
+    open_ = (held.count > 1) & (wanted <= most_for_one(wanted, ranks)[:, None])
+    number = np.where(open_, 1, held.count)
+    copies = np.full((*load.shape, max(1, number.max())), -1)
 
-    wanted = load + 1.0  # also those that nobody has asked for yet
-    split = (count > 1) & (wanted > wanted.sum(axis=1, keepdims=True) / ranks)
+    layer, expert, copy, slot = held.copies_of(~open_)
+    copies[layer, expert, copy] = slot
     busy = np.zeros((layers, ranks))
-    settled = held & (split | (count == 1))[:, :, None]
-    where = np.nonzero(settled)
-    np.add.at(busy, (where[0], rank[settled]), (wanted / np.maximum(count, 1))[where[0], where[1]])
+    np.add.at(busy, (layer, slot // (physical // ranks)), wanted[layer, expert] / number[layer, expert])
 
-    chosen = copies[:, :, 0].copy()
-    open_ = (count > 1) & ~split
-    order = np.argsort(np.where(open_, -wanted, np.inf), axis=1, kind="stable")[:, : open_.sum(axis=1).max(initial=0)]
-    of_order = (each[:, None], order)
-    holders, slots = rank[of_order].swapaxes(0, 1), copies[of_order].swapaxes(0, 1)  # [places, layers, copies]
-    none = np.where(held[of_order], 0.0, np.inf).swapaxes(0, 1)
-    brings = np.where(open_, wanted, 0.0)[of_order].T
-    for place in range(order.shape[1]):
-        least = (busy[each[:, None], holders[place]] + none[place]).argmin(axis=1)
+    # The others go to the least busy of their holders: those with most tokens first, and all layers side by side.
+    each, places = np.arange(layers), open_.sum(axis=1).max(initial=0)
+    order = np.argsort(np.where(open_, -wanted, np.inf), axis=1, kind="stable")
+    place_of = np.argsort(order, axis=1)
+    layer, expert, copy, slot = held.copies_of(open_)
+    slots = np.full((places, layers, copy.max(initial=0) + 1), -1)
+    slots[place_of[layer, expert], layer, copy] = slot
+    holders, none = slots // (physical // ranks), np.where(slots < 0, np.inf, 0.0)
+    brings = np.take_along_axis(np.where(open_, wanted, 0.0), order, axis=1).T
+    chosen = np.zeros((places, layers), dtype=np.int64)
+    for place in range(places):
+        least = chosen[place] = (busy[each[:, None], holders[place]] + none[place]).argmin(axis=1)
         busy[each, holders[place][each, least]] += brings[place]
-        slots[place][:, 0] = slots[place][each, least]
-    chosen[of_order] = np.where(open_[of_order], slots[:, :, 0].T, chosen[of_order])
-    copies[~split] = -1
-    copies[:, :, 0] = chosen
-    return copies, np.where(split, count, np.minimum(count, 1))
+    layer, expert = np.nonzero(open_)
+    at = place_of[layer, expert], layer
+    copies[layer, expert, 0] = slots[(*at, chosen[at])]
+    return Routes(copies, number)
+
+
+class _Held:
+    """The slots of a table [layers, N * S] by their experts. `count`: of each, [layers, experts]."""
+
+    def __init__(self, table: IntArray, experts: int) -> None:
+        self._layer, slot = np.nonzero(table != EMPTY)
+        key = self._layer * experts + table[self._layer, slot]
+        order = np.argsort(key, kind="stable")  # which leaves layers as they are
+        count = np.bincount(key, minlength=len(table) * experts)
+        self._expert, self._slot = key[order] % experts, slot[order]
+        self._copy = np.arange(len(key)) - (np.cumsum(count) - count)[key[order]]
+        self.count: IntArray = count.reshape(-1, experts)
+
+    def copies_of(self, experts: BoolArray) -> tuple[IntArray, IntArray, IntArray, IntArray]:
+        """Layer, expert, number among its copies and slot of each copy of these [layers, experts]."""
+        some = experts[self._layer, self._expert]
+        return self._layer[some], self._expert[some], self._copy[some], self._slot[some]
+
+
+def reroute(used: Routes, table: IntArray, ranks: int, load: IntArray) -> tuple[Routes, FloatArray]:
+    """For each layer the better of the routes in use and those of `serving`, and the `excess` that is left.
+
+    Experts were placed for the routes in use. A load that differs a little may be routed quite otherwise, and worse.
+    """
+    fresh = serving(table, ranks, load)
+    shape = len(table), ranks, table.shape[1] // ranks
+    old, new = (excess(routes.slot_loads(load, shape).sum(axis=2)) for routes in (used, fresh))
+    return used.replaced(new <= old, fresh), np.minimum(old, new)
+
+
+def excess(rank_loads: FloatArray) -> FloatArray:
+    """What the hottest rank of each layer has over the mean, as a share of that. 0 without load."""
+    mean = rank_loads.mean(axis=1)
+    share: FloatArray = (rank_loads.max(axis=1) - mean) / np.where(mean > 0, mean, 1)
+    return share

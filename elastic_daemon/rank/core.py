@@ -402,7 +402,7 @@ class ElasticEngineCore(DPEngineCoreProc):
             connections = self.worker.connect(
                 self._store.store(is_void), f"epoch/{epoch}", position, members, is_void, self._page
             )
-            self.worker.join_group(connections, placement, plan.hosts)
+            self.worker.join_group(connections, placement, plan.hosts, plan.tokens)
             self.dp_group = connections.host
             self.dp_rank, self.dp_size = position, members
         except PeerLost as error:

@@ -28,7 +28,7 @@ from elastic_daemon.errors import ConfigError, ElasticError, PeerLost
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.host.stacks import show_stacks
-from elastic_daemon.placement import IntArray, Placement, SlotLoad
+from elastic_daemon.placement import IntArray, Load, Placement, SlotLoad
 from elastic_daemon.rank.compilers import Compilers
 from elastic_daemon.rank.device_errors import one_line, speaks_against_device
 from elastic_daemon.rank.experts.background import open_copies
@@ -282,11 +282,13 @@ class Follower:
         store = self._store.store(self._is_void)
         self._connections = self._own.connect(store, prefix, position, members, self._is_void, self._pulse)
 
-    def join(self, placement: Placement, hosts: Sequence[int], random_state: tuple[Any, ...]) -> None:
+    def join(
+        self, placement: Placement, hosts: Sequence[int], tokens: Load | None, random_state: tuple[Any, ...]
+    ) -> None:
         """`random_state`: of the core. A void step may have drawn from one of them, and not from the other."""
         assert self._connections is not None
         connections, self._connections = self._connections, None
-        self._own.join_group(connections, placement, hosts)
+        self._own.join_group(connections, placement, hosts, tokens)
         self._lost_peer, self._sampled = False, None
         self._own.random_state = random_state
         self._compilers.watch(serves=True)

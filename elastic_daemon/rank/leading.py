@@ -17,7 +17,7 @@ from vllm.v1.outputs import ModelRunnerOutput
 from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.errors import ConfigError, PeerLost
 from elastic_daemon.host.expert_copies import HostCopies
-from elastic_daemon.placement import IntArray, Placement, SlotLoad
+from elastic_daemon.placement import IntArray, Load, Placement, SlotLoad
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.expert_slots import SlotContent
 from elastic_daemon.rank.experts.respread import Mover
@@ -204,9 +204,11 @@ class LeadingWorker(ElasticWorker):
         assert connections is not None
         return connections
 
-    def join_group(self, connections: EpochConnections, placement: Placement, hosts: Sequence[int] = ()) -> None:
-        self.followers.tell(Do("join", (placement, hosts, self.random_state)))
-        super().join_group(connections, placement, hosts)
+    def join_group(
+        self, connections: EpochConnections, placement: Placement, hosts: Sequence[int] = (), tokens: Load | None = None
+    ) -> None:
+        self.followers.tell(Do("join", (placement, hosts, tokens, self.random_state)))
+        super().join_group(connections, placement, hosts, tokens)
 
     def forget_requests(self) -> None:
         self.followers.tell(Do("forget_requests"))

@@ -31,7 +31,7 @@ from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
 from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.host.expert_copies import HostCopies
-from elastic_daemon.placement import IntArray, Placement, SlotLoad, initial
+from elastic_daemon.placement import IntArray, Load, Placement, SlotLoad, initial
 from elastic_daemon.rank.adapters import RankAdapters, leave_unadapted
 from elastic_daemon.rank.experts.direct import DirectLoads
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
@@ -361,21 +361,23 @@ class ElasticWorker:
         self.groups.release()
         self.model_runner.forget_requests()
 
-    def join_group(self, connections: EpochConnections, placement: Placement, hosts: Sequence[int] = ()) -> None:
+    def join_group(
+        self, connections: EpochConnections, placement: Placement, hosts: Sequence[int] = (), tokens: Load | None = None
+    ) -> None:
         """Adopt the group, size, rank and expert tables of a new epoch. Loads must be done before. `hosts`: as in
-        `EpochGroups.locate`."""
+        `EpochGroups.locate`; `tokens`: as in `ElasticEplbState.adopt`."""
         self.groups.bind(connections)
         self.groups.locate(hosts)
-        self.adopt_group(placement)
+        self.adopt_group(placement, tokens)
 
-    def adopt_group(self, placement: Placement) -> None:
+    def adopt_group(self, placement: Placement, tokens: Load | None = None) -> None:
         """Give layers and tables the size and rank of the group that is bound now, and `placement`."""
         set_data_parallel(self.parallel_config, self.groups.dp.world_size, self.groups.dp.rank_in_group)
         self.model_runner.take_position(self.groups.dp.rank_in_group)
         with set_current_vllm_config(self.vllm_config):
             self._reconfigure_layers(placement)
             runner = self.model_runner
-            runner.eplb_state.adopt(runner.model_config, runner._moe_model, placement.physical_to_logical())
+            runner.eplb_state.adopt(runner.model_config, runner._moe_model, placement.physical_to_logical(), tokens)
 
     def _reconfigure_layers(self, placement: Placement) -> None:
         moe = self.model_runner._moe_model

@@ -14,11 +14,13 @@ from unittest import mock
 
 import pytest
 
+from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.errors import ConfigError, PeerLost
 from elastic_daemon.rank import following
 from elastic_daemon.rank.failure import Failure
 from elastic_daemon.rank.followers import Alive, BreakFree, Do, Done, Faulted, Followers, Order, Ping, Pong, Run, Word
 from elastic_daemon.rank.following import Follower
+from elastic_daemon.rank.leading import LeadingWorker
 from tests.contract.group_ranks import SPAWN
 from watchdog.heartbeat.layout import Phase, ProcessState
 from watchdog.heartbeat.process import rank_state, start_time
@@ -215,3 +217,12 @@ def test_tokens_of_a_void_step_may_differ_and_no_others(monkeypatch):
             follower.compare([[20]])
         word[0] += 1
         follower.compare([[20]])
+
+
+def test_a_rank_whose_processes_lay_experts_out_otherwise_is_refused():
+    own, other = Layout("aa", "Triton"), Layout("bb", "Marlin")
+    worker = mock.Mock(own_layout=own)
+    worker.followers.answers.side_effect = [[own, own], [own, other]]
+    assert LeadingWorker.layout(worker) == own
+    with pytest.raises(ConfigError, match="for Triton, and another otherwise, for Marlin: give it GPUs of one kind"):
+        LeadingWorker.layout(worker)

@@ -127,7 +127,7 @@ class Serving:
         if self.rng.random() < 0.01:
             experts = range(world.policy.experts)
             tokens = tuple(tuple(self.rng.randrange(10) ** 3 for _ in experts) for _ in range(world.layers))
-            world.say(first, p.LoadCounted(*first.identity, first.epoch, tokens))
+            world.say(first, p.LoadCounted(*first.identity, first.epoch, tokens, (9.0,) * world.layers))
 
     def respread(self, group: list[Process]) -> None:
         """Once all know of a move, it is made; some layers only, when a fence comes between."""

@@ -91,5 +91,5 @@ def test_ranks_that_are_needed_are_given_up_one_by_one(gpus):
 def test_balancing_leaves_a_copy_of_each_expert_on_each_host():
     shell = serving(slots=6)
     tokens = np.random.default_rng(0).zipf(1.5, (LAYERS, POLICY.experts)).tolist()
-    placement = of(p.Respread, shell.send(p.LoadCounted(*shell.identity(0), 1, tokens)))[0].placement
+    placement = of(p.Respread, shell.send(p.LoadCounted(*shell.identity(0), 1, tokens, (9.0,) * LAYERS)))[0].placement
     assert missing(placement.without((0, 1, 2))) == missing(placement.without((3, 4, 5))) == ()

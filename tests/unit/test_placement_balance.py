@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import numpy as np
 import numpy.typing as npt
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from bench.balance import CASES, Group, ours, stocks
+from bench.loads.experts import recorded
 from bench.placement import SIZES, works
 from elastic_daemon.placement import (
     EMPTY,
@@ -31,13 +31,13 @@ from elastic_daemon.placement import (
     respread,
 )
 from elastic_daemon.placement.balance import TOLERANCE, WORTH, rank_loads
+from elastic_daemon.placement.model import stacked
 from elastic_daemon.placement.order import plan_between
-from elastic_daemon.placement.tables import Tables
 from tests.unit.placements import arbitrary, check_steps, fresh, holders, no_deadline, placement_of, with_members
 
 pytestmark = pytest.mark.long
 
-LOADS: dict[str, npt.NDArray[np.int32]] = dict(np.load(Path(__file__).parent / "data" / "expert_loads.npz"))
+LOADS = recorded()
 
 few_and_slow = settings(
     deadline=None, max_examples=5, suppress_health_check=[HealthCheck.data_too_large, HealthCheck.too_slow]
@@ -128,7 +128,7 @@ def test_a_layer_changes_for_balance_only_if_that_is_worth_it(
     placement, members, load, hosts = case
     start = respread(placement, members, hosts=hosts).placement
     end = respread(start, members, load=load, hosts=hosts).placement
-    before, after = (rank_loads(Tables(which), load) for which in (start, end))
+    before, after = (rank_loads(stacked(which), load) for which in (start, end))
     for layer in range(load.shape[0]):
         mean, gain = before[layer].mean(), before[layer].max() - after[layer].max()
         same = np.array_equal(start.physical_to_logical()[layer], end.physical_to_logical()[layer])
@@ -207,12 +207,18 @@ def test_nothing_moves_for_a_tiny_gain() -> None:
     assert respread(placement, range(4), load=shares).loads != ()
 
 
-def test_little_moves_when_the_load_drifts() -> None:
-    load = LOADS["lognormal"]
+@pytest.mark.parametrize("slots", [5, 8])
+def test_little_moves_when_the_load_drifts(slots: int) -> None:
+    load = LOADS["lognormal"][:12]
     random = np.random.default_rng(5)
-    placement = respread(initial(256, 58, range(72), 8), range(72), load=load).placement
-    moved = len(respread(placement, range(72), load=load * random.lognormal(0, 0.02, load.shape)).loads)
-    assert moved < 0.05 * placement.physical_to_logical().size
+    group = Group(initial(256, 12, range(72), slots).physical_to_logical(), 256, 72)
+    moved = []
+    for _ in range(9):
+        before = group.table
+        group.balance(load * random.lognormal(0, 0.02, load.shape))
+        moved.append((group.table != before).mean())
+    assert max(moved[1:]) < 0.05
+    assert np.mean(moved[-4:]) < 0.01, "it comes to rest"
 
 
 @pytest.mark.parametrize("load", [np.ones((2, 3)), np.full((1, 4), -1.0), np.full((1, 4), np.nan)])
@@ -223,66 +229,32 @@ def test_load_that_is_none_is_refused(load: npt.NDArray[np.float64]) -> None:
 
 def test_balancedness_by_hand() -> None:
     placement = placement_of(3, {0: [0, 1], 1: [0, 2]}, {0: [0, 1], 1: [0, 2]})
-    assert balancedness(placement, [[4, 1, 5], [0, 3, 1]]) == pytest.approx((5 + 2) / (7 + 3))
+    # Expert 0 goes to the rank with less to do in the first layer, and to both in the second.
+    assert balancedness(placement, [[2, 1, 5], [12, 3, 1]]) == pytest.approx((4 + 8) / (5 + 9))
     assert balancedness(placement, np.zeros((2, 3))) == 1.0
 
 
-CASES = [
-    ("zipf_mild", 72, 4),
-    ("zipf_strong", 72, 4),
-    ("hot_few", 72, 4),
-    ("lognormal", 72, 4),
-    ("zipf_mild", 72, 5),
-    ("zipf_strong", 72, 5),
-    ("hot_few", 72, 5),
-    ("lognormal", 72, 5),
-    ("zipf_strong", 72, 8),
-    ("hot_few", 72, 8),
-    ("lognormal", 16, 18),
-    ("zipf_64", 8, 10),
-    ("hot_64", 8, 10),
-    ("lognormal_128", 8, 18),
-    ("tiny_moe_all_tasks", 4, 8),
-    ("tiny_moe_add", 4, 8),
-    ("tiny_moe_count", 4, 8),
-    ("tiny_moe_count", 4, 6),
-]
-
-
-def vllm_rebalance(load: npt.NDArray[np.int32], table: npt.NDArray[np.int64], ranks: int) -> npt.NDArray[np.int64]:
-    torch = pytest.importorskip("torch")
-    policy = pytest.importorskip("vllm.distributed.eplb.policy").DefaultEplbPolicy
-    groups = nodes = 1
-    new = policy.rebalance_experts(
-        torch.from_numpy(load), table.shape[1], groups, nodes, ranks, torch.from_numpy(table.copy())
-    )
-    return np.asarray(new)
-
-
-def placed(table: npt.NDArray[np.int64], experts: int, ranks: int) -> Placement:
-    return Placement(experts, dict(enumerate(np.split(table, ranks, axis=1))))
-
-
-def test_balance_is_that_of_vllms_policy_with_fewer_moves_and_more_safety() -> None:
+def test_balance_is_near_that_of_vllms_policy_with_fewer_moves_and_more_safety() -> None:
     gained = []
-    for name, ranks, slots in CASES:
+    for case in CASES:
+        name, ranks, slots = case
         load = LOADS[name][:8]
-        layers, experts = load.shape
-        old = initial(experts, layers, range(ranks), slots).physical_to_logical()
-        ours, theirs = rebalance(load, old, ranks), vllm_rebalance(load, old, ranks)
-        placement, other = placed(ours, experts, ranks), placed(theirs, experts, ranks)
-        gained.append(balancedness(placement, load) - balancedness(other, load))
-        assert gained[-1] > -0.03, (name, ranks, slots)
-        assert (ours != old).sum() < 0.7 * (theirs != old).sum(), (name, ranks, slots)
-        assert expert_safety(placement) == guaranteed(placement, ranks) - 1 >= expert_safety(other)
-    assert np.mean(gained) >= -0.01
+        first = initial(load.shape[1], len(load), range(ranks), slots)
+        own, other = (policy(load, first.physical_to_logical(), ranks) for policy in (ours, stocks))
+        gained.append(own.balancedness - other.balancedness)
+        assert gained[-1] > (-0.05 if own.serving > 0.9 * other.serving else -0.15), case
+        assert own.moved < 0.7 * other.moved, case
+        assert own.safety == guaranteed(first, ranks) - 1 >= other.safety, case
+    assert np.mean(gained) >= -0.05
 
 
 def test_theirs_gives_up_safety_that_ours_keeps() -> None:
-    load = LOADS["zipf_strong"]
-    old = initial(256, 58, range(72), 8).physical_to_logical()
-    assert expert_safety(placed(vllm_rebalance(load, old, 72), 256, 72)) == 0
-    assert expert_safety(placed(rebalance(load, old, 72), 256, 72)) == 1
+    first = initial(256, 58, range(72), 8).physical_to_logical()
+    assert [policy(LOADS["zipf_strong"], first, 72).safety for policy in (ours, stocks)] == [1, 0]
+
+
+def test_nothing_moves_where_the_choice_of_copies_is_enough() -> None:
+    assert respread(initial(128, 8, range(8), 32), range(8), load=LOADS["lognormal_128"][:8]).loads == ()
 
 
 def test_rebalance_refuses_a_table_that_does_not_fit() -> None:

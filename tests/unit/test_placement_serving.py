@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_daemon.placement import EMPTY
-from elastic_daemon.placement.serving import serving
+from elastic_daemon.placement import EMPTY, initial
+from elastic_daemon.placement.serving import excess, reroute, serving
 
 
 def held(experts: int, slots: int, ranks: int, seed: int, layers: int = 3) -> np.ndarray:
@@ -48,7 +48,7 @@ def test_ranks_that_hold_everything_compute_as_many_experts_each(ranks: int, exp
 
 
 def test_ranks_have_as_much_to_do_as_each_other() -> None:
-    load = np.array([[40, 30, 20, 10, 30, 30, 0, 0]])
+    load = np.array([[25, 25, 20, 20, 20, 20, 15, 15]])
     slots, count = serving(np.tile(np.arange(8), (1, 2)), 2, load)
     assert (count == 1).all()
     assert sorted(load[0][slots[0, :, 0] // 8 == rank].sum() for rank in range(2)) == [80, 80]
@@ -63,5 +63,34 @@ def test_a_hot_expert_is_computed_wherever_it_is() -> None:
 
 def test_an_expert_that_is_nowhere_has_no_slot() -> None:
     slots, count = serving(np.array([[0, 2, EMPTY, 2]]), 2, np.ones((1, 3), dtype=np.int64))
-    assert slots.tolist() == [[[0, -1], [-1, -1], [3, -1]]]
+    assert slots.tolist() == [[[0], [-1], [3]]]
     assert count.tolist() == [[1, 0, 1]]
+
+
+@pytest.mark.parametrize(("ranks", "experts"), [(4, 8), (8, 16), (72, 128)])
+def test_ranks_that_serve_few_experts_read_no_second_copy_of_a_usual_one(ranks, experts):
+    load = np.random.default_rng(0).integers(850, 1150, (3, experts))
+    table = initial(experts, 3, range(ranks), 4).physical_to_logical()
+    assert (serving(table, ranks, load)[1] == 1).all()
+
+
+def test_an_expert_with_half_of_what_a_rank_has_is_shared():
+    load = np.array([[60, *[10] * 15]])
+    assert serving(np.tile(np.arange(16), (1, 2)), 2, load)[1].tolist() == [[2, *[1] * 15]]
+
+
+@given(experts=st.integers(1, 20), spare=st.integers(0, 9), ranks=st.integers(1, 5), seed=st.integers(0, 99))
+def test_routes_change_only_for_the_better_and_lead_to_their_experts(experts, spare, ranks, seed):
+    slots = -(-experts // ranks) + spare
+    table = held(experts, slots, ranks, seed)
+    earlier, load = np.random.default_rng(seed).integers(0, 10, (2, len(table), experts)) ** 3
+    used, shape = serving(table, ranks, earlier), (len(table), ranks, slots)
+    routes, excesses = reroute(used, table, ranks, load)
+    for layer, expert in np.ndindex(load.shape):
+        chosen = routes.copies[layer, expert]
+        assert (chosen >= 0).sum() == routes.number[layer, expert] > 0
+        assert (table[layer, chosen[: routes.number[layer, expert]]] == expert).all()
+    old, new, kept = (
+        excess(one.slot_loads(load, shape).sum(axis=2)) for one in (used, serving(table, ranks, load), routes)
+    )
+    assert excesses.tolist() == kept.tolist() == np.minimum(old, new).tolist()

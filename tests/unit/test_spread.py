@@ -299,10 +299,11 @@ def test_so_do_those_of_a_spread_that_is_late() -> None:
     assert stores(shell)
 
 
-def count_load(shell):
+def count_load(shell, excess=9.0):
     """All tokens want what the first rank holds."""
     tokens = tuple(tuple(100 * (expert in row) for expert in range(POLICY.experts)) for row in shell.column(0))
-    return tokens, shell.send(p.LoadCounted(*shell.identity(0), shell.controller.epoch, tokens))
+    excesses = excess and (excess,) * len(tokens)
+    return tokens, shell.send(p.LoadCounted(*shell.identity(0), shell.controller.epoch, tokens, excesses))
 
 
 def test_a_load_that_was_counted_is_balanced_without_an_event():
@@ -314,6 +315,22 @@ def test_a_load_that_was_counted_is_balanced_without_an_event():
     assert count_load(shell)[1] == [], "one move at a time"
     assert not of(p.RecordEvent, actions + shell.respread(0, 1, 2, 3)), "they would crowd out those of faults"
     assert shell.controller.next_deadline() is None
+
+
+@pytest.mark.parametrize("excess", [0.04, None], ids=["routes-are-even", "ranks-balance-by-themselves"])
+def test_a_load_that_moves_nothing_counts_in_the_next_group(excess):
+    shell = Shell(SPREADING).serve().settle()
+    tokens, actions = count_load(shell, excess)
+    assert not of(p.Respread, actions)
+    before = len(shell.actions)
+    shell.exited(2)
+    shell.recover(0, 1, 3, 4)
+    assert [order.tokens for order in of(p.Regroup, shell.actions[before:])] == [tokens] * 4
+    spread = of(p.Respread, shell.tick())[0].placement
+    unknown = Shell(SPREADING).serve().settle()
+    unknown.exited(2)
+    unknown.recover(0, 1, 3, 4)
+    assert balancedness(spread, tokens) > balancedness(of(p.Respread, unknown.tick())[0].placement, tokens)
 
 
 def test_balancing_gives_way_to_a_recovery_and_to_the_copies_after_it():

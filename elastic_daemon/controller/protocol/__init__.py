@@ -31,6 +31,7 @@ from elastic_daemon.controller.protocol.base import (
     Column,
     Identity,
     Layout,
+    Tokens,
 )
 from elastic_daemon.controller.protocol.events import (
     AutomationSwitched,
@@ -166,6 +167,7 @@ __all__ = [
     "StoreTarget",
     "TelemetryVerdict",
     "Tick",
+    "Tokens",
     "VerdictKind",
     "WatchdogEvent",
 ]

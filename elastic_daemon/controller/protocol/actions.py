@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from elastic_daemon.controller.membership import Status
-from elastic_daemon.controller.protocol.base import Identity
+from elastic_daemon.controller.protocol.base import Identity, Tokens
 from elastic_daemon.controller.protocol.legacy import Legacy
 from elastic_daemon.controller.protocol.reports import OperationReport, RecoveryReport
 from elastic_daemon.placement import Placement, SlotLoad
@@ -62,7 +62,8 @@ class Regroup:
     """Build the group of this epoch, and load what is missing.
 
     `placement`: what each of the `members` holds then; `loads`: the slots that this rank has to load, and from where.
-    `hosts`: a number for that of each member; empty: there is one.
+    `hosts`: a number for that of each member; empty: there is one. `tokens`: of the last `LoadCounted`, by which
+    copies are chosen to serve.
     """
 
     rank: int
@@ -71,6 +72,7 @@ class Regroup:
     placement: Placement
     loads: tuple[SlotLoad, ...]
     hosts: tuple[int, ...] = ()
+    tokens: Tokens | None = None
 
 
 @dataclass(frozen=True)
@@ -172,15 +174,16 @@ class PlanSpread:
     """Work out where copies of experts should be, beside all else: with hundreds of ranks it takes long. Answered by
     `SpreadPlanned` with the same `number`.
 
-    `host_copies`: (layer, expert) in host memory. `hosts`: of each rank, None: there is one. `tokens`: of each
-    expert in each layer, if experts are to be balanced.
+    `host_copies`: (layer, expert) in host memory. `hosts`: of each rank, None: there is one. `tokens` and
+    `excesses`: as in `LoadCounted`, if they are known.
     """
 
     number: int
     placement: Placement
     host_copies: frozenset[tuple[int, int]]
     hosts: Mapping[int, str] | None
-    tokens: tuple[tuple[int, ...], ...] | None = None
+    tokens: Tokens | None = None
+    excesses: tuple[float, ...] | None = None
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from elastic_daemon.controller.protocol.base import Column, Identity, Layout
+from elastic_daemon.controller.protocol.base import Column, Identity, Layout, Tokens
 from elastic_daemon.placement import Placement
 
 
@@ -182,13 +182,15 @@ class RankStored:
 
 @dataclass(frozen=True)
 class LoadCounted:
-    """It is time to balance. `tokens`: of each expert in each layer, lately and in the whole group. Said by its first
-    member."""
+    """It is time to balance, says the first member. `tokens`: of each expert in each layer, lately and in the whole
+    group. `excesses`: the share by which the hottest rank of each layer is over the mean with them; None where ranks
+    balance by themselves."""
 
     rank: int
     incarnation: int
     epoch: int
-    tokens: tuple[tuple[int, ...], ...]
+    tokens: Tokens
+    excesses: tuple[float, ...] | None
 
 
 @dataclass(frozen=True)

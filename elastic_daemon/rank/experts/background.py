@@ -45,7 +45,9 @@ class Background:
         self._respreading = Respreading(
             identity, worker.mover, send, worker.column, lambda: start_stopwatch(runner.device)
         )
-        runner.eplb_state.on_load = lambda load: send(p.LoadCounted(*identity, self._epoch, as_column(load)))
+        runner.eplb_state.on_load = lambda load, excesses: send(
+            p.LoadCounted(*identity, self._epoch, as_column(load), excesses)
+        )
         runner.eplb_state.on_change = lambda: send(p.ColumnChanged(*identity, self._epoch, as_column(worker.column())))
         self._storing = (
             Storing(identity, runner.expert_slots, copies, worker.device_column, send, wake)

@@ -18,13 +18,14 @@ from typing import Any
 import numpy as np
 import structlog
 import torch
-from vllm.config import ModelConfig
+from vllm.config import EPLBConfig, ModelConfig
 from vllm.distributed.eplb.eplb_state import EplbModelState, EplbState
 from vllm.distributed.parallel_state import get_dp_group, get_ep_group, get_eplb_group
 from vllm.model_executor.models.interfaces import MixtureOfExperts
 
-from elastic_daemon.placement import IntArray, rebalance
-from elastic_daemon.placement.serving import serving
+from elastic_daemon.placement import IntArray, Load, rebalance
+from elastic_daemon.placement.serving import Routes, reroute, serving
+from elastic_daemon.placement.tally import ENOUGH, Tally
 from elastic_daemon.placement.transfers import transfers
 from elastic_daemon.rank.experts.expert_slots import SlotContent
 from elastic_daemon.rank.groups.epoch_groups import byte_view
@@ -33,6 +34,9 @@ from elastic_daemon.rank.rehearsal import ALIGNED
 from elastic_daemon.vllm_compat.changed import changed
 
 log = structlog.get_logger(__name__)
+
+STEPS_AT_ONCE = 128
+"""To add up counts, torch copies them to twice their width. A large model's window has 100 MB, and the GPU is full."""
 
 TransferHook = Callable[[int, str], None]
 """Called as hook(layer, point) at each boundary of a transfer; tests use it to die there."""
@@ -50,8 +54,8 @@ class _Routes:
     count: torch.Tensor
 
     @classmethod
-    def of(cls, state: EplbModelState, table: IntArray) -> _Routes:
-        copies, count = serving(table, get_ep_group().world_size, state.last_expert_load.cpu().numpy())
+    def of(cls, state: EplbModelState, table: IntArray, routes: Routes | None = None) -> _Routes:
+        copies, count = routes or serving(table, get_ep_group().world_size, state.last_expert_load.cpu().numpy())
         most = state.logical_to_physical_map.shape[2]  # more would be several on one rank, which relieves nobody
         copies, count = copies[:, :, :most], count.clip(max=most)
         device = state.physical_to_logical_map.device
@@ -63,6 +67,11 @@ class _Routes:
         state.logical_to_physical_map[layers] = -1
         state.logical_to_physical_map[layers, :, : self.copies.shape[2]] = self.copies[layers]
         state.logical_replica_count[layers] = self.count[layers]
+
+
+def _routes_in_use(state: EplbModelState) -> Routes:
+    number = state.logical_replica_count.cpu().numpy()
+    return Routes(state.logical_to_physical_map[:, :, : number.max()].cpu().numpy(), number)
 
 
 @dataclass(frozen=True)
@@ -80,19 +89,25 @@ class ElasticEplbState(EplbState):
     on_transfer: TransferHook | None = None
     on_change: Callable[[], None] | None = None
     """Called on all ranks when balancing has changed what they hold."""
-    on_load: Callable[[IntArray], None] | None = None
-    """Called in the first process of the group with the tokens of each expert [layers, E], if balancing is
-    asynchronous."""
+    on_load: Callable[[IntArray, tuple[float, ...] | None], None] | None = None
+    """Called in the first process of the group with what `LoadCounted` says."""
     postponed = False
     """Experts are on the move, on all ranks alike: balancing waits for its next turn."""
     _move: _Move | None = None
     _peers: EpochTransfers
+    _tally: Tally
 
-    def adopt(self, model_config: ModelConfig, model: MixtureOfExperts, physical_to_logical: IntArray) -> None:
+    def adopt(
+        self,
+        model_config: ModelConfig,
+        model: MixtureOfExperts,
+        physical_to_logical: IntArray,
+        tokens: Load | None = None,
+    ) -> None:
         """Start over with `physical_to_logical` [layers, N * S] and the group sizes of a new epoch.
 
-        Load statistics restart: counts of an old epoch are indexed by physical experts that no longer exist. Ranks that
-        were there before forget what they know of the load, too: a new one would send tokens to other copies.
+        Load statistics restart: counts of an old epoch are indexed by physical experts that no longer exist. Copies are
+        chosen by `tokens` [layers, E], which all ranks are told: a new one knows nothing of the load by itself.
         """
         first = not self.model_states
         if first:
@@ -113,9 +128,12 @@ class ElasticEplbState(EplbState):
             )
             assert state.num_unpadded_tokens_tensors is not None
             self._propagate_shared_tensors(model, state.num_unpadded_tokens_tensors)
-        # No step may change it in place: where one has balanced experts, it is a tensor of that step.
-        state.last_expert_load = torch.ones_like(state.last_expert_load)
+        known = None if tokens is None else np.array(tokens, dtype=np.int64)
+        last = state.last_expert_load  # not changed in place: it may be a tensor of a step
+        state.last_expert_load = torch.ones_like(last) if known is None else torch.tensor(known, device=last.device)
         _Routes.of(state, physical_to_logical).commit(state)
+        asked_for_more = self.parallel_config.eplb_config.step_interval < EPLBConfig().step_interval
+        self._tally = Tally(0 if asked_for_more else ENOUGH * get_ep_group().world_size, known)
         self.postponed, self._move = False, None
         self.forget_load()
 
@@ -222,7 +240,7 @@ class ElasticEplbState(EplbState):
         rank_mapping: dict[int, int] | None = None,
         use_last_expert_load: bool = False,
     ) -> None:
-        """Balance experts by the load of the window, layer by layer, each layer whole or not at all.
+        """Balance experts once the windows have enough tokens, layer by layer, each layer whole or not at all.
 
         With vLLM's `use_async`, its default, the load is only told of, and the supervisor plans. For a large model that
         takes half a second, in which no rank would step.
@@ -232,23 +250,24 @@ class ElasticEplbState(EplbState):
         if is_profile or self.postponed:
             return
         for state in self.model_states.values():
-            model = state.model
-            load = torch.zeros((model.num_moe_layers, model.num_logical_experts), dtype=torch.int64, device=self.device)
-            load.scatter_add_(1, state.physical_to_logical_map, state.expert_load_window.sum(dim=0, dtype=torch.int64))
-            (load,) = self._allreduce_list([load])
-            state.last_expert_load = load
+            if (load := self._tally.add(self._window_load(state))) is None:
+                return
+            state.last_expert_load = torch.tensor(load, device=self.device)
             group = get_ep_group().device_group
             started = time.monotonic()
             old = state.physical_to_logical_map.cpu().numpy()
-            _Routes.of(state, old).commit(state)  # copies that lie well may be the wrong ones to serve
-            if self.parallel_config.eplb_config.use_async:
-                if group.rank() == 0 and self.on_load is not None:
-                    log.info("load_counted", tokens=int(load.sum()))
-                    self.on_load(load.cpu().numpy())
+            # Copies that lie well may be the wrong ones to serve.
+            routes, excesses = reroute(_routes_in_use(state), old, get_ep_group().world_size, load)
+            _Routes.of(state, old, routes).commit(state)
+            use_async = self.parallel_config.eplb_config.use_async
+            if group.rank() == 0 and self.on_load is not None:
+                log.info("load_counted", tokens=int(load.sum()))
+                self.on_load(load, tuple(excesses.tolist()) if use_async else None)
+            if use_async:
                 return
             ranks = get_dp_group()  # copies are to lie on different ones
             hosts = None if ranks.by_host is None else dict(enumerate(map(str, ranks.by_host.hosts)))
-            new = rebalance(load.cpu().numpy(), old, ranks.world_size, hosts)
+            new = rebalance(load, old, ranks.world_size, hosts, excesses)
             moved = int((new != old).sum())
             if moved:
                 self.aim(new)
@@ -261,6 +280,16 @@ class ElasticEplbState(EplbState):
                 self.forget_load()
                 if self.on_change is not None:
                     self.on_change()
+
+    def _window_load(self, state: EplbModelState) -> IntArray:
+        """The tokens of each expert in the whole group, [layers, E]. Raises PeerLost."""
+        model = state.model
+        load = torch.zeros((model.num_moe_layers, model.num_logical_experts), dtype=torch.int64, device=self.device)
+        for steps in state.expert_load_window.split(STEPS_AT_ONCE):
+            load.scatter_add_(1, state.physical_to_logical_map, steps.sum(dim=0, dtype=torch.int64))
+        (load,) = self._allreduce_list([load])
+        get_ep_group().device_group.synchronize()  # a sum that was aborted is no load
+        return load.cpu().numpy()
 
     def _boundary(self, layer: int, point: str) -> None:
         if self.on_transfer is not None:

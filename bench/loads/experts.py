@@ -1,4 +1,4 @@
-"""Records the expert loads that tests of balance use: `python -m tests.unit.record_loads` writes data/expert_loads.npz.
+"""Loads of experts, from even to very uneven: `python -m bench.loads.experts` records them anew.
 
 Each array is [layers, E]: tokens that the router sent to each expert. `tiny_moe_*`: counted in the bundled model on
 examples of its own tasks, prompts and answers. The others are draws (seeded) of ten million routed tokens per layer:
@@ -13,9 +13,13 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-PATH = Path(__file__).parent / "data" / "expert_loads.npz"
+PATH = Path(__file__).with_suffix(".npz")
 MODEL = Path(__file__).parents[2] / "elastic_daemon" / "models" / "tiny_moe"
 TOKENS = 10_000_000
+
+
+def recorded() -> dict[str, npt.NDArray[np.int32]]:
+    return dict(np.load(PATH))
 
 
 def drawn(popularity: npt.NDArray[np.float64], random: np.random.Generator) -> npt.NDArray[np.int32]:

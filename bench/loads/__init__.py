@@ -1,0 +1,1 @@
+"""Recorded loads of experts, and the programs that record them."""
