@@ -11,6 +11,8 @@ from bench.balance import placed
 from elastic_daemon.placement import balancedness, initial, missing
 from elastic_daemon.rank.experts import eplb
 
+pytestmark = pytest.mark.contract
+
 LAYERS, EXPERTS, RANKS, SLOTS = 6, 16, 6, 6
 HOSTS = [0, 0, 0, 1, 1, 1]
 FIRST = initial(EXPERTS, LAYERS, range(RANKS), SLOTS, dict(enumerate(map(str, HOSTS)))).physical_to_logical()
@@ -82,6 +84,14 @@ def test_a_new_group_goes_on_from_the_load_that_it_is_told(rank):
     assert torch.equal(old.state.logical_to_physical_map, new.state.logical_to_physical_map)
     assert new.state.logical_replica_count.sum() > unknown.sum(), "hot experts are shared"
     assert old.count(4) == new.count(4) == [4]
+
+
+def test_a_rank_that_has_become_idle_brings_no_tokens(rank):
+    one = rank()
+    one.count(1)
+    for _ in range(3):
+        one.rearrange()
+    assert len(one.told) == 1
 
 
 def test_who_asks_for_a_shorter_interval_gets_it(rank):

@@ -287,6 +287,9 @@ class ElasticEplbState(EplbState):
         load = torch.zeros((model.num_moe_layers, model.num_logical_experts), dtype=torch.int64, device=self.device)
         for steps in state.expert_load_window.split(STEPS_AT_ONCE):
             load.scatter_add_(1, state.physical_to_logical_map, steps.sum(dim=0, dtype=torch.int64))
+        config = self.parallel_config.eplb_config
+        if config.window_size <= config.step_interval:  # a rank without requests would bring the same tokens again
+            state.expert_load_window.zero_()
         (load,) = self._allreduce_list([load])
         get_ep_group().device_group.synchronize()  # a sum that was aborted is no load
         return load.cpu().numpy()
