@@ -27,7 +27,7 @@ for version in "$@"; do (
     tests/contract/test_api_processes.py::test_each_client_gets_its_own_logprobs \
     tests/chaos/test_adapters.py::test_each_prompt_is_scored_with_its_own_adapter \
     tests/e2e/test_{kv_events,large_parameters,named_ranks}.py tests/chaos/test_given_up.py \
-    tests/contract/test_{kernel_cache,runner_limits,vocabulary}.py \
+    tests/contract/test_{asked_logs,balancing,kernel_cache,runner_limits,vocabulary}.py \
     tests/contract/test_{gpu_invariance,graph_modes,graph_pieces,implied,invariant_encoders,invariant_sampling,rank_config}.py \
     tests/contract/test_{engine_client,recurrent_states,replayed_requests,step_state,vllm_arity,vllm_flags}.py \
     tests/contract/test_{by_version,engine_fence,offloading,remote_blocks,retired_options,schedulers,step_graphs,workspace}.py

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
-import logging
 import threading
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator, Set
@@ -40,7 +39,7 @@ from elastic_daemon.frontend.holding_client import HoldingClient
 from elastic_daemon.frontend.request_checks import check_requests, require_objects
 from elastic_daemon.frontend.runner_limits import require_room
 from elastic_daemon.frontend.service import NotServed
-from elastic_daemon.vllm_compat import pictures
+from elastic_daemon.vllm_compat import asked_logs, pictures
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import Deployment
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor
@@ -66,9 +65,6 @@ SERVED_ROUTES = frozenset(
 ROUTES_BY_FLAG = {"enable_tokenizer_info_endpoint": "/tokenizer_info", "enable_server_load_tracking": "/load"}
 """Mounted too where the flag is given."""
 
-REQUEST_LOGGERS = ("vllm.entrypoints.serve.utils.request_logger", "vllm.v1.engine.async_llm")
-"""What `--enable-log-requests` has vLLM write comes from these, at level INFO."""
-
 DOCUMENTS = frozenset({"/openapi.json", "/docs", "/docs/oauth2-redirect"})
 OFFLINE_FILES = "/static"
 """Of /docs with `--enable-offline-docs`."""
@@ -85,6 +81,7 @@ def _engine_client(client: HoldingClient) -> Iterator[None]:
 
 
 def make_llm(deployment: Deployment, client: HoldingClient) -> AsyncLLM:
+    asked_logs.let_through(asked_logs.asked_of(deployment.config))  # vLLM makes no logger of statistics otherwise
     with _engine_client(client), pictures.sent_whole():
         llm = AsyncLLM(
             vllm_config=deployment.config,
@@ -146,7 +143,7 @@ async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
     if args.enable_request_id_headers:
         app.add_middleware(XRequestIdMiddleware)
     if args.enable_log_requests:
-        _log_requests()
+        asked_logs.let_through(asked_logs.REQUESTS)
     await init_app_state(llm, app.state, args, TASKS)
     tell_on_all_routes(app.state)
     return app
@@ -157,15 +154,6 @@ def _documents(args: Namespace) -> dict[str, Any]:
     if args.disable_fastapi_docs:
         return {"openapi_url": None, "docs_url": None, "redoc_url": None}
     return {"docs_url": None, "redoc_url": None} if args.enable_offline_docs else {}
-
-
-def _log_requests() -> None:
-    """Let through what is asked for: the daemon has vLLM log errors only, unless VLLM_LOGGING_LEVEL says more."""
-    for handler in logging.getLogger("vllm").handlers:
-        handler.setLevel(min(handler.level, logging.INFO))
-    for name in REQUEST_LOGGERS:
-        if not (logger := logging.getLogger(name)).isEnabledFor(logging.INFO):
-            logger.setLevel(logging.INFO)
 
 
 def _with_control_routes(own: Callable[[], dict[str, Any]]) -> Callable[[], dict[str, Any]]:

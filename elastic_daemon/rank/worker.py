@@ -51,6 +51,7 @@ from elastic_daemon.rank.rehearsal import group_sizes, own_tokens, step_tokens
 from elastic_daemon.rank.step_state import StepState
 from elastic_daemon.rank.stream_counters import StreamCounters
 from elastic_daemon.telemetry.logs import configure_logging
+from elastic_daemon.vllm_compat.asked_logs import asked_of, let_through
 from elastic_daemon.vllm_compat.changed import changed
 from elastic_daemon.vllm_compat.graph_modes import pieces_hold_collectives
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
@@ -188,6 +189,7 @@ class ElasticWorker:
 
     def load_model(self, *arguments: Any, **options: Any) -> None:
         """If kernels are made for a part of the planned group, it goes on as if that had grown."""
+        let_through(asked_of(self.vllm_config))
         plan, parallel = rank_plan(self.vllm_config), self.parallel_config
         load = partial(super().load_model, *arguments, **options)  # type: ignore[misc]  # of vLLM's worker
         experts = self.vllm_config.model_config.get_num_experts()

@@ -2,12 +2,23 @@
 
 from __future__ import annotations
 
+import structlog
 from vllm.config import EPLBConfig, ModelConfig, VllmConfig
 
 from elastic_daemon.errors import ConfigError
 
+log = structlog.get_logger(__name__)
+
 WITH_STATE = frozenset({"conv", "hybrid", "hybrid_sliding", "linear_attention", "mamba"})
 """What transformers calls layers that remember more of a sequence than keys and values."""
+
+OWN_TRANSFERS = "experts move in a way that survives the loss of a peer"
+MOOT_IN_BALANCING = {
+    "policy": "the daemon's own policy keeps copies of experts for a loss",
+    "communicator": OWN_TRANSFERS,
+    "enable_migration_batching": OWN_TRANSFERS,
+}
+"""Options of `--eplb-config`, and why they change nothing."""
 
 
 def check(config: VllmConfig, *, alone: bool) -> None:
@@ -45,7 +56,10 @@ def check(config: VllmConfig, *, alone: bool) -> None:
 
 
 def check_balancing(balancing: EPLBConfig, *, alone: bool) -> None:
-    """Before vLLM makes its configuration: of options that it has since 0.36. Raises ConfigError."""
+    """Before vLLM makes its configuration. It has some of these options only since 0.36. Raises ConfigError."""
+    for option, reason in MOOT_IN_BALANCING.items():
+        if getattr(balancing, option, None) not in (None, False, "default"):
+            log.warning("flag_without_effect", flag=f"--eplb-config {option}", reason=reason)
     if getattr(balancing, "initial_placement", None) is not None:
         raise ConfigError(
             "--eplb-config initial_placement is not supported: the daemon places experts so that a loss leaves all of "

@@ -4,6 +4,7 @@ import json
 import shutil
 
 import pytest
+import structlog
 from transformers import ZayaConfig
 from vllm.config import EngramConfig
 from vllm.config.attention import HiSparseConfig
@@ -82,3 +83,13 @@ def test_the_code_of_transformers_serves_no_layer_with_a_state(tmp_path):
     with pytest.raises(ConfigError, match=r"layers with a state \(hybrid\) mix the requests"):
         configured("--model-impl", "transformers", "--max-model-len", "64", model=tmp_path, ranks=1)
     assert configured("--model-impl", "transformers").model_config.using_transformers_backend()
+
+
+@pytest.mark.parametrize(
+    ("options", "moot"),
+    [({"window_size": 10, "policy": "default"}, []), ({"communicator": "nixl"}, ["--eplb-config communicator"])],
+)
+def test_the_log_names_options_of_balancing_that_change_nothing(options, moot):
+    with structlog.testing.capture_logs() as logs:
+        configured("--eplb-config", json.dumps(options))
+    assert [line["flag"] for line in logs if line["event"] == "flag_without_effect"] == moot

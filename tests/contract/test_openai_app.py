@@ -24,6 +24,7 @@ from vllm.v1.engine.exceptions import EngineGenerateError
 from elastic_daemon.api.access import AccessRules
 from elastic_daemon.frontend import openai_app
 from elastic_daemon.frontend.service import NotServed
+from elastic_daemon.vllm_compat import asked_logs
 from elastic_daemon.vllm_compat.configure import parse_flags
 
 
@@ -88,7 +89,7 @@ async def test_requests_are_logged_where_it_is_wanted(monkeypatch: pytest.Monkey
             RequestLogger(max_log_len=None).log_inputs("an-id", "text", None, None, None, None)
             assert handler.stream.getvalue().count("an-id") == lines
     finally:
-        for name in openai_app.REQUEST_LOGGERS:
+        for name in asked_logs.REQUESTS:
             logging.getLogger(name).setLevel(logging.NOTSET)
     assert request_logger.level == logging.NOTSET
 

@@ -215,6 +215,9 @@ NAMED_FLAGS_OF_VLLM = {
     "--max-cpu-loras",
     "--max-model-len",
     "--otlp-traces-endpoint",
+    "--cudagraph-metrics",
+    "--enable-log-requests",
+    "--jit-monitor-verbose",
 }
 """Further flags of vLLM that documents speak of; that it has them is checked in tests/contract or by its own parser."""
 FLAGS_OF_OTHERS = {
