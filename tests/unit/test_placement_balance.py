@@ -100,8 +100,14 @@ def check_respread(
     goal = guaranteed(placement, len(members))
     assert expert_safety(plan.placement) >= goal - 1
     assert EMPTY not in plan.placement.physical_to_logical()
-    again = respread(plan.placement, members, load=load, hosts=hosts)
-    assert len(again.loads) <= max(2 * placement.layers, plan.placement.physical_to_logical().size // 10)
+    for _ in range(8):  # other copies may serve than a plan thought, so that the next one finds something better
+        again = respread(plan.placement, members, load=load, hosts=hosts)
+        if not again.loads:
+            return
+        safer = confined(again.placement, hosts) < confined(plan.placement, hosts)
+        assert safer or balancedness(again.placement, load) > balancedness(plan.placement, load)
+        plan = again
+    pytest.fail("the same load goes on moving experts")
 
 
 @no_deadline
