@@ -17,8 +17,6 @@ from elastic_daemon.rank.worker import executor_worker
 def answer_own_request(scheduler: ElasticScheduler, core: EngineCore, tokens: int) -> None:
     """Needs a group to rehearse in; what the rank says there is of no use. All is as before afterwards."""
     executor = core.model_executor
-    worker = executor_worker(executor)
-    worker.mover.postponed = True  # there is nobody to balance with; to join a group ends that
     params = SamplingParams(temperature=0, max_tokens=tokens, ignore_eos=True)
     prompt = [0, 1] * tokens  # repeated, so that a search for what came before finds something to draft
     scheduler.add_request(Request("own", prompt, params, None, block_hasher=core.request_block_hasher))
@@ -30,5 +28,5 @@ def answer_own_request(scheduler: ElasticScheduler, core: EngineCore, tokens: in
         scheduler.update_from_output(planned, output)
         core.post_step(planned.total_num_scheduled_tokens > 0)
     scheduler.void_steps()
-    worker.forget_requests()
+    executor_worker(executor).forget_requests()
     scheduler.reset_prefix_cache(reset_connector=True)

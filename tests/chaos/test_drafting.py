@@ -16,7 +16,7 @@ from tests.e2e.cluster import PROMPTS, Cluster, assert_right, assert_same, run_s
 pytestmark = pytest.mark.chaos
 
 TOKENS = 40
-BALANCING = ("--eplb-config", json.dumps({"window_size": 2, "step_interval": 2}))
+BALANCING = ("--eplb-config", json.dumps({"window_size": 2, "step_interval": 2, "log_balancedness": True}))
 """So often that a rank would also do it before it has peers."""
 
 

@@ -28,7 +28,7 @@ from elastic_daemon.placement.serving import Routes, reroute, serving
 from elastic_daemon.placement.tally import ENOUGH, Tally
 from elastic_daemon.placement.transfers import transfers
 from elastic_daemon.rank.experts.expert_slots import SlotContent
-from elastic_daemon.rank.groups.epoch_groups import byte_view
+from elastic_daemon.rank.groups.epoch_groups import PlannedProcessGroup, byte_view
 from elastic_daemon.rank.groups.transfers import EpochTransfers, size_of
 from elastic_daemon.rank.rehearsal import ALIGNED
 from elastic_daemon.vllm_compat.changed import changed
@@ -140,6 +140,11 @@ class ElasticEplbState(EplbState):
     def prepare_forward(self, model_config: ModelConfig, num_unpadded_tokens: int, *ubatches: Any, **more: Any) -> None:
         """Also before a step of the model that drafts tokens: its experts are in the same tables."""
         super().prepare_forward(self._model_config, num_unpadded_tokens, *ubatches, **more)
+
+    def step(self, *arguments: Any, **options: Any) -> None:
+        """A rank that warms up has nobody to add loads up with, to balance or to log them."""
+        if not isinstance(get_ep_group().device_group, PlannedProcessGroup):
+            super().step(*arguments, **options)
 
     def forget_load(self) -> None:
         """Start the window anew: counts are by physical expert, and those stand for other experts now.

@@ -22,6 +22,7 @@ LOAD_BALANCING = (
     ),
     ReliedOn(f"{_EPLB}.eplb_state.EplbState.__init__", "called", ("self", "parallel_config", "device")),
     ReliedOn(f"{_EPLB}.eplb_state.EplbState.add_model", "called once", ("self", "model", "model_config", "model_name")),
+    ReliedOn(f"{_EPLB}.eplb_state.EplbState.step", "overridden: not while a rank warms up"),
     ReliedOn(
         f"{_EPLB}.eplb_state.EplbState.rearrange",
         "overridden: layer by layer",
