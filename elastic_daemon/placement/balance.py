@@ -203,7 +203,7 @@ def _best_trade(
         here, there = tables.host[hottest][:, None, None], tables.host[partners]
         comes &= ~tables.move_confines(at[:, :, None], mine[:, :, None], here, there[:, None, :])
         goes &= ~tables.move_confines(at[:, :, None], theirs, there[:, :, None], here)
-    # All pairs of slots are millions: what can be is worked out for each side alone, and the rest in single precision.
+    # There are millions of pairs of slots. So each side is worked out alone first, and pairs in single precision.
     given, taken = share[layers, hottest][:, :, None], share[at, partners]
     hot = _pairs(
         np.add, np.where(comes, heat[layers, hottest][:, None, None] - given, np.inf), np.where(goes, taken, np.inf)

@@ -19,6 +19,9 @@ SMALL: Final = 0.3
 HOT: Final = 1.5
 """Up to so many times the mean, an expert is as all others: where a rank serves few, it would read all its slots."""
 
+ROUNDING: Final = 1e-9
+"""Excesses that differ by less are equal: ranks on all kinds of processors have to choose the same routes."""
+
 
 class Routes(NamedTuple):
     """`copies`: the slots of the copies that serve, [layers, experts, copies], and -1 in what is left over. `number`:
@@ -112,7 +115,8 @@ def reroute(used: Routes, table: IntArray, ranks: int, load: IntArray) -> tuple[
     fresh = serving(table, ranks, load)
     shape = len(table), ranks, table.shape[1] // ranks
     old, new = (excess(routes.slot_loads(load, shape).sum(axis=2)) for routes in (used, fresh))
-    return used.replaced(new <= old, fresh), np.minimum(old, new)
+    better = new < old + ROUNDING
+    return used.replaced(better, fresh), np.where(better, new, old)
 
 
 def excess(rank_loads: FloatArray) -> FloatArray:

@@ -93,4 +93,4 @@ def test_routes_change_only_for_the_better_and_lead_to_their_experts(experts, sp
     old, new, kept = (
         excess(one.slot_loads(load, shape).sum(axis=2)) for one in (used, serving(table, ranks, load), routes)
     )
-    assert excesses.tolist() == kept.tolist() == np.minimum(old, new).tolist()
+    assert excesses.tolist() == kept.tolist() == pytest.approx(np.minimum(old, new).tolist())
