@@ -1,7 +1,8 @@
 """Faults on request, for tests: what no signal from outside could hit, from the environment.
 
 - `ELASTIC_FAULT_TRANSFER={"rank": 2, "layer": 0, "point": "commit", "rearrangement": 2}` kills rank 2 at that boundary
-  the second time that this layer moves, be it by balancing or by a respread.
+  the second time that this layer moves, be it by balancing or by a respread. With `"layer": null`, in the second move
+  of any layer.
 - `ELASTIC_FAULT_LINKS={"rank": 1, "every_s": 0.2}` breaks rank 1's connections again and again: faults without a death.
   With `"after_steps": 20`, only once 20 steps of the epoch are done.
 - `ELASTIC_FAULT_HANG={"rank": null}` has SIGUSR2 hang the main thread of a process of a rank, as a call to a driver
@@ -37,7 +38,7 @@ def transfer_fault(rank: int) -> Callable[[int, str], None] | None:
 
     def die_there(layer: int, point: str) -> None:
         nonlocal passed
-        if (layer, point) == (fault["layer"], fault["point"]):
+        if point == fault["point"] and fault["layer"] in (layer, None):
             passed += 1
             if passed == fault["rearrangement"]:
                 os.kill(os.getpid(), signal.SIGKILL)

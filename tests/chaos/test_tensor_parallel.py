@@ -93,7 +93,7 @@ def test_any_process_is_killed_at_any_moment(tmp_path: Path) -> None:
     """Experts are spread over the processes of three ranks after each loss, and balanced all the time. Some have a
     single copy, which host memory has too."""
     require_room_for_copies(tmp_path)
-    balancing = json.dumps({"step_interval": 25, "window_size": 20})
+    balancing = json.dumps({"step_interval": 25, "window_size": 2})
     options = (*OPTIONS, "--data-parallel-size", "3", "--survive-losses", "1", "--eplb-config", balancing)
     chance = random.Random(0)
     with Cluster(tmp_path / "run", *options) as cluster:

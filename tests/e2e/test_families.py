@@ -32,7 +32,7 @@ def stock_vllm(model: Path, prompts: Sequence[str] = PROMPTS, tokens: int = TOKE
 
 def test_rearranging_experts_changes_no_token(tmp_path: Path) -> None:
     """Before, during and after live rearrangements."""
-    balancing = json.dumps({"step_interval": 25, "window_size": 20})
+    balancing = json.dumps({"step_interval": 10, "window_size": 2})  # each window has another load
     with Cluster(tmp_path / "run", "--eplb-config", balancing) as cluster:
         placed = cluster.control("/experts").json()
         for _ in range(2):
