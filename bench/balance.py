@@ -27,7 +27,8 @@ from elastic_daemon.placement import (
     repair,
     respread,
 )
-from elastic_daemon.placement.model import FloatArray
+from elastic_daemon.placement.balance import evenness
+from elastic_daemon.placement.model import placed
 from elastic_daemon.placement.serving import reroute, serving
 from elastic_daemon.placement.tally import ENOUGH, Tally
 
@@ -69,15 +70,6 @@ class Serving:
 
     balancedness: float
     moved: float
-
-
-def placed(table: IntArray, number: int, ranks: int) -> Placement:
-    return Placement(number, dict(enumerate(np.split(table, ranks, axis=1))))
-
-
-def evenness(rank_loads: FloatArray) -> float:
-    """Balancedness, of [layers, N]."""
-    return float(rank_loads.mean(axis=1).sum() / rank_loads.max(axis=1).sum())
 
 
 class Group:

@@ -46,7 +46,11 @@ def tokens_per_expert(load: Load, layers: int, experts: int) -> FloatArray:
 
 def balancedness(placement: Placement, load: Load) -> float:
     """Mean rank load over the highest, each summed over layers first, as vLLM reports it. 1.0 without load."""
-    loads = rank_loads(stacked(placement), tokens_per_expert(load, placement.layers, placement.experts))
+    return evenness(rank_loads(stacked(placement), tokens_per_expert(load, placement.layers, placement.experts)))
+
+
+def evenness(loads: FloatArray) -> float:
+    """The `balancedness` of the tokens of ranks, [layers, N]."""
     highest = loads.max(axis=1).sum()
     return float(loads.mean(axis=1).sum() / highest) if highest > 0 else 1.0
 

@@ -210,6 +210,11 @@ def expert_safety(placement: Placement, host_copies: HostCopies | None = None) -
     return int(holders.min()) - 1
 
 
+def placed(table: IntArray, experts: int, ranks: int) -> Placement:
+    """That of vLLM's table [layers, N * S], on dense ranks."""
+    return Placement(experts, dict(enumerate(np.split(table, ranks, axis=1))))
+
+
 def stacked(placement: Placement) -> IntArray:
     """A writable copy of all columns, [layers, N, S]."""
     return np.stack(list(placement.columns.values()), axis=1)

@@ -22,6 +22,7 @@ from elastic_daemon.placement.model import (
     SlotLoad,
     Source,
     copies,
+    placed,
     require_slots,
     stacked,
 )
@@ -112,7 +113,7 @@ def rebalance(
     tokens, table = np.asarray(load), np.asarray(physical_to_logical)
     if table.ndim != 2 or tokens.ndim != 2 or ranks < 1 or table.shape[1] % ranks:
         raise PlacementError(f"{list(table.shape)} slots and load {list(tokens.shape)} do not fit {ranks} ranks")
-    placement = Placement(tokens.shape[1], dict(enumerate(np.split(table, ranks, axis=1))))
+    placement = placed(table, tokens.shape[1], ranks)
     return respread(
         placement, placement.ranks, load=tokens, hosts=hosts, excesses=excesses
     ).placement.physical_to_logical()

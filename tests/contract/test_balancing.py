@@ -7,8 +7,8 @@ import pytest
 import torch
 from vllm.config import EPLBConfig, ParallelConfig
 
-from bench.balance import placed
 from elastic_daemon.placement import balancedness, initial, missing
+from elastic_daemon.placement.model import placed
 from elastic_daemon.rank.experts import eplb
 
 pytestmark = pytest.mark.contract
