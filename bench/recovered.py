@@ -6,6 +6,7 @@ Each for a process of its own: vLLM sets up the device and its groups once.
 from __future__ import annotations
 
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from functools import partial
 from typing import Any
@@ -21,8 +22,10 @@ from vllm.v1.executor.uniproc_executor import UniProcExecutor
 from elastic_daemon.placement import initial
 from elastic_daemon.rank.cpu_rotary import rotate_all_heads
 from elastic_daemon.rank.experts.expert_slots import SlotContent
+from elastic_daemon.rank.experts.loader_calls import LoaderCalls
 from elastic_daemon.rank.experts.moe_layers import expert_layers
 from elastic_daemon.rank.experts.proof import Held, prove, prove_step
+from elastic_daemon.rank.experts.recipes import Recipe
 from elastic_daemon.rank.worker import executor_worker
 from elastic_daemon.vllm_compat.configure import configure
 from elastic_daemon.vllm_compat.rank_config import for_rank
@@ -86,8 +89,9 @@ def recovered(model: str, dtype: str, kernel: str = "auto", *, experimental: boo
             wrong = slots.wrong_slots(placed.columns[1])
         with worker.groups.rehearsal(0, 1):
             worker.adopt_group(placed)
-            counts = {"lost": len(lost), "without_loaders": len(plain), "wrong": len(wrong)}
-            return {"kernel": _kernel(core), **counts, "said": _generate(core)}
+            ways = Counter(type(worker.direct.ways[content.layer]) for content in plain)
+            counts = {"lost": len(lost), "without_loaders": ways[Recipe], "by_calls": ways[LoaderCalls]}
+            return {"kernel": _kernel(core), **counts, "wrong": len(wrong), "said": _generate(core)}
 
 
 def _kernel(core: EngineCore) -> str:

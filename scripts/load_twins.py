@@ -15,6 +15,7 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from unittest import mock
 
 import configure_published
 
@@ -57,8 +58,11 @@ def in_host_memory(config: Any, ranks: int, shards: int) -> Any:
 
 
 def load_one(published: Published, scratch: Path) -> int:
+    import numpy as np
     from vllm.config import set_current_vllm_config
 
+    from elastic_daemon.rank.experts import direct as direct_loads
+    from elastic_daemon.rank.experts.expert_slots import SlotContent
     from elastic_daemon.rank.experts.loading import load_drafting, load_elastic
     from elastic_daemon.supervisor.start_policy import question_of
     from elastic_daemon.vllm_compat.configure import configure
@@ -86,8 +90,19 @@ def load_one(published: Published, scratch: Path) -> int:
         for layer in loaded.experts.moe_layers:
             type(layer.routed_experts.quant_method).process_weights_after_loading = lambda *_: None
         column = loaded.placed.columns[0][:, : plan.own_slots]
+        with mock.patch.object(direct_loads, "proven_recipes", return_value={}):  # most kernels would leave none
+            direct = direct_loads.DirectLoads.prepared(loaded.slots, column, 1)
+        lost = [SlotContent(*place, int(expert)) for place, expert in np.ndenumerate(column)]
         wrong = loaded.slots.wrong_slots(column)
-    print(f"  models: {len(loaded.models)}; slots: {column.size}; other ones when loaded again: {len(wrong)}")
+        quick = [content for content in lost if content.layer in direct.ways]
+        for content in quick:
+            loaded.slots.clear(content)
+        direct.from_checkpoint(quick)
+        wrong += loaded.slots.wrong_slots(column)
+    print(
+        f"  models: {len(loaded.models)}; slots: {len(lost)}; loaded without the model's code: {len(quick)}", end="; "
+    )
+    print(f"other ones when loaded again: {len(wrong)}")
     return int(bool(wrong))
 
 

@@ -122,6 +122,7 @@ SMALLEST = {
     "bench.gpu.draws": ("--streams", "1", "--tokens", "2"),
     "bench.gpu_drill": ("--list",),  # tests/e2e/test_gpu_drill.py holds one on CPU ranks
     "bench.recovery": ("--help",),  # minutes, as all below
+    "bench.survivor": ("--help",),  # tests/contract/test_loader_calls.py runs it
     "bench.accuracy": ("--help",),
     "bench.detection": ("--help",),
     "bench.steady": ("--help",),

@@ -17,7 +17,7 @@ from vllm.v1.engine.core import EngineCore
 import bench.recovered
 from bench.gpu.format_checkpoints import FORMATS, write
 from bench.gpu.formats import judge
-from elastic_daemon.rank.experts import expert_slots
+from elastic_daemon.rank.experts import direct, expert_slots
 from elastic_daemon.rank.worker import executor_worker
 from elastic_daemon.vllm_compat import configure
 from elastic_daemon.vllm_compat.rank_config import for_rank
@@ -40,18 +40,18 @@ def stock(model: str) -> Any:
 def recovered(model: str) -> Any:
     """Three experts at a time. `left`: bytes of earlier ones that were not free when the next ones were read."""
     configure._unproven_format = lambda *_: ""  # it knows that no CPU has the kernels
-    fresh, made, left = expert_slots.ExpertSlots._fresh, [], []
+    in_layout, made, left = expert_slots.ExpertSlots._in_layout, [], []
 
-    def noted(slots, *arguments):
+    def noted(slots, index, rows, load):
         left.append(sum(size for memory, size in made if not memory.expired()))
-        expert_slots.SCRATCH_BYTES = 3 * slots.expert_bytes
-        rows, weights = fresh(slots, *arguments)
+        expert_slots.SCRATCH_BYTES = direct.BATCH_BYTES = 3 * slots.expert_bytes
+        weights = in_layout(slots, index, rows, load)
         made.extend((StorageWeakRef(one.untyped_storage()), one.nbytes) for one in weights.values())
         assert len(rows) <= 3
-        return rows, weights
+        return weights
 
     gc.disable()
-    expert_slots.ExpertSlots._fresh = noted
+    expert_slots.ExpertSlots._in_layout = noted
     return {**bench.recovered.recovered(model, "bfloat16", FORMATS[Path(model).name].kernel), "left": max(left)}
 
 

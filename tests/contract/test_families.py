@@ -39,6 +39,7 @@ def test_experts_that_were_lost_are_what_they_were(answers: dict[str, Any], fami
     assert "error" not in recovered, recovered
     assert recovered["lost"] > 0
     assert recovered["wrong"] == 0
+    assert recovered["by_calls"] == recovered["lost"]
     for want, got in zip(stock, recovered["said"], strict=True):
         assert [token for token, _ in got] == [token for token, _ in want]
         assert [logprob for _, logprob in got] == pytest.approx([logprob for _, logprob in want], abs=ALIKE)

@@ -50,6 +50,12 @@ def test_what_was_read_for_a_repair_is_free_at_once(lines, name):
     assert lines[name]["recovered"]["left"] == 0
 
 
+@pytest.mark.parametrize("name", CHOSEN)
+def test_a_repair_needs_none_of_the_code_of_the_model(lines, name):
+    recovered = lines[name]["recovered"]
+    assert recovered["without_loaders"] + recovered["by_calls"] == recovered["lost"]
+
+
 def test_a_rank_knows_the_scales_of_experts_that_it_does_not_hold(lines: dict[str, Any]) -> None:
     held = lines["fp8-static"]["held"]
     assert held["slots"] == SHAPE.experts // 2

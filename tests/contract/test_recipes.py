@@ -64,6 +64,7 @@ def prepared(tmp_path, monkeypatch):
         save_file(tensors, tmp_path / "model.safetensors", {"format": "pt"})
         for module in (checkpoint, direct):
             monkeypatch.setattr(module, "require_same_file", identify(str(tmp_path)).require_file)
+        monkeypatch.setattr(direct, "proven_calls", lambda *_: {})  # these take real layers
         slots = Slots(tmp_path, tensors, kernel)
         return slots, DirectLoads.prepared(slots, HELD, 1)
 
@@ -176,3 +177,4 @@ def test_with_the_loaders_of_vllm(tmp_path):
     for line, has in zip(lines, have_recipes.values(), strict=True):
         assert line["lost"] > 0 and line["wrong"] == 0, line
         assert line["without_loaders"] == (line["lost"] if has else 0), line
+        assert line["by_calls"] == (0 if has else line["lost"]), line

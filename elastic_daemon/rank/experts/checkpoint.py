@@ -20,6 +20,7 @@ from vllm.config import ModelConfig
 from vllm.config.load import LoadConfig
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.host.expert_sums import as_bytes
 from elastic_daemon.model_size.extents import Extent, stored_tensors
 from elastic_daemon.vllm_compat.checkpoint_whole import find_weights
 from elastic_daemon.vllm_compat.rank_plan import require_same_file
@@ -40,6 +41,10 @@ class Role(NamedTuple):
     nth: int
     dtype: str
     shape: tuple[int, ...]
+
+
+Stored = Mapping[Role, torch.Tensor]
+"""The bytes that a checkpoint has of an expert."""
 
 
 def one_by_one(model: torch.nn.Module, weights: Weights) -> Weights:
@@ -135,7 +140,15 @@ class CheckpointExperts:
             roles[name] = Role(plain, sum(role.name == plain for role in roles.values()), stored.dtype, stored.shape)
         return roles
 
-    def replaced(self, layer: int, expert: int, content: Mapping[Role, torch.Tensor]) -> Weights:
+    def mapped(self, layer: int, expert: int) -> tuple[dict[str, torch.Tensor], Stored]:
+        """The `tensors` of an expert, and in the same memory what `where` takes for its bytes."""
+        tensors = dict(self.tensors(layer, [expert]))
+        rows = {name: as_bytes(tensor).tensor_split(self._sharing[name]) for name, tensor in tensors.items()}
+        return tensors, {
+            role: rows[name][expert % len(rows[name])] for name, role in self._roles(layer, expert).items()
+        }
+
+    def replaced(self, layer: int, expert: int, content: Stored) -> Weights:
         """The `tensors` of an expert, if it had other bytes. Raises RuntimeError where it is no row of a shared one."""
         roles = self._roles(layer, expert)
         for name, tensor in self.tensors(layer, [expert]):

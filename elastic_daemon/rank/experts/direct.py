@@ -1,7 +1,8 @@
-"""Loads that only move bytes: copies in host memory, and experts of the checkpoint that have a recipe."""
+"""Loads that need none of the model's code: copies in host memory, and experts of the checkpoint in proven ways."""
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import tee
@@ -14,8 +15,9 @@ from elastic_daemon.host.expert_copies import DAMAGED, HostCopies, digests_of_su
 from elastic_daemon.host.read_ahead import read_ahead, uncached
 from elastic_daemon.model_size.extents import Extent
 from elastic_daemon.placement import IntArray
-from elastic_daemon.rank.experts.checkpoint import Role
-from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
+from elastic_daemon.rank.experts.checkpoint import Role, Stored
+from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent, by_layer
+from elastic_daemon.rank.experts.loader_calls import LoaderCalls, proven_calls
 from elastic_daemon.rank.experts.recipes import Recipe, proven_recipes
 from elastic_daemon.rank.experts.staging import Staging
 from elastic_daemon.vllm_compat.rank_plan import require_same_file
@@ -29,10 +31,10 @@ CACHED_S = 0.1
 
 
 class DirectLoads:
-    """Of one process. `recipes`: of the layers whose experts need no loader."""
+    """Of one process. `ways`: of the layers that have one."""
 
-    def __init__(self, slots: ExpertSlots, staging: Staging, recipes: Mapping[int, Recipe]) -> None:
-        self._slots, self._staging, self._recipes = slots, staging, recipes
+    def __init__(self, slots: ExpertSlots, staging: Staging, ways: Mapping[int, Recipe | LoaderCalls]) -> None:
+        self._slots, self._staging, self.ways = slots, staging, ways
         self._at_once = max(1, BATCH_BYTES // slots.expert_bytes)
 
     @classmethod
@@ -40,18 +42,23 @@ class DirectLoads:
         """Does now what a recovery would wait for. Needs the current vLLM config to be set."""
         started = time.monotonic()
         staging = Staging(slots.expert_bytes, slots.device, processes)
-        try:
-            recipes = proven_recipes(slots, column, staging)
-        except torch.OutOfMemoryError:  # it takes room for eight experts, and the loaders for fewer
-            recipes = {}
+        held = [SlotContent(layer, int(row.argmax()), int(row.max())) for layer, row in enumerate(column)]
+        recipes: Mapping[int, Recipe] = {}
+        calls: Mapping[int, LoaderCalls] = {}
+        with contextlib.suppress(torch.OutOfMemoryError):  # it takes room for eight experts, and the loaders for fewer
+            recipes = proven_recipes(slots, _samples(slots, staging, held))
+        with contextlib.suppress(torch.OutOfMemoryError):
+            calls = proven_calls(slots, _samples(slots, staging, [it for it in held if it.layer not in recipes]))
         if slots.device.type == "cuda":
             torch.cuda.empty_cache()  # NCCL may need that room
             # torch keeps this for two batches. After a death the driver is busy, and slow to hand out memory.
             torch.empty(2 * BATCH_BYTES, dtype=torch.uint8, device=slots.device)
         digests_of_sums([sums_of(slots.row(0, 0))] * 2)  # its kernels are loaded
         seconds = round(time.monotonic() - started, 3)
-        log.info("loads_prepared", layers=len(column), without_loaders=len(recipes), seconds=seconds)
-        return cls(slots, staging, recipes)
+        log.info(
+            "loads_prepared", layers=len(column), without_loaders=len(recipes), by_calls=len(calls), seconds=seconds
+        )
+        return cls(slots, staging, {**recipes, **calls})
 
     def from_copies(self, copies: HostCopies, contents: Sequence[SlotContent]) -> list[int | HostCopyUnusable]:
         """Returns the bytes written for each, or why its copy is not usable: the slot may hold anything then.
@@ -86,23 +93,20 @@ class DirectLoads:
         return [outcome[content] for content in contents]
 
     def from_checkpoint(self, contents: Sequence[SlotContent]) -> dict[SlotContent, int]:
-        """Returns the bytes written for each that it could load. The others are for vLLM's loaders, which also say what
-        is wrong with a file. Needs the current vLLM config to be set. Raises CheckpointChanged."""
-        wheres = {content: self._slots.where(content) for content in contents if content.layer in self._recipes}
-        plain = {it: where for it, where in wheres.items() if tuple(where) == self._recipes[it.layer].roles}
+        """Returns the bytes written for each that it could load. The others are for the model's code, which also says
+        what is wrong with a file. Needs the current vLLM config to be set. Raises CheckpointChanged."""
+        wheres = {content: self._slots.where(content) for content in contents if content.layer in self.ways}
+        plain = {it: where for it, where in wheres.items() if tuple(where) == self.ways[it.layer].roles}
         batches = list(self._batches([*plain]))
         extents = [[extent for content in batch for extent in plain[content].values()] for batch in batches]
-        written = {}
+        written: dict[SlotContent, int] = {}
         for batch, read in zip(batches, self._read_checkpoint(extents), strict=True):
-            for content in batch:
-                if all(extent in read for extent in plain[content].values()):
-                    written[content] = self._fill(content, plain[content], read)
+            whole = {it: stored for it in batch if (stored := _stored(plain[it], read)) is not None}
+            for layer, some in by_layer(whole).items():
+                self.ways[layer].fill(self._slots, {content: whole[content] for content in some})
+                size = sum(weights.nbytes for weights in self._slots.row(layer, 0).values())
+                written |= dict.fromkeys(some, size)
         return written
-
-    def _fill(self, content: SlotContent, where: Mapping[Role, Extent], read: Mapping[Extent, torch.Tensor]) -> int:
-        stored = {role: read[extent] for role, extent in where.items()}
-        self._recipes[content.layer].fill(self._slots.row(content.layer, content.slot), stored)
-        return sum(extent.size for extent in where.values())
 
     def _read_checkpoint(self, batches: Sequence[Sequence[Extent]]) -> Iterator[Mapping[Extent, torch.Tensor]]:
         """To ask the disk for all at once takes time also where the page cache has it, and not all file systems say
@@ -121,3 +125,17 @@ class DirectLoads:
 
     def _batches(self, contents: Sequence[SlotContent]) -> Iterator[Sequence[SlotContent]]:
         return (contents[first : first + self._at_once] for first in range(0, len(contents), self._at_once))
+
+
+def _samples(slots: ExpertSlots, staging: Staging, held: Sequence[SlotContent]) -> Iterator[tuple[SlotContent, Stored]]:
+    """Those that can be read, with their bytes in the checkpoint."""
+    wheres = [slots.where(content) for content in held]
+    for content, where, read in zip(held, wheres, staging.bring(it.values() for it in wheres), strict=True):
+        if (stored := _stored(where, read)) is not None:
+            yield content, stored
+
+
+def _stored(where: Mapping[Role, Extent], read: Mapping[Extent, torch.Tensor]) -> Stored | None:
+    """None unless all of an expert was read."""
+    stored = {role: read[extent] for role, extent in where.items() if extent in read}
+    return stored if len(stored) == len(where) else None

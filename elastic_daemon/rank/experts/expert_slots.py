@@ -1,7 +1,8 @@
 """Expert weights of one rank: which slots hold what, loading single slots, and proof of their contents.
 
 Here everything goes through the model's own loading code and vLLM's post-processing: kernels may keep weights in
-layouts of their own (packed on CPU, shuffled or rescaled on GPUs). `recipes.py` learns the simple ones.
+layouts of their own (packed on CPU, shuffled or rescaled on GPUs). `recipes.py` learns the simple ones, and
+`loader_calls.py` what the model's code does for the others.
 """
 
 from __future__ import annotations
@@ -29,10 +30,14 @@ from elastic_daemon.host.read_ahead import read_ahead, uncached
 from elastic_daemon.model_size.extents import Extent
 from elastic_daemon.placement import IntArray
 from elastic_daemon.rank.experts import activation_scales
-from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, Role, Weights, one_by_one
+from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, Role, Stored, Weights, one_by_one
+from elastic_daemon.vllm_compat.changed import changed
 
 SCRATCH_BYTES = 256 << 20
 """Of experts that are read from the checkpoint at once: weights and KV cache leave little of a GPU."""
+
+Load = Callable[[RoutedExperts, Mapping[int, int]], None]
+"""Has experts loaded into a scratch layer, each into the row that is given for it."""
 
 
 @dataclass(frozen=True)
@@ -183,7 +188,7 @@ class ExpertSlots:
 
         A slot is written only after its expert was read and processed: a failure leaves each slot whole.
         """
-        layers = _by_layer(contents)
+        layers = by_layer(contents)
         for wanted in layers.values():
             read_ahead(uncached(extent for content in wanted for extent in self.where(content).values()))
         return sum(self._load(index, some) for index, some in self._batches(layers))
@@ -204,7 +209,25 @@ class ExpertSlots:
         home = self._homes[content.layer]
         return home.checkpoint.where(home.index, content.expert)
 
-    def loaded_from(self, content: SlotContent, stored: Mapping[Role, torch.Tensor]) -> dict[str, torch.Tensor]:
+    def mapped(self, content: SlotContent) -> tuple[dict[str, torch.Tensor], Stored]:
+        """As `CheckpointExperts.mapped`."""
+        home = self._homes[content.layer]
+        return home.checkpoint.mapped(home.index, content.expert)
+
+    def loaded_by(self, load: Load, contents: Sequence[SlotContent]) -> dict[SlotContent, dict[str, torch.Tensor]]:
+        """What belongs into these slots of one layer, if `load` takes the place of the model's code."""
+        rows = _rows_for(contents)
+        processed = self._in_layout(contents[0].layer, rows, load)
+        return {content: _row_of(processed, rows[content.expert]) for content in contents}
+
+    def load_by_model(self, index: int, tensors: Weights, scratch: RoutedExperts, rows: Mapping[int, int]) -> None:
+        """The model's own code as a `Load` of the layer `index`."""
+        runner, model = self._runners[index], self._homes[index].model
+        # The runner is where that code will look for the parameters.
+        with changed(runner, routed_experts=scratch), loading_into([scratch], [rows]):
+            model.load_weights(one_by_one(model, tensors))
+
+    def loaded_from(self, content: SlotContent, stored: Stored) -> dict[str, torch.Tensor]:
         """What `load` would put into the slot if the checkpoint had these bytes of the expert."""
         home = self._homes[content.layer]
         tensors = home.checkpoint.replaced(home.index, content.expert, stored)
@@ -248,8 +271,8 @@ class ExpertSlots:
             weights.zero_()
 
     def holds(self, content: SlotContent, weights: Mapping[str, torch.Tensor]) -> bool:
-        """Whether a slot has exactly these weights, in host memory."""
-        return _equal(self.snapshot(content.layer, content.slot), weights)
+        """Whether a slot has exactly these weights."""
+        return _equal(self.row(content.layer, content.slot), weights)
 
     def kind(self, layer: int) -> tuple[object, ...]:
         """The same for layers that treat their experts alike."""
@@ -302,21 +325,17 @@ class ExpertSlots:
 
         Returns expert -> row, and name -> weights [rows, ...].
         """
-        # An expert may be wanted twice (balancing can give a rank two copies) and is read once.
-        rows = {expert: row for row, expert in enumerate(dict.fromkeys(content.expert for content in contents))}
-        home = self._homes[index]
+        rows, home = _rows_for(contents), self._homes[index]
         return rows, self._processed(index, rows, home.checkpoint.tensors(home.index, rows))
 
     def _processed(self, index: int, rows: Mapping[int, int], tensors: Weights) -> dict[str, torch.Tensor]:
-        runner, layer, home = self._runners[index], self._layers[index], self._homes[index]
+        return self._in_layout(index, rows, functools.partial(self.load_by_model, index, tensors))
+
+    def _in_layout(self, index: int, rows: Mapping[int, int], load: Load) -> dict[str, torch.Tensor]:
+        layer, home = self._layers[index], self._homes[index]
         with set_default_torch_dtype(home.dtype), next(layer.parameters()).device:
             scratch = _scratch_layer(layer, home.made, len(rows))
-            runner.routed_experts = scratch  # where the model's code will look for the parameters
-            try:
-                with loading_into([scratch], [rows]):
-                    home.model.load_weights(one_by_one(home.model, tensors))
-            finally:
-                runner.routed_experts = layer
+            load(scratch, rows)
             with activation_scales.shared(scratch, home.scales):
                 scratch.quant_method.process_weights_after_loading(scratch)
         processed = _per_slot(scratch)
@@ -330,7 +349,12 @@ class ExpertSlots:
         return processed
 
 
-def _by_layer(contents: Iterable[SlotContent]) -> dict[int, list[SlotContent]]:
+def _rows_for(contents: Iterable[SlotContent]) -> dict[int, int]:
+    """Of a scratch layer, by expert. Balancing can give a rank two copies of one, which is read once."""
+    return {expert: row for row, expert in enumerate(dict.fromkeys(content.expert for content in contents))}
+
+
+def by_layer(contents: Iterable[SlotContent]) -> dict[int, list[SlotContent]]:
     grouped: dict[int, list[SlotContent]] = defaultdict(list)
     for content in contents:
         grouped[content.layer].append(content)
@@ -351,8 +375,10 @@ def _row_of(weights: Mapping[str, torch.Tensor], row: int) -> dict[str, torch.Te
 
 
 def _equal(one: Mapping[str, torch.Tensor], other: Mapping[str, torch.Tensor]) -> bool:
-    """Byte for byte, on the device that has both."""
-    return one.keys() == other.keys() and all(torch.equal(as_bytes(one[name]), as_bytes(other[name])) for name in one)
+    """Byte for byte, on the device of the other."""
+    return one.keys() == other.keys() and all(
+        torch.equal(as_bytes(one[name]).to(weights.device), as_bytes(weights)) for name, weights in other.items()
+    )
 
 
 def _digest(weights: Mapping[str, torch.Tensor], row: int) -> str:

@@ -17,18 +17,13 @@ import torch
 
 from elastic_daemon.host.expert_copies import Weights
 from elastic_daemon.host.expert_sums import WORD_BYTES, as_bytes
-from elastic_daemon.placement import IntArray
-from elastic_daemon.rank.experts.checkpoint import Role
+from elastic_daemon.rank.experts.checkpoint import Role, Stored
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
-from elastic_daemon.rank.experts.staging import Staging
 
 log = structlog.get_logger(__name__)
 
 BLOCK_BYTES = 128
 """What stays together. No tensor may have less: a few random numbers prove nothing."""
-
-Stored = Mapping[Role, torch.Tensor]
-"""The bytes that a checkpoint has of an expert."""
 
 
 @dataclass(frozen=True)
@@ -38,14 +33,18 @@ class Recipe:
     roles: tuple[Role, ...]
     blocks: Mapping[str, torch.Tensor]
 
-    def fill(self, slot: Weights, stored: Stored) -> None:
+    def fill(self, slots: ExpertSlots, stored: Mapping[SlotContent, Stored]) -> None:
+        for content, own in stored.items():
+            self._write(slots.row(content.layer, content.slot), own)
+
+    def _write(self, slot: Weights, stored: Stored) -> None:
         source = _joined(stored[role] for role in self.roles)
         for name, blocks in self.blocks.items():
             torch.index_select(source, 0, blocks, out=_blocks(slot[name]))
 
     def gives(self, slot: Weights, stored: Stored) -> bool:
         made = {name: torch.empty_like(as_bytes(weights)) for name, weights in slot.items()}
-        self.fill(made, stored)
+        self._write(made, stored)
         return all(torch.equal(made[name], as_bytes(weights)) for name, weights in slot.items())
 
 
@@ -57,16 +56,13 @@ def _joined(tensors: Iterable[torch.Tensor]) -> torch.Tensor:
     return torch.cat([_blocks(tensor) for tensor in tensors])
 
 
-def proven_recipes(slots: ExpertSlots, column: IntArray, staging: Staging) -> dict[int, Recipe]:
-    """Of the layers that have one. `column`: what the slots hold. Needs the current vLLM config to be set."""
-    held = [SlotContent(layer, int(row.argmax()), int(row.max())) for layer, row in enumerate(column)]
-    wheres = [slots.where(content) for content in held]
+def proven_recipes(slots: ExpertSlots, samples: Iterable[tuple[SlotContent, Stored]]) -> dict[int, Recipe]:
+    """Of the layers that have one. `samples`: what a slot of each has. Needs the current vLLM config to be set."""
     learnt: dict[object, Recipe | None] = {}
     recipes = {}
-    for content, where, read in zip(held, wheres, staging.bring(it.values() for it in wheres), strict=True):
+    for content, stored in samples:
         slot = slots.row(content.layer, content.slot)
-        stored = {role: read[extent] for role, extent in where.items() if extent in read}
-        if len(stored) == len(where) and _may_be_shuffled(slot, stored):
+        if _may_be_shuffled(slot, stored):
             if (kind := (slots.kind(content.layer), *stored)) not in learnt:
                 learnt[kind] = _learn(slots, content, stored)
             if (recipe := learnt[kind]) is not None and recipe.gives(slot, stored):
