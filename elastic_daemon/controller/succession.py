@@ -19,6 +19,7 @@ from elastic_daemon.controller.frontend import Frontend, FrontendState
 from elastic_daemon.controller.group import Group
 from elastic_daemon.controller.membership import ALIVE, RankState
 from elastic_daemon.controller.orders import Orders
+from elastic_daemon.controller.phases import Phase
 from elastic_daemon.controller.stopping import Stopping
 
 DIED_UNHEARD = "its process ended while there was no supervisor"
@@ -70,7 +71,9 @@ class Succession:
             self._stopping.by,
             self._core.closed,
             self._stopping.ended,
-            self._group.loading.copy(),
+            # Not who of them is done: all would wait while the legacy is made once for each.
+            (self._core.phase is Phase.REGROUPING, bool(self._group.loading)),
+            self._experts.tokens,
         )
 
     def _make_legacy(self) -> p.Legacy:
@@ -105,6 +108,7 @@ class Succession:
             ended=self._stopping.ended,
             loading=self._group.loading.copy(),
             closed=core.closed,
+            tokens=self._experts.tokens,
         )
 
     # What is taken over.
@@ -124,6 +128,7 @@ class Succession:
             self._stopping.close(legacy.stop_by)
         alive = [one for one in legacy.ranks if (one.rank, one.incarnation) in living]
         self._experts.layers = legacy.layers
+        self._experts.tokens = legacy.tokens
         self._experts.host_copies = set(host_copies)
         self._display.opened = legacy.served
         self._group.loading = dict(legacy.loading)

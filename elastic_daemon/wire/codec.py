@@ -31,21 +31,26 @@ class BadMessage(ValueError):
     """A line that is no message, or one whose fields are not those of its class."""
 
 
-_encoded: tuple[Placement, msgspec.Raw] | None = None
+TABLES = ("placement", "tokens")
+"""Fields that are long, never change, and are the same for all ranks."""
+
+_encoded: dict[str, tuple[object, msgspec.Raw]] = {}
 
 
-def _with_raw_placement(message: Any) -> object:
-    """All ranks are told the same placement, which is long: it is encoded once."""
-    global _encoded
-    if not isinstance(placement := getattr(message, "placement", None), Placement):
+def _with_raw_tables(message: Any) -> object:
+    """Each is encoded once."""
+    if not isinstance(getattr(message, "placement", None), Placement):
         return message
-    if _encoded is None or _encoded[0] is not placement:
-        _encoded = placement, msgspec.Raw(_ENCODER.encode(placement))
-    return {one.name: getattr(message, one.name) for one in fields(message)} | {"placement": _encoded[1]}
+    plain = {one.name: getattr(message, one.name) for one in fields(message)}
+    for name in plain.keys() & TABLES:
+        if name not in _encoded or _encoded[name][0] is not plain[name]:
+            _encoded[name] = plain[name], msgspec.Raw(_ENCODER.encode(plain[name]))
+        plain[name] = _encoded[name][1]
+    return plain
 
 
 def encode(message: object) -> bytes:
-    named = (type(message).__name__, _with_raw_placement(message))
+    named = (type(message).__name__, _with_raw_tables(message))
     try:
         return _ENCODER.encode(named) + b"\n"
     except UnicodeEncodeError:  # names of files need not be text, and errors have them in their words

@@ -89,6 +89,26 @@ def test_ranks_that_load_experts_have_the_time_for_it() -> None:
     assert shell.now == 23.0
 
 
+def test_the_legacy_is_not_made_anew_for_each_rank_that_has_loaded():
+    shell = Shell(replace(POLICY, target=5, experts=32, slots=8)).serve()
+    shell.exited(0)
+    loading = [order.rank for order in of(p.Regroup, shell.fenced(1, 2, 3, 4)) if order.loads]
+    assert sorted(shell.legacy.loading) == loading == [1, 2, 3, 4]
+    before = shell.legacy
+    shell.regrouped(1, 2, 3)
+    assert shell.legacy is before
+    shell.regrouped(4)
+    assert not shell.legacy.loading
+
+
+def test_the_next_group_knows_the_last_load():
+    shell = Shell().serve()
+    tokens = tuple(tuple(range(POLICY.experts)) for _ in shell.column(0))
+    shell.send(p.LoadCounted(*shell.identity(0), 1, tokens, None))
+    take_over(shell)
+    assert [order.tokens for order in of(p.Regroup, shell.fenced(0, 1, 2, 3))] == [tokens] * 4
+
+
 def test_too_few_left_are_unavailable() -> None:
     shell = Shell().serve()
     take_over(shell, 1, 2, 3)

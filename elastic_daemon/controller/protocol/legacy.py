@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from elastic_daemon.controller.protocol.base import Layout
+from elastic_daemon.controller.protocol.base import Layout, Tokens
 
 
 @dataclass(frozen=True)
@@ -47,3 +47,4 @@ class Legacy:
     ended: tuple[int, str] | None  # with what exit code, and why: nothing is to go on
     loading: dict[int, float] = field(default_factory=dict)  # until when ranks load experts, and may not hear a fence
     closed: bool = False  # to new requests: the stop has begun
+    tokens: Tokens | None = None  # the last load that was counted
