@@ -25,6 +25,7 @@ from elastic_daemon.host.children import Processes
 from elastic_daemon.host.launcher import Zygote, ZygoteProcess
 from elastic_daemon.host.links.client_ports import ClientPorts
 from elastic_daemon.host.links.gates import Gates
+from elastic_daemon.host.resident_checkpoint import ResidentCheckpoint
 from elastic_daemon.host.runtime_dir import RuntimeDir
 from elastic_daemon.host.watchdog.agent_desk import AgentDesk
 from elastic_daemon.host.watchdog.driver import GpusUnknown, ask_driver, simulate
@@ -123,6 +124,7 @@ class Agent:
         self._life = ""
         self._ready: m.AgentReady | None = None
         self._question: Configure | None = None
+        self._checkpoint = ResidentCheckpoint()
         self._supervisor: asyncio.StreamWriter | None = None
         self._heard_at = time.monotonic()
         self._said: str | None = None
@@ -281,6 +283,9 @@ class Agent:
                 self._say(m.Voided(epoch))
             case m.ReleaseThere(gpu):
                 self._desk.release(gpu)
+            case m.KeepThere():
+                if self._ready is not None and (directory := self._ready.judged.directory):
+                    self._tasks.spawn(self._checkpoint.renew(Path(directory)))
             case m.Farewell():
                 self._ranks.kill_all()
                 if self._place.once:

@@ -1,12 +1,15 @@
-"""Keeps the checkpoint of a rank without peers in host memory: all clients wait while that rank reads it again.
+"""Keeps a checkpoint in host memory where no copies of experts are: all clients wait while ranks read it after a loss.
 
-The page cache has it after a start, and may lose it in the months until a GPU fails. So the disk is asked now and then
-for what is missing. Nothing is locked: whoever needs the memory gets it.
+That is so with a rank alone, and with several hosts. A start leaves in the page cache what the ranks of this host hold,
+which is the least that they will need, and it may be lost in the months until a GPU fails. So the disk is asked now and
+then for what is missing. Nothing is locked: whoever needs the memory gets it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -20,6 +23,7 @@ from elastic_daemon.model_size.extents import Extent
 log = structlog.get_logger(__name__)
 
 EVERY_S = 600.0
+LOOK_S = 1.0
 
 
 def bring_back(directory: Path) -> None:
@@ -29,16 +33,41 @@ def bring_back(directory: Path) -> None:
     read_ahead(files)
 
 
-async def keep_resident(directory: Path, every_s: float = EVERY_S) -> None:
-    """Until it is cancelled."""
-    kept = True
-    while True:
-        await asyncio.sleep(every_s)
+class ResidentCheckpoint:
+    """On this host."""
+
+    def __init__(self) -> None:
+        self._kept: bool | None = None
+        self._reading = False
+
+    async def renew(self, directory: Path) -> None:
+        """Nothing while the disk is still at the last time."""
+        if self._reading:
+            return
+        self._reading, began = True, time.monotonic()
         try:
             await in_loose_thread(partial(bring_back, directory))
         except OSError as error:
-            if kept:
+            if self._kept is not False:
                 log.warning("checkpoint_not_kept", reason=str(error), hint="after a loss it may come from the disk")
-            kept = False
+            self._kept = False
         else:
-            kept = True
+            if not self._kept:
+                log.info("checkpoint_kept", seconds=round(time.monotonic() - began, 1))
+            self._kept = True
+        finally:
+            self._reading = False
+
+
+async def keep_resident(
+    directory: Path, serves: Callable[[], bool], elsewhere: Callable[[], None], every_s: float = EVERY_S
+) -> None:
+    """Until it is cancelled. It begins while the group `serves`: ranks that start or recover need the disk themselves.
+    `elsewhere`: has the other hosts do the same, once."""
+    here = ResidentCheckpoint()
+    while True:
+        while not serves():
+            await asyncio.sleep(min(LOOK_S, every_s))
+        elsewhere()
+        await here.renew(directory)
+        await asyncio.sleep(every_s)

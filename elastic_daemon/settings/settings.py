@@ -123,7 +123,8 @@ class Settings(BaseModel):
         json_schema_extra=LIVE,
     )
     host_expert_copies: HostExpertCopies = Field(
-        HostExpertCopies.AUTO, description="copy experts that a single rank holds to host memory"
+        HostExpertCopies.AUTO,
+        description="keep experts that a single rank holds in host memory, or else the checkpoint",
     )
     hold_timeout: float = Field(
         60.0, ge=0, description="hold requests this many seconds without capacity", json_schema_extra=LIVE
@@ -397,8 +398,13 @@ class Settings(BaseModel):
 
     @property
     def copies_experts(self) -> bool:
-        """To host memory, for peers. A rank that is always alone has its checkpoint there instead."""
+        """To host memory, for peers."""
         return self.stores_experts and self.most_ranks > 1
+
+    @property
+    def keeps_checkpoint(self) -> bool:
+        """In host memory, in place of copies: of a rank that is always alone, or on each of several hosts."""
+        return self.host_expert_copies is HostExpertCopies.AUTO and not self.copies_experts
 
     @property
     def bundled(self) -> bool:

@@ -191,6 +191,10 @@ class Hosts:
         if (host := self._hosts.get(name := host_of(gpu))) is not None:
             host.peer.send(m.ReleaseThere(gpu.removesuffix(ELSEWHERE + name)))
 
+    def keep_checkpoints(self) -> None:
+        for host in self._hosts.values():
+            host.peer.send(m.KeepThere())
+
     def end_all(self) -> None:
         """The daemon ends: what becomes of hosts from here on is their business."""
         hosts, self._hosts = self._hosts, {}

@@ -202,8 +202,15 @@ class ReleaseThere:
 
 
 @dataclass(frozen=True)
+class KeepThere:
+    """Read what the page cache lacks of the checkpoint."""
+
+
+@dataclass(frozen=True)
 class Farewell:
     """The daemon ends, and so do its ranks."""
 
 
-ToAgent = Welcome | Unwelcome | Joined | StartThere | EndThere | FollowThere | VoidThere | ReleaseThere | Farewell
+ToAgent = (
+    Welcome | Unwelcome | Joined | StartThere | EndThere | FollowThere | VoidThere | ReleaseThere | KeepThere | Farewell
+)

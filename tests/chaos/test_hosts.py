@@ -39,6 +39,7 @@ def test_no_client_notices_what_happens_to_a_host(tmp_path: Path, socket_dir: Pa
         with Cluster(socket_dir / "run", "--data-parallel-size", "4", *listen, env={"ELASTIC_RESTORE": "auto"}) as one:
             assert {row["host"] for row in one.health()["ranks"]} == {"localhost", "b"}
             assert not one.events("supervisor_replaced")
+            one.wait_for(lambda: "checkpoint_kept" in other.log.read_text())
             assert_right(one)
 
             # The supervisor dies: ranks on both hosts stay.

@@ -1,4 +1,4 @@
-"""Repairs where a model's code does odd things to experts: `python -m ... DIRECTORY WAY...`, a line of JSON for each."""
+"""Repairs where a model's code does odd things to experts: `python -m ... DIRECTORY WAY...`; prints JSON."""
 
 import json
 import sys

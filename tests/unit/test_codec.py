@@ -117,6 +117,7 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         h.VoidThere(5),
         h.ReleaseThere("GPU-1"),
         h.Joined(),
+        h.KeepThere(),
         h.Farewell(),
     ),
 }

@@ -354,4 +354,5 @@ def test_experts_are_not_copied_to_the_memory_of_one_of_several_hosts(tmp_path: 
     key = make_hosts_key(tmp_path / "hosts.pem")
     settings = Sources({"hosts_listen": "10.0.0.1:7700", "hosts_key": str(key)}, environ={}).load().settings
     assert not settings.stores_experts
+    assert settings.keeps_checkpoint
     assert Sources({}, environ={}).load().settings.stores_experts

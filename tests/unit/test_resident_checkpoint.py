@@ -40,7 +40,7 @@ def weights(tmp_path):
 
 
 async def test_weights_come_back_each_time(weights):
-    keeping = asyncio.create_task(keep_resident(weights.parent, 0.01))
+    keeping = asyncio.create_task(keep_resident(weights.parent, lambda: True, lambda: None, 0.01))
     try:
         for _ in range(2):
             before = from_disk()
@@ -51,6 +51,22 @@ async def test_weights_come_back_each_time(weights):
             assert is_resident(weights)
     finally:
         keeping.cancel()
+
+
+async def test_no_host_reads_before_the_group_serves(weights):
+    evict(weights)
+    serves, told = iter([False, False, True]), asyncio.Event()
+
+    def look():
+        assert not told.is_set()
+        assert from_disk() - before < SIZE // 8
+        return next(serves)
+
+    before = from_disk()
+    keeping = asyncio.create_task(keep_resident(weights.parent, look, told.set, 60))
+    await asyncio.wait_for(told.wait(), 30)
+    keeping.cancel()
+    assert next(serves, None) is None
 
 
 def test_nothing_is_read_that_does_not_fit(weights, monkeypatch):
