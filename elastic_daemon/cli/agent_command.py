@@ -22,8 +22,9 @@ from elastic_daemon import __version__
 from elastic_daemon.api.listening import bind
 from elastic_daemon.cli.serve_process import prepare_process
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.host.agent import Agent, Answering, Place
-from elastic_daemon.host.links.gates import FirstHost, Gates
+from elastic_daemon.host.agent import Agent, Place
+from elastic_daemon.host.links.client_ports import ClientPorts
+from elastic_daemon.host.links.gates import FirstHost, Gates, reach
 from elastic_daemon.host.links.identity import client_side
 from elastic_daemon.host.links.interfaces import interface_of, own_address_towards
 from elastic_daemon.host.runtime_dir import RuntimeDir
@@ -80,10 +81,11 @@ def run_joining(arguments: Joining) -> int:
     configure_logging(os.environ.get("ELASTIC_LOG_LEVEL", "info"))
     interface = interface_of(_address_towards(first, notifier))
     place = Place(arguments.name, __version__, arguments.device, arguments.ranks, interface, arguments.once)
-    answering = Answering(bound, arguments.shutdown_timeout if bound else 0.0)
+    let_finish_s = arguments.shutdown_timeout if bound else 0.0
+    clients = ClientPorts(bound, partial(reach, first, context, "clients"), let_finish_s)
     runtime = RuntimeDir(arguments.runtime_dir)
     try:
-        return asyncio.run(_take_part(place, runtime, first, context, notifier, answering))
+        return asyncio.run(_take_part(place, runtime, first, context, notifier, clients))
     finally:
         runtime.close()
 
@@ -94,9 +96,9 @@ async def _take_part(
     first: FirstHost,
     context: ssl.SSLContext,
     notifier: Notifier,
-    answering: Answering,
+    clients: ClientPorts,
 ) -> int:
-    agent = Agent(place, runtime, lambda on_break: Gates(first, context, on_break), notifier, answering)
+    agent = Agent(place, runtime, lambda on_break: Gates(first, context, on_break), notifier, clients)
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, agent.stop)
     return await agent.run()

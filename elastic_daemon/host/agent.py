@@ -9,11 +9,9 @@ import asyncio
 import base64
 import contextlib
 import os
-import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import partial
 from pathlib import Path
 from typing import Final, assert_never
 
@@ -81,14 +79,6 @@ class Place:
     once: bool = False
 
 
-@dataclass(frozen=True)
-class Answering:
-    """Clients here too. `bound`: sockets for them that do not listen yet. `let_finish_s`: for their last requests."""
-
-    bound: tuple[socket.socket, ...] = ()
-    let_finish_s: float = 0.0
-
-
 class Agent:
     def __init__(
         self,
@@ -96,7 +86,7 @@ class Agent:
         runtime: RuntimeDir,
         make_gates: Callable[[Callable[[int], None]], Gates],
         notifier: Notifier,
-        answering: Answering,
+        clients: ClientPorts,
     ) -> None:
         """`notifier`: speaks to the service manager. Raises StartError when the runtime directory cannot be used."""
         self._place = place
@@ -104,8 +94,7 @@ class Agent:
         self._runtime = runtime
         self._fence = runtime.furnish()
         self._gates = make_gates(self._link_broke)
-        self._clients = ClientPorts(answering.bound, partial(self._gates.reach, "clients"))
-        self._let_finish_s = answering.let_finish_s
+        self._clients = clients
         self._tasks = Tasks(lambda error: self._stop(1, error))
         self._events = EventLog()
         on_gpus = place.device is Device.CUDA
@@ -144,7 +133,7 @@ class Agent:
         try:
             return await self._ended
         finally:
-            await self._clients.close(self._let_finish_s)
+            await self._clients.close()
             await self._watchdog.close()
             self._ranks.kill_all()
             await self._ranks.wait_all(END_TIMEOUT_S)
@@ -172,7 +161,7 @@ class Agent:
 
     def stop(self) -> None:
         """Ranks end with the zygote."""
-        self._notifier.stopping(STOP_S + self._let_finish_s)
+        self._notifier.stopping(STOP_S + self._clients.let_finish_s)
         self._stop(0, "asked to")
 
     def _stop(self, code: int, why: str) -> None:

@@ -16,10 +16,14 @@ daemon's own port, where clients come in."""
 
 @dataclass(frozen=True)
 class Open:
-    """The first line of each connection from another host: what comes after it goes to `place`."""
+    """The first line of each connection from another host: what comes after it goes to `place`. One for a client has
+    the byte `C` before TLS begins."""
 
     place: Place
 
+
+OF_A_CLIENT = b"C"
+"""Comes before TLS on a connection that is to carry a client, so that the hub can hand it to another process."""
 
 OPEN: Decoder[Open] = Decoder(Open)
 

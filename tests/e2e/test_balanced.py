@@ -14,7 +14,7 @@ import pytest
 
 from tests import nursery
 from tests.certificates import make_hosts_key
-from tests.e2e.cluster import PROMPTS, Cluster, assert_same, right_answers, run_streams
+from tests.e2e.cluster import PROMPTS, Cluster, assert_right, assert_same, right_answers, run_streams
 from tests.e2e.test_named_ranks import answered_by
 from tests.e2e.two_servers import free_ports
 
@@ -58,6 +58,16 @@ def test_a_server_for_each_rank(tmp_path: Path, socket_dir: Path) -> None:
             assert [answered_by(cluster, rank) for rank in (0, 1)] == [0, 0], "its numbers are not the daemon's"
             assert_right_at(cluster, port, lambda: cluster.kill(2))
             cluster.wait_for(lambda: len(cluster.active()) == 3, 60)
+
+            # Nothing of the ranks there waits behind the clients there.
+            carriers = cluster.titled("carrier")
+            assert carriers
+            for pid in carriers:
+                os.kill(pid, signal.SIGSTOP)
+            assert_right(cluster)
+            for pid in carriers:
+                os.kill(pid, signal.SIGCONT)
+            assert not cluster.events("host_lost")
 
             # Its host is shut down: who asked there gets the whole answer, and nobody else comes in.
             def stop() -> None:

@@ -22,6 +22,7 @@ from bench.front_end import parser as front_end_parser
 from bench.frontend_restart import parser as frontend_restart_parser
 from bench.gpu.checkpoint import parser as checkpoint_parser
 from bench.gpu_drill import make_parser as gpu_drill_parser
+from bench.links import make_parser as links_parser
 from bench.parameters import parser as parameters_parser
 from bench.recovery import parser as bench_parser
 from bench.soak import parser as soak_parser
@@ -245,6 +246,7 @@ def test_flags_exist(path: Path) -> None:
         front_end_parser(),
         frontend_restart_parser(),
         gpu_drill_parser(),
+        links_parser(),
         parameters_parser(),
         soak_parser(),
         steady_parser(),

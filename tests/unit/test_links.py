@@ -19,7 +19,7 @@ from elastic_daemon.api.listening import bind
 from elastic_daemon.cli import agent_command
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.host.links.client_ports import ClientPorts
-from elastic_daemon.host.links.gates import FirstHost, Gates
+from elastic_daemon.host.links.gates import FirstHost, Gates, reach
 from elastic_daemon.host.links.hub import STORE_FILE, Hub, reachable
 from elastic_daemon.host.links.identity import MAKE_ONE, client_side, server_side
 from elastic_daemon.host.links.interfaces import interface_of, own_address_towards
@@ -59,6 +59,7 @@ class World:
         port = listener.getsockname()[1]
         self.hub = asyncio.create_task(Hub(self.first, server_side(self.key), self.public).serve(listener))
         self.gates = Gates(FirstHost("127.0.0.1", port), client_side(self.foreign), self.broken.append)
+        self.reach_clients = partial(reach, FirstHost("127.0.0.1", port), client_side(self.foreign), "clients")
         await self.gates.open(self.other)
         return self
 
@@ -104,7 +105,7 @@ async def test_a_break_names_the_process_that_lost_something(socket_dir: Path, k
         writer.write(b"?")
         await reader.readexactly(1)
         for task in asyncio.all_tasks():  # as if it were killed: connections end without a word
-            if getattr(task.get_coro(), "__qualname__", "") == "Hub._answer":
+            if getattr(task.get_coro(), "__qualname__", "") == "Hub._admit":
                 task.cancel()
         async with asyncio.timeout(5):
             assert await reader.read() == b""
@@ -141,7 +142,7 @@ async def test_clients_come_in_on_another_host_while_the_first_is_there(
         return client
 
     async with World(socket_dir / "a", socket_dir / "b", key) as world:
-        ports = ClientPorts((for_clients,), partial(world.gates.reach, "clients"))
+        ports = ClientPorts((for_clients,), world.reach_clients, 60)
         for _ in range(2):
             with pytest.raises(ConnectionRefusedError):
                 await ask()
@@ -153,7 +154,7 @@ async def test_clients_come_in_on_another_host_while_the_first_is_there(
         client.writer.write(b"!")
         assert await client.reader.readexactly(1) == b"!", "who is in stays"
         began = time.monotonic()
-        await ports.close(60)
+        await ports.close()
         assert QUIET_S / 2 < time.monotonic() - began < 30, "an idle connection is not waited for"
         assert await client.reader.read() == b""
         client.close()
@@ -167,14 +168,14 @@ async def test_clients_of_other_hosts_are_not_taken_for_users_of_the_first(
     world = World(socket_dir / "a", socket_dir / "b", key)
     world.public = "127.0.0.1", 0
     async with world:
-        ports = ClientPorts((for_clients,), partial(world.gates.reach, "clients"))
+        ports = ClientPorts((for_clients,), world.reach_clients)
         with structlog.testing.capture_logs() as logs:
             await ports.open()
         assert [line["event"] for line in logs] == ["clients_refused"]
         with pytest.raises(ConnectionRefusedError):
             await asyncio.open_connection(*for_clients.getsockname())
         assert not world.writers
-        await ports.close(0)
+        await ports.close()
 
 
 def test_a_key_that_cannot_be_used_is_refused_with_the_way_out(tmp_path: Path) -> None:

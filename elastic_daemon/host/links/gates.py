@@ -10,11 +10,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from elastic_daemon.host.links.carriers import BUSY_S
 from elastic_daemon.host.links.relay import Ends, relay, watch
 from elastic_daemon.host.runtime_dir import RuntimeDir
 from elastic_daemon.wire.codec import encode
 from elastic_daemon.wire.credentials import credentials_of
-from elastic_daemon.wire.host_messages import OPENED, Open, Place
+from elastic_daemon.wire.host_messages import OF_A_CLIENT, OPENED, Open, Place
 
 CONNECT_TIMEOUT_S: Final = 3.0
 
@@ -30,6 +31,28 @@ class FirstHost(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.address}:{self.port}"
+
+
+async def reach(first: FirstHost, context: ssl.SSLContext, place: Place) -> Ends:
+    """Raises OSError when the first host, or `place` there, does not answer."""
+    try:
+        async with asyncio.timeout(CONNECT_TIMEOUT_S) as deadline:
+            far = Ends(*await asyncio.open_connection(*first, family=socket.AF_INET))
+            try:
+                watch(far.writer)
+                if place == "clients":
+                    far.writer.write(OF_A_CLIENT)
+                    deadline.reschedule(asyncio.get_running_loop().time() + BUSY_S)
+                await far.writer.start_tls(context)
+                far.writer.write(encode(Open(place)))
+                if await far.reader.readline() != OPENED:
+                    raise ConnectionRefusedError(f"nobody answers there for {place}")
+            except BaseException:
+                far.close()
+                raise
+            return far
+    except TimeoutError as error:
+        raise ConnectionRefusedError("no answer") from error
 
 
 class Gates:
@@ -63,23 +86,6 @@ class Gates:
         if self._carried:
             await asyncio.wait(self._carried)
 
-    async def reach(self, place: Place) -> Ends:
-        """Raises OSError when the first host, or `place` there, does not answer."""
-        try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                far = Ends(*await asyncio.open_connection(*self._first, ssl=self._context, family=socket.AF_INET))
-                watch(far.writer)
-                try:
-                    far.writer.write(encode(Open(place)))
-                    if await far.reader.readline() != OPENED:
-                        raise ConnectionRefusedError(f"nobody answers there for {place}")
-                except BaseException:
-                    far.close()
-                    raise
-                return far
-        except TimeoutError as error:
-            raise ConnectionRefusedError("no answer") from error
-
     def _accept(self, place: Place, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.create_task(self._carry(place, Ends(reader, writer)))
         self._carried.add(task)
@@ -87,7 +93,7 @@ class Gates:
 
     async def _carry(self, place: Place, local: Ends) -> None:
         try:
-            far = await self.reach(place)
+            far = await reach(self._first, self._context, place)
         except OSError as error:
             self.trouble = f"{self._first}: {error.strerror or error}"
             return local.close()  # it will try again

@@ -6,15 +6,19 @@ It is no part of the supervisor, so that requests of ranks elsewhere go on while
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 import ssl
+from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 
 import structlog
 
-from elastic_daemon.host.links.relay import Ends, relay, watch
-from elastic_daemon.wire.host_messages import OPEN, OPENED, Place
+from elastic_daemon.host.links.carriers import BUSY_S, Carriers
+from elastic_daemon.host.links.relay import Ends, Talk, relay, watch
+from elastic_daemon.host.links.sockets import accept_all, readable
+from elastic_daemon.wire.host_messages import OF_A_CLIENT, OPEN, OPENED, Place
 
 log = structlog.get_logger(__name__)
 
@@ -33,29 +37,32 @@ class Hub:
         self._home = home
         self._context = context
         self._public = public
+        self.carriers = Carriers(partial(self._answer, BUSY_S))
 
     async def serve(self, listener: socket.socket) -> None:
-        server = await asyncio.start_server(
-            self._answer, sock=listener, ssl=self._context, ssl_handshake_timeout=OPEN_TIMEOUT_S
-        )
-        async with server:
-            await server.serve_forever()
+        await accept_all(listener, self._admit)
 
-    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        caller = Ends(reader, writer)
-        watch(writer)
+    async def _admit(self, connection: socket.socket) -> None:
         try:
             async with asyncio.timeout(OPEN_TIMEOUT_S):
-                wanted = OPEN.decode(await reader.readline())
-                if wanted is None:
+                await readable(connection)
+            if is_client := connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == OF_A_CLIENT:
+                connection.recv(1)
+        except OSError:  # a timeout is one
+            return connection.close()
+        await (self.carriers.take(connection) if is_client else self._answer(OPEN_TIMEOUT_S, connection, Talk()))
+
+    async def _answer(self, open_timeout_s: float, connection: socket.socket, talk: Talk) -> None:
+        # Nobody is there now, or the caller is none of us: it hears no more.
+        with contextlib.ExitStack() as opened, contextlib.suppress(OSError, ValueError):
+            async with asyncio.timeout(open_timeout_s):
+                caller = opened.enter_context(contextlib.closing(await Ends.accepted(connection, self._context)))
+                watch(caller.writer)
+                if (wanted := OPEN.decode(await caller.reader.readline())) is None:
                     return
                 local = await self._reach(wanted.place)
-            writer.write(OPENED)
-            await relay(local, caller)
-        except (OSError, ValueError, TimeoutError):
-            pass  # nobody is there now, or the caller is none of us: it hears no more
-        finally:
-            caller.close()
+            caller.writer.write(OPENED)
+            await relay(local, caller, talk)
 
     async def _reach(self, place: Place) -> Ends:
         """Raises OSError when nobody answers there."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import ssl
 import struct
 import time
 from collections.abc import Callable
@@ -31,6 +32,14 @@ class Ends(NamedTuple):
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
+
+    @classmethod
+    async def accepted(cls, connection: socket.socket, context: ssl.SSLContext | None = None) -> Ends:
+        """`context`: of TLS, as its server. Raises OSError; the connection is closed then."""
+        loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
+        protocol = asyncio.StreamReaderProtocol(reader)
+        transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, ssl=context)
+        return cls(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
 
     def close(self) -> None:
         """Without waiting for a farewell: the other side may be gone."""
