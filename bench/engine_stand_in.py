@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import random
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
@@ -33,20 +33,35 @@ RESERVE = 4096
 @dataclass(frozen=True)
 class Wanted:
     """`incarnation`: how the front end knows the engine. `steps`: that follow each other at once. `vocabulary`: tokens
-    have ids below this."""
+    have ids below this. `ranks`: so many engines, with the incarnations from this one on, which step together."""
 
     input_address: str
     output_address: str
     incarnation: int
     steps: int
     vocabulary: int
+    ranks: int = 1
 
 
 def run(orders: Connection, _: Any, wanted: Wanted) -> None:
     """Sends what the engine has to say of itself, is sent the pid of the front end, and serves until it is killed."""
-    engine = _Engine(wanted)
-    orders.send(engine.introduction)
-    engine.serve(orders)
+    context, poller = zmq.Context(), zmq.Poller()
+    engines = [_Engine(replace(wanted, incarnation=wanted.incarnation + rank), context) for rank in range(wanted.ranks)]
+    orders.send(engines[0].introduction)
+    by_input = {engine.input: engine for engine in engines}
+    for engine in engines:
+        engine.connect()
+        poller.register(engine.input, zmq.POLLIN)
+    front_end: _Rests | None = None
+    while True:
+        while asked := poller.poll(0 if any(engine.has_requests for engine in engines) else None):
+            for socket, _events in asked:
+                by_input[socket].take(socket.recv_multipart())
+        front_end = front_end or _Rests(orders.recv())
+        front_end.wait()
+        for engine in engines * wanted.steps:
+            if engine.has_requests:
+                engine.step()
 
 
 class _Rests:
@@ -72,7 +87,7 @@ class _Rests:
 
 
 class _Engine:
-    def __init__(self, wanted: Wanted) -> None:
+    def __init__(self, wanted: Wanted, context: zmq.Context[Any]) -> None:
         from vllm.v1.engine import EngineCoreReadyResponse, EngineCoreRequest
         from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
@@ -82,10 +97,9 @@ class _Engine:
             MsgpackDecoder(EngineCoreRequest),
             MsgpackDecoder(),
         )
-        context = zmq.Context()
-        self._input, self._output = context.socket(zmq.DEALER), context.socket(zmq.PUSH)
-        self._input.identity = wanted.incarnation.to_bytes(2, "little")
-        for socket in (self._input, self._output):
+        self.input, self._output = context.socket(zmq.DEALER), context.socket(zmq.PUSH)
+        self.input.identity = wanted.incarnation.to_bytes(2, "little")
+        for socket in (self.input, self._output):
             socket.set_hwm(0)
         self._left: dict[str, int] = {}  # tokens, of each request
         self._prompts: dict[str, int] = {}  # tokens, of each that has got none yet
@@ -112,21 +126,16 @@ class _Engine:
         )
         self.introduction: bytes = msgspec.msgpack.encode(ready)
 
-    def serve(self, orders: Connection) -> None:
-        self._input.connect(self._wanted.input_address)
-        self._output.connect(self._wanted.output_address)
-        self._input.send(self.introduction)
-        front_end: _Rests | None = None
-        while True:
-            while self._input.poll(0 if self._left else None):
-                self._take(self._input.recv_multipart())
-            if self._left:
-                front_end = front_end or _Rests(orders.recv())
-                front_end.wait()
-                for _ in range(self._wanted.steps):
-                    self._step()
+    @property
+    def has_requests(self) -> bool:
+        return bool(self._left)
 
-    def _take(self, frames: list[bytes]) -> None:
+    def connect(self) -> None:
+        self.input.connect(self._wanted.input_address)
+        self._output.connect(self._wanted.output_address)
+        self.input.send(self.introduction)
+
+    def take(self, frames: list[bytes]) -> None:
         from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequestType, UtilityOutput
         from vllm.v1.serial_utils import UtilityResult
 
@@ -144,7 +153,7 @@ class _Engine:
                 result = UtilityResult(["generate"] if method == "get_supported_tasks" else None)
                 self._send(EngineCoreOutputs(utility_output=UtilityOutput(call_id, result=result)))
 
-    def _step(self) -> None:
+    def step(self) -> None:
         """One token for each request."""
         from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, FinishReason
         from vllm.v1.metrics.stats import SchedulerStats

@@ -16,7 +16,7 @@ import shlex
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
@@ -30,7 +30,7 @@ from bench.command import make_parser, positive, say
 from bench.report import Bar, Report, conduct, figures_table
 from bench.servers import Kind, Setting, Side, client, stock_arguments, tail
 from bench.servers import Running as Server
-from bench.steady import under, vocabulary
+from bench.steady import processor_time, under, vocabulary
 from bench.steady_figures import Load
 from elastic_daemon.api.listening import bind
 from elastic_daemon.errors import StartError
@@ -45,6 +45,7 @@ from watchdog.parent import die_with_parent
 
 START_TIMEOUT_S = 300.0
 POLL_S = 0.1
+SCRAPES = 10
 INCARNATION = 1
 """Of the engine that the daemon's front end knows. Stock vLLM counts from 0."""
 
@@ -62,6 +63,9 @@ def parser() -> argparse.ArgumentParser:
     )
     parser.add_argument("--serve-args", type=shlex.split, default=[], metavar="FLAGS", help="vLLM's, for both")
     parser.add_argument("--api-servers", type=positive, default=1, metavar="N", help="ours (default: %(default)s)")
+    parser.add_argument(
+        "--ranks", type=positive, default=1, metavar="N", help="engines; several without stock vLLM (1)"
+    )
     parser.add_argument("--seconds", type=float, default=6.0, metavar="S", help="for each measurement (%(default)g)")
     parser.add_argument("--rounds", type=positive, default=5, metavar="N", help="default: %(default)s")
     parser.add_argument("--logs", type=Path, metavar="DIR", help="where the front ends' logs are to stay")
@@ -72,7 +76,7 @@ def parser() -> argparse.ArgumentParser:
 class Cost:
     """Processor time in microseconds: of each token of completions of this length, the request's own included.
 
-    `per_token_us`: of the busiest process, `all_us`: of all.
+    `per_token_us`: of the busiest process, `all_us`: of all, `own_us`: of the one that has the ledger.
     """
 
     side: str
@@ -80,11 +84,27 @@ class Cost:
     per_token_us: float
     tokens_per_s: float
     all_us: float = 0.0
+    own_us: float = 0.0
+
+
+@dataclass(frozen=True)
+class Scrape:
+    """Of `/metrics`, with processor time as in `Cost`."""
+
+    lines: int
+    all_ms: float
+    own_ms: float
+
+    def __str__(self) -> str:
+        return (
+            f"/metrics, {self.lines} lines: {self.all_ms:.0f} ms in all processes, {self.own_ms:.0f} in the front end"
+        )
 
 
 @dataclass
 class Costs(Report):
     costs: list[Cost] = field(default_factory=list)
+    scrape: Scrape | None = None
 
     def per_token(self, side: str, tokens: int) -> list[float]:
         return [cost.per_token_us for cost in self.costs if (cost.side, cost.tokens) == (side, tokens)]
@@ -109,18 +129,21 @@ class Costs(Report):
         return found
 
     def tables(self) -> list[Table | str]:
-        table = figures_table("busiest process: time of a token, µs", "median", "least", "most", "all", "tokens/s")
+        table = figures_table(
+            "busiest process: time of a token, µs", "median", "least", "most", "all", "front end", "tokens/s"
+        )
         for side, tokens in dict.fromkeys((cost.side, cost.tokens) for cost in self.costs):
             some = self.per_token(side, tokens)
             costs = [cost for cost in self.costs if (cost.side, cost.tokens) == (side, tokens)]
             speed, all_ = median(cost.tokens_per_s for cost in costs), median(cost.all_us for cost in costs)
-            figures = (f"{figure:.1f}" for figure in (median(some), min(some), max(some), all_))
+            own = median(cost.own_us for cost in costs)
+            figures = (f"{figure:.1f}" for figure in (median(some), min(some), max(some), all_, own))
             table.add_row(f"{side}, completions of {tokens}", *figures, f"{speed:.0f}")
         parts = figures_table("of that, µs", "a token", "a request")
         for side in dict.fromkeys(cost.side for cost in self.costs):
             if (found := self.parts(side)) is not None:
                 parts.add_row(side, *(f"{part:.1f}" for part in found))
-        return [table, parts]
+        return [table, parts] if self.scrape is None else [table, parts, str(self.scrape)]
 
 
 @contextlib.asynccontextmanager
@@ -129,7 +152,7 @@ async def _engine(
 ) -> AsyncIterator[tuple[members.Member, str, str]]:
     """It, and where it is to be met."""
     addresses = f"ipc://{home}/input.sock", f"ipc://{home}/output.sock"
-    wanted = engine_stand_in.Wanted(*addresses, incarnation, chosen.behind, vocabulary(chosen.model))
+    wanted = engine_stand_in.Wanted(*addresses, incarnation, chosen.behind, vocabulary(chosen.model), chosen.ranks)
     engine = members.start(engine_stand_in.run, wanted)
     try:
         yield engine, *addresses
@@ -175,13 +198,13 @@ async def ours(home: Path, log: Path, chosen: argparse.Namespace) -> AsyncIterat
     setting = Setting("cpu", chosen.model)
     named = ("--served-model-name", setting.served_name) if chosen.model is not None else ()
     flags = (*named, *chosen.serve_args, "--api-server-count", str(chosen.api_servers))
-    settings = Settings(model=chosen.model, data_parallel_size=1, device=Device.CPU, engine_flags=flags)
+    settings = Settings(model=chosen.model, data_parallel_size=chosen.ranks, device=Device.CPU, engine_flags=flags)
     ended = asyncio.Event()
 
     async with _engine(home, INCARNATION, chosen) as (engine, input_address, output_address):
         introduction = await asyncio.to_thread(engine.said, START_TIMEOUT_S)
-        ready = {INCARNATION: base64.b64encode(introduction).decode()}
-        membership = Membership(1, True, True, "", {INCARNATION: 0}, ready)
+        ranks = {INCARNATION + rank: rank for rank in range(chosen.ranks)}
+        membership = Membership(1, True, True, "", ranks, dict.fromkeys(ranks, base64.b64encode(introduction).decode()))
 
         async def supervise(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.write(encode(membership))
@@ -190,17 +213,25 @@ async def ours(home: Path, log: Path, chosen: argparse.Namespace) -> AsyncIterat
                     pass  # it says every half a second how it is
             writer.close()
 
-        control = home / "control.sock"
+        async def tell_no_metrics(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with contextlib.suppress(asyncio.IncompleteReadError, asyncio.CancelledError), contextlib.closing(writer):
+                while await reader.readuntil(b"\r\n\r\n"):
+                    writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+
+        control, routes = home / "control.sock", home / "http.sock"
         listener = bind("127.0.0.1", 0)
         process = ZygoteProcess([listener])
         try:
-            async with await asyncio.start_unix_server(supervise, control):
+            async with (
+                await asyncio.start_unix_server(supervise, control),
+                await asyncio.start_unix_server(tell_no_metrics, routes),
+            ):
                 zygote = Zygote(process.link)
                 await zygote.connect(ended.set)
                 await zygote.ask(question_of(settings), Judged)
                 order = ForkFrontend(
                     control=str(control),
-                    http_socket=str(home / "http.sock"),  # nobody listens there: no control route is asked for
+                    http_socket=str(routes),
                     listen_fds=(listener.fileno(),),
                     settings=frontend_settings(settings),
                     tls=None,
@@ -239,7 +270,7 @@ async def measure(report: Costs, chosen: argparse.Namespace) -> None:
     load = Load(chosen.prompt, chosen.clients)
     async with contextlib.AsyncExitStack() as lives:
         servers = {}
-        for side, start in {"stock": stock, "ours": ours}.items():
+        for side, start in ({"stock": stock, "ours": ours} if chosen.ranks == 1 else {"ours": ours}).items():
             home = Path(lives.enter_context(tempfile.TemporaryDirectory(prefix="elastic-")))
             servers[side] = await lives.enter_async_context(start(home, logs / f"{side}.log", chosen))
             say(f"{side}: the front end answers")
@@ -248,12 +279,25 @@ async def measure(report: Costs, chosen: argparse.Namespace) -> None:
                 ids = vocabulary(chosen.model)
                 loaded = (under(load, server, tokens, chosen.seconds, ids) for server in servers.values())
                 for side, figures in zip(servers, await asyncio.gather(*loaded), strict=True):
-                    busiest, all_ = (
-                        it / figures.tokens_per_s * 1e6 for it in (figures.busiest, figures.all_processors)
-                    )
-                    cost = Cost(side, tokens, busiest, figures.tokens_per_s, all_)
+                    shares = figures.busiest, figures.all_processors, _of_front_end(figures.processors)
+                    busiest, all_, own = (share / figures.tokens_per_s * 1e6 for share in shares)
+                    cost = Cost(side, tokens, busiest, figures.tokens_per_s, all_, own)
                     report.costs.append(cost)
                     say(str(cost))
+        report.scrape = await _scrape(servers["ours"])
+
+
+async def _scrape(server: Server) -> Scrape:
+    async with client(server.url) as asking:
+        await asking.get("/metrics")  # the first one learns the names
+        before = processor_time(server.pid)
+        answers = [(await asking.get("/metrics")).raise_for_status() for _ in range(SCRAPES)]
+        spent = {name: 1e3 * (now - before[name]) / SCRAPES for name, now in processor_time(server.pid).items()}
+    return Scrape(answers[-1].text.count("\n"), sum(spent.values()), _of_front_end(spent))
+
+
+def _of_front_end(by_title: Mapping[str, float]) -> float:
+    return sum(share for title, share in by_title.items() if title.endswith("front end"))
 
 
 def main(arguments: Sequence[str] | None = None) -> int:

@@ -24,7 +24,7 @@ class Kind(IntEnum):
     ADD = 1
     """A request, from a client."""
     OUTPUTS = 2
-    """Of a step, for requests of the process that gets them."""
+    """Of steps, for requests of the process that gets them."""
 
 
 @dataclass(frozen=True)

@@ -227,27 +227,39 @@ class ApiProcesses:
             process.tell(Fail(0, (request_id,), reason))
 
     async def _forward(self) -> None:
-        """Outputs, to who has asked for them. The first process also gets what ranks say of themselves."""
+        """Outputs, to who has asked for them: in one message, those of all ranks that are there.
+
+        With many ranks and processes each has a token or two for each, and a message costs more than these.
+        """
+        client = self._client
         while True:
-            outputs = await self._client.get_output_async()
-            first = self._processes[0]
-            shares: dict[ApiHandle, list[EngineCoreOutput]] = defaultdict(list)
-            if outputs.scheduler_stats is not None:
-                shares[first] = []
-            for output in outputs.outputs:
-                asked = self._of.get if output.finish_reason is None else self._of.pop
-                if (process := asked(output.request_id, None)) is not None:
-                    shares[process].append(output)
+            shares: dict[ApiHandle, list[EngineCoreOutputs]] = defaultdict(list)
+            self._share_out(await client.get_output_async(), shares)
+            while not client.outputs_queue.empty():
+                self._share_out(await client.get_output_async(), shares)
             for process, some in shares.items():
-                share = EngineCoreOutputs(
-                    engine_index=outputs.engine_index,
-                    outputs=some,
-                    scheduler_stats=outputs.scheduler_stats if process is first else None,
-                    timestamp=outputs.timestamp,
-                    weight_version=outputs.weight_version,
-                    **VLLM.belonging_to(some, outputs),
-                )
-                process.send(packed(Kind.OUTPUTS, self._encoder.encode(share)))
+                process.send(packed(Kind.OUTPUTS, self._encoder.encode(some)))
+
+    def _share_out(self, step: EngineCoreOutputs, shares: dict[ApiHandle, list[EngineCoreOutputs]]) -> None:
+        """The first process also gets what the rank says of itself."""
+        first = self._processes[0]
+        theirs: dict[ApiHandle, list[EngineCoreOutput]] = defaultdict(list)
+        if step.scheduler_stats is not None:
+            theirs[first] = []
+        for output in step.outputs:
+            asked = self._of.get if output.finish_reason is None else self._of.pop
+            if (process := asked(output.request_id, None)) is not None:
+                theirs[process].append(output)
+        for process, some in theirs.items():
+            share = EngineCoreOutputs(
+                engine_index=step.engine_index,
+                outputs=some,
+                scheduler_stats=step.scheduler_stats if process is first else None,
+                timestamp=step.timestamp,
+                weight_version=step.weight_version,
+                **VLLM.belonging_to(some, step),
+            )
+            shares[process].append(share)
 
     async def _ask(self, asked: Iterable[tuple[ApiHandle, Callable[[int], ToApi]]]) -> list[Any]:
         """Each process its own question, of which this makes the message. An exception stands for an answer that has

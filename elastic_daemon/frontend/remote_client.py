@@ -29,7 +29,7 @@ class RemoteClient(HoldingClient):
         """`waiting`: of all processes like this one. `send`: to the front end's."""
         super().__init__(config, hold_timeout_s, zmq.Context(), waiting)
         self._send = send
-        self._encoder, self._decoder = MsgpackEncoder(), MsgpackDecoder(EngineCoreOutputs)
+        self._encoder, self._decoder = MsgpackEncoder(), MsgpackDecoder(list[EngineCoreOutputs])
 
     def follow(self, membership: Membership) -> None:
         self._meet(membership)
@@ -37,13 +37,12 @@ class RemoteClient(HoldingClient):
             self.service.begin()
 
     def take(self, frames: Sequence[Frame]) -> None:
-        """Outputs of a step."""
-        outputs: EngineCoreOutputs = self._decoder.decode(frames)
-        if (queue := self.watch.queue).has_unstarted:
-            now = time.monotonic()
-            for output in outputs.outputs:  # the first may be the last
+        """Outputs of steps."""
+        queue, now = self.watch.queue, time.monotonic()
+        for step in self._decoder.decode(frames):
+            for output in step.outputs if queue.has_unstarted else ():  # the first may be the last
                 queue.begin(output.request_id, now)
-        self.outputs_queue.put_nowait(outputs)
+            self.outputs_queue.put_nowait(step)
 
     def _ensure_output_queue_task(self) -> None:
         """`take` is called for what comes."""

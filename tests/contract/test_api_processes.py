@@ -231,6 +231,17 @@ async def test_what_ranks_say_of_themselves_is_counted_once(world: World) -> Non
     assert second.client.outputs_queue.empty()
 
 
+async def test_steps_that_wait_go_in_one_message_and_in_their_order(world, monkeypatch):
+    await world.serve()
+    client, messages = world.processes[0].client, []
+    take = client.take
+    monkeypatch.setattr(client, "take", lambda frames: messages.append(take(frames)))
+    for rank in range(3):
+        world.client.outputs_queue.put_nowait(EngineCoreOutputs(engine_index=rank, scheduler_stats=SchedulerStats()))
+    assert [(await world.processes[0].outputs()).engine_index for _ in range(3)] == [0, 1, 2]
+    assert len(messages) == 1
+
+
 async def test_a_request_that_nobody_can_serve_is_ended_with_the_reason(world: World) -> None:
     """It was sent just before the group was lost for good."""
     await world.serve()
