@@ -12,6 +12,7 @@ from typing import Any
 from elastic_daemon.frontend.api_messages import Seen, ToApi, word
 from elastic_daemon.frontend.api_zygote import Ends
 from elastic_daemon.host.silence import Silence
+from elastic_daemon.telemetry.families import Family, Names
 from elastic_daemon.wire.codec import MAX_LINE_BYTES
 
 
@@ -23,8 +24,10 @@ class ApiHandle:
     """Connections that it was given."""
     seen: Seen = field(default_factory=lambda: Seen(0, 0, 0, 0, None))
     ready: asyncio.Event = field(default_factory=asyncio.Event)
-    metrics: str = ""
+    metrics: tuple[Family, ...] = ()
     """As it last told them."""
+    names_heard: Names = field(default_factory=Names)
+    names_said: Names = field(default_factory=Names)
     pid: int | None = None
     silence: Silence = field(default_factory=Silence)
     reader: Any = None

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
+from elastic_daemon.telemetry.families import Family
 from elastic_daemon.wire.codec import Decoder, encode
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
 
@@ -77,10 +78,10 @@ class AskMetrics:
 
 @dataclass(frozen=True)
 class Metrics:
-    """As text: of the process that says it, or of each."""
+    """Of the process that says it, or of all together."""
 
     question: int
-    texts: tuple[str, ...]
+    families: tuple[Family, ...]
 
 
 @dataclass(frozen=True)

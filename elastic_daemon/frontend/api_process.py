@@ -38,7 +38,7 @@ from elastic_daemon.frontend.api_zygote import Ends
 from elastic_daemon.frontend.remote_client import RemoteClient
 from elastic_daemon.host.stacks import show_stacks
 from elastic_daemon.tasks import Tasks
-from elastic_daemon.telemetry.exposition import added
+from elastic_daemon.telemetry.families import Family, Names, text_of
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.configure import Deployment
 from elastic_daemon.wire.codec import MAX_LINE_BYTES
@@ -56,8 +56,9 @@ class ApiProcess:
         self._deployment, self._order, self._ends, self._waiting = deployment, order, ends, waiting
         self._taken = 0
         self._questions = itertools.count(1)
-        self._answers: dict[int, asyncio.Future[tuple[str, ...]]] = {}
+        self._answers: dict[int, asyncio.Future[tuple[Family, ...]]] = {}
         self._tasks = Tasks(lambda _: None)
+        self._names_said, self._names_heard = Names(), Names()
         self._client: RemoteClient
         self._api: ApiServer
         self._writer: asyncio.StreamWriter
@@ -133,10 +134,11 @@ class ApiProcess:
                 if question:
                     self._say(Failed(question, failed))
             case TellMetrics(question):
-                self._say(Metrics(question, (await self._api.own_metrics(),)))
-            case Metrics(question, texts):
+                self._say(Metrics(question, self._names_said.left_out(self._api.exposition.read())))
+            case Metrics(question, families):
+                whole = self._names_heard.filled_in(families)
                 if (asked := self._answers.pop(question, None)) is not None and not asked.done():
-                    asked.set_result(texts)
+                    asked.set_result(whole)
             case SupervisorGone():
                 self._api.supervisor_gone()
             case Stop(within_s):
@@ -149,7 +151,7 @@ class ApiProcess:
         question = next(self._questions)
         answer = self._answers[question] = asyncio.get_running_loop().create_future()
         self._say(AskMetrics(question))
-        return await asyncio.to_thread(added, await answer)  # thousands of lines, and streams go on
+        return await asyncio.to_thread(text_of, await answer)  # thousands of lines, and streams go on
 
     def _say_seen(self) -> None:
         waits, held = self._api.waits, self._client.service.waiting

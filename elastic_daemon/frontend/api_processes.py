@@ -10,6 +10,7 @@ import asyncio
 import itertools
 import signal
 import socket
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -49,7 +50,7 @@ from elastic_daemon.frontend.service import NotServed, not_handed_over
 from elastic_daemon.host.silence import HUNG_S, LOOK_S
 from elastic_daemon.host.stacks import STACKS_DELAY_S
 from elastic_daemon.tasks import Tasks
-from elastic_daemon.telemetry.exposition import added, without_gauges
+from elastic_daemon.telemetry.families import Family, added
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
@@ -65,6 +66,9 @@ AGAIN_S = 1.0
 ANSWER_S = 2.0
 """For a question to a process."""
 
+REST, LONGEST_REST_S = 4, 1.0
+"""After a reading of metrics: so many times what it took, and so long at most."""
+
 
 class ApiProcesses:
     """Several processes that speak with clients, as one `Api`."""
@@ -77,8 +81,11 @@ class ApiProcesses:
         self._told: dict[type, ToApi] = {}
         """The last message of each kind that a new process has to know, too."""
         self._replacements = Replacements(pool.fork, self._told, self._take, self._processes.append)
-        self._metrics_of_ended, self._refused_by_ended = "", 0
+        self._refused_by_ended = 0
+        self._metrics_of_ended: tuple[Family, ...] = ()
         """They still count: Prometheus takes a counter that falls for one that began anew."""
+        self._want_metrics: list[tuple[ApiHandle, int]] = []
+        self._reading = asyncio.Lock()
         self._of: dict[str, ApiHandle] = {}
         """Who asked, by request."""
         self._adding: dict[str, asyncio.Task[None]] = {}
@@ -170,7 +177,7 @@ class ApiProcesses:
         """It has crashed. Raises SystemExit if none is left."""
         self._processes.remove(process)
         self._pool.waiting.forget(process.number)
-        self._metrics_of_ended = added((self._metrics_of_ended, without_gauges(process.metrics)))
+        self._metrics_of_ended = added((self._metrics_of_ended, (one for one in process.metrics if not one.is_gauge)))
         self._refused_by_ended += process.seen.refused
         process.close()
         requests = [request_id for request_id, asked in self._of.items() if asked is process]
@@ -192,13 +199,14 @@ class ApiProcesses:
                 self._abort(requests)
             case Failed(question, answer):
                 self._answered(question, answer)
-            case Metrics(question, texts):
-                process.metrics = "".join(texts)
+            case Metrics(question, families):
+                process.metrics = process.names_heard.filled_in(families)
                 self._answered(question)
             case Synced(question):
                 self._answered(question)
             case AskMetrics(question):
-                self._tasks.spawn(self._tell_metrics(process, question))
+                self._want_metrics.append((process, question))
+                self._tasks.spawn(self._tell_metrics())
             case _:
                 assert_never(message)
 
@@ -281,9 +289,19 @@ class ApiProcesses:
         if (asked := self._answers.get(question)) is not None and not asked.done():
             asked.set_result(answer)
 
-    async def _tell_metrics(self, process: ApiHandle, asked: int) -> None:
-        await self._ask([(one, TellMetrics) for one in self._processes])
-        process.tell(Metrics(asked, (*(one.metrics for one in self._processes), self._metrics_of_ended)))
+    async def _tell_metrics(self) -> None:
+        """One reading for all who have asked before it begins. A router may ask each port many times in a second, and
+        no stream of a process goes on while it reads: so a rest follows."""
+        async with self._reading:
+            askers, self._want_metrics = self._want_metrics, []
+            if not askers:
+                return
+            began = time.monotonic()
+            await self._ask([(one, TellMetrics) for one in self._processes])
+            total = added((*(one.metrics for one in self._processes), self._metrics_of_ended))
+            for process, question in askers:
+                process.tell(Metrics(question, process.names_said.left_out(total)))
+            await asyncio.sleep(min(LONGEST_REST_S, REST * (time.monotonic() - began)))
 
     async def fail(self, requests: Iterable[str] | None, reason: str) -> int:
         wanted: dict[ApiHandle, tuple[str, ...] | None] = dict.fromkeys(self._processes)

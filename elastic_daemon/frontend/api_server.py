@@ -112,7 +112,7 @@ class ApiServer:
         self._deployment, self._order, self._client = deployment, order, client
         self._metrics = metrics or self.own_metrics
         self._has_served = False
-        self._exposition = Exposition(REGISTRY)
+        self.exposition = Exposition(REGISTRY)
         self._llm: AsyncLLM
         self._guard: AccessGuard
         self._gate: AdmissionGate
@@ -152,7 +152,7 @@ class ApiServer:
         self._server.capture_signals = contextlib.nullcontext  # type: ignore[method-assign, assignment]
 
     async def own_metrics(self) -> str:
-        return self._exposition.render()
+        return self.exposition.render()
 
     async def _until_serving(self) -> str | None:
         try:

@@ -7,19 +7,16 @@ are read here without that; for it this module knows their private attributes, a
 
 from __future__ import annotations
 
-import itertools
-import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
+from itertools import accumulate, chain
 from typing import Any
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, disable_created_metrics, generate_latest
 from prometheus_client.metrics_core import Metric
-from prometheus_client.utils import floatToGoString
+
+from elastic_daemon.telemetry.families import Family, parsed, text_of
 
 READ_HERE = (Counter, Gauge, Histogram)
-
-_PLAIN_BELOW = 1e6
-"""Go, and so the format, writes larger numbers with an exponent."""
 
 
 class Exposition:
@@ -32,7 +29,10 @@ class Exposition:
         self._metrics: dict[Any, _Read] = {}
 
     def render(self) -> str:
-        return "".join([text for collector in self._collectors for text in self._texts(collector)])
+        return text_of(self.read())
+
+    def read(self) -> list[Family]:
+        return [family for collector in self._collectors for family in self._families(collector)]
 
     @property
     def _collectors(self) -> list[Any]:
@@ -40,75 +40,44 @@ class Exposition:
         with self._registry._lock:
             return list(self._registry._collector_to_names)
 
-    def _texts(self, collector: Any) -> Iterable[str]:
-        lines = None
+    def _families(self, collector: Any) -> Iterable[Family]:
         if type(collector) in READ_HERE:
             read = self._metrics.get(collector)
             if read is None:
                 read = self._metrics[collector] = _Read(collector)
-            lines = read.lines()
-        return lines or [generate_latest(_Only(family)).decode() for family in collector.collect()]
-
-
-def added(texts: Sequence[str]) -> str:
-    """The same metrics of several processes as those of one: counters and histograms add up, of gauges the largest
-    counts. A gauge that says what ranks do is set in one process only."""
-    if len(texts) == 1:
-        return texts[0]
-    families: dict[str, dict[str, float | None]] = {}  # the format wants the lines of each together
-    found: dict[str, float | None] = {}
-    adds = True
-    for line in itertools.chain.from_iterable(text.splitlines() for text in texts):
-        if line.startswith("#"):
-            found = families.setdefault(line.split(" ", 3)[2], {})
-            found.setdefault(line)
-            adds = not line.endswith(" gauge")
-            continue
-        name, _, value = line.rpartition(" ")
-        before = found.get(name)
-        now = float(value)
-        found[name] = now if before is None else before + now if adds else max(before, now)
-    lines = itertools.chain.from_iterable(family.items() for family in families.values())
-    return "".join([f"{name}\n" if value is None else f"{name} {_number(value)}\n" for name, value in lines])
-
-
-def without_gauges(text: str) -> str:
-    """What stays true of a process that has ended."""
-    return re.sub(r"^(# TYPE \S+ gauge\n)(?:[^#\n].*\n)*", r"\1", text, flags=re.MULTILINE)
+            if (family := read.family()) is not None:
+                return (family,)
+        return parsed("".join(generate_latest(_Only(family)).decode() for family in collector.collect()))
 
 
 class _Read:
-    """A counter, gauge or histogram of the library, with the beginnings of its lines by the values of its labels."""
+    """A counter, gauge or histogram of the library, with the names of its samples."""
 
     def __init__(self, metric: Any) -> None:
         self._metric = metric
         self._heading = _heading(metric._get_metric())
-        self._starts: dict[tuple[str, ...], list[str]] = {}
+        self._labels: list[tuple[str, ...]] = []
+        self._names, self._samples = "", 0
 
-    def lines(self) -> list[str] | None:
+    def family(self) -> Family | None:
         """None where the library has other samples than those that are read here, such as times of creation."""
         metric = self._metric
         if not metric._name.replace(":", "_").isidentifier():  # it needs quotes
             return None
         if metric._labelnames:
             with metric._lock:
-                children = list(metric._metrics.items())
+                children = dict(metric._metrics)
         else:
-            children = [((), metric)]
-        lines = [self._heading]
-        for labels, child in children:
-            starts = self._starts.get(labels)
-            if starts is None:
-                starts = self._starts[labels] = self._starts_of(labels, child)
-            values = _values(child)
-            if len(values) != len(starts):
-                return None
-            lines += [f"{start}{_number(value)}\n" for start, value in zip(starts, values, strict=True)]
-        return lines
+            children = {(): metric}
+        if self._labels != list(children):
+            names = [name for labels, child in children.items() for name in self._names_of(labels, child)]
+            self._labels, self._names, self._samples = list(children), "\n".join(names), len(names)
+        values = list(chain.from_iterable(map(_values, children.values())))
+        return Family.of(self._heading, self._names, values) if len(values) == self._samples else None
 
-    def _starts_of(self, labels: tuple[str, ...], child: Any) -> list[str]:
+    def _names_of(self, labels: tuple[str, ...], child: Any) -> list[str]:
         name, own = self._metric._name, dict(zip(self._metric._labelnames, labels, strict=True))
-        return [_start(name + sample.name, {**own, **sample.labels}) for sample in child._child_samples()]
+        return [_name(name + sample.name, {**own, **sample.labels}) for sample in child._child_samples()]
 
 
 def _values(child: Any) -> list[float]:
@@ -117,11 +86,8 @@ def _values(child: Any) -> list[float]:
         return [sample.value for sample in child._child_samples()]
     if not isinstance(child, Histogram):
         return [child._value.get()]
-    values, so_far = [], 0.0
-    for bucket in child._buckets:
-        so_far += bucket.get()
-        values.append(so_far)
-    values.append(so_far)
+    values = list(accumulate([bucket.get() for bucket in child._buckets]))
+    values.append(values[-1])
     return [*values, child._sum.get()] if child._upper_bounds[0] >= 0 else values
 
 
@@ -131,19 +97,13 @@ def _heading(family: Metric) -> str:
     return f"# HELP {name} {help_}\n# TYPE {name} {family.type}\n"
 
 
-def _number(value: float) -> str:
-    if -_PLAIN_BELOW < value < _PLAIN_BELOW:
-        return repr(float(value))
-    return str(floatToGoString(value))  # type: ignore[no-untyped-call]
-
-
-def _start(name: str, labels: dict[str, str]) -> str:
+def _name(name: str, labels: dict[str, str]) -> str:
     escaped = (
         (label, value.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\""))
         for label, value in sorted(labels.items())
     )
     told = ",".join(f'{label}="{value}"' for label, value in escaped)
-    return f"{name}{{{told}}} " if told else f"{name} "
+    return f"{name}{{{told}}}" if told else name
 
 
 class _Only(CollectorRegistry):

@@ -50,7 +50,7 @@ from elastic_daemon.frontend.frontend import Frontend
 from elastic_daemon.frontend.remote_client import RemoteClient
 from elastic_daemon.settings.settings import Settings
 from elastic_daemon.supervisor.frontend_link import frontend_settings
-from elastic_daemon.telemetry.exposition import added
+from elastic_daemon.telemetry.families import Names, parsed, text_of
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
 from tests.contract.engine_ends import TIMEOUT_S, EngineEnd, input_address, output_address, request
 
@@ -440,11 +440,11 @@ async def test_no_count_falls_when_one_is_silent_or_crashes(world, monkeypatch):
     async def metrics(*answers):
         second.writer.write(word(AskMetrics(1)))
         for process, answer in answers:
-            process.writer.write(word(Metrics((await process.told(TellMetrics)).question, (answer,))))
-        return added((await second.told(Metrics)).texts)
+            process.writer.write(word(Metrics((await process.told(TellMetrics)).question, (*parsed(answer),))))
+        return text_of(heard.filled_in((await second.told(Metrics)).families))
 
     monkeypatch.setattr("elastic_daemon.frontend.api_processes.ANSWER_S", 0.5)
-    first, second = world.processes
+    (first, second), heard = world.processes, Names()
     first.writer.write(word(Seen(0, 0, 0, 7, None)))
     assert await metrics((first, text(5.0, 3.0)), (second, text(1.0, 0.0))) == text(6.0, 3.0)
     assert await metrics((second, text(2.0, 0.0))) == text(7.0, 3.0)
@@ -454,6 +454,26 @@ async def test_no_count_falls_when_one_is_silent_or_crashes(world, monkeypatch):
             await asyncio.sleep(0.01)
     assert await metrics((second, text(3.0, 1.0))) == text(8.0, 1.0)
     assert world.api.waits.refused == 7
+
+
+async def test_who_asks_for_metrics_during_a_reading_shares_the_next(world):
+    async def reading(tokens):
+        for process in world.processes:
+            told = (*parsed(f"# TYPE t counter\nt {tokens}\n"),)
+            process.writer.write(word(Metrics((await process.told(TellMetrics)).question, told)))
+
+    async def answer():
+        said = await asker.told(Metrics)
+        return said.question, text_of(heard.filled_in(said.families)).split()[-1]
+
+    asker, heard = world.processes[0], Names()
+    asker.writer.write(word(AskMetrics(1)))
+    asker.heard.put_nowait(await asker.told(TellMetrics))
+    asker.writer.write(word(AskMetrics(2)) + word(AskMetrics(3)))
+    await reading(1)
+    assert await answer() == (1, "2.0")
+    await reading(5)
+    assert [await answer(), await answer()] == [(2, "10.0"), (3, "10.0")]
 
 
 async def test_one_that_says_nothing_for_long_is_ended(world, monkeypatch):

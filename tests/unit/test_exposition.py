@@ -8,9 +8,15 @@ import pytest
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, Info, Summary, generate_latest
 from prometheus_client.metrics_core import Metric
 
-from elastic_daemon.telemetry.exposition import Exposition, added
+from elastic_daemon.telemetry import families
+from elastic_daemon.telemetry.exposition import Exposition
+from elastic_daemon.telemetry.families import Names, parsed, text_of
 
 ODD = str.maketrans("+-.", "___")
+
+
+def added(texts):
+    return text_of(families.added(map(parsed, texts)))
 
 
 @pytest.fixture
@@ -100,3 +106,21 @@ def test_processes_are_told_as_one() -> None:
 def test_what_only_a_later_process_has_stands_with_its_family():
     one, other = (f'# TYPE a counter\na{{of="{name}"}} 1.0\n# TYPE b counter\nb 1.0\n' for name in "xy")
     assert added([one, other]) == '# TYPE a counter\na{of="x"} 1.0\na{of="y"} 1.0\n# TYPE b counter\nb 2.0\n'
+
+
+def test_names_are_said_again_only_when_they_have_changed(registry):
+    exposition, said, heard = Exposition(registry), Names(), Names()
+    late = Counter("late", "", ["path"], registry=registry)
+
+    def with_names():
+        told = said.left_out(exposition.read())
+        assert text_of(heard.filled_in(told)) == generate_latest(registry).decode()
+        return [family.heading.split()[2] for family in told if family.names is not None]
+
+    assert len(with_names()) > 5
+    assert with_names() == []
+    for path in ("/a", "/b"):
+        late.labels(path).inc()
+        assert with_names() == ["late_total"]
+        late.labels(path).inc()
+        assert with_names() == []
