@@ -26,6 +26,8 @@ log = structlog.get_logger(__name__)
 
 BATCH_BYTES = 64 << 20
 """Of the experts that wait for their slots on the device, and one at least."""
+MAPPED_BYTES = 2 << 20
+"""The model's code takes a mapped file as it is. On CPU, to read a larger expert first costs more than that code."""
 CACHED_S = 0.1
 """A batch that takes longer may have come from a disk. It may also have waited for something else."""
 
@@ -47,8 +49,9 @@ class DirectLoads:
         calls: Mapping[int, LoaderCalls] = {}
         with contextlib.suppress(torch.OutOfMemoryError):  # it takes room for eight experts, and the loaders for fewer
             recipes = proven_recipes(slots, _samples(slots, staging, held))
-        with contextlib.suppress(torch.OutOfMemoryError):
-            calls = proven_calls(slots, _samples(slots, staging, [it for it in held if it.layer not in recipes]))
+        if slots.device.type != "cpu" or slots.expert_bytes <= MAPPED_BYTES:
+            with contextlib.suppress(torch.OutOfMemoryError):
+                calls = proven_calls(slots, _samples(slots, staging, [it for it in held if it.layer not in recipes]))
         if slots.device.type == "cuda":
             torch.cuda.empty_cache()  # NCCL may need that room
             # torch keeps this for two batches. After a death the driver is busy, and slow to hand out memory.
