@@ -1,8 +1,8 @@
-"""Keeps a checkpoint in host memory where no copies of experts are: all clients wait while ranks read it after a loss.
+"""Keeps a checkpoint in host memory for experts without a copy there: all clients wait while ranks read them.
 
-That is so with a rank alone, and with several hosts. A start leaves in the page cache what the ranks of this host hold,
-which is the least that they will need, and it may be lost in the months until a GPU fails. So the disk is asked now and
-then for what is missing. Nothing is locked: whoever needs the memory gets it.
+A start leaves in the page cache what the ranks of this host hold, which is the least that they will need after a loss,
+and it may be lost in the months until a GPU fails. So the disk is asked now and then for what is missing. Nothing is
+locked: whoever needs the memory gets it.
 """
 
 from __future__ import annotations
@@ -60,13 +60,12 @@ class ResidentCheckpoint:
 
 
 async def keep_resident(
-    directory: Path, serves: Callable[[], bool], elsewhere: Callable[[], None], every_s: float = EVERY_S
+    directory: Path, is_wanted: Callable[[], bool], elsewhere: Callable[[], None], every_s: float = EVERY_S
 ) -> None:
-    """Until it is cancelled. It begins while the group `serves`: ranks that start or recover need the disk themselves.
-    `elsewhere`: has the other hosts do the same, once."""
+    """Until it is cancelled. `elsewhere`: has the other hosts do the same, once."""
     here = ResidentCheckpoint()
     while True:
-        while not serves():
+        while not is_wanted():
             await asyncio.sleep(min(LOOK_S, every_s))
         elsewhere()
         await here.renew(directory)

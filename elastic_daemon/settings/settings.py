@@ -403,8 +403,8 @@ class Settings(BaseModel):
 
     @property
     def keeps_checkpoint(self) -> bool:
-        """In host memory, in place of copies: of a rank that is always alone, or on each of several hosts."""
-        return self.host_expert_copies is HostExpertCopies.AUTO and not self.copies_experts
+        """In host memory, for experts that have no copy there."""
+        return self.host_expert_copies is HostExpertCopies.AUTO
 
     @property
     def bundled(self) -> bool:

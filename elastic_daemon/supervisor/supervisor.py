@@ -348,15 +348,19 @@ class Supervisor:
     def _chores(self, checkpoint: str) -> Iterator[tuple[str, Chore]]:
         yield "loop_lag", partial(watch_lag, self.metrics.loop_lag)
         if checkpoint and self.settings.keeps_checkpoint:
-            keeping = partial(keep_resident, Path(checkpoint), self._serves, self._hosts.keep_checkpoints)
+            keeping = partial(keep_resident, Path(checkpoint), self._wants_checkpoint, self._hosts.keep_checkpoints)
             yield "resident_checkpoint", keeping
         if self.settings.copies_experts:
             yield "copy_eviction", CopyEviction(self._runtime, self.placement, self.tell).run
         if (tls := self.settings.tls) is not None and self.settings.enable_ssl_refresh:
             yield "ssl_refresh", partial(watch_files, tls.files, partial(self._renew_certificate, tls))
 
-    def _serves(self) -> bool:
-        return self._controller is not None and self._controller.status in SERVING
+    def _wants_checkpoint(self) -> bool:
+        """Not while ranks start or recover, and need the disk themselves; nor while copies leave a loss nothing to
+        read."""
+        if (now := self.snapshot()) is None or now.status not in SERVING:
+            return False
+        return not (self.settings.copies_experts and now.expert_safety)
 
     def _break_down(self, error: Exception) -> None:
         """After a defect of this process, half of something may be done. Another one begins anew, from what is so."""
@@ -375,7 +379,7 @@ class Supervisor:
         pace = Pace(time.monotonic())
         while not self._exit.done():
             self.service.turn(self._controller)
-            if not self._has_served and self._serves():
+            if not self._has_served and self._controller is not None and self._controller.status in SERVING:
                 self._has_served = True
                 self.events.record("serving", {"url": self._url, "seconds": round(time.monotonic() - self._started, 1)})
             deadline = self._controller.next_deadline() if self._controller is not None else None

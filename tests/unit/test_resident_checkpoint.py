@@ -53,7 +53,7 @@ async def test_weights_come_back_each_time(weights):
         keeping.cancel()
 
 
-async def test_no_host_reads_before_the_group_serves(weights):
+async def test_no_host_reads_before_it_is_wanted(weights):
     evict(weights)
     serves, told = iter([False, False, True]), asyncio.Event()
 
