@@ -23,7 +23,7 @@ READ_PATHS = PROBE_PATHS | frozenset(
 """They change nothing, whatever the method. (vLLM asks with POST whether it is scaling.)"""
 
 COSTLY_PATHS = frozenset({"/experts/verify"})
-"""They change nothing, and stop serving while they are answered: whoever may not give orders may not ask for them."""
+"""They change nothing, and slow serving down meanwhile: whoever may not give orders may not ask for them."""
 
 CONTROL_PATHS = READ_PATHS | {"/scale_elastic_ep", "/automation", "/upgrade"}
 

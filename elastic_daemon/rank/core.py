@@ -437,16 +437,17 @@ class ElasticEngineCore(DPEngineCoreProc):
         """
         self._page.set_phase(Phase.COMPILING)
         try:
-            result, error = _CALLS[call.name](self), None
+            result, error = _CALLS[call.name](self, call.piece), None
         except Exception as caught:
             log.exception("call_failed", name=call.name)
             result, error = None, f"{type(caught).__name__}: {caught}"
         self._page.set_phase(afterwards)
         self._control.send(Reply(call.id, result, error))
 
-    def wrong_slots(self) -> list[list[int]]:
+    def wrong_slots(self, piece: int) -> list[list[int]] | None:
         """(layer, slot, expert) of slots whose weights are not those of the expert they stand for."""
-        return [[content.layer, content.slot, content.expert] for content in self.worker.wrong_slots()]
+        wrong = self.worker.wrong_slots(piece)
+        return None if wrong is None else [[content.layer, content.slot, content.expert] for content in wrong]
 
     def _follow_while_stepping(self) -> None:
         """Serve what does not end the epoch; instructions of a recovery stay queued for `park`."""
@@ -466,9 +467,9 @@ class ElasticEngineCore(DPEngineCoreProc):
                     assert_never(instruction)
 
 
-_CALLS: dict[str, Callable[[ElasticEngineCore], Any]] = {
+_CALLS: dict[str, Callable[[ElasticEngineCore, int], Any]] = {
     "wrong_slots": ElasticEngineCore.wrong_slots,
-    "column": lambda core: core.worker.column().tolist(),
+    "column": lambda core, _piece: core.worker.column().tolist(),
 }
 
 

@@ -256,8 +256,8 @@ class Follower:
     def layout(self) -> Layout | None:
         return self._own.layout()
 
-    def wrong_slots(self) -> list[SlotContent]:
-        return self._own.wrong_slots()
+    def wrong_slots(self, piece: int) -> list[SlotContent] | None:
+        return self._own.wrong_slots(piece)
 
     def load(self, loads: Iterable[SlotLoad]) -> Loaded:
         return self._own.load(loads, self._copies)

@@ -153,9 +153,12 @@ class LeadingWorker(ElasticWorker):
                 )
         return own
 
-    def wrong_slots(self) -> list[SlotContent]:
-        self.followers.start("wrong_slots")
-        parts = [super().wrong_slots(), *self.followers.answers()]
+    def wrong_slots(self, piece: int) -> list[SlotContent] | None:
+        self.followers.start("wrong_slots", piece)
+        own = super().wrong_slots(piece)
+        parts = [own or [], *self.followers.answers()]
+        if own is None:
+            return None
         size = rank_plan(self.vllm_config).own_slots
         return [replace(one, slot=part * size + one.slot) for part, wrong in enumerate(parts) for one in wrong]
 

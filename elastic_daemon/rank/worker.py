@@ -297,11 +297,11 @@ class ElasticWorker:
         with set_current_vllm_config(self.vllm_config):
             return slots.layout()
 
-    def wrong_slots(self) -> list[SlotContent]:
-        """Slots whose weights are not those of the expert they stand for."""
+    def wrong_slots(self, piece: int) -> list[SlotContent] | None:
+        """Of a piece of the slots, those that do not hold the expert they stand for. None behind the last piece."""
         slots: ExpertSlots = self.model_runner.expert_slots
         with set_current_vllm_config(self.vllm_config):
-            return slots.wrong_slots(self.own_column())
+            return slots.wrong_in_piece(self.own_column(), piece)
 
     def prepare_loads(self) -> None:
         """Once, while the rank starts."""

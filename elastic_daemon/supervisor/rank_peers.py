@@ -103,10 +103,10 @@ class RankPeers:
         for peer in self._peers.values():
             peer.send(LogLevel(level))
 
-    async def ask(self, identities: Iterable[p.Identity], question: str) -> dict[int, Any]:
+    async def ask(self, identities: Iterable[p.Identity], question: str, piece: int = 0) -> dict[int, Any]:
         """The answers by rank, of those that are connected. Raises as `RankPeer.call`."""
         peers = [self._peers[identity] for identity in identities if identity in self._peers]
-        answers = await asyncio.gather(*(peer.call(question) for peer in peers))
+        answers = await asyncio.gather(*(peer.call(question, piece) for peer in peers))
         return {peer.rank: answer for peer, answer in zip(peers, answers, strict=True)}
 
 

@@ -678,11 +678,11 @@ class Supervisor:
             earlier=self._earlier,
         )
 
-    async def ask_ranks(self, question: str) -> dict[int, Any]:
+    async def ask_ranks(self, question: str, piece: int = 0) -> dict[int, Any]:
         """The answer of each active rank to one of the engine core's calls."""
         if self._frontend.published is None:
             return {}
-        return await self._ranks.ask(self._frontend.published.active, question)
+        return await self._ranks.ask(self._frontend.published.active, question, piece)
 
 
 async def supervise(kept: Kept, settings: Settings, sources: Sources) -> int:

@@ -52,7 +52,7 @@ class RankPeer(Peer[ToRank]):
         self._ids = itertools.count(1)
         self._ended = False
 
-    async def call(self, name: str) -> Any:
+    async def call(self, name: str, piece: int = 0) -> Any:
         """Run a call in the rank and return its result.
 
         Raises:
@@ -64,7 +64,7 @@ class RankPeer(Peer[ToRank]):
             raise self._closed_error()
         call_id = next(self._ids)
         future = self._calls[call_id] = asyncio.get_running_loop().create_future()
-        self.send(Call(call_id, name))
+        self.send(Call(call_id, name, piece))
         try:
             return await asyncio.wait_for(future, CALL_TIMEOUT_S)
         finally:

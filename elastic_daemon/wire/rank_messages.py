@@ -81,11 +81,12 @@ class Rendezvous:
 class Call:
     """A question, for `/experts` and `/experts/verify`; it is answered by a `Reply` with the same `id`.
 
-    `name`: `column` or `wrong_slots`.
+    `name`: `column` or `wrong_slots`. The latter is about one `piece` of the slots, and null behind the last.
     """
 
     id: int
     name: str
+    piece: int = 0
 
 
 RankAction = p.Quiesce | p.Fence | p.Regroup | p.Resume | p.Respread | p.StoreExperts

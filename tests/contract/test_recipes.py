@@ -167,6 +167,15 @@ def test_for_the_loaders_it_is_asked_at_once_for_what_is_uncached(prepared, monk
     assert asked == [extent for content in wanted for extent in slots.where(content).values()]
 
 
+@pytest.mark.parametrize(("at_once", "pieces"), [(1, LAYERS * SLOTS), (SLOTS + 1, LAYERS)])
+def test_the_pieces_of_a_comparison_have_each_slot_once(prepared, monkeypatch, at_once, pieces):
+    slots, _ = prepared()
+    monkeypatch.setattr("elastic_daemon.rank.experts.expert_slots.SCRATCH_BYTES", at_once * slots.expert_bytes)
+    *found, behind = (slots.wrong_in_piece(HELD + SLOTS, piece) for piece in range(pieces + 1))
+    assert [content for piece in found for content in piece] == LOST
+    assert behind is None
+
+
 @pytest.mark.timeout(300)
 def test_with_the_loaders_of_vllm(tmp_path):
     """Tensors for each expert, tensors with all experts, and transposed ones."""

@@ -59,7 +59,7 @@ class OperatorPlane:
     def placement(self) -> PlacementView | None:
         return self.controller.placement if self.controller is not None else None
 
-    async def ask_ranks(self, question: str) -> dict[int, Any]:
+    async def ask_ranks(self, question: str, piece: int = 0) -> dict[int, Any]:
         return {}
 
     async def upgrade(self) -> str:

@@ -44,10 +44,12 @@ class Plane(OperatorPlane):
         pids = {(0, 1): (10,), (1, 2): (11,)}
         return HealthView(self.snapshot, "tiny-moe", 2, 5, {0: 2, 1: 3}, pids, 1e9, refusing=self.refusing)
 
-    async def ask_ranks(self, question: str) -> dict[int, Any]:
+    async def ask_ranks(self, question: str, piece: int = 0) -> dict[int, Any]:
+        """A list has an answer for each piece."""
         if isinstance(answer := self.answers[question], Exception):
             raise answer
-        return answer
+        pieces = answer if isinstance(answer, list) else [answer]
+        return pieces[piece] if piece < len(pieces) else dict.fromkeys(pieces[-1])
 
 
 @contextlib.asynccontextmanager

@@ -168,6 +168,16 @@ async def test_verify_experts(plane: Plane, client: httpx.AsyncClient) -> None:
     assert (await client.get("/experts/verify")).json() == {"ok": False, "wrong_slots": {"0": [], "1": [[2, 7, 5]]}}
 
 
+async def test_experts_are_verified_piece_by_piece(plane, client):
+    joined = {0: [], 1: [[2, 0, 3]], 2: []}
+    plane.answers["wrong_slots"] = [{0: [], 1: [[0, 7, 5]]}, {0: [], 1: []}, joined]
+    assert (await client.get("/experts/verify")).json()["wrong_slots"] == {"0": [], "1": [[0, 7, 5], [2, 0, 3]]}
+    plane.answers["wrong_slots"] = [{0: [], 1: []}, {0: []}]
+    answer = await client.get("/experts/verify")
+    assert answer.status_code == 503
+    assert "rank 1 left" in answer.json()["error"]["message"]
+
+
 @pytest.mark.parametrize("path", ["/experts", "/experts/verify"])
 @pytest.mark.parametrize(
     ("error", "message"),

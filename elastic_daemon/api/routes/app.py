@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Annotated, Any, Protocol
 
 from fastapi import FastAPI, Query, Request, Response
@@ -33,7 +33,7 @@ class ControlPlane(OperatorPlane, GroupPlane, Protocol):
     @property
     def is_turning(self) -> bool: ...
 
-    async def ask_ranks(self, question: str) -> dict[int, Any]: ...
+    async def ask_ranks(self, question: str, piece: int = 0) -> dict[int, Any]: ...
 
 
 def make_control_app(plane: ControlPlane, patience: Patience | None = None) -> FastAPI:
@@ -90,16 +90,18 @@ def make_control_app(plane: ControlPlane, patience: Patience | None = None) -> F
     @app.get("/experts")
     async def experts() -> JSONResponse:
         """Which expert each slot of each active rank holds now: rank -> [layers][slots]."""
-        return await asked("column", lambda columns: {"ranks": columns})
+        return await asked(plane.ask_ranks("column"), lambda columns: {"ranks": columns})
 
     @app.get("/experts/verify")
     async def verify_experts() -> JSONResponse:
         """Compare every expert slot of every active rank with a fresh load from the checkpoint."""
-        return await asked("wrong_slots", lambda wrong: {"ok": not any(wrong.values()), "wrong_slots": wrong})
+        return await asked(_wrong_slots(plane), lambda wrong: {"ok": not any(wrong.values()), "wrong_slots": wrong})
 
-    async def asked(question: str, body: Callable[[dict[int, Any]], dict[str, Any]]) -> JSONResponse:
+    async def asked(
+        answers: Awaitable[dict[int, Any]], body: Callable[[dict[int, Any]], dict[str, Any]]
+    ) -> JSONResponse:
         try:
-            return JSONResponse(body(await plane.ask_ranks(question)))
+            return JSONResponse(body(await answers))
         except TimeoutError:
             return unavailable("a rank did not answer in time")
         except (ControlClosed, RuntimeError) as error:
@@ -120,6 +122,22 @@ def make_control_app(plane: ControlPlane, patience: Patience | None = None) -> F
         return unavailable(f"not serving: {reason}")
 
     return app
+
+
+async def _wrong_slots(plane: ControlPlane) -> dict[int, Any]:
+    """Piece by piece: a large model takes minutes, and between two pieces ranks step and hear of fences.
+
+    Raises as `RankPeer.call`.
+    """
+    wrong, piece = await plane.ask_ranks("wrong_slots"), 0
+    while wrong:
+        found = await plane.ask_ranks("wrong_slots", piece := piece + 1)
+        if gone := wrong.keys() - found.keys():
+            raise ControlClosed(f"rank {min(gone)} left the group before it had compared all its experts")
+        if all(found[rank] is None for rank in wrong):
+            break
+        wrong = {rank: [*slots, *(found[rank] or ())] for rank, slots in wrong.items()}
+    return wrong
 
 
 def _no_such_control_route(routes: Sequence[BaseRoute], scope: Scope) -> JSONResponse:

@@ -11,11 +11,13 @@ import contextlib
 import copy
 import functools
 import hashlib
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+import numpy as np
 import torch
 from vllm.model_executor.layers.fused_moe.config import FusedMoEConfig
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
@@ -28,7 +30,7 @@ from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.host.expert_sums import as_bytes
 from elastic_daemon.host.read_ahead import read_ahead, uncached
 from elastic_daemon.model_size.extents import Extent
-from elastic_daemon.placement import IntArray
+from elastic_daemon.placement import EMPTY, IntArray
 from elastic_daemon.rank.experts import activation_scales
 from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, Role, Stored, Weights, one_by_one
 from elastic_daemon.vllm_compat.changed import changed
@@ -199,10 +201,14 @@ class ExpertSlots:
 
     def _batches(self, layers: Mapping[int, Sequence[SlotContent]]) -> Iterator[tuple[int, Sequence[SlotContent]]]:
         """Each with the number of its layer."""
-        size = max(1, SCRATCH_BYTES // self.expert_bytes)
+        size = self._at_once
         for index, contents in layers.items():
             for first in range(0, len(contents), size):
                 yield index, contents[first : first + size]
+
+    @property
+    def _at_once(self) -> int:
+        return max(1, SCRATCH_BYTES // self.expert_bytes)
 
     def where(self, content: SlotContent) -> dict[Role, Extent]:
         """In the checkpoint."""
@@ -314,6 +320,16 @@ class ExpertSlots:
             for index in range(len(self._layers))
         }
         return [content for index, some in self._batches(layers) for content in self._wrong(index, some)]
+
+    def wrong_in_piece(self, column: IntArray, piece: int) -> list[SlotContent] | None:
+        """The same of as many slots of one layer as are read at once. None behind the last piece."""
+        size = self._at_once
+        layer, part = divmod(piece, math.ceil(column.shape[1] / size))
+        if layer >= len(column):
+            return None
+        only, own = np.full_like(column, EMPTY), np.s_[layer, part * size : (part + 1) * size]
+        only[own] = column[own]
+        return self.wrong_slots(only)
 
     def _wrong(self, index: int, contents: Sequence[SlotContent]) -> list[SlotContent]:
         rows, canonical = self._fresh(index, contents)
