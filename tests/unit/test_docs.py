@@ -27,6 +27,7 @@ from bench.parameters import parser as parameters_parser
 from bench.recovery import parser as bench_parser
 from bench.soak import parser as soak_parser
 from bench.steady import parser as steady_parser
+from bench.survivor import make_parser as survivor_parser
 from elastic_daemon.api.control_paths import CONTROL_PATHS
 from elastic_daemon.cli import make_parser
 from elastic_daemon.cli.order_commands import ORDER_COMMANDS
@@ -250,6 +251,7 @@ def test_flags_exist(path: Path) -> None:
         parameters_parser(),
         soak_parser(),
         steady_parser(),
+        survivor_parser(),
         checkpoint_parser(),
     )
     mains = make_parser(), watchdog_parser(), *benches
