@@ -114,6 +114,7 @@ MOOT = {
     "disable_uvicorn_access_log": "no access log is written",
     "uvicorn_log_level": "the server logs warnings and errors",
     "aggregate_engine_logging": "ranks come and go, so that statistics are logged for each of them",
+    "jit_monitor_mode": "all survivors of a loss may need a new kernel, and would end for it; the log tells of each",
     "enable_flash_late_interaction": "pooling models are not served",
     "enable_dbo": HALF_BATCHES,
     "dbo_decode_token_threshold": HALF_BATCHES,
