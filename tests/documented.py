@@ -119,7 +119,7 @@ SMALLEST = {
     "bench.balance": ("--help",),  # tests/unit/test_placement_balance.py and test_tally.py compute its rows
     "bench.heartbeat_cost": ("--seconds", "0.02"),
     "bench.expert_copies": ("--mib", "1", "--experts", "2", "--passes", "1"),
-    "bench.links": ("--streams", "2", "--seconds", "0.1"),
+    "bench.links": ("--help",),  # tests/unit/test_carriers.py runs it
     "bench.gpu.draws": ("--streams", "1", "--tokens", "2"),
     "bench.gpu_drill": ("--list",),  # tests/e2e/test_gpu_drill.py holds one on CPU ranks
     "bench.recovery": ("--help",),  # minutes, as all below

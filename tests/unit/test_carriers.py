@@ -2,9 +2,12 @@
 
 import asyncio
 import contextlib
+import json
 import os
 import signal
 import socket
+import subprocess
+import sys
 
 import psutil
 import pytest
@@ -13,6 +16,7 @@ import structlog
 from elastic_daemon.host.links import carriers as module
 from elastic_daemon.host.links.carriers import Carriers
 from elastic_daemon.host.links.relay import Ends
+from tests import tools
 
 
 async def say_pid(connection, talk):
@@ -95,3 +99,10 @@ async def test_they_end_when_the_last_answer_has(started, connect):
     await asyncio.wait_for(closing, 30)
     assert started[1].wait(30) == 0
     assert await carrier_of(client) == 0
+
+
+def test_the_benchmark_gets_tokens_through_both_ends(tmp_path):
+    tools.require("openssl")
+    smallest = ("--streams", "4", "--rate", "100", "--seconds", "1", "--json", str(tmp_path / "found"))
+    subprocess.run([sys.executable, "-m", "bench.links", *smallest], check=True, timeout=100)
+    assert json.loads((tmp_path / "found").read_text())["through the link"]["tokens_per_s"] > 4
