@@ -124,7 +124,10 @@ def add_watch(parser: argparse.ArgumentParser) -> None:
 
 def _add_order(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--timeout", type=_seconds, default=120.0, metavar="S", help="undo what takes longer (default: %(default)g)"
+        "--timeout",
+        type=_seconds,
+        metavar="S",
+        help="undo what takes longer (default: 120, and more while ranks start)",
     )
     parser.add_argument("--no-wait", action="store_true", help="return when the daemon has taken the order")
     add_target(parser)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import math
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -128,12 +129,13 @@ ORDER_COMMANDS: dict[str, Callable[[argparse.Namespace], int]] = {
 
 def _order(arguments: argparse.Namespace, path: str, body: Mapping[str, Any]) -> int:
     orders = Orders(Target.of(arguments))
-    answer = orders.post(path, {**body, "drain_timeout": arguments.timeout, "wait": False})
+    limit = {} if arguments.timeout is None else {"drain_timeout": arguments.timeout}
+    answer = orders.post(path, {**body, **limit, "wait": False})
     if answer.status != 200:
         return _refused(answer, arguments.json)
-    id_ = answer.body["operation_id"]
+    id_, timeout_s = answer.body["operation_id"], limit.get("drain_timeout", math.inf)
     try:
-        report = _report(orders, id_) if arguments.no_wait else follow(orders, id_, arguments.timeout + GRACE_S)
+        report = _report(orders, id_) if arguments.no_wait else follow(orders, id_, timeout_s + GRACE_S)
     except KeyboardInterrupt:
         print(f"elastic-daemon: operation {id_} goes on without you", file=sys.stderr)
         raise

@@ -20,6 +20,7 @@ class Operation:
     previous: int
     started: float
     timeout_s: float
+    patient: bool = False
     retire: tuple[int, ...] | None = None
     wanted_before: frozenset[int] = frozenset()
     there_before: frozenset[int] = frozenset()

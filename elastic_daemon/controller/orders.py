@@ -47,7 +47,7 @@ class Orders:
 
     def on_scale_order(self, order: p.ScaleOrder) -> None:
         operation = self._operation_of(order.operation, OperationKind.SCALE, order.timeout_s)
-        operation.target, operation.retire = order.target, order.retire
+        operation.target, operation.retire, operation.patient = order.target, order.retire, order.patient
         if not self._refuse_at_end(operation):
             self._take(operation)
 
@@ -190,11 +190,18 @@ class Orders:
         if operation.begun and core.phase not in QUIET:
             # The group is changing, in bounded time: first see what comes of it.
             return core.deadlines.arm(Wait.OPERATION, core.now + core.policy.join_delay_s)
+        if operation.patient and operation.undoing is None and any(map(self._comes, operation.ranks)):
+            operation.timeout_s *= 2
+            return core.deadlines.arm(Wait.OPERATION, operation.started + operation.timeout_s)
         why = f"not done within {operation.timeout_s:g} s, while {operation.phase}"
         if not operation.begun:
             return self._end(OperationState.TIMED_OUT, f"{why}; nothing was changed")
         if operation.undoing is None:
             self._undo(OperationState.TIMED_OUT, why)
+
+    def _comes(self, rank: int) -> bool:
+        """A large model takes minutes. A start that does not get on has a deadline of its own."""
+        return self._capacity.is_awaited(rank) or self._core.ranks.state_of(rank) is RankState.STANDBY
 
     def _show(self, operation: Operation) -> None:
         core, departure = self._core, self._planned.departure

@@ -139,9 +139,11 @@ class Shell:
 
     # What operators and the watchdog say:
 
-    def scale(self, target: int, retire: tuple[int, ...] | None = None, timeout_s: float = 60.0) -> list[p.Action]:
+    def scale(
+        self, target: int, retire: tuple[int, ...] | None = None, timeout_s: float = 60.0, patient=False
+    ) -> list[p.Action]:
         self.orders += 1
-        return self.send(p.ScaleOrder(f"op-{self.orders}", target, retire, timeout_s))
+        return self.send(p.ScaleOrder(f"op-{self.orders}", target, retire, timeout_s, patient))
 
     def order(self, deed: p.RankDeed, rank: int, timeout_s: float = 60.0) -> list[p.Action]:
         self.orders += 1

@@ -166,7 +166,7 @@ class Faults:
         if rng.random() < 0.5:
             retire = tuple(rng.sample(range(policy.target), rng.randint(0, 2))) if rng.random() < 0.2 else None
             target = rng.randint(1, policy.max_ranks + 1)
-            world.tell(p.ScaleOrder(f"order-{world.orders}", target, retire, timeout_s))
+            world.tell(p.ScaleOrder(f"order-{world.orders}", target, retire, timeout_s, world.orders % 3 == 0))
         else:
             deed = rng.choice(list(p.RankDeed))
             world.tell(p.RankOrder(f"order-{world.orders}", rng.randrange(policy.target + 1), deed, timeout_s))

@@ -330,3 +330,11 @@ async def test_bad_bodies_for_automation(plane: OperatorPlane, client: httpx.Asy
     assert answer.status_code == 400
     assert message(answer)
     assert plane.automation
+
+
+@pytest.mark.parametrize(("body", "patient"), [({}, True), ({"drain_timeout": 120}, False)])
+async def test_only_an_order_without_a_time_is_patient(plane, client, monkeypatch, body, patient):
+    orders, submit = [], plane.operations.submit
+    monkeypatch.setattr(plane.operations, "submit", lambda order, wait: orders.append(order) or submit(order, wait))
+    await scale(client, 3, **body)
+    assert [(order.timeout_s, order.patient) for order in orders] == [(120.0, patient)]

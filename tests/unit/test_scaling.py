@@ -135,6 +135,26 @@ def test_time_is_over_before_ranks_have_started() -> None:
     assert shell.controller.next_deadline() is None
 
 
+def test_an_order_without_a_time_of_its_own_waits_for_ranks_that_load():
+    shell = Shell(SCALING).serve()
+    shell.scale(6, timeout_s=120.0, patient=True)
+    shell.ready(4)
+    for _ in range(20):
+        shell.send(p.RankReading(*shell.identity(5)), p.Tick(), after=60.0)
+        assert shell.report().state is State.RUNNING
+    shell.settle()
+    ended(shell, State.DONE, 6)
+
+
+def test_it_does_not_wait_for_a_rank_that_stands_still():
+    shell = Shell(SCALING).serve()
+    shell.scale(5, timeout_s=120.0, patient=True)
+    while shell.report().state is State.RUNNING:
+        shell.tick()
+        assert shell.now < 4 * SCALING.start_timeout_s
+    ended(shell, State.ROLLED_BACK, 4)
+
+
 def test_time_that_is_over_in_the_last_step_does_not_undo_it() -> None:
     shell = Shell(SCALING).serve()
     shell.scale(5, timeout_s=2.0)

@@ -9,6 +9,7 @@ import asyncio
 import secrets
 from collections.abc import Callable
 
+from elastic_daemon.api.routes.order_bodies import MAX_TIMEOUT_S
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import OrderUnanswered
 
@@ -63,7 +64,8 @@ class OperationDesk:
             raise OrderUnanswered(f"the controller has not taken the order within {FIRST_REPORT_S:g} s")
         if not wait or first.state.ended:
             return first
-        ended = await self._report(order.operation, order.timeout_s + GRACE_S, lambda report: report.state.ended)
+        timeout_s = MAX_TIMEOUT_S if isinstance(order, p.ScaleOrder) and order.patient else order.timeout_s
+        ended = await self._report(order.operation, timeout_s + GRACE_S, lambda report: report.state.ended)
         return ended or self._reports[order.operation]
 
     def changed(self, report: p.OperationReport) -> None:

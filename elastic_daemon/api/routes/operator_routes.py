@@ -84,7 +84,8 @@ def make_operator_router(plane: OperatorPlane) -> APIRouter:
             check_scale(body, plane.min_ranks, plane.max_ranks)
         except BadOrder as error:
             return bad_request(str(error))
-        order = p.ScaleOrder(new_id(), body.new_data_parallel_size, body.retire_ranks, body.drain_timeout)
+        patient = "drain_timeout" not in body.model_fields_set
+        order = p.ScaleOrder(new_id(), body.new_data_parallel_size, body.retire_ranks, body.drain_timeout, patient)
         return await _submit(plane, order, body.wait)
 
     @router.post("/is_scaling_elastic_ep")

@@ -338,13 +338,14 @@ class RuntimeDirLost:
 class ScaleOrder:
     """Serve with `target` ranks. `retire`: who is to leave, None: whoever can best be spared.
 
-    `timeout_s` bounds the whole operation.
+    `timeout_s` bounds the whole operation. `patient`: it doubles for as long as new ranks get on with their start.
     """
 
     operation: str
     target: int
     retire: tuple[int, ...] | None
     timeout_s: float
+    patient: bool = False
 
 
 class RankDeed(StrEnum):
