@@ -17,8 +17,8 @@ import structlog
 
 from elastic_daemon.host.loose_threads import in_loose_thread
 from elastic_daemon.host.memory_limits import require_memory
-from elastic_daemon.host.read_ahead import read_ahead
 from elastic_daemon.model_size.extents import Extent
+from elastic_daemon.model_size.read_ahead import read_ahead
 
 log = structlog.get_logger(__name__)
 

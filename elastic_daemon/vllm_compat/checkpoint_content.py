@@ -9,7 +9,8 @@ import hashlib
 import os
 from typing import Final
 
-from elastic_daemon.model_size.extents import stored_tensors
+from elastic_daemon.model_size.extents import Extent, stored_tensors
+from elastic_daemon.model_size.read_ahead import read_ahead
 from elastic_daemon.vllm_compat.checkpoint_identity import WEIGHTS, CheckpointChanged, identify
 
 SAMPLE_BYTES: Final = 4096
@@ -29,8 +30,15 @@ def content_of(directory: str) -> str:
 
 
 def _sample(path: str, digest: hashlib.blake2b) -> None:
-    """From the middle of each tensor."""
+    """The storage is asked for all at once: a large model has a hundred thousand tensors, and one round trip after the
+    other would outlast the wait for further hosts."""
+    tensors = sorted((one.extent for one in stored_tensors(path).values()), key=lambda one: one.first)
+    read_ahead(samples := [_middle(tensor) for tensor in tensors])
     with open(path, "rb", buffering=0) as file:
-        for tensor in sorted((one.extent for one in stored_tensors(path).values()), key=lambda one: one.first):
-            skipped = max(0, (tensor.size - SAMPLE_BYTES) // 2)
-            digest.update(os.pread(file.fileno(), min(SAMPLE_BYTES, tensor.size), tensor.first + skipped))
+        for sample in samples:
+            digest.update(os.pread(file.fileno(), sample.size, sample.first))
+
+
+def _middle(tensor: Extent) -> Extent:
+    size = min(SAMPLE_BYTES, tensor.size)
+    return Extent(tensor.path, tensor.first + (tensor.size - size) // 2, size)

@@ -9,8 +9,8 @@ import torch
 from safetensors.torch import save_file
 from vllm.config.load import LoadConfig
 
-from elastic_daemon.host.read_ahead import REQUEST_BYTES, read_ahead, uncached
 from elastic_daemon.model_size.extents import Extent
+from elastic_daemon.model_size.read_ahead import REQUEST_BYTES, read_ahead, uncached
 from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, ExpertSources
 
 pytestmark = pytest.mark.contract

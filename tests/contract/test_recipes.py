@@ -151,7 +151,7 @@ def test_after_a_slow_batch_the_disk_is_asked_for_the_uncached_rest(prepared, mo
     asked = []
     for name, value in {"BATCH_BYTES": 1, "CACHED_S": cached_s, "read_ahead": asked.extend}.items():
         monkeypatch.setattr(direct, name, value)
-    monkeypatch.setattr("elastic_daemon.host.read_ahead._is_cached", lambda _: in_cache)
+    monkeypatch.setattr("elastic_daemon.model_size.read_ahead._is_cached", lambda _: in_cache)
     slots, loads = prepared()
     assert loaded(slots, loads) == LOST
     assert asked == [extent for content in rest for extent in slots.where(content).values()]
@@ -162,7 +162,7 @@ def test_for_the_loaders_it_is_asked_at_once_for_what_is_uncached(prepared, monk
     slots, _ = prepared()
     asked = []
     monkeypatch.setattr("elastic_daemon.rank.experts.expert_slots.read_ahead", asked.extend)
-    monkeypatch.setattr("elastic_daemon.host.read_ahead._is_cached", lambda _: in_cache)
+    monkeypatch.setattr("elastic_daemon.model_size.read_ahead._is_cached", lambda _: in_cache)
     assert slots.load(LOST) == len(LOST) * slots.expert_bytes
     assert asked == [extent for content in wanted for extent in slots.where(content).values()]
 

@@ -12,8 +12,8 @@ import torch
 
 from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.host.expert_copies import DAMAGED, HostCopies, digests_of_sums, sums_of, weights_in
-from elastic_daemon.host.read_ahead import read_ahead, uncached
 from elastic_daemon.model_size.extents import Extent
+from elastic_daemon.model_size.read_ahead import read_ahead, uncached
 from elastic_daemon.placement import IntArray
 from elastic_daemon.rank.experts.checkpoint import Role, Stored
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent, by_layer

@@ -28,8 +28,8 @@ from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.host.expert_sums import as_bytes
-from elastic_daemon.host.read_ahead import read_ahead, uncached
 from elastic_daemon.model_size.extents import Extent
+from elastic_daemon.model_size.read_ahead import read_ahead, uncached
 from elastic_daemon.placement import EMPTY, IntArray
 from elastic_daemon.rank.experts import activation_scales
 from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, Role, Stored, Weights, one_by_one
