@@ -107,8 +107,7 @@ class DirectLoads:
             whole = {it: stored for it in batch if (stored := _stored(plain[it], read)) is not None}
             for layer, some in by_layer(whole).items():
                 self.ways[layer].fill(self._slots, {content: whole[content] for content in some})
-                size = sum(weights.nbytes for weights in self._slots.row(layer, 0).values())
-                written |= dict.fromkeys(some, size)
+                written |= dict.fromkeys(some, self._slots.bytes_of(layer))
         return written
 
     def _read_checkpoint(self, batches: Sequence[Sequence[Extent]]) -> Iterator[Mapping[Extent, torch.Tensor]]:

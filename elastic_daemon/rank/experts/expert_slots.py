@@ -253,7 +253,11 @@ class ExpertSlots:
     @property
     def expert_bytes(self) -> int:
         """Of the largest expert."""
-        return max(sum(weights.nbytes for weights in self.row(layer, 0).values()) for layer in range(len(self._layers)))
+        return max(map(self.bytes_of, range(len(self._layers))))
+
+    def bytes_of(self, layer: int) -> int:
+        """Of one of its experts."""
+        return sum(weights.nbytes for weights in self.row(layer, 0).values())
 
     @property
     def device(self) -> torch.device:
