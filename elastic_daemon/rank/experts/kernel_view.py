@@ -10,6 +10,7 @@ has more slots than kernels can tell apart, they are made for a part of it.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
@@ -17,6 +18,8 @@ from functools import lru_cache
 from typing import Any
 
 import torch
+from vllm.config import get_current_vllm_config
+from vllm.model_executor.layers.fused_moe.experts.fallback import FallbackExperts
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
 from elastic_daemon.placement import minimum_ranks
@@ -81,6 +84,16 @@ def _translation(made: Place, now: Place, device: torch.device) -> _Translation:
     return _Translation(ids.to(device), slots.to(device))
 
 
+def _sorting(experts: Any) -> list[Any]:
+    """Those of a layer's kernels that sort tokens in memory which is made for one number of ids: CUTLASS's, and
+    Humming's grouped one."""
+    if isinstance(experts, FallbackExperts):
+        return _sorting(experts.experts) + _sorting(experts.fallback_experts)
+    # Humming's indexed kernel has the method, and never calls it.
+    indexed = hasattr(experts, "prepare_humming_moe_kwargs")
+    return [experts] if hasattr(experts, "_get_permute_scratch") and not indexed else []
+
+
 class KernelView:
     """Stands between the dispatch of a layer and its kernel."""
 
@@ -89,10 +102,23 @@ class KernelView:
         self._made = Place.of(layer)
         self._device = next(layer.parameters()).device
         self._translation: _Translation | None = None
+        self._always = self._widen(layer.quant_method.moe_kernel.fused_experts)
+        self.follow(self._made)
+
+    def _widen(self, experts: Any) -> bool:
+        """A kernel that was made for one rank is told of more ids in a group. Where that number must not change, it
+        gets it from the start, so that the warm-up sizes the memory that it will use. Says whether that is so."""
+        kernels = _sorting(experts) if self._made.ids != self._made.physical else []
+        if not kernels or get_current_vllm_config().parallel_config.elastic_ep_max_dp_size == 1:
+            return False
+        for kernel in kernels:
+            kernel.moe_config = copy.copy(kernel.moe_config)  # the layer has the same one
+            kernel.moe_config.num_experts = self._made.ids
+        return True
 
     @classmethod
     def of(cls, layer: RoutedExperts) -> KernelView:
-        """The first call has to find the layer in the group that it was made for."""
+        """The first call has to find the layer in the group that it was made for, under vLLM's configuration."""
         kernel = layer.quant_method.moe_kernel.impl
         if not isinstance(kernel._fused_experts, cls):
             kernel._fused_experts = cls(layer)
@@ -100,7 +126,8 @@ class KernelView:
 
     def follow(self, place: Place) -> None:
         """Tokens come with the ids of a group in which this process has `place`."""
-        self._translation = None if place == self._made else _translation(self._made, place, self._device)
+        as_made = place == self._made and not self._always
+        self._translation = None if as_made else _translation(self._made, place, self._device)
 
     @property
     def ids(self) -> int:

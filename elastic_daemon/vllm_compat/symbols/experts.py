@@ -72,7 +72,34 @@ EXPERTS = (
     ReliedOn(
         "vllm.v1.worker.workspace.WorkspaceManager",
         "has the scratch memory of kernels, which is replaced when the group grows",
-        attributes=("_current_workspaces", "is_locked"),
+        attributes=("_current_workspaces", "_persistent_resources", "is_locked", "lock", "unlock"),
+    ),
+    ReliedOn(
+        f"{_MOE}.moe_permute_unpermute.MoEPermuteScratch",
+        "is among its resources and replaced then, too: a dataclass that is made without rows",
+        attributes=("max_expanded_rows",),
+    ),
+    ReliedOn(f"{_MOE}.moe_permute_unpermute.MoEPermuteScratch.reserve", "gives it rows", ("self", "expanded_rows")),
+    *(
+        ReliedOn(
+            f"{_MOE}.experts.{kernel}._get_permute_scratch",
+            "marks a kernel that takes no other number of ids than its moe_config has when this is called",
+            ("self",),
+        )
+        for kernel in (
+            "cutlass_moe.CutlassExpertsFp8Base",
+            "cutlass_moe.CutlassExpertsW4A8Fp8",
+            "fused_humming_moe.HummingExpertsBase",
+        )
+    ),
+    ReliedOn(
+        f"{_MOE}.experts.fused_humming_moe.HummingIndexedExperts.prepare_humming_moe_kwargs",
+        "marks the one of these that takes any number: it passes over ids beyond those that it was made for",
+    ),
+    ReliedOn(
+        f"{_MOE}.experts.fallback.FallbackExperts",
+        "may hold such a kernel",
+        attributes=("experts", "fallback_experts"),
     ),
     *since_0_36(
         ReliedOn(
