@@ -24,6 +24,7 @@ from typing import Any, NoReturn, assert_never
 
 from elastic_daemon.errors import ConfigError, ElasticError, StartError, engine_missing
 from elastic_daemon.host.links.fabrics import warn_of_multicast, warn_of_unused_fabrics
+from elastic_daemon.host.rank_files import remove_files_of
 from elastic_daemon.host.reaper import Reaper
 from elastic_daemon.host.stacks import dump_no_core
 from elastic_daemon.host.titles import set_title
@@ -101,8 +102,7 @@ class Zygote:
             case ForkRank() | ForkFrontend():
                 return self._fork(question)
             case Reap(pid):
-                self._children.pop(pid, None)
-                return Reaped(self._reaper.reap(pid, self._followers.pop(pid, ())))
+                return self._reap(pid)
             case TakeOver(token):
                 living = (_living(pid, order, self._followers.get(pid, ())) for pid, order in self._children.items())
                 return Living(token, self._judged, tuple(living))
@@ -110,6 +110,13 @@ class Zygote:
                 return ModelFiles(self._files())
             case _:
                 assert_never(question)
+
+    def _reap(self, pid: int) -> Reaped:
+        order, followers = self._children.pop(pid, None), self._followers.pop(pid, ())
+        status = self._reaper.reap(pid, followers)
+        if isinstance(order, ForkRank):
+            remove_files_of(order, (pid, *followers))
+        return Reaped(status)
 
     def _configure(self, wanted: Configure) -> Judged:
         from elastic_daemon.frontend.app_rehearsal import rehearse
@@ -217,6 +224,8 @@ class Zygote:
             pid = self._child(order, lead)
         except StartError:
             self._reaper.end(pids)
+            if isinstance(order, ForkRank):
+                remove_files_of(order, pids)
             raise
         self._children[pid], self._followers[pid] = order, tuple(pids)
         return Forked(pid, tuple(pids))
@@ -366,7 +375,7 @@ def refuse_forks_with_cuda() -> None:
 
 
 def import_engine() -> None:
-    """Import what ranks and front end need, so that their forks find it in memory, also after an upgrade of the files.
+    """Import what ranks and front end need, so that their forks find it in memory.
 
     Raises:
         ConfigError: vLLM is missing, cannot be imported, or is of another version.

@@ -24,7 +24,7 @@ LOCK: Final = "daemon.lock"
 SOCKET_NAMES: Final = ("control.sock", "http.sock", "input.sock", "output.sock")
 
 FOLDERS: Final[Mapping[str, re.Pattern[str]]] = {
-    "scratch": re.compile(r"fence|(lifeline|torch)-\d+"),
+    "scratch": re.compile(r"fence|torch-\d+|lifeline-\d+(-\d+)?"),
     "experts": re.compile(r"\d+-\d+\.expert|\.rank-\d+\.tmp"),
 }
 """What daemons make in each."""

@@ -54,6 +54,7 @@ def test_what_it_makes_is_private_and_goes_with_it(tmp_path: Path) -> None:
     assert (path / "daemon.lock").read_text() == f"{os.getpid()}\n"
     for name in ("scratch/torch-12", "scratch/lifeline-3", "experts/0-1.expert", "experts/.rank-2.tmp"):
         (path / name).touch()
+    (path / "scratch" / "lifeline-3-1").touch()  # of a follower
     with listening(path / "http.sock"):
         directory.close()
     assert names(path.parent) == []

@@ -51,6 +51,11 @@ def page_path(runtime_dir: Path, incarnation: int) -> Path:
     return runtime_dir / DIRECTORY_NAME / f"rank-{incarnation}.page"
 
 
+def unfinished_path(page: Path, pid: int) -> Path:
+    """Where that process has the page while it makes it."""
+    return page.with_suffix(f".{pid}.tmp")
+
+
 class HeartbeatWriter:
     """The page of this process. Create it in the rank's own process, after any fork.
 
@@ -224,7 +229,7 @@ def _create(
 ) -> tuple[mmap.mmap, Granularity]:
     """A new page under its final name, with its header in place: no reader ever sees half a header."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
-    unfinished = path.with_suffix(f".{os.getpid()}.tmp")
+    unfinished = unfinished_path(path, os.getpid())
     fd = os.open(unfinished, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     try:
         os.posix_fallocate(fd, 0, PAGE_BYTES)  # a full file system is an error here, and no SIGBUS later

@@ -1,0 +1,21 @@
+"""What the processes of a rank make in the runtime directory, and cannot remove when they are killed."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from pathlib import Path
+
+from elastic_daemon.wire.zygote_messages import ForkRank
+from watchdog.heartbeat.page import page_path, unfinished_path
+
+
+def remove_files_of(order: ForkRank, pids: Sequence[int]) -> None:
+    """Once all these processes of the rank have ended, and before another rank can get one of their pids."""
+    scratch, page = Path(order.scratch_dir), page_path(Path(order.heartbeat_dir), order.incarnation)
+    files = [page, scratch / f"lifeline-{order.incarnation}"]
+    for shard, pid in enumerate(pids, 1):  # without the first process, if that could not be forked
+        files += scratch / f"lifeline-{order.incarnation}-{shard}", scratch / f"torch-{pid}", unfinished_path(page, pid)
+    for path in files:
+        with contextlib.suppress(OSError):
+            path.unlink()
