@@ -23,6 +23,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, NoReturn, assert_never
 
 from elastic_daemon.errors import ConfigError, ElasticError, StartError, engine_missing
+from elastic_daemon.host.kept_sources import keep_sources
 from elastic_daemon.host.links.fabrics import warn_of_multicast, warn_of_unused_fabrics
 from elastic_daemon.host.rank_files import remove_files_of
 from elastic_daemon.host.reaper import Reaper
@@ -410,6 +411,7 @@ def main() -> None:
     set_title("zygote")
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     dump_no_core()
+    keep_sources("elastic_daemon", "watchdog")  # forks import much of it by themselves, maybe after an upgrade
     configure_logging()
     gc.disable()  # until all is imported and configured: a tenth of the time goes into looking for garbage there
     broken: ElasticError | None = None

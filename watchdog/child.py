@@ -16,6 +16,7 @@ from typing import Any
 
 from watchdog.call_page import CallPage, create_page_fd
 from watchdog.logs import log
+from watchdog.own_code import archive
 
 Message = dict[str, Any]
 _LONGEST_LINE = 1 << 20
@@ -58,16 +59,18 @@ class Child:
         self._on_exit = on_exit
         self._cycles = 0
         self._rest = b""
+        code = archive()
+        search = os.pathsep.join(filter(None, (f"/proc/self/fd/{code}", environment.get("PYTHONPATH"))))
         fd = create_page_fd()
         own = ("--page-fd", str(fd), "--parent", str(os.getpid()))
         try:
             self._page = CallPage(fd)
             self._process = subprocess.Popen(
-                [*(sys.executable, "-m", "watchdog.nvml_child", role), *own, *arguments],
+                [*(sys.executable, "-P", "-m", "watchdog.nvml_child", role), *own, *arguments],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                pass_fds=(fd,),
-                env=dict(environment),
+                pass_fds=(fd, code),
+                env={**environment, "PYTHONPATH": search},
                 start_new_session=True,
             )
         finally:

@@ -1,0 +1,69 @@
+"""The code of packages as it is now, for a process and its forks, whatever an upgrade does to the files later.
+
+To import all of it at once would not do: some modules touch a GPU as they are imported, and no fork could after that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import linecache
+import os
+import sys
+from collections.abc import Mapping
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import cache_from_source, decode_source, spec_from_file_location
+from pathlib import Path
+from typing import Any
+
+
+def keep_sources(*packages: str) -> None:
+    """Read all their modules, and import from what was read from now on. Runs none but the packages' `__init__`."""
+    for package in packages:
+        sys.meta_path.insert(0, _Finder(package))
+
+
+class _Finder:
+    def __init__(self, package: str) -> None:
+        self._package = package
+        self._loaders: dict[str, _Loader] = {}
+        (root,) = map(Path, importlib.import_module(package).__path__)
+        for path in root.rglob("*.py"):
+            name = ".".join((package, *path.relative_to(root).with_suffix("").parts)).removesuffix(".__init__")
+            with contextlib.suppress(OSError, SyntaxError, UnicodeError):  # no module: what an editor has left, say
+                self._loaders[name] = _Loader(name, str(path))
+
+    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+        if name.partition(".")[0] != self._package:
+            return None
+        if (loader := self._loaders.get(name)) is None:  # or the next finder would find that of another version
+            raise ModuleNotFoundError(f"No module named {name!r}", name=name)
+        return spec_from_file_location(name, loader.path, loader=loader)
+
+
+class _Loader(SourceFileLoader):
+    """Has the bytecode too, so that a start takes no longer. Python checks it against the source as ever."""
+
+    def __init__(self, name: str, path: str) -> None:
+        super().__init__(name, path)
+        self._stats = super().path_stats(path)
+        self._files = {path: Path(path).read_bytes()}
+        with contextlib.suppress(OSError):
+            self._files[cache_from_source(path)] = Path(cache_from_source(path)).read_bytes()
+        # Triton compiles the text that `inspect` finds here, and tracebacks show it. Without a time it never expires.
+        lines = [f"{line}\n" for line in decode_source(self._files[path]).removesuffix("\n").split("\n")]
+        linecache.cache[path] = (len(self._files[path]), None, lines, path)
+
+    def path_stats(self, path: str) -> Mapping[str, Any]:
+        return self._stats
+
+    def get_data(self, path: str) -> bytes:
+        if path not in self._files:
+            raise FileNotFoundError(path)
+        return self._files[path]
+
+    def set_data(self, path: str, data: Any, **options: Any) -> None:
+        """Bytecode of this version has no place among the files of another."""
+        with contextlib.suppress(OSError):
+            if os.stat(self.path).st_mtime == self._stats["mtime"]:
+                super().set_data(path, data, **options)
