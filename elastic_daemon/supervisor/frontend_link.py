@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from typing import assert_never
 
@@ -34,6 +35,9 @@ log = structlog.get_logger(__name__)
 ADOPT_TIMEOUT_S = 10.0
 """A front end that has not adopted new settings after this long is not waited for."""
 
+EXPLAINED_KEPT = 4096
+"""So many ends of ranks are remembered: far more than come between the first word on one of them and the last."""
+
 
 class FrontendLink:
     """Whoever connects as a front end is the only one there is, and is told at once how things are."""
@@ -53,7 +57,7 @@ class FrontendLink:
         self._unadopted = 0  # how often the front end that there is was sent settings without saying that it has them
         self._waiting: list[tuple[Callable[[], None], asyncio.TimerHandle]] = []
         self._peer: FrontendPeer | None = None
-        self._explained: set[int] = set()
+        self._explained: deque[int] = deque(maxlen=EXPLAINED_KEPT)  # past `forget`: a rank is reaped after that
         self._ready: dict[int, str] = {}  # by incarnation: how vLLM's client gets to know a rank
 
     def connected(self, peer: FrontendPeer) -> None:
@@ -107,13 +111,14 @@ class FrontendLink:
         The first word counts, and is best said before the group changes: else others are given that request.
         """
         if identity[1] not in self._explained and self._peer is not None:
-            self._explained.add(identity[1])
+            self._explained.append(identity[1])
             self._peer.send(RankEnding(identity[1], crashed=may_come_from_a_request(status)))
 
     def acquit(self, incarnation: int) -> None:
         """The GPU of this rank is bad, which explains its end, whatever it has said or will say."""
         if self._peer is not None:
-            self._explained.add(incarnation)
+            if incarnation not in self._explained:
+                self._explained.append(incarnation)
             self._peer.send(RankEnding(incarnation, crashed=False))
 
     def publish(self, snapshot: p.Snapshot) -> None:

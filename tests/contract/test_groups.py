@@ -12,14 +12,15 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from torch.distributed import AllreduceOptions, HashStore, ReduceOp, TCPStore
+from torch.distributed import AllreduceOptions, DistNetworkError, HashStore, ReduceOp, TCPStore
 
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.groups import epoch_groups as groups
 from elastic_daemon.rank.groups.host_group import HostGroup
 from elastic_daemon.rank.groups.leavable import never
-from elastic_daemon.rank.groups.mesh import TOKEN_BYTES, Mesh
+from elastic_daemon.rank.groups.mesh import TOKEN_BYTES, Mesh, meet
 from elastic_daemon.rank.groups.sharded import Shard, ShardedCommunicator, ShardedConnections
+from elastic_daemon.rank.groups.store_client import connect_store
 from elastic_daemon.rank.heartbeat import NoPage
 from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
 from tests.contract.group_ranks import MEETING_TIMEOUT_S, RankProcess, Ranks, all_do, build, checked, running
@@ -177,6 +178,28 @@ def test_a_rank_leaves_a_group_that_nobody_waits_for_any_more() -> None:
         HostGroup(client, "epoch/1", 1, 2, void.is_set)
     HostGroup(client, "epoch/2", 0, 1).close()
     assert time.monotonic() - started < 0.2 + SLACK_S
+
+
+def test_a_complete_group_leaves_nothing_in_the_store() -> None:
+    store = RendezvousStore()
+    clients = [connect_store(store.place) for _ in range(4)]
+    before = store._store.num_keys()
+    with ThreadPoolExecutor(4) as threads:
+        made = list(threads.map(lambda position: HostGroup(clients[position], "epoch/1", position, 4), range(4)))
+    assert store._store.num_keys() == before
+    for group in made:
+        group.close()
+
+
+def test_a_group_is_complete_though_the_store_ends_just_then() -> None:
+    def gone(_key: str) -> bool:
+        raise DistNetworkError("Connection reset by peer")
+
+    real = HashStore()
+    store = SimpleNamespace(set=real.set, wait=real.wait, multi_get=real.multi_get, delete_key=gone)
+    with ThreadPoolExecutor(2) as threads:
+        for mesh in list(threads.map(lambda position: meet(store, position, 2, never), range(2))):
+            mesh.close()
 
 
 def test_who_is_no_member_gets_no_connection() -> None:

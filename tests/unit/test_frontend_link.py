@@ -149,3 +149,15 @@ async def test_the_first_word_on_how_a_rank_ended_is_told_once(words: list[str],
     for word in words:
         link.explain((1, 7), word)
     assert sent(peer) == [RankEnding(7, crashed)]
+
+
+async def test_only_the_latest_ends_are_remembered() -> None:
+    link = Link()
+    peer = link.connect()
+    ends = frontend_link.EXPLAINED_KEPT + 10
+    for incarnation in range(1, ends + 1):
+        link.explain((1, incarnation), "ValueError: a defect")
+        link.forget(incarnation)
+        link.explain((1, max(1, incarnation - 100)), "killed by SIGKILL")  # reaped long after
+    assert sent(peer) == [RankEnding(incarnation, True) for incarnation in range(1, ends + 1)]
+    assert len(link._explained) == frontend_link.EXPLAINED_KEPT

@@ -177,6 +177,10 @@ def meet(store: Store, position: int, members: int, is_void: Callable[[], bool])
                 link.close()
             else:
                 links[comer] = link
+        if position < members - 1:
+            # All who need it have read it. After a failure it stays: who has just seen it there would wait for it.
+            with contextlib.suppress(RuntimeError):  # the group is complete, also if the store is gone
+                store.delete_key(str(position))
         opened.pop_all()
     return Mesh(links)
 
