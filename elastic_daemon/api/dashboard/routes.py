@@ -59,20 +59,23 @@ def load_files() -> dict[str, _File]:
     return {entry.name: _File(entry.name, entry.read_bytes()) for entry in folder.iterdir() if entry.is_file()}
 
 
+FILES = load_files()
+"""Read with this code: a supervisor that is forked later may find those of another version."""
+
+
 def make_dashboard_router() -> APIRouter:
     router = APIRouter()
-    files = load_files()
 
     @router.api_route("/dashboard", methods=["GET", "HEAD"])
     async def page(request: Request) -> Response:
-        return _answer(files[PAGE], request)
+        return _answer(FILES[PAGE], request)
 
     @router.api_route("/dashboard/{file}", methods=["GET", "HEAD"])
     async def part(file: str, request: Request) -> Response:
         """A script, a style sheet, the icon."""
-        if file not in files or file == PAGE:
+        if file not in FILES or file == PAGE:
             return _missing(file)
-        return _answer(files[file], request)
+        return _answer(FILES[file], request)
 
     return router
 
