@@ -206,7 +206,11 @@ MODEL_RUNNER = (
         "names blocks for a model runner to clean before the step",
         attributes=("new_block_ids_to_zero",),
     ),
-    ReliedOn("vllm.v1.kv_cache_interface.KVCacheConfig.needs_kv_cache_zeroing", "whether vLLM clears blocks itself"),
+    ReliedOn(
+        "vllm.v1.kv_cache_interface.KVCacheConfig",
+        "says whether vLLM clears blocks itself",
+        attributes=("needs_kv_cache_zeroing",),
+    ),
     ReliedOn(
         "vllm.model_executor.layers.attention.attention.Attention",
         "has the cache of a layer, what its bytes stand for, and what FlashAttention chooses its tiles by",
