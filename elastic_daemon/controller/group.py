@@ -196,7 +196,7 @@ class Group:
         core = self._core
         core.enter(Phase.QUIESCING)
         for row in core.ranks.members:
-            core.deadlines.arm(Wait.QUIESCE, core.now + core.policy.quiesce_timeout_s, row.rank)
+            core.deadlines.arm(Wait.QUIESCE, core.now + core.policy.quiesce_patience_s, row.rank)
             core.emit(p.Quiesce(row.rank, core.epoch))
 
     @property

@@ -178,10 +178,12 @@ class PlannedChanges:
     # All members have ended their step.
 
     def on_quiesced(self, event: p.RankQuiesced) -> None:
-        deadlines = self._core.deadlines
-        if self._core.phase is not Phase.QUIESCING:
+        core, deadlines = self._core, self._core.deadlines
+        if core.phase is not Phase.QUIESCING:
             return
         deadlines.disarm(Wait.QUIESCE, event.rank)
+        for rank, at in deadlines.of(Wait.QUIESCE).items():
+            deadlines.arm(Wait.QUIESCE, min(at, core.now + core.policy.quiesce_timeout_s), rank)
         if Wait.QUIESCE not in deadlines:
             self._change_group()
 

@@ -41,7 +41,8 @@ class Policy:
     max_backoff_s: float = 10.0
     max_patience_s: float = 30.0  # the longest pause between starts of a rank that keeps failing
     fault_grace_s: float = 0.5  # a fault is often the first sign of a death: how long to wait for the second
-    quiesce_timeout_s: float = 1.0
+    quiesce_timeout_s: float = 1.0  # from the first member that stands still: clients wait from then on
+    quiesce_patience_s: float = 10.0  # until then: members serve up to their next sync, and steps with prompts are slow
     fence_timeout_s: float = 3.0
     fence_layer_s: float = 0.0  # more for each expert layer, whose collectives a device may have queued
     needed_s: float = 30.0  # more at the most, for ranks that the others could not serve without

@@ -51,6 +51,13 @@ def test_who_cannot_end_its_step_is_fenced_in_it() -> None:
     assert shell.controller.phase is Phase.FENCING
 
 
+def test_members_whose_steps_are_slow_have_longer_while_all_serve():
+    shell = joining()
+    before = shell.now
+    assert of(p.Fence, shell.tick())
+    assert shell.now - before == pytest.approx(POLICY.quiesce_patience_s)
+
+
 def test_a_death_is_not_kept_waiting() -> None:
     shell = joining()
     shell.quiesced(0)
