@@ -18,6 +18,7 @@ import msgspec
 import zmq
 
 from bench.steady_clients import FIRST_ID
+from elastic_daemon.wire.identities import identity_of
 
 LONGEST = 2048
 """Tokens of a prompt and its completion together."""
@@ -98,7 +99,7 @@ class _Engine:
             MsgpackDecoder(),
         )
         self.input, self._output = context.socket(zmq.DEALER), context.socket(zmq.PUSH)
-        self.input.identity = wanted.incarnation.to_bytes(2, "little")
+        self.input.identity = identity_of(wanted.incarnation)
         for socket in (self.input, self._output):
             socket.set_hwm(0)
         self._left: dict[str, int] = {}  # tokens, of each request

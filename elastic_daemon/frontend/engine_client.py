@@ -8,18 +8,21 @@ replacement's.
 from __future__ import annotations
 
 import asyncio
+import base64
 import copy
 import itertools
 import time
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
 import structlog
 import zmq
 import zmq.asyncio
 from msgspec.structs import replace
 from tenacity import AsyncRetrying, retry_if_exception, stop_after_delay, wait_fixed
 from vllm.config import VllmConfig
+from vllm.utils import length_from_prompt_token_ids_or_embeds
 from vllm.utils.network_utils import make_zmq_socket
 from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, EngineCoreRequest, EngineCoreRequestType
 from vllm.v1.engine.core_client import _process_utility_output
@@ -30,6 +33,7 @@ from elastic_daemon.frontend.applied import Applied
 from elastic_daemon.frontend.holding_client import HoldingClient
 from elastic_daemon.frontend.ledger import Entry, Handover, Ledger
 from elastic_daemon.frontend.prefilled import Prefilled
+from elastic_daemon.frontend.routing import Capacity
 from elastic_daemon.frontend.runner_limits import wrap_seed
 from elastic_daemon.frontend.service import NotServed, not_handed_over
 from elastic_daemon.tasks import Tasks
@@ -39,10 +43,11 @@ from elastic_daemon.vllm_compat.kv_connectors import reads_remotely, silence_s
 from elastic_daemon.vllm_compat.resume import disown_output, drop_repeated, resuming_params, without_remote_blocks
 from elastic_daemon.vllm_compat.waves import first_wave
 from elastic_daemon.wire.frontend_messages import Membership
+from elastic_daemon.wire.identities import identity_of, incarnation_of
 
 log = structlog.get_logger(__name__)
 
-NOBODY = 0xFFFF
+NOBODY = -1
 """An engine index that no incarnation has: START_DP_WAVE then excludes nobody."""
 
 CONNECT_TIMEOUT_S = 5.0
@@ -98,8 +103,10 @@ class ElasticClient(HoldingClient):
         gone = self._membership.ranks.keys() - membership.ranks.keys()
         for incarnation in gone:
             self._show_idle(self._membership.ranks[incarnation])
+        for incarnation in membership.ranks.keys() - self._membership.ranks.keys():
+            self.ledger.burdens[incarnation].capacity = _capacity(membership.ready[incarnation])
         self._meet(membership)
-        self.core_engines = [_identity(incarnation) for incarnation in membership.ranks]
+        self.core_engines = [identity_of(incarnation) for incarnation in membership.ranks]
         if self.core_engines:
             self.core_engine = self.core_engines[0]
         given_up, crashed_on = self._void(gone) if gone else ((), ())
@@ -201,26 +208,27 @@ class ElasticClient(HoldingClient):
         if self._prefilled is not None:
             self._prefilled.judge(request)
         await self._queue_until_serving(request.request_id)
-        owner = self._first_owner(request)
-        self.ledger.admit(request.request_id, request, owner)
+        prompt = length_from_prompt_token_ids_or_embeds(request.prompt_token_ids, request.prompt_embeds)
+        owner = self._first_owner(request, prompt)
+        self.ledger.admit(request.request_id, request, owner, prompt)
         self._trace_attempt(request.request_id, request, owner, 0)
         await self._add(request.request_id, request, owner)
 
-    def _first_owner(self, request: EngineCoreRequest) -> int:
+    def _first_owner(self, request: EngineCoreRequest, prompt: int) -> int:
         """A router may name the rank that has the prompt in its cache. It need not know which ranks serve."""
         takers = self._membership.takers
         if request.data_parallel_rank is not None and not self.ignore_rank_header:
             for incarnation in takers:
                 if self._membership.ranks[incarnation] == request.data_parallel_rank:
                     return incarnation
-        return self.ledger.least_loaded(takers)
+        return self.ledger.burdens.least(takers, prompt)
 
     async def _free_blocks_of(self, request: EngineCoreRequest) -> None:
         """vLLM has refused a request, and has a rank tell another server that nobody will read what it has prefilled.
         The rank answers nothing."""
         if self._prefilled is not None and self.service.is_serving() and self._prefilled.are_left(request):
             request.current_wave = self.current_wave
-            owner = self.ledger.least_loaded(self._membership.takers)
+            owner = self.ledger.burdens.least(self._membership.takers)
             await self._send(EngineCoreRequestType.ADD, VLLM.as_sent(request), owner)
 
     def _trace_attempt(self, request_id: str, request: EngineCoreRequest, owner: int, tokens: int) -> None:
@@ -254,7 +262,7 @@ class ElasticClient(HoldingClient):
 
         `wanted` is asked before each try: an ADD that had to wait must not follow its own ABORT.
         """
-        parts = (_identity(incarnation), kind.value, *self.encoder.encode(message))
+        parts = (identity_of(incarnation), kind.value, *self.encoder.encode(message))
         try:  # as a rule it is there, and what tries again is dear
             if wanted():
                 await self.input_socket.send_multipart(parts, copy=False)
@@ -308,6 +316,12 @@ class ElasticClient(HoldingClient):
     def _ensure_output_queue_task(self) -> None:
         if self.resources.output_queue_task is None:
             self.resources.output_queue_task = asyncio.create_task(self._receive(), name="engine-outputs")
+            self._background.spawn(self._drop_greetings())
+
+    async def _drop_greetings(self) -> None:
+        """Each rank sends one as it connects. ZMQ keeps the buffers of a dead one until that is read."""
+        while not self.input_socket.closed:
+            await self.input_socket.recv_multipart()
 
     async def _receive(self) -> None:
         output_socket = self.resources.output_socket
@@ -336,6 +350,8 @@ class ElasticClient(HoldingClient):
         if outputs.wave_complete is not None and outputs.wave_complete >= self.current_wave:
             self.current_wave = outputs.wave_complete + 1
             self.engines_running = False
+        if outputs.scheduler_stats is not None:
+            self.ledger.burdens[incarnation].usage = outputs.scheduler_stats.kv_cache_usage
         ours = self._deliver(outputs.outputs, incarnation, time.monotonic())
         self._go_on_trying()
         if ours or outputs.scheduler_stats:
@@ -359,7 +375,7 @@ class ElasticClient(HoldingClient):
                 and output.finish_reason is None
                 and not traced
             ):
-                entry.output += output.new_token_ids
+                entry.output.fromlist(output.new_token_ids)
                 entry.told_at = now
                 output.request_id = entry.request_id
                 ours.append(output)
@@ -395,7 +411,7 @@ class ElasticClient(HoldingClient):
         return (await self.call_utility_all_async(method, *args))[0]
 
     async def _call_utility_async(self, method: str, *args: Any, engine: bytes) -> Any:
-        incarnation = int.from_bytes(engine, "little")
+        incarnation = incarnation_of(engine)
         call_id = next(self._call_ids)
         future = self.utility_results[call_id] = asyncio.get_running_loop().create_future()
         self._utilities_of.setdefault(incarnation, set()).add(call_id)
@@ -403,8 +419,12 @@ class ElasticClient(HoldingClient):
         return await future
 
 
-def _identity(incarnation: int) -> bytes:
-    return incarnation.to_bytes(2, "little")
+def _capacity(ready: str) -> Capacity | None:
+    """From what a rank has said of itself, if anything."""
+    if not ready:
+        return None
+    said = msgspec.msgpack.decode(base64.b64decode(ready))
+    return Capacity(said["max_num_seqs"], said["max_num_batched_tokens"], said.get("kv_cache_size_tokens"))
 
 
 def _attempt(entry: Entry[EngineCoreRequest]) -> EngineCoreRequest:

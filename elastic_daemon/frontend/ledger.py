@@ -17,11 +17,13 @@ has failed.
 from __future__ import annotations
 
 import math
+from array import array
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
+from elastic_daemon.frontend.routing import Burdens
 from elastic_daemon.wire.attempt_ids import later_attempt
 
 R = TypeVar("R")
@@ -50,13 +52,19 @@ class Entry(Generic[R]):
     `PROOF_TOKENS`. `fell_with`: the last owner that died, while it is not known how. `crashed_with`: the last one that
     crashed. `came_with`: tokens that it had when it came to its owner. `told_at`: when its client last got tokens.
     `flows`: its owner has begun to give it tokens, and nothing is to be noted of the next ones but themselves.
+    `prompt`: its length. `owed`: its part of its owner's backlog.
+
+    `output` is no list: all ranks together may hold a hundred million tokens, which would take gigabytes, and seconds
+    whenever Python looks for garbage.
     """
 
     request_id: str
     request: R
     owner: int | None
     attempt_id: str
-    output: list[int] = field(default_factory=list)
+    prompt: int = 0
+    output: array[int] = field(default_factory=lambda: array("i"))
+    owed: int = 0
     attempts: int = 1
     deaths: int = 0
     crashes: int = 0
@@ -65,6 +73,10 @@ class Entry(Generic[R]):
     came_with: int = 0
     told_at: float = 0.0
     flows: bool = False
+
+    @property
+    def tokens(self) -> int:
+        return self.prompt + len(self.output)
 
 
 @dataclass(frozen=True)
@@ -88,7 +100,7 @@ class Ledger(Generic[R]):
         self._entries: dict[str, Entry[R]] = {}
         self.attempts: dict[str, Entry[R]] = {}
         """By attempt id, those under way. To be read where a call for each token is too dear."""
-        self._load: Counter[int] = Counter()
+        self.burdens = Burdens()
         self._ended_tokens = 0  # of requests that are here no more
         self._suspected = 0  # requests, when the last crash became known
 
@@ -112,14 +124,26 @@ class Ledger(Generic[R]):
 
     def load(self, incarnation: int) -> int:
         """Requests that this incarnation owns."""
-        return self._load[incarnation]
+        return self.burdens[incarnation].requests
 
-    def admit(self, request_id: str, request: R, owner: int) -> None:
+    def admit(self, request_id: str, request: R, owner: int, prompt: int = 0) -> None:
         """Raises ValueError when a request of this id is in flight already."""
         if request_id in self._entries or request_id in self.attempts:
             raise ValueError(f"request {request_id} is in flight already")
-        self._entries[request_id] = self.attempts[request_id] = Entry(request_id, request, owner, request_id)
-        self._load[owner] += 1
+        entry = self._entries[request_id] = Entry(request_id, request, None, request_id, prompt)
+        self._give(entry, owner)
+
+    def _give(self, entry: Entry[R], owner: int) -> None:
+        entry.owner, entry.owed = owner, entry.tokens
+        self.attempts[entry.attempt_id] = entry
+        self.burdens[owner].requests += 1
+        self.burdens[owner].backlog += entry.owed
+
+    def _release(self, entry: Entry[R]) -> None:
+        assert entry.owner is not None
+        del self.attempts[entry.attempt_id]
+        self.burdens[entry.owner].requests -= 1
+        self.burdens[entry.owner].backlog -= entry.owed
 
     def is_under_way(self, attempt_id: str) -> bool:
         """False once its request has ended, or was taken away from the owner of this attempt."""
@@ -135,7 +159,8 @@ class Ledger(Generic[R]):
             return None
         entry.output.extend(tokens)
         if tokens:
-            entry.deaths = 0
+            self.burdens[incarnation].backlog -= entry.owed
+            entry.deaths = entry.owed = 0
         if (entry.crashes or entry.fell_with is not None) and len(entry.output) - entry.came_with >= PROOF_TOKENS:
             entry.crashes, entry.fell_with = 0, None
         entry.flows = bool(tokens) and not entry.crashes and entry.fell_with is None
@@ -149,8 +174,7 @@ class Ledger(Generic[R]):
         if entry is not None:
             self._ended_tokens += len(entry.output)
             if entry.owner is not None:
-                self._load[entry.owner] -= 1
-                del self.attempts[entry.attempt_id]
+                self._release(entry)
         return entry
 
     def interrupt(self) -> dict[str, float]:
@@ -179,7 +203,7 @@ class Ledger(Generic[R]):
             self.forget(request_id)
             del orphans[request_id]
         for incarnation in gone:
-            del self._load[incarnation]
+            self.burdens.pop(incarnation, None)
         kept = sum(1 for entry in self._entries.values() if entry.owner is not None)
         replayed = tuple(rid for rid, entry in orphans.items() if entry.output)
         restarted = tuple(rid for rid, entry in orphans.items() if not entry.output)
@@ -222,9 +246,7 @@ class Ledger(Generic[R]):
         """They own nothing afterwards, whatever they still send. Returns what they owned, oldest first."""
         orphans = {rid: entry for rid, entry in self._entries.items() if entry.owner in incarnations}
         for entry in orphans.values():
-            assert entry.owner is not None
-            self._load[entry.owner] -= 1
-            del self.attempts[entry.attempt_id]
+            self._release(entry)
             entry.owner, entry.flows = None, False
         return orphans
 
@@ -237,7 +259,10 @@ class Ledger(Generic[R]):
         return len(self._entries) > len(self.attempts)
 
     def place(self, takers: Sequence[int]) -> list[str]:
-        """Give orphans to `takers`, the least loaded first. Returns those that have an owner now, oldest first.
+        """Give orphans to `takers`, the least burdened first. Returns those that have an owner now, each in its turn.
+
+        Answers that have begun get their places first, and the longest of them before the others, which then even the
+        work out. They are computed the other way round, so that most clients wait least.
 
         Suspects may have to wait until others have got a token, and until it is known how their last owner died.
         """
@@ -246,31 +271,24 @@ class Ledger(Generic[R]):
         at_once = math.ceil(self._suspected / (ROUNDS * len(takers)))
         if any(entry.crashes >= MAX_CRASHES for entry in suspects):
             at_once = 1
-        placed = []
-        for request_id in self.orphans():
-            entry = self._entries[request_id]
+        orphans = [self._entries[request_id] for request_id in self.orphans()]
+        for entry in sorted(orphans, key=lambda entry: (not entry.output, -entry.tokens)):
             able: Sequence[int] = takers
             if entry.crashes:
                 able = [taker for taker in takers if tried[taker] < at_once] if entry.fell_with is None else ()
             if able:
-                owner = self.least_loaded(able)
+                owner = self.burdens.least(able, entry.tokens)
                 tried[owner] += entry.crashes > 0
-                self.adopt(request_id, owner)
-                placed.append(request_id)
-        return placed
+                self.adopt(entry.request_id, owner)
+        orphans.sort(key=lambda entry: entry.tokens if entry.output else math.inf)
+        return [entry.request_id for entry in orphans if entry.owner is not None]
 
     def adopt(self, request_id: str, owner: int) -> Entry[R]:
         """Give an orphan to `owner`, as a new attempt."""
         entry = self._entries[request_id]
         assert entry.owner is None, "only an orphan can be adopted"
-        entry.owner = owner
         entry.came_with = len(entry.output)
         entry.attempts += 1
         entry.attempt_id = later_attempt(request_id, entry.attempts)
-        self.attempts[entry.attempt_id] = entry
-        self._load[owner] += 1
+        self._give(entry, owner)
         return entry
-
-    def least_loaded(self, incarnations: Sequence[int]) -> int:
-        """The incarnation with fewest requests; ties go to the one listed first."""
-        return min(incarnations, key=lambda incarnation: self._load[incarnation])

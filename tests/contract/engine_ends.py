@@ -18,10 +18,12 @@ from vllm.v1.engine import (
     EngineCoreRequestType,
     FinishReason,
 )
+from vllm.v1.metrics.stats import SchedulerStats
 from vllm.v1.outputs import LogprobsLists
 from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
 from elastic_daemon.vllm_compat.versions import V0_36
+from elastic_daemon.wire.identities import identity_of
 from tests.contract.installed import has
 
 TIMEOUT_S = 10.0
@@ -33,11 +35,18 @@ class EngineEnd:
     def __init__(self, context: zmq.asyncio.Context, directory: Path, incarnation: int) -> None:
         self.incarnation = incarnation
         self._input = context.socket(zmq.DEALER)
-        self._input.setsockopt(zmq.IDENTITY, incarnation.to_bytes(2, "little"))
+        self._input.setsockopt(zmq.IDENTITY, identity_of(incarnation))
         self._input.connect(input_address(directory))
         self._output = context.socket(zmq.PUSH)
         self._output.connect(output_address(directory))
         self._requests, self._messages = MsgpackDecoder(EngineCoreRequest), MsgpackDecoder()
+
+    async def greet(self) -> None:
+        """As vLLM's engines do when they connect."""
+        await self._input.send(b"ready")
+
+    async def uses(self, share: float) -> None:
+        await self._send_step(scheduler_stats=SchedulerStats(kv_cache_usage=share))
 
     async def next(self) -> tuple[EngineCoreRequestType, Any]:
         kind, *frames = await asyncio.wait_for(self._input.recv_multipart(copy=False), TIMEOUT_S)

@@ -64,15 +64,16 @@ class World:
         return output.request_id, output.new_token_ids, output.finished
 
 
-def ready_with_blocks_of(size):
+def ready_with_blocks_of(size, **more):
     """What a rank says of itself."""
-    from vllm.v1.engine import KVCacheGroupMetadata
-
     nothing = {int: 1, float: 1.0, str: "", bool: False}
     needed = (one for one in fields(EngineCoreReadyResponse) if one.default is one.default_factory is MISSING)
     said = {one.name: nothing.get(one.type) for one in needed}
-    said["kv_cache_groups"] = [KVCacheGroupMetadata(0, "mamba", size)]
-    return base64.b64encode(msgspec.msgpack.encode(said)).decode()
+    if size is not None:
+        from vllm.v1.engine import KVCacheGroupMetadata
+
+        said["kv_cache_groups"] = [KVCacheGroupMetadata(0, "mamba", size)]
+    return base64.b64encode(msgspec.msgpack.encode(said | more)).decode()
 
 
 def prompt_of(request: EngineCoreRequest) -> list[int]:
@@ -125,6 +126,41 @@ async def test_a_request_goes_to_the_rank_that_it_names_while_that_takes_request
     assert await owner("draining", 1) == A
     world.client.ignore_rank_header = True
     assert await owner("ignored", 2) == A
+
+
+async def test_a_request_goes_past_a_rank_that_says_its_cache_is_full(world):
+    world.connect(A, B)
+    world.client.vllm_config.model_config = SimpleNamespace(max_model_len=1)
+    said = ready_with_blocks_of(None, max_num_seqs=8, max_num_batched_tokens=64, kv_cache_size_tokens=1000)
+    await world.client.apply(Membership(1, True, True, "", RANKS, dict.fromkeys(RANKS, said)))
+    await world.begin("r", A, 7)
+    await world.begin("s", B, 7)
+    await world.ends[A].uses(0.99)
+    await asyncio.wait_for(world.client.get_output_async(), TIMEOUT_S)
+    await world.begin("t", B)
+
+
+async def test_ranks_are_reached_after_more_starts_than_two_bytes_count(world):
+    last, next_one = 0xFFFF, 0x10000
+    world.connect(last, next_one)
+    await world.serve({last: 0, next_one: 1})
+    world.client.engines_running = False
+    await world.begin("r", last, 7)
+    for end in world.ends.values():
+        assert (await end.next())[0].name == "START_DP_WAVE"
+    await world.begin("s", next_one, 7)
+
+
+async def test_greetings_of_ranks_are_read(world):
+    """ZMQ would keep the buffers of each rank that has ever connected, and its name."""
+    world.connect(A)
+    await world.serve({A: 0})
+    await world.ends[A].greet()
+    await world.begin("r", A, 7)
+    async with asyncio.timeout(TIMEOUT_S):
+        while world.client.input_socket.get(zmq.EVENTS) & zmq.POLLIN:
+            await world.ends[A].say("r", 7)
+            await world.delivered()
 
 
 async def test_each_token_of_a_steady_stream_goes_on_with_its_request(world: World) -> None:

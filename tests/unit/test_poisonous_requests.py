@@ -37,7 +37,7 @@ class World:
         self.given_up: list[str] = []
 
     def admit(self, request_id: str, tokens: int) -> None:
-        self.ledger.admit(request_id, tokens, self.ledger.least_loaded(self.alive))
+        self.ledger.admit(request_id, tokens, self.ledger.burdens.least(self.alive))
 
     def step(self) -> None:
         self._explain()

@@ -13,6 +13,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from elastic_daemon.frontend.ledger import MAX_DEATHS, Handover, Ledger
 
 INCARNATIONS = st.integers(1, 5)
+PROMPT = 100
 TOKENS = st.lists(st.integers(0, 9), max_size=3)
 
 
@@ -24,6 +25,7 @@ class Expected:
     attempts: list[str]
     output: list[int] = field(default_factory=list)
     deaths: int = 0
+    owed: int = PROMPT
 
 
 class LedgerMachine(RuleBasedStateMachine):
@@ -42,7 +44,7 @@ class LedgerMachine(RuleBasedStateMachine):
     def admit(self, owner: int) -> None:
         rid = f"r{self.created:03}"
         self.created += 1
-        self.ledger.admit(rid, f"request {rid}", owner)
+        self.ledger.admit(rid, f"request {rid}", owner, PROMPT)
         self.model[rid] = Expected(owner, [rid])
 
     @precondition(lambda self: self.model)
@@ -58,7 +60,8 @@ class LedgerMachine(RuleBasedStateMachine):
         )
         if current:
             expected.output.extend(tokens)
-            expected.deaths = 0 if tokens else expected.deaths
+            if tokens:
+                expected.deaths = expected.owed = 0
             if finished:
                 del self.model[rid]
 
@@ -101,9 +104,9 @@ class LedgerMachine(RuleBasedStateMachine):
     def adopt_oldest(self, owner: int) -> None:
         rid = self.ledger.orphans()[0]
         entry, expected = self.ledger.adopt(rid, owner), self.model[rid]
-        assert (entry.request, entry.output) == (f"request {rid}", expected.output)
+        assert (entry.request, list(entry.output)) == (f"request {rid}", expected.output)
         assert entry.attempt_id not in expected.attempts, "an engine may still have the request by that name"
-        expected.owner = owner
+        expected.owner, expected.owed = owner, PROMPT + len(expected.output)
         expected.attempts.append(entry.attempt_id)
 
     @invariant()
@@ -112,7 +115,7 @@ class LedgerMachine(RuleBasedStateMachine):
         for rid, expected in self.model.items():
             entry = self.ledger.get(rid)
             assert entry is not None
-            assert (entry.owner, entry.output, entry.deaths) == (expected.owner, expected.output, expected.deaths)
+            assert (entry.owner, list(entry.output), entry.deaths) == (expected.owner, expected.output, expected.deaths)
             assert self.ledger.is_under_way(expected.attempts[-1]) == (expected.owner is not None)
             assert not any(map(self.ledger.is_under_way, expected.attempts[:-1]))
         assert self.ledger.orphans() == [rid for rid, expected in self.model.items() if expected.owner is None]
@@ -120,8 +123,8 @@ class LedgerMachine(RuleBasedStateMachine):
     @invariant()
     def loads_add_up(self) -> None:
         for incarnation in range(7):
-            owned = sum(expected.owner == incarnation for expected in self.model.values())
-            assert self.ledger.load(incarnation) == owned
+            owed = [expected.owed for expected in self.model.values() if expected.owner == incarnation]
+            assert (self.ledger.load(incarnation), self.ledger.burdens[incarnation].backlog) == (len(owed), sum(owed))
 
 
 TestLedger = LedgerMachine.TestCase
@@ -142,7 +145,7 @@ def test_a_zombie_delivers_nothing_after_its_requests_moved_on() -> None:
     entry = ledger.adopt("r", 2)
     assert ledger.deliver("r", 1, [8], True) is None, "the old owner may still send what it had in flight"
     assert delivered(ledger, entry.attempt_id, 2, [9], False) == "r"
-    assert (entry.output, entry.attempts) == ([7, 9], 2)
+    assert (list(entry.output), entry.attempts) == ([7, 9], 2)
 
 
 def test_a_request_that_comes_back_is_another_attempt() -> None:
@@ -239,13 +242,13 @@ def test_finished_requests_leave_and_free_their_rank() -> None:
 
 def test_least_loaded_prefers_the_first_listed() -> None:
     ledger: Ledger[str] = Ledger()
-    assert ledger.least_loaded((4, 2, 3)) == 4
+    assert ledger.burdens.least((4, 2, 3)) == 4
     ledger.admit("a", "request", 4)
-    assert ledger.least_loaded((4, 2, 3)) == 2
+    assert ledger.burdens.least((4, 2, 3)) == 2
     ledger.admit("b", "request", 2)
-    assert ledger.least_loaded((4, 2, 3)) == 3
+    assert ledger.burdens.least((4, 2, 3)) == 3
     ledger.admit("c", "request", 3)
-    assert ledger.least_loaded((4, 2, 3)) == 4
+    assert ledger.burdens.least((4, 2, 3)) == 4
 
 
 def test_a_voided_rank_starts_from_zero() -> None:

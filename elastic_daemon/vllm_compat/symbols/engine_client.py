@@ -97,6 +97,13 @@ ENGINE_CLIENT = (
         "what the ledger keeps and sends again",
         attributes=("client_index", "current_wave", "request_id", "sampling_params"),
     ),
+    ReliedOn("vllm.utils.length_from_prompt_token_ids_or_embeds", "the length of its prompt"),
+    ReliedOn(
+        "vllm.v1.engine.EngineCoreReadyResponse",
+        "says how much a rank has room for",
+        attributes=("kv_cache_size_tokens", "max_num_batched_tokens", "max_num_seqs"),
+    ),
+    ReliedOn("vllm.v1.metrics.stats.SchedulerStats", "says how much of it is taken", attributes=("kv_cache_usage",)),
     ReliedOn(
         "vllm.v1.engine.EngineCoreOutput",
         "what the ledger records, and what a client must get once",

@@ -1,0 +1,97 @@
+"""Which rank gets a request, as the ledger knows their burdens."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from elastic_daemon.frontend.ledger import Ledger
+from elastic_daemon.frontend.routing import Capacity
+
+STEP, CACHE = 1000, 1_000_000
+
+
+def group(*ranks, seats=100):
+    ledger = Ledger()
+    for rank in ranks:
+        ledger.burdens[rank].capacity = Capacity(seats, STEP, CACHE)
+    return ledger
+
+
+def running(ledger, rank, *prompts):
+    for prompt in prompts:
+        name = f"r{len(ledger)}"
+        ledger.admit(name, None, rank, prompt)
+        ledger.deliver(name, rank, [7], False)
+
+
+def test_short_prompts_go_to_the_rank_with_fewest_requests():
+    ledger = group(1, 2)
+    running(ledger, 1, 10, 10, 10)
+    ledger.admit("waits", None, 2, STEP - 1)
+    ledger.burdens[2].usage = 0.8
+    assert ledger.burdens.least((1, 2), 10) == 2
+
+
+def test_a_prompt_does_not_wait_behind_a_long_one_until_that_has_its_token():
+    ledger = group(1, 2)
+    running(ledger, 1, 10, 10, 10)
+    ledger.admit("long", None, 2, 20 * STEP)
+    ledger.deliver("long", 2, [], False)
+    assert ledger.burdens.least((1, 2), 10) == 1
+    ledger.deliver("long", 2, [7], False)
+    assert ledger.burdens.least((1, 2), 10) == 2
+
+
+def test_a_rank_with_few_requests_and_a_full_cache_gets_only_what_fits():
+    ledger = group(1, 2)
+    running(ledger, 1, 10, 10, 10)
+    running(ledger, 2, 10)
+    ledger.burdens[2].usage = 0.85
+    assert [ledger.burdens.least((1, 2), tokens) for tokens in (CACHE // 100, CACHE // 10)] == [2, 1]
+    ledger.forget("r3")
+    assert ledger.burdens.least((1, 2), CACHE // 10) == 2, "what an idle rank said last does not count"
+
+
+def test_where_no_rank_has_room_the_one_that_lacks_least_gets_it():
+    ledger = group(1, 2)
+    for rank, usage in ((1, 0.95), (2, 0.99)):
+        running(ledger, rank, 10)
+        ledger.burdens[rank].usage = usage
+    assert ledger.burdens.least((2, 1), 10) == 1
+    ledger.admit("waits", None, 1, CACHE // 10)
+    assert ledger.burdens.least((1, 2), 10) == 2
+
+
+def test_a_rank_without_a_seat_is_passed_over():
+    ledger = group(1, 2, seats=2)
+    running(ledger, 1, 10, 10)
+    ledger.admit("long", None, 2, 20 * STEP)
+    assert ledger.burdens.least((1, 2), 10) == 2
+
+
+@given(st.lists(st.integers(1, 20 * STEP), min_size=1, max_size=30))
+def test_survivors_share_the_tokens_of_a_lost_rank_though_one_has_just_joined(prompts):
+    ledger = group(0, 1, 2, 3)
+    running(ledger, 0, *prompts)
+    for rank in (1, 2):
+        running(ledger, rank, *[10] * 40)
+    ledger.void([0])
+    order = [ledger.get(name).tokens for name in ledger.place((1, 2, 3))]
+    assert order == sorted(prompt + 1 for prompt in prompts)
+    backlogs = [ledger.burdens[rank].backlog for rank in (1, 2, 3)]
+    assert max(backlogs) < min(backlogs) + max(order) + STEP
+
+
+def test_one_long_context_is_left_to_a_rank_of_its_own():
+    ledger = group(0, 1, 2)
+    running(ledger, 0, *[10 * STEP] * 4, 40 * STEP)
+    ledger.void([0])
+    ledger.place((1, 2))
+    assert [ledger.load(rank) for rank in (1, 2)] == [1, 4]
+
+
+def test_answers_that_have_begun_get_the_last_seats():
+    ledger = group(0, 1, seats=1)
+    ledger.admit("waited", None, 0, 10)
+    running(ledger, 0, 50 * STEP)
+    ledger.void([0])
+    assert ledger.place((1,)) == ["r1", "waited"]
