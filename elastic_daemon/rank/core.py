@@ -53,6 +53,7 @@ from elastic_daemon.vllm_compat.resume import restore_output
 from elastic_daemon.vllm_compat.waves import first_wave
 from elastic_daemon.wire.codec import BadMessage
 from elastic_daemon.wire.control_client import ControlClient
+from elastic_daemon.wire.identities import identity_of
 from elastic_daemon.wire.rank_messages import Call, Instruction, Introduction, LogLevel, Rendezvous, Reply, as_column
 from watchdog.heartbeat.layout import Phase
 
@@ -93,6 +94,8 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._idle = IdleSteps(steps)
         self._told_fence = 0
         self._quiescing = False
+        self._between_steps = False
+        """It stands still, and all its processes have ended all steps: a fence takes nothing from its requests."""
         self.epoch = 0
         self.plan = rank_plan(config)
         self._identity: p.Identity = (self.plan.rank, incarnation)
@@ -106,7 +109,8 @@ class ElasticEngineCore(DPEngineCoreProc):
         self.ignore_start_dp_wave = False
         self.eep_scaling_state = None
         executor = LeadingExecutor if self.plan.followers else LocalExecutor
-        EngineCoreProc.__init__(self, config, True, "", executor, True, engine_index=incarnation)
+        EngineCoreProc.__init__(self, config, True, "", executor, True, engine_index=0)
+        self.engine_index = incarnation  # vLLM has two bytes for it while it starts
         self.enable_fault_tolerance = True
         self.ft_sentinel = Parking(self)
         self.worker = executor_worker(self.model_executor)
@@ -128,6 +132,9 @@ class ElasticEngineCore(DPEngineCoreProc):
         # Here, between the making of vLLM's queues and their first use.
         self.input_queue: queue.Queue[tuple[EngineCoreRequestType, Any]] = BeatingQueue(self._page.beat)
         self.output_queue = Outputs(self._addresses.outputs[0], self._identity[1])
+
+    def process_input_sockets(self, addresses: list[str], coordinator: str | None, _: bytes, ready: Any) -> None:
+        super().process_input_sockets(addresses, coordinator, identity_of(self._identity[1]), ready)
 
     def process_output_sockets(self, *_: Any, **__: Any) -> None:
         """Body of vLLM's output thread, for which `Outputs` leaves nothing to do."""
@@ -215,6 +222,8 @@ class ElasticEngineCore(DPEngineCoreProc):
             self._process_aborts_queue()
             for item in self.scheduler.update_from_output(scheduled, output).items():
                 self.output_queue.put_nowait(item)
+        ended = self.scheduler.is_between_steps and self.worker.end_steps()
+        self._between_steps = ended and not self.is_fenced  # last: after a fence a step may end with rubbish
         self._page.set_phase(Phase.PARKED)
         self._control.send(p.RankQuiesced(*self._identity, self.epoch))
         self.wait_for_fence()
@@ -347,15 +356,16 @@ class ElasticEngineCore(DPEngineCoreProc):
         traceback.clear_frames(error.__traceback__)
         self._background.void()
         self._idle.forget()
-        self.worker.leave_group()
+        intact, self._between_steps = self._between_steps, False
+        self.worker.leave_group(keep_requests=intact)
         self._steps.forget()
         if self.batch_queue is not None:
             self.batch_queue.clear()
         self.deferred_step = None  # one that vLLM 0.35 has not sampled yet, and nothing is scheduled before it has
-        kept = self.scheduler.void_steps()
+        kept = len(self.scheduler.requests) if intact else self.scheduler.void_steps()
         self.dp_group, self.step_counter = None, 0
         because = str(peer_fault(error) or error).splitlines()[0][:200]
-        log.info("parked", kept=kept, because=because)
+        log.info("parked", kept=kept, intact=intact, because=because)
 
     def park(self) -> None:
         """Follow the supervisor's instructions until it resumes the epoch that this rank has joined."""

@@ -299,10 +299,13 @@ class Follower:
     def drop_moves(self, jobs: set[int]) -> None:
         offloading.drop_moves(jobs)
 
-    def leave(self) -> None:
+    def end_steps(self) -> bool:
+        return not self._lost_peer
+
+    def leave(self, keep_requests: bool = False) -> None:
         if self._storing is not None:
             self._storing.void()
-        self._own.leave_group()
+        self._own.leave_group(keep_requests)
         self._lost_peer, self._sampled = False, None
 
     def release(self) -> None:

@@ -217,10 +217,13 @@ class LeadingWorker(ElasticWorker):
         self.followers.tell(Do("forget_requests"))
         super().forget_requests()
 
-    def leave_group(self) -> None:
+    def end_steps(self) -> bool:
+        return all(self.followers.ask("end_steps"))
+
+    def leave_group(self, keep_requests: bool = False) -> None:
         self.followers.break_free()  # the fence may have been seen before it was heard
-        self.followers.tell(Do("leave"))
-        super().leave_group()
+        self.followers.tell(Do("leave", (keep_requests,)))
+        super().leave_group(keep_requests)
 
     def abort(self) -> int:
         self.followers.break_free()

@@ -65,18 +65,17 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
         self.kv_block_zeroer = cleaner
 
     def take_position(self, position: int) -> None:
-        self._forget_graphs()  # or this rank would count other steps than those that it joins
+        self.forget_group()  # or this rank would count other steps than those that it joins
         if self._drafts_by_model:
             self.speculator.dp_size, self.speculator.dp_rank = self.parallel_config.data_parallel_size, position
 
-    def _forget_graphs(self) -> None:
-        """Those that end with a group."""
+    def forget_group(self) -> None:
+        """Its graphs."""
         if isinstance(self.cudagraph_manager, StepGraphs):
             self.cudagraph_manager.forget()
 
     def _forget_requests(self) -> None:
         self.execute_model_state = None
         self.kv_connector.set_disabled(False)  # as it is after each step without requests that was not cut
-        self._forget_graphs()
         for request in list(self.req_states.req_id_to_index):
             self._remove_request(request)

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
-from itertools import chain
+from operator import attrgetter
 from typing import Any
 
 from vllm.config import VllmConfig
+from vllm.v1.core.kv_cache_utils import KVCacheBlock
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.core.sched.output import SchedulerOutput
@@ -30,6 +32,8 @@ from elastic_daemon.wire.attempt_ids import is_later_attempt
 
 KEEP_THEIR_PAST = (FullAttentionManager, SlidingWindowManager, ChunkedLocalAttentionManager)
 """Who has blocks that a step only adds to. They give up none that the last completed step still needs."""
+
+_ID = attrgetter("block_id")
 
 
 class ElasticScheduler(Scheduler):
@@ -53,6 +57,8 @@ class ElasticScheduler(Scheduler):
         """The next step is the first after void ones."""
         self._out_of_turn = False
         """A request that has moved here stands at the end of the queue."""
+        self._moved: set[str] = set()
+        """Requests that have moved here, and have not been in a step since."""
         self._rubbish: set[int] = set()
         """Blocks where void steps may have left what is no number: to be cleaned until a step is complete."""
         manager = self.structured_output_manager
@@ -70,6 +76,8 @@ class ElasticScheduler(Scheduler):
             planned = super().schedule(*arguments, **options)
         self._met.difference_update(planned.finished_req_ids)
         self._met.update(new.req_id for new in planned.scheduled_new_reqs)
+        if self._moved:
+            self._moved.difference_update(planned.num_scheduled_tokens, planned.finished_req_ids)
         self._in_flight[-1].update(copy.dst_block_id for copy in planned.kv_cache_block_copies or ())
         self._in_flight[-1].update(VLLM.blocks_for_states(planned))
         if self._rubbish:
@@ -79,10 +87,23 @@ class ElasticScheduler(Scheduler):
         return planned
 
     def _give_each_its_turn(self) -> None:
-        """Requests that have moved here have waited elsewhere. Those whose answers have begun go first, as preempted
-        ones do, and all others in the order in which they came to the server. A queue by priority keeps its own."""
+        """Requests that have moved here have waited elsewhere. Answers that have begun go first, as preempted ones
+        do, and all others in the order in which they came to the server. A queue by priority keeps its own.
+
+        Of the former, those of this rank lead: the prefix cache may have them, until others need its blocks. Those that
+        have moved follow by the steps that they take.
+        """
+
+        def turn(request: Request) -> tuple[float, float]:
+            # One that waits for its grammar has not got its output back yet.
+            if not (request.num_output_tokens or resumed_output(request.sampling_params)):
+                return math.inf, request.arrival_time
+            steps = math.ceil(request.num_tokens / self.max_num_scheduled_tokens)
+            return steps if request.request_id in self._moved else 0, request.arrival_time
+
         self._out_of_turn = False
-        in_turn = sorted(self.waiting, key=lambda request: (not _has_begun(request), request.arrival_time))
+        self._moved.intersection_update(self.requests)
+        in_turn = sorted(self.waiting, key=turn)
         self.waiting.remove_requests(in_turn)
         for request in in_turn:
             self.waiting.add_request(request)
@@ -118,6 +139,10 @@ class ElasticScheduler(Scheduler):
         if request.num_in_flight_tokens > 0 and self._in_flight:
             self._in_flight[-1].update(self._blocks_in_flight(request))
         super()._free_request_blocks(request)
+
+    @property
+    def is_between_steps(self) -> bool:
+        return not self._in_flight
 
     def void_steps(self) -> int:
         """Return all requests to their last completed step. Returns how many there are.
@@ -163,16 +188,17 @@ class ElasticScheduler(Scheduler):
         copy to, among others. `void`: all that they were to fill. The cache offers these to requests that begin in the
         same step or the next, as if they were computed.
         """
-        blocks = self.kv_cache_manager.get_block_ids(request.request_id)
         return (
             request.num_computed_tokens > request.num_in_flight_tokens
-            and unwritten.isdisjoint(chain.from_iterable(blocks))
-            and all(void.isdisjoint(full) for full, _ in self._split_at_completed(request))
             and not self.needs_kv_cache_zeroing
             and self.connector is None
             and self.aux_output_connector is None
             and (request.num_output_tokens > 0 or not are_scored(request.sampling_params))
             and all(type(manager) in KEEP_THEIR_PAST for manager in self._block_managers)
+            and all(
+                void.isdisjoint(map(_ID, full)) and unwritten.isdisjoint(map(_ID, rest))
+                for full, rest in self._split_at_completed(request)
+            )
         )
 
     def _step_back(self, request: Request) -> None:
@@ -244,14 +270,14 @@ class ElasticScheduler(Scheduler):
 
     def _blocks_in_flight(self, request: Request) -> set[int]:
         """Blocks of a request that hold, in part at least, what steps in flight are to compute."""
-        return {block for _, rest in self._split_at_completed(request) for block in rest}
+        return {block.block_id for _, rest in self._split_at_completed(request) for block in rest}
 
-    def _split_at_completed(self, request: Request) -> Iterator[tuple[list[int], list[int]]]:
+    def _split_at_completed(self, request: Request) -> Iterator[tuple[Sequence[KVCacheBlock], Sequence[KVCacheBlock]]]:
         """Its blocks of each kind of attention: those that it counts as full of what completed steps have computed, and
         the rest."""
         # Below 0 where it has been preempted since: of such a request more is in flight than it counts as computed.
         computed = max(0, request.num_computed_tokens - request.num_in_flight_tokens)
-        groups = self.kv_cache_manager.get_block_ids(request.request_id)
+        groups = self.kv_cache_manager.get_blocks(request.request_id).blocks
         for manager, blocks in zip(self._block_managers, groups, strict=True):
             full = computed // manager.block_size
             yield blocks[:full], blocks[full:]
@@ -271,7 +297,9 @@ class ElasticScheduler(Scheduler):
         if output and request.use_structured_output:
             lead_grammar(request, output, self.structured_output_manager)
         super().add_request(request)
-        self._out_of_turn |= is_later_attempt(request.request_id)
+        if is_later_attempt(request.request_id):
+            self._moved.add(request.request_id)
+            self._out_of_turn = True
 
     def _handle_blocked_waiting_request(self, request: Request) -> bool:
         """A request that came with output gets it as soon as its grammar has followed that, and never again.
@@ -285,11 +313,6 @@ class ElasticScheduler(Scheduler):
         if request.status == RequestStatus.PREEMPTED and request.request_id not in self._met:
             request.status = RequestStatus.WAITING
         return ready
-
-
-def _has_begun(request: Request) -> bool:
-    """Whether its client has tokens. A request that waits for its grammar has not got them back yet."""
-    return bool(request.num_output_tokens or resumed_output(request.sampling_params))
 
 
 class ElasticAsyncScheduler(ElasticScheduler, AsyncScheduler):

@@ -160,6 +160,9 @@ class ElasticModelRunner:
         """What depends on the generation of vLLM's model runner."""
         raise NotImplementedError
 
+    def forget_group(self) -> None:
+        """Drop what holds on to the connections of an epoch."""
+
     def take_position(self, position: int) -> None:
         """This rank is at dense `position` of its group from now on."""
 
@@ -358,10 +361,16 @@ class ElasticWorker:
         """What was computed in a rehearsal is of no use."""
         self.model_runner.forget_requests()
 
-    def leave_group(self) -> None:
-        """After a fence: drop the broken connections and all state of the step that they broke."""
+    def end_steps(self) -> bool:
+        """Wait until all processes of the rank are through with the steps so far. Returns whether none was cut."""
+        return True
+
+    def leave_group(self, keep_requests: bool = False) -> None:
+        """After a fence: drop the broken connections, and all state of requests unless no step was cut."""
         self.groups.release()
-        self.model_runner.forget_requests()
+        self.model_runner.forget_group()
+        if not keep_requests:
+            self.model_runner.forget_requests()
 
     def join_group(
         self, connections: EpochConnections, placement: Placement, hosts: Sequence[int] = (), tokens: Load | None = None

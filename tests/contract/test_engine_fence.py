@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from vllm.v1.engine.core import DPEngineCoreProc
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.policy import PATIENCE_S
@@ -37,7 +38,7 @@ def core(word: FenceWord, tmp_path: Path) -> Any:
     core._fence, core.epoch, core._told_fence = FenceWord(tmp_path / "fence"), 4, 0
     core._identity, core._instructions = (1, 2), queue.SimpleQueue()
     core._steps = SimpleNamespace(land=lambda: pytest.fail("the step counted"), busy_s=0.0, forget=lambda: None)
-    core._idle = IdleSteps(core._steps)
+    core._idle, core._between_steps = IdleSteps(core._steps), False
     word.fence(4)
     assert not core.is_fenced
     return core
@@ -148,13 +149,44 @@ def test_nothing_waits_for_a_step_of_the_epoch_that_was_left(core: Any) -> None:
     """vLLM 0.35 schedules nothing while a step waits to be sampled, which one of a void epoch would do for ever."""
     core._page = SimpleNamespace(set_phase=lambda phase: None)
     core._background = SimpleNamespace(void=lambda: None)
-    core.worker = SimpleNamespace(leave_group=lambda: None)
+    core.worker = SimpleNamespace(leave_group=lambda keep_requests: None)
     core.scheduler = SimpleNamespace(void_steps=lambda: 3)
     core.batch_queue, core.deferred_step = deque(["a step in flight"]), ("one that waits for a grammar", "its future")
     core._idle._under_way.append(lambda: pytest.fail("one without requests, too"))
     core.leave(PeerLost("a connection broke"))
     core._idle.finish()
     assert (list(core.batch_queue), core.deferred_step) == ([], None)
+
+
+@pytest.mark.parametrize("spoilt", [None, "a step is in flight", "a follower was cut", "the fence came meanwhile"])
+def test_a_rank_that_stood_still_keeps_all_of_its_requests(core, word, spoilt):
+    done = []
+
+    def end_steps():
+        if spoilt == "the fence came meanwhile":
+            word.fence(5)
+        return spoilt != "a follower was cut"
+
+    core._page = SimpleNamespace(set_phase=lambda phase: None)
+    core._background, core.batch_queue = SimpleNamespace(void=lambda: None), None
+    core._control = SimpleNamespace(send=lambda _: word.fence(5))
+    core.worker = SimpleNamespace(end_steps=end_steps, leave_group=lambda keep_requests: done.append(keep_requests))
+    core.scheduler = SimpleNamespace(
+        is_between_steps=spoilt != "a step is in flight", requests={}, void_steps=lambda: done.append("void")
+    )
+    with pytest.raises(Fenced) as fenced:
+        core._stand_still()
+    core.leave(fenced.value)
+    assert done == ([False, "void"] if spoilt else [True])
+    core.leave(PeerLost("in a step of the next epoch"))
+    assert done[-2:] == [False, "void"]
+
+
+def test_a_rank_takes_requests_under_its_incarnation_however_high(core, monkeypatch):
+    monkeypatch.setattr(DPEngineCoreProc, "process_input_sockets", lambda *given: identities.append(given[3]))
+    identities, core._identity = [], (1, 1 << 16)
+    core.process_input_sockets([], None, b"\0\0", None)
+    assert identities == [b"\0\0\1"]
 
 
 def test_instructions_of_an_epoch_that_is_void_are_dropped(core: Any, word: FenceWord) -> None:

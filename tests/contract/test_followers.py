@@ -50,7 +50,7 @@ class Notes:
         self._freed.set()
         return 0
 
-    def leave_group(self) -> None:
+    def leave_group(self, keep_requests) -> None:
         self.done.append("left")
 
 
@@ -112,6 +112,15 @@ def test_steps_that_were_ordered_before_a_fence_are_void(follower: Connection) -
     tell(follower, BreakFree())
     tell(follower, step("built on a void one"), Do("leave"), step("of the next epoch"), Do("done", answered=True))
     assert hear(follower).result == ["first", "second", "left", "of the next epoch"]
+
+
+def test_a_follower_says_whether_it_has_ended_all_steps(follower):
+    tell(follower, step("whole"), Do("end_steps", answered=True))
+    assert hear(follower).result is True
+    tell(follower, step("cut", waits=True), Do("end_steps", answered=True))
+    assert isinstance(hear(follower), Pong)
+    tell(follower, BreakFree())
+    assert hear(follower).result is False
 
 
 def test_who_waits_for_long_asks_for_a_fence_and_goes_on(follower: Connection) -> None:

@@ -117,6 +117,20 @@ def test_requests_that_move_here_keep_their_turn():
     assert order_of_admission("fcfs", *own, *moved) == [begun, begun_later, "old", waited, "young"]
 
 
+def test_answers_of_this_rank_lead_and_short_ones_that_moved_come_next():
+    """In steps of 64 tokens."""
+    long, short = (later_attempt(name, 2) for name in ("long", "short"))
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=1, max_num_batched_tokens=64)
+    scheduler = make(ElasticScheduler, arguments.create_engine_config())
+    for name, tokens in ((long, 30), (short, 2), ("own", 40)):
+        one = request(name)
+        one.sampling_params = resuming_params(one.sampling_params, [7] * tokens)
+        restore_output(one)
+        scheduler.add_request(one)
+    assert list(scheduler.schedule().num_scheduled_tokens) == ["own"]
+    assert [one.request_id for one in scheduler.waiting] == [short, long]
+
+
 def test_the_queue_is_that_of_vllm_while_no_request_moves():
     assert order_of_admission("fcfs", ("a~", 2, [], 0), ("3", 1, [], 0), ("c~2-ab", 0, [], 0)) == ["a~", "3", "c~2-ab"]
 

@@ -71,7 +71,11 @@ ENGINE_CORE = (
         "overridden: the group comes with the first epoch; called after both queues are made, before their first use",
         ("self", "vllm_config"),
     ),
-    ReliedOn(f"{_CORE}.DPEngineCoreProc.process_input_sockets", "overridden to end the rank with it; it never returns"),
+    ReliedOn(
+        f"{_CORE}.DPEngineCoreProc.process_input_sockets",
+        "overridden for another identity, and to end the rank with it; it never returns",
+        ("self", "input_addresses", "coord_input_address", "identity", "ready_event"),
+    ),
     ReliedOn(
         f"{_CORE}.DPEngineCoreProc.process_output_sockets",
         "overridden to end at once: nothing else takes from output_queue, and all give to it by put_nowait",

@@ -30,6 +30,7 @@ SCHEDULER = (
             "block_size",
             "finished_req_ids",
             "kv_cache_manager",
+            "max_num_scheduled_tokens",
             "requests",
             "reset_preempted_req_ids",
             "running",
@@ -86,9 +87,11 @@ SCHEDULER = (
         "blocks that a void step registered hold nothing",
         ("self", "block_ids"),
     ),
+    ReliedOn("vllm.v1.core.kv_cache_manager.KVCacheManager.get_block_ids", "blocks that load", ("self", "request_id")),
     ReliedOn(
-        "vllm.v1.core.kv_cache_manager.KVCacheManager.get_block_ids", "blocks of a void step", ("self", "request_id")
+        "vllm.v1.core.kv_cache_manager.KVCacheManager.get_blocks", "blocks of a void step", ("self", "request_id")
     ),
+    ReliedOn("vllm.v1.core.kv_cache_utils.KVCacheBlock", "one of them", attributes=("block_id",)),
     ReliedOn(
         "vllm.v1.request.Request",
         "its counters go back to the last completed step",
