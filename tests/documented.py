@@ -137,6 +137,7 @@ SMALLEST = {
     "bench.frontend_restart": ("--help",),
     "bench.supervisor_restart": ("--help",),
     "bench.tensor_parallel": ("--help",),
+    "bench.long_contexts": ("--help",),
     "bench.gpu.aborts": ("--help",),
     "bench.gpu.formats": ("--help",),  # a minute for each format
     "bench.gpu.checkpoint": ("--help",),  # gigabytes
