@@ -73,6 +73,11 @@ class Deadlines:
         for what in self._at.keys() & set(whats):
             self._at[what] = {rank: at + seconds for rank, at in self._at[what].items()}
 
+    def hasten(self, what: Wait, latest: float) -> None:
+        """All deadlines of this kind."""
+        for rank, at in self.of(what).items():
+            self.arm(what, min(at, latest), rank)
+
     def clear(self, *whats: Wait) -> None:
         """All deadlines of these kinds; of every kind when none is named."""
         for what in whats or tuple(self._at):

@@ -182,8 +182,7 @@ class PlannedChanges:
         if core.phase is not Phase.QUIESCING:
             return
         deadlines.disarm(Wait.QUIESCE, event.rank)
-        for rank, at in deadlines.of(Wait.QUIESCE).items():
-            deadlines.arm(Wait.QUIESCE, min(at, core.now + core.policy.quiesce_timeout_s), rank)
+        deadlines.hasten(Wait.QUIESCE, core.now + core.policy.quiesce_timeout_s)
         if Wait.QUIESCE not in deadlines:
             self._change_group()
 

@@ -42,6 +42,7 @@ class Stopping:
         if core.phase is Phase.STOPPING:  # asked again: may shorten the wait
             deadline = min(deadline, *core.deadlines.of(Wait.DRAIN).values())
         elif core.phase in CHANGING and frontend_ready:
+            core.deadlines.hasten(Wait.QUIESCE, core.now + core.policy.quiesce_timeout_s)
             self._by = deadline if self._by is None else min(deadline, self._by)
             core.record("stop_waits", reason="the group is changing, and requests wait for it")
             core.deadlines.arm(Wait.DRAIN, self._by)

@@ -350,8 +350,9 @@ class ElasticClient(HoldingClient):
         if outputs.wave_complete is not None and outputs.wave_complete >= self.current_wave:
             self.current_wave = outputs.wave_complete + 1
             self.engines_running = False
-        if outputs.scheduler_stats is not None:
-            self.ledger.burdens[incarnation].usage = outputs.scheduler_stats.kv_cache_usage
+        if (stats := outputs.scheduler_stats) is not None:
+            burden = self.ledger.burdens[incarnation]
+            burden.running, burden.usage = stats.num_running_reqs, stats.kv_cache_usage
         ours = self._deliver(outputs.outputs, incarnation, time.monotonic())
         self._go_on_trying()
         if ours or outputs.scheduler_stats:

@@ -27,23 +27,28 @@ class Capacity:
 @dataclass(slots=True)
 class Burden:
     """Of a rank. `backlog`: tokens of its requests that it has yet to give a token, whatever the prefix cache has of
-    them. `usage`: the share of its KV cache that requests held in its last step."""
+    them. Of its last step: so many requests were `running`, and held this share of its KV cache, `usage`."""
 
     capacity: Capacity | None = None
     requests: int = 0
     backlog: int = 0
+    running: int = 0
     usage: float = 0.0
 
     def with_one_more(self, tokens: int) -> tuple[float, ...]:
-        """Less is better: seats that lack, room in the cache that lacks, steps that come first, requests."""
-        if (capacity := self.capacity) is None:
-            return 0, 0, 0, self.requests
-        overflow = 0.0
+        """Less is better: seats that lack, the share of the cache that lacks, steps that come first, requests."""
+        capacity, requests = self.capacity, self.requests
+        if capacity is None:
+            return 0, 0, 0, requests
+        wanted = 0.0
         if capacity.cache:
-            usage = self.usage if self.requests else 0.0  # an idle rank says nothing new
-            overflow = self.backlog + tokens - (FULL - usage) * capacity.cache
-        unseated = self.requests + 1 - capacity.seats
-        return max(0, unseated), max(0, overflow), self.backlog // capacity.step, self.requests
+            usage = self.usage if requests else 0.0  # an idle rank says nothing new
+            wanted = usage + self.backlog / capacity.cache
+            if requests > self.running > 0:  # the others grow as large, or were so when they gave their blocks up
+                wanted = max(wanted, usage * requests / self.running)
+            wanted += tokens / capacity.cache
+        unseated = requests + 1 - capacity.seats if requests >= capacity.seats else 0
+        return unseated, wanted - FULL if wanted > FULL else 0, self.backlog // capacity.step, requests
 
 
 class Burdens(defaultdict[int, Burden]):

@@ -58,6 +58,14 @@ def test_members_whose_steps_are_slow_have_longer_while_all_serve():
     assert shell.now - before == pytest.approx(POLICY.quiesce_patience_s)
 
 
+def test_a_stop_does_not_wait_so_long():
+    shell = joining()
+    before = shell.now
+    shell.send(p.StopRequested(5.0))
+    assert of(p.Fence, shell.tick())
+    assert shell.now - before == pytest.approx(POLICY.quiesce_timeout_s)
+
+
 def test_a_death_is_not_kept_waiting() -> None:
     shell = joining()
     shell.quiesced(0)

@@ -61,6 +61,33 @@ def test_where_no_rank_has_room_the_one_that_lacks_least_gets_it():
     assert ledger.burdens.least((1, 2), 10) == 2
 
 
+def test_a_rank_that_has_preempted_a_request_is_not_taken_for_the_emptier_one():
+    ledger = group(1, 2)
+    for rank, requests, usage in ((1, 4, 0.78), (2, 3, 0.93)):
+        running(ledger, rank, *[10] * requests)
+        ledger.burdens[rank].running, ledger.burdens[rank].usage = 3, usage
+    assert ledger.burdens.least((1, 2), 10) == 2
+
+
+def test_a_little_more_room_does_not_draw_all_short_requests():
+    ledger = group(0, 1, 2, seats=1000)
+    for rank, usage in ((0, 0.9), (1, 0.89), (2, 0.92)):
+        running(ledger, rank, *[10] * 100)
+        ledger.burdens[rank].running, ledger.burdens[rank].usage = 100, usage
+    ledger.void([0])
+    ledger.place((1, 2))
+    assert abs(ledger.load(1) - ledger.load(2)) < 10
+
+
+def test_caches_of_different_sizes_are_compared_by_their_shares():
+    ledger = group(1, 2)
+    ledger.burdens[1].capacity = Capacity(100, STEP, 4 * CACHE)
+    for rank, usage in ((1, 0.93), (2, 0.99)):
+        running(ledger, rank, 10)
+        ledger.burdens[rank].usage = usage
+    assert ledger.burdens.least((2, 1), CACHE // 20) == 1
+
+
 def test_a_rank_without_a_seat_is_passed_over():
     ledger = group(1, 2, seats=2)
     running(ledger, 1, 10, 10)

@@ -103,7 +103,11 @@ ENGINE_CLIENT = (
         "says how much a rank has room for",
         attributes=("kv_cache_size_tokens", "max_num_batched_tokens", "max_num_seqs"),
     ),
-    ReliedOn("vllm.v1.metrics.stats.SchedulerStats", "says how much of it is taken", attributes=("kv_cache_usage",)),
+    ReliedOn(
+        "vllm.v1.metrics.stats.SchedulerStats",
+        "says how much of it is taken",
+        attributes=("kv_cache_usage", "num_running_reqs"),
+    ),
     ReliedOn(
         "vllm.v1.engine.EngineCoreOutput",
         "what the ledger records, and what a client must get once",
