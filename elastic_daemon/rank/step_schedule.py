@@ -12,9 +12,9 @@ from enum import Enum, auto
 SEEN = 1
 """So many steps of a size run without a graph, and an epoch's first: after a fault clients get a token first, and many
 a size comes once. They are also the warm-up that a capture needs with this group."""
-PIECES_EVERY = 2048
+PIECES_EVERY = 8192
 """Of so many steps two run without a graph that holds collectives: `device_times` measures one between them, up to the
-next. These two take as long as twenty others."""
+next. These two take as long as twenty others: a quarter of a percent."""
 
 
 class Way(Enum):
