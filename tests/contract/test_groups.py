@@ -16,7 +16,7 @@ from torch.distributed import AllreduceOptions, DistNetworkError, HashStore, Red
 
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.groups import epoch_groups as groups
-from elastic_daemon.rank.groups.host_group import HostGroup
+from elastic_daemon.rank.groups.host_group import HostGroup, HostProcessGroup
 from elastic_daemon.rank.groups.leavable import never
 from elastic_daemon.rank.groups.mesh import TOKEN_BYTES, Mesh, meet
 from elastic_daemon.rank.groups.sharded import Shard, ShardedCommunicator, ShardedConnections
@@ -382,6 +382,40 @@ def test_a_gather_that_is_passed_over_gives_no_expert_any_work(monkeypatch, alik
     assert chosen.tolist() == [[groups.NO_EXPERT] * TOP_K] * 6
     assert hidden.float().abs().max() < 1e-5
     assert weights.abs().max() < 1e-5
+
+
+@pytest.mark.parametrize("alike", [False, True], ids=["packed", "as in a graph"])
+def test_neither_does_a_large_one_whose_hidden_states_are_not_filled(monkeypatch, alike):
+    monkeypatch.setattr(groups, "LARGE_BYTES", 0)
+    group = groups.EpochGroup("ep", 0, 3, torch.device("cpu"))
+    group.bind(*[PassedOver(3, 0)] * 2)
+    own, communicator = [torch.ones(2, 8), torch.ones(2, TOP_K, dtype=torch.int32)], group.device_communicator
+    _, ids = communicator._gather_alike(own, large=True) if alike else communicator.all_gatherv(own, [2, 0, 5])
+    assert ids.max() < 0
+
+
+def test_large_hidden_states_arrive_where_they_are_used_and_before_the_ids(monkeypatch):
+    monkeypatch.setattr(groups, "LARGE_BYTES", 6 * HIDDEN * 4)
+    counts, store, received, gather = [5, 0, 1], HashStore(), [], HostProcessGroup.allgatherv
+    hidden, ids = torch.randn(6, HIDDEN), torch.randint(99, (6, TOP_K))
+
+    def noted(group, output, *rest):
+        received.extend([output.data_ptr()] * (group.rank() == 0))
+        return gather(group, output, *rest)
+
+    def take_part(position):
+        connections = HostGroup(store, "epoch/1", position, len(counts))
+        group = groups.EpochGroup("ep", position, len(counts), torch.device("cpu"))
+        group.bind(connections.host, connections.device)
+        got = group.device_communicator.all_gatherv([one.split(counts)[position] for one in (hidden, ids)], counts)
+        connections.close()
+        return got
+
+    monkeypatch.setattr(HostProcessGroup, "allgatherv", noted)
+    with ThreadPoolExecutor(len(counts)) as threads:
+        results = list(threads.map(take_part, range(len(counts))))
+    assert all(torch.equal(got[0], hidden) and torch.equal(got[1], ids) for got in results)
+    assert received == [one.data_ptr() for one in results[0]]
 
 
 def test_expert_ids_that_a_broken_gather_has_left_are_ids_of_experts(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -21,7 +21,7 @@ from tests.gpu.nccl_members import FREED_S, MET_S, abort_when, lose, started_mem
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(300)]
 
-COUNTS = ([8, 8, 8], [1, 2, 3], [0, 5, 1], [4000, 3, 64])
+COUNTS = ([8, 8, 8], [1, 2, 3], [0, 5, 1], [9000, 9000, 9000], [20000, 0, 64], [4000, 3, 64])
 WIDTH, CHOSEN = 1000, 6
 
 

@@ -64,6 +64,10 @@ UNFILLED = 0x80
 negative, so of no expert; as a float of any width it is next to nothing. Zeros would send the tokens of all ranks to
 the first expert, several times each, and the recovery would wait for the rank that has it."""
 
+LARGE_BYTES = 32 << 20
+"""Hidden states of all ranks that take so much are neither filled nor packed: with long prompts that would be gigabytes
+of copies in each layer. If a gather of them is passed over, so is that of the ids, and no expert reads them."""
+
 ALIGNMENT = 512
 """Bytes, of tensors that share an allocation: kernels expect what torch's allocator gives."""
 
@@ -142,15 +146,24 @@ class EpochCommunicator:
         """Concatenate every rank's rows. `tensors[i]` is [rows, ...]; `counts` are the rows of each rank, or zero."""
         if not any(counts):
             return list(tensors)  # on every rank alike: nobody waits for a collective
-        if tensors[0].is_cuda and len(set(counts)) == 1:
-            return self._gather_alike(tensors)
+        first, *others = tensors
+        large = bool(others) and sum(counts) * math.prod(first.shape[1:]) * first.itemsize >= LARGE_BYTES
+        if first.is_cuda and len(set(counts)) == 1:
+            return self._gather_alike(tensors, large)
+        if large:
+            return self._gather_packed([first], counts, filled=False) + self._gather_packed(others, counts)
+        return self._gather_packed(tensors, counts)
+
+    def _gather_packed(self, tensors: list[torch.Tensor], counts: list[int], filled: bool = True) -> list[torch.Tensor]:
+        """In one kernel of NCCL: each that is queued would hold up a recovery."""
         flat = [t.reshape(t.shape[0], math.prod(t.shape[1:])).contiguous().view(torch.uint8) for t in tensors]
         widths = [t.shape[1] for t in flat]
-        packed = torch.cat(flat, dim=1)  # for one kernel of NCCL: each that is queued would hold up a recovery
+        packed = torch.cat(flat, dim=1) if len(flat) > 1 else flat[0]
         if (by_host := self._by_host(packed)) is not None:
             gathered = by_host.gather(self._group.device_group, packed, counts)
         else:
-            gathered = packed.new_full((sum(counts), packed.shape[1]), UNFILLED)
+            shape = sum(counts), packed.shape[1]
+            gathered = packed.new_full(shape, UNFILLED) if filled else packed.new_empty(shape)
             self._group.device_group.allgatherv(gathered, packed, counts).wait()
         outputs, start = [], 0
         for tensor, width in zip(tensors, widths, strict=True):
@@ -159,11 +172,12 @@ class EpochCommunicator:
             start += width
         return outputs
 
-    def _gather_alike(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    def _gather_alike(self, tensors: list[torch.Tensor], large: bool = False) -> list[torch.Tensor]:
         """Where all ranks have as many rows, as in each CUDA graph: two kernels, and nothing is packed or unpacked."""
         sizes = [self.world_size * tensor.nbytes for tensor in tensors]
         rooms = [size + -size % ALIGNMENT for size in sizes]
-        memory = tensors[0].new_full((sum(rooms),), UNFILLED, dtype=torch.uint8)
+        memory = tensors[0].new_empty((sum(rooms),), dtype=torch.uint8)
+        (memory[rooms[0] :] if large else memory).fill_(UNFILLED)
         parts = [room[:size] for room, size in zip(memory.split_with_sizes(rooms), sizes, strict=True)]
         self._group.device_group.allgather_each(parts, [byte_view(tensor.contiguous()) for tensor in tensors]).wait()
         return [part.view(t.dtype).view(-1, *t.shape[1:]) for part, t in zip(parts, tensors, strict=True)]
