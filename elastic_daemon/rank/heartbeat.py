@@ -34,7 +34,7 @@ STRETCH = 4
 TRANSFER_S = 5.0
 """For blocks from another server. Without RDMA, NIXL copies them in the thread that asks whether they have come."""
 SLIGHT_S = 0.1
-"""Logits that take less are not announced: the watchdog's limits have room for them."""
+"""What a step does once is not announced if it takes less: the watchdog's limits have room for it."""
 BUSY_IN = {Phase.COMPILING: PATIENCE_S, Phase.LOADING: CHECKPOINT_PATIENCE_S}
 """Seconds, whatever the steps are."""
 
@@ -156,10 +156,10 @@ def step_phase(scheduled: SchedulerOutput) -> Phase:
 
 
 class _Work(NamedTuple):
-    """What a step may take: in each layer, and once for its logits."""
+    """What a step may take: in each layer, and once, for its new requests and its logits."""
 
     layer_s: float = 0.0
-    logits_s: float = 0.0
+    once_s: float = 0.0
 
 
 class Steps:
@@ -177,7 +177,7 @@ class Steps:
         self._cost = cost or StepCost()
         self._in_flight: deque[_Work | None] = deque()
         """None for one that does not count."""
-        self._layer_s = self._logits_s = self._transfer_s = self._masks_s = 0.0
+        self._layer_s = self._once_s = self._transfer_s = self._masks_s = 0.0
         self.reads_blocks: Callable[[], bool] = bool
         """Whether some are on their way from another server."""
         self.scored_tokens: Callable[[SchedulerOutput], int] = lambda scheduled: 0
@@ -189,11 +189,11 @@ class Steps:
         return BUSY_IN.get(self._page.phase) or self._time_for(self._cost.layers)
 
     def _time_for(self, layers: int) -> float:
-        return min(PATIENCE_S, self._layer_s * layers + self._logits_s + self._transfer_s + self._masks_s)
+        return min(PATIENCE_S, self._layer_s * layers + self._once_s + self._transfer_s + self._masks_s)
 
     def _allow(self) -> None:
         self._layer_s = sum(work.layer_s for work in self._in_flight if work)
-        self._logits_s = sum(work.logits_s for work in self._in_flight if work)
+        self._once_s = sum(work.once_s for work in self._in_flight if work)
         self._page.allow(self._time_for(self._cost.layers if self._per_step or self._alone else STRETCH))
 
     @contextlib.contextmanager
@@ -245,11 +245,12 @@ class Steps:
         if not scheduled.total_num_scheduled_tokens:
             self._in_flight.append(None)
             return
-        phase, rows, layer_s = step_phase(scheduled), sampled_rows(scheduled), 0.0
+        phase, rows, layer_s, once_s = step_phase(scheduled), sampled_rows(scheduled), 0.0, 0.0
         if phase is Phase.PREFILL:
             rows, layer_s = rows + self.scored_tokens(scheduled), self._cost.layer_s(scheduled)
-        logits_s = rows * self._cost.row_s
-        self._in_flight.append(work := _Work(layer_s, logits_s if logits_s >= SLIGHT_S else 0.0))
+            once_s = self._cost.intake_s(scheduled)
+        once_s += rows * self._cost.row_s
+        self._in_flight.append(work := _Work(layer_s, once_s if once_s >= SLIGHT_S else 0.0))
         if any(work):
             self._allow()
         self.begin(phase)

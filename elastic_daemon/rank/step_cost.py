@@ -2,7 +2,8 @@
 
 Attention grows with the tokens of a step times their context. The first long prompt of a day may take a hundred times
 as long as all steps that the watchdog has learnt from, on each rank that it comes to. So may the first step with
-many rows of logits, each as long as the vocabulary.
+many rows of logits, each as long as the vocabulary, and the first after a loss, in which all requests are new to the
+worker.
 """
 
 from __future__ import annotations
@@ -17,6 +18,9 @@ SLOW_FLOPS = {"cpu": 5e9, "cuda": 1e14}
 """A core that others want too, and a tenth of what an H100 can do in bfloat16."""
 LOGIT_S = {"cpu": 5e-7, "cuda": 2e-9}
 """To penalize, sort and rank one logit. A core that others wanted too took half of that; a GPU's is an estimate."""
+INTAKE_S = 2e-6
+"""For the host to hand a worker one token of a request that is new to it. A slow core took an eighth of that, and four
+times as long with followers."""
 PICTURE_S = 1.0
 """Counted in each layer for a picture or video. Its encoder runs before the first, and its size is not known here."""
 WIDEST_HEAD = 256
@@ -44,6 +48,11 @@ class StepCost:
         flops = SLOW_FLOPS[device]
         row_s = model.get_vocab_size() * (2 * model.get_hidden_size() / flops + LOGIT_S[device])
         return cls(model.get_total_num_hidden_layers(), 2 * weights / flops, 4 * heads / flops, row_s)
+
+    @staticmethod
+    def intake_s(step: SchedulerOutput) -> float:
+        """Of what is computed already: a step has room for few requests of which nothing is."""
+        return INTAKE_S * sum(new.num_computed_tokens for new in step.scheduled_new_reqs)
 
     def layer_s(self, step: SchedulerOutput) -> float:
         cached = step.scheduled_cached_reqs

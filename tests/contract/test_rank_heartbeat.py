@@ -315,6 +315,22 @@ def test_so_are_many_rows_of_logits_and_masks(tmp_path):
             assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
 
 
+def test_so_are_the_contexts_that_a_worker_is_given_again_after_a_loss(tmp_path):
+    """Each request computes one token. Taken for hung, the rank would be fenced, and have to begin with it again."""
+    planned = SchedulerOutput.make_empty()
+    planned.num_scheduled_tokens, planned.total_num_scheduled_tokens = dict.fromkeys(map(str, range(50)), 1), 50
+    planned.scheduled_new_reqs = [
+        SimpleNamespace(req_id=name, num_computed_tokens=200_000) for name in planned.num_scheduled_tokens
+    ]
+    page = HeartbeatWriter(tmp_path, 0, 1)
+    steps = Steps(page)
+    with PageReader(page.path) as reader:
+        steps.launch(planned)
+        assert (reader.read().allowance_ns / 1e9, steps.busy_s) == pytest.approx((20, 20))
+        steps.land()
+        assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
+
+
 def test_so_are_blocks_from_another_server_also_in_steps_without_tokens(tmp_path):
     page = HeartbeatWriter(tmp_path, 0, 1)
     steps = Steps(page)
