@@ -127,7 +127,8 @@ class ApiServer:
         queue, limits = self._client.watch.queue, _limits_of(settings)
         served = await make_app(deployment, self._llm)
         take_parsed(served)
-        bounds = Bounds(max(MAX_VALUES, 2 * deployment.config.model_config.max_model_len))
+        context = deployment.config.model_config.max_model_len
+        bounds = Bounds(max(MAX_VALUES, 2 * context), context=context)
         batches = self._batches = BatchGate(served, queue, limits, bounds)
         gated = self._gate = AdmissionGate(
             HoldGate(batches, self._until_serving, self._client.service.is_serving), queue, limits

@@ -38,12 +38,14 @@ class Bounds:
     depth: int = MAX_DEPTH
     size: int | None = None
     """In bytes, where it is bounded further than all bodies are."""
+    context: int = 0
+    """Tokens of the model. A conversation that fits cannot be sent as several requests, so bounds grow with it."""
 
     def of(self, path: str) -> Bounds:
         """Those of the routes where a part takes longer than elsewhere."""
         if path == "/v1/responses":
-            return replace(self, containers=min(self.containers, MAX_RESPONSES_CONTAINERS))
-        return replace(self, size=MAX_TOKENIZED_BYTES) if path == "/tokenize" else self
+            return replace(self, containers=min(self.containers, max(MAX_RESPONSES_CONTAINERS, self.context // 16)))
+        return replace(self, size=max(MAX_TOKENIZED_BYTES, 8 * self.context)) if path == "/tokenize" else self
 
 
 class Shape:

@@ -90,3 +90,12 @@ def test_routes_where_a_part_takes_longer() -> None:
     shape = shape_of(text, 1 << 16)
     assert shape.excess(usual) is None
     assert shape.excess(usual.of("/tokenize")) == f"it has more than {MAX_TOKENIZED_BYTES} bytes"
+
+
+def test_a_conversation_that_fits_a_long_context_is_not_too_much():
+    shape, long = Shape(), Bounds(context=1 << 20)
+    said = {"role": "assistant", "content": [{"text": "word " * 300, "annotations": [], "logprobs": []}]}
+    shape.feed(json.dumps({"input": [said] * 2000}).encode())
+    for path in ("/tokenize", "/v1/responses"):
+        assert shape.excess(Bounds(context=1 << 17).of(path)) is not None
+        assert shape.excess(long.of(path)) is None
