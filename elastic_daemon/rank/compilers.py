@@ -25,6 +25,7 @@ ENTRIES = (
     ("triton.runtime.jit:JITFunction", "_do_compile"),
     ("cutlass.base_dsl.compiler:CompileCallable", "_compile"),
     ("flashinfer.jit.core:JitSpec", "build_and_load"),
+    ("flashinfer.jit.cubin_loader:", "download_file"),  # it gets some kernels ready-made, when a step asks for them
     ("tilelang.jit.kernel:JITKernel", "_compile_and_create_adapter"),
     ("torch._dynamo.convert_frame:", "_compile"),
 )

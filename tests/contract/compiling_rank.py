@@ -3,6 +3,7 @@
 Prints the phases of its page and its words of progress, as JSON, and asks itself for its stacks.
 """
 
+import hashlib
 import json
 import signal
 import sys
@@ -49,6 +50,21 @@ def by_flashinfer():
     from flashinfer.jit.core import JitSpec
 
     return lambda size: JitSpec.build_and_load(SimpleNamespace(try_load=lambda: "built before"))
+
+
+def by_flashinfer_download():
+    from flashinfer.jit import cubin_loader
+
+    server = Path(cubin_loader.FLASHINFER_CUBINS_REPOSITORY)  # a folder, in place of NVIDIA's
+    server.mkdir()
+
+    def fetch(size):
+        name, code = f"{size}.cubin", bytes(size)
+        (server / name).write_bytes(code)
+        for _ in range(2):  # the second time it is there
+            assert cubin_loader.get_artifact(name, hashlib.sha256(code).hexdigest()) == code
+
+    return fetch
 
 
 def main(scratch, compiler):
