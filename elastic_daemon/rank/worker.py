@@ -36,7 +36,7 @@ from elastic_daemon.rank.adapters import RankAdapters, leave_unadapted
 from elastic_daemon.rank.experts.direct import DirectLoads
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent
-from elastic_daemon.rank.experts.kernel_view import KernelView, Place, members_for_kernels
+from elastic_daemon.rank.experts.kernel_view import KernelView, Place, members_for_kernels, view_early
 from elastic_daemon.rank.experts.loading import load_drafting, load_elastic
 from elastic_daemon.rank.experts.moe_layers import resize, routed_layers
 from elastic_daemon.rank.experts.proof import SameLayers, prove_step
@@ -199,6 +199,9 @@ class ElasticWorker:
         members = members_for_kernels(len(plan.members), plan.slots, experts)
         if members == len(plan.members):
             load()
+            if parallel.enable_eplb:
+                with set_current_vllm_config(self.vllm_config):
+                    view_early(routed_layers(self.model_runner._moe_model))
             return
         set_data_parallel(parallel, members, plan.position % members)
         parallel.eplb_config.num_redundant_experts = members * plan.slots - experts

@@ -1,7 +1,7 @@
 """A rank takes each place of groups of all sizes: `python -m ... SCRATCH_DIR MEMBERS KERNEL [FLAG ...]`.
 
 It is made as the last of MEMBERS. KERNEL is `vllm` for the one that vLLM chooses, one of `STAND_INS`, `scaled`,
-`swapping`, or `bounded`: it tells fewer experts apart than two ranks have slots.
+`swapping`, `rounding`, or `bounded`: it tells fewer experts apart than two ranks have slots.
 
 Prints one JSON object: the `kernel`, why the rank was `refused`, and the places, as [position, members], in which an id
 gave anything but what the expert in its slot computes, or zero for that of another rank (`wrong`). `loaded_for`: the
@@ -59,6 +59,18 @@ def bound(most):
     cpu.apply_local_experts = bounded
 
 
+def want_multiples(of):
+    """As FlashInfer's TRTLLM kernel for FP8, with another number, and from the first step on."""
+    kernel_view.TrtLlmFp8ExpertsModular, kernel_view.TRTLLM_FP8_MULTIPLE = CPUUnquantizedExperts, of
+    apply = cpu.apply_local_experts
+
+    def checked(experts, **given):
+        assert given["global_num_experts"] % of == 0
+        apply(experts, **given)
+
+    cpu.apply_local_experts = checked
+
+
 def swap_halves():
     """Of the first matrix, as FlashInfer's kernels want it."""
     process = CPUUnquantizedExperts.process_weights_after_loading
@@ -83,9 +95,13 @@ def main(scratch, made_for, kernel, *flags):
     plan = RankPlan(made_for - 1, tuple(range(made_for)), deployment.slots, scratch)
     if kernel == "bounded":
         bound(deployment.slots + 4)
+    if kernel == "rounding":
+        want_multiples(made_for * deployment.slots + 1)
     if kernel == "swapping":
         swap_halves()
     worker = executor_worker(EngineCore(for_rank(deployment.config, plan), LocalExecutor, False).model_executor)
+    if kernel == "rounding":  # on a GPU vLLM has run a step by now, to size its cache
+        worker.prove_step()
     layers = [layer.routed_experts for layer in worker.model_runner._moe_model.moe_layers]
     experts = layers[0].quant_method.moe_kernel.fused_experts
     if kernel in STAND_INS:

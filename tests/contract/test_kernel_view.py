@@ -24,6 +24,11 @@ def test_a_kernel_is_made_for_as_many_ranks_as_it_can_tell_apart(tmp_path):
     assert (found["refused"], found["wrong"], found["loaded_for"]) == (None, [], [1])
 
 
+def test_a_kernel_that_wants_a_round_number_of_ids_gets_it_from_the_first_step_on(tmp_path):
+    found = moved(tmp_path, 2, "rounding")
+    assert (found["refused"], found["wrong"]) == (None, [])
+
+
 def test_the_layout_goes_by_the_kernel_and_not_by_the_group(tmp_path):
     made = [(1, "vllm"), (2, "vllm"), (2, "swapping")]
     alone, second, swapped = (moved(tmp_path, members, kernel)["layout"] for members, kernel in made)

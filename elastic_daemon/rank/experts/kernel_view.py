@@ -11,7 +11,7 @@ has more slots than kernels can tell apart, they are made for a part of it.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from vllm.config import get_current_vllm_config
 from vllm.model_executor.layers.fused_moe.experts.fallback import FallbackExperts
+from vllm.model_executor.layers.fused_moe.experts.trtllm_fp8_moe import TrtLlmFp8ExpertsModular
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
 from elastic_daemon.placement import minimum_ranks
@@ -29,6 +30,9 @@ from elastic_daemon.vllm_compat.changed import changed
 MOST_IDS = 992
 """That vLLM's `moe_align_block_size` takes on a GPU. With more, its kernels of Marlin and Humming fail, and it passes
 over those of Triton: a rank that joins a larger group would get another kernel than its peers."""
+
+TRTLLM_FP8_MULTIPLE = 4
+"""FlashInfer's TRTLLM kernel for FP8 in blocks takes no number of ids that this does not divide."""
 
 
 def members_for_kernels(members: int, slots: int, experts: int) -> int:
@@ -94,6 +98,16 @@ def _sorting(experts: Any) -> list[Any]:
     return [experts] if hasattr(experts, "_get_permute_scratch") and not indexed else []
 
 
+def _rounds(layer: RoutedExperts) -> bool:
+    return isinstance(layer.quant_method.moe_kernel.fused_experts, TrtLlmFp8ExpertsModular)
+
+
+def view_early(layers: Iterable[RoutedExperts]) -> None:
+    """Before the first step, for the kernels that may refuse even the group that they were made for."""
+    for layer in filter(_rounds, layers):
+        KernelView.of(layer)
+
+
 class KernelView:
     """Stands between the dispatch of a layer and its kernel."""
 
@@ -102,6 +116,7 @@ class KernelView:
         self._made = Place.of(layer)
         self._device = next(layer.parameters()).device
         self._translation: _Translation | None = None
+        self._rounds = _rounds(layer)
         self._always = self._widen(layer.quant_method.moe_kernel.fused_experts)
         self.follow(self._made)
 
@@ -131,7 +146,7 @@ class KernelView:
 
     @property
     def ids(self) -> int:
-        """How many the kernel is told of now."""
+        """How many the kernel may meet now."""
         return self._made.physical if self._translation is None else self._made.ids
 
     def noting(self, note: Callable[[], None]) -> AbstractContextManager[None]:
@@ -148,4 +163,6 @@ class KernelView:
         if (translation := self._translation) is not None:
             topk_ids = translation.ids[topk_ids].to(topk_ids.dtype)
             given.update(global_num_experts=len(translation.slots), expert_map=translation.slots)
+        if self._rounds:  # no token has the added ids, and this kernel reads no map
+            given["global_num_experts"] += -given["global_num_experts"] % TRTLLM_FP8_MULTIPLE
         return self._compute(topk_ids=topk_ids, **given)

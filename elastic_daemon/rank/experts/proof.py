@@ -165,7 +165,8 @@ def _output(held: Held, layer: RoutedExperts, slot: int) -> torch.Tensor:
     """What the expert in a slot makes of some tokens, always the same."""
     device = next(layer.parameters()).device
     random = torch.Generator().manual_seed(0)  # of its own: others may rely on the state of the common one
-    hidden = torch.randn(TOKENS, layer.hidden_size, generator=random).to(device, layer.moe_config.in_dtype)
+    width = layer.moe_config.hidden_dim  # more than the layer's own where weights are padded after loading
+    hidden = torch.randn(TOKENS, width, generator=random).to(device, layer.moe_config.in_dtype)
     # Some kernels drop an expert that a token names twice. So it names others beside this one, without a weight.
     chosen = list(dict.fromkeys([held.first + slot, *range(layer.top_k)]))[: layer.top_k]
     ids = torch.tensor([chosen] * TOKENS, device=device, dtype=torch.int32)

@@ -97,6 +97,10 @@ EXPERTS = (
         "marks the one of these that takes any number: it passes over ids beyond those that it was made for",
     ),
     ReliedOn(
+        f"{_MOE}.experts.trtllm_fp8_moe.TrtLlmFp8ExpertsModular",
+        "is told a rounded number of ids, which it hands to FlashInfer; it reads no map",
+    ),
+    ReliedOn(
         f"{_MOE}.experts.fallback.FallbackExperts",
         "may hold such a kernel",
         attributes=("experts", "fallback_experts"),
@@ -140,7 +144,7 @@ EXPERTS = (
     ),
     ReliedOn(
         f"{_MOE}.routed_experts.RoutedExperts.forward_modular",
-        "shows what an expert computes, in one slot and in another",
+        "shows what an expert computes, in one slot and in another; wrapped to see the memory that grows with a group",
         ("self", "x", "topk_weights", "topk_ids", "shared_experts", "shared_experts_input"),
     ),
     ReliedOn(
