@@ -18,6 +18,7 @@ from vllm.v1.worker.workspace import current_workspace_manager
 
 from elastic_daemon.rank import gpu_invariance, invariant_encoders, invariant_sampling
 from elastic_daemon.rank.experts import exact_sums
+from elastic_daemon.rank.experts.moe_layers import routed_layers
 from elastic_daemon.rank.finite_blocks import FiniteBlocks
 from elastic_daemon.rank.groups.epoch_groups import EpochConnections
 from elastic_daemon.rank.groups.nccl import RANK_ENVIRONMENT, NcclGroup, prepare
@@ -25,7 +26,7 @@ from elastic_daemon.rank.groups.sharded import ShardedConnections, ShardedGroups
 from elastic_daemon.rank.heartbeat import Page
 from elastic_daemon.rank.leading import LeadingWorker
 from elastic_daemon.rank.worker import ElasticModelRunner, ElasticWorker, alone
-from elastic_daemon.rank.workspace import Workspace
+from elastic_daemon.rank.workspace import StepPeak, Workspace
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
 
@@ -82,10 +83,18 @@ class ElasticGPUWorker(ElasticWorker, Worker):
     def compile_or_warm_up_model(self) -> Any:
         self._tune()
         self.rehearse()  # before vLLM captures graphs and begins to complain of kernels that are compiled
+        members = len(rank_plan(self.vllm_config).members)
         with ElasticWorker.rehearsal(self):
+            peak = self._step_peak() if self.parallel_config.elastic_ep_max_dp_size > members else None
             times = super().compile_or_warm_up_model()
-        self._workspace = Workspace(current_workspace_manager(), len(rank_plan(self.vllm_config).members))
+        self._workspace = Workspace(current_workspace_manager(), members, peak)
         return times
+
+    def _step_peak(self) -> StepPeak:
+        """Of the largest step that was rehearsed."""
+        runner = self.model_runner
+        step = partial(runner._dummy_run, self.scheduler_config.max_num_batched_tokens, skip_eplb=True)
+        return StepPeak.of(step, routed_layers(runner._moe_model), self.device)
 
     def _tune(self) -> None:
         """Have FlashInfer choose its kernels, earlier than vLLM would, and run each. Where it finds its choices in its

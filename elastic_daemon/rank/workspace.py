@@ -2,19 +2,28 @@
 
 A kernel gets the tokens of all ranks. vLLM sizes its memory by the largest step of the warm-up, and forbids it to grow
 once there are CUDA graphs: the first larger step would end all ranks that were there before.
+
+Other memory is taken in each step and given back: for the gathered tokens, and all that FlashInfer's TRTLLM kernels
+need. That cannot be set aside, so a group is refused if it would not be there.
 """
 
 from __future__ import annotations
 
+import contextlib
 import math
-from dataclasses import replace
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
 
 import structlog
 import torch
 from vllm.model_executor.layers.fused_moe.moe_permute_unpermute import MoEPermuteScratch
+from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.v1.worker.workspace import WorkspaceManager
 
 from elastic_daemon.errors import PeerLost
+from elastic_daemon.vllm_compat.changed import changed
 
 log = structlog.get_logger(__name__)
 
@@ -22,11 +31,55 @@ ROUNDING_BYTES = 1 << 20
 """For kernels that round their rows up."""
 
 
-class Workspace:
-    """Of a process that has warmed up for a group of `members`."""
+@dataclass
+class StepPeak:
+    """Bytes that a step holds for a moment. `within` an expert layer, from dispatch to combine: these grow with the
+    group. `around` it, for the rank's own tokens: these do not."""
 
-    def __init__(self, manager: WorkspaceManager, members: int) -> None:
+    device: torch.device
+    within: int = 0
+    around: int = 0
+
+    @classmethod
+    def of(cls, step: Callable[[], object], layers: Iterable[RoutedExperts], device: torch.device) -> StepPeak:
+        """Resets torch's peak, so vLLM must have sized its cache by now. `step` has run before, and is no graph."""
+        peak, at_rest = cls(device), torch.cuda.memory_allocated(device)
+
+        def measured(forward: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+            before = torch.cuda.memory_allocated(device)
+            torch.cuda.reset_peak_memory_stats(device)
+            output = forward(*arguments, **options)
+            peak.within = max(peak.within, torch.cuda.max_memory_allocated(device) - before)
+            peak.around = max(peak.around, before - at_rest)
+            return output
+
+        with contextlib.ExitStack() as stack:
+            for layer in layers:
+                stack.enter_context(changed(layer, forward_modular=partial(measured, layer.forward_modular)))
+            step()
+        return peak
+
+    def left(self, factor: float) -> float:
+        """Bytes that would be left in a group so many times as large."""
+        free, _ = torch.cuda.mem_get_info(self.device)
+        cached = torch.cuda.memory_reserved(self.device) - torch.cuda.memory_allocated(self.device)
+        return free + cached - self.around - self.within * factor
+
+
+def _no_memory(members: int) -> PeerLost:
+    return PeerLost(
+        f"this GPU has no memory left for the tokens of {members} ranks: start the daemon with as many, or "
+        "with a lower --gpu-memory-utilization or --max-num-batched-tokens"
+    )
+
+
+class Workspace:
+    """Of a process that has warmed up for a group of `members`. `peak`: of its largest step there."""
+
+    def __init__(self, manager: WorkspaceManager, members: int, peak: StepPeak | None = None) -> None:
         self._manager = manager
+        self._peak = peak
+        self._first_bytes = sum(len(one) for one in manager._current_workspaces if one is not None)
         self._warmed_up_for = self._room_for = members
         # Graphs that outlive their group may use these. Without graphs vLLM replaces them when they are too small.
         self._first = list(manager._current_workspaces) if manager.is_locked() else []
@@ -40,9 +93,21 @@ class Workspace:
 
     def make_room(self, members: int) -> None:
         """Between two epochs. Raises PeerLost, so that this group is not built, and the one before goes on."""
-        if members <= self._room_for or not self._first:
+        if members <= self._room_for:
             return
         factor = members / self._warmed_up_for
+        if self._peak is not None and self._peak.left(factor) < self._growth(factor):
+            raise _no_memory(members)
+        if self._first:
+            self._grow(members, factor)
+        self._room_for = members
+
+    def _growth(self, factor: float) -> float:
+        """Bytes that the scratch memory will take beyond those that it has now."""
+        now = [one for one in self._manager._current_workspaces if one is not None]
+        return self._first_bytes * factor - sum(len(one) for one in now if all(one is not kept for kept in self._first))
+
+    def _grow(self, members: int, factor: float) -> None:
         try:
             grown = [
                 None if first is None else first.new_empty(math.ceil(len(first) * factor) + ROUNDING_BYTES)
@@ -50,14 +115,10 @@ class Workspace:
             ]
             indices = [(kept, key, self._larger(first, factor)) for kept, key, first in self._first_indices]
         except torch.OutOfMemoryError as error:
-            raise PeerLost(
-                f"this GPU has no memory left for the tokens of {members} ranks: start the daemon with as many, or "
-                "with a lower --gpu-memory-utilization or --max-num-batched-tokens"
-            ) from error
+            raise _no_memory(members) from error
         self._manager._current_workspaces[:] = grown
         for kept, key, larger in indices:
             kept[key] = larger
-        self._room_for = members
         log.info("workspace_grown", members=members, mib=sum(len(one) for one in grown if one is not None) >> 20)
 
     def _larger(self, first: MoEPermuteScratch, factor: float) -> MoEPermuteScratch:

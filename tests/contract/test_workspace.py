@@ -1,13 +1,14 @@
 """vLLM's scratch memory has room for the tokens of a group that has grown."""
 
 import weakref
+from types import SimpleNamespace
 
 import pytest
 import torch
 from vllm.v1.worker.workspace import WorkspaceManager
 
 from elastic_daemon.errors import PeerLost
-from elastic_daemon.rank.workspace import Workspace
+from elastic_daemon.rank.workspace import StepPeak, Workspace
 
 pytestmark = pytest.mark.contract
 
@@ -50,3 +51,65 @@ def test_without_memory_the_group_before_can_go_on(manager, monkeypatch):
         workspace.make_room(3)
     workspace.make_room(2)
     assert len(step(manager, 2)) == 2
+
+
+class Gpu:
+    """What torch says of one, in units of OF_A_RANK. Its layer takes 3 for each of two ranks, and reports none."""
+
+    def __init__(self, monkeypatch):
+        self.allocated = self.peak = 100
+        self.free = self.cached = 0
+        said = {
+            "memory_allocated": lambda _: self.allocated * OF_A_RANK,
+            "max_memory_allocated": lambda _: self.peak * OF_A_RANK,
+            "memory_reserved": lambda _: (self.allocated + self.cached) * OF_A_RANK,
+            "mem_get_info": lambda _: (self.free * OF_A_RANK, None),
+            "reset_peak_memory_stats": lambda _: setattr(self, "peak", self.allocated),
+        }
+        for name, answer in said.items():
+            monkeypatch.setattr(torch.cuda, name, answer)
+        self.layer = SimpleNamespace(forward_modular=lambda: self.take(2 * 3, -2 * 3))
+
+    def take(self, *amounts):
+        for amount in amounts:
+            self.allocated += amount
+            self.peak = max(self.peak, self.allocated)
+
+    def step(self):
+        self.take(1, 9, -9)  # the rank's own tokens, and attention over them: neither grows with the group
+        self.layer.forward_modular()
+        self.take(-1)
+
+    def workspace(self, manager):
+        return Workspace(manager, 2, StepPeak.of(self.step, [self.layer], torch.device("cuda")))
+
+
+@pytest.mark.parametrize(("graphs", "scratch"), [(True, 4), (False, 2)])
+def test_a_group_is_refused_whose_largest_step_would_not_fit(manager, monkeypatch, graphs, scratch):
+    if not graphs:
+        manager.unlock()
+    gpu, first = Gpu(monkeypatch), manager._current_workspaces[0]
+    workspace = gpu.workspace(manager)
+    gpu.free, gpu.cached = 4 * 3, scratch
+    with pytest.raises(PeerLost, match="tokens of 4 ranks"):
+        workspace.make_room(4)
+    assert manager._current_workspaces[0] is first
+    gpu.free += 1
+    workspace.make_room(4)
+    assert len(step(manager, 4)) == 4
+    gpu.free, gpu.cached = 1 + 5 * 3, 1  # the scratch memory of four is given back for that of five
+    workspace.make_room(5)
+
+
+@pytest.mark.parametrize("graphs", [True, False])
+def test_no_group_is_refused_that_is_no_larger_than_one_before(manager, monkeypatch, graphs):
+    if not graphs:
+        manager.unlock()
+    gpu = Gpu(monkeypatch)
+    workspace = gpu.workspace(manager)
+    workspace.make_room(2)
+    gpu.free = 100
+    workspace.make_room(4)
+    gpu.free = 0  # as another rank on the same GPU may leave it
+    for members in (3, 1, 4):
+        workspace.make_room(members)
