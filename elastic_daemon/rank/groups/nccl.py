@@ -30,6 +30,7 @@ from elastic_daemon.rank.groups.nccl_abort import NcclAbort
 from elastic_daemon.rank.groups.nccl_errors import ErrorPoll, async_error_of
 from elastic_daemon.rank.groups.nccl_gpus import gpus_as_at_first
 from elastic_daemon.rank.groups.nccl_meeting import Meeting, meet
+from elastic_daemon.rank.groups.nccl_room import free_bytes, wait_for_room
 from elastic_daemon.rank.heartbeat import Page
 from elastic_daemon.rank.stream_counters import CollectiveCount
 from watchdog.heartbeat.layout import Collective
@@ -56,20 +57,11 @@ MEETING_TIMEOUT = timedelta(seconds=30)
 """How long NCCL's id is waited for at the store. Who gives it has met the others just before; so this bounds
 the life of a thread that was left there."""
 
-ROOM_FOR_A_GROUP = 2 << 30
-"""Bytes that have to be free for a communicator to be made while another still holds its memory."""
-ABORT_PATIENCE_S = 1.5
-"""How long a group waits for memory of those before it: less than a regroup may take. An abort took 0.9 s at most."""
 FIRST_BYTES = 1 << 16
 """What each member sends to each in the first collectives, which are there to connect them."""
 
 ON_A_DEVICE = {**KINDS, "allreduce": Collective.COMBINE}
 """The counters of syncs are the host's: a device would write its own numbers over them."""
-
-
-def _free_bytes(device: torch.device) -> int:
-    """Of the GPU's memory, whoever uses it: others that share the GPU change it at the same time."""
-    return int(torch.cuda.mem_get_info(device)[0])
 
 
 @dataclass(frozen=True)
@@ -96,16 +88,6 @@ class NcclWork:
             raise PeerLost(str(error)) from error
         self._complete()
         return waited
-
-
-def _wait_for_room(device: torch.device, is_void: Callable[[], bool]) -> None:
-    """Where a group would find too little memory beside those that are taken down, wait for these."""
-    deadline = time.monotonic() + ABORT_PATIENCE_S
-    while (running := NcclAbort.running()) and _free_bytes(device) < ROOM_FOR_A_GROUP and not is_void():
-        if time.monotonic() > deadline:
-            log.warning("nccl_abort_slow", seconds=ABORT_PATIENCE_S, free_mib=_free_bytes(device) >> 20)
-            break
-        running[0].wait(0.05)
 
 
 def _connect(
@@ -169,7 +151,7 @@ class NcclProcessGroup:
         self._switch = switch_of(device)
         self._capturing: GraphNodes | None = None
         self._queued = QueuedSteps()
-        _wait_for_room(device, is_void)
+        wait_for_room(device, is_void)
         try:
             own = store.clone()  # one that a thread waits at is locked for all others
             own.set_timeout(MEETING_TIMEOUT)
@@ -371,7 +353,7 @@ class NcclGroup:
         """
         self._hosts = HostGroup(store, prefix, position, members, is_void, page)
         self.host = self._hosts.host
-        started, free = time.monotonic(), _free_bytes(device)
+        started, free = time.monotonic(), free_bytes(device)
         try:
             meeting = PrefixStore(f"{prefix}/nccl", store)
             self.device = NcclProcessGroup(meeting, position, members, device, is_void, count, pairs)
@@ -379,7 +361,7 @@ class NcclGroup:
             self._hosts.close()
             raise
         self._poll = ErrorPoll(self.device.async_error, page) if page is not None else None
-        seconds, mib = round(time.monotonic() - started, 3), (free - _free_bytes(device)) >> 20
+        seconds, mib = round(time.monotonic() - started, 3), (free - free_bytes(device)) >> 20
         log.info("nccl_connected", position=position, members=members, seconds=seconds, mib=mib)
 
     def abort(self) -> int:
