@@ -5,12 +5,13 @@ No rehearsal covers all kernels: a request may need one on a single rank, whose 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import pkgutil
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import structlog
@@ -33,10 +34,14 @@ ENTRIES = (
 
 NOTICED_S = 0.1
 """What takes less came from a cache."""
+PROGRESS_S, LONGEST_S = 5.0, 1800.0
+"""How often a start says that it gets on while one kernel is built, and for how long. FlashInfer takes minutes for
+some, in one rank of a host, while the others wait for its lock and have no compiler to show."""
 
 
 class Compilers:
-    """Those of this process. `on_progress`: called after each kernel that is compiled before the rank serves."""
+    """Those of this process. `on_progress`: called during and after each kernel that is compiled before the rank
+    serves, from any thread."""
 
     def __init__(self, page: Page, on_progress: Callable[[], None]) -> None:
         self._page = page
@@ -57,6 +62,20 @@ class Compilers:
             except AttributeError as error:  # another version than that of the lock
                 log.warning("compiler_not_watched", compiler=compiler, error=str(error))
 
+    @contextlib.contextmanager
+    def _getting_on(self) -> Iterator[None]:
+        over, until = threading.Event(), time.monotonic() + LONGEST_S
+
+        def tell() -> None:
+            while not over.wait(PROGRESS_S) and time.monotonic() < until:
+                self._on_progress()
+
+        threading.Thread(target=tell, name="compiling", daemon=True).start()
+        try:
+            yield
+        finally:
+            over.set()
+
     def _announced(self, compiler: str, work: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(work)
         def announced(*arguments: Any, **options: Any) -> Any:
@@ -65,7 +84,8 @@ class Compilers:
             before, started = self._page.phase, time.monotonic()
             self._page.set_phase(Phase.COMPILING)
             try:
-                compiled = work(*arguments, **options)
+                with contextlib.nullcontext() if self._serves else self._getting_on():
+                    compiled = work(*arguments, **options)
             finally:
                 self._page.set_phase(before)
                 show_stacks()  # Triton's LLVM takes the signals when it compiles

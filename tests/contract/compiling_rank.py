@@ -10,6 +10,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+from elastic_daemon.rank import compilers as module
 from elastic_daemon.rank.compilers import Compilers
 from watchdog.heartbeat.layout import Phase
 from watchdog.heartbeat.page import HeartbeatWriter
@@ -75,6 +76,7 @@ def main(scratch, compiler):
             super().set_phase(phase)
             said.append(self.phase.name)
 
+    module.PROGRESS_S = 3600  # however long a compiler takes here
     page = Page(Path(scratch), 0, 1)
     compilers = Compilers(page, lambda: said.append("progress"))
     for size, phase in enumerate((Phase.LOADING, Phase.DECODE), 1):

@@ -4,9 +4,13 @@ import json
 import os
 import subprocess
 import sys
+import threading
 from importlib.util import find_spec
 
 import pytest
+
+from elastic_daemon.rank import compilers
+from elastic_daemon.rank.heartbeat import NoPage
 
 pytestmark = pytest.mark.contract
 
@@ -29,3 +33,13 @@ def test_it_is_announced_and_stacks_are_still_shown(tmp_path, compiler):
         *("DECODE", "COMPILING", "DECODE"),
     ]
     assert "most recent call first" in ended.stderr
+
+
+@pytest.mark.parametrize(("longest_s", "told"), [(60, True), (0, False)])
+def test_a_start_gets_on_while_one_kernel_is_built_or_waited_for(monkeypatch, longest_s, told):
+    monkeypatch.setattr(compilers, "PROGRESS_S", 0.01)
+    monkeypatch.setattr(compilers, "LONGEST_S", longest_s)
+    monkeypatch.setattr(compilers, "show_stacks", lambda: None)
+    heard = threading.Event()
+    build = compilers.Compilers(NoPage(), heard.set)._announced("flashinfer", lambda: heard.wait(30 if told else 0.2))
+    assert build() is told
