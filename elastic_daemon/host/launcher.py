@@ -66,9 +66,7 @@ CHILD_ENVIRONMENT = {
 }
 """Defaults for the children; what the environment already says wins, but for what is in `FORCED`."""
 
-INTERFACES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
-
-LOOPBACK_ONLY = ("VLLM_HOST_IP", *INTERFACES)
+LOOPBACK_ONLY = ("VLLM_HOST_IP", "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
 
 FORCED = (*LOOPBACK_ONLY, "VLLM_ALLOW_INSECURE_SERIALIZATION")
 """Whatever the environment says: children talk over loopback, and unpickle nothing that comes over a socket."""
@@ -127,7 +125,8 @@ def child_environment(interface: str | None = None) -> dict[str, str]:
     path = os.pathsep.join((sysconfig.get_path("scripts"), ours.get("PATH") or os.defpath))
     forced = {name: CHILD_ENVIRONMENT[name] for name in FORCED}
     if interface is not None:
-        forced |= dict.fromkeys(INTERFACES, interface)
+        # NCCL takes a name for the beginning of names, unless it has this mark: eth1 would also be eth10.
+        forced |= {"GLOO_SOCKET_IFNAME": interface, "NCCL_SOCKET_IFNAME": f"={interface}"}
     return {**CHILD_ENVIRONMENT, **ours, "PATH": path, **forced}
 
 

@@ -76,6 +76,11 @@ def test_ranks_talk_over_loopback_whatever_the_environment_says(name: str, monke
     assert child_environment()[name] in ("lo", "127.0.0.1")
 
 
+def test_nccl_takes_the_interface_of_hosts_and_none_whose_name_begins_alike():
+    environment = child_environment("eth1")
+    assert (environment["GLOO_SOCKET_IFNAME"], environment["NCCL_SOCKET_IFNAME"]) == ("eth1", "=eth1")
+
+
 def test_children_unpickle_nothing_whatever_the_environment_says(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("VLLM_ALLOW_INSECURE_SERIALIZATION", "1")
     assert child_environment()["VLLM_ALLOW_INSECURE_SERIALIZATION"] == "0"
