@@ -11,10 +11,17 @@ pytestmark = pytest.mark.contract
 
 
 @pytest.mark.parametrize(
-    ("free_gib", "abort", "emptied"),
-    [(3, "ends", False), (1, None, True), (1, "ends", True), (1, "frees enough", False), (1, "hangs", False)],
+    ("members", "free_gib", "abort", "emptied"),
+    [
+        (8, 3, "ends", False),
+        (72, 3, "ends", True),
+        (8, 1, None, True),
+        (8, 1, "ends", True),
+        (8, 1, "frees enough", False),
+        (8, 1, "hangs", False),
+    ],
 )
-def test_torch_gives_its_cache_back_where_nothing_else_helps(monkeypatch, free_gib, abort, emptied):
+def test_torch_gives_its_cache_back_where_nothing_else_helps(monkeypatch, members, free_gib, abort, emptied):
     def wait(_):
         if abort != "hangs":
             running.clear()
@@ -25,5 +32,5 @@ def test_torch_gives_its_cache_back_where_nothing_else_helps(monkeypatch, free_g
     monkeypatch.setattr(nccl_room.NcclAbort, "running", lambda: list(running))
     monkeypatch.setattr(nccl_room, "free_bytes", lambda _: free[0] << 30)
     monkeypatch.setattr(torch.cuda, "empty_cache", lambda: calls.append(True))
-    nccl_room.wait_for_room(None, bool)
+    nccl_room.wait_for_room(None, members, bool)
     assert bool(calls) == emptied

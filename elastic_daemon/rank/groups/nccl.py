@@ -151,7 +151,7 @@ class NcclProcessGroup:
         self._switch = switch_of(device)
         self._capturing: GraphNodes | None = None
         self._queued = QueuedSteps()
-        wait_for_room(device, is_void)
+        wait_for_room(device, members, is_void)
         try:
             own = store.clone()  # one that a thread waits at is locked for all others
             own.set_timeout(MEETING_TIMEOUT)
