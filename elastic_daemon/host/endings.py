@@ -9,8 +9,10 @@ from pathlib import Path
 KILLED = ("killed by SIGKILL", "killed by SIGTERM", "exited with 0", "already reaped")
 """How a rank ends for which no request is to blame, in the words of the process that reaps it."""
 
-BROKEN = ("uncorrectable ECC error", "uncorrectable NVLink error")
-"""What CUDA says of hardware alone (cudaErrorECCUncorrectable, cudaErrorNvlinkUncorrectable)."""
+PORT_DOWN = "a port for RDMA has gone down"
+
+BROKEN = ("uncorrectable ECC error", "uncorrectable NVLink error", PORT_DOWN)
+"""What is said of hardware alone, the first two by CUDA (cudaErrorECCUncorrectable, cudaErrorNvlinkUncorrectable)."""
 
 PROBE_OVERDUE = "killed by SIGALRM"
 """How a rank ends whose device hangs when it is probed: nobody returns from such a call."""

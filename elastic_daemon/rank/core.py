@@ -31,6 +31,7 @@ from vllm.v1.request import Request
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ControlClosed, Fenced, PeerLost
 from elastic_daemon.host.fence_word import FenceWord
+from elastic_daemon.host.links.rdma_ports import RdmaPorts
 from elastic_daemon.placement import SlotLoad
 from elastic_daemon.rank.experts.background import Background, open_copies
 from elastic_daemon.rank.experts.proof import Held, prove, prove_step
@@ -93,6 +94,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._steps = steps
         self._idle = IdleSteps(steps)
         self._told_fence = 0
+        self._ports = RdmaPorts()
         self._quiescing = False
         self._between_steps = False
         """It stands still, and all its processes have ended all steps: a fence takes nothing from its requests."""
@@ -403,8 +405,8 @@ class ElasticEngineCore(DPEngineCoreProc):
         def is_void() -> bool:
             return self._fence.epoch > epoch
 
+        started = repaired = time.monotonic()
         try:
-            started = time.monotonic()
             loaded = self._load_slots(plan.loads)
             repaired = time.monotonic()
             self._page.set_phase(Phase.REGROUPING)
@@ -418,8 +420,11 @@ class ElasticEngineCore(DPEngineCoreProc):
         except PeerLost as error:
             self._page.set_phase(Phase.PARKED)
             self.worker.release()
+            if len(set(plan.hosts)) > 1 and self.worker.model_runner.device.type != "cpu":
+                self._ports.failed(repaired, time.monotonic())
             self._control.send(p.RegroupFailed(*self._identity, epoch, str(error)))
             return False
+        self._ports.connected()
         self._steps.begin_epoch(epoch, alone=members == 1)  # it answers for its part from here on, also before it steps
         seconds = {"repair": repaired - started, "group": time.monotonic() - repaired}
         tiers = {str(source): (tier.bytes, tier.seconds) for source, tier in loaded.tiers.items()}

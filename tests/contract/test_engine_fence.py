@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import queue
 import threading
 from collections import deque
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -15,7 +17,7 @@ from vllm.v1.engine.core import DPEngineCoreProc
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.policy import PATIENCE_S
-from elastic_daemon.errors import Fenced, PeerLost
+from elastic_daemon.errors import ElasticError, Fenced, PeerLost
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.placement import Placement
 from elastic_daemon.rank.core import ElasticEngineCore, Parking
@@ -187,6 +189,21 @@ def test_a_rank_takes_requests_under_its_incarnation_however_high(core, monkeypa
     identities, core._identity = [], (1, 1 << 16)
     core.process_input_sockets([], None, b"\0\0", None)
     assert identities == [b"\0\0\1"]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "device", "ends"), [((0, 1), "cuda", True), ((), "cuda", False), ((0, 1), "cpu", False)]
+)
+def test_only_gpus_of_several_hosts_ask_whether_a_port_has_failed_them(core, hosts, device, ends):
+    sent = []
+    core._ports = mock.Mock(**{"failed.side_effect": ElasticError("a port")})
+    core.worker = mock.Mock(**{"connect.side_effect": PeerLost("nobody came"), "model_runner.device.type": device})
+    core._page, core._store, core.plan = mock.Mock(), mock.Mock(), SimpleNamespace(rank=1)
+    core._control = SimpleNamespace(send=sent.append)
+    placement = Placement(2, dict.fromkeys((0, 1), np.array([[0, 1]])))
+    with pytest.raises(ElasticError, match="a port") if ends else contextlib.nullcontext():
+        core._regroup(p.Regroup(1, 5, (0, 1), placement, (), hosts=hosts))
+    assert sent == ([] if ends else [p.RegroupFailed(1, 2, 5, "nobody came")])
 
 
 def test_instructions_of_an_epoch_that_is_void_are_dropped(core: Any, word: FenceWord) -> None:

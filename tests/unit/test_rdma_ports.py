@@ -1,0 +1,49 @@
+"""When a rank blames a port of its own host, which is a folder here."""
+
+import pytest
+
+from elastic_daemon.errors import ElasticError
+from elastic_daemon.host.endings import may_come_from_a_request
+from elastic_daemon.host.links.rdma_ports import PATIENCE_S, RdmaPorts
+
+UP, DOWN = "4: ACTIVE", "1: DOWN"
+
+
+@pytest.fixture
+def put(tmp_path):
+    def put(card, state):
+        port = tmp_path / "sys/class/infiniband" / card / "ports/1"
+        port.mkdir(parents=True, exist_ok=True)
+        (port / "state").write_text(f"{state}\n")
+
+    for card, state in (("mlx5_0", UP), ("mlx5_1", UP), ("mlx5_2", DOWN)):
+        put(card, state)
+    return put
+
+
+def test_a_rank_ends_when_groups_have_failed_for_long_without_its_port(tmp_path, put):
+    ports = RdmaPorts(tmp_path)
+    put("mlx5_1", DOWN)
+    ports.failed(0, 1)
+    with pytest.raises(ElasticError, match=r"\(mlx5_1:1\)") as ended:
+        ports.failed(2, PATIENCE_S)
+    assert not may_come_from_a_request(str(ended.value))
+
+
+def test_failures_with_groups_between_them_do_not_add_up(tmp_path, put):
+    ports = RdmaPorts(tmp_path)
+    put("mlx5_1", DOWN)
+    ports.failed(0, 1)
+    ports.connected()
+    ports.failed(1000, 1001)
+    with pytest.raises(ElasticError):
+        ports.failed(1002, 1000 + PATIENCE_S)
+
+
+def test_a_port_that_was_never_up_or_is_up_again_is_not_to_blame(tmp_path, put):
+    ports = RdmaPorts(tmp_path)
+    put("mlx5_1", DOWN)
+    with pytest.raises(ElasticError):
+        ports.failed(0, 60)
+    put("mlx5_1", UP)
+    ports.failed(60, 120)
