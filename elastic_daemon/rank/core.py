@@ -405,6 +405,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         def is_void() -> bool:
             return self._fence.epoch > epoch
 
+        may_take_rdma = len(set(plan.hosts)) > 1 and self.worker.model_runner.device.type != "cpu"
         started = repaired = time.monotonic()
         try:
             loaded = self._load_slots(plan.loads)
@@ -420,15 +421,16 @@ class ElasticEngineCore(DPEngineCoreProc):
         except PeerLost as error:
             self._page.set_phase(Phase.PARKED)
             self.worker.release()
-            if len(set(plan.hosts)) > 1 and self.worker.model_runner.device.type != "cpu":
-                self._ports.failed(repaired, time.monotonic())
+            if may_take_rdma:
+                self._ports.failed(time.monotonic() - repaired)
             self._control.send(p.RegroupFailed(*self._identity, epoch, str(error)))
             return False
-        self._ports.connected()
         self._steps.begin_epoch(epoch, alone=members == 1)  # it answers for its part from here on, also before it steps
         seconds = {"repair": repaired - started, "group": time.monotonic() - repaired}
         tiers = {str(source): (tier.bytes, tier.seconds) for source, tier in loaded.tiers.items()}
         self._control.send(p.RankRegrouped(*self._identity, epoch, seconds, tiers, loaded.unusable))
+        if may_take_rdma:
+            self._ports.connected()
         return True
 
     def _load_slots(self, loads: tuple[SlotLoad, ...]) -> Loaded:

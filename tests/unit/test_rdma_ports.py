@@ -24,26 +24,27 @@ def put(tmp_path):
 def test_a_rank_ends_when_groups_have_failed_for_long_without_its_port(tmp_path, put):
     ports = RdmaPorts(tmp_path)
     put("mlx5_1", DOWN)
-    ports.failed(0, 1)
+    ports.failed(PATIENCE_S / 2)
     with pytest.raises(ElasticError, match=r"\(mlx5_1:1\)") as ended:
-        ports.failed(2, PATIENCE_S)
+        ports.failed(PATIENCE_S / 2)
     assert not may_come_from_a_request(str(ended.value))
 
 
-def test_failures_with_groups_between_them_do_not_add_up(tmp_path, put):
+def test_a_group_that_is_made_clears_the_time_and_the_ports_that_it_did_without(tmp_path, put):
     ports = RdmaPorts(tmp_path)
     put("mlx5_1", DOWN)
-    ports.failed(0, 1)
+    ports.failed(PATIENCE_S / 2)
     ports.connected()
-    ports.failed(1000, 1001)
-    with pytest.raises(ElasticError):
-        ports.failed(1002, 1000 + PATIENCE_S)
+    put("mlx5_0", DOWN)
+    ports.failed(PATIENCE_S / 2)
+    with pytest.raises(ElasticError, match=r"\(mlx5_0:1\)"):
+        ports.failed(PATIENCE_S / 2)
 
 
 def test_a_port_that_was_never_up_or_is_up_again_is_not_to_blame(tmp_path, put):
     ports = RdmaPorts(tmp_path)
     put("mlx5_1", DOWN)
     with pytest.raises(ElasticError):
-        ports.failed(0, 60)
+        ports.failed(60)
     put("mlx5_1", UP)
-    ports.failed(60, 120)
+    ports.failed(60)

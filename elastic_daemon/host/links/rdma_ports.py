@@ -22,7 +22,7 @@ class RdmaPorts:
     def __init__(self, root: Path = Path("/")) -> None:
         self._root = root
         self._relied_on = self._active()
-        self._trying_since: float | None = None
+        self._tried_s = 0.0
 
     def _active(self) -> set[str]:
         active = set()
@@ -33,11 +33,12 @@ class RdmaPorts:
         return active
 
     def connected(self) -> None:
-        self._trying_since = None
+        """With other hosts. Ports that are down now were not needed for that."""
+        self._tried_s = 0.0
+        self._relied_on &= self._active()
 
-    def failed(self, began: float, now: float) -> None:
-        """To connect with other hosts, from `began` on. Raises ElasticError if this rank is to start again."""
-        if self._trying_since is None:
-            self._trying_since = began
-        if now - self._trying_since >= PATIENCE_S and (lost := self._relied_on - self._active()):
+    def failed(self, tried_s: float) -> None:
+        """To connect with other hosts. Raises ElasticError if this rank is to start again."""
+        self._tried_s += tried_s
+        if self._tried_s >= PATIENCE_S and (lost := self._relied_on - self._active()):
             raise ElasticError(f"{PORT_DOWN} ({', '.join(sorted(lost))}), and NCCL cannot connect")
