@@ -95,7 +95,8 @@ def together(loads: Sequence[Mapping[str, Any]], source: str, sharing: int) -> t
     if not taken:
         return 0, 0.0
     gb = sum(speed * seconds for speed, seconds in taken)
-    gpus, slowest_s = math.ceil(len(taken) / sharing), max(seconds for _, seconds in taken)
+    slowest_s = max(load["seconds"].get(source, 0) for load in loads)  # also one that only sends
+    gpus = math.ceil(len(taken) / sharing)
     return round(gb * 1e9), round(gb / gpus / slowest_s, 2)
 
 

@@ -254,3 +254,9 @@ def test_wrong_arguments(arguments: list[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         gpu_drill.main(arguments)
     assert ended.value.code == 2
+
+
+def test_a_move_lasts_as_long_as_its_senders_take():
+    """Ranks that receive in turn each see a part of that time."""
+    moves = [{"serial": 1, "gb_per_s": speed, "seconds": seconds} for speed, seconds in ((4, 1), (4, 1), (0, 2))]
+    assert largest_move(moves, sharing=4) == (8e9, 4.0)
