@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import threading
 from datetime import timedelta
 
@@ -21,7 +22,7 @@ from tests.gpu.nccl_members import FREED_S, MET_S, abort_when, lose, started_mem
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(300)]
 
-COUNTS = ([8, 8, 8], [1, 2, 3], [0, 5, 1], [9000, 9000, 9000], [20000, 0, 64], [4000, 3, 64])
+COUNTS = ([8, 8, 8], [1, 2, 3], [0, 5, 1], [9000, 9000, 9000], [4000, 3, 64], [20000, 0, 64])
 WIDTH, CHOSEN = 1000, 6
 
 
@@ -40,7 +41,7 @@ def is_right(group, counts):
 
 
 def take_part(orders, void, port):
-    """A member: tries all steps in each group that it is told to meet, and repeats the last one until that is over."""
+    """A member: tries all steps in each group that it is told to meet, and repeats the last two until that is over."""
     device = torch.device("cuda", 0)
     torch.ones(1, device=device)
     store = TCPStore("127.0.0.1", port, is_master=False, timeout=timedelta(seconds=30))
@@ -53,8 +54,8 @@ def take_part(orders, void, port):
         orders.send([is_right(group, counts[:members]) for counts in COUNTS])
         threading.Thread(target=abort_when, args=(void, connections), daemon=True).start()
         with contextlib.suppress(PeerLost):
-            while True:
-                is_right(group, COUNTS[-1][:members])
+            for counts in itertools.cycle(COUNTS[-2:]):
+                is_right(group, counts[:members])
         connections.close()
         orders.send(connections.ended.wait(FREED_S))
 

@@ -113,8 +113,9 @@ class EpochCommunicator:
     """Dispatch and combine of expert-parallel layers, for groups of any size including one.
 
     vLLM's CPU communicator has neither `all_gatherv` nor `reduce_scatterv`, and its all2all managers are bound to
-    groups of the start. Here one collective moves hidden states, weights and ids together, and one brings the sums of
-    partial outputs home. Neither pads: where one rank has the thousands of tokens of a prompt, most have few.
+    groups of the start. Here one collective moves hidden states, weights and ids together, or two in a large uneven
+    step, and one brings the sums of partial outputs home. None pads: where one rank has the thousands of tokens of a
+    prompt, most have few.
     """
 
     def __init__(self, group: EpochGroup) -> None:
