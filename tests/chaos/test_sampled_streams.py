@@ -51,7 +51,7 @@ def kinds(number: int) -> list[tuple[Sampling, str]]:
 
 RANKS = 4
 STREAMS = [one for number in range(RANKS) for one in kinds(number)]
-"""As many kinds as have no divisor in common with the number of ranks: each rank gets about one stream of each."""
+"""As many kinds as have no divisor in common with the number of ranks: in turns, each rank gets one stream of each."""
 
 
 @pytest.fixture(scope="module")
@@ -63,7 +63,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def run(cluster: Cluster, **disturbance: Any) -> list[Stream]:
-    bodies = [{**sampling.fields, "request_id": f"{sampling.kind}-{n}"} for n, (sampling, _) in enumerate(STREAMS)]
+    bodies = [
+        {**sampling.fields, "request_id": f"{sampling.kind}-{n}", "rank": n % RANKS}
+        for n, (sampling, _) in enumerate(STREAMS)
+    ]
     return run_streams(cluster, [prompt for _, prompt in STREAMS], TOKENS, bodies=bodies, in_order=True, **disturbance)
 
 

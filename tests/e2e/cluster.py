@@ -225,13 +225,16 @@ async def stream(
     trigger: Trigger | None = None,
     *,
     opened: asyncio.Event | None = None,
+    rank: int | None = None,
     **extra: Any,
 ) -> Stream:
-    """One streaming completion, greedy unless `extra` says otherwise. `opened`: to be set once the daemon has it."""
+    """One streaming completion, greedy unless `extra` says otherwise. `opened`: to be set once the daemon has it.
+    `rank`: the one that is to get it."""
     seen = Stream(prompt)
     body = {"model": "tiny-moe", "prompt": prompt, "max_tokens": max_tokens, "temperature": 0, "ignore_eos": True}
     body |= {"stream": True, "stream_options": {"include_usage": True}, "return_token_ids": True, **extra}
-    async with client.stream("POST", "/v1/completions", json=body) as response:
+    headers = {} if rank is None else {"X-data-parallel-rank": str(rank)}
+    async with client.stream("POST", "/v1/completions", json=body, headers=headers) as response:
         if opened is not None:
             opened.set()
         if response.status_code != 200:
