@@ -16,10 +16,11 @@ from vllm.v1.worker import workspace as of_vllm
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.experts.kernel_view import KernelView, Place
 from elastic_daemon.rank.workspace import Workspace
+from tests.contract.moe_configs import made_for
 
 pytestmark = pytest.mark.contract
 
-WIDTH, CHOSEN, MOST_TOKENS = 16, 2, 32
+WIDTH, MOST_TOKENS = 16, 32
 FP8 = torch.float8_e4m3fn
 
 
@@ -87,21 +88,7 @@ class Layer:
     """Of the first of `members`, as far as a view looks at it."""
 
     def __init__(self, make, members, slots, max_ranks=4):
-        parallel = moe.FusedMoEParallelConfig.make_no_parallel()
-        parallel.dp_size = parallel.ep_size = members
-        self.moe_config = moe.FusedMoEConfig(
-            num_experts=members * slots,
-            experts_per_token=CHOSEN,
-            hidden_dim=WIDTH,
-            intermediate_size=WIDTH,
-            num_local_experts=slots,
-            num_logical_experts=slots,
-            activation=MoEActivation.SILU,
-            device="cpu",
-            routing_method=moe.RoutingMethodType.Default,
-            moe_parallel_config=parallel,
-            in_dtype=torch.bfloat16,
-        )
+        self.moe_config = made_for(0, members, slots, WIDTH, WIDTH)
         self.experts, self._weights, self._scale = make(self.moe_config)
         kernel = SimpleNamespace(fused_experts=self.experts, impl=SimpleNamespace(_fused_experts=self._apply))
         self.quant_method = SimpleNamespace(moe_kernel=kernel)

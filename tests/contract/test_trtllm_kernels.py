@@ -14,29 +14,11 @@ from vllm.platforms import current_platform
 
 from elastic_daemon.rank.experts.kernel_view import KernelView, Place, view_early
 from elastic_daemon.rank.experts.proof import _output
+from tests.contract.moe_configs import made_for
 
 pytestmark = pytest.mark.contract
 
 BLOCK = 128
-
-
-def made_for(position, members, slots, width=BLOCK):
-    parallel = moe.FusedMoEParallelConfig.make_no_parallel()
-    parallel.dp_size = parallel.ep_size = members
-    parallel.dp_rank = parallel.ep_rank = position
-    return moe.FusedMoEConfig(
-        num_experts=members * slots,
-        experts_per_token=2,
-        hidden_dim=width,
-        intermediate_size=BLOCK,
-        num_local_experts=slots,
-        num_logical_experts=slots,
-        activation=MoEActivation.SILU,
-        device="cpu",
-        routing_method=moe.RoutingMethodType.Default,
-        moe_parallel_config=parallel,
-        in_dtype=torch.bfloat16,
-    )
 
 
 def layer_of(config, experts, compute=None, **more):
@@ -60,7 +42,7 @@ def launch(monkeypatch):
 
 @pytest.mark.parametrize(("members", "slots", "told"), [(7, 37, 260), (8, 37, 296), (3, 86, 260)])
 def test_that_for_fp8_is_told_a_number_of_ids_that_four_divides(launch, members, slots, told):
-    config, scale = made_for(members - 1, members, slots), torch.ones(1, 1)
+    config, scale = made_for(members - 1, members, slots, BLOCK, BLOCK), torch.ones(1, 1)
     experts = TrtLlmFp8ExpertsModular(config, moe.fp8_w8a8_moe_quant_config(scale, scale, block_shape=[BLOCK, BLOCK]))
 
     def compute(topk_ids, global_num_experts, expert_map):
@@ -87,14 +69,14 @@ def test_that_for_fp8_is_told_a_number_of_ids_that_four_divides(launch, members,
 
 
 def test_other_kernels_are_left_alone():
-    layer = layer_of(made_for(0, 7, 37), object(), dict)
+    layer = layer_of(made_for(0, 7, 37, BLOCK, BLOCK), object(), dict)
     view_early([layer])
     assert layer.quant_method.moe_kernel.impl._fused_experts is dict
     assert KernelView.of(layer)(topk_ids=None, global_num_experts=259)["global_num_experts"] == 259
 
 
 def test_the_proof_has_tokens_as_wide_as_weights_that_were_padded_after_loading():
-    config = made_for(0, 1, 8, width=3072)
+    config = made_for(0, 1, 8, 3072, BLOCK)
     experts = TrtLlmNvFp4ExpertsModular.__new__(TrtLlmNvFp4ExpertsModular)  # its constructor needs a GPU
     experts.hidden_dim, experts.per_token_activation = config.hidden_dim, False
 

@@ -116,7 +116,7 @@ def test_one_long_context_is_left_to_a_rank_of_its_own():
     assert [ledger.load(rank) for rank in (1, 2)] == [1, 4]
 
 
-def test_answers_that_have_begun_get_the_last_seats():
+def test_answers_that_have_begun_are_sent_first_however_long():
     ledger = group(0, 1, seats=1)
     ledger.admit("waited", None, 0, 10)
     running(ledger, 0, 50 * STEP)
