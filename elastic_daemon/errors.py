@@ -15,6 +15,12 @@ ElasticError
 
 from __future__ import annotations
 
+import errno
+from typing import Final
+
+NO_ROUTE: Final = frozenset({errno.EADDRNOTAVAIL, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH})
+"""What a socket says while the network is not up yet."""
+
 
 class ElasticError(Exception):
     """Base of all errors that the daemon raises on purpose."""

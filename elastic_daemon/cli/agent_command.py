@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import errno
 import os
 import re
 import signal
@@ -24,7 +23,7 @@ from elastic_daemon.api.listening import bind
 from elastic_daemon.cli.agent_arguments import is_port
 from elastic_daemon.cli.command_line import export_logging
 from elastic_daemon.cli.serve_process import prepare_process
-from elastic_daemon.errors import ConfigError
+from elastic_daemon.errors import NO_ROUTE, ConfigError
 from elastic_daemon.host.agent import Agent, Place
 from elastic_daemon.host.heir import EXPORTED
 from elastic_daemon.host.launcher import warn_of_spare_home
@@ -53,8 +52,6 @@ AS_FOR_SERVE: Final = ("hosts_key", "device", "runtime_dir", "host", "shutdown_t
 
 NAME_S: Final = 1.0
 """Between two looks whether a name is known by now, or a route there."""
-
-NO_ROUTE: Final = frozenset({errno.EADDRNOTAVAIL, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH})
 
 
 @dataclass(frozen=True)

@@ -13,11 +13,11 @@ import torch
 from huggingface_hub.errors import OfflineModeIsEnabled
 from pydantic import ValidationError
 
-from elastic_daemon.errors import ConfigError, ElasticError, StartError
+from elastic_daemon.errors import NO_ROUTE, ConfigError, ElasticError, StartError
 
 PASSING: Final = frozenset(
     {errno.EAGAIN, errno.EDQUOT, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC, errno.ESTALE}
-    | {errno.EADDRNOTAVAIL, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH}
+    | NO_ROUTE
 )
 """Not a file, program or library that is missing."""
 
