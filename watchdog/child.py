@@ -151,7 +151,7 @@ class Child:
         it, so that stays to its end."""
         try:
             self._process, page = launch(self.role, arguments, environment)
-        except OSError as error:
+        except Exception as error:  # whatever it is: no other child is started before this one has ended
             self._in_loop(self._not_started, error)
             return
         if self.killed is not None:
@@ -163,8 +163,8 @@ class Child:
         with contextlib.suppress(RuntimeError):  # the loop is closed: the watchdog ends
             self._loop.call_soon_threadsafe(call, *arguments)
 
-    def _not_started(self, error: OSError) -> None:
-        log.error("nvml_child_not_started", role=self.role, error=str(error))
+    def _not_started(self, error: Exception) -> None:
+        log.error("nvml_child_not_started", role=self.role, error=str(error) or type(error).__name__)
         self._on_exit(self)
 
     def _adopt(self, process: subprocess.Popen[bytes], page: CallPage) -> None:

@@ -30,6 +30,8 @@ from watchdog.killed import Killed
 from watchdog.logs import log
 from watchdog.places import BY_INDEX, Places, place, write_places
 
+_NO_START = "the process that is to ask it does not start"
+
 
 @dataclass(frozen=True)
 class ProbePolicy:
@@ -242,6 +244,12 @@ class Prober:
         except RuntimeError as error:  # no thread
             log.error("nvml_child_not_started", role=role, error=str(error))
             slot.put_off(now, self.policy.retry)
+            self._note_gap(slot, role, _NO_START)
+
+    def _note_gap(self, slot: Slot, role: str, why: str) -> None:
+        """Nobody reads, or listens, until another child has opened the driver. What one has said itself comes first."""
+        if not isinstance(slot, Apart):
+            self._troubles.setdefault(role, why)
 
     def _hear_answers(self, now: float) -> None:
         """Whom the driver answers. A GPU that was given up on with all others is asked again once it does."""
@@ -262,7 +270,7 @@ class Prober:
             if now - max(child.cycled, child.started) > self.policy.turn_deadline:
                 log.warning("nvml_child_stalled", role=child.role, pid=child.pid)
                 if not (child.opened or isinstance(slot, Apart)):
-                    self._troubles[child.role] = "the process that is to ask it does not start"
+                    self._troubles[child.role] = _NO_START
                 self._replace(slot, now)
             return
         seconds = now - call.started
@@ -472,6 +480,8 @@ class Prober:
             if slot.child is child:
                 slot.child = None
                 slot.put_off(self._now, self._pauses(slot))
+                ended = f"the process that is to ask it has ended with status {child.ended}"
+                self._note_gap(slot, child.role, _NO_START if child.ended is None else ended)
                 if child.ended:  # who was to look once has done so, and who could not start has said so
                     log.warning("nvml_child_ended", role=child.role, pid=child.pid, status=child.ended)
 

@@ -45,6 +45,18 @@ def test_a_child_that_sigkill_ends_leaves_room_for_another(world: World) -> None
     assert world.prober.listening == set(GPUS)
 
 
+@pytest.mark.parametrize("role", ["poll", "events"])
+def test_children_that_crash_are_a_trouble_until_one_has_opened_the_driver(world: World, role: str) -> None:
+    for _ in range(100):
+        for child in [child for child in world.living if child.role == role]:
+            child._end(-11)
+        world.step()
+        assert world.prober.trouble == "the process that is to ask it has ended with status -11"
+    world.run(POLICY.retry[1])
+    assert world.prober.trouble is None
+    assert not world.conditions
+
+
 def test_one_that_survives_it_is_kept_and_nothing_more_is_started_for_its_gpu(world: World) -> None:
     first = world.prober.pids["poll"]
     world.stuck.add(A)

@@ -23,6 +23,7 @@ from watchdog.probe import ProbePolicy, Prober
 pytestmark = pytest.mark.long
 
 POLICY = ProbePolicy()
+NO_START = "the process that is to ask it does not start"
 
 
 class Python:
@@ -124,7 +125,18 @@ async def test_a_start_that_fails_is_tried_again_after_a_pause(prober: Prober, p
     python.path.unlink()
     prober.tick(0.0)
     await until(lambda: prober.main.child is None)
-    assert prober.main.due == POLICY.retry[0]
+    assert (prober.main.due, prober.trouble) == (POLICY.retry[0], NO_START)
+
+
+async def test_so_is_one_without_memory(prober: Prober, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse() -> int:
+        raise MemoryError
+
+    monkeypatch.setattr("watchdog.child.archive", refuse)
+    prober.tick(0.0)
+    await until(lambda: not keepers())
+    await asyncio.sleep(0)  # for what they have left to the loop
+    assert (prober.main.child, prober.main.due, prober.trouble) == (None, POLICY.retry[0], NO_START)
 
 
 async def test_so_is_one_without_a_thread(prober: Prober, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -134,7 +146,7 @@ async def test_so_is_one_without_a_thread(prober: Prober, monkeypatch: pytest.Mo
     with monkeypatch.context() as short:
         short.setattr(threading.Thread, "start", refuse)
         prober.tick(0.0)
-    assert (prober.main.child, prober.main.due) == (None, POLICY.retry[0])
+    assert (prober.main.child, prober.main.due, prober.trouble) == (None, POLICY.retry[0], NO_START)
 
 
 def test_no_line_of_the_log_waits_for_another_relay(tmp_path: Path) -> None:
