@@ -65,7 +65,7 @@ class NotifySocket:
         if self._address is None or not fields:
             return False
         lines = (f"{name}={str(value).replace(chr(10), ' ')}" for name, value in fields.items())
-        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender, contextlib.suppress(OSError):
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             sender.setblocking(False)
             sender.sendto("\n".join(lines).encode(), self._address)
             self._owes_ready = False

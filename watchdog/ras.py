@@ -125,7 +125,7 @@ class RasWitness:
     def _take(self, asked: Future[RasReport], now: float) -> None:
         try:
             self._report, self._answered_at, self._wrong = asked.result(), now, None
-        except RasError as error:
+        except Exception as error:  # whatever it is: the watchdog must not end just when a rank may hang
             if str(error) != self._wrong:  # once: without GPUs nobody listens there
                 log.info("nccl_ras_unavailable", error=str(error))
             self._wrong = str(error)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import socket
@@ -42,6 +43,20 @@ def test_without_a_service_manager_nothing_happens(tmp_path: Path) -> None:
     assert not NotifySocket(None).send(READY=1)
     assert not NotifySocket(str(tmp_path / "nobody")).send(READY=1)
     Notifier(Supervision()).turn(lambda: pytest.fail("asked for a sentence that nobody reads"), serving=True)
+
+
+def test_a_lack_of_descriptors_only_delays_ready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENFILE, os.strerror(errno.ENFILE))
+
+    address = str(tmp_path / "notify")
+    with listener(address) as receiver:
+        sender = NotifySocket(address)
+        with monkeypatch.context() as short:
+            short.setattr(socket, "socket", refuse)
+            assert not sender.send(READY=1)
+        assert sender.send(WATCHDOG=1)
+        assert heard(receiver) == {"WATCHDOG": "1", "READY": "1"}
 
 
 def test_a_manager_that_does_not_read_stops_nobody(tmp_path: Path) -> None:

@@ -122,9 +122,10 @@ def test_a_witness_asks_only_when_somebody_is_suspected_and_never_keeps_its_aske
     witness.close()
 
 
-def test_a_witness_that_cannot_be_asked_says_so_once(capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("error", [RasError("refused"), UnicodeError("label empty or too long"), MemoryError()])
+def test_a_witness_that_cannot_be_asked_says_so_once(error: Exception, capsys: pytest.CaptureFixture[str]) -> None:
     def refused() -> RasReport:
-        raise RasError("refused")
+        raise error
 
     witness = RasWitness(refused)
     for second in range(5):
