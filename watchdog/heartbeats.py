@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from watchdog.bindings import Binding, Bindings
 from watchdog.heartbeat.culprit import ALLOWED_FOR, HeartbeatJudge
-from watchdog.heartbeat.errors import HeartbeatError
+from watchdog.heartbeat.errors import HeartbeatError, PageMissing
 from watchdog.heartbeat.findings import Finding, FindingKind
 from watchdog.heartbeat.intervals import IntervalPolicy
 from watchdog.heartbeat.layout import Phase, ProcessState, Snapshot, ahead
@@ -62,6 +62,8 @@ class Heartbeats:
         """By incarnation: how far it is with its work, and since when."""
         self.standstill: Finding | None = None
         """That of the whole group, if it is confirmed and nobody can be blamed."""
+        self.trouble: str | None = None
+        """Why a page that is there cannot be read. The daemon itself sees only those that are missing."""
         self.states: list[RankState] = []
         self.newest_epoch = 0
         """That the pages of bound ranks speak of."""
@@ -69,6 +71,7 @@ class Heartbeats:
     def observe(self, bindings: Bindings, docket: Docket, now: float) -> None:
         """One look at all pages. To be called about ten times a second."""
         self._forget(bindings)
+        self.trouble = None
         pages: dict[int, Snapshot] = {}
         for binding in bindings.ranks:
             if (page := self._read(binding)) is not None:
@@ -111,6 +114,8 @@ class Heartbeats:
         except HeartbeatError as error:
             if path in self._readers:
                 self._readers.pop(path).close()
+            if not isinstance(error, PageMissing):
+                self.trouble = self.trouble or str(error)
             if self._wrong.get(path) != str(error):
                 self._wrong[path] = str(error)
                 log.info("heartbeat_unreadable", rank=binding.rank, error=str(error))

@@ -346,6 +346,7 @@ class Service:
             "mode": self._settings.mode.value,
             "epoch": docket.bindings.epoch,
             "state_not_saved": self._unsaved,
+            "page_not_read": self._heartbeats.trouble,
             "daemon": {
                 "reachable": self._daemon_error is None,
                 "error": self._daemon_error,

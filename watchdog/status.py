@@ -76,6 +76,8 @@ def describe(status: dict[str, Any]) -> str:
         wrong.append("daemon not reachable")
     if unsaved := status.get("state_not_saved"):
         wrong.append(f"state not saved: {unsaved}")
+    if unread := status.get("page_not_read"):
+        wrong.append(unread)
     watching = f"watching {len(gpus)} GPUs and {len(ranks)} ranks, {_group(status)}, mode {status['mode']}"
     return "; ".join((watching, *wrong))
 
@@ -89,6 +91,8 @@ def render(status: dict[str, Any]) -> str:
         lines.append(f"OLD: this is how things were {old_s:.0f} s ago: {UNWRITTEN}")
     if unsaved := status.get("state_not_saved"):
         lines.append(f"NOT SAVED: a restart would forget new failures and quarantine: {unsaved}")
+    if unread := status.get("page_not_read"):
+        lines.append(f"NOT WATCHED: {unread}")
     driver = status["driver"]
     lines.append(
         f"driver {driver['version'] or 'not yet known'}{', ' + driver['trouble'] if driver['trouble'] else ''}"

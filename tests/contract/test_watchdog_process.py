@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import re
 import signal
@@ -21,6 +22,7 @@ from elastic_daemon.host.watchdog.upkeep import WatchState
 from elastic_daemon.settings.settings import WatchMode
 from elastic_daemon.telemetry.events import EventLog
 from tests import proc
+from watchdog import linux
 from watchdog.simulator.control import HEADER, MAGIC
 from watchdog.simulator.layout import LAYOUT
 from watchdog.simulator.simulator import state_path
@@ -191,3 +193,18 @@ async def test_a_start_that_hangs_holds_up_neither_the_loop_nor_the_end(home: Pa
         await process.close()
         goes_on.set()
     await until(lambda: started[0].returncode == -signal.SIGKILL, "the end of one that came too late")
+
+
+async def test_one_that_cannot_be_held_for_lack_of_descriptors_is_ended_and_replaced(home: Path, monkeypatch) -> None:
+    unheld = []
+
+    def refuse(pid: int) -> int:
+        unheld.append(pid)
+        monkeypatch.undo()
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    monkeypatch.setattr(linux, "pidfd_open", refuse)
+    async with tended(WatchMode.SPAWN, home) as (process, events):
+        await until(lambda: process.pid, "another one")
+        await until(lambda: not proc.alive(unheld), "the end of the first")
+        assert "cannot be started: Too many open files" in events.since(0)[0]["reason"]

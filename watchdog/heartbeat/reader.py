@@ -47,7 +47,8 @@ class PageReader:
     def read(self) -> Snapshot:
         """The page as it is now, with the state of its process. Never blocks.
 
-        Raises PageInvalid when the file was cut short, PageCorrupt when its header changed or a field is impossible.
+        Raises PageInvalid when the file was cut short or cannot be read, PageCorrupt when its header changed or a field
+        is impossible.
         """
         first = self._pread()
         for _ in range(ATTEMPTS):
@@ -84,7 +85,10 @@ class PageReader:
         return replace(snapshot, process=state, phase=Phase.COMPILING if compiles else snapshot.phase)
 
     def _pread(self) -> bytes:
-        page = os.pread(self._fd, USED_BYTES, 0)
+        try:
+            page = os.pread(self._fd, USED_BYTES, 0)
+        except OSError as error:
+            raise PageInvalid(f"heartbeat page {self.path}: {error.strerror}") from error
         if len(page) != USED_BYTES:
             raise PageInvalid(f"heartbeat page {self.path}: cut short to {len(page)} bytes")
         return page

@@ -102,10 +102,10 @@ def pages_read(runtime_dir: Path) -> frozenset[int]:
         return frozenset()
 
 
-def driver_trouble(runtime_dir: Path) -> str | None:
-    """What the watchdog says of the driver as a whole, None while nothing is wrong or nothing is said."""
+def troubles(runtime_dir: Path) -> tuple[str | None, str | None]:
+    """What the watchdog says of the driver as a whole, and of heartbeat pages; None while nothing is wrong or said."""
     try:
-        trouble = read_status(runtime_dir)["driver"]["trouble"]
+        status = read_status(runtime_dir)
+        return status["driver"]["trouble"], status.get("page_not_read")
     except (NotRunning, KeyError, TypeError):
-        return None
-    return None if trouble is None else str(trouble)
+        return None, None

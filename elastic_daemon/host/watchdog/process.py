@@ -14,7 +14,7 @@ from pathlib import Path
 
 from elastic_daemon.host.endings import signal_name
 from elastic_daemon.host.launcher import Child
-from elastic_daemon.host.watchdog.driver import driver_trouble
+from elastic_daemon.host.watchdog.driver import troubles
 from elastic_daemon.host.watchdog.upkeep import Deed, Sight, Upkeep, WatchState
 from elastic_daemon.settings.settings import WatchMode
 from elastic_daemon.telemetry.events import EventLog
@@ -41,9 +41,10 @@ class WatchdogProcess:
         self._wake = asyncio.Event()
         self._closing = False
         self._sight = Sight()
+        self._pages = Sight("watch a rank")
         self._read: tuple[int, int] | None = None
         """Its sign of life when this was read:"""
-        self._driver_trouble: str | None = None
+        self._troubles: tuple[str | None, str | None] = None, None
         self._said = self._upkeep.state, False
 
     @property
@@ -52,8 +53,8 @@ class WatchdogProcess:
 
     @property
     def trouble(self) -> str | None:
-        """Why nobody watches the GPUs."""
-        return self._upkeep.trouble or self._sight.trouble
+        """Why nobody watches the GPUs, or a rank."""
+        return self._upkeep.trouble or self._sight.trouble or self._pages.trouble
 
     @property
     def pid(self) -> int | None:
@@ -69,8 +70,9 @@ class WatchdogProcess:
                 case Deed.KILL if self._child is not None:
                     self._child.kill()
             if sign != self._read:
-                self._read, self._driver_trouble = sign, driver_trouble(self._runtime_dir)
-            self._sight.look(time.monotonic(), self._driver_trouble if self.state is WatchState.ALIVE else None)
+                self._read, self._troubles = sign, troubles(self._runtime_dir)
+            for sight, trouble in zip((self._sight, self._pages), self._troubles, strict=True):
+                sight.look(time.monotonic(), trouble if self.state is WatchState.ALIVE else None)
             self._tell()
             self._wake.clear()
             with contextlib.suppress(TimeoutError):
@@ -112,6 +114,12 @@ class WatchdogProcess:
             self._child = Child(self._process.pid, self._ended)
         except ProcessLookupError:  # an agent has taken it for an orphan, and reaped it
             self._upkeep.ended(time.monotonic(), "ended as it started")
+            return
+        except OSError as error:  # no descriptor for it, which is not worth the end of a supervisor or agent
+            self._process.kill()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                await asyncio.to_thread(self._process.wait, STOP_TIMEOUT_S)
+            self._upkeep.ended(time.monotonic(), f"cannot be started: {error.strerror}")
             return
         self._events.record("watchdog_spawned", {"pid": self._process.pid})
         if self._closing:

@@ -43,22 +43,23 @@ class WatchState(StrEnum):
 
 
 class Sight:
-    """Whether the watchdog sees the GPUs: it may be well, and the driver tell it nothing."""
+    """Whether the watchdog sees the GPUs, or the ranks: it may be well, and the driver or a page tell it nothing."""
 
-    def __init__(self) -> None:
+    def __init__(self, cannot: str = "use the driver") -> None:
+        self._cannot = cannot
         self.trouble: str | None = None
         """Why it has seen none for longer than a driver may stall."""
         self._since: float | None = None
 
     def look(self, now: float, trouble: str | None) -> None:
-        """`trouble`: what it says itself of the driver as a whole."""
+        """`trouble`: what it says itself."""
         if trouble is None:
             self.trouble = self._since = None
             return
         if self._since is None:
             self._since = now
         if now - self._since >= BLIND_S:
-            self.trouble = f"the watchdog cannot use the driver: {trouble}"
+            self.trouble = f"the watchdog cannot {self._cannot}: {trouble}"
 
 
 class Upkeep:
