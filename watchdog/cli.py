@@ -25,6 +25,7 @@ from watchdog.simulate import add_simulate_parser, run_simulate
 from watchdog.simulator import Simulator, SimulatorError, driver_environment
 from watchdog.state import default_state_dir
 from watchdog.status import STALE_S, read_status, render, status_age_s
+from watchdog.terminal import has_terminal
 from watchdog.text_files import user_path
 from watchdog.verdict import Policy
 
@@ -176,9 +177,7 @@ def run(arguments: argparse.Namespace) -> int:
 
 def _outlive_reloads() -> None:
     """Without a terminal that could close, SIGHUP is the daemon's reload, sent to all. Children inherit this."""
-    try:
-        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK))
-    except OSError:
+    if not has_terminal():
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
 

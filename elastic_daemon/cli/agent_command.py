@@ -36,10 +36,10 @@ from elastic_daemon.host.runtime_dir import RuntimeDir
 from elastic_daemon.host.titles import keep_room
 from elastic_daemon.settings.settings import MAX_RANKS, Device, Settings
 from elastic_daemon.settings.sources import Sources
-from elastic_daemon.supervisor.reload import has_terminal
 from elastic_daemon.supervisor.terminal import GRACE_S, Terminal
 from elastic_daemon.telemetry.logs import configure_logging
 from watchdog.notify import Notifier, Supervision
+from watchdog.terminal import has_terminal
 
 log = structlog.get_logger(__name__)
 

@@ -58,7 +58,7 @@ from elastic_daemon.supervisor.hosts import Hosts, Terms, life_of_daemon
 from elastic_daemon.supervisor.http_servers import Answering
 from elastic_daemon.supervisor.keeper_line import KeeperLine
 from elastic_daemon.supervisor.rank_peers import RankPeers, rank_exit
-from elastic_daemon.supervisor.reload import Reloader, has_terminal
+from elastic_daemon.supervisor.reload import Reloader
 from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
 from elastic_daemon.supervisor.start_policy import Configured, configuration, configure, question_of, with_settings
 from elastic_daemon.supervisor.state_writer import StateWriter
@@ -77,6 +77,7 @@ from elastic_daemon.wire.rank_messages import RankAction, Rendezvous
 from elastic_daemon.wire.zygote_messages import Judged, LivingChild, ModelFiles, Reach, Reached, TellFiles
 from watchdog.heartbeat.process import compiles
 from watchdog.notify import Notifier
+from watchdog.terminal import has_terminal
 from watchdog.threads import get_by_without_threads
 
 log = structlog.get_logger(__name__)
