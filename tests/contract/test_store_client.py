@@ -1,11 +1,13 @@
-"""A rank reaches the rendezvous store without room for a thread, and after an attempt that failed."""
+"""A rank reaches the rendezvous store without room for a thread, after an attempt that failed, and after a break."""
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
 from unittest import mock
 
+import psutil
 import pytest
 
 from elastic_daemon.errors import PeerLost
@@ -47,3 +49,14 @@ def test_an_attempt_that_failed_is_not_the_last():
         with pytest.raises(PeerLost, match="too many open files"):
             client.store(never)
     assert client.store(never).add("count", 1) == 1
+
+
+def test_a_connection_that_broke_is_replaced():
+    server = RendezvousStore()
+    before = set(psutil.Process().net_connections())
+    client = StoreClient(server.place)
+    assert client.store(never).add("count", 1) == 1
+    (own,) = (it for it in set(psutil.Process().net_connections()) - before if server.place.port in it.raddr)
+    with socket.socket(fileno=os.dup(own.fd)) as link:
+        link.shutdown(socket.SHUT_RDWR)
+    assert client.store(never).add("count", 1) == 2

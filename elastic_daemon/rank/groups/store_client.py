@@ -35,9 +35,9 @@ class StoreClient:
 
     def store(self, is_void: Callable[[], bool]) -> Store:
         """Raises PeerLost when it cannot be reached, or `is_void()` says that nobody waits for it. The next call tries
-        again."""
+        again, and a connection that has broken is replaced."""
         try:
-            if self._connecting is None or (self._connecting.done() and self._connecting.exception()):
+            if self._connecting is None or _is_broken(self._connecting):
                 self._connecting = self._begin() or self._connect_here()
             return outcome_of(self._connecting, is_void)
         except RuntimeError as error:
@@ -53,3 +53,16 @@ class StoreClient:
         connected: Future[Store] = Future()
         connected.set_result(connect_store(self._place, BRIEF_S))
         return connected
+
+
+def _is_broken(connecting: Future[Store]) -> bool:
+    """torch never connects again. Between hosts this connection may break alone, and is not used until a regroup."""
+    if not connecting.done():
+        return False
+    if connecting.exception():
+        return True
+    try:
+        connecting.result().num_keys()
+    except RuntimeError:
+        return True
+    return False
