@@ -283,6 +283,13 @@ def test_a_member_beats_while_data_comes_slowly() -> None:
     assert received.startswith(b"x")
 
 
+def test_an_idle_connection_is_heard_of_before_a_firewall_forgets_it() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as link:
+        Mesh({1: link})
+        assert link.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        assert link.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) <= 120
+
+
 def test_a_member_beats_while_others_load_experts() -> None:
     store, beats = HashStore(), threading.Semaphore(0)
     page = NoPage()

@@ -35,6 +35,9 @@ EXCHANGE_TIMEOUT_S = 600.0
 LOOK_UP_S = 0.05
 """How often a member that waits says that it lives, or looks up whether it still should. Data wakes it at once."""
 
+KEEP_ALIVE_S = 60
+"""Nothing is exchanged while no request comes, and a firewall between hosts may forget a silent connection."""
+
 INTERFACE = "GLOO_SOCKET_IFNAME"
 """Environment variable with the network interface that others find a member at."""
 
@@ -55,6 +58,8 @@ class Mesh:
         for link in self._links.values():
             link.settimeout(None)
             link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            link.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEP_ALIVE_S)
             link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", 0, int(LOOK_UP_S * 1e6)))
 
     def exchange(self, outgoing: Parts, incoming: Parts, beat: Callable[[], None]) -> None:
