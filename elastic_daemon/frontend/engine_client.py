@@ -102,6 +102,18 @@ class ElasticClient(WiredClient):
         """vLLM's gauges would say for ever what the rank last did."""
         self.outputs_queue.put_nowait(EngineCoreOutputs(engine_index=rank, scheduler_stats=SchedulerStats()))
 
+    def _show_parked(self, incarnation: int) -> None:
+        """It has fewer requests, and will not say so before it serves again."""
+        burden = self.ledger.burdens[incarnation]
+        running = min(burden.running, burden.requests)
+        stats = SchedulerStats(
+            num_running_reqs=running,
+            num_waiting_reqs=burden.requests - running,
+            kv_cache_usage=burden.usage if running else 0.0,
+        )
+        rank = self._membership.ranks[incarnation]
+        self.outputs_queue.put_nowait(EngineCoreOutputs(engine_index=rank, scheduler_stats=stats))
+
     def _void(self, gone: set[int]) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Returns the requests that are given up, and those that ranks are known to have crashed on."""
         handover = self.ledger.void(gone)
@@ -271,6 +283,9 @@ class ElasticClient(WiredClient):
             entry = self.ledger.forget(request_id)
             if entry is not None and entry.owner is not None:
                 by_owner.setdefault(entry.owner, []).append(entry.attempt_id)
+        if not self.service.is_serving():
+            for owner in by_owner.keys() & self._membership.ranks.keys():
+                self._show_parked(owner)
         self._go_on_trying()
         return by_owner
 

@@ -562,3 +562,22 @@ async def test_a_rank_may_come_back_with_blocks_of_another_size(world):
         ready = {incarnation: ready_with_blocks_of(size)}
         await world.client.apply(Membership(epoch, True, True, "", {incarnation: 0}, ready))
         assert [group.block_size for group in world.client.get_kv_cache_group_metadata()] == [size]
+
+
+async def test_the_gauges_of_a_parked_rank_fall_as_its_requests_end(world):
+    async def shown():
+        step = await asyncio.wait_for(world.client.get_output_async(), TIMEOUT_S)
+        stats = step.scheduler_stats
+        return step.engine_index, stats.num_running_reqs, stats.num_waiting_reqs, stats.kv_cache_usage
+
+    world.connect(B)
+    await world.serve({B: 1})
+    for name in "rst":
+        await world.begin(name, B)
+    await world.ends[B]._send_step(scheduler_stats=SchedulerStats(1, 2, kv_cache_usage=0.5))
+    assert await shown() == (1, 1, 2, 0.5)
+    await world.client.apply(Membership(2, False, True, "too few ranks", {B: 1}, {B: ""}))
+    await world.client.abort_requests_async(["t"])
+    assert await shown() == (1, 1, 1, 0.5)
+    world.client.give_up(["r", "s"])
+    assert await shown() == (1, 0, 0, 0.0)
