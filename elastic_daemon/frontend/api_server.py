@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import gc
 import math
+import os
 import socket
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
@@ -57,6 +58,18 @@ def save_time() -> None:
     """In a process that handles each token, once it has all that it needs."""
     enable_envs_cache()  # or vLLM looks a variable up for each token
     gc.set_threshold(*GARBAGE)
+
+
+def end_with_outputs(llm: AsyncLLM) -> None:
+    """Once vLLM's handler of outputs has failed, it answers all requests with 500 for ever, and no probe shows that."""
+
+    def end(handler: asyncio.Task[None]) -> None:
+        if not handler.cancelled():
+            log.error("outputs_not_handled")  # vLLM has said why
+            os._exit(1)  # another process takes this one's place
+
+    assert llm.output_handler is not None
+    llm.output_handler.add_done_callback(end)
 
 
 @dataclass(frozen=True)
@@ -127,6 +140,7 @@ class ApiServer:
     async def prepare(self) -> None:
         settings, tls, deployment = self._order.settings, self._order.tls, self._deployment
         self._llm = make_llm(deployment, self._client)
+        end_with_outputs(self._llm)
         queue, limits = self._client.watch.queue, _limits_of(settings)
         served = await make_app(deployment, self._llm)
         take_parsed(served)

@@ -29,8 +29,10 @@ from vllm.entrypoints.serve.instrumentator.offline_docs import attach_router as 
 from vllm.entrypoints.serve.middleware.x_request_id import XRequestIdMiddleware
 from vllm.entrypoints.serve.tokenize.api_router import attach_router as attach_tokenize_router
 from vllm.usage.usage_lib import UsageContext
+from vllm.v1.engine import EngineCoreRequest
 from vllm.v1.engine.async_llm import AsyncLLM
 from vllm.v1.engine.core_client import EngineCoreClient
+from vllm.v1.engine.output_processor import OutputProcessor
 
 from elastic_daemon.api.routes.app import ControlPlane, make_control_app
 from elastic_daemon.api.routes.openapi import control_document, merged
@@ -96,7 +98,35 @@ def make_llm(deployment: Deployment, client: HoldingClient) -> AsyncLLM:
     if (everywhere := client.everywhere) is not None:  # --max-num-queued-reqs is for all API servers together
         counts = SimpleNamespace(set_num_requests=everywhere.say_unfinished, get_num_requests=everywhere.unfinished)
         llm.admission_stats = llm.output_processor.admission_stats = counts
+    _forget_what_is_not_added(llm.output_processor, client)
+    _trace_only_with_stats(llm.output_processor)
     return llm
+
+
+def _forget_what_is_not_added(processor: OutputProcessor, client: HoldingClient) -> None:
+    """AsyncLLM notes a request before it hands it to the client. If it is refused there, or cancelled while it is held,
+    AsyncLLM would keep it for ever, and count it against its limits."""
+    add = client.add_request_async
+
+    async def add_request_async(request: EngineCoreRequest) -> None:
+        try:
+            await add(request)
+        except BaseException:
+            client.give_up(processor.abort_requests([request.request_id], internal=True))
+            raise
+
+    client.add_request_async = add_request_async
+
+
+def _trace_only_with_stats(processor: OutputProcessor) -> None:
+    """With `--disable-log-stats` vLLM 0.32 has none for the span of a request: its handler of outputs would fail."""
+    trace = processor.do_tracing
+
+    def do_tracing(output: Any, state: Any, stats: Any) -> None:
+        if stats is not None:
+            trace(output, state, stats)
+
+    processor.do_tracing = do_tracing
 
 
 def _with_all_ranks(config: VllmConfig) -> VllmConfig:

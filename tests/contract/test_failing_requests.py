@@ -13,12 +13,14 @@ from unittest.mock import Mock
 import pytest
 from vllm.config import VllmConfig
 from vllm.sampling_params import RequestOutputKind, SamplingParams
+from vllm.v1.engine import EngineCoreOutput, FinishReason
 from vllm.v1.engine.async_llm import AsyncLLM
 from vllm.v1.engine.output_processor import OutputProcessor, RequestOutputCollector
 from vllm.v1.engine.parallel_sampling import ParentRequest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.frontend.api_server import ApiServer
+from elastic_daemon.frontend import openai_app
+from elastic_daemon.frontend.api_server import ApiServer, end_with_outputs
 from elastic_daemon.frontend.engine_client import ElasticClient
 from elastic_daemon.frontend.frontend import Frontend
 from elastic_daemon.frontend.ledger import MAX_DEATHS
@@ -173,3 +175,51 @@ async def test_no_client_waits_for_a_request_that_could_not_be_sent(front, after
     ending.cancel()
     assert other.get_nowait() is None
     assert front.known == ["other"]
+
+
+def made(front, monkeypatch):
+    """As `make_llm` leaves it."""
+    monkeypatch.setattr(openai_app, "AsyncLLM", lambda **_: Mock(output_processor=front.processor))
+    monkeypatch.setattr(VLLM, "uses_runner_v1", lambda _: True)
+    return openai_app.make_llm(Mock(config=front.client.vllm_config), front.client)
+
+
+@pytest.mark.parametrize("end", [asyncio.CancelledError, NotServed])
+async def test_nothing_is_kept_of_a_request_that_ends_while_it_is_held(front, end, monkeypatch):
+    """It would count against `--max-num-queued-reqs` for ever."""
+    made(front, monkeypatch)
+    front.admit("held")
+    adding = asyncio.create_task(front.client.add_request_async(front.client.ledger.forget("held").request))
+    await asyncio.sleep(0)
+    assert front.client.held == 1
+    if end is NotServed:
+        await front.client.apply(Membership(1, False, False, "no ranks", {}, {}))
+    else:
+        adding.cancel()
+    with pytest.raises(end):
+        await adding
+    assert front.known == []
+
+
+async def test_a_request_ends_well_with_traces_and_without_statistics(front, monkeypatch):
+    made(front, monkeypatch)
+    front.processor.tracing_enabled = True
+    queue = front.admit("r")
+    front.processor.process_outputs([EngineCoreOutput("r", [7], finish_reason=FinishReason.LENGTH)])
+    assert (await queue.get()).finished
+
+
+@pytest.mark.parametrize("fails", [True, False])
+async def test_the_process_ends_if_vllm_handles_no_outputs_any_more(front, fails, monkeypatch):
+    """But not if it is shut down."""
+    ends = []
+    monkeypatch.setattr("os._exit", ends.append)
+    llm = Mock(output_handler=None, engine_core=front.client, output_processor=front.processor)
+    AsyncLLM._run_output_handler(llm)
+    end_with_outputs(llm)
+    if fails:
+        front.client.outputs_queue.put_nowait(ValueError("unreadable"))
+    else:
+        llm.output_handler.cancel()
+    await asyncio.wait([llm.output_handler], timeout=10.0)
+    assert ends == [1] * fails
