@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import structlog
@@ -24,8 +25,9 @@ from elastic_daemon.host.links.gates import FirstHost, Gates, reach
 from elastic_daemon.host.links.hub import STORE_FILE, Hub, reachable
 from elastic_daemon.host.links.identity import MAKE_ONE, client_side, server_side
 from elastic_daemon.host.links.interfaces import interface_of, own_address_towards
-from elastic_daemon.host.links.relay import QUIET_S, Ends
+from elastic_daemon.host.links.relay import QUIET_S, Ends, watch
 from elastic_daemon.host.runtime_dir import RuntimeDir
+from elastic_daemon.supervisor.hosts import NEEDED_S
 from tests import tools
 from tests.certificates import make_hosts_key
 from watchdog.notify import Notifier, Supervision
@@ -285,3 +287,13 @@ def test_an_agent_waits_for_a_name_but_not_for_an_address(monkeypatch: pytest.Mo
     answers = iter([socket.gaierror(socket.EAI_NONAME, "no such address")])
     with pytest.raises(ConfigError, match=r"10\.0\.0\.300:7700: no such address"):
         agent_command._address_towards(FirstHost("10.0.0.300", 7700), notifier)
+
+
+def test_an_idle_connection_outlasts_the_wait_for_a_host() -> None:
+    """The kernel counts from the last packet, and sends none before the connection has been idle for a while."""
+    with socket.socket() as link:
+        watch(SimpleNamespace(get_extra_info=lambda _: link))
+        idle_s = link.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE)
+        probes_s = link.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL)
+        gone_s = link.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) / 1000
+    assert gone_s - idle_s - probes_s > NEEDED_S

@@ -17,8 +17,9 @@ from typing import Final, NamedTuple
 
 CHUNK_BYTES: Final = 1 << 18
 
-GONE_S: Final = 10
-"""The daemon gives up a host much sooner. This is for what its connections still hold here."""
+GONE_S: Final = 24
+"""For what the connections of a lost host still hold here. It counts from the last packet, which may be half of it
+before an outage: the rest must outlast the daemon's wait for a host that it needs."""
 
 QUIET_S: Final = 1.0
 """Tokens of an answer come closer together, but for a recovery."""
