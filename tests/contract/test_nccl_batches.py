@@ -3,6 +3,7 @@
 import ctypes
 import importlib.util
 import sys
+import threading
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import MagicMock
@@ -47,8 +48,8 @@ def inner(tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def group(inner, monkeypatch):
-    """From a copy of the module, since builds for CPUs lack what it imports."""
+def nccl(inner, monkeypatch):
+    """A copy of the module, since builds for CPUs lack what it imports."""
     monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", None, raising=False)
     nodes = SimpleNamespace(GraphNodes=None, switch_of=lambda _: None)
     monkeypatch.setitem(sys.modules, "elastic_daemon.rank.groups.graph_nodes", nodes)
@@ -58,7 +59,22 @@ def group(inner, monkeypatch):
     spec.loader.exec_module(nccl)
     nccl.wait_for_room = nccl.async_error_of = lambda *_: None
     nccl.meet = lambda *_: (inner, NcclAbort(lambda: None))
+    return nccl
+
+
+@pytest.fixture
+def group(nccl):
     return nccl.NcclProcessGroup(MagicMock(), 0, 2, torch.device("cpu"))
+
+
+def test_a_fence_ends_the_wait_for_a_store_that_is_gone(nccl):
+    asked, over = threading.Event(), threading.Event()
+    store = SimpleNamespace(clone=lambda: asked.set() or over.wait(60))
+    try:
+        with pytest.raises(PeerLost, match="left before it was complete"):
+            nccl.NcclProcessGroup(store, 0, 2, torch.device("cpu"), asked.is_set)
+    finally:
+        over.set()
 
 
 def counts(inner):

@@ -25,7 +25,7 @@ from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.groups.capturable import QueuedSteps
 from elastic_daemon.rank.groups.graph_nodes import GraphNodes, switch_of
 from elastic_daemon.rank.groups.host_group import KINDS, HostGroup
-from elastic_daemon.rank.groups.leavable import never
+from elastic_daemon.rank.groups.leavable import never, run_leavable
 from elastic_daemon.rank.groups.nccl_abort import NcclAbort
 from elastic_daemon.rank.groups.nccl_batches import Batches
 from elastic_daemon.rank.groups.nccl_errors import ErrorPoll, async_error_of
@@ -157,7 +157,8 @@ class NcclProcessGroup:
         self._batches = Batches()
         wait_for_room(device, members, is_void)
         try:
-            own = store.clone()  # one that a thread waits at is locked for all others
+            # One that a thread waits at is locked for all others. A clone tries for minutes if the store is gone.
+            own = run_leavable(store.clone, is_void, "store")
             own.set_timeout(MEETING_TIMEOUT)
             self._group, self._abort = meet(partial(_connect, own, position, members, device, pairs), is_void)
         except (RuntimeError, PeerLost) as error:
