@@ -49,6 +49,9 @@ log = structlog.get_logger(__name__)
 ENDED: Final = ("finished_sending", "finished_recving", "failed_recving", "invalid_block_ids")
 """What the worker's half tells the other one with each step."""
 
+Lease = tuple[str, str]
+"""Another server, and its name for a request whose blocks it keeps."""
+
 
 def require_free(host: str, port: int) -> None:
     """vLLM would wait for ever where it cannot listen. Raises StartError."""
@@ -106,9 +109,6 @@ class ReadingScheduler(NixlPullConnectorScheduler):
         self._is_read = vllm_config.kv_transfer_config.is_kv_producer
         # vLLM counts from the position in the group, which changes with it.
         self.side_channel_port = envs.VLLM_NIXL_SIDE_CHANNEL_PORT + rank_plan(vllm_config).rank
-        self._asked: dict[str, float] = {}
-        """When the other server last heard of each request that is to be read. Nobody has told it of the request's
-        arrival, but it has just computed the blocks then."""
 
     def set_xfer_handshake_metadata(self, metadata: Any) -> None:
         """Called once, to have others find the blocks of this rank. Raises StartError."""
@@ -118,33 +118,29 @@ class ReadingScheduler(NixlPullConnectorScheduler):
 
     def on_new_request(self, request: Request) -> None:
         super().on_new_request(request)
-        if request.request_id in self._heartbeat_req_engine:
-            self._asked[request.request_id] = time.monotonic() - (time.time() - request.arrival_time)
+        if (lease := self._heartbeat_req_engine.get(request.request_id)) is not None:
+            reading().asked[lease] = time.monotonic() - (time.time() - request.arrival_time)
+
+    def _stop_heartbeat(self, req_id: str) -> None:
+        if (lease := self._heartbeat_req_engine.get(req_id)) is not None:
+            reading().asked.pop(lease, None)
+        super()._stop_heartbeat(req_id)
 
     def get_num_new_matched_tokens(self, request: Request, num_computed_tokens: int) -> tuple[int, bool]:
-        asked = self._asked.get(request.request_id)
-        if asked is not None and time.monotonic() - asked > self._silence_s:
+        lease = self._heartbeat_req_engine.get(request.request_id)
+        if lease is not None and reading().silent_s(lease) > self._silence_s:
             log.warning("remote_blocks_given_up", request=request.request_id, reason="nobody asked for them in time")
             request.kv_transfer_params["do_remote_prefill"] = False
             self._stop_heartbeat(request.request_id)
+        if not (request.kv_transfer_params or {}).get("do_remote_prefill"):
+            return 0, False  # vLLM would wait for blocks of the server that decodes, and never read them
         found: tuple[int, bool] = super().get_num_new_matched_tokens(request, num_computed_tokens)
         return found
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> NixlConnectorMetadata:
         metadata = super().build_connector_meta(scheduler_output)
-        if metadata.heartbeat_by_engine:
-            self._note_asking(metadata.heartbeat_by_engine)
         reading().planned.append(metadata)
         return metadata
-
-    def _note_asking(self, by_server: dict[str, Any]) -> None:
-        """A step asks other servers to keep the blocks of these requests, which may be only some of them."""
-        now, wanted = time.monotonic(), self._heartbeat_req_engine
-        self._asked = {name: asked for name, asked in self._asked.items() if name in wanted}
-        for name, asked in self._asked.items():
-            server, known_as = wanted[name]
-            if now - asked <= self._silence_s and server in by_server and known_as in by_server[server].req_ids:
-                self._asked[name] = now
 
     def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
         super().update_connector_output(connector_output)
@@ -163,8 +159,10 @@ class ReadingWorker(NixlPullConnectorWorker):
             os.sched_setaffinity(0, processors)
         else:
             super().__init__(vllm_config, engine_id, kv_cache_config)
-        self._silence_s = silence_s(vllm_config.kv_transfer_config)
-        self._asked: dict[str, float] = {}
+        self._kept_s = 2 * silence_s(vllm_config.kv_transfer_config)
+        self.asked: dict[Lease, float] = {}
+        """When the other server last heard of each request that is to be read. Nobody has told it of the request's
+        arrival, but it has just computed the blocks then."""
         self.planned: list[NixlConnectorMetadata] = []
         """Of steps that have not begun: what this half has not been told yet."""
         self._unheard: dict[str, set[Any]] = {name: set() for name in ENDED}
@@ -183,16 +181,46 @@ class ReadingWorker(NixlPullConnectorWorker):
             self._repeated[name] |= self._unheard[name]
             self._unheard[name] = set()
 
+    def silent_s(self, lease: Lease) -> float:
+        now = time.monotonic()
+        return now - self.asked.get(lease, now)
+
+    def _may_be_gone(self, meta: ReqMeta) -> bool:
+        return self.silent_s((meta.remote.engine_id, meta.remote.request_id)) > self._kept_s
+
+    def _send_heartbeats(self, metadata: NixlConnectorMetadata) -> None:
+        """Only here is a server asked: a step may take long to get so far, and vLLM skips those that it has not met."""
+        for server, wanted in metadata.heartbeat_by_engine.items():
+            if server in self._remote_agents:
+                for lease in ((server, name) for name in wanted.req_ids):
+                    if self.silent_s(lease) <= self._kept_s:
+                        self.asked[lease] = time.monotonic()
+        super()._send_heartbeats(metadata)
+
+    def _pop_done_transfers(self, transfers: dict[str, list[int]]) -> tuple[set[str], set[str]]:
+        """A read may have stood still with the rank, and got the blocks of another request afterwards."""
+        done, failed = super()._pop_done_transfers(transfers)
+        for req_id in done - failed:
+            if self._may_be_gone(self._recving_metadata[req_id]):
+                log.warning("remote_blocks_given_up", request=req_id, reason="the read ended too late")
+                failed.add(req_id)
+        return done, failed
+
+    def _reap_expired_send_leases(self, done_sending: set[str]) -> None:
+        """Who has asked for blocks while this rank stood still relies on them. vLLM 0.35 would free them first."""
+        if self._reqs_to_send:
+            done_sending |= self._get_new_notifs()
+        super()._reap_expired_send_leases(done_sending)
+
     def _read_blocks_for_req(self, req_id: str, meta: ReqMeta) -> None:
         """Called as soon as a request has its blocks, and again when this rank has met the other server for it.
 
         What cannot be read is computed here. Blocks that do not fit, as a client may name them, would end the rank.
         """
-        now = time.monotonic()
         try:
             self._require_as_large(meta)
-            if meta.awaiting_kvs and now - self._asked.setdefault(req_id, now) > self._silence_s:
-                raise TimeoutError("it took too long to meet the other server")
+            if meta.awaiting_kvs and self._may_be_gone(meta):
+                raise TimeoutError("it took too long to meet the other server, or to begin the read")
             super()._read_blocks_for_req(req_id, meta)
         except Exception as error:
             log.warning("remote_blocks_given_up", request=req_id, reason=f"{type(error).__name__}: {error}")
@@ -217,8 +245,6 @@ class ReadingWorker(NixlPullConnectorWorker):
 
     def get_transfer_results(self) -> KVConnectorTransferResults:
         found = super().get_transfer_results()
-        for req_id in found.finished_recving:
-            self._asked.pop(req_id, None)
         return KVConnectorTransferResults(*(self._tell(name, getattr(found, name)) for name in ENDED[:3]))
 
     def get_block_ids_with_load_errors(self) -> set[int]:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import itertools
+import math
 import socket
+import time
 from collections.abc import Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
@@ -19,6 +21,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
 from vllm.distributed.kv_transfer.kv_connector.v1.nixl import base_worker
 from vllm.distributed.kv_transfer.kv_connector.v1.nixl.metadata import NixlAgentMetadata
 from vllm.distributed.kv_transfer.kv_connector.v1.nixl.pull_worker import NixlPullConnectorWorker
+from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.engine import EngineCoreOutputs
 from vllm.v1.structured_output import StructuredOutputManager
 
@@ -222,6 +225,107 @@ def test_blocks_that_may_belong_to_another_request_are_not_read(monkeypatch: pyt
         world.complete()
     assert world.loaded == 0
     assert all(list(request.all_token_ids) == world.truth[name] for name, request in world.requests.items())
+
+
+class SlowWorld(ReadingWorld):
+    """One request of one server, and a clock that the test sets."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *, met: bool = True) -> None:
+        super().__init__(ElasticScheduler, monkeypatch, seed=1)
+        self.now = 0.0
+        monkeypatch.setattr(remote_blocks, "time", SimpleNamespace(monotonic=lambda: self.now, time=time.time))
+        self.network.chance = 0
+        self.ask("r0")
+        if met:
+            self.worker.connector_worker._ensure_handshake(self.servers[0].name, self.servers[0].name, 1, 1)
+            self.meetings.go_on()
+
+    def extra(self, prompt: list[int]) -> dict[str, Any]:
+        return {"kv_transfer_params": self.servers[0].prefill("prompt", prompt)}
+
+    def compute(self, *arguments: Any, **options: Any) -> Any:
+        return World.compute(self, *arguments, **options)
+
+    def step_for(self, duration_s: int) -> None:
+        """In steps of 5 s, each of which is to ask for the blocks."""
+        for _ in range(duration_s // 5):
+            self.now += 5
+            self.scheduler.connector.connector_scheduler._last_heartbeat_time = -math.inf
+            self.plan()
+            self.complete()
+
+    def finish(self) -> int:
+        """Returns how many prompts the rank has computed itself."""
+        self.network.chance = 1
+        with structlog.testing.capture_logs() as logs:
+            while self.scheduler.has_unfinished_requests():
+                while self.meetings.due:
+                    self.meetings.go_on()
+                if not self.steps:
+                    self.plan()
+                self.complete()
+        assert list(self.requests["r0"].all_token_ids) == self.truth["r0"]
+        return [line["event"] for line in logs].count("remote_blocks_given_up")
+
+
+@pytest.mark.parametrize("begun", [False, True], ids=["planned", "begun"])
+def test_a_read_does_not_count_after_a_long_standstill(begun: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = SlowWorld(monkeypatch)
+    world.plan()
+    if begun:
+        world.complete()
+    world.now += 31
+    world.servers[0].memory[:] = GIVEN_AWAY
+    assert world.finish() == 1
+
+
+def test_a_server_that_is_not_met_yet_is_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One thread meets all servers, and each dead one holds it for 5 s."""
+    world = SlowWorld(monkeypatch, met=False)
+    world.scheduler.set_pause_state(PauseState.PAUSED_NEW)
+    world.step_for(35)
+    world.scheduler.set_pause_state(PauseState.UNPAUSED)
+    world.servers[0].memory[:] = GIVEN_AWAY
+    assert world.finish() == 1
+
+
+def test_a_read_may_take_long_while_the_other_server_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = SlowWorld(monkeypatch)
+    world.step_for(60)
+    assert world.finish() == 0
+    assert world.loaded == 1
+    assert not world.worker.connector_worker.asked
+
+
+def test_blocks_stay_that_were_asked_for_while_the_rank_stood_still(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whoever has asked takes them for kept, and would read those of another request."""
+    world = LendingWorld(ElasticScheduler, monkeypatch, seed=1)
+    monkeypatch.setattr(world, "extra", lambda _: {"kv_transfer_params": {"do_remote_decode": True}})
+    world.scheduler.connector.connector_scheduler._kv_lease_duration = 0
+    world.ask("r0")
+    while not world.lent:
+        world.plan()
+        world.complete()
+    world.lent.clear()
+    world.worker.connector_worker.nixl_wrapper.notices.append(b"HB:r0")
+    world.plan()
+    world.complete()
+    assert "r0" in world.scheduler.requests
+
+
+@pytest.mark.parametrize("tokens", [200, "all"])
+def test_blocks_of_the_server_that_decodes_are_not_waited_for(tokens: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A proxy for `bidirectional_kv_xfer` names them with each later turn of a chat."""
+    world = LendingWorld(ElasticScheduler, monkeypatch, seed=1)
+    where = {"remote_engine_id": "other", "remote_request_id": "turn", "remote_host": "other", "remote_port": 1}
+    named = {"do_remote_decode": True, "remote_block_ids": [[1, 2, 3]], "remote_num_tokens": tokens, **where}
+    monkeypatch.setattr(world, "extra", lambda _: {"kv_transfer_params": named})
+    world.scheduler.connector.connector_scheduler.kv_recompute_threshold = 1
+    world.ask("r0")
+    for _ in range(40):
+        world.plan()
+        world.complete()
+    assert list(world.requests["r0"].all_token_ids) == world.truth["r0"]
 
 
 def test_blocks_of_another_size_are_not_read(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -30,6 +30,11 @@ REMOTE_BLOCKS = (
         ("vllm_config", "engine_id", "kv_cache_config"),
         ("_recv_failures", "_remote_agents", "block_size", "device_type", "nixl_wrapper", "transfer_topo"),
     ),
+    ReliedOn(_WORKER, "knows what it reads, and what it lends", attributes=("_recving_metadata", "_reqs_to_send")),
+    ReliedOn(f"{_WORKER}._send_heartbeats", "asks the servers that it has met to keep blocks", ("self", "metadata")),
+    ReliedOn(f"{_WORKER}._pop_done_transfers", "tells which reads have ended, and which failed", ("self", "transfers")),
+    ReliedOn(f"{_WORKER}._reap_expired_send_leases", "frees blocks whose time is over", ("self", "done_sending")),
+    ReliedOn(f"{_WORKER}._get_new_notifs", "hears which blocks are read, and which are still wanted", ("self",)),
     ReliedOn(f"{_WORKER}.start_load_kv", "told what a step has planned", ("self", "metadata")),
     ReliedOn(
         f"{_WORKER}._read_blocks_for_req",
