@@ -56,7 +56,7 @@ class AgentHolder:
         self._watchdog_flags = watchdog_flags
         self._lodging = Lodging.towards(first)
         self._me = Known.of(os.getpid())
-        self._lodging.hold(self._me, Known.of(int(os.environ["RAY_RAYLET_PID"])))
+        self._lodging.hold(self._me)
         self._started = self._lodging.is_taken
         threading.Thread(target=self._leave_in_time, daemon=True).start()
 
@@ -94,7 +94,7 @@ class AgentHolder:
                     time.sleep(TOLD_S)
                 break
             time.sleep(TURN_S)
-        if self._lodging.holders()[0] == self._me:
+        if self._lodging.holder == self._me:
             self._lodging.clear()
         os._exit(0)
 

@@ -7,7 +7,7 @@ import fcntl
 import os
 import shutil
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import NamedTuple
 
 from watchdog.heartbeat.layout import ProcessState
 from watchdog.heartbeat.process import process_state, start_time
@@ -32,12 +32,14 @@ class Known(NamedTuple):
 
 class Lodging:
     def __init__(self, path: Path) -> None:
+        """Raises FileNotFoundError."""
         self.path = path
+        self._fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)  # it tells of the lock also when the folder is removed
 
     @classmethod
     def towards(cls, first: str) -> Lodging:
         """That of an agent of the daemon at this address. Raises PermissionError when somebody else has it."""
-        path = in_temporary_dir(f"elastic-agent-{os.getuid()}-{first.replace(':', '-')}")
+        path = _path_towards(first)
         path.mkdir(mode=0o700, exist_ok=True)
         found = path.lstat()
         if found.st_uid != os.getuid() or found.st_mode & 0o077:
@@ -52,34 +54,34 @@ class Lodging:
     def runtime_dir(self) -> Path:
         return self.path / "run"
 
-    # The warden has a lock for life.
+    # The warden has a lock for life: on the folder, since systemd-tmpfiles leaves those alone that have one.
 
-    def lock(self) -> IO[bytes] | None:
-        """None: a warden lives."""
-        held = (self.path / "warden").open("ab")
-        try:
-            fcntl.flock(held, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            held.close()
-            return None
-        return held
+    def lock(self) -> bool:
+        """False: a warden lives."""
+        return self._try(fcntl.LOCK_EX)
 
     @property
     def is_taken(self) -> bool:
-        if (held := self.lock()) is None:
-            return True
-        held.close()
-        return False
+        """Not for the warden to ask."""
+        return not (self._try(fcntl.LOCK_SH) and self._try(fcntl.LOCK_UN))
 
-    # For whom it looks after the agent.
+    def _try(self, operation: int) -> bool:
+        try:
+            fcntl.flock(self._fd, operation | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
 
-    def hold(self, actor: Known, raylet: Known) -> None:
-        self._write("actor", " ".join(map(str, (*actor, *raylet))))
+    # Which actor stands for the agent.
 
-    def holders(self) -> tuple[Known, Known]:
-        """The actor, and the raylet that started it."""
-        actor, began, raylet, started = map(int, (self.path / "actor").read_text().split())
-        return Known(actor, began), Known(raylet, started)
+    def hold(self, actor: Known) -> None:
+        self._write("actor", " ".join(map(str, actor)))
+
+    @property
+    def holder(self) -> Known | None:
+        with contextlib.suppress(OSError):
+            return Known(*map(int, (self.path / "actor").read_text().split()))
+        return None
 
     # How the agent has ended.
 
@@ -87,7 +89,8 @@ class Lodging:
         (self.path / "status").unlink(missing_ok=True)
 
     def end(self, status: int) -> None:
-        self._write("status", str(status))
+        with contextlib.suppress(OSError):  # the disk is full, or somebody has removed the folder
+            self._write("status", str(status))
 
     @property
     def status(self) -> int | None:
@@ -102,3 +105,14 @@ class Lodging:
         """Whole or not at all, for whoever reads it."""
         (draft := self.path / f".{name}").write_text(text)
         draft.replace(self.path / name)
+
+
+def has_agent(first: str) -> bool:
+    """Whether one lives on this node, of the daemon at this address."""
+    with contextlib.suppress(FileNotFoundError):
+        return Lodging(_path_towards(first)).is_taken
+    return False
+
+
+def _path_towards(first: str) -> Path:
+    return in_temporary_dir(f"elastic-agent-{os.getuid()}-{first.replace(':', '-')}")

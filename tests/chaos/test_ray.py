@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.footprint import descendants
 from tests import proc
 from tests.certificates import make_hosts_key
 from tests.chaos.other_host import OtherHost, can_make_hosts
@@ -43,12 +44,16 @@ class RayCluster:
         self._folder = folder
         self._head: subprocess.Popen[bytes] | None = None
         folder.mkdir()
+        # Without this file the head asks the metadata services of clouds where it is, also with statistics off.
+        (folder / "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
 
     def start_head(self) -> None:
         where = f"--node-ip-address {self.other.first_address} --port {RAY_PORT} --temp-dir {self._folder}"
         with self._folder.with_suffix(".log").open("a") as log:
             command = self._command(f"--head --include-dashboard false {where}")
-            self._head = subprocess.Popen(command, stdout=log, stderr=log)
+            self._head = subprocess.Popen(
+                command, stdout=log, stderr=log, env={**os.environ, "HOME": str(self._folder)}
+            )
 
     def start_node(self) -> None:
         node = self._command(f"--address {self.address} --node-ip-address {self.other.address}")
@@ -111,10 +116,16 @@ def test_agents_come_with_ray_and_stay_without(ray: RayCluster, socket_dir: Path
         os.kill(starter, signal.SIGKILL)
         cluster.wait_for(lambda: cluster.logged("ray_agent")[-1]["found"], 30)
 
+        # The actor is killed, as on a node that is short of memory, and another one books the same agent.
+        [actor] = [pid for pid in descendants(os.getpid()) if proc.read(pid, "cmdline").startswith("ray::AgentHolder")]
+        os.kill(actor, signal.SIGKILL)
+        cluster.wait_for(lambda: len(cluster.logged("ray_agent")) == 3, 60)
+        assert cluster.logged("ray_agent")[-1]["found"]
+
         # Ray dies on all nodes, and comes back.
         assert_right(cluster, during=ray.kill)
         ray.start_head()
-        cluster.wait_for(lambda: [one["found"] for one in cluster.logged("ray_agent")] == [False, True, True], 120)
+        cluster.wait_for(lambda: [one["found"] for one in cluster.logged("ray_agent")] == [False, *[True] * 3], 120)
         assert_right(cluster)
         assert [row["pids"] for row in cluster.health()["ranks"]] == pids
     wait_until(lambda: ray.free_cpus() == 4, 30, "an end of what was booked")

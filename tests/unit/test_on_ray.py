@@ -5,7 +5,9 @@ tests/chaos/test_ray.py has the rest.
 
 from __future__ import annotations
 
-import signal
+import fcntl
+import os
+import shutil
 import socket
 import ssl
 import subprocess
@@ -24,11 +26,14 @@ from elastic_daemon.host import attendant
 from elastic_daemon.host.links.identity import client_side, server_side
 from elastic_daemon.on_ray import warden
 from elastic_daemon.on_ray.certificates import Authority, make_key
-from elastic_daemon.on_ray.lodging import Known, Lodging
+from elastic_daemon.on_ray.lodging import Known, Lodging, has_agent
 from elastic_daemon.settings.sources import Sources
 from tests.certificates import issued, make_hosts_key
+from tests.e2e.service_manager import wait_until
 
 pytestmark = pytest.mark.long
+
+FIRST = "10.0.0.1:7700"
 
 SLEEP = (sys.executable, "-c", "import time; time.sleep(60)")
 
@@ -112,26 +117,36 @@ def process() -> Iterator[Callable[[], subprocess.Popen[bytes]]]:
         each.wait()
 
 
-@pytest.mark.parametrize("ray_goes_too", [False, True])
-def test_an_agent_ends_with_its_actor_but_not_with_ray(
-    ray_goes_too: bool,
-    process: Callable[[], subprocess.Popen[bytes]],
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(warden, "GRACE_S", 0.5)
-    actor, raylet = process(), process()
-    lodging = Lodging(tmp_path)
-    lodging.hold(Known.of(actor.pid), Known.of(raylet.pid))
-    actor.kill()
-    if ray_goes_too:
-        raylet.kill()
-    lives_s = 3 if ray_goes_too else 60
-    status = warden.look_after(lodging, (sys.executable, "-c", f"import time; time.sleep({lives_s})"))
-    if ray_goes_too:
-        assert status == 0, "it has ended by itself"
-    else:
-        assert status == -signal.SIGTERM
+@pytest.fixture
+def agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[subprocess.Popen[bytes]]:
+    """It says again what it is told. Its warden runs, and no actor."""
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    assert not has_agent(FIRST)
+    lodging = Lodging.towards(FIRST)
+    lodging.hold(Known(os.getpid(), 0))
+    command = (sys.executable, "-m", "elastic_daemon.on_ray.warden", str(lodging.path), "cat")
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as started:
+        assert started.wait(20) == 0
+        yield started
+
+
+def test_an_agent_without_an_actor_is_found_until_it_ends(agent: subprocess.Popen[bytes]) -> None:
+    assert has_agent(FIRST)
+    assert agent.communicate(b"here", timeout=20)[0] == b"here"
+    wait_until(lambda: not has_agent(FIRST), 20, "the end of the warden")
+
+
+def test_who_tidies_up_the_temporary_directory_ends_no_agent(agent: subprocess.Popen[bytes]) -> None:
+    lodging = Lodging.towards(FIRST)
+    folder = os.open(lodging.path, os.O_RDONLY)
+    with pytest.raises(BlockingIOError):  # by this systemd-tmpfiles knows what is in use
+        fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    os.close(folder)
+    shutil.rmtree(lodging.path)
+    assert lodging.is_taken
+    assert agent.communicate(b"here", timeout=20)[0] == b"here"
+    wait_until(lambda: not lodging.is_taken, 20, "the end of the warden")
 
 
 def test_there_is_one_warden_at_a_time_and_it_leaves_the_status(
@@ -139,7 +154,7 @@ def test_there_is_one_warden_at_a_time_and_it_leaves_the_status(
 ) -> None:
     holder = Known.of(process().pid)
     lodging = Lodging(tmp_path)
-    lodging.hold(holder, holder)
+    lodging.hold(holder)
     command = (sys.executable, "-m", "elastic_daemon.on_ray.warden", str(tmp_path), "sh", "-c", "sleep 1; exit 2")
     assert subprocess.run(command, check=False, timeout=20).returncode == 0, "it goes on by itself"
     assert lodging.is_taken
@@ -150,15 +165,10 @@ def test_there_is_one_warden_at_a_time_and_it_leaves_the_status(
     assert lodging.status == 2
 
 
-def test_the_agent_gets_nothing_of_rays(
-    process: Callable[[], subprocess.Popen[bytes]], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_agent_gets_nothing_of_rays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAY_AUTH_TOKEN", "secret")
     monkeypatch.setenv("OMP_NUM_THREADS", "8")
-    holder = Known.of(process().pid)
-    lodging = Lodging(tmp_path)
-    lodging.hold(holder, holder)
-    assert warden.look_after(lodging, ("sh", "-c", f"env > {tmp_path}/env")) == 0
+    assert warden.look_after(("sh", "-c", f"env > {tmp_path}/env")) == 0
     names = {line.partition("=")[0] for line in (tmp_path / "env").read_text().splitlines()}
     assert "PATH" in names and not names & {"RAY_AUTH_TOKEN", "OMP_NUM_THREADS"}
 
