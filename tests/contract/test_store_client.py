@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import socket
 import threading
@@ -60,3 +61,22 @@ def test_a_connection_that_broke_is_replaced():
     with socket.socket(fileno=os.dup(own.fd)) as link:
         link.shutdown(socket.SHUT_RDWR)
     assert client.store(never).add("count", 1) == 2
+
+
+def test_a_connection_that_is_silent_is_left_and_replaced():
+    """As when a switch drops what it carries: nothing resets it, and torch waits for minutes."""
+    server, fenced, over = RendezvousStore(), threading.Event(), threading.Event()
+
+    def num_keys() -> None:
+        fenced.set()
+        over.wait(60)
+
+    with mock.patch.object(store_client, "connect_store", return_value=mock.Mock(num_keys=num_keys)):
+        client = StoreClient(server.place)
+        silent = client._connecting.result()
+    with contextlib.suppress(PeerLost):
+        client.store(fenced.is_set)
+    store = client.store(never)
+    over.set()
+    assert store is not silent
+    assert store.add("count", 1) == 1

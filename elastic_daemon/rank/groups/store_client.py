@@ -37,7 +37,7 @@ class StoreClient:
         """Raises PeerLost when it cannot be reached, or `is_void()` says that nobody waits for it. The next call tries
         again, and a connection that has broken is replaced."""
         try:
-            if self._connecting is None or _is_broken(self._connecting):
+            if self._connecting is None or _is_broken(self._connecting, is_void):
                 self._connecting = self._begin() or self._connect_here()
             return outcome_of(self._connecting, is_void)
         except RuntimeError as error:
@@ -55,14 +55,23 @@ class StoreClient:
         return connected
 
 
-def _is_broken(connecting: Future[Store]) -> bool:
-    """torch never connects again. Between hosts this connection may break alone, and is not used until a regroup."""
+def _is_broken(connecting: Future[Store], is_void: Callable[[], bool]) -> bool:
+    """torch never connects again. Between hosts this connection may break alone, and is not used until a regroup.
+
+    One that is silent until nobody waits any more counts as broken: a network that drops its packets resets nothing.
+    """
     if not connecting.done():
         return False
     if connecting.exception():
         return True
+    ask = connecting.result().num_keys
     try:
-        connecting.result().num_keys()
-    except RuntimeError:
+        try:
+            answer = begin(ask, "store")
+        except RuntimeError:  # no room for a thread
+            ask()
+        else:
+            outcome_of(answer, is_void)
+    except (RuntimeError, PeerLost):
         return True
     return False
