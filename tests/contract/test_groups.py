@@ -224,6 +224,21 @@ def test_who_is_no_member_gets_no_connection() -> None:
             group.close()
 
 
+def test_a_fence_is_looked_for_after_each_who_comes_and_says_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each is waited for, and two of them for longer than the answer to a fence."""
+    waited_for = []
+    monkeypatch.setattr("elastic_daemon.rank.groups.mesh._introduced", lambda link, _: waited_for.append(link))
+
+    def come(_key: str, place: str) -> None:
+        address, port, _ = place.split()
+        for _ in range(2):
+            socket.create_connection((address, int(port))).close()
+
+    with pytest.raises(PeerLost, match="left"):
+        meet(SimpleNamespace(set=come), 0, 3, lambda: bool(waited_for))
+    assert len(waited_for) == 1
+
+
 MUCH = 3_000_001
 """Numbers: more than the buffers of a connection hold, and than members can share evenly."""
 

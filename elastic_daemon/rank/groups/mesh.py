@@ -166,16 +166,17 @@ def meet(store: Store, position: int, members: int, is_void: Callable[[], bool])
             listener.settimeout(LOOK_UP_S)
             store.set(str(position), f"{address} {listener.getsockname()[1]} {token.hex()}")
         for peer, place in enumerate(_places(store, position, look_up)):
+            look_up()  # each may take seconds
             address, port, word = place.decode().split()
             link = links[peer] = opened.enter_context(socket.socket())
             link.settimeout(CONNECT_TIMEOUT_S)
             link.connect((address, int(port)))
             link.sendall(bytes.fromhex(word) + POSITION.pack(position))
         while len(links) < members - 1:
+            look_up()
             try:
                 link, _ = listener.accept()
             except TimeoutError:
-                look_up()
                 continue
             opened.enter_context(link)
             if (comer := _introduced(link, token)) is None:
