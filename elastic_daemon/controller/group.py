@@ -66,7 +66,7 @@ class Group:
         self.loading: dict[int, float] = {}  # until when members may load experts, and not hear of a fence
         self._load_s = core.policy.load_silence_s  # how long that is after a word of progress
         self._awaited_since: float | None = None  # when ranks that are needed were first late to park
-        self._connect_s = 0.0  # what the last group took to connect, at least
+        self.connect_s = 0.0  # what the last group took to connect, at least
         self._busy: set[int] = set()  # incarnations that have got more time to park
         self.recovery: Recovery | None = None  # the one under way, start-up's first regroup included
         self.reports: dict[p.RecoveryKind, p.RecoveryReport] = {}  # of each kind the last
@@ -212,12 +212,12 @@ class Group:
 
     @property
     def regroup_timeout_s(self) -> float:
-        return self._core.policy.regroup_patience(self._connect_s)
+        return self._core.policy.regroup_patience(self.connect_s)
 
     def on_regroup_overdue(self) -> str:
         """Returns what to tell of it."""
-        self._connect_s = self.regroup_timeout_s
-        return f"not done within {self._connect_s:.3g} s"
+        self.connect_s = self.regroup_timeout_s
+        return f"not done within {self.connect_s:.3g} s"
 
     def new_epoch(self, hold: bool = True) -> None:
         """Void the current epoch and fence every member in the next. The world stops here.
@@ -355,7 +355,7 @@ class Group:
     def _resume(self) -> None:
         core, doubts = self._core, self._suspects.doubts
         assert self.recovery is not None
-        self._connect_s = self.recovery.regrouped(self._regrouped.values(), core.now)
+        self.connect_s = self.recovery.regrouped(self._regrouped.values(), core.now)
         for row in core.ranks.members:
             if row.state is RankState.JOINING or (row.state is RankState.SUSPECT and not doubts.of(row.identity)):
                 core.ranks.move(row.rank, RankState.ACTIVE, core.now)

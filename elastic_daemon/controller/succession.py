@@ -74,6 +74,8 @@ class Succession:
             # Not who of them is done: all would wait while the legacy is made once for each.
             (self._core.phase is Phase.REGROUPING, bool(self._group.loading)),
             self._experts.tokens,
+            capacity.start_s,
+            self._group.connect_s,
         )
 
     def _make_legacy(self) -> p.Legacy:
@@ -109,6 +111,8 @@ class Succession:
             loading=self._group.loading.copy(),
             closed=core.closed,
             tokens=self._experts.tokens,
+            start_s=capacity.start_s,
+            connect_s=self._group.connect_s,
         )
 
     # What is taken over.
@@ -132,6 +136,8 @@ class Succession:
         self._experts.host_copies = set(host_copies)
         self._display.opened = legacy.served
         self._group.loading = dict(legacy.loading)
+        self._group.connect_s = legacy.connect_s
+        capacity.start_s = legacy.start_s
         capacity.automatic = legacy.automatic
         capacity.left_out = dict(legacy.left_out)
         capacity.gpus.inherit({one.rank: one.gpus for one in alive}, legacy.gpus)

@@ -101,6 +101,32 @@ def test_the_legacy_is_not_made_anew_for_each_rank_that_has_loaded():
     assert not shell.legacy.loading
 
 
+def test_ranks_that_are_needed_still_get_the_time_that_a_start_takes():
+    shell = Shell()
+    shell.now = 25.0
+    take_over(shell.serve())
+    fenced_at = shell.now
+    shell.fenced(0)
+    while not of(p.KillRank, shell.tick()):
+        assert shell.now < fenced_at + 60
+    assert shell.now - fenced_at == POLICY.fence_timeout_s + 25
+
+
+def test_a_group_that_is_slow_to_connect_still_gets_its_time():
+    shell = Shell().serve()
+    shell.exited(3)
+    shell.fenced(0, 1, 2)
+    shell.now += (took_s := 0.9 * POLICY.regroup_patience(0.0))
+    shell.regrouped(0, 1, 2)
+    take_over(shell)
+    shell.fenced(0, 1, 2)
+    began = shell.now
+    while not of(p.Fence, shell.tick()):
+        assert shell.now < began + 600
+    assert shell.now - began == pytest.approx(POLICY.regroup_patience(took_s))
+    assert POLICY.regroup_patience(took_s) > POLICY.regroup_patience(0.0)
+
+
 def test_the_next_group_knows_the_last_load():
     shell = Shell().serve()
     tokens = tuple(tuple(range(POLICY.experts)) for _ in shell.column(0))

@@ -48,3 +48,5 @@ class Legacy:
     loading: dict[int, float] = field(default_factory=dict)  # until when ranks load experts, and may not hear a fence
     closed: bool = False  # to new requests: the stop has begun
     tokens: Tokens | None = None  # the last load that was counted
+    start_s: float = 0.0  # what the last start of a rank took: deadlines go by it
+    connect_s: float = 0.0  # the same of the last group's connections
