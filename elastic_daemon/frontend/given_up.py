@@ -6,6 +6,7 @@ ever. On /v1/messages, 0.32 would tell the client that it could not parse the er
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 from collections.abc import AsyncIterator
@@ -34,6 +35,12 @@ class _Responses(OpenAIServingResponses):
                 yield event
         except Exception as error:
             yield _error_event(self._failure(request.request_id, error), events)
+        except asyncio.CancelledError:
+            stored = self.response_store.get(request.request_id)
+            if stored is None or stored.status != "cancelled":
+                raise
+            # By its route. Those who read it in the background would wait for ever for a last event.
+            yield _error_event(self.create_error_response("this response has been cancelled").error, events)
 
     async def responses_background_stream_generator(self, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
         async for event in super().responses_background_stream_generator(*arguments, **options):

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 from vllm.config import VllmConfig
+from vllm.entrypoints.openai.responses.serving import OpenAIServingResponses
 from vllm.sampling_params import RequestOutputKind, SamplingParams
 from vllm.v1.engine import EngineCoreOutput, FinishReason
 from vllm.v1.engine.async_llm import AsyncLLM
@@ -23,6 +24,7 @@ from elastic_daemon.frontend import openai_app
 from elastic_daemon.frontend.api_server import ApiServer, end_with_outputs
 from elastic_daemon.frontend.engine_client import ElasticClient
 from elastic_daemon.frontend.frontend import Frontend
+from elastic_daemon.frontend.given_up import _Responses
 from elastic_daemon.frontend.ledger import MAX_DEATHS
 from elastic_daemon.frontend.openai_app import fail_in_flight, fail_requests
 from elastic_daemon.frontend.service import NotServed
@@ -223,3 +225,23 @@ async def test_the_process_ends_if_vllm_handles_no_outputs_any_more(front, fails
         llm.output_handler.cancel()
     await asyncio.wait([llm.output_handler], timeout=10.0)
     assert ends == [1] * fails
+
+
+async def test_the_stream_of_a_response_in_the_background_ends_when_it_is_cancelled(monkeypatch):
+    async def endless(*_):
+        yield SimpleNamespace(type="response.created")
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(OpenAIServingResponses, "responses_stream_generator", endless)
+    responses = object.__new__(_Responses)
+    responses.response_store, responses.response_store_lock = {"r": Mock(status="queued")}, asyncio.Lock()
+    responses.event_store = {}
+    running = responses._run_background_request_stream(Mock(request_id="r"))
+    responses.background_tasks = {"r": asyncio.create_task(running)}
+    await asyncio.sleep(0)
+    reader = responses.responses_background_stream_generator("r")
+    assert (await anext(reader)).type == "response.created"
+    assert (await responses.cancel_responses("r")).status == "cancelled"
+    async with asyncio.timeout(10.0):
+        (last,) = [event async for event in reader]
+    assert (last.type, last.sequence_number, last.message) == ("error", 1, "this response has been cancelled")
