@@ -105,8 +105,8 @@ ENGINE_CLIENT = (
     ),
     ReliedOn(
         "vllm.v1.metrics.stats.SchedulerStats",
-        "says how much of it is taken",
-        attributes=("kv_cache_usage", "num_kv_fetch_reqs_by_stage", "num_running_reqs"),
+        "says how much of it is taken; we say so for a parked rank",
+        attributes=("kv_cache_usage", "num_kv_fetch_reqs_by_stage", "num_running_reqs", "num_waiting_reqs"),
     ),
     ReliedOn(
         "vllm.v1.engine.EngineCoreOutput",
@@ -166,6 +166,11 @@ ENGINE_CLIENT = (
         ("self", "request_ids", "internal"),
     ),
     ReliedOn(
+        "vllm.v1.engine.output_processor.OutputProcessor.do_tracing",
+        "extended: not without statistics",
+        ("self", "engine_core_output", "req_state", "iteration_stats"),
+    ),
+    ReliedOn(
         "vllm.v1.engine.output_processor.RequestState",
         "its queue takes the error; choices of one client share a parent",
         attributes=("queue", "parent_req"),
@@ -173,7 +178,7 @@ ENGINE_CLIENT = (
     ReliedOn(
         "vllm.v1.engine.async_llm.AsyncLLM",
         "the front end",
-        attributes=("engine_core", "input_processor", "output_processor", "admission_stats"),
+        attributes=("engine_core", "input_processor", "output_handler", "output_processor", "admission_stats"),
     ),
     ReliedOn(
         "vllm.v1.engine.input_processor.InputProcessor",
