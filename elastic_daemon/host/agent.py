@@ -131,7 +131,7 @@ class Agent:
         self._heard_at = time.monotonic()
         self._said: str | None = None
         self._reported = m.WatchThere()
-        self._welcome = self._joined = False
+        self._welcome = self._joined = self._cut_off = False
         self._asked_at: float | None = None  # to stop
         self._needed_until = 0.0  # by a daemon that stops
 
@@ -416,8 +416,16 @@ class Agent:
             if self._ready is not None:  # until then there are children that others wait for
                 reap_orphans({self._process.pid, self._watchdog.pid or 0})
             self._report_watchdog()
+            self._look_at_link()
             self._notifier.turn(self._sentence, serving=self._joined)
             await asyncio.sleep(BEAT_S)
+
+    def _look_at_link(self) -> None:
+        before, self._cut_off = self._cut_off, self._gates.unanswered_s > REFUSE_S
+        if self._cut_off:
+            self._clients.refuse()
+        elif before and self._joined:
+            self._tasks.spawn(self._admit_clients())
 
     def _look_at_dir(self, now: float | None) -> None:
         """`now`: as for `RuntimeDir.look`."""

@@ -145,3 +145,13 @@ def test_its_watchdog_gets_the_flags_for_it(take_part, monkeypatch, tmp_path):
     run(tmp_path, "--watchdog-flags=--mode observe")
     made = agent.Agent(take_part.call_args.args[0], Mock(path=tmp_path), Mock(), Mock(), Mock())
     assert made._watchdog._command[-2:] == ("--mode", "observe")
+
+
+def test_clients_are_refused_while_the_first_host_does_not_answer(monkeypatch, tmp_path):
+    one = on_eight_gpus(None, monkeypatch, tmp_path)
+    one._joined, one._tasks, one._clients = True, Mock(spawn=asyncio.run), Mock(open=AsyncMock())
+    done = []
+    for one._gates.unanswered_s in (agent.REFUSE_S, agent.REFUSE_S + 0.1, 0.0, 0.0):
+        one._look_at_link()
+        done.append((one._clients.refuse.call_count, one._clients.open.await_count))
+    assert done == [(0, 0), (1, 0), (1, 1), (1, 1)]

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import os
 import socket
 import ssl
+import struct
 import subprocess
 import time
 from collections.abc import Iterator
@@ -33,6 +35,7 @@ from tests.certificates import make_hosts_key
 from watchdog.notify import Notifier, Supervision
 
 MEGABYTES = 5 << 20
+SO_ATTACH_FILTER = 26
 
 
 @pytest.fixture(scope="module")
@@ -113,6 +116,24 @@ async def test_a_break_names_the_process_that_lost_something(socket_dir: Path, k
         async with asyncio.timeout(5):
             assert await reader.read() == b""
             while not world.broken:
+                await asyncio.sleep(0.01)
+        writer.close()
+
+
+async def test_a_first_host_that_hears_nothing_leaves_an_agent_unanswered(socket_dir: Path, key: Path) -> None:
+    async with World(socket_dir / "a", socket_dir / "b", key) as world:
+        (socket_dir / "a" / "control.sock").symlink_to("input.sock")
+        reader, writer = await asyncio.open_unix_connection(str(socket_dir / "b" / "control.sock"))
+        writer.write(b"?")
+        await reader.readexactly(1)
+        assert world.gates.unanswered_s == 0
+        drop_all = ctypes.create_string_buffer(struct.pack("HBBI", 6, 0, 0, 0))  # BPF: return 0
+        world.gates._own.setsockopt(
+            socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(drop_all))
+        )
+        writer.write(b"?")
+        async with asyncio.timeout(10):
+            while world.gates.unanswered_s < 0.1:
                 await asyncio.sleep(0.01)
         writer.close()
 

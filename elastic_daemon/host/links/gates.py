@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
+import socket
 import ssl
 from collections.abc import Callable
 from functools import partial
@@ -11,7 +13,7 @@ from typing import Final, NamedTuple
 
 from elastic_daemon.host.links import names
 from elastic_daemon.host.links.carriers import BUSY_S
-from elastic_daemon.host.links.relay import Ends, relay, watch
+from elastic_daemon.host.links.relay import Ends, relay, unanswered_s, watch
 from elastic_daemon.host.loopback import loopback_listener
 from elastic_daemon.host.runtime_dir import RuntimeDir
 from elastic_daemon.wire.codec import encode
@@ -65,9 +67,18 @@ class Gates:
         self._on_break = on_break
         self._servers: list[asyncio.Server] = []
         self._carried: set[asyncio.Task[None]] = set()
+        self._own: socket.socket | None = None
         self.store_host, self.store_port = "", 0
         self.trouble: str | None = None
         """Why the first host was not reached the last time."""
+
+    @property
+    def unanswered_s(self) -> float:
+        """On the last connection of this process itself. The kernel ends that only long after the link is cut."""
+        with contextlib.suppress(OSError):  # it has ended
+            if self._own is not None:
+                return unanswered_s(self._own)
+        return 0.0
 
     async def open(self, runtime: RuntimeDir) -> None:
         for place in ("control", "input", "output"):
@@ -99,6 +110,8 @@ class Gates:
             self.trouble = f"{self._first}: {error.strerror or error}"
             return local.close()  # it will try again
         self.trouble = None
+        if place == "control" and credentials_of(local.writer).pid == os.getpid():
+            self._own = far.writer.get_extra_info("socket")
         pid = credentials_of(local.writer).pid if place in LASTING else 0
         if not await relay(local, far) and pid:
             self._on_break(pid)

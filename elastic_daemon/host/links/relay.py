@@ -18,14 +18,17 @@ from typing import Final, NamedTuple
 CHUNK_BYTES: Final = 1 << 18
 
 GONE_S: Final = 24
-"""For what the connections of a lost host still hold here. It counts from the last packet, which may be half of it
-before an outage: the rest must outlast the daemon's wait for a host that it needs."""
+"""For what the connections of a lost host still hold here. It counts from the last packet, which may be a quarter of
+it before an outage: the rest must outlast the daemon's wait for a host that it needs."""
 
 QUIET_S: Final = 1.0
 """Tokens of an answer come closer together, but for a recovery."""
 
 LENGTH: Final = struct.Struct("!I")
 """Before each frame. An empty one says that nothing follows."""
+
+TCP_INFO: Final = struct.Struct("=2xBB52xI")
+"""Of the kernel's tcp_info: retransmissions and probes without an answer, and milliseconds since the last answer."""
 
 
 class Ends(NamedTuple):
@@ -52,10 +55,16 @@ def watch(writer: asyncio.StreamWriter) -> None:
     """Have the kernel end a connection to another host that nothing comes through any more."""
     link: socket.socket = writer.get_extra_info("socket")
     link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, GONE_S // 2)
+    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, GONE_S // 4)
     link.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
     link.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, GONE_S * 1000)
     link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+
+def unanswered_s(link: socket.socket) -> float:
+    """For how long the other host has left this one trying. It has not if it only reads slowly. Raises OSError."""
+    retransmissions, probes, ms = TCP_INFO.unpack(link.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size))
+    return float(ms / 1000) if retransmissions or probes > 1 else 0.0  # the answer to one probe may be under way
 
 
 class Talk:
