@@ -30,9 +30,10 @@ SILENT_S: Final = 1.5
 QUIET_S: Final = SILENT_S / 3
 """One that has said nothing for this long may be lost too, and what is known of its ranks is old."""
 
-NEEDED_S: Final = 10.0
+NEEDED_S: Final = 15.0
 """In place of SILENT_S while nothing could be served without those that are quiet. To give them up frees no client,
-and their ranks would have to load again. The fault may well be that of this host's own link."""
+and their ranks would have to load again. The fault may well be that of this host's own link. After an outage of
+7 to 13 s TCP sends again only when some 13.5 s are over, since it doubles its pauses."""
 
 PAGELESS_S: Final = 5.0
 """A rank whose page has not come for this long, from a host that is heard, counts as one that has none. While it counts
@@ -310,7 +311,7 @@ class Hosts:
         held_up = max(0.0, now - self._turned_at - 2 * TURN_S)  # nobody is silent while all stands still
         self._turned_at = now
         for host in self._hosts.values():
-            host.heard_at += held_up
+            host.heard_at = min(host.heard_at + held_up, now)  # it may have been heard since
         quiet = {name: host for name, host in self._hosts.items() if now - host.heard_at > QUIET_S}
         ranks = {identity for host in quiet.values() for identity in host.ranks}
         for _, incarnation in ranks:

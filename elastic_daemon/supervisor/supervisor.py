@@ -265,7 +265,7 @@ class Supervisor:
             self._hosts.ranks_per_gpu = settings.ranks_per_gpu
         self._hosts.agree_on(terms)
         if (missing := settings.data_parallel_size - self._room_here(configured.judged.shards)) > 0:
-            self._preparing = f"waiting for further hosts: {missing} ranks have no place here"
+            self._gets_on(f"waiting for further hosts: {missing} ranks have no place here")
             self.events.record("waiting_for_hosts", {"ranks": missing, "hosts_listen": settings.hosts_listen})
             await self._hosts.until_room(missing, settings.start_timeout)
 

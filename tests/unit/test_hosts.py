@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from structlog.testing import capture_logs
@@ -186,6 +186,16 @@ def test_hosts_that_are_needed_are_waited_for_but_not_for_ever(world: World) -> 
     assert all(agent.closed for agent in agents)
 
 
+def test_a_host_that_is_needed_is_waited_for_until_tcp_sends_again_after_ten_seconds(world: World) -> None:
+    agents = two_of_which_one_is_needed(world)
+    pause_s = silent_s = 0.22  # in a local network
+    while silent_s < 10:
+        pause_s *= 2
+        silent_s += pause_s
+    world.look(silent_s)
+    assert not any(agent.closed for agent in agents)
+
+
 @pytest.mark.parametrize(("later_s", "is_lost"), [(SILENT_S, False), (SILENT_S + 0.25, True)])
 def test_hosts_that_were_cut_off_together_come_back_one_after_the_other(world: World, later_s, is_lost) -> None:
     first, second = two_of_which_one_is_needed(world)
@@ -296,6 +306,23 @@ def test_nobody_is_silent_while_the_supervisor_stands_still(world: World) -> Non
     world.clock.now += 30
     world.hosts.look(world.clock.now)
     assert not agent.closed
+
+
+def test_a_host_that_was_heard_after_a_standstill_has_no_time_in_hand(world: World) -> None:
+    agent = world.join(Agent())
+    world.clock.now += 30
+    world.hosts.hear(agent, m.Beat({}))
+    world.look(SILENT_S + 0.5)
+    assert agent.closed
+
+
+async def test_systemd_is_asked_for_all_of_the_wait_for_further_hosts(tmp_path: Path) -> None:
+    """However long it took to read the model's configuration."""
+    first = Supervisor(Sources(TWO_HOSTS, environ={}).load().settings)
+    first._runtime, first._watch = Mock(scratch=tmp_path), Mock(uuids=())
+    first._zygote, first._hosts.until_room, first.service = AsyncMock(), AsyncMock(), Mock()
+    await first._meet_hosts(Mock(), Mock(judged=JUDGED), None)
+    first.service.gets_on.assert_called_once_with("waiting for further hosts: 2 ranks have no place here")
 
 
 def test_who_comes_back_after_it_was_given_up_starts_anew(world: World) -> None:

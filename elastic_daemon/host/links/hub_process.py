@@ -13,7 +13,7 @@ from elastic_daemon.host.links.hub import Address, Hub
 from elastic_daemon.host.links.tended import Tended
 
 HUNG_S: Final = 12.0
-"""Its end costs all further hosts their ranks. By then they have been given up, also those that were waited for."""
+"""Its end costs all further hosts their ranks. By then they have been given up, unless they are needed."""
 
 
 @dataclass(frozen=True)
