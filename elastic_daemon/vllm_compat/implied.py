@@ -60,6 +60,13 @@ def check_balancing(balancing: EPLBConfig, *, alone: bool) -> None:
     for option, reason in MOOT_IN_BALANCING.items():
         if getattr(balancing, option, None) not in (None, False, "default"):
             log.warning("flag_without_effect", flag=f"--eplb-config {option}", reason=reason)
+    if getattr(balancing, "draft_num_redundant_experts", None) is not None:
+        balancing.draft_num_redundant_experts = None  # vLLM would refuse it: it is not told yet that experts move
+        log.warning(
+            "flag_without_effect",
+            flag="--eplb-config draft_num_redundant_experts",
+            reason="a model that drafts has as many expert slots as the one that serves",
+        )
     if getattr(balancing, "initial_placement", None) is not None:
         raise ConfigError(
             "--eplb-config initial_placement is not supported: the daemon places experts so that a loss leaves all of "

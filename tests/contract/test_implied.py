@@ -2,6 +2,7 @@
 
 import json
 import shutil
+from types import SimpleNamespace
 
 import pytest
 import structlog
@@ -95,6 +96,15 @@ def test_the_log_names_options_of_balancing_that_change_nothing(options, moot):
     with structlog.testing.capture_logs() as logs:
         configured("--eplb-config", json.dumps(options))
     assert [line["flag"] for line in logs if line["event"] == "flag_without_effect"] == moot
+
+
+def test_vllm_does_not_see_redundant_experts_of_drafts():
+    """0.35, which has the option, would ask for --enable-eplb even where that is given."""
+    balancing = SimpleNamespace(draft_num_redundant_experts=0)
+    with structlog.testing.capture_logs() as logs:
+        implied.check_balancing(balancing, alone=False)
+    assert balancing.draft_num_redundant_experts is None
+    assert [line["flag"] for line in logs] == ["--eplb-config draft_num_redundant_experts"]
 
 
 def test_hosts_with_other_keys_of_a_watermark_differ_and_show_none():
