@@ -1,7 +1,7 @@
 """Kernels of experts that exchange tokens between ranks by themselves, through memory that all of them share.
 
 No rank could leave such an exchange after a loss. The daemon lets vLLM choose other kernels, and exchanges tokens
-between them.
+between them. Neither does it take kernels that need such an exchange before them.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ log = structlog.get_logger(__name__)
 EXCHANGING: Final = MEGA_MOE_BACKENDS | {"aiter_mega_moe"}
 CHOSEN_BY_VLLM: Final = "auto"
 NO_WAY_OUT: Final = "these kernels exchange tokens by themselves, and could not leave that after a loss"
+BATCHED, PLAIN = "batched_triton", "triton"
+NOT_BATCHED: Final = "these kernels take tokens in a batch for each expert, and the daemon does not exchange them so"
 
 
 def settle(args: Namespace) -> None:
@@ -32,6 +34,9 @@ def settle(args: Namespace) -> None:
 
 
 def _apart(flag: str, backend: str) -> str:
+    if backend == BATCHED:
+        log.warning("flag_replaced", flag=f"{flag} {backend}", instead=PLAIN, reason=NOT_BATCHED)
+        return PLAIN
     if backend not in EXCHANGING:
         return backend
     log.warning("flag_replaced", flag=f"{flag} {backend}", instead=CHOSEN_BY_VLLM, reason=NO_WAY_OUT)

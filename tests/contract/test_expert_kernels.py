@@ -18,6 +18,7 @@ DRAFTING = '{"method":"mtp","num_speculative_tokens":1,"moe_backend":"%s"}'
     [
         ("--moe-backend", "deep_gemm_mega_moe", True),
         ("--moe-backend", "flashinfer-moe-ep-cutedsl", True),
+        ("--moe-backend", "batched_triton", True),
         ("--moe-backend", "marlin", False),
         ("--kernel-config.moe_backend", "aiter_mega_moe", True),
         ("--kernel-config.moe_backend", "triton", False),
