@@ -82,6 +82,13 @@ class GpuPool:
         self._inherited = self._in_use()
         self._gpus = dict.fromkeys((*self._homes, *chain(*self._ranks_on.values())), _Gpu(None, NOT_SEEN))
 
+    def keep_for(self, rank: int, uuids: tuple[str, ...]) -> None:
+        """After `inherit`: a rank without a process had these. It comes back there, and no other takes them."""
+        if self._known and uuids:
+            self._ranks_on[rank] = uuids
+            for uuid in uuids:
+                self._gpus.setdefault(uuid, _Gpu(None, NOT_SEEN))
+
     def try_out(self, probation_s: float) -> None:
         """From now on a GPU must be healthy this long before it is used."""
         self._probation_s = probation_s

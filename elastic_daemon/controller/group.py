@@ -8,7 +8,7 @@ fences every member first.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity import Capacity
@@ -124,16 +124,23 @@ class Group:
             ranks.move(row.rank, RankState.JOINING, self._core.now)
         self.new_epoch()
 
-    def take_over(self, gone: Mapping[int, str], has_served: bool) -> None:
-        """An earlier controller has built a group. Whoever is ready regroups in a new epoch, without those `gone`."""
+    def take_over(
+        self, gone: Mapping[int, str], newcomers: Collection[int], loading: Iterable[int], has_served: bool
+    ) -> None:
+        """An earlier controller has built a group. Whoever is ready regroups in a new epoch, without those `gone`.
+
+        `newcomers` still go first if that fails. Who was `loading` may have got on until now, and nobody has heard it.
+        """
         core = self._core
         self._has_served = has_served
+        self.loading = dict.fromkeys(loading, core.now + self._load_s)
         core.enter(Phase.FENCING)
         for row in core.ranks.where(RankState.STANDBY):
             core.ranks.move(row.rank, RankState.JOINING, core.now)
-            core.ranks.move(row.rank, RankState.ACTIVE, core.now)
-        epoch = core.epoch
-        self.begin_recovery("the supervisor was started again")
+            if row.rank not in newcomers:
+                core.ranks.move(row.rank, RankState.ACTIVE, core.now)
+        epoch, cause = core.epoch, "the supervisor was started again"
+        self.begin_recovery(cause).join((row.identity for row in core.ranks.where(RankState.JOINING)), cause)
         self.lose(gone)
         if core.epoch == epoch:  # no member is lost
             self.new_epoch()

@@ -112,9 +112,9 @@ class Membership:
         """Begin after the last epoch and the last incarnation of an earlier table."""
         self._epoch, self._incarnation = epoch, incarnation
 
-    def adopt(self, rank: int, incarnation: int, starts: int, now: float) -> None:
+    def adopt(self, rank: int, incarnation: int, starts: int, since: float) -> None:
         """A process that an earlier table knew: it counts as starting."""
-        self._put(Rank(rank, incarnation, RankState.STARTING, now, starts=starts))
+        self._put(Rank(rank, incarnation, RankState.STARTING, since, starts=starts))
 
     def _put(self, row: Rank) -> None:
         self.changes += 1

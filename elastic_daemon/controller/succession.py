@@ -17,7 +17,7 @@ from elastic_daemon.controller.display import Display
 from elastic_daemon.controller.experts import Experts
 from elastic_daemon.controller.frontend import Frontend, FrontendState
 from elastic_daemon.controller.group import Group
-from elastic_daemon.controller.membership import ALIVE, RankState
+from elastic_daemon.controller.membership import ALIVE, IN_GROUP, RankState
 from elastic_daemon.controller.orders import Orders
 from elastic_daemon.controller.phases import Phase
 from elastic_daemon.controller.stopping import Stopping
@@ -95,6 +95,8 @@ class Succession:
                     gpus.places_of(row.rank),
                     row.state is not RankState.STARTING,
                     self._experts.layouts.get(row.rank),
+                    newcomer=row.state not in IN_GROUP,
+                    began=row.since if row.state is RankState.STARTING else None,
                 )
                 for row in alive
             ),
@@ -113,6 +115,7 @@ class Succession:
             tokens=self._experts.tokens,
             start_s=capacity.start_s,
             connect_s=self._group.connect_s,
+            places={rank: places for rank in sorted(missing) if (places := gpus.places_of(rank))},
         )
 
     # What is taken over.
@@ -135,7 +138,6 @@ class Succession:
         self._experts.tokens = legacy.tokens
         self._experts.host_copies = set(host_copies)
         self._display.opened = legacy.served
-        self._group.loading = dict(legacy.loading)
         self._group.connect_s = legacy.connect_s
         capacity.start_s = legacy.start_s
         capacity.automatic = legacy.automatic
@@ -150,12 +152,16 @@ class Succession:
         capacity.ordered = set(legacy.ordered) & capacity.wanted
         missing = capacity.wanted - {one.rank for one in alive}
         dead = [one for one in legacy.ranks if one.rank in missing]
+        places = legacy.places | {one.rank: one.gpus for one in dead}
+        for rank in missing:
+            capacity.gpus.keep_for(rank, places.get(rank, ()))
         for one in dead:
             self._adopt(one, ready=one.ready and had_group)
         self._frontend.inherit(frontend)
         gone = dict.fromkeys((one.rank for one in dead), DIED_UNHEARD)
         if had_group:
-            self._group.take_over(gone, legacy.served)
+            newcomers = {one.rank for one in legacy.ranks if one.newcomer}
+            self._group.take_over(gone, newcomers, legacy.loading, legacy.served)
         else:
             core.deadlines.arm(Wait.START, core.now + core.policy.start_timeout_s)
             self._group.lose(gone)
@@ -165,7 +171,9 @@ class Succession:
 
     def _adopt(self, one: p.LegacyRank, *, ready: bool) -> None:
         core = self._core
-        core.ranks.adopt(one.rank, one.incarnation, one.starts, core.now)
+        # One that only has to say again that it is ready must not make a start look short.
+        began = core.now - self._capacity.start_s if one.began is None else one.began
+        core.ranks.adopt(one.rank, one.incarnation, one.starts, began)
         if ready:
             core.ranks.move(one.rank, RankState.STANDBY, core.now)
             self._experts.layouts[one.rank] = one.layout

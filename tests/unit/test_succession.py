@@ -13,7 +13,7 @@ from elastic_daemon.controller.frontend import FrontendState
 from elastic_daemon.controller.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.phases import Phase
-from tests.unit.driver import POLICY, Shell, events, of, published
+from tests.unit.driver import POLICY, Shell, events, killed, of, published
 
 A, B, C, D, SPARE = GPUS = ("GPU-a", "GPU-b", "GPU-c", "GPU-d", "GPU-spare")
 RESTORING = replace(POLICY, restore=True)
@@ -86,7 +86,18 @@ def test_ranks_that_load_experts_have_the_time_for_it() -> None:
     take_over(shell)
     shell.fenced(2, 3, 4)
     assert [kill.rank for kill in of(p.KillRank, shell.tick())] == [1]
-    assert shell.now == 23.0
+    assert shell.now == 24.0
+
+
+def test_a_rank_that_has_loaded_experts_for_long_and_gets_on_is_waited_for() -> None:
+    shell = Shell(replace(POLICY, target=5, experts=8, slots=3, load_timeout_s=20.0)).serve()
+    shell.exited(0)
+    shell.fenced(1, 2, 3, 4)
+    for _ in range(3):
+        shell.send(p.RankReading(*shell.identity(1)), after=10.0)
+    take_over(shell)
+    shell.fenced(2, 3, 4)
+    assert not killed(shell.send(p.Tick(), after=9.0))
 
 
 def test_the_legacy_is_not_made_anew_for_each_rank_that_has_loaded():
@@ -110,6 +121,17 @@ def test_ranks_that_are_needed_still_get_the_time_that_a_start_takes():
     while not of(p.KillRank, shell.tick()):
         assert shell.now < fenced_at + 60
     assert shell.now - fenced_at == POLICY.fence_timeout_s + 25
+
+
+@pytest.mark.parametrize("was_ready", [(), (0, 1, 2)])
+def test_a_start_counts_from_its_beginning(was_ready):
+    shell = Shell()
+    shell.now = 24.0
+    shell.ready(*was_ready)
+    take_over(shell, frontend=FrontendState.STARTING)
+    shell.ready(3)
+    shell.serve()
+    assert 24.0 <= shell.legacy.start_s <= 25.0
 
 
 def test_a_group_that_is_slow_to_connect_still_gets_its_time():
@@ -163,6 +185,22 @@ def test_a_rank_that_still_starts_goes_on_and_joins() -> None:
     shell.ready(2)
     shell.join(0, 1, 2, 3)
     assert shell.controller.status is Status.OK
+
+
+def test_a_newcomer_that_no_group_can_be_built_with_costs_no_other_rank() -> None:
+    shell = Shell().serve()
+    shell.exited(1)
+    shell.recover(0, 2, 3)
+    shell.order(p.RankDeed.RELEASE, 1)
+    shell.ready(1)
+    shell.tick()
+    assert shell.state(1) is RankState.JOINING
+    take_over(shell)
+    for _ in range(2):  # it hangs as it connects, so that all are late alike
+        shell.fenced(0, 1, 2, 3)
+        shell.tick()
+    assert killed(shell.actions) == [1]
+    shell.recover(0, 2, 3)
 
 
 def test_a_start_goes_on() -> None:
@@ -347,6 +385,37 @@ def test_a_rank_returns_to_the_gpu_that_it_had() -> None:
     shell.recover(0, 2, 3)
     shell.tick()
     assert (shell.incarnation(1), shell.start_of(1).gpu) == (5, B), "without probation"
+
+
+def test_the_gpu_of_a_rank_that_an_operator_has_excluded_goes_to_no_other() -> None:
+    shell = Shell(RESTORING, GpuPool(GPUS[:4], 1, 2.0)).serve()
+    shell.order(p.RankDeed.EXCLUDE, 2)
+    shell.settle()
+    for _ in range(2):
+        take_over(shell, gpus=pool())
+    shell.see(A, C, D, GPU_b="fell off the bus")
+    shell.exited(1)
+    assert shell.settle().serving == [0, 3]
+    shell.order(p.RankDeed.RELEASE, 2)
+    assert shell.settle().serving == [0, 2, 3]
+    assert shell.start_of(2).gpu == C
+
+
+@pytest.mark.parametrize("dies_meanwhile", [True, False])
+def test_a_rank_that_has_moved_does_not_go_back(dies_meanwhile: bool) -> None:
+    shell = Shell(RESTORING, pool()).serve()
+    for _ in range(2):
+        shell.failed(1)
+        shell.settle()
+    assert shell.start_of(1).gpu == SPARE
+    if not dies_meanwhile:
+        shell.exited(1)
+    take_over(shell, 1, gpus=pool())
+    shell.recover(0, 2, 3)
+    shell.see(*GPUS)
+    shell.send(p.Tick(), after=2.0)
+    assert shell.state(1) is RankState.STARTING
+    assert shell.start_of(1).gpu == SPARE
 
 
 def test_gpus_that_became_known_stay_known() -> None:

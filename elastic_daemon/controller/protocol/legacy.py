@@ -23,6 +23,8 @@ class LegacyRank:
     gpus: tuple[str, ...]
     ready: bool
     layout: Layout | None = None
+    newcomer: bool = False  # no group has been built with it yet
+    began: float | None = None  # its start, while that lasts
 
 
 @dataclass(frozen=True)
@@ -50,3 +52,4 @@ class Legacy:
     tokens: Tokens | None = None  # the last load that was counted
     start_s: float = 0.0  # what the last start of a rank took: deadlines go by it
     connect_s: float = 0.0  # the same of the last group's connections
+    places: dict[int, tuple[str, ...]] = field(default_factory=dict)  # the GPUs that wait for absent ranks
