@@ -487,6 +487,7 @@ class Supervisor:
         """Go on with settings of which `names` have changed."""
         self._answering.adopt(settings)  # first: it may find that a certificate cannot be used
         self.settings = settings
+        self._write_will()  # or the next supervisor would take keys that were revoked
         if "log_level" in names:
             configure_logging(settings.log_level)
             self._ranks.set_log_level(settings.log_level)
@@ -541,6 +542,7 @@ class Supervisor:
 
     def release_gpu(self, uuid: str) -> None:
         self._hosts.release_gpu(self._watch.release_gpu(uuid, self._hosts.gpus))
+        self._write_will()  # the watchdog may not have heard of it yet
 
     def _carry_out(self, actions: tuple[p.Action, ...]) -> None:
         for action in actions:

@@ -21,6 +21,7 @@ import schemathesis
 
 from elastic_daemon.api.control_paths import CONTROL_PATHS, CONTROL_TEMPLATES
 from tests.certificates import Issued, issued
+from tests.chaos.test_supervisor_death import replaced
 from tests.documented import OVER_TLS
 from tests.documents import ROOT
 from tests.e2e.cluster import Cluster
@@ -99,12 +100,15 @@ def test_a_daemon_from_a_file(tmp_path: Path) -> None:
             _assert_limits(http)
             _assert_private(cluster)
             _reload(cluster, http, file, keys)
+            os.kill(killed := cluster.supervisor_pid, signal.SIGKILL)
+            replaced(cluster, killed)
             _renew(cluster, desk)
             with cluster.without_front_end():
                 assert http.get("/events", headers=ADMIN).status_code == 200, "the supervisor answers, over TLS"
                 _assert_nobody_is_served_without_a_certificate(url, desk)
             cluster.wait_for(lambda: cluster.health()["status"] == "ok", 30)
             cluster.wait_for(lambda: _status(http, "secret-two") == 200)
+            assert _status(http, "secret-one") == 401, "the next supervisor has the keys that were reloaded"
             _assert_commands_work(cluster, desk, url)
             _fuzz(cluster, http, desk)
         assert "secret" not in cluster.log
