@@ -220,6 +220,16 @@ class Followers:
                 connection.send_bytes(line)
 
     def _listen(self, index: int) -> None:
+        """Without this thread the core would beat on, and wait for answers that nobody reads."""
+        try:
+            self._hear(index)
+        except Exception as error:
+            log.exception("follower_unheard", shard=index + 1)
+            failure = Failure.of(error, by_device=False)
+            self._end(index, failure.error, failure)
+        self._has_ended(index)
+
+    def _hear(self, index: int) -> None:
         for word in words(self._connections[index]):
             self._heard[index] = True
             match word:
@@ -243,7 +253,6 @@ class Followers:
                     if failed is not None and self._first_error is None:
                         failed.shard, self._first_error = index + 1, failed
                     self._answers[index].put(word)
-        self._has_ended(index)
 
     def _has_ended(self, index: int) -> None:
         ending = ending_of(self.pids[index]) or "for no known reason"

@@ -213,7 +213,25 @@ class Follower:
         """By the fence word, which rises before any process aborts. A rehearsal belongs to no epoch."""
         return self._rehearsal is None and self._epoch() > self._connected_in
 
+    def fail(self, error: Exception, in_probe: bool = False) -> None:
+        """From any thread. The core tells the supervisor, and ends."""
+        log.error("follower_failed", error=one_line(error), exc_info=not isinstance(error, ElasticError))
+        self.say(Failure.of(error, by_device=speaks_against_device(error, in_probe=in_probe)))
+
     def _listen(self) -> None:
+        """Without this thread all ranks would wait for a step that this process never hears of."""
+        try:
+            self._take_orders()
+        except ConnectionError:
+            pass  # the core has ended
+        except Exception as error:
+            self.fail(error)
+            for _ in words(self._connection):  # until the core ends: to end first would hide the reason
+                pass
+        finally:
+            os._exit(0)
+
+    def _take_orders(self) -> None:
         order: Order
         for order in words(self._connection):
             match order:
@@ -226,7 +244,6 @@ class Follower:
                     self._tell_of_standstill()
                 case _:
                     self._orders.put((order, self._breaks))
-        os._exit(0)
 
     def _tell_of_standstill(self) -> None:
         """To wait for a GPU that waits for others looks the same as to hang. The fence that follows tells them apart:
@@ -380,6 +397,5 @@ def run_follower(config: VllmConfig, order: ForkRank, descriptor: int) -> None:
         follower.build(config)
         follower.follow()
     except Exception as error:
-        log.error("follower_failed", error=one_line(error), exc_info=not isinstance(error, ElasticError))
-        follower.say(Failure.of(error, by_device=speaks_against_device(error, in_probe=not probed)))
+        follower.fail(error, in_probe=not probed)
         threading.Event().wait()  # for the end of the core, which tells the supervisor

@@ -92,6 +92,9 @@ class NotingFollower(Follower):
     def lose_patience(self) -> None:
         following.HANGS_S = 0
 
+    def lose_threads(self) -> None:
+        self._worker.abort = mock.Mock(side_effect=RuntimeError("can't start new thread"))
+
     def lose_a_peer(self) -> None:
         raise PeerLost("nobody is there")
 
@@ -166,6 +169,13 @@ def test_a_verification_that_fails_ends_no_follower(follower):
     assert str(hear(follower).error) == "RuntimeError: can't start new thread"
 
 
+def test_a_follower_that_cannot_break_free_says_why(follower: Connection) -> None:
+    tell(follower, Do("lose_threads", answered=True))
+    assert hear(follower) == Done(None)
+    tell(follower, BreakFree())
+    assert hear(follower) == Failure("RuntimeError: can't start new thread", by_device=False)
+
+
 def _lead() -> None:
     """A core, which would end with its followers: so it has a process of its own."""
     pairs = [SPAWN.Pipe() for _ in range(2)]
@@ -225,6 +235,16 @@ def test_a_core_ends_as_its_follower_has(end: signal.Signals | Failure, told: Fa
         core.join(PATIENCE_S)
     assert core.exitcode == (1 if told else -signal.SIGKILL)
     assert (hearing.recv() if hearing.poll() else None) == told
+
+
+def test_a_core_that_cannot_hear_its_follower_ends_and_says_why() -> None:
+    (ours, theirs), (hearing, telling) = SPAWN.Pipe(), SPAWN.Pipe()
+    core = SPAWN.Process(target=_wait_with, args=(ours, telling), daemon=True)
+    core.start()
+    theirs.send_bytes(b"no word")
+    core.join(PATIENCE_S)
+    assert core.exitcode == 1
+    assert hearing.recv().error.startswith("UnpicklingError")
 
 
 def _wait_with(connection: Connection, supervisor: Connection) -> None:
