@@ -144,8 +144,8 @@ def test_what_cannot_be_written_is_not_told_and_ends_the_order(rank: Rank, monke
     assert rank.sent.get(timeout=WAIT_S).experts == ((0, 1),)
 
 
-@pytest.mark.parametrize("error", [MemoryError(), RuntimeError("DefaultCPUAllocator: can't allocate memory")])
-def test_copies_are_made_again_after_a_lack_of_memory(rank, error, monkeypatch):
+@pytest.mark.parametrize("error", [MemoryError(), RuntimeError("can't allocate memory"), ValueError("unforeseen")])
+def test_copies_are_made_again_after_any_error(rank, error, monkeypatch):
     def write(*_):
         raise error
 

@@ -157,8 +157,8 @@ class Storing:
             for content, weights in staged.fetched():
                 size += self._copies.write(*content, weights)
                 stored.append(content)
-        except (OSError, MemoryError, RuntimeError) as error:
-            # No space, or no memory, which is a RuntimeError in torch. The next order tries again.
+        except Exception as error:
+            # Mostly no space, or no memory. The next order tries again, and needs this thread for it.
             self._tell_failure(error, len(stored), len(staged.slots) - len(stored) + len(staged.rest))
             staged.rest.clear()  # the main thread takes nothing from it while this one writes
         else:
