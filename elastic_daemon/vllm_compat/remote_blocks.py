@@ -21,7 +21,9 @@ import contextlib
 import functools
 import os
 import socket
+import threading
 import time
+from collections import ChainMap, defaultdict
 from typing import Any, Final
 
 import structlog
@@ -48,6 +50,9 @@ log = structlog.get_logger(__name__)
 
 ENDED: Final = ("finished_sending", "finished_recving", "failed_recving", "invalid_block_ids")
 """What the worker's half tells the other one with each step."""
+
+LISTEN_AGAIN_S: Final = 1.0
+"""Well within the 5 s for which another server waits for an answer."""
 
 Lease = tuple[str, str]
 """Another server, and its name for a request whose blocks it keeps."""
@@ -116,6 +121,24 @@ class ReadingScheduler(NixlPullConnectorScheduler):
             require_free(self.side_channel_host, self.side_channel_port)
             super().set_xfer_handshake_metadata(metadata)
 
+    def _nixl_handshake_listener(
+        self,
+        encoded_data: dict[tuple[int, int], bytes],
+        ready_event: threading.Event,
+        stop_event: threading.Event,
+        host: str,
+        port: int,
+    ) -> None:
+        """vLLM's thread ends at the first question that it has no answer to. No server could meet this rank again."""
+        # A client may name more processes than a rank has. An empty answer has the other server give up at once.
+        answers = ChainMap(encoded_data, defaultdict(bytes))
+        while not stop_event.is_set():
+            try:
+                super()._nixl_handshake_listener(answers, ready_event, stop_event, host, port)
+            except Exception as error:
+                log.warning("remote_blocks_listener_failed", port=port, error=f"{type(error).__name__}: {error}")
+                stop_event.wait(LISTEN_AGAIN_S)
+
     def on_new_request(self, request: Request) -> None:
         super().on_new_request(request)
         if (lease := self._heartbeat_req_engine.get(request.request_id)) is not None:
@@ -159,6 +182,8 @@ class ReadingWorker(NixlPullConnectorWorker):
             os.sched_setaffinity(0, processors)
         else:
             super().__init__(vllm_config, engine_id, kv_cache_config)
+        # Its one thread starts now: a step that got none for the first meeting would end the rank.
+        self._handshake_initiation_executor.submit(int)
         self._kept_s = 2 * silence_s(vllm_config.kv_transfer_config)
         self.asked: dict[Lease, float] = {}
         """When the other server last heard of each request that is to be read. Nobody has told it of the request's

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import socket
+import threading
 import time
 from collections.abc import Mapping
 from concurrent.futures import Future
@@ -16,10 +17,11 @@ import msgspec
 import pytest
 import structlog
 import torch
+import zmq
 from vllm.config import KVTransferConfig, VllmConfig
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
 from vllm.distributed.kv_transfer.kv_connector.v1.nixl import base_worker
-from vllm.distributed.kv_transfer.kv_connector.v1.nixl.metadata import NixlAgentMetadata
+from vllm.distributed.kv_transfer.kv_connector.v1.nixl.metadata import GET_META_MSG, NixlAgentMetadata
 from vllm.distributed.kv_transfer.kv_connector.v1.nixl.pull_worker import NixlPullConnectorWorker
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.engine import EngineCoreOutputs
@@ -356,3 +358,42 @@ def test_a_port_that_is_taken_is_named() -> None:
         with pytest.raises(StartError, match=f"cannot listen on 127.0.0.1:{port}: Address already in use"):
             remote_blocks.require_free("127.0.0.1", port)
     remote_blocks.require_free("127.0.0.1", port)
+
+
+@pytest.mark.parametrize(
+    ("wrong", "answer"),
+    [((GET_META_MSG, 0, 1), b""), ((GET_META_MSG, 0), None)],
+    ids=["for a process that there is not", "of another version"],
+)
+def test_a_rank_can_be_met_after_a_wrong_question(wrong, answer, monkeypatch):
+    monkeypatch.setattr(remote_blocks, "LISTEN_AGAIN_S", 0)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    listen = object.__new__(remote_blocks.ReadingScheduler)._nixl_handshake_listener
+    ready, stop = threading.Event(), threading.Event()
+    threading.Thread(target=listen, args=({(0, 0): b"blocks"}, ready, stop, "127.0.0.1", port), daemon=True).start()
+
+    def ask(question: tuple[Any, ...], is_answered: bool = True) -> bytes | None:
+        with zmq.Context() as context, context.socket(zmq.REQ) as asking:
+            asking.linger, asking.rcvtimeo = 0, 10_000
+            asking.connect(f"tcp://127.0.0.1:{port}")
+            asking.send(msgspec.msgpack.encode(question))
+            if is_answered:
+                return asking.recv_multipart()[0]
+            assert ready.wait(10), "it does not listen again"
+            return None
+
+    try:
+        assert ready.wait(10)
+        ready.clear()
+        assert ask(wrong, answer is not None) == answer
+        assert ask((GET_META_MSG, 0, 0)) == b"blocks"
+    finally:
+        stop.set()
+
+
+def test_a_rank_needs_no_new_thread_to_meet_a_server(monkeypatch):
+    worker = ConnectedWorld(ElasticScheduler, monkeypatch, 0, "kv_consumer").worker.connector_worker
+    monkeypatch.setattr(threading.Thread, "start", lambda _: pytest.fail("a thread was started"))
+    worker._nixl_handshake = lambda *_: 1 / 0
+    assert isinstance(worker._ensure_handshake("server", "127.0.0.1", 1, 1).exception(10), ZeroDivisionError)

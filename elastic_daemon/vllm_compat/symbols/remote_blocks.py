@@ -25,6 +25,12 @@ REMOTE_BLOCKS = (
     ReliedOn(f"{_SCHEDULER}._stop_heartbeat", "the other server need not keep these blocks", ("self", "req_id")),
     ReliedOn(f"{_SCHEDULER}.set_xfer_handshake_metadata", "begins to listen for other servers", ("self", "metadata")),
     ReliedOn(
+        f"{_SCHEDULER}._nixl_handshake_listener",
+        "answers other servers until it is stopped; ours outlasts a wrong question",
+        ("encoded_data", "ready_event", "stop_event", "host", "port"),
+    ),
+    ReliedOn(_WORKER, "meets other servers in a pool of one thread", attributes=("_handshake_initiation_executor",)),
+    ReliedOn(
         _WORKER,
         "base of the half that reads",
         ("vllm_config", "engine_id", "kv_cache_config"),
