@@ -134,8 +134,10 @@ class Supervisor:
         """
         loop = asyncio.get_running_loop()
         get_by_without_threads()
-        ignored = signal.signal(signal.SIGHUP, signal.SIG_IGN) is signal.SIG_IGN  # until there is something to reload
-        self._terminal = Terminal(has_terminal, ignored=ignored)
+        # Until there is something to reload. An order that comes in a takeover waits for its end: it may revoke a key.
+        hang_ups: list[int] = []
+        before = signal.signal(signal.SIGHUP, signal.SIG_IGN if will is None else lambda one, _: hang_ups.append(one))
+        self._terminal = Terminal(has_terminal, ignored=before is signal.SIG_IGN)
         self._exit = loop.create_future()
         self._will = will
         if will is not None:
@@ -190,7 +192,7 @@ class Supervisor:
             if will is None:
                 self._answering.open_internal(self._runtime.http_socket)
                 self._answering.open_public()
-            loop.add_signal_handler(signal.SIGHUP, self._hung_up)
+                loop.add_signal_handler(signal.SIGHUP, self._hung_up)
             preparing = asyncio.create_task(self._prepare(will))
             preparing.add_done_callback(_hear)  # nobody waits for it when the daemon is stopped meanwhile
             either: set[asyncio.Future[Any]] = {preparing, self._exit}
@@ -207,6 +209,9 @@ class Supervisor:
                     self._begin(configured)
                 else:
                     await self._take_over(configured, will, store.place)
+                    loop.add_signal_handler(signal.SIGHUP, self._hung_up)
+                    if hang_ups:
+                        loop.call_soon(self._hung_up)
                     loop.call_later(WATCH_AFTER_S, lambda: self._tasks.spawn(self._watch.run()))
             ended = await self._supervise(judged)
             self._keeper.ending()

@@ -56,6 +56,21 @@ def test_a_kill_under_load_again_and_again(cluster: Cluster) -> None:
     cluster.verify_experts()
 
 
+def test_an_order_to_reload_outlasts_a_takeover(cluster: Cluster) -> None:
+    """It comes while the next supervisor waits for the zygote."""
+    killed, reloads = cluster.supervisor_pid, len(cluster.events("reloaded"))
+    (zygote,) = cluster.titled("zygote")
+    os.kill(zygote, signal.SIGSTOP)
+    try:
+        os.kill(killed, signal.SIGKILL)
+        (successor,) = cluster.wait_for(lambda: set(cluster.titled("supervisor")) - {killed}, 30)
+        os.kill(successor, signal.SIGHUP)
+    finally:
+        os.kill(zygote, signal.SIGCONT)
+    replaced(cluster, killed)
+    cluster.wait_for(lambda: len(cluster.events("reloaded")) > reloads, 10)
+
+
 @pytest.mark.parametrize(
     "strikes",
     [
