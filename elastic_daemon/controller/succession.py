@@ -110,7 +110,7 @@ class Succession:
             served=self._display.opened,
             stop_by=self._stopping.by,
             ended=self._stopping.ended,
-            loading=self._group.loading.copy(),
+            loading=tuple(self._group.loading),
             closed=core.closed,
             tokens=self._experts.tokens,
             start_s=capacity.start_s,

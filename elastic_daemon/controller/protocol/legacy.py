@@ -47,7 +47,7 @@ class Legacy:
     served: bool  # whether the endpoint ever has
     stop_by: float | None  # a stop was asked for: when running requests end at the latest
     ended: tuple[int, str] | None  # with what exit code, and why: nothing is to go on
-    loading: dict[int, float] = field(default_factory=dict)  # until when ranks load experts, and may not hear a fence
+    loading: tuple[int, ...] = ()  # ranks that load experts, and may not hear a fence
     closed: bool = False  # to new requests: the stop has begun
     tokens: Tokens | None = None  # the last load that was counted
     start_s: float = 0.0  # what the last start of a rank took: deadlines go by it
