@@ -16,10 +16,20 @@ ElasticError
 from __future__ import annotations
 
 import errno
+from collections.abc import Iterator
 from typing import Final
 
 NO_ROUTE: Final = frozenset({errno.EADDRNOTAVAIL, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH})
 """What a socket says while the network is not up yet."""
+
+
+def chain(error: BaseException | None, *, suppressed: bool = False) -> Iterator[BaseException]:
+    """The error, what it was raised from, and so on; each once. `suppressed`: also what `from None` hides."""
+    seen: set[int] = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ or (error.__context__ if suppressed or not error.__suppress_context__ else None)
 
 
 class ElasticError(Exception):

@@ -6,8 +6,9 @@ one: memory that others use, a driver that does not fit, files, the network.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Final
+
+from elastic_daemon.errors import chain
 
 OF_THE_DEVICE: Final = ("CUDA error", "CUDA driver error", "CUBLAS_STATUS_", "CUDNN_STATUS_", "CUSPARSE_STATUS_")
 """How torch tells what the device or its libraries said."""
@@ -48,7 +49,7 @@ broken (CUDA Runtime API, error handling)."""
 
 def speaks_against_device(error: BaseException, *, in_probe: bool = False) -> bool:
     """By the first of the errors in its chain that is about a device at all. `in_probe`: all of them are."""
-    for one in _chain(error):
+    for one in chain(error):
         text = str(one)
         if isinstance(one, MemoryError | OSError) or type(one).__name__ == "OutOfMemoryError":
             return False
@@ -64,12 +65,3 @@ def one_line(error: BaseException) -> str:
         return type(error).__name__
     said = " ".join(lines) if lines[0].endswith(":") else lines[0]  # what it announces counts too
     return f"{type(error).__name__}: {said}"[:500]
-
-
-def _chain(error: BaseException | None) -> Iterator[BaseException]:
-    """The error, what it was raised from, and so on."""
-    seen: set[int] = set()
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        yield error
-        error = error.__cause__ or (None if error.__suppress_context__ else error.__context__)

@@ -16,7 +16,7 @@ from torch.distributed import AllreduceOptions, DistNetworkError, HashStore, Red
 
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.groups import epoch_groups as groups
-from elastic_daemon.rank.groups.host_group import HostGroup, HostProcessGroup
+from elastic_daemon.rank.groups.host_group import HostGroup, HostProcessGroup, peer_fault
 from elastic_daemon.rank.groups.leavable import never
 from elastic_daemon.rank.groups.mesh import TOKEN_BYTES, Mesh, meet
 from elastic_daemon.rank.groups.sharded import Shard, ShardedCommunicator, ShardedConnections
@@ -521,3 +521,9 @@ def test_a_group_of_one_keeps_its_tokens(ranks: Ranks) -> None:
     dispatched, combined = checked(alone.answer())
     assert all(torch.equal(got, want) for got, want in zip(dispatched, own, strict=True))
     torch.testing.assert_close(combined, partial_experts(0, *own))
+
+
+def test_a_lost_peer_is_found_among_errors_that_were_raised_from_each_other() -> None:
+    lost, wrapped = PeerLost("gone"), RuntimeError("in a layer")
+    lost.__cause__, wrapped.__context__, wrapped.__suppress_context__ = wrapped, lost, True
+    assert peer_fault(wrapped) is lost

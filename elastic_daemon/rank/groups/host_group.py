@@ -10,7 +10,7 @@ from itertools import accumulate, pairwise
 import torch
 from torch.distributed import AllreduceOptions, PrefixStore, ReduceOp, Store
 
-from elastic_daemon.errors import PeerLost
+from elastic_daemon.errors import PeerLost, chain
 from elastic_daemon.rank.groups.leavable import never
 from elastic_daemon.rank.groups.mesh import Mesh, meet
 from elastic_daemon.rank.heartbeat import NoPage, Page
@@ -34,11 +34,8 @@ REDUCTIONS = ((ReduceOp.SUM, torch.sum), (ReduceOp.MAX, torch.amax), (ReduceOp.M
 
 def peer_fault(error: BaseException | None) -> PeerLost | None:
     """What in the chain of `error` says that a member of the group is gone. None: it is a defect of our own."""
-    found = None
-    while error is not None:
-        found = error if isinstance(error, PeerLost) else found
-        error = error.__cause__ or error.__context__
-    return found
+    found = [one for one in chain(error, suppressed=True) if isinstance(one, PeerLost)]
+    return found[-1] if found else None
 
 
 class Done:
