@@ -191,6 +191,7 @@ def configure(
     shards = args.tensor_parallel_size
     alone = (max_ranks or ranks) == 1 and not redundant and shards == 1
     implied.check_balancing(args.eplb_config, alone=alone)
+    implied.check_tables(args.engram_config)
     if not args.enforce_eager and not alone:
         keep_graphs = keep_graphs_of_pieces if shards == 1 else keep_graphs_that_end
         keep_graphs(args.compilation_config)

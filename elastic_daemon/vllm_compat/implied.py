@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import structlog
-from vllm.config import EPLBConfig, ModelConfig, VllmConfig
+from vllm.config import EngramConfig, EPLBConfig, ModelConfig, VllmConfig
 
 from elastic_daemon.errors import ConfigError
 
@@ -76,6 +76,15 @@ def check_balancing(balancing: EPLBConfig, *, alone: bool) -> None:
         raise ConfigError(
             "--eplb-config rebalance false is not supported: vLLM would have no way to move experts after a loss; with "
             "a very large step_interval they move for nothing else"
+        )
+
+
+def check_tables(engram: EngramConfig | None) -> None:
+    """Before vLLM makes its configuration, where it would miss the ranks that the daemon has. Raises ConfigError."""
+    if engram is not None and engram.dp_shared_memory:
+        raise ConfigError(
+            "--engram-config dp_shared_memory is not supported: vLLM shares the table among the ranks of a start, and "
+            "none that joins later could have it; leave it out, and each rank has its own"
         )
 
 

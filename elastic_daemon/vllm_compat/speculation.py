@@ -84,6 +84,12 @@ def check(config: VllmConfig, ranks: int, *, experimental: bool = False) -> None
             "--speculative-config: enable_adaptive_verification is not supported: it goes by the times of steps that a "
             "rank measures while it starts, alone; leave it out"
         )
+    if not getattr(speculative, "draft_enable_eplb", True) and ranks > 1:
+        log.warning(
+            "flag_without_effect",
+            flag="--speculative-config draft_enable_eplb",
+            reason="the experts of a model that drafts have to move after a loss too",
+        )
     if speculative.num_speculative_tokens_per_batch_size is not None and ranks > 1:
         speculative.num_speculative_tokens_per_batch_size = None  # as vLLM does where it knows of several ranks
         log.warning(

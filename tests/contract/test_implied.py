@@ -70,6 +70,12 @@ def test_no_cache_is_written_to_host_memory_within_steps():
         implied.check(config, alone=True)
 
 
+def test_a_table_in_shared_memory_is_refused_for_what_it_is():
+    """vLLM would ask for more than one rank, of a daemon that has two."""
+    with pytest.raises(ConfigError, match="dp_shared_memory is not supported: vLLM shares"):
+        configured("--engram-config", '{"dp_shared_memory": true}')
+
+
 def test_no_table_is_spread_over_ranks():
     config = configured()
     config.scheduler_config.scheduler_cls = None

@@ -85,6 +85,12 @@ def test_ranks_draft_alike(ranks: int, replaced: bool) -> None:
     assert [line["event"] for line in logs] == ["flag_replaced"] * replaced
 
 
+def test_experts_of_a_head_cannot_be_held_still() -> None:
+    with structlog.testing.capture_logs() as logs:
+        check(configured(draft_enable_eplb=False), 2)
+    assert [line["event"] for line in logs] == ["flag_without_effect"]
+
+
 def test_with_runner_v2_alone_steps_overlap_as_ever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(VLLM, "has_runner_v1", False)
     monkeypatch.delenv(RUNNER_VARIABLE, raising=False)
