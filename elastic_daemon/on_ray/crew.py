@@ -118,6 +118,8 @@ class Crew:
                 if ray.wait([member.answer], timeout=0)[0]:
                     self._follow(member)
             self._search()
+            self._collect()
+            self._give_up_unbooked()
             self._fill()
             if booked is not None and time.monotonic() - asked_at > PATIENCE_S:
                 if not ray.wait([booked], timeout=0)[0]:
@@ -156,28 +158,28 @@ class Crew:
     def _search(self) -> None:
         """Book agents where they are: else Ray gives their GPUs to others, or gives up their nodes as idle."""
         order, now = self._order, time.monotonic()
-        if now >= self._search_at:
-            self._search_at, self._search_due = now + SEARCH_S, False
-            self._searched |= self._occupied
-            for row in ray.nodes():
-                node = row["NodeID"]
-                if (
-                    row["Alive"]
-                    and node not in self._searched
-                    and row["Resources"].get(order.resource, 0) >= order.ranks
-                ):
-                    self._searched.add(node)
-                    ask = ray.remote(num_cpus=0, max_calls=1, max_retries=0, scheduling_strategy=_only_on(node))(
-                        has_agent
-                    )
-                    self._questions[node] = ask.remote(order.first), now
+        if now < self._search_at:
+            return
+        self._search_at, self._search_due = now + SEARCH_S, False
+        self._searched |= self._occupied
+        for row in ray.nodes():
+            node = row["NodeID"]
+            if row["Alive"] and node not in self._searched and row["Resources"].get(order.resource, 0) >= order.ranks:
+                self._searched.add(node)
+                ask = ray.remote(num_cpus=0, max_calls=1, max_retries=0, scheduling_strategy=_only_on(node))(has_agent)
+                self._questions[node] = ask.remote(order.first), now
+
+    def _collect(self) -> None:
         for node, (answer, _) in tuple(self._questions.items()):
             if ray.wait([answer], timeout=0)[0]:
                 del self._questions[node]
                 self._hear(node, answer)
+
+    def _give_up_unbooked(self) -> None:
+        now = time.monotonic()
         for member in tuple(self._members):
             if member.sent_to and not member.node and now - member.asked_at > PATIENCE_S and not member.has_place:
-                self._lose(member, "ray_books_nothing_there", f"the node of an agent has not {order.missing}")
+                self._lose(member, "ray_books_nothing_there", f"the node of an agent has not {self._order.missing}")
 
     def _hear(self, node: str, answer: Any) -> None:
         try:
