@@ -108,6 +108,7 @@ HALF_BATCHES = "it overlaps half-batches with an exchange of tokens that is not 
 OWN_NODE = "ranks move among GPUs, so that --numa-bind gives each the node that the kernel names for its GPU"
 NO_HOLD = "ranks do not hold prompts back for each other"
 OWN_PICTURES = "each request carries its pictures, so that any rank can take it over"
+OWN_DEADLINES = "the daemon's groups have deadlines of their own: give --start-timeout for a slow start"
 
 MOOT = {
     "cohere_is_reasoning_model": NO_SUCH_ROUTES,
@@ -145,6 +146,8 @@ MOOT = {
     "max_lora_cls_labels": "pooling models are not served",
     "all2all_backend": "ranks exchange tokens in a way that survives the loss of a peer",
     "all2all_timeout_seconds": "the daemon's own watchdog finds a rank that stands still",
+    "distributed_timeout_seconds": OWN_DEADLINES,
+    "cpu_distributed_timeout_seconds": OWN_DEADLINES,
     "enable_prefill_hold": NO_HOLD,
     "prefill_hold_max_wait": NO_HOLD,
     "prefill_hold_ttft_weight": NO_HOLD,

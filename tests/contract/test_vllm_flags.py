@@ -124,6 +124,12 @@ def test_what_changes_nothing_is_known_with_its_reason(parser: argparse.Argument
     assert moot(vars(parser.parse_args(["--enable-moe-shared-loras", "--enable-lora"])), defaults) == {}
 
 
+@pytest.mark.parametrize("flag", ["--distributed-timeout-seconds", "--cpu-distributed-timeout-seconds"])
+def test_who_gives_vllms_groups_more_time_is_told_what_counts_here(parser: argparse.ArgumentParser, flag: str) -> None:
+    (why,) = moot(vars(parser.parse_args([flag, "1800"])), vars(parser.parse_args([]))).values()
+    assert "--start-timeout" in why
+
+
 @pytest.mark.parametrize("arguments", [["--api-ke", "x"], ["-dp", "8"], ["--host=0.0.0.0"], ["--port", "1"]])
 def test_flags_of_the_daemon_do_not_get_lost_among_vllms(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     defaults = vars(parser.parse_args([]))
