@@ -7,12 +7,12 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from itertools import accumulate
+from itertools import accumulate, count
 from types import SimpleNamespace
 
 import pytest
 import torch
-from torch.distributed import AllreduceOptions, DistNetworkError, HashStore, ReduceOp, TCPStore
+from torch.distributed import AllreduceOptions, DistNetworkError, DistStoreError, HashStore, ReduceOp, TCPStore
 
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.groups import epoch_groups as groups
@@ -196,10 +196,28 @@ def test_a_group_is_complete_though_the_store_ends_just_then() -> None:
         raise DistNetworkError("Connection reset by peer")
 
     real = HashStore()
-    store = SimpleNamespace(set=real.set, wait=real.wait, multi_get=real.multi_get, delete_key=gone)
+    store = SimpleNamespace(set=real.set, wait=real.wait, check=real.check, multi_get=real.multi_get, delete_key=gone)
     with ThreadPoolExecutor(2) as threads:
         for mesh in list(threads.map(lambda position: meet(store, position, 2, never), range(2))):
             mesh.close()
+
+
+def test_members_meet_though_the_store_answers_later_than_they_look_up() -> None:
+    def too_late(_names: list[str], _timeout: object) -> None:
+        assert real.get("0")
+        raise DistStoreError("wait timeout")
+
+    real, looks = HashStore(), count()
+    far = SimpleNamespace(wait=too_late, check=real.check, multi_get=real.multi_get)
+    done = threading.Event()
+    with ThreadPoolExecutor(1) as thread:
+        first = thread.submit(meet, real, 0, 2, done.is_set)
+        try:
+            meet(far, 1, 2, lambda: next(looks) > 1000).close()
+            first.result().close()
+        finally:
+            done.set()
+    assert real.num_keys() == 0
 
 
 def test_who_is_no_member_gets_no_connection() -> None:

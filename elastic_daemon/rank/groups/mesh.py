@@ -197,9 +197,11 @@ def _places(store: Store, peers: int, look_up: Callable[[], None]) -> list[bytes
     while names:
         try:
             store.wait(names, timedelta(seconds=LOOK_UP_S))
-            return store.multi_get(names)
         except DistStoreError:
             look_up()
+            if not store.check(names):  # no wait succeeds where the way to the store and back takes longer
+                continue
+        return store.multi_get(names)
     return []
 
 
