@@ -3,8 +3,8 @@
 Requests leave the queue with their first token. A request is refused where it would join a queue that is full, or one
 that, at the rate at which requests leave it, holds it longer than the deadline. While nothing is served nobody leaves,
 and that says nothing about the rate: time counts while the group serves only, so a recovery makes requests wait and
-refuses none of them, unless the queue is full. Few departures say something only where requests have waited all the
-time: then the service is slow, else it had nothing to do.
+refuses none of them, unless the queue is full. Departures say something only where requests have waited all the
+time: then the service can do no more, else it had nothing to do.
 """
 
 from __future__ import annotations
@@ -91,6 +91,7 @@ class Departures:
 
     def nobody_waits(self) -> None:
         self._waited_since = None
+        self._times.clear()  # they tell how many have come, and not how many could have left
 
     def rate(self, now: float) -> float | None:
         """Per second; None while there is too little to tell by.

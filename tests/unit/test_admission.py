@@ -281,3 +281,16 @@ def test_those_of_a_burst_see_each_other_before_their_bodies_are_there():
         queue.arrive(20.0)
     assert queue.waiting == 11
     assert queue.retry_after(limits, 20.1 + UPLOAD_S) is None
+
+
+def test_light_traffic_says_nothing_of_how_fast_a_burst_is_served() -> None:
+    queue = Queue()
+    queue.departures.serving(True, 0.0)
+    for number in range(2 * FEWEST):
+        queue.arrive(3.0 * number)
+        queue.widen(1, SLOW, 3.0 * number)
+        queue.join(str(number))
+        queue.begin(str(number), 3.0 * number + 0.05)
+    for _ in range(100):
+        assert queue.retry_after(SLOW, 6.0 * FEWEST) is None
+        queue.arrive(6.0 * FEWEST)
