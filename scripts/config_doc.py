@@ -56,7 +56,8 @@ vLLM wins. The file may be in UTF-8 or UTF-16, with any line ends.
 **In variables** an empty one counts as not set. For keys, key files and TLS an empty one is a mistake, because ignoring
 it would let everybody in. `ELASTIC_API_KEY` has commas between keys; other lists are split like a command line.
 
-**Durations** are in seconds. `inf` means no limit, and is shown as 10⁹ seconds.
+**Durations** are in seconds. `inf` means no limit, and is shown as 10⁹ seconds. `hold_timeout` also bounds how long
+a new request waits for an ordinary recovery: keep it above a few seconds.
 
 **Secrets** belong into files of their own, else into the environment or the file: `ps` shows flags.
 

@@ -131,7 +131,7 @@ class Settings(BaseModel):
         description="keep experts that a single rank holds in host memory, or else the checkpoint",
     )
     hold_timeout: float = Field(
-        60.0, ge=0, description="hold requests this many seconds without capacity", json_schema_extra=LIVE
+        60.0, ge=0, description="hold requests this many seconds while nothing is served", json_schema_extra=LIVE
     )
     start_timeout: float = Field(
         300.0,

@@ -63,6 +63,8 @@ SERVER_VARIABLES = (
     ServerVariable("VLLM_ELASTIC_EP_SCALE_UP_LAUNCH", Effect.REFUSED, OWN_SCALING),
     ServerVariable("VLLM_ELASTIC_EP_DRAIN_REQUESTS", Effect.MOOT, "scaling loses no request"),
     ServerVariable("VLLM_KEEP_ALIVE_ON_ENGINE_DEATH", Effect.MOOT, "the front end outlives ranks"),
+    ServerVariable("VLLM_ENGINE_READY_TIMEOUT_S", Effect.MOOT, "the setting `start_timeout` bounds a start"),
+    ServerVariable("VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS", Effect.MOOT, "the watchdog finds a step that hangs"),
     ServerVariable("VLLM_WORKER_MULTIPROC_METHOD", Effect.MOOT, "ranks are forks of one process"),
     ServerVariable("VLLM_DISABLE_LOG_LOGO", Effect.MOOT, "no logo is logged"),
     ServerVariable("VLLM_HTTP_TIMEOUT_KEEP_ALIVE", Effect.SHARED, "seconds that an idle connection stays open"),

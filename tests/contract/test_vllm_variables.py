@@ -30,8 +30,8 @@ REPLACED = (
     "entrypoints/generate/api_router.py",
 )
 """What starts vLLM's server and puts it together: the daemon does that itself."""
-OF_GROUPS = ("VLLM_DP_", "VLLM_ELASTIC_EP_")
-"""Beginnings of those that say who belongs to a group of engines."""
+OF_GROUPS = ("VLLM_DP_", "VLLM_ELASTIC_EP_", "VLLM_ENGINE_READY_", "VLLM_EXECUTE_MODEL_")
+"""Beginnings of those that say who belongs to a group of engines, and how long its processes are waited for."""
 
 
 def read_in(path: Path) -> Iterator[str]:
