@@ -3,11 +3,12 @@
     {"instance": "c0ffee", "epoch": 7, "min_ranks": 2,
      "ranks": [{"rank": 0, "incarnation": 12, "gpu": "GPU-…", "slot": "00000000:C1:00.0", "pids": [123],
                 "gpus": [{"gpu": "GPU-…", "slot": "00000000:C1:00.0"}], "heartbeat": "/run/…/rank-12.page"}],
-     "released": {"GPU-…": 1790000000.0}}
+     "released": {"GPU-…": 1790000000.0}, "doubted": ["GPU-…", [0, 12]]}
 
 `gpu`, `slot` (its address on the PCI bus) and `heartbeat` may be null. `instance`: any text that is another one in each
 life of the daemon, which is then told again what it cannot know. `min_ranks`: fewest ranks that can serve (the
-breaker's floor). `released`: when an operator last released a GPU from quarantine, wall-clock seconds. These three are
+breaker's floor). `released`: when an operator last released a GPU from quarantine, wall-clock seconds. `doubted`: GPUs,
+and ranks with their incarnation, whose last verdict was not `ok`, from whichever watchdog of this host. These four are
 optional, and so are `slot` and `gpus`: all that a rank of several processes has, `gpu` included.
 """
 
@@ -46,6 +47,7 @@ class Bindings:
     min_ranks: int | None = None
     released: Mapping[str, float] = field(default_factory=dict)
     instance: str | None = None
+    doubted: frozenset[str | tuple[int, int]] = frozenset()
 
     @property
     def shared(self) -> bool:
@@ -55,6 +57,10 @@ class Bindings:
 
     def on_gpu(self, gpu: str) -> tuple[Binding, ...]:
         return tuple(binding for binding in self.ranks if gpu in binding.places)
+
+
+def _as_rank(rank: Any, incarnation: Any) -> tuple[int, int]:
+    return int(rank), int(incarnation)
 
 
 def parse_bindings(body: Any) -> Bindings:
@@ -78,8 +84,9 @@ def parse_bindings(body: Any) -> Bindings:
         )
         least = body.get("min_ranks")
         released = {str(gpu): float(time) for gpu, time in (body.get("released") or {}).items()}
+        doubted = frozenset(one if isinstance(one, str) else _as_rank(*one) for one in body.get("doubted") or ())
         return Bindings(
-            int(body["epoch"]), ranks, None if least is None else int(least), released, body.get("instance")
+            int(body["epoch"]), ranks, None if least is None else int(least), released, body.get("instance"), doubted
         )
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise DaemonError(f"the daemon's bindings cannot be read: {type(error).__name__}: {error}") from error

@@ -21,6 +21,7 @@ from watchdog.verdict import (
     DRAIN_PEERS,
     ECHO_S,
     HEALTHY,
+    SPREAD_S,
     Bound,
     Judgement,
     Policy,
@@ -128,6 +129,8 @@ class GpuCase(Case):
     """Since when it would be drained for errors of links that another GPU reports too."""
     hung: int | None = None
     """The incarnation whose hang was last counted against it."""
+    left_out: bool = False
+    """An earlier watchdog took it out of service, and this one does not know yet that it is well."""
 
 
 UNANSWERING = frozenset({"driver_error", "driver_stalled", "driver_wedged"})
@@ -168,7 +171,8 @@ class Docket:
         if uuid not in self.gpus:
             log = EvidenceLog()
             patience_s = 0.0 if self.state.out_for(uuid) else WAKING_S
-            self.gpus[uuid] = GpuCase(log, observer=Observer(self._table, log, self.state.wiring(uuid), patience_s))
+            observer = Observer(self._table, log, self.state.wiring(uuid), patience_s)
+            self.gpus[uuid] = GpuCase(log, observer=observer, left_out=self.state.record(uuid).verdict.removes)
         return self.gpus[uuid]
 
     def see_gpus(self, present: Mapping[str, Present], absent: Iterable[str], now: float) -> None:
@@ -272,6 +276,7 @@ class Docket:
         # In turn, so that of two ends of a link only the first goes.
         for uuid, gpu in sorted(self.gpus.items(), key=lambda pair: pair[1].waits or 0.0):
             judged[uuid] = self._judge_gpu(uuid, gpu, now, wall)
+            gpu.left_out = gpu.left_out and self._may_be_unwell(uuid, now, wall)
             if judged[uuid].verdict.removes and not gpu.judgement.verdict.removes:
                 gpu.failed = (now,) if gpu.waits is None else (gpu.waits, now)
         for uuid, judgement in sorted(judged.items(), key=lambda pair: -pair[1].verdict.severity):
@@ -352,11 +357,26 @@ class Docket:
             return judge(excuses | {error.signal: "on another GPU too"}, of_host, excluded)
         return judgement
 
+    def _may_be_unwell(self, uuid: str, now: float, wall: float) -> bool:
+        """Evidence does not outlive a watchdog: an event is not told again, and a condition must last once more."""
+        case, failures = self.gpus[uuid], self.state.record(uuid).history.failures
+        if case.observer.reading.get("status") != "ok":
+            return True
+        if failures and 0 <= wall - failures[-1] <= self.policy.probation_s:
+            return True
+        rules = ((one, self._table.rule(one.signal)) for one in case.log.all(now) if one.active)
+        return any(
+            rule.cls in (SignalClass.DRAIN, SignalClass.EXCLUDE) and now - one.first < max(rule.hold_s, SPREAD_S)
+            for one, rule in rules
+        )
+
     def _remember(self, uuid: str, judgement: Judgement, wall: float) -> None:
         """A GPU has failed when it is taken out of service, once until it is well again, also over a restart. What is
         held back, or only observed, does not count: it would be acted on later, by quarantine."""
         removes, ruling = judgement.verdict.removes, self.gpus[uuid].ruling
         if removes and (ruling is None or not ruling.act or not judgement.is_failure):
+            return
+        if self.gpus[uuid].left_out and not removes:
             return
         was_out = self.state.record(uuid).verdict.removes
         if was_out and not removes and any(one.active and one.signal in OF_WIRING for one in judgement.evidence):
@@ -379,7 +399,7 @@ class Docket:
         if judgement.verdict is not case.judgement.verdict:
             case.since = wall
         case.judgement = judgement
-        if judgement.verdict is Verdict.OK and old is None:
+        if judgement.verdict is Verdict.OK and old is None and not self._is_to_take_back(target):
             return None
         incarnations = self._incarnations(target)
         same = old is not None and (old.verdict, old.of_host) == (judgement.verdict, judgement.of_host)
@@ -414,6 +434,10 @@ class Docket:
             judgement.of_host,
         )
         return case.ruling
+
+    def _is_to_take_back(self, target: Target) -> bool:
+        """What an earlier watchdog has said: the daemon would show it for ever, and act on what it had to refuse."""
+        return target in self.bindings.doubted and not (isinstance(target, str) and self.gpus[target].left_out)
 
     def _incarnations(self, target: Target) -> frozenset[int]:
         return (

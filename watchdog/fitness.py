@@ -131,6 +131,8 @@ def _judge(docket: Docket, uuid: str, heard: bool, strangers: Collection[int]) -
         fit, reason = False, "in quarantine until it is released"
     elif acts and silent:
         fit, reason = False, silent
+    elif acts and case.left_out:
+        fit, reason = False, "; ".join(filter(None, ("out of service since before the watchdog started", thought)))
     elif acts and not heard:
         fit, reason = False, "its events are not heard yet"
     elif strangers:

@@ -132,6 +132,7 @@ class Agent:
         self._said: str | None = None
         self._reported = m.WatchThere()
         self._welcome = self._joined = self._cut_off = False
+        self._repeated = False  # verdicts, for this supervisor
         self._asked_at: float | None = None  # to stop
         self._needed_until = 0.0  # by a daemon that stops
 
@@ -298,7 +299,7 @@ class Agent:
     async def _follow(self, message: m.ToAgent) -> None:
         match message:
             case m.Welcome():
-                self._welcome = True
+                self._welcome, self._repeated = True, False
                 self._tell_once(None)
                 self._tasks.spawn(self._join(message))  # beside the rest: fences do not wait for a model
             case m.Unwelcome(reason, final):
@@ -319,6 +320,9 @@ class Agent:
             case m.VoidThere(epoch):
                 self._fence.fence(epoch)
                 self._say(m.Voided(epoch))
+                if not self._repeated:  # a supervisor that takes over drops verdicts until its first fence
+                    self._repeated = True
+                    self._desk.hear_again()
             case m.ReleaseThere(gpu):
                 self._desk.release_gpu(gpu)
             case m.KeepThere():

@@ -14,6 +14,7 @@ from elastic_daemon.host import agent
 from elastic_daemon.host.watchdog.desk import GpusBody
 from elastic_daemon.host.watchdog.gpus import VISIBLE
 from elastic_daemon.settings.settings import FOREVER_S, Device
+from elastic_daemon.wire.host_messages import VoidThere, Welcome
 from tests.unit.test_watch_side import listing
 from watchdog.state import FILE_NAME
 
@@ -155,3 +156,14 @@ def test_clients_are_refused_while_the_first_host_does_not_answer(monkeypatch, t
         one._look_at_link()
         done.append((one._clients.refuse.call_count, one._clients.open.await_count))
     assert done == [(0, 0), (1, 0), (1, 1), (1, 1)]
+
+
+def test_each_supervisor_hears_the_verdicts_again_once_it_can_act(monkeypatch, tmp_path):
+    one = on_eight_gpus(None, monkeypatch, tmp_path)
+    one._ranks, one._tasks, one._join = SimpleNamespace(rank_pids={}), Mock(), Mock()
+    anew = []
+    for message in (Welcome("life", Mock()), VoidThere(2), VoidThere(3)) * 2:
+        before = one._desk.bindings()["instance"]
+        asyncio.run(one._follow(message))
+        anew.append(one._desk.bindings()["instance"] != before)
+    assert anew == [False, True, False] * 2

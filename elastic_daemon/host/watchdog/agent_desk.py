@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import secrets
 import socket
 from collections.abc import Callable
 from pathlib import Path
@@ -40,7 +41,12 @@ class AgentDesk(HostDesk):
         self.tell(self.gpus)
 
     def take(self, verdict: VerdictBody) -> None:
+        self._note(verdict)
         self.tell(VerdictThere(verdict.model_dump(mode="json")))
+
+    def hear_again(self) -> None:
+        """Have the watchdog repeat all verdicts that stand, as for a daemon that was restarted."""
+        self._instance = secrets.token_hex(8)
 
     def see_standstill(self, _: StandstillBody) -> None:
         """Raises Refused."""

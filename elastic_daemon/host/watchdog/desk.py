@@ -151,6 +151,7 @@ class HostDesk:
         self._instance = secrets.token_hex(8)
         self._released: dict[str, float] = {}  # when, in seconds since 1970
         self._slots: dict[str, str] = {}
+        self._doubted: list[str | p.Identity] = []  # by the watchdog of this host
 
     def begin(self, listing: Listing) -> tuple[str, ...] | None:
         """With what the driver has listed at the start. Returns as `AllowList.begin`."""
@@ -164,6 +165,13 @@ class HostDesk:
         it with the next bindings, and again after its own restart; what it forgave already it does not forgive twice.
         """
         self._released[uuid] = time.time()
+
+    def _note(self, verdict: VerdictBody) -> None:
+        """So that the next watchdog can take back what this one says."""
+        target = verdict.gpu or (verdict.rank or 0, verdict.incarnation or 0)
+        self._doubted = [one for one in self._doubted if one != target]
+        if verdict.verdict is not p.VerdictKind.OK:
+            self._doubted.append(target)
 
     def _place(self, gpus: Iterable[Listed]) -> None:
         """Where GPUs are. A watchdog that starts while one hangs cannot ask for it."""
@@ -193,8 +201,15 @@ class HostDesk:
                     "heartbeat": None if pages is None else str(page_path(pages, incarnation)),
                 }
             )
-        released = dict(self._released)
-        return {"instance": self._instance, "epoch": epoch, "min_ranks": min_ranks, "ranks": rows, "released": released}
+        self._doubted = [one for one in self._doubted if isinstance(one, str) or one in ranks]
+        return {
+            "instance": self._instance,
+            "epoch": epoch,
+            "min_ranks": min_ranks,
+            "ranks": rows,
+            "released": dict(self._released),
+            **({"doubted": list(self._doubted)} if self._doubted else {}),
+        }
 
 
 class WatchdogDesk(HostDesk):
@@ -244,8 +259,11 @@ class WatchdogDesk(HostDesk):
         since = time.monotonic() - LATE_EVIDENCE_S
         return [end for end in self._ends if end[0] >= since]
 
-    def take(self, verdict: VerdictBody) -> None:
-        """Take one in, once. What is to be done is under way when this returns. Raises Refused."""
+    def take(self, verdict: VerdictBody, *, of_agent: bool = False) -> None:
+        """Take one in, once. What is to be done is under way when this returns. Raises Refused.
+
+        `of_agent`: it is from the watchdog of another host, and that of this one is not to take it back.
+        """
         if verdict.id in self._taken:
             return
         snapshot = self._deployment.snapshot()
@@ -258,6 +276,8 @@ class WatchdogDesk(HostDesk):
         ranks = self._ranks(verdict, snapshot)
         self._taken.append(verdict.id)
         self._record(verdict)
+        if not of_agent:
+            self._note(verdict)
         judged = time.monotonic() - min(max(0.0, time.time() - verdict.at), LONGEST_DETECTION_S)
         told = p.TelemetryVerdict(
             verdict.subject, ranks, verdict.verdict, verdict.act, verdict.why, judged, bool(verdict.of_host)

@@ -136,7 +136,8 @@ class WatchdogSide:
         """One of a watchdog on another host, which knows no epochs."""
         snapshot = self._deployment.snapshot()
         try:
-            self._desk.take(VerdictBody.model_validate({**verdict, "epoch": snapshot.epoch if snapshot else 0}))
+            body = VerdictBody.model_validate({**verdict, "epoch": snapshot.epoch if snapshot else 0})
+            self._desk.take(body, of_agent=True)
         except (Refused, ValidationError) as error:
             log.warning("verdict_not_taken", reason=str(error))
 
