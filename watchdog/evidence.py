@@ -171,6 +171,7 @@ class Observer:
         self._rising: set[str] = set()
         self._uncorrected: int | None = None
         self._links = 0
+        self._down = 0
         self._peers: dict[str, int] = {}
         self._excused: frozenset[str] = frozenset()
         self._fabric_completed = False
@@ -236,9 +237,14 @@ class Observer:
 
     def lacks(self, wiring: Wiring) -> set[str]:
         """Signals of `OF_WIRING` for what the latest reading shows to be missing of this."""
-        down = wiring.links & ~self.reading.get("links", wiring.links)
+        down = self._down_of(wiring.links)
         lost = wiring.registered and "fabric" in self.reading and not _is_registered(self.reading)
         return {signal for signal, holds in (("nvlink_down", down), ("fabric_unhealthy", lost)) if holds}
+
+    def _down_of(self, links: int) -> int:
+        """One whose state cannot be read is as it was."""
+        unread = self.reading.get("links_unread", 0)
+        return links & ~self.reading.get("links", links) & (self._down | ~unread)
 
     def accept_wiring(self, now: float) -> None:
         """What it has now is all that it should have: an operator says so."""
@@ -277,7 +283,7 @@ class Observer:
             self._see_fabric(*self.reading["fabric"], now=now)
 
     def _see_links(self, now: float) -> None:
-        down = self._links & ~self.reading.get("links", self._links)
+        down = self._down = self._down_of(self._links)
         for slot in self._excused:
             down &= ~self._peers.get(slot, 0)
         links = [link for link in range(down.bit_length()) if down >> link & 1]

@@ -10,6 +10,7 @@ A reading is a flat dict, small enough to send often:
     reasons    clock event reasons (bits)                                 corrected corrected ECC errors, volatile
     replays    PCIe replay counter (32 bits, wraps)                       links     bits of the NVLinks that are up
     link_errors NVLink replays + recoveries + CRC errors, all links       fabric    [state, status, health mask]
+    links_unread bits of the NVLinks whose state could not be read; they are not among `links`
     link_recoveries times that an NVLink recovered: what Blackwell counts in place of `link_errors`
     peers      slot of a GPU -> bits of the NVLinks that lead to it; none where they lead to a switch
     celsius    temperature of the GPU                                     processes pids that compute on it
@@ -88,6 +89,7 @@ class Gpu:
         self.name: str = self._ask("identity", lambda: text(nv.nvmlDeviceGetName(handle)))
         self.slot: str | None = self._ask("identity", lambda: slot_of(handle))
         self._links: int | None = None
+        self._links_unread = 0
         self._link_way: tuple[str, Sequence[Any]] | None = None
         self._far_ends: dict[int, str | None] = {}
         self._other_ways: dict[str, Callable[[], int]] = {
@@ -128,6 +130,8 @@ class Gpu:
             raise Trouble("lost", "its UUID changed")
         self._read_fields(reading, "fields", SLOW_FIELDS)
         self._read(reading, "links", "links", self._links_up)
+        if "links" in reading:
+            reading["links_unread"] = self._links_unread
         self._read(reading, "peers", "links", lambda: self._peers_of(reading.get("links", 0)))
         self._read_link_counters(reading)
         self._read(reading, "fabric", "fabric", self._fabric)
@@ -221,6 +225,8 @@ class Gpu:
         told = {link: _number(value) for link, value in enumerate(states) if value.nvmlReturn == nv.NVML_SUCCESS}
         if not told:
             raise nv.NVMLError(states[0].nvmlReturn)
+        answers = (nv.NVML_SUCCESS, *UNSUPPORTED)  # "not supported" may be said of one that is off
+        self._links_unread = sum(1 << link for link, value in enumerate(states) if value.nvmlReturn not in answers)
         # Asleep and "active, traffic disabled" are not broken.
         return sum(1 << link for link, state in told.items() if state != nv.NVML_NVLINK_STATE_INACTIVE)
 

@@ -78,3 +78,19 @@ def test_what_has_answered_once_is_asked_for_again(simulator, tmp_path, reopen, 
 def test_a_slowdown_that_cannot_be_read_any_more_drains_nobody(simulator, tmp_path):
     sent = polls(tmp_path, "sim.throttle(1)", "sim.driver_error(1, 3)", *[""] * 70)
     assert verdicts(tmp_path, sent) == ["suspect", "ok"]
+
+
+ONE_LINK_SAYS = """
+import pynvml as nv
+def fields(handle, wanted, real=nv.nvmlDeviceGetFieldValues):
+    values = real(handle, wanted)
+    if wanted[0] == (nv.NVML_FI_DEV_NVLINK_GET_STATE, 0) and nv.nvmlDeviceGetIndex(handle) == 1:
+        values[3].nvmlReturn = nv.NVML_ERROR_{}
+    return values
+nv.nvmlDeviceGetFieldValues = fields
+"""
+
+
+@pytest.mark.parametrize(("error", "given"), [("TIMEOUT", []), ("NOT_SUPPORTED", ["suspect", "drain"])])
+def test_a_link_whose_state_cannot_be_read_is_not_down(simulator, tmp_path, error, given):
+    assert verdicts(tmp_path, polls(tmp_path, "", ONE_LINK_SAYS.format(error), *[""] * 10)) == given

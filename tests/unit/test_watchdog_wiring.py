@@ -171,3 +171,13 @@ def test_the_file_keeps_its_format(tmp_path):
     body = json.loads((tmp_path / state.FILE_NAME).read_text())
     assert body["gpus"]["GPU-0"].pop("wired")
     assert body == {"version": 1, "gpus": {"GPU-0": old}}
+
+
+def test_a_link_that_cannot_be_read_is_as_it_was(tmp_path):
+    down = {**SOUND, "links": 0b011}
+    unread = {**down, "links_unread": 0b100}
+    life = Life(tmp_path)
+    life.run(5, SOUND, SOUND, SOUND)
+    assert life.run(10, SOUND, unread, down) == {2}
+    life.run(100, SOUND, unread, unread)
+    assert life.run(1, SOUND, unread, unread) == {2}
