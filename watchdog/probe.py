@@ -104,6 +104,8 @@ class Prober:
         """The driver has said which GPUs there are."""
         self._troubles: dict[str, str] = {}
         """Why NVML as a whole does not work, by role of the child."""
+        self._broken: tuple[float, str] | None = None
+        """When and why a wait for events has failed, until one has come to its end."""
         self._answers: dict[str, float] = {}
         """When the driver has last answered for which GPU."""
         self._woken: dict[str, float] = {}
@@ -119,7 +121,8 @@ class Prober:
         """Why the driver as a whole does not answer."""
         if any(case.stalled for case in self.apart.values()):
             return "the driver answers for no GPU"
-        return next(iter(self._troubles.values()), None)
+        broken = None if self._broken is None else f"the wait for its events fails: {self._broken[1]}"
+        return next(iter(self._troubles.values()), broken)
 
     @property
     def calm(self) -> bool:
@@ -199,6 +202,8 @@ class Prober:
         self._hear_answers(now)
         self._look_after(self.main, now)
         self._look_after(self.events, now)
+        if self._broken is not None and self.events.child is not None and self.events.child.cycled > self._broken[0]:
+            self._broken = None
         for gpu, case in list(self.apart.items()):
             self._judge(gpu, case, now)
             self._look_after(case, now)
@@ -389,7 +394,8 @@ class Prober:
                 self.sink.event(message["gpu"], message["signal"], message["data"], now)
             case "deaf":
                 child.listening = frozenset()
-            case "broken":
+            case "broken":  # GPUs stay fit: they are still read, and no rank could start anywhere otherwise
+                self._broken = now, message["error"]
                 log.info("nvml_events_broken", error=message["error"])
             case "failed":
                 if child in (self.main.child, self.events.child):

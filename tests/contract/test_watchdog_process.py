@@ -16,12 +16,14 @@ from pathlib import Path
 
 import pytest
 
+from elastic_daemon.host.watchdog import upkeep
 from elastic_daemon.host.watchdog.driver import simulate
 from elastic_daemon.host.watchdog.process import WatchdogProcess
 from elastic_daemon.host.watchdog.upkeep import WatchState
 from elastic_daemon.settings.settings import WatchMode
 from elastic_daemon.telemetry.events import EventLog
 from tests import proc
+from tests.contract.watchdog_daemon import DaemonRoutes, serving
 from watchdog import linux
 from watchdog.simulator.control import HEADER, MAGIC
 from watchdog.simulator.layout import LAYOUT
@@ -64,11 +66,12 @@ async def tended(mode: WatchMode, home: Path) -> AsyncIterator[tuple[WatchdogPro
     events = EventLog()
     process = WatchdogProcess(mode, home, options(home), events)
     task = asyncio.create_task(process.run())
-    try:
-        yield process, events
-    finally:
-        await process.close()
-        await asyncio.wait_for(task, TIMEOUT_S)
+    with serving(DaemonRoutes(home / "http.sock")):
+        try:
+            yield process, events
+        finally:
+            await process.close()
+            await asyncio.wait_for(task, TIMEOUT_S)
 
 
 async def until(condition: Callable[[], object], what: str) -> None:
@@ -132,6 +135,17 @@ async def test_a_driver_that_tells_it_nothing_is_told_of(home: Path) -> None:
         assert process.state is WatchState.ALIVE
         [said] = [event for event in events.since(0) if event["event"] == "watchdog_down"]
         assert (said["reason"], said["final"]) == (process.trouble, False)
+
+
+async def test_one_that_cannot_reach_the_daemon_is_told_of(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with tended(WatchMode.SPAWN, home) as (process, events):
+        await until(lambda: process.state is WatchState.ALIVE, "a sign of life")
+        (home / "http.sock").rename(home / "aside")
+        monkeypatch.setattr(upkeep, "BLIND_S", 0.0)
+        await until(lambda: "cannot reach the daemon: " in (process.trouble or ""), "trouble")
+        assert events.since(0)[-1]["event"] == "watchdog_down"
+        (home / "aside").rename(home / "http.sock")
+        await until(lambda: process.trouble is None, "its end")
 
 
 async def test_it_goes_on_where_it_cannot_write_its_status(home: Path) -> None:

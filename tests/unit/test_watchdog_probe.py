@@ -297,3 +297,16 @@ def test_nobody_goes_where_one_is_stuck(steps: list[tuple[str, str, float]]) -> 
         assert (world.prober.stuck, world.prober.isolated) == ({}, set())
         assert world.prober.listening == set(GPUS)
         assert all(world.now - world.read[gpu] < 0.5 for gpu in GPUS)
+
+
+def test_a_wait_for_events_that_fails_is_a_trouble_until_one_has_ended(world: World, monkeypatch) -> None:
+    listener = world.prober.events.child
+    with monkeypatch.context() as failing:
+        failing.setattr(listener, "call", lambda _now: None)  # it turns no more
+        for _ in range(5):
+            world.prober._on_message(listener, {"t": "broken", "error": "Unknown Error"})
+            listener.open_again()
+            world.run(1.0)
+            assert world.prober.trouble == "the wait for its events fails: Unknown Error"
+    world.step()
+    assert world.prober.trouble is None

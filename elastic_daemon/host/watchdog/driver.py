@@ -102,10 +102,11 @@ def pages_read(runtime_dir: Path) -> frozenset[int]:
         return frozenset()
 
 
-def troubles(runtime_dir: Path) -> tuple[str | None, str | None]:
-    """What the watchdog says of the driver as a whole, and of heartbeat pages; None while nothing is wrong or said."""
+def troubles(runtime_dir: Path) -> tuple[str | None, str | None, str | None]:
+    """What the watchdog says of the driver as a whole, of its way to the daemon, and of heartbeat pages; None while
+    nothing is wrong or said."""
     try:
         status = read_status(runtime_dir)
-        return status["driver"]["trouble"], status.get("page_not_read")
+        return status["driver"]["trouble"], status.get("daemon", {}).get("error"), status.get("page_not_read")
     except (NotRunning, KeyError, TypeError):
-        return None, None
+        return None, None, None

@@ -41,10 +41,11 @@ class WatchdogProcess:
         self._wake = asyncio.Event()
         self._closing = False
         self._sight = Sight()
+        self._reach = Sight("reach the daemon")
         self._pages = Sight("watch a rank")
         self._read: tuple[int, int] | None = None
         """Its sign of life when this was read:"""
-        self._troubles: tuple[str | None, str | None] = None, None
+        self._troubles: tuple[str | None, ...] = None, None, None
         self._said = self._upkeep.state, False
 
     @property
@@ -54,7 +55,7 @@ class WatchdogProcess:
     @property
     def trouble(self) -> str | None:
         """Why nobody watches the GPUs, or a rank."""
-        return self._upkeep.trouble or self._sight.trouble or self._pages.trouble
+        return self._upkeep.trouble or self._sight.trouble or self._reach.trouble or self._pages.trouble
 
     @property
     def pid(self) -> int | None:
@@ -71,7 +72,7 @@ class WatchdogProcess:
                     self._child.kill()
             if sign != self._read:
                 self._read, self._troubles = sign, troubles(self._runtime_dir)
-            for sight, trouble in zip((self._sight, self._pages), self._troubles, strict=True):
+            for sight, trouble in zip((self._sight, self._reach, self._pages), self._troubles, strict=True):
                 sight.look(time.monotonic(), trouble if self.state is WatchState.ALIVE else None)
             self._tell()
             self._wake.clear()
@@ -138,7 +139,7 @@ class WatchdogProcess:
 
     def _tell(self) -> None:
         """Say what has changed."""
-        state, blind = now = self.state, self._sight.trouble is not None
+        state, blind = now = self.state, (self._sight.trouble or self._reach.trouble) is not None
         if now == self._said:
             return
         self._said = now
