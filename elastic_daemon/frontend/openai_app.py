@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
+import secrets
 import threading
 from argparse import Namespace
 from collections.abc import Callable, Iterable, Iterator, Set
@@ -92,6 +93,9 @@ def make_llm(deployment: Deployment, client: HoldingClient) -> AsyncLLM:
             usage_context=UsageContext.OPENAI_API_SERVER,
             log_requests=deployment.args.enable_log_requests,
         )
+    # Without its caches vLLM names a picture by this and a count. Ranks keep what they have encoded by name, also for
+    # other API servers, and for those that have ended: they would answer about the picture of another client.
+    llm.renderer.api_process_rank = secrets.randbits(64)
     llm.input_processor.vllm_config = _with_all_ranks(deployment.config)
     of_runner = () if VLLM.uses_runner_v1(deployment.config) else (require_room,)
     check_requests(llm.input_processor, (require_objects, *of_runner))

@@ -8,12 +8,14 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from vllm.config import VllmConfig
 from vllm.entrypoints.openai.responses.serving import OpenAIServingResponses
+from vllm.renderers.base import BaseRenderer
 from vllm.sampling_params import RequestOutputKind, SamplingParams
+from vllm.utils.counter import AtomicCounter
 from vllm.v1.engine import EngineCoreOutput, FinishReason
 from vllm.v1.engine.async_llm import AsyncLLM
 from vllm.v1.engine.output_processor import OutputProcessor, RequestOutputCollector
@@ -179,11 +181,23 @@ async def test_no_client_waits_for_a_request_that_could_not_be_sent(front, after
     assert front.known == ["other"]
 
 
-def made(front, monkeypatch):
+def made(front, monkeypatch, **parts):
     """As `make_llm` leaves it."""
-    monkeypatch.setattr(openai_app, "AsyncLLM", lambda **_: Mock(output_processor=front.processor))
+    monkeypatch.setattr(openai_app, "AsyncLLM", lambda **_: Mock(output_processor=front.processor, **parts))
     monkeypatch.setattr(VLLM, "uses_runner_v1", lambda _: True)
     return openai_app.make_llm(Mock(config=front.client.vllm_config), front.client)
+
+
+async def test_no_two_servers_give_their_pictures_the_same_name(front, monkeypatch):
+    """Without its caches vLLM counts pictures instead of hashing them. Ranks keep what they have encoded by name."""
+
+    def first_name():
+        renderer = MagicMock(api_process_rank=0, _mm_req_counter=AtomicCounter())
+        made(front, monkeypatch, renderer=renderer)
+        BaseRenderer._process_multimodal(renderer, [], {}, None, None)
+        return renderer._process_mm_uuids.call_args.args[-1]
+
+    assert first_name() != first_name()
 
 
 @pytest.mark.parametrize("end", [asyncio.CancelledError, NotServed])
