@@ -27,7 +27,7 @@ from elastic_daemon.api.access import AccessGuard, AccessRules
 from elastic_daemon.api.cors import CorsForRefusals
 from elastic_daemon.api.limits import BoundedHttp, SizeLimits, keep_alive_s
 from elastic_daemon.api.probe_paths import ProbePaths
-from elastic_daemon.api.ssl_refresh import renew
+from elastic_daemon.api.ssl_refresh import renew, until_usable
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.frontend.admission import Limits
 from elastic_daemon.frontend.admission_gate import AdmissionGate, BatchGate
@@ -194,6 +194,8 @@ class ApiServer:
         return RequestSpans(app, {getattr(route, "path", "") for route in served.routes})
 
     async def serve(self, listeners: Sequence[socket.socket]) -> None:
+        if not await until_usable(self._order.tls, lambda: self.stopping):
+            return
         informing = asyncio.ensure_future(self._proxy.keep_informed())
         try:
             await self._server.serve(sockets=list(listeners))

@@ -7,21 +7,25 @@ import socket
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 import uvicorn
 from starlette.types import ASGIApp
+from structlog.testing import capture_logs
 
 from elastic_daemon.api.access import AccessRules
 from elastic_daemon.frontend.api_server import ApiServer
 from elastic_daemon.frontend.control_proxy import ControlProxy
 from elastic_daemon.frontend.frontend import Frontend
 from elastic_daemon.settings.settings import Settings
+from elastic_daemon.settings.tls import Tls
 from elastic_daemon.supervisor.frontend_link import frontend_settings
 from elastic_daemon.vllm_compat.configure import Deployment
 from elastic_daemon.wire.codec import encode
 from elastic_daemon.wire.frontend_messages import FrontendHello, SettingsAdopted
 from elastic_daemon.wire.zygote_messages import ForkFrontend
+from tests.certificates import certificate
 
 
 class Front(Frontend):
@@ -83,3 +87,25 @@ async def test_new_settings_hold_before_they_are_said_to(monkeypatch: pytest.Mon
     await asyncio.wait_for(following, 10)
     assert front.parts.stopping, "without a supervisor it ends"
     writer.close()
+
+
+@pytest.mark.parametrize("mended", [True, False])
+async def test_a_new_server_waits_for_a_certificate_that_works(mended, monkeypatch, tmp_path):
+    """Or until it is told to stop."""
+    monkeypatch.setattr("elastic_daemon.api.ssl_refresh.INTERVAL_S", 0)
+    cert, key = certificate(tmp_path)
+    key.write_text("")
+    api = ApiServer(None, SimpleNamespace(tls=Tls(str(cert), str(key))), None)
+    api._proxy, api._server = AsyncMock(), AsyncMock(should_exit=False)
+    with capture_logs() as logs:
+        serving = asyncio.create_task(api.serve(()))
+        for _ in range(3):
+            await asyncio.sleep(0)
+        api._server.serve.assert_not_called()
+        if mended:
+            certificate(tmp_path)
+        else:
+            api.stop()
+        await asyncio.wait_for(serving, 10.0)
+    assert api._server.serve.called == mended
+    assert [line["event"] for line in logs] == ["certificate_unreadable"]
