@@ -90,6 +90,7 @@ class Gpu:
         self.slot: str | None = self._ask("identity", lambda: slot_of(handle))
         self._links: int | None = None
         self._links_unread = 0
+        self._counters: dict[Any, int] = {}
         self._link_way: tuple[str, Sequence[Any]] | None = None
         self._far_ends: dict[int, str | None] = {}
         self._other_ways: dict[str, Callable[[], int]] = {
@@ -276,12 +277,17 @@ class Gpu:
                 return
 
     def _sum_of(self, fields: Sequence[Any]) -> int:
-        """Of the values that are told. Raises NVMLError where none is."""
+        """Of counters. One that is not told is as it was: its return would look like a burst of errors.
+
+        Raises NVMLError where none is told.
+        """
         values = nv.nvmlDeviceGetFieldValues(self._handle, fields)
-        told = [_number(value) for value in values if value.nvmlReturn == nv.NVML_SUCCESS]
+        answers = zip(fields, values, strict=True)
+        told = {field: _number(value) for field, value in answers if value.nvmlReturn == nv.NVML_SUCCESS}
         if not told:
             raise nv.NVMLError(values[0].nvmlReturn)
-        return sum(told)
+        self._counters.update(told)
+        return sum(self._counters.get(field, 0) for field in fields)
 
     def _fabric(self) -> list[int]:
         info = nv.c_nvmlGpuFabricInfo_v2_t()

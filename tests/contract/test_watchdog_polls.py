@@ -94,3 +94,20 @@ nv.nvmlDeviceGetFieldValues = fields
 @pytest.mark.parametrize(("error", "given"), [("TIMEOUT", []), ("NOT_SUPPORTED", ["suspect", "drain"])])
 def test_a_link_whose_state_cannot_be_read_is_not_down(simulator, tmp_path, error, given):
     assert verdicts(tmp_path, polls(tmp_path, "", ONE_LINK_SAYS.format(error), *[""] * 10)) == given
+
+
+A_COUNTER_FLICKERS = """
+import itertools, pynvml as nv
+def fields(handle, wanted, real=nv.nvmlDeviceGetFieldValues, turn=itertools.cycle((True, False))):
+    values = real(handle, wanted)
+    of_errors = isinstance(wanted[0], tuple) and wanted[0][0] != nv.NVML_FI_DEV_NVLINK_GET_STATE
+    if of_errors and nv.nvmlDeviceGetIndex(handle) == 1 and next(turn):
+        max(values, key=lambda one: one.value.ullVal).nvmlReturn = nv.NVML_ERROR_TIMEOUT
+    return values
+nv.nvmlDeviceGetFieldValues = fields
+"""
+
+
+def test_old_errors_of_a_link_do_not_count_again_when_their_counter_is_back(simulator, tmp_path):
+    simulator.nvlink_errors(1, 0, 10**6)
+    assert verdicts(tmp_path, polls(tmp_path, "", A_COUNTER_FLICKERS, *[""] * 70)) == []
