@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from itertools import accumulate, count
 from types import SimpleNamespace
 
@@ -18,7 +19,7 @@ from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.groups import epoch_groups as groups
 from elastic_daemon.rank.groups.host_group import HostGroup, HostProcessGroup, peer_fault
 from elastic_daemon.rank.groups.leavable import never
-from elastic_daemon.rank.groups.mesh import TOKEN_BYTES, Mesh, meet
+from elastic_daemon.rank.groups.mesh import POSITION, TOKEN_BYTES, Mesh, meet
 from elastic_daemon.rank.groups.sharded import Shard, ShardedCommunicator, ShardedConnections
 from elastic_daemon.rank.groups.store_client import connect_store
 from elastic_daemon.rank.heartbeat import NoPage
@@ -242,19 +243,53 @@ def test_who_is_no_member_gets_no_connection() -> None:
             group.close()
 
 
-def test_a_fence_is_looked_for_after_each_who_comes_and_says_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each is waited for, and two of them for longer than the answer to a fence."""
-    waited_for = []
-    monkeypatch.setattr("elastic_daemon.rank.groups.mesh._introduced", lambda link, _: waited_for.append(link))
+def test_nobody_waits_behind_one_who_comes_and_says_nothing() -> None:
+    """Nor is that one sent away: it may be a member whose words were lost on the way, and come again."""
+    callers: list[socket.socket] = []
+    words: list[bytes] = []
 
     def come(_key: str, place: str) -> None:
-        address, port, _ = place.split()
-        for _ in range(2):
-            socket.create_connection((address, int(port))).close()
+        address, port, token = place.split()
+        callers.extend(opened.enter_context(socket.create_connection((address, int(port)))) for _ in range(2))
+        callers[1].sendall(bytes.fromhex(token) + POSITION.pack(2))
+        words.extend(bytes([byte]) for byte in bytes.fromhex(token) + POSITION.pack(1))
 
-    with pytest.raises(PeerLost, match="left"):
-        meet(SimpleNamespace(set=come), 0, 3, lambda: bool(waited_for))
-    assert len(waited_for) == 1
+    def speak_slowly() -> bool:
+        if words:
+            callers[0].sendall(words.pop(0))
+        return False
+
+    with ExitStack() as opened:
+        mesh = meet(SimpleNamespace(set=come, delete_key=bool), 0, 3, speak_slowly)
+        opened.callback(mesh.close)
+        mesh.exchange({1: memoryview(b"1"), 2: memoryview(b"2")}, {}, lambda: None)
+        assert [caller.recv(1) for caller in callers] == [b"1", b"2"]
+
+
+def test_a_member_that_does_not_answer_holds_up_no_other_and_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("elastic_daemon.rank.groups.mesh.CONNECT_TIMEOUT_S", 0.01)
+    store = HashStore()
+    with (
+        socket.create_server(("127.0.0.2", 0), backlog=0) as deaf,
+        socket.create_connection(deaf.getsockname()),  # its queue is full now
+        socket.create_server(("127.0.0.1", 0)) as sound,
+    ):
+        for position, listener in enumerate((deaf, sound)):
+            store.set(str(position), "{} {} ab".format(*listener.getsockname()))
+        with pytest.raises(PeerLost, match=r"no answer from 127\.0\.0\.2 within"):
+            meet(store, 2, 3, never)
+        sound.settimeout(10)
+        with sound.accept()[0] as link:
+            assert link.recv(100) == b"\xab" + POSITION.pack(2)
+
+
+def test_a_member_that_refuses_is_named() -> None:
+    store = HashStore()
+    with socket.socket() as gone:
+        gone.bind(("127.0.0.1", 0))
+        store.set("0", "{} {} ab".format(*gone.getsockname()))
+        with pytest.raises(PeerLost, match=r"no connection to 127\.0\.0\.1: Connection refused"):
+            meet(store, 1, 2, never)
 
 
 MUCH = 3_000_001

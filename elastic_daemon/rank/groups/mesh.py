@@ -11,20 +11,22 @@ import contextlib
 import os
 import secrets
 import select
+import selectors
 import socket
 import struct
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import timedelta
+from typing import cast
 
 from torch.distributed import DistStoreError, Store
 
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.host.links.interfaces import address_of
 
-CONNECT_TIMEOUT_S = 2.0
-"""How long a member that listens is waited for."""
+CONNECT_TIMEOUT_S = 2.5
+"""How long members that listen are waited for. Linux calls again after one second, and from 6.5 on also after two."""
 
 MEETING_TIMEOUT_S = 600.0
 """How long members are waited for, who may load experts first. Of one that is gone they are told long before."""
@@ -43,6 +45,7 @@ INTERFACE = "GLOO_SOCKET_IFNAME"
 
 TOKEN_BYTES = 16
 POSITION = struct.Struct("!I")
+GREETING_BYTES = TOKEN_BYTES + POSITION.size
 
 Parts = Mapping[int, memoryview]
 """Bytes by position of a peer."""
@@ -163,27 +166,13 @@ def meet(store: Store, position: int, members: int, is_void: Callable[[], bool])
         if position < members - 1:
             address, token = address_of(os.environ.get(INTERFACE, "lo")), secrets.token_bytes(TOKEN_BYTES)
             listener = listening.enter_context(socket.create_server((address, 0), backlog=members))
-            listener.settimeout(LOOK_UP_S)
+            listener.setblocking(False)
             store.set(str(position), f"{address} {listener.getsockname()[1]} {token.hex()}")
-        for peer, place in enumerate(_places(store, position, look_up)):
-            look_up()  # each may take seconds
-            address, port, word = place.decode().split()
-            link = links[peer] = opened.enter_context(socket.socket())
-            link.settimeout(CONNECT_TIMEOUT_S)
-            link.connect((address, int(port)))
-            link.sendall(bytes.fromhex(word) + POSITION.pack(position))
-        while len(links) < members - 1:
-            look_up()
-            try:
-                link, _ = listener.accept()
-            except TimeoutError:
-                continue
-            opened.enter_context(link)
-            if (comer := _introduced(link, token)) is None:
-                link.close()
-            else:
-                links[comer] = link
+        for peer, link in _reached(_places(store, position, look_up), position, look_up):
+            links[peer] = opened.enter_context(link)
         if position < members - 1:
+            for comer, link in _comers(listener, token, members - 1 - position, look_up):
+                links[comer] = opened.enter_context(link)
             # All who need it have read it. After a failure it stays: who has just seen it there would wait for it.
             with contextlib.suppress(RuntimeError):  # the group is complete, also if the store is gone
                 store.delete_key(str(position))
@@ -205,14 +194,67 @@ def _places(store: Store, peers: int, look_up: Callable[[], None]) -> list[bytes
     return []
 
 
-def _introduced(link: socket.socket, token: bytes) -> int | None:
-    """The position of whoever came. None: it is no member, which the store has told the token."""
-    link.settimeout(CONNECT_TIMEOUT_S)
-    said = b""
-    with contextlib.suppress(OSError):
-        while len(said) < TOKEN_BYTES + POSITION.size and (more := link.recv(TOKEN_BYTES + POSITION.size - len(said))):
-            said += more
-    if len(said) < TOKEN_BYTES + POSITION.size or not secrets.compare_digest(said[:TOKEN_BYTES], token):
-        return None
-    (position,) = POSITION.unpack(said[TOKEN_BYTES:])
-    return int(position)
+def _reached(places: list[bytes], position: int, look_up: Callable[[], None]) -> Iterator[tuple[int, socket.socket]]:
+    """Connections to those who listen, by position. All are begun at once: one after the other, each would add a round
+    trip, and each lost packet a second."""
+    with _watching() as calls:
+        for peer, place in enumerate(places):
+            address, port, word = place.decode().split()
+            calls.register(link := socket.socket(), selectors.EVENT_WRITE, (peer, address, bytes.fromhex(word)))
+            link.setblocking(False)
+            with contextlib.suppress(BlockingIOError):
+                link.connect((address, int(port)))
+        deadline = time.monotonic() + CONNECT_TIMEOUT_S
+        while calls.get_map():
+            look_up()
+            ready = calls.select(LOOK_UP_S)
+            if not ready and time.monotonic() > deadline:
+                silent = sorted({call.data[1] for call in calls.get_map().values()})
+                raise PeerLost(f"no answer from {', '.join(silent)} within {CONNECT_TIMEOUT_S:g} s")
+            for call, _ in ready:
+                link, (peer, address, token) = cast(socket.socket, call.fileobj), call.data
+                try:
+                    link.sendall(token + POSITION.pack(position))  # also tells of a connection that has failed
+                except OSError as error:
+                    raise PeerLost(f"no connection to {address}: {error.strerror}") from error
+                calls.unregister(link)
+                yield peer, link
+
+
+def _comers(
+    listener: socket.socket, token: bytes, count: int, look_up: Callable[[], None]
+) -> Iterator[tuple[int, socket.socket]]:
+    """Connections of so many members, by position: the store has told them the token. Nobody waits behind a stranger,
+    or behind a member whose words were lost on the way."""
+    with _watching() as callers:
+        callers.register(listener, selectors.EVENT_READ)
+        while count > 0:
+            look_up()
+            for caller, _ in callers.select(LOOK_UP_S):
+                link, said = cast(socket.socket, caller.fileobj), caller.data
+                if link is listener:
+                    with contextlib.suppress(BlockingIOError):
+                        callers.register(listener.accept()[0], selectors.EVENT_READ, bytearray())
+                    continue
+                more = b""
+                with contextlib.suppress(OSError):
+                    said += (more := link.recv(GREETING_BYTES - len(said), socket.MSG_DONTWAIT))
+                if more and len(said) < GREETING_BYTES:
+                    continue
+                callers.unregister(link)
+                if more and secrets.compare_digest(said[:TOKEN_BYTES], token):
+                    count -= 1
+                    yield POSITION.unpack(said[TOKEN_BYTES:])[0], link
+                else:
+                    link.close()
+
+
+@contextlib.contextmanager
+def _watching() -> Iterator[selectors.BaseSelector]:
+    """Sockets that are still watched at the end are closed."""
+    with selectors.PollSelector() as selector:
+        try:
+            yield selector
+        finally:
+            for watched in selector.get_map().values():
+                cast(socket.socket, watched.fileobj).close()
