@@ -85,13 +85,15 @@ class Controller:
         living: Collection[p.Identity],
         frontend: FrontendState,
         host_copies: Collection[tuple[int, int]],
+        not_found: str | None = None,
     ) -> tuple[p.Action, ...]:
         """To be called once, first, instead of `start`: go on with what an earlier controller has left.
 
         `living`: processes of ranks that exist; what `legacy` does not name is the caller's to kill. `host_copies`:
-        (layer, expert) in host memory.
+        (layer, expert) in host memory. `not_found`: why the runtime directory is not where operators look.
         """
         self.core.now = now
+        self.display.not_found = not_found
         self.succession.take_over(legacy, living, frontend, host_copies)
         self._go_on()
         return self._flush()

@@ -24,6 +24,7 @@ class Operation:
     retire: tuple[int, ...] | None = None
     wanted_before: frozenset[int] = frozenset()
     there_before: frozenset[int] = frozenset()
+    excluded_since: frozenset[int] = frozenset()  # by later orders, which it must not overrule
     begun: bool = False
     ranks: tuple[int, ...] = ()
     phase: str = "waiting for the recovery under way"

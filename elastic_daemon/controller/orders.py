@@ -69,6 +69,10 @@ class Orders:
             self._answer(operation, OperationState.INVALID, "the daemon is stopping")
         return self._stopping.asked
 
+    def _refuse_for(self, operation: Operation, other: Operation) -> None:
+        busy = f"operation {other.id} is running: {other.phase}"
+        self._core.emit(p.OperationChanged(operation.report(OperationState.BUSY, busy, self._core.now, other.id)))
+
     def _operation_of(self, id_: str, kind: OperationKind, timeout_s: float) -> Operation:
         target = len(self._capacity.wanted)
         return Operation(id_, kind, target, target, self._core.now, timeout_s)
@@ -89,6 +93,8 @@ class Orders:
         if core.ranks.state_of(rank) in IN_GROUP and not core.holds_all(len(core.ranks.members) - 1):
             return self._answer(operation, OperationState.INVALID, core.too_few(1))
         capacity.left_out[rank] = "excluded by an operator"
+        if self._operation is not None:
+            self._operation.excluded_since |= {rank}
         self._answer(operation, OperationState.DONE, f"rank {rank} is excluded until it is released")
         if alive:
             self._group.lose({rank: "excluded by an operator"}, kill=True)
@@ -96,7 +102,9 @@ class Orders:
             capacity.call_off(rank)
 
     def _release(self, operation: Operation, rank: int) -> None:
-        capacity = self._capacity
+        capacity, other = self._capacity, self._operation
+        if other is not None and other.kind is OperationKind.DRAIN and rank in other.ranks:
+            return self._refuse_for(operation, other)  # it would leave all the same
         if rank not in capacity.wanted:
             why = f"rank {rank} is not one of the {len(capacity.wanted)} to serve: scale up to have it back"
             return self._answer(operation, OperationState.INVALID, why)
@@ -116,10 +124,8 @@ class Orders:
     def _take(self, operation: Operation) -> None:
         """Begin it, now or when the recovery under way is over."""
         core = self._core
-        if (other := self._operation) is not None:
-            busy = f"operation {other.id} is running: {other.phase}"
-            report = operation.report(OperationState.BUSY, busy, core.now, busy_with=other.id)
-            return core.emit(p.OperationChanged(report))
+        if self._operation is not None:
+            return self._refuse_for(operation, self._operation)
         self._operation = operation
         core.deadlines.arm(Wait.OPERATION, core.now + operation.timeout_s)
         core.record("operation_started", operation=operation.id, kind=operation.kind, target=operation.target)
@@ -182,6 +188,7 @@ class Orders:
         operation, self._operation = self._operation, None
         self._core.deadlines.disarm(Wait.OPERATION)
         if state is OperationState.DONE and operation.kind is OperationKind.SCALE:
+            self._send_away(self._capacity.left_out.keys() - self._capacity.wanted)
             self._core.emit(p.StoreTarget(operation.target))
         self._answer(operation, state, message)
 
@@ -201,9 +208,11 @@ class Orders:
         if operation.begun and core.phase not in QUIET:
             # The group is changing, in bounded time: first see what comes of it.
             return core.deadlines.arm(Wait.OPERATION, core.now + core.policy.join_delay_s)
-        if operation.patient and operation.undoing is None and any(map(self._comes, operation.ranks)):
-            operation.timeout_s *= 2
-            return core.deadlines.arm(Wait.OPERATION, operation.started + operation.timeout_s)
+        if operation.patient and operation.begun and operation.undoing is None:
+            self._capacity.fill()  # a rank whose pause has ended in this very tick comes too
+            if any(map(self._comes, operation.ranks)):
+                operation.timeout_s *= 2
+                return core.deadlines.arm(Wait.OPERATION, operation.started + operation.timeout_s)
         why = f"not done within {operation.timeout_s:g} s, while {operation.phase}"
         if not operation.begun:
             return self._end(OperationState.TIMED_OUT, f"{why}; nothing was changed")
@@ -212,7 +221,12 @@ class Orders:
 
     def _comes(self, rank: int) -> bool:
         """A large model takes minutes. A start that does not get on has a deadline of its own."""
-        return self._capacity.is_awaited(rank) or self._core.ranks.state_of(rank) is RankState.STANDBY
+        core, capacity = self._core, self._capacity
+        if core.ranks.state_of(rank) is not RankState.STANDBY:
+            return capacity.is_awaited(rank)
+        # Where too few are left, it joins only together with enough others.
+        others_come = Wait.JOIN in core.deadlines or any(map(capacity.is_awaited, capacity.wanted))
+        return core.phase is not Phase.UNAVAILABLE or others_come
 
     def _show(self, operation: Operation) -> None:
         core, departure = self._core, self._planned.departure
@@ -243,7 +257,7 @@ class Orders:
         return None
 
     def _begin_scale(self, operation: Operation) -> str | None:
-        """Returns why no GPU is free for it, if that is so."""
+        """Returns what stands against it now, if anything does."""
         capacity, gpus = self._capacity, self._capacity.gpus
         change = operation.target - len(capacity.wanted)
         leaving = set(operation.retire or ())
@@ -251,6 +265,8 @@ class Orders:
         leaving |= set(victims(self._core.ranks, frozenset(capacity.wanted - leaving), -change - len(leaving)))
         wanted = (capacity.wanted - leaving) | set(lowest_free(frozenset(capacity.wanted), max(change, 0)))
         absent = {rank for rank in wanted if not capacity.is_alive(rank)}
+        if excluded := absent & operation.excluded_since & capacity.left_out.keys():
+            return f"it counts on rank {min(excluded)}, which was excluded while it waited"
         if gpus.is_known and (why := gpus.too_few_for(absent)) is not None:
             return why
         operation.ranks = tuple(sorted(absent | leaving))
@@ -258,7 +274,8 @@ class Orders:
         for rank in absent:
             capacity.invite(rank)
         capacity.fill()
-        self._send_away(leaving)
+        # Who is left out goes when it is done. If it is undone, they are still left out, and keep their GPUs.
+        self._send_away(leaving - capacity.left_out.keys())
         return None
 
     def _scale_error(self, operation: Operation) -> str | None:

@@ -337,7 +337,8 @@ class Supervisor:
             self._answering.open_public()
         copies = self._runtime.copied_experts()
         now = time.monotonic()
-        self._carry_out(controller.resume(now, legacy, living, frontend or FrontendState.DOWN, copies))
+        not_found = self._runtime.trouble  # the keeper tells only of changes
+        self._carry_out(controller.resume(now, legacy, living, frontend or FrontendState.DOWN, copies, not_found))
         if will.barred != will.barred_on_disk:
             self._remember(p.StoreBarred(dict(self._gpus.barred)))
         for event in unheard.take():

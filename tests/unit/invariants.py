@@ -74,6 +74,7 @@ class Books:
         self.running: set[str] = set()  # operations
         self.ended: set[str] = set()
         self.target = policy.target  # as the last order that was done wants it
+        self.kept_out: set[int] = set()  # ranks that an operator was told are out until they are released
         self.stored: set[tuple[int, int]] = set()  # (layer, expert) in host memory
         self.sloppy = sloppy  # how often an answer goes wrong
         self.poison = poison
@@ -237,6 +238,8 @@ class Books:
             return
         self.running.discard(name)
         self.ended.add(name)
+        if report.state is p.OperationState.DONE and report.kind in (p.OperationKind.DRAIN, p.OperationKind.EXCLUDE):
+            self.kept_out.update(report.ranks)
         if report.state is p.OperationState.DONE and report.kind is p.OperationKind.SCALE:
             self.target = report.target
             assert len(self.members[self.epoch]) == report.target, "done, with another number of ranks"
@@ -277,6 +280,11 @@ class Books:
         drains = {row.rank for row in controller.core.ranks.where(RankState.DRAINING)}
         given_away = controller.capacity.left_out.keys() & {rank for rank, _ in alive}
         assert given_away <= drains, f"{given_away} would not come back"
+        self.kept_out -= controller.capacity.ordered  # released, or counted on by an order to scale
+        if not self.running:
+            self.kept_out &= controller.capacity.wanted
+        back = self.kept_out & {rank for rank, _ in alive}
+        assert not back, f"{back} is back, and no operator has asked for it"
         if phase in WAITING or (phase is Phase.SERVING and not self.frontend_reported):
             assert controller.next_deadline() is not None, f"{phase} without a deadline"
         if phase is Phase.STOPPING:

@@ -161,6 +161,8 @@ class Faults:
         timeout_s = rng.choice((0.5, 3.0, 10.0))
         if rng.random() < 0.3:  # while it is carried out
             world.later(rng.uniform(0.0, 1.0), world.supervisors.die)
+        if rng.random() < 0.3:
+            world.later(rng.uniform(0.0, 1.0), rng.choice((self.break_rank, self.reload)))
         if rng.random() < 0.1:
             return world.tell(p.AutomationSwitched(rng.random() < 0.7))
         if rng.random() < 0.5:
@@ -172,6 +174,14 @@ class Faults:
             world.tell(p.RankOrder(f"order-{world.orders}", rng.randrange(policy.target + 1), deed, timeout_s))
         if rng.random() < 0.4:
             world.later(rng.uniform(0.0, 1.0), self.order)
+
+    def reload(self) -> None:
+        """The settings are read anew, and say otherwise about lost ranks."""
+        world = self.world
+        if world.exit is None and world.supervisors.is_there:
+            world.policy = replace(world.policy, restore=not world.policy.restore)
+            world.trace.append((world.now, f"reloaded: restore is {world.policy.restore}"))
+            world.carry_out(world.controller.adopt(world.policy, world.now))
 
     def gpus_change(self) -> None:
         """A GPU goes, comes back, or a new one appears; the watchdog says so."""

@@ -201,6 +201,16 @@ def test_what_is_not_left_out_is_not_released() -> None:
     assert outcome(shell) == (State.INVALID, "rank 4 is not one of the 4 to serve: scale up to have it back")
 
 
+@pytest.mark.parametrize("lost", [(), (3,)], ids=["under way", "waiting"])
+def test_a_rank_is_not_said_to_be_released_while_an_order_drains_it(lost: tuple[int, ...]) -> None:
+    shell = Shell(RESTORING).serve()
+    shell.exited(*lost)
+    shell.order(Deed.DRAIN, 2)
+    shell.order(Deed.RELEASE, 2)
+    assert (shell.report().state, shell.report().busy_with) == (State.BUSY, "op-1")
+    assert shell.settle().serving == [0, 1, 3]
+
+
 def test_a_released_rank_waits_for_a_gpu() -> None:
     uuids = ("GPU-a", "GPU-b", "GPU-c", "GPU-d")
     shell = Shell(RESTORING, GpuPool(uuids, 1, 2.0)).serve()

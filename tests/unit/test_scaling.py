@@ -356,6 +356,52 @@ def test_ranks_that_no_gpu_has_room_for_are_refused() -> None:
     assert [start.gpu for start in of(p.StartRank, shell.scale(5))] == ["GPU-e"]
 
 
+def test_an_order_without_a_time_of_its_own_ends_if_its_rank_has_nobody_to_join() -> None:
+    shell = Shell(replace(MANUAL, slots=6)).serve()
+    shell.scale(5, timeout_s=120.0, patient=True)
+    shell.exited(0, 1, 2)
+    shell.fenced(3)
+    shell.ready(4)
+    shell.send(p.Tick(), after=120.0)
+    assert "while unavailable" in ended(shell, State.TIMED_OUT, 4)
+
+
+def test_it_waits_while_those_that_its_rank_would_join_start_again() -> None:
+    shell = Shell(replace(SCALING, slots=6)).serve()
+    shell.scale(5, timeout_s=10.0, patient=True)
+    shell.exited(0, 1, 2)
+    shell.fenced(3)
+    shell.ready(4)
+    shell.send(p.Tick(), after=10.0)
+    shell.settle()
+    ended(shell, State.DONE, 5)
+
+
+def test_a_rank_that_was_drained_stays_out_if_the_way_down_is_undone() -> None:
+    shell = Shell(SCALING).serve()
+    shell.order(p.RankDeed.DRAIN, 1)
+    shell.settle().scale(2, timeout_s=10.0)
+    shell.tick()
+    ended(shell, State.TIMED_OUT, 4)
+    assert shell.settle().serving == [0, 2, 3]
+    assert (shell.state(1), shell.controller.reason) == (RankState.EXCLUDED, "rank 1: drained by an operator")
+
+    shell.scale(2)
+    assert shell.settle().serving == [0, 2]
+    assert shell.state(1) is RankState.RETIRED
+
+
+def test_an_order_that_has_waited_does_not_start_a_rank_that_was_excluded_meanwhile() -> None:
+    shell = Shell(SCALING).serve()
+    shell.exited(3)
+    shell.scale(5)
+    shell.order(p.RankDeed.EXCLUDE, 2)
+    assert shell.settle().serving == [0, 1, 3]
+    report = of(p.OperationChanged, shell.actions)[-1].report
+    assert (report.operation, report.state, shell.controller.target) == ("op-1", State.BUSY, 4)
+    assert report.message == "it counts on rank 2, which was excluded while it waited"
+
+
 def test_one_at_a_time() -> None:
     shell = Shell(SCALING).serve()
     shell.scale(5)

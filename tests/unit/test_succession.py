@@ -299,6 +299,24 @@ def test_a_scale_down_that_is_not_done_is_undone() -> None:
     assert shell.settle().serving == [0, 1, 2, 3]
 
 
+def test_a_rank_that_was_drained_stays_out_if_a_scale_down_is_forgotten() -> None:
+    shell = Shell(RESTORING).serve()
+    shell.order(p.RankDeed.DRAIN, 1)
+    shell.settle().scale(2)
+    take_over(shell)
+    assert shell.settle().serving == [0, 2, 3]
+    assert shell.controller.reason == "rank 1: drained by an operator"
+
+
+def test_operators_still_hear_where_the_runtime_directory_is() -> None:
+    shell = Shell().serve()
+    assert shell.legacy is not None
+    living, trouble = [shell.identity(rank) for rank in range(4)], "another daemon uses it"
+    shell.controller = Controller(shell.policy, shell.now)
+    shell.obey(shell.controller.resume(shell.now, shell.legacy, living, FrontendState.READY, (), trouble))
+    assert shell.recover(0, 1, 2, 3).controller.reason == trouble
+
+
 def test_a_rank_that_had_just_left_comes_back_where_nothing_is_restored() -> None:
     shell = Shell().serve()
     shell.scale(3)
