@@ -121,13 +121,16 @@ class Target:
             headers=key_header(),
         )
 
-    def unreachable(self, error: object) -> DaemonUnreachable:
+    def unreachable(self, error: object, *, order: bool = False) -> DaemonUnreachable:
+        """`order`: whether it was one that has got no answer."""
         why = str(error).rstrip(".") or type(error).__name__
         hint = "start one with `elastic-daemon serve`"
         if UNPROVEN in why:
             hint = "name the authority of its certificate with --cacert, and in --url a name that is in it"
         elif self.base_url.startswith("https:") and _hung_up(error):
             hint = "it may ask for a certificate of its clients (--ssl-cert-reqs): give one with --cert and --cert-key"
+        elif order and (_hung_up(error) or isinstance(error, httpx.ReadTimeout)):
+            hint = "the order may have been taken: look at `elastic-daemon status` before you give it again"
         where = self.where
         if self.missed is not None:
             where += f" or {http_socket(self.missed)}"

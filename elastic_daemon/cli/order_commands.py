@@ -73,7 +73,7 @@ class Orders:
                 answer = client.request(method, target.base_url + path, json=body)
                 told = answer.json()
         except (httpx.TransportError, httpx.InvalidURL) as error:
-            raise target.unreachable(error) from error
+            raise target.unreachable(error, order=method == "POST") from error
         except ValueError as error:
             raise target.unreachable(f"the answer to {path} is not JSON") from error
         if not isinstance(told, dict):
@@ -177,7 +177,8 @@ def _report(orders: Orders, id_: str) -> dict[str, Any]:
     if answer.status >= 500:
         raise DaemonUnreachable(f"operation {id_}: {answer.error}")
     if answer.status != 200:
-        raise OrderUnanswered(f"operation {id_}: {answer.error}; has the daemon been restarted?")
+        forgotten = "Another supervisor undoes what was not done: look at `elastic-daemon status`"
+        raise OrderUnanswered(f"operation {id_}: {answer.error}; has the daemon been restarted? {forgotten}")
     return answer.body
 
 

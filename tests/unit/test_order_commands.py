@@ -8,7 +8,9 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
+import httpx
 import pytest
 from rich.console import Console
 
@@ -210,8 +212,28 @@ def test_a_daemon_that_goes_away_and_comes_back(plane: OperatorPlane, socket_dir
 
 
 def test_a_daemon_that_was_restarted_knows_nothing_of_it(plane: OperatorPlane, socket_dir: Path) -> None:
-    with serving(plane, socket_dir), pytest.raises(OrderUnanswered, match="has the daemon been restarted"):
+    with serving(plane, socket_dir), pytest.raises(OrderUnanswered, match=r"been restarted.*undoes"):
         follow(Orders(Target(socket_dir)), "op-0", 10.0)
+
+
+@pytest.mark.parametrize(
+    ("error", "hint"),
+    [
+        (httpx.ReadError, "may have been taken"),
+        (httpx.ReadTimeout, "may have been taken"),
+        (httpx.ConnectError, "start one"),
+    ],
+)
+def test_an_order_without_an_answer_may_have_been_taken(
+    socket_dir: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    error: type[httpx.TransportError],
+    hint: str,
+) -> None:
+    monkeypatch.setattr(httpx.Client, "request", Mock(side_effect=error("broken")))
+    assert order(socket_dir, "scale", "3") == 3
+    assert hint in capsys.readouterr().err
 
 
 def test_a_daemon_that_stays_away(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
