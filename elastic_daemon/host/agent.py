@@ -408,7 +408,8 @@ class Agent:
         """What it was sent, or has said, may be lost: an answer that never comes is worse than a rank that starts."""
         for who, pids in self._ranks.rank_pids.items():
             if pid in pids:
-                log.warning("rank_cut_off", rank=who[0], incarnation=who[1])
+                hint = "if this host stays joined meanwhile, check firewalls and the MTU on the way to the first one"
+                log.warning("rank_cut_off", rank=who[0], incarnation=who[1], hint=hint)
                 self._ranks.kill_rank(who, doubtful=False)
 
     async def _beat(self) -> None:
