@@ -36,7 +36,7 @@ STRETCH = 4
 TRANSFER_S = 5.0
 """For blocks from another server. Without RDMA, NIXL copies them in the thread that asks whether they have come."""
 SLIGHT_S = 0.1
-"""What a step does once is not announced if it takes less: the watchdog's limits have room for it."""
+"""Decoding, or what a step does once, is not announced if it takes less: the watchdog's limits have room for it."""
 BUSY_IN = {Phase.COMPILING: PATIENCE_S, Phase.LOADING: CHECKPOINT_PATIENCE_S}
 """Seconds, whatever the steps are."""
 ROOM_S = 5.0
@@ -267,6 +267,8 @@ class Steps:
         if phase is Phase.PREFILL:
             rows, layer_s = rows + self.scored_tokens(scheduled), self._cost.layer_s(scheduled)
             once_s = self._cost.intake_s(scheduled)
+        elif (decode_s := self._cost.decode_s(scheduled)) * self._cost.layers >= SLIGHT_S:
+            layer_s = decode_s
         once_s += rows * self._cost.row_s
         self._in_flight.append(work := _Work(layer_s, once_s if once_s >= SLIGHT_S else 0.0))
         if any(work):

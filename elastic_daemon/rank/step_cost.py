@@ -54,6 +54,12 @@ class StepCost:
         """Of what is computed already: a step has room for few requests of which nothing is."""
         return INTAKE_S * sum(new.num_computed_tokens for new in step.scheduled_new_reqs)
 
+    def decode_s(self, step: SchedulerOutput) -> float:
+        """Attention in a layer of a step without prompts. Requests that share a prefix each attend to all of it, so
+        that the size of the KV cache does not bound this. Asked in each step, and therefore cheaper than `layer_s`."""
+        each = step.total_num_scheduled_tokens / len(step.num_scheduled_tokens)
+        return each * sum(step.scheduled_cached_reqs.num_computed_tokens) * self.pair_s
+
     def layer_s(self, step: SchedulerOutput) -> float:
         cached = step.scheduled_cached_reqs
         contexts = dict(zip(cached.req_ids, cached.num_computed_tokens, strict=True))

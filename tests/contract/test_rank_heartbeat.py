@@ -318,6 +318,21 @@ def test_a_long_prompt_is_announced_until_its_step_has_landed(tmp_path):
     assert steps.busy_s == 20.0, "it may be waiting for the checkpoint"
 
 
+@pytest.mark.parametrize(("requests", "drafts", "layer_s"), [(1, 0, 0.0), (200, 0, 1.0), (200, 2, 3.0)])
+def test_so_are_many_answers_to_one_long_prompt(tmp_path, requests, drafts, layer_s):
+    names = list(map(str, range(requests)))
+    planned = scheduled(dict.fromkeys(names, 1 + drafts), drafts={name: [7] * drafts for name in names})
+    planned.scheduled_cached_reqs = SimpleNamespace(req_ids=names, num_computed_tokens=[50_000] * requests)
+    page = HeartbeatWriter(tmp_path, 0, 1)
+    steps = Steps(page, cost=StepCost(layers=10, pair_s=1e-7))
+    with PageReader(page.path) as reader:
+        steps.launch(planned)
+        assert reader.read().phase is Phase.DECODE
+        assert (reader.read().allowance_ns / 1e9, steps.busy_s) == pytest.approx((STRETCH * layer_s, 10 * layer_s))
+        steps.land()
+        assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
+
+
 def test_so_are_many_rows_of_logits_and_masks(tmp_path):
     def step(requests, tokens):
         planned = SchedulerOutput.make_empty()
