@@ -12,6 +12,7 @@ from __future__ import annotations
 import itertools
 import math
 import mmap
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
@@ -22,7 +23,9 @@ UPLOAD_S = 2.0
 """A request whose body takes longer is ahead of nobody. Until then it counts, or all of a burst would get in."""
 
 WINDOW_S = 60.0
-"""Of serving time, over which the rate is measured."""
+"""Of serving time, over which the rate is measured at least."""
+
+LONGEST_WINDOW_S = 300.0
 
 FEWEST = 16
 """Departures that say something about the rate, however long the queue has been there."""
@@ -37,6 +40,11 @@ class Limits:
 
     max_waiting: int
     queue_timeout_s: float
+
+    @property
+    def window_s(self) -> float:
+        """One minute does not tell of ten: long answers that began together free no seat for minutes, and then all."""
+        return min(max(self.queue_timeout_s / 2, WINDOW_S), LONGEST_WINDOW_S)
 
 
 def retry_after(
@@ -73,7 +81,7 @@ class Departures:
         if self.is_serving:
             self._clock += max(0.0, now - self._last)
         self._last = max(self._last, now)
-        while self._times and self._times[0] < self._clock - WINDOW_S:
+        while self._times and self._times[0] < self._clock - LONGEST_WINDOW_S:
             self._times.popleft()
 
     def serving(self, serving: bool, now: float) -> None:
@@ -93,17 +101,19 @@ class Departures:
         self._waited_since = None
         self._times.clear()  # they tell how many have come, and not how many could have left
 
-    def rate(self, now: float) -> float | None:
+    def rate(self, now: float, window_s: float = WINDOW_S) -> float | None:
         """Per second; None while there is too little to tell by.
 
         What is told by few departures is rather too high: the next one may be just about to come.
         """
         self._advance(now)
-        if len(self._times) >= FEWEST:
-            return len(self._times) / max(self._clock - self._times[0], 1e-3)
-        if self._waited_since is not None and self._clock - self._waited_since >= WINDOW_S:
-            return (len(self._times) + 1) / WINDOW_S
-        return None
+        lasted_s = 0.0 if self._waited_since is None else self._clock - self._waited_since
+        if lasted_s < window_s - WINDOW_S:  # only a short timeout needs an answer at once
+            return None
+        first = bisect_left(self._times, self._clock - window_s)
+        if (count := len(self._times) - first) >= FEWEST:
+            return count / max(self._clock - self._times[first], 1e-3)
+        return (count + 1) / window_s if lasted_s >= window_s else None
 
 
 def requests_in(content: Any) -> int:
@@ -211,7 +221,7 @@ class Queue:
         return seconds
 
     def _retry_after(self, limits: Limits, now: float) -> int | None:
-        ahead, rate = self._ahead(now), self.departures.rate(now)
+        ahead, rate = self._ahead(now), self.departures.rate(now, limits.window_s)
         return retry_after(ahead, rate, limits, serving=self.departures.is_serving, elsewhere=self.in_all - ahead)
 
     def _ahead(self, now: float) -> int:
@@ -223,7 +233,7 @@ class Queue:
         """Why a request that came now would be refused. None: it would be admitted. Asking counts for nothing."""
         if self._retry_after(limits, now) is None:
             return None
-        if self.in_all >= limits.max_waiting or not (rate := self.departures.rate(now)):
+        if self.in_all >= limits.max_waiting or not (rate := self.departures.rate(now, limits.window_s)):
             return f"{self.in_all} requests wait already, and no more may"
         return f"a request would wait {self._ahead(now) / rate:.0f} s, and may for {limits.queue_timeout_s:g} s"
 
@@ -255,7 +265,7 @@ class Queue:
             return None
         others = self.waiting - arrival.on_the_way
         # The wait has been asked for at the door: what is left to ask for is room.
-        rate, elsewhere = self.departures.rate(now), self._everywhere.elsewhere
+        rate, elsewhere = self.departures.rate(now, limits.window_s), self._everywhere.elsewhere
         seconds = retry_after(others, rate, limits, serving=False, coming=requests, elsewhere=elsewhere)
         if seconds is None:
             self._arriving += requests - arrival.on_the_way

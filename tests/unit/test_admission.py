@@ -294,3 +294,38 @@ def test_light_traffic_says_nothing_of_how_fast_a_burst_is_served() -> None:
     for _ in range(100):
         assert queue.retry_after(SLOW, 6.0 * FEWEST) is None
         queue.arrive(6.0 * FEWEST)
+
+
+def waits_from(queue: Queue, names: range, limits: Limits, now: float) -> None:
+    for name in names:
+        assert queue.retry_after(limits, now) is None
+        queue.arrive(now)
+        queue.widen(1, limits, now)
+        queue.join(str(name))
+
+
+PATIENT = Limits(max_waiting=4096, queue_timeout_s=600.0)
+
+
+def test_long_answers_that_began_together_do_not_pass_for_a_queue_that_stands_still() -> None:
+    """400 seats, and answers of 200 s: the last of 1000 has its turn after 400 s."""
+    queue = Queue()
+    queue.departures.serving(True, 0.0)
+    waits_from(queue, range(1000), PATIENT, 0.0)
+    for wave in range(2):
+        for name in range(400 * wave, 400 * (wave + 1)):
+            queue.begin(str(name), 200.0 * wave)
+        for second in range(1, 200):
+            assert queue.refusal(PATIENT, 200.0 * wave + second) is None
+    assert queue.refusal(PATIENT, 600.0) is not None, "now it does stand still"
+
+
+def test_one_request_that_waits_long_does_not_make_light_traffic_a_measure() -> None:
+    queue = Queue()
+    queue.departures.serving(True, 0.0)
+    waits_from(queue, range(1), PATIENT, 0.0)
+    for name in range(1, 2 * FEWEST):
+        waits_from(queue, range(name, name + 1), PATIENT, 3.0 * name)
+        queue.begin(str(name), 3.0 * name)
+    waits_from(queue, range(100, 500), PATIENT, 6.0 * FEWEST)
+    assert queue.waiting == 401
