@@ -15,8 +15,10 @@ from transformers import PretrainedConfig
 from vllm.config import VllmConfig
 from vllm.multimodal.cache import processor_only_cache_from_config
 from vllm.renderers import base as renderers
+from vllm.v1.core.sched import output as planned
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.changed import changed
 
 log = structlog.get_logger(__name__)
@@ -77,3 +79,12 @@ def keep_none(config: VllmConfig) -> None:
     """Of one rank."""
     if (media := config.model_config.multimodal_config) is not None:
         media.mm_processor_cache_gb = 0
+
+
+def give_worker_all(config: VllmConfig) -> None:
+    """vLLM withholds from a worker the pictures whose tokens are computed, as most are after a change of the group.
+
+    Runner V1 is told of a request only once. If that loses its blocks later, to encode them again would end the rank.
+    """
+    if VLLM.uses_runner_v1(config):
+        planned.strip_covered_mm_data = lambda features, *_, **__: features

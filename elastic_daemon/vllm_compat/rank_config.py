@@ -53,6 +53,7 @@ def for_rank(config: VllmConfig, plan: RankPlan) -> VllmConfig:
     give_plan(own, plan)
     kv_connectors.for_one_rank(own)
     pictures.keep_none(own)
+    pictures.give_worker_all(config)
     if plan.followers:
         own.parallel_config.worker_cls = LEADING_WORKERS[own.device_config.device_type]
     own.parallel_config.tensor_parallel_size = own.parallel_config.world_size = plan.shards  # perhaps fewer than usual

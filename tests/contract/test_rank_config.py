@@ -6,6 +6,10 @@ import pytest
 from vllm.config import replace
 from vllm.lora.request import LoRARequest
 from vllm.model_executor.layers.mamba.gdn.qwen_gdn_linear_attn import _resolve_gdn_prefill_backend
+from vllm.multimodal.inputs import MultiModalFeatureSpec, MultiModalKwargsItem, PlaceholderRange
+from vllm.sampling_params import SamplingParams
+from vllm.v1.core.sched.output import NewRequestData
+from vllm.v1.request import Request
 
 from elastic_daemon.frontend.holding_client import HoldingClient
 from elastic_daemon.settings.settings import BUNDLED_MODEL
@@ -52,6 +56,16 @@ def test_a_copy_is_taken_and_changes_nothing(flags, members, shards, tmp_path):
 def config_with(*flags):
     deployment = configure(["--model", str(BUNDLED_MODEL), *flags], 2, 1, "cpu")
     return for_rank(deployment.config, RankPlan(0, (0, 1), deployment.slots, ""))
+
+
+def test_a_runner_that_is_told_of_a_request_once_gets_the_pictures_that_are_computed():
+    """As after a change of the group. It has to encode them if the request loses its blocks."""
+    config, picture = config_with(), MultiModalKwargsItem.dummy()
+    feature = MultiModalFeatureSpec(picture, "image", "name", PlaceholderRange(offset=0, length=2))
+    request = Request("r", [1, 1, 2, 3], SamplingParams(), None, mm_features=[feature])
+    request.num_computed_tokens = 3
+    (told,) = NewRequestData.from_request(request, ([1],), request.prompt_token_ids).mm_features
+    assert told.data is (picture if VLLM.uses_runner_v1(config) else None)
 
 
 @needs(V0_36)

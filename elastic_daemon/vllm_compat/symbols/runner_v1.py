@@ -21,6 +21,7 @@ RUNNER_V1 = (
         f"{_WORKER}.gpu_model_runner.GPUModelRunner._execute_mm_encoder",
         "wrapped where batches are to be invariant: encodes each picture by itself",
     ),
+    ReliedOn("vllm.v1.core.sched.output.strip_covered_mm_data", "replaced: the worker gets all pictures of a request"),
     ReliedOn(f"{_WORKER}.gpu_input_batch.CachedRequestState.__post_init__", "extended", ("self",)),
     ReliedOn(
         f"{_WORKER}.gpu_model_runner.GPUModelRunner._update_states",
