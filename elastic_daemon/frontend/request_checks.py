@@ -10,6 +10,7 @@ import torch
 from torch.utils.weak import WeakIdKeyDictionary
 from vllm.exceptions import VLLMValidationError
 from vllm.sampling_params import SamplingParams
+from vllm.utils import random_uuid
 from vllm.v1.engine import EngineCoreRequest
 
 from elastic_daemon.vllm_compat.finite import flaw_of
@@ -30,6 +31,9 @@ def check_requests(processor: Any, checks: Sequence[Callable[[SamplingParams], N
                 check(request.sampling_params)
         require_encodable(request)
         give_id(request)
+        if request.request_id == request.external_req_id:
+            # By VLLM_DISABLE_REQUEST_ID_RANDOMIZATION. Clients repeat ids, and all API servers share one ledger.
+            request.request_id += f"-{random_uuid():.8}"
 
     processor.assign_request_id = assign_request_id
 

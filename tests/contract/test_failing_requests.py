@@ -11,6 +11,7 @@ from typing import cast
 from unittest.mock import MagicMock, Mock
 
 import pytest
+from vllm import envs
 from vllm.config import VllmConfig
 from vllm.entrypoints.openai.responses.serving import OpenAIServingResponses
 from vllm.renderers.base import BaseRenderer
@@ -18,6 +19,7 @@ from vllm.sampling_params import RequestOutputKind, SamplingParams
 from vllm.utils.counter import AtomicCounter
 from vllm.v1.engine import EngineCoreOutput, FinishReason
 from vllm.v1.engine.async_llm import AsyncLLM
+from vllm.v1.engine.input_processor import InputProcessor
 from vllm.v1.engine.output_processor import OutputProcessor, RequestOutputCollector
 from vllm.v1.engine.parallel_sampling import ParentRequest
 
@@ -198,6 +200,18 @@ async def test_no_two_servers_give_their_pictures_the_same_name(front, monkeypat
         return renderer._process_mm_uuids.call_args.args[-1]
 
     assert first_name() != first_name()
+
+
+async def test_no_two_requests_get_the_same_id_where_vllm_would_take_that_of_the_client(front, monkeypatch):
+    """The second would be refused, and the first, if another API server has it, would never get its next token."""
+    monkeypatch.setitem(vars(envs), "VLLM_DISABLE_REQUEST_ID_RANDOMIZATION", True)
+    llm = made(front, monkeypatch, input_processor=Mock(assign_request_id=InputProcessor.assign_request_id))
+    first, second = request("same"), request("same")
+    for one in (first, second):
+        one.external_req_id = None
+        llm.input_processor.assign_request_id(one)
+    assert first.request_id != second.request_id
+    assert first.external_req_id == second.external_req_id == "same"
 
 
 @pytest.mark.parametrize("end", [asyncio.CancelledError, NotServed])

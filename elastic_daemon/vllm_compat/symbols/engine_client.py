@@ -187,7 +187,7 @@ ENGINE_CLIENT = (
     ),
     ReliedOn(
         "vllm.v1.engine.input_processor.InputProcessor.assign_request_id",
-        "extended: refuses what an engine would end on, or what would harm other requests",
+        "extended: refuses what an engine would end on, or what would harm other requests; ids never repeat",
         ("request",),
     ),
 )

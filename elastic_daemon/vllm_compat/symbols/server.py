@@ -57,5 +57,10 @@ SERVER = (
     ),
     ReliedOn("vllm.renderers.base.processor_cache_from_config", "changed: pictures are sent whole", ("vllm_config",)),
     ReliedOn("vllm.multimodal.cache.processor_only_cache_from_config", "takes its place", ("vllm_config",)),
+    ReliedOn(
+        "vllm.renderers.base.BaseRenderer",
+        "set: names the pictures of one process apart from those of all others",
+        attributes=("api_process_rank",),
+    ),
     ReliedOn("vllm.envs.enable_envs_cache", "called once the front end serves, or a follower has its model", ()),
 )
