@@ -97,8 +97,8 @@ class Hosts:
         self.can_serve_without: Callable[[Collection[p.Identity]], bool] = lambda _ranks: True
         """Whether the other members have a slot for every expert."""
         self._downloaded_at = 0.0
-        self.expected: frozenset[p.Identity] = frozenset()
-        """Ranks that lived elsewhere under the supervisor before this one: whoever else comes back was given up."""
+        self.expected: Mapping[p.Identity, str] = {}
+        """Ranks that lived elsewhere under the last supervisor, and where: whoever else comes back was given up."""
         self.fullest: int | None = None
         """The most ranks that a host may have: the loss of one with more would cost experts."""
         self.ranks_per_gpu = 1
@@ -123,13 +123,17 @@ class Hosts:
                     await self._change.wait()
 
     async def until_back(self, timeout_s: float) -> frozenset[p.Identity]:
-        """Those of the expected ranks whose hosts have come back to this supervisor by then."""
+        """Those of the expected ranks whose hosts have come back to this supervisor by then, or within NEEDED_S where
+        nothing could be served without the others."""
+        began = asyncio.get_running_loop().time()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while not self.expected <= self.pids.keys():
+            async with asyncio.timeout(None) as deadline:
+                while not self._hosts.keys() >= set(self.expected.values()):
+                    needed = self._ends_at is None and not self.can_serve_without(self.expected.keys() - self.pids)
+                    deadline.reschedule(began + (NEEDED_S if needed else timeout_s))
                     self._change.clear()
                     await self._change.wait()
-        back, self.expected = self.expected & self.pids.keys(), frozenset()
+        back, self.expected = frozenset(self.expected.keys() & self.pids), {}
         return back
 
     @property
@@ -218,6 +222,7 @@ class Hosts:
         """The daemon ends within this time, and needs its ranks until then. The first word of that counts."""
         if self._ends_at is None:
             self._ends_at = time.monotonic() + within_s
+            self._change.set()
             for host in self._hosts.values():
                 host.peer.send(m.Stopping(within_s))
 
@@ -248,6 +253,7 @@ class Hosts:
     def _welcome(self, host: _Host, terms: Terms) -> None:
         hello = host.peer.hello
         host.peer.send(m.Welcome(terms.life, terms.question))
+        self._change.set()
         if hello.life != terms.life:
             return  # its ranks are of a daemon that has ended, and it ends them
         for rank in hello.ranks:
@@ -256,7 +262,6 @@ class Hosts:
                 host.ranks[identity] = rank.pids
             else:
                 host.peer.send(m.EndThere(*identity, doubtful=False))
-        self._change.set()
 
     def hear(self, peer: AgentPeer, message: m.AgentNews) -> None:
         name = peer.hello.host

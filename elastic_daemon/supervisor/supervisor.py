@@ -141,8 +141,8 @@ class Supervisor:
         self._exit = loop.create_future()
         self._will = will
         if will is not None:
-            elsewhere = (rank for rank in will.legacy.ranks if host_of(next(iter(rank.gpus), "")))
-            self._hosts.expected = frozenset((rank.rank, rank.incarnation) for rank in elsewhere)
+            hosts = {(rank.rank, rank.incarnation): host_of(next(iter(rank.gpus), "")) for rank in will.legacy.ranks}
+            self._hosts.expected = {identity: host for identity, host in hosts.items() if host}
         self._estate = kept.record
         self._runtime, self._listeners = kept.runtime, kept.listeners
         self.port = int(self._listeners[0].getsockname()[1])
@@ -322,10 +322,16 @@ class Supervisor:
         """Ranks and front end have gone on without a supervisor."""
         legacy, unheard = will.legacy, self._unheard
         living = self._processes.adopt(self._children, {(rank.rank, rank.incarnation) for rank in legacy.ranks})
-        if self._hosts.expected:
-            living |= await self._hosts.until_back(BACK_S)
-            self._ranks.meet_at(store)
         ready = {(rank.rank, rank.incarnation) for rank in legacy.ranks if rank.ready}
+        if self._hosts.expected:
+            if legacy.stop_by is None:
+                able = ready & (living | self._hosts.expected.keys())
+                self._hosts.can_serve_without = lambda away: len(able.difference(away)) >= configured.min_ranks
+            self._gets_on("waiting for further hosts to come back")
+            back = asyncio.create_task(self._hosts.until_back(BACK_S))
+            await self.service.prepare({back})  # or the keeper would take this one for hung
+            living |= back.result()
+            self._ranks.meet_at(store)
         await unheard.until_back(ready & living, self._processes.has_frontend)
         frontend = self._processes.has_frontend and (
             FrontendState.READY if unheard.frontend_is_ready else FrontendState.STARTING

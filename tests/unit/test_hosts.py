@@ -333,11 +333,30 @@ def test_who_comes_back_after_it_was_given_up_starts_anew(world: World) -> None:
 
 
 async def test_ranks_stay_when_the_supervisor_is_replaced(world: World) -> None:
-    world.hosts.expected = frozenset({(2, 7), (3, 8)})
+    world.hosts.expected = {(2, 7): "b", (3, 8): "c"}
     agent = world.join(Agent("b", m.RankThere(2, 7, (99,)), m.RankThere(1, 5, (98,)), life="life"))
     assert await world.hosts.until_back(0.01) == {(2, 7)}
     assert world.hosts.pids == {(2, 7): (99,)}
     assert m.EndThere(1, 5, doubtful=False) in agent.told
+
+
+@pytest.mark.parametrize("then", ["it comes", "it comes without its rank", "another is enough", "a stop"])
+async def test_the_next_supervisor_waits_longer_for_a_host_that_is_needed(
+    world: World, monkeypatch: pytest.MonkeyPatch, then: str
+) -> None:
+    monkeypatch.setattr("elastic_daemon.supervisor.hosts.NEEDED_S", 600.0)
+    world.hosts.expected = {(2, 7): "b", (3, 8): "c"}
+    world.hosts.can_serve_without = lambda away: then == "another is enough" and len(away) < 2
+    waiting = asyncio.create_task(world.hosts.until_back(0.0))
+    assert not (await asyncio.wait([waiting], timeout=0.01))[0]
+    world.join(Agent("b", m.RankThere(2, 7, (99,)), life="life"))
+    if then == "it comes":
+        world.join(Agent("c", m.RankThere(3, 8, (98,)), life="life"))
+    elif then == "it comes without its rank":
+        world.join(Agent("c"))
+    elif then == "a stop":
+        world.hosts.stopping(5.0)
+    assert await asyncio.wait_for(waiting, 10) == ({(2, 7), (3, 8)} if then == "it comes" else {(2, 7)})
 
 
 @pytest.mark.parametrize(
@@ -382,7 +401,7 @@ def test_a_host_with_another_release_or_a_name_that_is_taken_is_refused(world: W
 
 def test_ranks_of_a_host_that_has_joined_stay_in_an_upgrade(world: World) -> None:
     terms = replace(TERMS, life=life_of_daemon())
-    world.hosts.expected = frozenset({(2, 7)})
+    world.hosts.expected = {(2, 7): "b"}
     world.hosts.connected(agent := Agent("b", m.RankThere(2, 7, (123,)), release="0.0.9", life=terms.life))
     world.hosts.connected(stranger := Agent("c", release="0.0.9", life="of another daemon"))
     world.hosts.agree_on(terms)
