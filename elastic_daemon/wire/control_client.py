@@ -19,6 +19,10 @@ ABSENCE_S = 60.0
 
 TRY_S = 0.02
 
+SELDOM_S = 1.5
+"""The longest pause after connections over which nothing came. On a further host the agent accepts each, and pays with
+the hub for a TLS handshake before it knows that there is no supervisor. The next one waits longer for its ranks."""
+
 
 class ControlClient:
     """Blocking. Sending is safe from any thread.
@@ -62,14 +66,18 @@ class ControlClient:
             BadMessage: one that is not understood.
             ControlClosed: there is no supervisor any more.
         """
+        pause_s = 0.0
         while True:
             connection = self._until_connected()
             with connection.makefile("rb") as stream:
                 while (line := _read_line(stream)).endswith(b"\n"):
+                    pause_s = 0.0
                     if (message := TO_RANK.decode(line)) is not None:
                         yield message
             with self._lock:
                 self._drop(connection)
+            time.sleep(pause_s)
+            pause_s = min(max(2 * pause_s, TRY_S), SELDOM_S)
 
     def close(self) -> None:
         with self._lock:

@@ -10,11 +10,13 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ControlClosed
+from elastic_daemon.wire import control_client
 from elastic_daemon.wire.codec import BadMessage, Decoder, encode
 from elastic_daemon.wire.control_client import ControlClient
 from elastic_daemon.wire.rank_messages import FromRank, LogLevel, RankHello, Reply, ToRank
@@ -206,3 +208,20 @@ def test_a_line_that_nobody_understands(pair: tuple[ControlClient, socket.socket
     server.sendall(b'["Fence", {"rank": 2}]\n')
     with pytest.raises(BadMessage, match="epoch"):
         next(client.messages())
+
+
+def test_pauses_grow_while_connections_end_without_a_word(
+    supervisors: Supervisors, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pauses: list[float] = []
+    monkeypatch.setattr(control_client, "time", SimpleNamespace(sleep=pauses.append, monotonic=time.monotonic))
+    client = ControlClient(str(supervisors.path))
+    messages = client.messages()
+    with ThreadPoolExecutor(1) as thread:
+        heard = thread.submit(lambda: [next(messages), next(messages)])
+        for said in [b""] * 9 + [encode(p.Fence(2, 3))] * 2:
+            with supervisors.accept() as server:
+                server.sendall(said)
+        assert heard.result(10) == [p.Fence(2, 3)] * 2
+    assert pauses == [0.0, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 1.5, 0.0]
+    client.close()
