@@ -46,3 +46,24 @@ async def test_a_slow_one_is_asked_once_and_its_answer_counts(monkeypatch):
     await names._asking["first"]
     late.clear()
     assert await names._addresses("first") == ["127.0.0.3"]
+
+
+async def test_a_silent_address_holds_up_one_connection_only(monkeypatch):
+    called = []
+
+    async def addresses(_name):
+        return ["silent", "sound"]
+
+    async def open_connection(address, _port):
+        called.append(address)
+        if address == "silent":
+            await asyncio.Event().wait()
+        return address
+
+    monkeypatch.setattr(names, "_addresses", addresses)
+    monkeypatch.setattr(names, "_failed_at", {})
+    monkeypatch.setattr(names, "NEXT_S", 0.01)
+    monkeypatch.setattr(asyncio, "open_connection", open_connection)
+    async with asyncio.timeout(10):
+        assert [await names.connect("first", 7700) for _ in range(2)] == ["sound"] * 2
+    assert called == ["silent", "sound", "sound"]

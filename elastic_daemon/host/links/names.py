@@ -5,22 +5,39 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+import time
 from ipaddress import IPv4Address
 
 LOOK_UP_S = 0.3
 """How long an answer is waited for where the last one is known."""
 
+NEXT_S = 1.25
+"""How long an address is waited for where the name has another. Linux calls again after one second."""
+
+_failed_at: dict[str, float] = {}
 _known: dict[str, list[str]] = {}
 _asking: dict[str, asyncio.Task[OSError | None]] = {}
 
 
 async def connect(name: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Raises OSError."""
-    *first, last = await _addresses(name)
+    """Addresses that have failed come last: a silent one would use up the time of each caller. Raises OSError."""
+    *first, last = sorted(await _addresses(name), key=lambda address: _failed_at.get(address, 0.0))
     for address in first:
         with contextlib.suppress(OSError):
-            return await asyncio.open_connection(address, port)
-    return await asyncio.open_connection(last, port)
+            async with asyncio.timeout(NEXT_S):
+                return await _call(address, port)
+    return await _call(last, port)
+
+
+async def _call(address: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    try:
+        ends = await asyncio.open_connection(address, port)
+    except (OSError, asyncio.CancelledError) as error:
+        if not isinstance(error, ConnectionRefusedError):  # that costs no time, and is how a daemon's restart looks
+            _failed_at[address] = time.monotonic()
+        raise
+    _failed_at.pop(address, None)
+    return ends
 
 
 async def _addresses(name: str) -> list[str]:
