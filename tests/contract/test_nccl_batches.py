@@ -69,12 +69,24 @@ def group(nccl):
 
 def test_a_fence_ends_the_wait_for_a_store_that_is_gone(nccl):
     asked, over = threading.Event(), threading.Event()
-    store = SimpleNamespace(clone=lambda: asked.set() or over.wait(60))
+    store = MagicMock(clone=lambda: asked.set() or over.wait(60))
     try:
         with pytest.raises(PeerLost, match="left before it was complete"):
             nccl.NcclProcessGroup(store, 0, 2, torch.device("cpu"), asked.is_set)
     finally:
         over.set()
+
+
+def test_groups_meet_over_one_connection_each_under_its_own_names(nccl, inner):
+    def meet(connect, _is_void):
+        assert connect.args[0].add("id", 1) == 1
+        return inner, NcclAbort(lambda: None)
+
+    nccl.meet = meet
+    store = MagicMock(clone=MagicMock(side_effect=torch.distributed.HashStore))
+    for epoch in "12":
+        nccl.NcclProcessGroup(store, 0, 2, torch.device("cpu"), prefix=epoch)
+    assert store.clone.call_count == 1
 
 
 def counts(inner):

@@ -14,7 +14,7 @@ import pytest
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.groups import store_client
 from elastic_daemon.rank.groups.leavable import never
-from elastic_daemon.rank.groups.store_client import StoreClient
+from elastic_daemon.rank.groups.store_client import StoreClient, second_connection
 from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
 from elastic_daemon.wire.rank_messages import Rendezvous
 
@@ -80,3 +80,18 @@ def test_a_connection_that_is_silent_is_left_and_replaced():
     over.set()
     assert store is not silent
     assert store.add("count", 1) == 1
+
+
+def test_a_second_connection_is_kept_unless_it_was_left_or_broke():
+    server = RendezvousStore()
+    store = StoreClient(server.place).store(never)
+    with second_connection(store, never) as first:
+        first.set("id", "1")
+    assert first is not store and store.get("id") == b"1"
+    with pytest.raises(PeerLost), second_connection(store, never) as left:
+        raise PeerLost("fenced")
+    assert left is first
+    with second_connection(store, never) as new:
+        assert new is not left
+    with mock.patch.object(store_client, "_is_broken", return_value=True), second_connection(store, never) as last:
+        assert last is not new

@@ -25,13 +25,14 @@ from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.groups.capturable import QueuedSteps
 from elastic_daemon.rank.groups.graph_nodes import GraphNodes, switch_of
 from elastic_daemon.rank.groups.host_group import KINDS, HostGroup
-from elastic_daemon.rank.groups.leavable import never, run_leavable
+from elastic_daemon.rank.groups.leavable import never
 from elastic_daemon.rank.groups.nccl_abort import NcclAbort
 from elastic_daemon.rank.groups.nccl_batches import Batches
 from elastic_daemon.rank.groups.nccl_errors import ErrorPoll, async_error_of
 from elastic_daemon.rank.groups.nccl_gpus import gpus_as_at_first
 from elastic_daemon.rank.groups.nccl_meeting import Meeting, meet
 from elastic_daemon.rank.groups.nccl_room import free_bytes, wait_for_room
+from elastic_daemon.rank.groups.store_client import second_connection
 from elastic_daemon.rank.heartbeat import Page
 from elastic_daemon.rank.stream_counters import CollectiveCount
 from watchdog.heartbeat.layout import Collective
@@ -139,10 +140,12 @@ class NcclProcessGroup:
         is_void: Callable[[], bool] = never,
         count: CollectiveCount | None = None,
         pairs: bool = True,
+        prefix: str = "",
     ) -> None:
         """Meet the others and make the communicator, first collective included, which does not count.
 
         `pairs`: connect each member to each other, for experts to move. That takes time and memory for each of them.
+        `prefix`: of its names, in a `store` that later groups meet at too.
 
         Raises:
             PeerLost: NCCL could not connect all members; or `is_void()` said meanwhile that nobody waits for it.
@@ -157,10 +160,10 @@ class NcclProcessGroup:
         self._batches = Batches()
         wait_for_room(device, members, is_void)
         try:
-            # One that a thread waits at is locked for all others. A clone tries for minutes if the store is gone.
-            own = run_leavable(store.clone, is_void, "store")
-            own.set_timeout(MEETING_TIMEOUT)
-            self._group, self._abort = meet(partial(_connect, own, position, members, device, pairs), is_void)
+            with second_connection(store, is_void) as own:
+                own.set_timeout(MEETING_TIMEOUT)
+                place = PrefixStore(prefix, own) if prefix else own
+                self._group, self._abort = meet(partial(_connect, place, position, members, device, pairs), is_void)
         except (RuntimeError, PeerLost) as error:
             raise PeerLost(f"NCCL group of {members} was not complete: {error}") from error
         self._async_error = async_error_of(self._group)
@@ -350,8 +353,7 @@ class NcclGroup:
         self.host = self._hosts.host
         started, free = time.monotonic(), free_bytes(device)
         try:
-            meeting = PrefixStore(f"{prefix}/nccl", store)
-            self.device = NcclProcessGroup(meeting, position, members, device, is_void, count, pairs)
+            self.device = NcclProcessGroup(store, position, members, device, is_void, count, pairs, f"{prefix}/nccl")
         except PeerLost:
             self._hosts.close()
             raise
