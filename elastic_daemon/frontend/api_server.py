@@ -44,6 +44,7 @@ from elastic_daemon.telemetry.exposition import Exposition
 from elastic_daemon.telemetry.families import text_of
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.configure import Deployment
+from elastic_daemon.vllm_compat.shortages import may_pass
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
 from elastic_daemon.wire.zygote_messages import ForkFrontend
 
@@ -52,6 +53,8 @@ log = structlog.get_logger(__name__)
 GARBAGE = (20_000, 3, 2)
 """After how many new objects Python looks for some that only refer to each other. With its own thresholds it does so in
 each step of hundreds of streams, where all are in use, and spends a twentieth of the time on it."""
+
+TOOLS_AGAIN_S = 2.0
 
 
 def save_time() -> None:
@@ -70,6 +73,23 @@ def end_with_outputs(llm: AsyncLLM) -> None:
 
     assert llm.output_handler is not None
     llm.output_handler.add_done_callback(end)
+
+
+async def app_with_tools(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
+    """vLLM asks each `--tool-server` for its tools, and one may be down by now.
+
+    A front end that ended on that would do so again and again, and then the daemon would end, with all its ranks.
+    """
+    said = None
+    while True:
+        try:
+            return await make_app(deployment, llm)
+        except Exception as error:
+            if not (deployment.args.tool_server and may_pass(error)):
+                raise
+            if said != (reason := f"{type(error).__name__}: {error}"):
+                log.warning("tool_server_awaited", reason=(said := reason))
+        await asyncio.sleep(TOOLS_AGAIN_S)
 
 
 @dataclass(frozen=True)
@@ -142,7 +162,7 @@ class ApiServer:
         self._llm = make_llm(deployment, self._client)
         end_with_outputs(self._llm)
         queue, limits = self._client.watch.queue, _limits_of(settings)
-        served = await make_app(deployment, self._llm)
+        served = await app_with_tools(deployment, self._llm)
         take_parsed(served)
         bounds = Bounds.for_context(deployment.config.model_config.max_model_len)
         batches = self._batches = BatchGate(served, queue, limits, bounds)

@@ -15,7 +15,7 @@ from starlette.types import ASGIApp
 from structlog.testing import capture_logs
 
 from elastic_daemon.api.access import AccessRules
-from elastic_daemon.frontend.api_server import ApiServer
+from elastic_daemon.frontend.api_server import ApiServer, app_with_tools
 from elastic_daemon.frontend.control_proxy import ControlProxy
 from elastic_daemon.frontend.frontend import Frontend
 from elastic_daemon.settings.settings import Settings
@@ -109,3 +109,19 @@ async def test_a_new_server_waits_for_a_certificate_that_works(mended, monkeypat
         await asyncio.wait_for(serving, 10.0)
     assert api._server.serve.called == mended
     assert [line["event"] for line in logs] == ["certificate_unreadable"]
+
+
+async def test_a_new_server_waits_for_its_tool_server(monkeypatch):
+    down, app = ConnectionRefusedError("refused"), object()
+    monkeypatch.setattr("elastic_daemon.frontend.api_server.TOOLS_AGAIN_S", 0)
+    monkeypatch.setattr("elastic_daemon.frontend.api_server.make_app", AsyncMock(side_effect=[down, down, app]))
+    with capture_logs() as logs:
+        assert await app_with_tools(SimpleNamespace(args=SimpleNamespace(tool_server="tools:1")), None) is app
+    assert [line["event"] for line in logs] == ["tool_server_awaited"]
+
+
+@pytest.mark.parametrize(("tool_server", "error"), [("tools:1", ValueError()), (None, ConnectionRefusedError())])
+async def test_a_new_server_waits_for_nothing_else(tool_server, error, monkeypatch):
+    monkeypatch.setattr("elastic_daemon.frontend.api_server.make_app", AsyncMock(side_effect=[error, object()]))
+    with pytest.raises(type(error)):
+        await app_with_tools(SimpleNamespace(args=SimpleNamespace(tool_server=tool_server)), None)
