@@ -16,7 +16,8 @@ from elastic_daemon.errors import StartError
 from elastic_daemon.model_size.file_identity import TEXTS
 from elastic_daemon.vllm_compat.checkpoint_identity import identify
 
-PLACES = ("hf_config_path", "tokenizer", "generation_config", "reasoning_parser_plugin", "tool_parser_plugin")
+PLACES = ("hf_config_path", "tokenizer", "generation_config", "reasoning_parser_plugin")
+"""Not `tool_parser_plugin`: the zygote has imported it, and no fork reads it again, as ranks do that for reasoning."""
 
 
 @dataclass(frozen=True)

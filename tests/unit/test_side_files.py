@@ -54,3 +54,12 @@ def test_a_file_that_is_gone(args):
 
 def test_names_that_are_no_paths():
     assert not SideFiles.of(Namespace(model="a/b", tokenizer="a/c", generation_config="auto")).paths
+
+
+def test_a_parser_of_tools_may_change_because_forks_have_it_in_memory(args, tmp_path):
+    (plugin := tmp_path / "tools.py").write_text("1")
+    args.tool_parser_plugin = str(plugin)
+    first = SideFiles.of(args)
+    plugin.write_text("2")
+    first.require()
+    assert SideFiles.of(args) == first
