@@ -45,4 +45,7 @@ def _single(args: Namespace, config: VllmConfig) -> str | None:
         return "one process has to know which blocks of other servers have been read"
     if config.observability_config.otlp_traces_endpoint is not None:
         return "one process puts the traces of requests together"
+    media = config.model_config.multimodal_config
+    if media is not None and (media.mm_ipc_gpu_memory_gb or media.use_gpu_video_backend()):
+        return "ranks leave room on their GPUs for one process that decodes videos there"
     return None

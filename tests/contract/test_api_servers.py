@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
+from vllm.config import MultiModalConfig
 
 from elastic_daemon.vllm_compat import api_servers
 
@@ -17,7 +18,7 @@ def count(ranks: int, asked: int | None = None, device: str = "cuda", **more: An
         device_config=SimpleNamespace(device_type=device),
         kv_transfer_config=None,
         observability_config=SimpleNamespace(otlp_traces_endpoint=more.get("traces")),
-        model_config=SimpleNamespace(is_multimodal_model=False),
+        model_config=SimpleNamespace(multimodal_config=more.get("media")),
     )
     return api_servers.api_servers(args, config, ranks)
 
@@ -46,3 +47,10 @@ def test_one_has_to_know_all_requests(asked: int | None, monkeypatch: pytest.Mon
     assert [(one["event"], one["flag"]) for one in logs] == [("flag_replaced", "--api-server-count 4")] * 3 * bool(
         asked
     )
+
+
+def test_only_one_decodes_on_a_gpu() -> None:
+    """vLLM would divide the memory by a number of servers that it is not told here."""
+    assert count(8, media=MultiModalConfig()) == 4
+    assert count(8, media=MultiModalConfig(mm_ipc_gpu_memory_gb=2)) == 1
+    assert count(8, media=MultiModalConfig(media_io_kwargs={"video": {"backend": "pynvvideocodec"}})) == 1
