@@ -66,6 +66,7 @@ SERVER_VARIABLES = (
     ServerVariable("VLLM_ENGINE_READY_TIMEOUT_S", Effect.MOOT, "the setting `start_timeout` bounds a start"),
     ServerVariable("VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS", Effect.MOOT, "the watchdog finds a step that hangs"),
     ServerVariable("VLLM_WORKER_MULTIPROC_METHOD", Effect.MOOT, "ranks are forks of one process"),
+    ServerVariable("VLLM_DISABLE_REQUEST_ID_RANDOMIZATION", Effect.MOOT, "no two requests have the same id in ranks"),
     ServerVariable("VLLM_DISABLE_LOG_LOGO", Effect.MOOT, "no logo is logged"),
     ServerVariable("VLLM_HTTP_TIMEOUT_KEEP_ALIVE", Effect.SHARED, "seconds that an idle connection stays open"),
     ServerVariable("VLLM_LOG_STATS_INTERVAL", Effect.SHARED, "seconds between two lines of statistics"),

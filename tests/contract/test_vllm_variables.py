@@ -50,5 +50,6 @@ def test_each_variable_of_vllms_server_is_judged() -> None:
         found |= {name for path in paths for name in read_in(path)}
     assert "VLLM_API_KEY" in found, "the scan finds nothing: it is broken"
     found |= {name for name in envs.environment_variables if name.startswith(OF_GROUPS)}
+    found |= {"VLLM_DISABLE_REQUEST_ID_RANDOMIZATION"} & envs.environment_variables.keys()
     gone = set() if VLLM.has_runner_v1 else {"VLLM_DISABLE_LOG_LOGO"}
     assert {variable.name for variable in SERVER_VARIABLES} - gone == found
