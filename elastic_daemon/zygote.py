@@ -37,7 +37,7 @@ from elastic_daemon.vllm_compat import gpu_survey
 from elastic_daemon.vllm_compat.checkpoint_identity import Checkpoint
 from elastic_daemon.vllm_compat.devices import VISIBLE, choose_device
 from elastic_daemon.vllm_compat.graph_breaks import breakable_imports
-from elastic_daemon.vllm_compat.side_files import SideFiles
+from elastic_daemon.vllm_compat.side_files import SideFiles, when_readable
 from elastic_daemon.vllm_compat.versions import check_version
 from elastic_daemon.wire.codec import BadMessage, Decoder, encode
 from elastic_daemon.wire.zygote_messages import (
@@ -367,10 +367,13 @@ class Zygote:
         run_frontend(self._deployment, order, servers)
 
     def _require_texts(self) -> None:
-        """A front end reads the tokenizer, long after the model was judged. Raises StartError."""
-        self._side_files.require()
+        """A front end reads the tokenizer, long after the model was judged. Raises StartError for another one.
+
+        It waits for files that cannot be read: to end again and again would end the daemon, which could not start.
+        """
+        when_readable(self._side_files.require)
         if self._checkpoint is not None:
-            self._checkpoint.require_texts()
+            when_readable(self._checkpoint.require_texts)
 
 
 def _living(pid: int, order: Fork, followers: tuple[int, ...]) -> LivingChild:

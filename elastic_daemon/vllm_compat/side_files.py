@@ -7,14 +7,21 @@ import importlib.util
 import os
 import re
 from argparse import Namespace
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from importlib.machinery import PathFinder
 from pathlib import Path
 
+import structlog
+from tenacity import RetryCallState, Retrying, retry_if_exception, wait_exponential
+
 from elastic_daemon.errors import StartError
 from elastic_daemon.model_size.file_identity import TEXTS
 from elastic_daemon.vllm_compat.checkpoint_identity import identify
+
+log = structlog.get_logger(__name__)
+
+LONGEST_PAUSE_S = 2.0
 
 PLACES = ("hf_config_path", "tokenizer", "generation_config", "reasoning_parser_plugin")
 """Not `tool_parser_plugin`: the zygote has imported it, and no fork reads it again, as ranks do that for reasoning."""
@@ -41,6 +48,17 @@ class SideFiles:
                     f"{flag} {path} is not what this daemon serves with: put it back, or restart the daemon to take "
                     "what is there now"
                 )
+
+
+def when_readable(require: Callable[[], None]) -> None:
+    """Call it until its files can be read. Raises what else it raises, as for files that have changed."""
+
+    def tell(attempt: RetryCallState) -> None:
+        if attempt.attempt_number == 1 and attempt.outcome is not None:
+            log.warning("files_awaited", reason=str(attempt.outcome.exception()))
+
+    unreadable = retry_if_exception(lambda error: isinstance(error.__cause__, OSError))
+    Retrying(retry=unreadable, wait=wait_exponential(0.1, LONGEST_PAUSE_S), before_sleep=tell)(require)
 
 
 def _named(args: Namespace) -> Iterator[tuple[str, str]]:

@@ -6,7 +6,7 @@ from argparse import Namespace
 import pytest
 
 from elastic_daemon.errors import StartError
-from elastic_daemon.vllm_compat.side_files import SideFiles
+from elastic_daemon.vllm_compat.side_files import SideFiles, when_readable
 
 FILES = {
     "--hf-config-path": "config/config.json",
@@ -63,3 +63,14 @@ def test_a_parser_of_tools_may_change_because_forks_have_it_in_memory(args, tmp_
     plugin.write_text("2")
     first.require()
     assert SideFiles.of(args) == first
+
+
+def test_a_file_that_is_away_is_waited_for_and_another_one_is_not(args, tmp_path, monkeypatch):
+    first, file = SideFiles.of(args), tmp_path / "thoughts.py"
+    file.unlink()
+    monkeypatch.setattr("time.sleep", lambda _: file.write_text("1"))
+    when_readable(first.require)
+    assert file.exists()
+    file.write_text("2")
+    with pytest.raises(StartError, match="is not what this daemon serves with"):
+        when_readable(first.require)
