@@ -262,6 +262,8 @@ class Prober:
             gpu, at = slot.child.answered() if slot.child is not None else ("", 0.0)
             if gpu:
                 self._answers[gpu] = max(at, self._answers.get(gpu, 0.0))
+                if isinstance(slot, Apart) and slot.child is not None and not slot.child.opened:
+                    slot.slow = max(slot.slow, at)  # a first reading may take longer than a GPU has to settle
         for gpu, case in self.apart.items():
             if case.hear(self._answers, gpu) and not case.let_go:
                 case.due, case.pause = now, 0.0

@@ -310,3 +310,15 @@ def test_a_wait_for_events_that_fails_is_a_trouble_until_one_has_ended(world: Wo
             assert world.prober.trouble == "the wait for its events fails: Unknown Error"
     world.step()
     assert world.prober.trouble is None
+
+
+def test_a_gpu_stays_apart_while_its_first_reading_there_gets_on(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    world.slow[A] = 2 * POLICY.settled
+    while A not in world.prober.pids:
+        world.step()
+    (own,) = (child for child in world.living if child.only == A)
+    monkeypatch.setattr(own, "run", lambda _now: None)
+    monkeypatch.setattr(own, "answered", lambda: (A, world.now))
+    world.run(world.slow[A])
+    assert own.killed is None
+    assert world.said("driver_slow") == {A}
