@@ -344,6 +344,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._steps.reads_blocks = self.scheduler.reads_blocks
         self._steps.scored_tokens = self.scheduler.scored_tokens
         self.scheduler.get_grammar_bitmask = self._masks
+        self._steps.announce_work_of(self.scheduler)
         threading.Thread(target=self.listen, name="control", daemon=True).start()
         break_links(self.plan.rank, self.worker.groups.abort, lambda: self.step_counter)
         ready = base64.b64encode(msgspec.msgpack.encode(self._make_ready_response())).decode()

@@ -13,11 +13,12 @@ import queue
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import structlog
 from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_fixed
 from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.core.sched.scheduler import Scheduler
 
 from elastic_daemon.controller.policy import CHECKPOINT_PATIENCE_S, PATIENCE_S
 from elastic_daemon.rank.step_cost import StepCost
@@ -216,13 +217,34 @@ class Steps:
     @contextlib.contextmanager
     def taking(self, seconds: float) -> Iterator[None]:
         """For work beside that of the steps."""
-        self._beside_s = seconds
+        outer_s, self._beside_s = self._beside_s, max(self._beside_s, seconds)
         self._allow()
         try:
             yield
         finally:
-            self._beside_s = 0.0
+            self._beside_s = outer_s
             self._allow()
+
+    def announce_work_of(self, scheduler: Scheduler) -> None:
+        """With many or long requests it takes seconds between two steps. The time is asked for only while it works:
+        a device that hangs is found no later for it."""
+        seconds = 0.0
+
+        def announced(work: Callable[..., T], anew: bool = False) -> Callable[..., T]:
+            def call(*arguments: Any, **options: Any) -> T:
+                nonlocal seconds
+                if anew:  # once a step: aborts may come by the thousand
+                    seconds = self._cost.scheduling_s(scheduler.requests.values())
+                if seconds < SLIGHT_S:
+                    return work(*arguments, **options)
+                with self.taking(seconds):
+                    return work(*arguments, **options)
+
+            return call
+
+        scheduler.schedule = announced(scheduler.schedule, anew=True)
+        scheduler.update_from_output = announced(scheduler.update_from_output)
+        scheduler.finish_requests = announced(scheduler.finish_requests)
 
     def forget(self) -> None:
         """The device is through with the steps of an epoch that is over."""

@@ -8,11 +8,13 @@ worker.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from vllm import envs
 from vllm.config import VllmConfig
 from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.request import Request
 
 SLOW_FLOPS = {"cpu": 5e9, "cuda": 1e14}
 """A core that others want too, and a tenth of what an H100 can do in bfloat16."""
@@ -20,7 +22,10 @@ LOGIT_S = {"cpu": 5e-7, "cuda": 2e-9}
 """To penalize, sort and rank one logit. A core that others wanted too took half of that; a GPU's is an estimate."""
 INTAKE_S = 2e-6
 """For the host to hand a worker one token of a request that is new to it. A slow core took an eighth of that, and four
-times as long with followers."""
+times as long with followers. To look the token up in the prefix cache takes as long as the former."""
+SIFT_S = 2e-6
+"""For each pair of requests, when all are aborted one by one: vLLM makes its queue anew each time. With priorities a
+slow core took a tenth of that."""
 PICTURE_S = 1.0
 """Counted in each layer for a picture or video. Its encoder runs before the first, and its size is not known here."""
 WIDEST_HEAD = 256
@@ -53,6 +58,12 @@ class StepCost:
     def intake_s(step: SchedulerOutput) -> float:
         """Of what is computed already: a step has room for few requests of which nothing is."""
         return INTAKE_S * sum(new.num_computed_tokens for new in step.scheduled_new_reqs)
+
+    @staticmethod
+    def scheduling_s(requests: Collection[Request]) -> float:
+        """For the scheduler to admit, preempt or end all that it has. Requests that share a prefix each go through all
+        blocks of it, so that neither a step's budget of tokens nor the size of the KV cache bounds this."""
+        return INTAKE_S * sum(request.num_tokens for request in requests) + SIFT_S * len(requests) ** 2
 
     def decode_s(self, step: SchedulerOutput) -> float:
         """Attention in a layer of a step without prompts. Requests that share a prefix each attend to all of it, so

@@ -369,6 +369,31 @@ def test_so_are_the_contexts_that_a_worker_is_given_again_after_a_loss(tmp_path)
         assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
 
 
+@pytest.mark.parametrize(
+    ("requests", "tokens", "expected_s"),
+    [(20, 1000, 0.0), (100, 100_000, 20.02), (4000, 5, 32.04)],
+    ids=["few", "answers to one long prompt", "a long queue"],
+)
+def test_so_is_the_work_of_the_scheduler_but_only_while_it_lasts(tmp_path, requests, tokens, expected_s):
+    page = HeartbeatWriter(tmp_path, 0, 1)
+    steps = Steps(page)
+    with PageReader(page.path) as reader:
+
+        def asked(*_):
+            return reader.read().allowance_ns / 1e9, steps.busy_s
+
+        def update(*_):
+            scheduler.finish_requests("0")  # as vLLM does with one that has failed
+            return asked()
+
+        scheduler = SimpleNamespace(requests={}, schedule=asked, update_from_output=update, finish_requests=asked)
+        steps.announce_work_of(scheduler)
+        scheduler.requests.update(dict.fromkeys(range(requests), SimpleNamespace(num_tokens=tokens)))
+        for work in (scheduler.schedule, scheduler.update_from_output, scheduler.finish_requests):
+            assert work() == pytest.approx((expected_s, expected_s))
+            assert asked() == (0, 0)
+
+
 def test_so_are_blocks_from_another_server_also_in_steps_without_tokens(tmp_path):
     page = HeartbeatWriter(tmp_path, 0, 1)
     steps = Steps(page)
