@@ -121,16 +121,24 @@ class ElasticScheduler(Scheduler):
     @contextlib.contextmanager
     def _those_that_kept_blocks_first(self) -> Iterator[None]:
         """Prompts that have moved here can take long, and all ranks wait for the slowest. The requests of most clients
-        need one token only, and get it before."""
+        need one token only, and get it before.
+
+        They were admitted once, and vLLM must not ask again for the room that it wants of a new request: the watermark,
+        and blocks for all of the prompt. In a full cache they would stand still until others have ended.
+        """
         resumes, self._resumes = self._resumes, False
-        if not resumes or not self.kv_holding_waiting or self.pause_state != PauseState.UNPAUSED:
+        if not self.kv_holding_waiting:
             yield
             return
-        self.set_pause_state(PauseState.PAUSED_NEW)
-        try:
+        with contextlib.ExitStack() as meanwhile:
+            if alone := resumes and self.pause_state == PauseState.UNPAUSED:
+                self.set_pause_state(PauseState.PAUSED_NEW)
+                meanwhile.callback(self.set_pause_state, PauseState.UNPAUSED)
+            if self.connector is None:  # else these are new ones, whose blocks were loaded
+                meanwhile.enter_context(changed(self.kv_cache_manager, watermark_blocks=0))
+                if alone:
+                    meanwhile.enter_context(changed(self, scheduler_reserve_full_isl=False))
             yield
-        finally:
-            self.set_pause_state(PauseState.UNPAUSED)
 
     def _part_those_that_wait(self) -> None:
         """Nothing runs, so requests that kept their blocks wait for each other's. The last one gives its own up."""

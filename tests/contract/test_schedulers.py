@@ -325,6 +325,42 @@ def test_requests_that_hold_all_blocks_do_not_wait_for_each_other(config: VllmCo
     assert [one.num_output_tokens for one in kept] == [20, 20]
 
 
+@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
+def test_requests_that_have_grown_into_the_watermark_go_on(kind: type[ElasticScheduler]) -> None:
+    """It keeps new requests out, and these would stand still until the first has ended."""
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, watermark=0.2)
+    scheduler = make(kind, arguments.create_engine_config(), blocks=11)
+    names = ["first", "second", "third"]
+    for name in names:
+        scheduler.add_request(request(name))
+    for token in range(BLOCK + 1):
+        complete(scheduler, scheduler.schedule(), token)
+    assert scheduler.kv_cache_manager.block_pool.get_num_free_blocks() == 1
+    scheduler.void_steps()
+    scheduler.add_request(request("new"))
+    for _ in range(2):
+        complete(scheduler, step := scheduler.schedule(), 1)
+        assert list(step.num_scheduled_tokens) == names
+
+
+def test_a_prompt_that_fits_no_more_as_a_whole_holds_up_no_answer_behind_it() -> None:
+    """A later request has taken some of its room."""
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, long_prefill_token_threshold=4 * BLOCK)
+    scheduler = make(ElasticScheduler, arguments.create_engine_config(), blocks=27)
+    hasher = get_request_block_hasher(BLOCK, sha256)
+    long = Request("long", [7] * 22 * BLOCK, SamplingParams(), None, block_hasher=hasher)
+    for one in (request("first"), long, request("last")):
+        scheduler.add_request(one)
+    step = scheduler.schedule()
+    output = sampled(step, [1])
+    output.sampled_token_ids[1].clear()
+    scheduler.update_from_output(step, output)
+    void = scheduler.schedule()
+    assert len(void.num_scheduled_tokens) == 3
+    scheduler.void_steps()
+    assert scheduler.schedule().num_scheduled_tokens == void.num_scheduled_tokens
+
+
 def test_a_request_whose_block_a_void_step_was_to_copy_starts_over(config: VllmConfig) -> None:
     """vLLM copies a part of a block where kinds of attention with blocks of several sizes share a prompt."""
     scheduler = make(ElasticScheduler, config)

@@ -34,6 +34,7 @@ SCHEDULER = (
             "requests",
             "reset_preempted_req_ids",
             "running",
+            "scheduler_reserve_full_isl",
             "structured_output_manager",
         ),
     ),
@@ -88,6 +89,11 @@ SCHEDULER = (
         ("self", "scheduler_output", "model_runner_output"),
     ),
     ReliedOn(f"{_SCHED}.async_scheduler.AsyncScheduler", "base of ElasticAsyncScheduler"),
+    ReliedOn(
+        "vllm.v1.core.kv_cache_manager.KVCacheManager",
+        "keeps no room from requests that go on with their blocks",
+        attributes=("watermark_blocks",),
+    ),
     ReliedOn(
         "vllm.v1.core.kv_cache_manager.KVCacheManager.evict_blocks",
         "blocks that a void step registered hold nothing",
