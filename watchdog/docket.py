@@ -261,12 +261,13 @@ class Docket:
                 self._released.setdefault(uuid, had)
 
     def say_again(self, targets: Iterable[Target] | None = None) -> None:
-        """Issue these rulings (all) again at the next review: the daemon was restarted, or is in another epoch."""
+        """Issue rulings again at the next review: these, which a daemon in another epoch has refused, or all that are
+        not `ok`, for one that was restarted."""
         cases: Iterable[tuple[Target, Case]] = (*self.gpus.items(), *self.ranks.items())
         wanted = None if targets is None else set(targets)
         for target, case in cases:
             if case.ruling is not None and (wanted is None or target in wanted):
-                case.again = case.ruling.verdict is not Verdict.OK
+                case.again |= wanted is not None or case.ruling.verdict is not Verdict.OK
 
     def review(self, now: float, wall: float) -> list[Ruling]:
         """Judge all cases. Returns the rulings that are new, the gravest first."""

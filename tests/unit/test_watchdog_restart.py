@@ -15,7 +15,7 @@ from watchdog.bindings import parse_bindings
 from watchdog.docket import Docket, Mode
 from watchdog.fitness import judge_fitness
 from watchdog.state import State
-from watchdog.verdict import Policy
+from watchdog.verdict import Policy, Verdict
 
 WALL = time.time()
 GPUS = ("GPU-a", "GPU-b")
@@ -111,3 +111,15 @@ def test_doubts_of_an_earlier_watchdog_of_this_host_are_taken_back_once(tmp_path
     taken_back = [] if of_agent else [(verdict.subject, p.VerdictKind.OK)]
     assert [(told.subject, told.verdict) for told in plane.told[1:]] == taken_back
     assert "doubted" not in desk.bindings()
+
+
+def test_a_verdict_is_taken_back_also_if_the_epoch_has_just_changed(tmp_path, desk):
+    desk.take(VerdictBody.model_validate(body(verdict="suspect", act=False)))
+    docket = Life(tmp_path, desk).docket
+    docket.bind(parse_bindings(desk.bindings()))
+    docket.gpu("GPU-b")
+    [refused] = docket.review(0, WALL)
+    docket.say_again([refused.target])
+    assert [(ruling.target, ruling.verdict) for ruling in docket.review(0, WALL)] == [("GPU-b", Verdict.OK)]
+    docket.say_again()
+    assert not docket.review(0, WALL), "another daemon has no doubts"
