@@ -34,7 +34,7 @@ class ControlClient:
         """Raises ControlClosed when nobody listens there for `absence_s`."""
         self._path = path
         self._absence_s = absence_s
-        self._lock = threading.Lock()
+        self._lock = threading.Condition(threading.Lock())  # notified of each new connection
         self._socket: socket.socket | None = None
         self._lasting: list[bytes] = []
         self._waiting: list[bytes] = []
@@ -76,7 +76,7 @@ class ControlClient:
                         yield message
             with self._lock:
                 self._drop(connection)
-            time.sleep(pause_s)
+                self._lock.wait_for(lambda: self._socket is not None, pause_s)  # `send` connects too
             pause_s = min(max(2 * pause_s, TRY_S), SELDOM_S)
 
     def close(self) -> None:
@@ -103,6 +103,7 @@ class ControlClient:
             connection.close()
             return False
         self._socket = connection
+        self._lock.notify_all()
         waiting, self._waiting = self._waiting, []
         for line in (*self._lasting, *waiting):
             self._send(line)

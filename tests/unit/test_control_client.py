@@ -10,7 +10,6 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -214,8 +213,8 @@ def test_pauses_grow_while_connections_end_without_a_word(
     supervisors: Supervisors, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pauses: list[float] = []
-    monkeypatch.setattr(control_client, "time", SimpleNamespace(sleep=pauses.append, monotonic=time.monotonic))
     client = ControlClient(str(supervisors.path))
+    monkeypatch.setattr(client._lock, "wait_for", lambda _connected, pause_s: pauses.append(pause_s))
     messages = client.messages()
     with ThreadPoolExecutor(1) as thread:
         heard = thread.submit(lambda: [next(messages), next(messages)])
@@ -224,4 +223,22 @@ def test_pauses_grow_while_connections_end_without_a_word(
                 server.sendall(said)
         assert heard.result(10) == [p.Fence(2, 3)] * 2
     assert pauses == [0.0, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 1.5, 0.0]
+    client.close()
+
+
+def test_a_pause_ends_when_another_thread_connects(supervisors: Supervisors, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The supervisor takes the rank for back then, and the whole group would wait for its answer to the fence."""
+    monkeypatch.setattr(control_client, "TRY_S", 30.0)
+    monkeypatch.setattr(control_client, "SELDOM_S", 30.0)
+    client = ControlClient(str(supervisors.path))
+    with ThreadPoolExecutor(1) as thread:
+        heard = thread.submit(next, client.messages())
+        supervisors.accept().close()
+        with supervisors.accept() as server:
+            server.shutdown(socket.SHUT_WR)
+            assert server.recv(1) == b""  # the rank has dropped it, and pauses
+        client.send(Reply(1, None, None))
+        with supervisors.accept() as server:
+            server.sendall(encode(p.Fence(2, 3)))
+            assert heard.result(10) == p.Fence(2, 3)
     client.close()
