@@ -21,7 +21,7 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.core.sched.scheduler import Scheduler
 
 from elastic_daemon.controller.policy import CHECKPOINT_PATIENCE_S, PATIENCE_S
-from elastic_daemon.rank.step_cost import StepCost
+from elastic_daemon.rank.step_cost import GARBAGE_S, StepCost
 from elastic_daemon.rank.stream_counters import StreamCounters
 from watchdog.heartbeat.errors import PageNotCreated
 from watchdog.heartbeat.layout import Collective, Granularity, Phase
@@ -191,7 +191,7 @@ class Steps:
         self._cost = cost or StepCost()
         self._in_flight: deque[_Work | None] = deque()
         """None for one that does not count."""
-        self._layer_s = self._once_s = self._transfer_s = self._beside_s = 0.0
+        self._layer_s = self._once_s = self._transfer_s = self._beside_s = self._garbage_s = 0.0
         self.reads_blocks: Callable[[], bool] = bool
         """Whether some are on their way from another server."""
         self.scored_tokens: Callable[[SchedulerOutput], int] = lambda scheduled: 0
@@ -203,7 +203,8 @@ class Steps:
         return BUSY_IN.get(self._page.phase) or self._time_for(self._cost.layers)
 
     def _time_for(self, layers: int) -> float:
-        return min(PATIENCE_S, self._layer_s * layers + self._once_s + self._transfer_s + self._beside_s)
+        once_s = self._once_s + self._transfer_s + self._beside_s + self._garbage_s
+        return min(PATIENCE_S, self._layer_s * layers + once_s)
 
     def _allow(self) -> None:
         self._layer_s = sum(work.layer_s for work in self._in_flight if work)
@@ -234,7 +235,9 @@ class Steps:
             def call(*arguments: Any, **options: Any) -> T:
                 nonlocal seconds
                 if anew:  # once a step: aborts may come by the thousand
-                    seconds = self._cost.scheduling_s(scheduler.requests.values())
+                    tokens = sum(request.num_tokens for request in scheduler.requests.values())
+                    seconds = self._cost.scheduling_s(len(scheduler.requests), tokens)
+                    self._hold(tokens)
                 if seconds < SLIGHT_S:
                     return work(*arguments, **options)
                 with self.taking(seconds):
@@ -246,9 +249,17 @@ class Steps:
         scheduler.update_from_output = announced(scheduler.update_from_output)
         scheduler.finish_requests = announced(scheduler.finish_requests)
 
+    def _hold(self, tokens: int) -> None:
+        """Any thread may look for garbage at any time, and keeps the GIL meanwhile: so this time stays asked for."""
+        garbage_s = GARBAGE_S * tokens // SLIGHT_S * SLIGHT_S  # nothing is learnt while an allowance shrinks
+        if garbage_s != self._garbage_s:
+            self._garbage_s = garbage_s
+            self._allow()
+
     def forget(self) -> None:
         """The device is through with the steps of an epoch that is over."""
         self._in_flight.clear()
+        self._garbage_s = 0.0
         self._allow()
 
     def begin_epoch(self, epoch: int, alone: bool = False) -> None:

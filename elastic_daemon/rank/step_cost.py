@@ -8,13 +8,11 @@ worker.
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from dataclasses import dataclass
 
 from vllm import envs
 from vllm.config import VllmConfig
 from vllm.v1.core.sched.output import SchedulerOutput
-from vllm.v1.request import Request
 
 SLOW_FLOPS = {"cpu": 5e9, "cuda": 1e14}
 """A core that others want too, and a tenth of what an H100 can do in bfloat16."""
@@ -26,6 +24,8 @@ times as long with followers. To look the token up in the prefix cache takes as 
 SIFT_S = 2e-6
 """For each pair of requests, when all are aborted one by one: vLLM makes its queue anew each time. With priorities a
 slow core took a tenth of that."""
+GARBAGE_S = 5e-8
+"""For Python to look for garbage among the tokens of requests, also of those that wait. A core took half of that."""
 PICTURE_S = 1.0
 """Counted in each layer for a picture or video. Its encoder runs before the first, and its size is not known here."""
 WIDEST_HEAD = 256
@@ -60,10 +60,10 @@ class StepCost:
         return INTAKE_S * sum(new.num_computed_tokens for new in step.scheduled_new_reqs)
 
     @staticmethod
-    def scheduling_s(requests: Collection[Request]) -> float:
+    def scheduling_s(requests: int, tokens: int) -> float:
         """For the scheduler to admit, preempt or end all that it has. Requests that share a prefix each go through all
         blocks of it, so that neither a step's budget of tokens nor the size of the KV cache bounds this."""
-        return INTAKE_S * sum(request.num_tokens for request in requests) + SIFT_S * len(requests) ** 2
+        return INTAKE_S * tokens + SIFT_S * requests**2
 
     def decode_s(self, step: SchedulerOutput) -> float:
         """Attention in a layer of a step without prompts. Requests that share a prefix each attend to all of it, so

@@ -371,7 +371,7 @@ def test_so_are_the_contexts_that_a_worker_is_given_again_after_a_loss(tmp_path)
 
 @pytest.mark.parametrize(
     ("requests", "tokens", "expected_s"),
-    [(20, 1000, 0.0), (100, 100_000, 20.02), (4000, 5, 32.04)],
+    [(20, 1000, 0.0), (10, 100_000, 2.0002), (4000, 5, 32.04)],
     ids=["few", "answers to one long prompt", "a long queue"],
 )
 def test_so_is_the_work_of_the_scheduler_but_only_while_it_lasts(tmp_path, requests, tokens, expected_s):
@@ -392,6 +392,19 @@ def test_so_is_the_work_of_the_scheduler_but_only_while_it_lasts(tmp_path, reque
         for work in (scheduler.schedule, scheduler.update_from_output, scheduler.finish_requests):
             assert work() == pytest.approx((expected_s, expected_s))
             assert asked() == (0, 0)
+
+
+def test_a_look_for_garbage_is_allowed_for_as_long_as_many_tokens_wait(tmp_path):
+    page = HeartbeatWriter(tmp_path, 0, 1)
+    steps, scheduler = Steps(page), Mock()
+    steps.announce_work_of(scheduler)
+    with PageReader(page.path) as reader:
+        for requests, expected_s in ((2020, 3.0), (30, 0.0), (700, 1.0)):
+            scheduler.requests = dict.fromkeys(range(requests), SimpleNamespace(num_tokens=30_000))
+            scheduler.schedule()
+            assert (reader.read().allowance_ns / 1e9, steps.busy_s) == pytest.approx((expected_s, expected_s))
+        steps.forget()
+        assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
 
 
 def test_so_are_blocks_from_another_server_also_in_steps_without_tokens(tmp_path):
