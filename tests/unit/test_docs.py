@@ -224,6 +224,9 @@ NAMED_FLAGS_OF_VLLM = {
     "--cudagraph-metrics",
     "--enable-log-requests",
     "--jit-monitor-verbose",
+    "--scheduling-policy",
+    "--tool-server",
+    "--watermark",
 }
 """Further flags of vLLM that documents speak of; that it has them is checked in tests/contract or by its own parser."""
 FLAGS_OF_OTHERS = {
