@@ -88,6 +88,7 @@ SCHEDULER = (
         "overridden: a step is complete",
         ("self", "scheduler_output", "model_runner_output"),
     ),
+    ReliedOn(f"{_SCHED}.scheduler.Scheduler.finish_requests", "wrapped: the heartbeat says how long it may take"),
     ReliedOn(f"{_SCHED}.async_scheduler.AsyncScheduler", "base of ElasticAsyncScheduler"),
     ReliedOn(
         "vllm.v1.core.kv_cache_manager.KVCacheManager",
