@@ -21,6 +21,7 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.core.sched.scheduler import Scheduler
 
 from elastic_daemon.controller.policy import CHECKPOINT_PATIENCE_S, PATIENCE_S
+from elastic_daemon.rank.held_tokens import HeldTokens
 from elastic_daemon.rank.step_cost import GARBAGE_S, StepCost
 from elastic_daemon.rank.stream_counters import StreamCounters
 from watchdog.heartbeat.errors import PageNotCreated
@@ -229,13 +230,13 @@ class Steps:
     def announce_work_of(self, scheduler: Scheduler) -> None:
         """With many or long requests it takes seconds between two steps. The time is asked for only while it works:
         a device that hangs is found no later for it."""
-        seconds = 0.0
+        seconds, held = 0.0, HeldTokens(scheduler)
 
         def announced(work: Callable[..., T], anew: bool = False) -> Callable[..., T]:
             def call(*arguments: Any, **options: Any) -> T:
                 nonlocal seconds
                 if anew:  # once a step: aborts may come by the thousand
-                    tokens = sum(request.num_tokens for request in scheduler.requests.values())
+                    tokens = held.in_step()
                     seconds = self._cost.scheduling_s(len(scheduler.requests), tokens)
                     self._hold(tokens)
                 if seconds < SLIGHT_S:

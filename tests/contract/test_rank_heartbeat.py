@@ -33,6 +33,7 @@ from elastic_daemon.rank.heartbeat import (
     open_page,
     step_phase,
 )
+from elastic_daemon.rank.held_tokens import REQUESTS_A_STEP, HeldTokens
 from elastic_daemon.rank.idle_steps import IdleSteps
 from elastic_daemon.rank.step_cost import StepCost
 from tests.contract.group_ranks import Ranks, all_do, build, checked, running
@@ -369,6 +370,19 @@ def test_so_are_the_contexts_that_a_worker_is_given_again_after_a_loss(tmp_path)
         assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
 
 
+def arrive(scheduler, requests, tokens):
+    for number in range(requests):
+        scheduler.requests[number] = SimpleNamespace(num_tokens=tokens)
+        scheduler.add_request(scheduler.requests[number])
+
+
+def test_a_long_queue_is_counted_anew_only_now_and_then():
+    held = HeldTokens(scheduler := Mock(requests={}))
+    arrive(scheduler, 4 * REQUESTS_A_STEP, 10)
+    scheduler.requests[0].num_tokens += 5
+    assert [held.in_step() - 40 * REQUESTS_A_STEP for _ in range(5)] == [0, 0, 0, 5, 5]
+
+
 @pytest.mark.parametrize(
     ("requests", "tokens", "expected_s"),
     [(20, 1000, 0.0), (10, 100_000, 2.0002), (4000, 5, 32.04)],
@@ -386,9 +400,9 @@ def test_so_is_the_work_of_the_scheduler_but_only_while_it_lasts(tmp_path, reque
             scheduler.finish_requests("0")  # as vLLM does with one that has failed
             return asked()
 
-        scheduler = SimpleNamespace(requests={}, schedule=asked, update_from_output=update, finish_requests=asked)
+        scheduler = Mock(requests={}, schedule=asked, update_from_output=update, finish_requests=asked)
         steps.announce_work_of(scheduler)
-        scheduler.requests.update(dict.fromkeys(range(requests), SimpleNamespace(num_tokens=tokens)))
+        arrive(scheduler, requests, tokens)
         for work in (scheduler.schedule, scheduler.update_from_output, scheduler.finish_requests):
             assert work() == pytest.approx((expected_s, expected_s))
             assert asked() == (0, 0)
@@ -396,11 +410,12 @@ def test_so_is_the_work_of_the_scheduler_but_only_while_it_lasts(tmp_path, reque
 
 def test_a_look_for_garbage_is_allowed_for_as_long_as_many_tokens_wait(tmp_path):
     page = HeartbeatWriter(tmp_path, 0, 1)
-    steps, scheduler = Steps(page), Mock()
+    steps, scheduler = Steps(page), Mock(requests={})
     steps.announce_work_of(scheduler)
     with PageReader(page.path) as reader:
-        for requests, expected_s in ((2020, 3.0), (30, 0.0), (700, 1.0)):
-            scheduler.requests = dict.fromkeys(range(requests), SimpleNamespace(num_tokens=30_000))
+        for requests, expected_s in ((2020, 3.0), (0, 0.0), (700, 1.0)):
+            scheduler.requests.clear()
+            arrive(scheduler, requests, 30_000)
             scheduler.schedule()
             assert (reader.read().allowance_ns / 1e9, steps.busy_s) == pytest.approx((expected_s, expected_s))
         steps.forget()
