@@ -118,6 +118,7 @@ def test_wedged_driver_excludes_within_two_seconds_and_others_are_still_read(wat
 
 
 def test_slow_driver_is_suspect_only(watchdog: Watchdog, gpu: str) -> None:
+    until(lambda: watchdog.gpu(gpu)["verdict"] == "ok", "a GPU on which a doubt would be news", 30)
     watchdog.sim.latency(gpu, timedelta(seconds=0.2))
     watchdog.verdict(gpu=gpu, verdict="suspect", signal="driver_slow")
     until(lambda: gpu in watchdog.status()["driver"]["isolated"], "a child of its own", 15)
