@@ -35,7 +35,7 @@ from elastic_daemon.settings import umask
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat import gpu_survey
 from elastic_daemon.vllm_compat.checkpoint_identity import Checkpoint
-from elastic_daemon.vllm_compat.devices import VISIBLE, choose_device
+from elastic_daemon.vllm_compat.devices import VISIBLE, choose_device, share_of_channels
 from elastic_daemon.vllm_compat.graph_breaks import breakable_imports
 from elastic_daemon.vllm_compat.side_files import SideFiles, when_readable
 from elastic_daemon.vllm_compat.versions import check_version
@@ -346,7 +346,7 @@ class Zygote:
         gpu, shard = 0, of_shard.get("shard", 0)
         if self._deployment.ranks_per_gpu:
             uuid = order.gpus[shard] if order.gpus else None
-            gpu = use_gpu(uuid, self._deployment.gpu(order.rank, shard))
+            gpu = use_gpu(uuid, self._deployment.gpu(order.rank, shard), self._deployment.ranks_per_gpu)
         return RankPlan(
             order.rank,
             order.members,
@@ -387,10 +387,12 @@ def _close(*ends: socket.socket) -> None:
         end.close()
 
 
-def use_gpu(uuid: str | None, index: int) -> int:
-    """Have this process see its GPU. Returns the index of its device."""
+def use_gpu(uuid: str | None, index: int, sharing: int = 1) -> int:
+    """Have this process see its GPU, on which so many are `sharing`. Returns the index of its device."""
     device, environment = choose_device(uuid, index, os.environ.get(VISIBLE))
     os.environ.update(environment)
+    for name, value in share_of_channels(sharing).items():
+        os.environ.setdefault(name, value)
     return device
 
 

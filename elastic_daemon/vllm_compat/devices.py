@@ -9,6 +9,11 @@ if TYPE_CHECKING:
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 ORDER = "CUDA_DEVICE_ORDER"
+CHANNELS = "NCCL_MAX_NCHANNELS"
+
+SHARED_CHANNELS = 32
+"""For all processes on one GPU. Each channel keeps a multiprocessor while it waits for peers, and NCCL takes up to 64:
+under MPS those that come first would leave none for the last, and all would wait for ever."""
 
 
 def choose_device(uuid: str | None, index: int, visible: str | None) -> tuple[int, dict[str, str]]:
@@ -23,6 +28,11 @@ def choose_device(uuid: str | None, index: int, visible: str | None) -> tuple[in
     if index < len(names) and names[index].startswith(("GPU-", "MIG-")):
         return 0, {VISIBLE: names[index]}
     return index, {ORDER: "PCI_BUS_ID"}  # as NVML counts; CUDA's own default is the fastest first
+
+
+def share_of_channels(processes: int) -> dict[str, str]:
+    """The variables for each of so many on one GPU."""
+    return {CHANNELS: str(max(1, SHARED_CHANNELS // processes))} if processes > 1 else {}
 
 
 def uuid_of(device: torch.device) -> str | None:

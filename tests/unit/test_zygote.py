@@ -100,3 +100,12 @@ def test_a_fork_of_the_zygote_sees_its_gpu_alone(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3")
     assert use_gpu(None, 3) == 3
     assert (os.environ["CUDA_VISIBLE_DEVICES"], os.environ["CUDA_DEVICE_ORDER"]) == ("0,1,2,3", "PCI_BUS_ID")
+
+
+@pytest.mark.parametrize(
+    ("sharing", "given", "channels"), [(1, None, None), (4, None, "8"), (4, "2", "2"), (40, None, "1")]
+)
+def test_ranks_on_one_gpu_leave_each_other_multiprocessors(monkeypatch, sharing, given, channels):
+    monkeypatch.setattr(os, "environ", {"NCCL_MAX_NCHANNELS": given} if given else {})
+    use_gpu("GPU-c", 0, sharing)
+    assert os.environ.get("NCCL_MAX_NCHANNELS") == channels
