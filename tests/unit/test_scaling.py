@@ -356,23 +356,24 @@ def test_ranks_that_no_gpu_has_room_for_are_refused() -> None:
     assert [start.gpu for start in of(p.StartRank, shell.scale(5))] == ["GPU-e"]
 
 
-def test_an_order_without_a_time_of_its_own_ends_if_its_rank_has_nobody_to_join() -> None:
-    shell = Shell(replace(MANUAL, slots=6)).serve()
-    shell.scale(5, timeout_s=120.0, patient=True)
+def overdue_with_too_few_to_join(policy, timeout_s):
+    """A patient order for a fifth rank, which is ready when three of the others are dead."""
+    shell = Shell(replace(policy, slots=6)).serve()
+    shell.scale(5, timeout_s=timeout_s, patient=True)
     shell.exited(0, 1, 2)
     shell.fenced(3)
     shell.ready(4)
-    shell.send(p.Tick(), after=120.0)
+    shell.send(p.Tick(), after=timeout_s)
+    return shell
+
+
+def test_an_order_without_a_time_of_its_own_ends_if_its_rank_has_nobody_to_join() -> None:
+    shell = overdue_with_too_few_to_join(MANUAL, 120.0)
     assert "while unavailable" in ended(shell, State.TIMED_OUT, 4)
 
 
 def test_it_waits_while_those_that_its_rank_would_join_start_again() -> None:
-    shell = Shell(replace(SCALING, slots=6)).serve()
-    shell.scale(5, timeout_s=10.0, patient=True)
-    shell.exited(0, 1, 2)
-    shell.fenced(3)
-    shell.ready(4)
-    shell.send(p.Tick(), after=10.0)
+    shell = overdue_with_too_few_to_join(SCALING, 10.0)
     shell.settle()
     ended(shell, State.DONE, 5)
 
