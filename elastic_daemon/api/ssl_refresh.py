@@ -6,12 +6,9 @@ import asyncio
 import os
 from collections.abc import Callable, Iterable
 
-import structlog
 import uvicorn
 
-from elastic_daemon.settings.tls import Tls, TlsError
-
-log = structlog.get_logger(__name__)
+from elastic_daemon.settings.tls import Tls
 
 INTERVAL_S = 2.0
 
@@ -54,26 +51,6 @@ def renew(tls: Tls | None, config: uvicorn.Config) -> None:
     """
     if tls is not None and config.loaded and config.ssl is not None:
         tls.load_into(config.ssl)
-
-
-async def until_usable(tls: Tls | None, given_up: Callable[[], bool]) -> bool:
-    """Whether a server can be made of the files, which may have been spoilt since the daemon's start.
-
-    A front end that ended on that would do so again and again, and then the daemon would end, with all its ranks.
-    """
-    said = None
-    while tls is not None:
-        try:
-            tls.check()
-        except TlsError as error:
-            if said != str(error):
-                log.warning("certificate_unreadable", reason=(said := str(error)))
-        else:
-            break
-        if given_up():
-            return False
-        await asyncio.sleep(INTERVAL_S)
-    return True
 
 
 def stamps(paths: Iterable[str]) -> tuple[Stamp, ...]:

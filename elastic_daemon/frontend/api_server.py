@@ -20,6 +20,7 @@ import uvicorn
 from fastapi import FastAPI
 from prometheus_client import REGISTRY
 from starlette.types import ASGIApp
+from tenacity import AsyncRetrying
 from vllm.envs import enable_envs_cache
 from vllm.v1.engine.async_llm import AsyncLLM
 
@@ -27,7 +28,7 @@ from elastic_daemon.api.access import AccessGuard, AccessRules
 from elastic_daemon.api.cors import CorsForRefusals
 from elastic_daemon.api.limits import BoundedHttp, SizeLimits, keep_alive_s
 from elastic_daemon.api.probe_paths import ProbePaths
-from elastic_daemon.api.ssl_refresh import renew, until_usable
+from elastic_daemon.api.ssl_refresh import renew
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.frontend.admission import Limits
 from elastic_daemon.frontend.admission_gate import AdmissionGate, BatchGate
@@ -40,11 +41,13 @@ from elastic_daemon.frontend.load_gauges import serving_first, with_held
 from elastic_daemon.frontend.openai_app import describe_cache, fail_in_flight, fail_requests, make_app, make_llm
 from elastic_daemon.frontend.service import NotServed
 from elastic_daemon.frontend.stand_in import Outlook
+from elastic_daemon.settings.tls import TlsError
 from elastic_daemon.telemetry.exposition import Exposition
 from elastic_daemon.telemetry.families import text_of
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.configure import Deployment
 from elastic_daemon.vllm_compat.shortages import may_pass
+from elastic_daemon.vllm_compat.side_files import awaiting
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
 from elastic_daemon.wire.zygote_messages import ForkFrontend
 
@@ -53,8 +56,6 @@ log = structlog.get_logger(__name__)
 GARBAGE = (20_000, 3, 2)
 """After how many new objects Python looks for some that only refer to each other. With its own thresholds it does so in
 each step of hundreds of streams, where all are in use, and spends a twentieth of the time on it."""
-
-TOOLS_AGAIN_S = 2.0
 
 
 def save_time() -> None:
@@ -76,20 +77,12 @@ def end_with_outputs(llm: AsyncLLM) -> None:
 
 
 async def app_with_tools(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
-    """vLLM asks each `--tool-server` for its tools, and one may be down by now.
+    """vLLM asks each `--tool-server` for its tools, and one may be down by now."""
 
-    A front end that ended on that would do so again and again, and then the daemon would end, with all its ranks.
-    """
-    said = None
-    while True:
-        try:
-            return await make_app(deployment, llm)
-        except Exception as error:
-            if not (deployment.args.tool_server and may_pass(error)):
-                raise
-            if said != (reason := f"{type(error).__name__}: {error}"):
-                log.warning("tool_server_awaited", reason=(said := reason))
-        await asyncio.sleep(TOOLS_AGAIN_S)
+    def is_down(error: BaseException) -> bool:
+        return bool(deployment.args.tool_server) and isinstance(error, Exception) and may_pass(error)
+
+    return await awaiting(AsyncRetrying, "tool_server_awaited", is_down)(make_app, deployment, llm)
 
 
 @dataclass(frozen=True)
@@ -213,8 +206,23 @@ class ApiServer:
 
         return RequestSpans(app, {getattr(route, "path", "") for route in served.routes})
 
+    async def _until_certified(self) -> bool:
+        """The files may have been spoilt since the daemon's start. False: it was told to stop before they worked."""
+
+        def goes_on(error: BaseException) -> bool:
+            return isinstance(error, TlsError) and not self.stopping
+
+        try:
+            if self._order.tls is not None:
+                async for attempt in awaiting(AsyncRetrying, "certificate_unreadable", goes_on):
+                    with attempt:
+                        self._order.tls.check()
+        except TlsError:
+            return False
+        return True
+
     async def serve(self, listeners: Sequence[socket.socket]) -> None:
-        if not await until_usable(self._order.tls, lambda: self.stopping):
+        if not await self._until_certified():
             return
         informing = asyncio.ensure_future(self._proxy.keep_informed())
         try:

@@ -11,17 +11,20 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from importlib.machinery import PathFinder
 from pathlib import Path
+from typing import TypeVar
 
 import structlog
-from tenacity import RetryCallState, Retrying, retry_if_exception, wait_exponential
+from tenacity import BaseRetrying, RetryCallState, Retrying, retry_if_exception, wait_exponential
 
-from elastic_daemon.errors import StartError
+from elastic_daemon.errors import ElasticError, StartError
 from elastic_daemon.model_size.file_identity import TEXTS
 from elastic_daemon.vllm_compat.checkpoint_identity import identify
 
 log = structlog.get_logger(__name__)
 
 LONGEST_PAUSE_S = 2.0
+
+Loop = TypeVar("Loop", bound=BaseRetrying)
 
 PLACES = ("hf_config_path", "tokenizer", "generation_config", "reasoning_parser_plugin")
 """Not `tool_parser_plugin`: the zygote has imported it, and no fork reads it again, as ranks do that for reasoning."""
@@ -50,15 +53,27 @@ class SideFiles:
                 )
 
 
-def when_readable(require: Callable[[], None]) -> None:
-    """Call it until its files can be read. Raises what else it raises, as for files that have changed."""
+def awaiting(kind: type[Loop], event: str, may_come: Callable[[BaseException], bool]) -> Loop:
+    """How a new front end waits for what was there at the daemon's start. It logs `event` once for each new reason.
+
+    One that ended instead would do so again and again, and then the daemon would end, with all its ranks.
+    """
+    said = None
 
     def tell(attempt: RetryCallState) -> None:
-        if attempt.attempt_number == 1 and attempt.outcome is not None:
-            log.warning("files_awaited", reason=str(attempt.outcome.exception()))
+        nonlocal said
+        assert attempt.outcome is not None
+        error = attempt.outcome.exception()
+        reason = str(error) if isinstance(error, ElasticError) else f"{type(error).__name__}: {error}"
+        if reason != said:
+            log.warning(event, reason=(said := reason))
 
-    unreadable = retry_if_exception(lambda error: isinstance(error.__cause__, OSError))
-    Retrying(retry=unreadable, wait=wait_exponential(0.1, LONGEST_PAUSE_S), before_sleep=tell)(require)
+    return kind(retry=retry_if_exception(may_come), wait=wait_exponential(0.1, LONGEST_PAUSE_S), before_sleep=tell)
+
+
+def when_readable(require: Callable[[], None]) -> None:
+    """Call it until its files can be read. Raises what else it raises, as for files that have changed."""
+    awaiting(Retrying, "files_awaited", lambda error: isinstance(error.__cause__, OSError))(require)
 
 
 def _named(args: Namespace) -> Iterator[tuple[str, str]]:

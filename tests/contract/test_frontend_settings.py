@@ -92,7 +92,7 @@ async def test_new_settings_hold_before_they_are_said_to(monkeypatch: pytest.Mon
 @pytest.mark.parametrize("mended", [True, False])
 async def test_a_new_server_waits_for_a_certificate_that_works(mended, monkeypatch, tmp_path):
     """Or until it is told to stop."""
-    monkeypatch.setattr("elastic_daemon.api.ssl_refresh.INTERVAL_S", 0)
+    monkeypatch.setattr("elastic_daemon.vllm_compat.side_files.LONGEST_PAUSE_S", 0)
     cert, key = certificate(tmp_path)
     key.write_text("")
     api = ApiServer(None, SimpleNamespace(tls=Tls(str(cert), str(key))), None)
@@ -112,12 +112,15 @@ async def test_a_new_server_waits_for_a_certificate_that_works(mended, monkeypat
 
 
 async def test_a_new_server_waits_for_its_tool_server(monkeypatch):
-    down, app = ConnectionRefusedError("refused"), object()
-    monkeypatch.setattr("elastic_daemon.frontend.api_server.TOOLS_AGAIN_S", 0)
-    monkeypatch.setattr("elastic_daemon.frontend.api_server.make_app", AsyncMock(side_effect=[down, down, app]))
+    down, slow, app = ConnectionRefusedError("refused"), TimeoutError("late"), object()
+    monkeypatch.setattr("elastic_daemon.vllm_compat.side_files.LONGEST_PAUSE_S", 0)
+    monkeypatch.setattr("elastic_daemon.frontend.api_server.make_app", AsyncMock(side_effect=[down, down, slow, app]))
     with capture_logs() as logs:
         assert await app_with_tools(SimpleNamespace(args=SimpleNamespace(tool_server="tools:1")), None) is app
-    assert [line["event"] for line in logs] == ["tool_server_awaited"]
+    assert [(line["event"], line["reason"]) for line in logs] == [
+        ("tool_server_awaited", "ConnectionRefusedError: refused"),
+        ("tool_server_awaited", "TimeoutError: late"),
+    ]
 
 
 @pytest.mark.parametrize(("tool_server", "error"), [("tools:1", ValueError()), (None, ConnectionRefusedError())])
