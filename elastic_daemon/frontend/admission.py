@@ -101,7 +101,7 @@ class Departures:
         self._waited_since = None
         self._times.clear()  # they tell how many have come, and not how many could have left
 
-    def rate(self, now: float, window_s: float = WINDOW_S) -> float | None:
+    def rate(self, now: float, window_s: float) -> float | None:
         """Per second; None while there is too little to tell by.
 
         What is told by few departures is rather too high: the next one may be just about to come.

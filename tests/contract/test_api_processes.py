@@ -220,8 +220,8 @@ async def test_requests_of_one_token_leave_the_queue_too(world: World) -> None:
     assert process.client.watch.queue.waiting == 1
     for client in (process.client, world.client):
         departures, now = client.watch.queue.departures, time.monotonic()
-        assert departures.rate(now) is not None
-        assert departures.rate(now + WINDOW_S + 1) is None, "they have left long ago"
+        assert departures.rate(now, WINDOW_S) is not None
+        assert departures.rate(now + WINDOW_S + 1, WINDOW_S) is None, "they have left long ago"
 
 
 async def test_what_ranks_say_of_themselves_is_counted_once(world: World) -> None:

@@ -63,20 +63,20 @@ def test_a_pause_says_nothing_about_the_rate() -> None:
     departures.serving(True, 0.0)
     for second in range(21):
         departures.left(float(second))
-    before = departures.rate(20.0)
+    before = departures.rate(20.0, WINDOW_S)
     departures.serving(False, 20.0)
     departures.serving(True, 1020.0)
-    assert before == departures.rate(1020.0) == pytest.approx(21 / 20)
-    assert departures.rate(1020.0 + 2 * WINDOW_S) is None, "nobody has left lately: there is nothing to go by"
+    assert before == departures.rate(1020.0, WINDOW_S) == pytest.approx(21 / 20)
+    assert departures.rate(1020.0 + 2 * WINDOW_S, WINDOW_S) is None, "nobody has left lately: there is nothing to go by"
 
 
 def test_too_few_departures_say_nothing() -> None:
     departures = Departures()
     departures.serving(True, 0.0)
     for number in range(FEWEST):
-        assert departures.rate(float(number)) is None
+        assert departures.rate(float(number), WINDOW_S) is None
         departures.left(float(number))
-    assert departures.rate(float(FEWEST)) == pytest.approx(1.0)
+    assert departures.rate(float(FEWEST), WINDOW_S) == pytest.approx(1.0)
 
 
 @given(gap=st.floats(0.5, 1000.0), watched=st.floats(WINDOW_S, 600.0))
@@ -86,7 +86,7 @@ def test_a_slow_pace_is_told_and_never_told_too_low(gap: float, watched: float) 
     departures.somebody_waits(0.0)
     for number in range(1, int(watched / gap) + 1):
         departures.left(number * gap)
-    rate = departures.rate(watched)
+    rate = departures.rate(watched, WINDOW_S)
     assert rate is not None
     assert 1 / gap <= rate * (1 + 1e-9)
     assert rate <= FEWEST / (FEWEST - 1) / gap + 2 / WINDOW_S
@@ -95,19 +95,19 @@ def test_a_slow_pace_is_told_and_never_told_too_low(gap: float, watched: float) 
 def test_few_departures_tell_only_of_a_queue_that_was_there_all_the_time() -> None:
     departures = Departures()
     departures.serving(True, 0.0)
-    assert departures.rate(10 * WINDOW_S) is None, "idle"
+    assert departures.rate(10 * WINDOW_S, WINDOW_S) is None, "idle"
     departures.somebody_waits(1000.0)
-    assert departures.rate(1000.0 + WINDOW_S - 1) is None, "a first burst"
+    assert departures.rate(1000.0 + WINDOW_S - 1, WINDOW_S) is None, "a first burst"
     departures.left(1059.0)
-    assert departures.rate(1000.0 + WINDOW_S) == pytest.approx(2 / WINDOW_S)
-    assert departures.rate(1000.0 + 3 * WINDOW_S) == pytest.approx(1 / WINDOW_S), "nobody has left lately"
+    assert departures.rate(1000.0 + WINDOW_S, WINDOW_S) == pytest.approx(2 / WINDOW_S)
+    assert departures.rate(1000.0 + 3 * WINDOW_S, WINDOW_S) == pytest.approx(1 / WINDOW_S), "nobody has left lately"
     departures.nobody_waits()
     departures.somebody_waits(1200.0)
-    assert departures.rate(1200.0 + WINDOW_S - 1) is None, "it was empty in between"
+    assert departures.rate(1200.0 + WINDOW_S - 1, WINDOW_S) is None, "it was empty in between"
     departures.serving(False, 1200.0 + WINDOW_S - 1)
-    assert departures.rate(9000.0) is None, "a pause does not count"
+    assert departures.rate(9000.0, WINDOW_S) is None, "a pause does not count"
     departures.serving(True, 9000.0)
-    assert departures.rate(9001.0) == pytest.approx(1 / WINDOW_S)
+    assert departures.rate(9001.0, WINDOW_S) == pytest.approx(1 / WINDOW_S)
 
 
 SLOW = Limits(max_waiting=4096, queue_timeout_s=30.0)
@@ -207,7 +207,7 @@ def test_who_would_be_refused_is_told_and_counts_for_nothing() -> None:
     queue, full = Queue(), Limits(10, 30.0)
     queue.departures.serving(True, 0.0)
     assert queue.refusal(full, 0.0) is None
-    assert queue.departures.rate(10 * WINDOW_S) is None, "nobody has come, so nobody waits"
+    assert queue.departures.rate(10 * WINDOW_S, WINDOW_S) is None, "nobody has come, so nobody waits"
     for number in range(10):
         assert queue.retry_after(full, 600.0) is None
         queue.arrive(600.0)
@@ -268,7 +268,7 @@ def test_bodies_that_still_come_take_room_and_make_nobody_wait():
         queue.join(str(number))
     assert queue.refusal(SLOW, later + WINDOW_S) == "a request would wait 600 s, and may for 30 s"
     queue.leave(map(str, range(10)))
-    assert queue.departures.rate(later + WINDOW_S) is None, "nobody waits for the engine"
+    assert queue.departures.rate(later + WINDOW_S, WINDOW_S) is None, "nobody waits for the engine"
     queue.arrive(0.0)()
 
 
