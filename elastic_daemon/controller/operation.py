@@ -25,6 +25,7 @@ class Operation:
     wanted_before: frozenset[int] = frozenset()
     there_before: frozenset[int] = frozenset()
     excluded_since: frozenset[int] = frozenset()  # by later orders, which it must not overrule
+    released: dict[int, str] = field(default_factory=dict)  # by it alone, and why they were left out
     begun: bool = False
     ranks: tuple[int, ...] = ()
     phase: str = "waiting for the recovery under way"

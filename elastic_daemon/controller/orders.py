@@ -6,7 +6,7 @@ undone where that fails.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity import Capacity
@@ -108,6 +108,8 @@ class Orders:
         if rank not in capacity.wanted:
             why = f"rank {rank} is not one of the {len(capacity.wanted)} to serve: scale up to have it back"
             return self._answer(operation, OperationState.INVALID, why)
+        if other is not None:
+            other.released.pop(rank, None)  # whatever comes of that one
         if capacity.is_alive(rank):
             if capacity.gpus.missing(rank) and capacity.gpus.has_all_for(rank, self._core.now):
                 self._answer(operation, OperationState.DONE, f"rank {rank} is started again, on all its GPUs")
@@ -270,6 +272,7 @@ class Orders:
         if gpus.is_known and (why := gpus.too_few_for(absent)) is not None:
             return why
         operation.ranks = tuple(sorted(absent | leaving))
+        operation.released = {rank: why for rank, why in capacity.left_out.items() if rank in absent}
         capacity.wanted = wanted
         for rank in absent:
             capacity.invite(rank)
@@ -356,7 +359,19 @@ class Orders:
         capacity.left_out = {rank: why for rank, why in capacity.left_out.items() if rank not in stayed}
         capacity.wanted |= operation.wanted_before
         self._want_no_more_than(operation.previous, self._core.group)
+        if self._core.phase is Phase.SERVING:  # else any rank is better than none
+            self._leave_out_again(operation.released)
         self._review(operation)  # perhaps none has to leave
+
+    def _leave_out_again(self, released: Mapping[int, str]) -> None:
+        """Unless they have joined: their GPUs may be under repair."""
+        capacity = self._capacity
+        for rank, why in released.items():
+            if rank in capacity.wanted and self._core.ranks.state_of(rank) not in IN_GROUP:
+                capacity.disinvite(rank)
+                capacity.left_out[rank] = why
+                if capacity.is_alive(rank):
+                    self._group.lose({rank: why}, kill=True, doubtful=False)
 
     def _want_no_more_than(self, count: int, there: Iterable[Rank]) -> None:
         """A rank that is there is worth more than one that was meant to be."""

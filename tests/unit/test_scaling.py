@@ -392,6 +392,37 @@ def test_a_rank_that_was_drained_stays_out_if_the_way_down_is_undone() -> None:
     assert shell.state(1) is RankState.RETIRED
 
 
+def on_the_way_up_after_a_drain() -> Shell:
+    shell = Shell(SCALING).serve()
+    shell.order(p.RankDeed.DRAIN, 1)
+    shell.settle().scale(5, timeout_s=10.0)
+    return shell
+
+
+@pytest.mark.parametrize("ready", [(), (1,)])
+def test_a_rank_that_was_drained_is_out_again_if_the_way_up_is_undone(ready: tuple[int, ...]) -> None:
+    shell = on_the_way_up_after_a_drain()
+    shell.ready(*ready)
+    actions = shell.tick()
+    ended(shell, State.TIMED_OUT, 4)
+    assert shell.settle().serving == [0, 2, 3]
+    assert (shell.state(1), shell.controller.reason) == (RankState.EXCLUDED, "rank 1: drained by an operator")
+    assert not of(p.Fence, actions), "nobody has noticed"
+
+
+@pytest.mark.parametrize("meanwhile", ["released", "needed"])
+def test_it_comes_all_the_same_if_it_was_released_or_is_needed(meanwhile: str) -> None:
+    shell = on_the_way_up_after_a_drain()
+    if meanwhile == "released":
+        shell.order(p.RankDeed.RELEASE, 1)
+    else:
+        shell.exited(2, 3)
+        shell.fenced(0)
+    while not any(event["state"] is State.TIMED_OUT for event in events("operation_ended", shell.actions)):
+        shell.tick()
+    assert shell.settle().serving == [0, 1, 2, 3]
+
+
 def test_an_order_that_has_waited_does_not_start_a_rank_that_was_excluded_meanwhile() -> None:
     shell = Shell(SCALING).serve()
     shell.exited(3)
