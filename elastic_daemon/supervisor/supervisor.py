@@ -139,10 +139,8 @@ class Supervisor:
         before = signal.signal(signal.SIGHUP, signal.SIG_IGN if will is None else lambda one, _: hang_ups.append(one))
         self._terminal = Terminal(has_terminal, ignored=before is signal.SIG_IGN)
         self._exit = loop.create_future()
-        self._will = will
         if will is not None:
-            hosts = {(rank.rank, rank.incarnation): host_of(next(iter(rank.gpus), "")) for rank in will.legacy.ranks}
-            self._hosts.expected = {identity: host for identity, host in hosts.items() if host}
+            self._inherit(will)
         self._estate = kept.record
         self._runtime, self._listeners = kept.runtime, kept.listeners
         self.port = int(self._listeners[0].getsockname()[1])
@@ -227,6 +225,13 @@ class Supervisor:
             await self._watch.close()
             self._zygote.stop()
             await self._settle()
+
+    def _inherit(self, will: Will) -> None:
+        """Before anybody can connect."""
+        self._will = will
+        hosts = {(rank.rank, rank.incarnation): host_of(next(iter(rank.gpus), "")) for rank in will.legacy.ranks}
+        self._hosts.expected = {identity: host for identity, host in hosts.items() if host}
+        self._frontend.adopt(frontend_settings(will.settings))  # it may have missed a reload that has revoked a key
 
     async def _settle(self) -> None:
         """See the children's ends, and let tasks finish, before the runtime directory goes."""

@@ -283,6 +283,21 @@ async def test_a_reload_is_over_for_systemd_when_the_front_end_goes_by_it(
         await server.close()
 
 
+async def test_a_front_end_that_has_missed_a_reload_hears_of_it_from_the_next_supervisor(
+    clean_environment: pytest.MonkeyPatch, socket_dir: Path
+) -> None:
+    supervisor = Heard()
+    supervisor._inherit(SimpleNamespace(legacy=SimpleNamespace(ranks=()), settings=Settings(max_waiting=7)))
+    supervisor.publish(SNAPSHOT)
+    server = await supervisor.listen(path := str(socket_dir / "control.sock"))
+    front_end = Child(*await asyncio.open_unix_connection(path))
+    front_end.say(FrontendHello())
+    told = await front_end.hear()
+    assert isinstance(told, FrontendSettings) and told.max_waiting == 7
+    front_end.close()
+    await server.close()
+
+
 async def nowhere(*_: object) -> None:
     """An application that nobody asks."""
 
