@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import structlog
@@ -136,6 +137,20 @@ async def test_a_first_host_that_hears_nothing_leaves_an_agent_unanswered(socket
             while world.gates.unanswered_s < 0.1:
                 await asyncio.sleep(0.01)
         writer.close()
+
+
+async def test_a_first_host_that_is_reached_and_too_slow_is_told_from_one_that_is_not_there(
+    key: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("elastic_daemon.host.links.gates.CONNECT_TIMEOUT_S", 0.0)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        first = FirstHost(*silent.getsockname())
+        with pytest.raises(OSError, match=r"^no answer$"):
+            await reach(first, client_side(key), "control")
+        connected = AsyncMock(return_value=await asyncio.open_connection(*first))
+        monkeypatch.setattr("elastic_daemon.host.links.names.connect", connected)
+        with pytest.raises(OSError, match=r"connected, but .* round trip"):
+            await reach(first, client_side(key), "control")
 
 
 async def test_nobody_else_gets_in(tmp_path: Path, socket_dir: Path, key: Path) -> None:

@@ -21,6 +21,9 @@ from elastic_daemon.wire.credentials import credentials_of
 from elastic_daemon.wire.host_messages import OF_A_CLIENT, OPENED, Open, Place
 
 CONNECT_TIMEOUT_S: Final = 3.0
+"""For three round trips. Where that is too little, a host would not answer fences in time either."""
+
+TOO_SLOW: Final = "connected, but no answer in time: check the round trip, the MTU, and whether that host stands still"
 
 LASTING: Final = ("input", "output")
 """Where what is lost stays lost: the libraries at both ends connect again without a word."""
@@ -38,6 +41,7 @@ class FirstHost(NamedTuple):
 
 async def reach(first: FirstHost, context: ssl.SSLContext, place: Place) -> Ends:
     """Raises OSError when the first host, or `place` there, does not answer."""
+    far = None
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S) as deadline:
             far = Ends(*await names.connect(*first))
@@ -55,7 +59,7 @@ async def reach(first: FirstHost, context: ssl.SSLContext, place: Place) -> Ends
                 raise
             return far
     except TimeoutError as error:
-        raise ConnectionRefusedError("no answer") from error
+        raise ConnectionRefusedError("no answer" if far is None else TOO_SLOW) from error
 
 
 class Gates:
