@@ -58,6 +58,28 @@ async def test_one_that_hangs_costs_little_and_hides_no_other(
     assert [gpu.uuid for gpu in (await ask_driver(environment)).gpus] == [one, two, three, four]
 
 
+ONE_AFTER_THE_OTHER = """
+import threading, time, pynvml as nv
+turns = [threading.Event() for _ in range(5)]
+turns[0].set()
+def handle(index, real=nv.nvmlDeviceGetHandleByIndex):
+    turns[index].wait()
+    time.sleep(0.5 if index == 1 else 0)
+    turns[index + 1].set()
+    return real(index)
+nv.nvmlDeviceGetHandleByIndex = handle
+"""
+
+
+async def test_those_that_wait_behind_a_slow_one_are_listed(
+    simulator: Simulator, environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(driver, "NEXT_TIMEOUT_S", 0.1)
+    (tmp_path / "sitecustomize.py").write_text(ONE_AFTER_THE_OTHER)
+    listing = await ask_driver({**environment, "PYTHONPATH": str(tmp_path)})
+    assert len(listing.unread) <= 1, "only the last is in a hurry"
+
+
 async def test_one_that_answers_with_an_error_is_left_out(
     simulator: Simulator, environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,7 +21,7 @@ from watchdog.status import read_status
 LIST_TIMEOUT_S = 30.0
 """Without persistence mode the driver takes seconds to wake GPUs up."""
 NEXT_TIMEOUT_S = 5.0
-"""Once one has answered, the others do so within this time of each other, or hang."""
+"""For the last GPU. Several may be sound ones that wait behind a slow one, since GPUs share the driver's locks."""
 END_TIMEOUT_S = 1.0
 
 
@@ -57,7 +57,7 @@ async def ask_driver(environment: Mapping[str, str] | None = None) -> Listing:
     try:
         async with asyncio.timeout(LIST_TIMEOUT_S):
             while not listing.complete:
-                async with asyncio.timeout(NEXT_TIMEOUT_S if listing.any_read else None):
+                async with asyncio.timeout(NEXT_TIMEOUT_S if listing.one_is_behind else None):
                     line = await process.stdout.readline()
                 if not line:
                     break

@@ -49,6 +49,11 @@ class Listing:
         return self._count is not None and len(self._gpus) + len(self._unread) >= self._count
 
     @property
+    def one_is_behind(self) -> bool:
+        """All others have answered, so it holds up none."""
+        return self.any_read and len(self._gpus) + len(self._unread) + 1 == self._count
+
+    @property
     def gpus(self) -> tuple[Listed, ...]:
         """By index, those included that could not be read."""
         return tuple(self._gpus.get(index, Listed(index)) for index in range(self._count or 0))
