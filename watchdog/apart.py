@@ -1,4 +1,4 @@
-"""GPUs that are kept apart: those who read all GPUs, or wait for their events, do not touch them.
+"""GPUs that are kept apart: those who read all GPUs, or wait for their events, make no call for them.
 
 One that is slow, or does not answer, has a child of its own, so that the others go on being read. One that is let go is
 looked at now and then; in between nobody holds it, so that it can be reset.

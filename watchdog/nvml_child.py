@@ -11,13 +11,15 @@ to standard output, `t` says which:
                  deaf: {gpu: error}, absent: [gpu], skip: [gpu], expect: [gpu]}
                  at start and again; `deaf`: GPUs whose events could not be asked for; `absent`: known ones that are not
                  there; `skip`, `expect`: the orders that this answers
-    deaf         {}; no event is waited for until `opened` comes again: NVML keeps none for later
+    listening    {gpus: [uuid]}; the answer to `listen`
+    deaf         {}; no event is waited for until `opened` or `listening` comes again: NVML keeps none for later
     poll         {gpus: {uuid: reading}, slow: {uuid: seconds}}; readings (see nvml.py) that changed
     event        {gpu, signal, data, at}; `at` is CLOCK_MONOTONIC seconds
     broken       {error}; waiting for events failed, NVML is initialised again
     failed       {error}; NVML does not work at all; the process then ends with 3
 
 and reads commands, one a line: `now` (poll at once), `skip GPU,GPU` (initialise NVML again, and leave these alone),
+`avoid GPU,GPU` (leave these alone when NVML is next initialised), `listen` (pass on events between two polls),
 `expect GPU,GPU` (ranks are bound to these: say `opened` again if one is not there). How GPUs are written: places.py.
 It ends at end of file, and with its parent.
 """
@@ -25,7 +27,9 @@ It ends at end of file, and with its parent.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
+import math
 import os
 import select
 import signal
@@ -47,6 +51,8 @@ from watchdog.reopening import REOPEN_S, Reopening
 SLOW_POLL_S = 1.0
 """Interval of the signals that change slowly."""
 EVENT_WAIT_MS = 500
+EVENTS_PER_POLL = 1000
+"""A flood of them does not keep a GPU from being read."""
 TELL_SLOW_S = 0.1
 """A GPU whose reading takes longer is named."""
 FAILING_S = 2.0
@@ -135,9 +141,9 @@ class Child:
         again = False
         for command in commands:
             word, _, argument = command.partition(" ")
-            if word == "skip":
+            if word in ("skip", "avoid"):
                 self._skip = read_places(argument)
-                again = True
+                again |= word == "skip"
             elif word == "expect":
                 again |= self.expect(read_places(argument))
         return again
@@ -149,6 +155,15 @@ class Child:
         self._expected = frozenset(gpus)
         return not self._expected <= {gpu.uuid for gpu in self.driver.gpus} | self._skip.keys()
 
+    def pass_on_event(self, timeout_ms: int) -> bool:
+        """Whether one came in this time. Raises NVMLError."""
+        found = self.driver.wait(timeout_ms)
+        if found is not None:
+            address, name, data = found
+            uuid = next((gpu.uuid for gpu in self.driver.gpus if gpu.address == address), None)
+            send("event", gpu=uuid, signal=name, data=data, at=time.monotonic())
+        return found is not None
+
 
 class EventsChild(Child):
     def run(self) -> None:
@@ -156,20 +171,15 @@ class EventsChild(Child):
             wrong = self.driver.listen()
             self.announce(wrong)
             opened = time.monotonic()
-            by_address = {gpu.address: gpu for gpu in self.driver.gpus}
             retry_at = time.monotonic() + REOPEN_S[1] if wrong or self.driver.unreadable else None
             while not self.obey(self._commands.wait(0)):
                 try:
-                    found = self.driver.wait(EVENT_WAIT_MS)
+                    self.pass_on_event(EVENT_WAIT_MS)
                 except nv.NVMLError as error:  # a GPU is lost; or worse, which the next initialisation will tell
                     send("broken", error=str(error))
                     if time.monotonic() - opened < REOPEN_S[0]:  # again: do not spin
                         self.obey(self._commands.wait(REOPEN_S[0]))
                     break
-                if found is not None:
-                    address, name, data = found
-                    gpu = by_address.get(address)
-                    send("event", gpu=gpu.uuid if gpu else None, signal=name, data=data, at=time.monotonic())
                 self._page.count_cycle()
                 if retry_at is not None and time.monotonic() > retry_at:
                     break
@@ -179,8 +189,13 @@ class EventsChild(Child):
 
 
 class PollChild(Child):
-    def __init__(self, page: CallPage, known: Places, skip: Places, only: str | None, interval: float) -> None:
+    def __init__(
+        self, page: CallPage, known: Places, skip: Places, only: str | None, interval: float, slow_s: float = math.inf
+    ) -> None:
+        """`slow_s`: a GPU whose reading takes longer is about to get a child of its own."""
         super().__init__(page, known, skip, only)
+        self._slow_s = slow_s
+        self._listens = False
         self._interval = interval
         self._reopening = Reopening()
         self._readings: dict[str, dict[str, Any]] = {}
@@ -209,14 +224,28 @@ class PollChild(Child):
                 return self.driver.close()
             due = max(due + self._interval, time.monotonic())
             commands = self._commands.wait(due - time.monotonic())
-            if "now" in commands:
+            if "now" in commands or "listen" in commands:
                 due = time.monotonic()
+            self._hear("listen" in commands)
             # Handles stay bound to the GPUs that were there.
             missing = self._reopening.due(gone, present, self._open_took_s, time.monotonic())
             if self.obey(commands) or missing:
+                if self._listens:
+                    self._listens = False
+                    send("deaf")
                 self.open()
                 self._slow_at = 0.0
                 announced = False
+
+    def _hear(self, ordered: bool) -> None:
+        """Pass on the events that came during a poll. It is ordered again while the GPU cannot be registered."""
+        with contextlib.suppress(nv.NVMLError):  # what is wrong with the GPU, its reading says
+            if ordered and not self._listens and self.driver.gpus and not self.driver.listen():
+                self._listens = True
+                send("listening", gpus=[gpu.uuid for gpu in self.driver.gpus])
+            for _ in range(EVENTS_PER_POLL):
+                if not (self._listens and self.pass_on_event(0)):
+                    break
 
     def _poll_all(self, slow: bool) -> tuple[set[str], int]:
         """Send what changed. Returns the GPUs for which NVML must be opened anew, and how many there are besides."""
@@ -250,9 +279,11 @@ class PollChild(Child):
 
     def _poll(self, gpu: Gpu, slow: bool) -> dict[str, Any]:
         before = self._readings.get(gpu.uuid, {})
+        started = time.monotonic()
         try:
             told = gpu.read_fast()
-            if slow:
+            # The rest is a dozen calls, for which all other GPUs would wait. A first reading must be whole.
+            if slow and not (before and time.monotonic() - started > self._slow_s):
                 told.update(gpu.read_slow())
         except Trouble as trouble:
             reading = {**before, **trouble.as_reading()}
@@ -282,6 +313,7 @@ def main() -> None:
     parser.add_argument("--page-fd", type=int, required=True)
     parser.add_argument("--parent", type=int, required=True)
     parser.add_argument("--interval", type=float, default=0.25)
+    parser.add_argument("--slow-reading", type=float, default=math.inf)
     parser.add_argument("--known", type=read_places, default="", help="GPUs that have been seen before")
     parser.add_argument("--skip", type=read_places, default="")
     parser.add_argument("--only", metavar="GPU", help="read no other; its slot is that in --known")
@@ -298,7 +330,7 @@ def main() -> None:
         elif arguments.role == "events":
             EventsChild(page, *gpus).run()
         else:
-            PollChild(page, *gpus, arguments.interval).run(arguments.once)
+            PollChild(page, *gpus, arguments.interval, arguments.slow_reading).run(arguments.once)
     except nv.NVMLError as error:
         send("failed", error=str(error))
         sys.exit(3)

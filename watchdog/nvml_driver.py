@@ -101,18 +101,19 @@ class Driver:
 
     def listen(self) -> dict[str, str]:
         """Register for all wanted events that the GPUs support. Returns what went wrong, by UUID."""
+        self._call("event_set", self._free_events)
         self._events = events = self._call("event_set", nv.nvmlEventSetCreate)
         wrong: dict[str, str] = {}
         for gpu in self.gpus:
             try:
                 supported = self._call("register", partial(nv.nvmlDeviceGetSupportedEventTypes, gpu.handle), gpu.uuid)
                 wanted = sum(EVENTS.values()) & supported
-                gpu.missing = {name for name, bit in EVENTS.items() if not bit & supported}
+                gpu.missing |= {name for name, bit in EVENTS.items() if not bit & supported}
                 if wanted:
                     self._call("register", partial(nv.nvmlDeviceRegisterEvents, gpu.handle, wanted, events), gpu.uuid)
             except nv.NVMLError as error:
                 if error.value in UNSUPPORTED:
-                    gpu.missing = set(EVENTS)
+                    gpu.missing |= set(EVENTS)
                 else:
                     wrong[gpu.uuid] = str(error)
         return wrong

@@ -13,6 +13,9 @@ Nobody else touches a GPU that is kept apart. A child that survives SIGKILL is s
 counted, and nothing more is started for its GPU until it is gone. So a GPU has one, or two where it caught those that
 wait for events and read at once. A child that is late because it had no processor is left alone for longer.
 
+Who waits for events goes on hearing a GPU that has become slow or hangs: the wait is no call for it, and a GPU that
+hangs could not be registered again. Once that child has had to open the driver anew, the GPU's own child listens.
+
 Children answer later than they are asked, and may have been asked something else since. So an answer says what it is
 one to, and is believed only in what it speaks of.
 """
@@ -157,7 +160,8 @@ class Prober:
     @property
     def listening(self) -> frozenset[str]:
         """GPUs whose events are waited for now. What the driver reports of others meanwhile is lost: it keeps none."""
-        return self.events.child.listening if self.events.child is not None else frozenset()
+        slots = (self.events, *self.apart.values())
+        return frozenset(gpu for slot in slots if slot.child is not None for gpu in slot.child.listening)
 
     @property
     def pids(self) -> dict[str, int]:
@@ -174,9 +178,9 @@ class Prober:
 
     def let_go(self, gpus: Collection[str], now: float) -> None:
         """Hold none of these: they are out of use, and somebody may want to reset them. All others are wanted."""
-        new = set(gpus) - self.apart.keys()
+        new = set(gpus) - self.released
         for gpu in new:
-            self.apart[gpu] = Apart(settles=self.policy.settled)
+            self.apart.setdefault(gpu, Apart(settles=self.policy.settled))
         for gpu, case in self.apart.items():
             if case.let_go == (gpu in gpus):
                 continue
@@ -224,7 +228,7 @@ class Prober:
         killed = self._killed
         orders = ["--known", write_places(self._places), "--skip", write_places(self._skip())]
         if self.main.child is None and now >= self.main.due and "poll" not in killed:
-            self._start(self.main, "poll", orders, now)
+            self._start(self.main, "poll", [*orders, "--slow-reading", str(self.policy.slow_reading)], now)
             self._tell_expected()
         if self.events.child is None and now >= self.events.due and "events" not in killed:
             self._start(self.events, "events", orders, now)
@@ -315,9 +319,11 @@ class Prober:
                 self.sink.late(call.gpu, now, {"call": call.name, "seconds": seconds})
         elif not isinstance(slot, Apart):
             self._troubles[child.role] = f"{call.name} does not return"
-        self._replace(slot, now, key=call.gpu, put_off=again)
+        # A listener may have been caught by a GPU that hangs: the others must not wait for its end.
+        hanging = (gpu for gpu, case in self.apart.items() if gpu in child.gpus and case.unanswered is not None)
+        self._replace(slot, now, key=call.gpu or next(hanging, ""), put_off=again)
         if is_new:
-            self._tell_skips()
+            self._tell_skips(listen_on=True)
 
     def _keep_apart(self, gpu: str, now: float) -> Apart:
         case = self.apart.setdefault(gpu, Apart(settles=self.policy.settled))
@@ -376,14 +382,15 @@ class Prober:
     def _skip(self) -> Places:
         return {gpu: self._places.get(gpu) for gpu in self.apart}
 
-    def _tell_skips(self) -> None:
-        for slot in (self.main, self.events):
+    def _tell_skips(self, *, listen_on: bool = False) -> None:
+        """`listen_on`: who waits for events keeps the GPUs that it has."""
+        for slot, word in ((self.main, "skip"), (self.events, "avoid" if listen_on else "skip")):
             if slot.child is not None:
-                self._tell_skip(slot.child)
+                self._tell_skip(slot.child, word)
 
-    def _tell_skip(self, child: Child) -> None:
-        """It initialises NVML again by this, and so sees what came."""
-        child.tell(f"skip {write_places(self._skip())}")
+    def _tell_skip(self, child: Child, word: str = "skip") -> None:
+        """By `skip` it initialises NVML again, and so sees what came."""
+        child.tell(f"{word} {write_places(self._skip())}")
 
     def _on_message(self, child: Child, message: Message) -> None:
         now = self._now = max(self._now, child_time(message, self._now))
@@ -394,6 +401,8 @@ class Prober:
                 self._on_poll(child, message, now)
             case "event" if message["gpu"] is not None:
                 self.sink.event(message["gpu"], message["signal"], message["data"], now)
+            case "listening":
+                child.listening = frozenset(message["gpus"])
             case "deaf":
                 child.listening = frozenset()
             case "broken":  # GPUs stay fit: they are still read, and no rank could start anywhere otherwise
@@ -436,8 +445,8 @@ class Prober:
             log.info("gpus_listed", present=len(self.present), absent=sorted(self.absent), driver=self.driver)
         listener = self.events.child
         if child is self.main.child and listener is not None and listener.opened:
-            same_question = listener.skip == set(message["skip"]) == self.apart.keys()
-            if same_question and listener.gpus != gpus.keys():
+            same_question = listener.skip <= set(message["skip"]) == self.apart.keys()
+            if same_question and listener.gpus - self.apart.keys() != gpus.keys():
                 self._tell_skip(listener)
 
     def _on_listening(self, child: Child, message: Message) -> None:
@@ -446,11 +455,20 @@ class Prober:
         child.gpus = frozenset(gpu["uuid"] for gpu in message["gpus"])
         child.listening = child.gpus - message["deaf"].keys()
         log.info("events_awaited", gpus=len(child.listening), deaf=message["deaf"] or None)
+        for gpu in self.apart:
+            self._tell_listen(gpu)
+
+    def _tell_listen(self, gpu: str) -> None:
+        """Only where the listener has left it out: an event that is heard twice would confirm itself."""
+        listener, own = self.events.child, self.apart[gpu].child
+        if listener is not None and gpu in listener.skip and own is not None and not own.listening:
+            own.tell("listen")
 
     def _on_poll(self, child: Child, message: Message, now: float) -> None:
         only = next((gpu for gpu, case in self.apart.items() if case.child is child), None)
         if only is not None:
             self._answered(only, message["slow"].get(only, 0.0), now)
+            self._tell_listen(only)
         elif child is not self.main.child:
             return
         # A GPU with a child of its own is spoken for by that one: what another says of it is older.
@@ -464,7 +482,7 @@ class Prober:
                 self._keep_apart(gpu, now)
                 self.sink.condition(gpu, "driver_slow", True, now, {"seconds": slow[gpu]})
             if new:
-                self._tell_skips()
+                self._tell_skips(listen_on=True)
 
     def _answered(self, gpu: str, seconds: float, now: float) -> None:
         case = self.apart[gpu]

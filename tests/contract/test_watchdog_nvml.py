@@ -128,6 +128,28 @@ def test_slow_driver_is_suspect_only(watchdog: Watchdog, gpu: str) -> None:
     until(lambda: not watchdog.status()["driver"]["isolated"], "the GPU among the others again", 20)
 
 
+@pytest.mark.parametrize("fault", ["hangs", "is slow, and the listener new"])
+def test_an_xid_of_a_gpu_that_is_kept_apart_is_heard(
+    tmp_path: Path, simulated: tuple[Simulator, DaemonRoutes], fault: str
+) -> None:
+    sim, daemon = simulated
+    with serving(daemon), watching(tmp_path, sim, daemon) as watchdog:
+        sick = watchdog.gpus[1]
+        if fault == "hangs":
+            sim.hang(sick)
+            until(lambda: watchdog.events("driver_condition"), "a wedged driver", 15, watchdog.explain)
+        else:
+            sim.latency(sick, timedelta(seconds=0.14))
+            until(lambda: sick in watchdog.status()["driver"]["isolated"], "a child of its own", 15)
+            os.kill(watchdog.status()["driver"]["children"]["events"], signal.SIGKILL)
+            until(lambda: len(watchdog.events("events_awaited")) > 1, "another listener", 15)
+            since = time.time()
+            until(lambda: watchdog.status()["written"] > since and watchdog.gpu(sick)["listening"], "its events", 15)
+        sim.xid(sick, 79)
+        (heard,) = until(lambda: watchdog.events("driver_event"), "the Xid", 15, watchdog.explain)
+        assert (heard["gpu"], heard["number"]) == (sick, 79)
+
+
 def test_replaced_gpu_is_known_by_its_new_uuid(watchdog: Watchdog) -> None:
     old = watchdog.sim.list()[7].uuid
     new = watchdog.sim.replace(7)

@@ -80,6 +80,14 @@ def test_a_slowdown_that_cannot_be_read_any_more_drains_nobody(simulator, tmp_pa
     assert verdicts(tmp_path, sent) == ["suspect", "ok"]
 
 
+def test_the_others_do_not_wait_for_all_of_a_slow_reading(simulator, tmp_path):
+    gpu = simulator.list()[1].uuid
+    steps = ("child._slow_s = 0", "sim.temperature(1, 77); sim.remap_failure(1)", "child._slow_s = 60")
+    first, cut_short, whole = (sent[gpu] for sent in polls(tmp_path, *steps))
+    assert cut_short["failure"]
+    assert cut_short["celsius"] == first["celsius"] != whole["celsius"] == 77
+
+
 ONE_LINK_SAYS = """
 import pynvml as nv
 def fields(handle, wanted, real=nv.nvmlDeviceGetFieldValues):

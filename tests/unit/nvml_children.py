@@ -112,6 +112,10 @@ class FakeChild:
         word, _, argument = command.partition(" ")
         if word == "skip":
             self.left_alone, self._to_open = frozenset(read_places(argument)), True
+        elif word == "avoid":
+            self.left_alone = frozenset(read_places(argument))
+        elif word == "listen":
+            self._on_message(self, {"t": "listening", "gpus": self._mine()})
         elif word == "expect":
             self.expected = frozenset(read_places(argument))
             self._to_open |= not self.expected <= {*self._mine()} | self.left_alone

@@ -67,7 +67,7 @@ def test_one_that_survives_it_is_kept_and_nothing_more_is_started_for_its_gpu(wo
     world.run(300.0)
     assert world.prober.stuck == {A: (first,)}
     assert len(world.started) == before, "an hour of this would fill the machine"
-    assert A not in {gpu for child in world.living for gpu in child.gpus}
+    assert A not in {gpu for _, gpu in world.touched}
     assert all(world.now - world.read[gpu] < 0.5 for gpu in (B, C))
     world.heal()
     world.run(2.0)
@@ -93,10 +93,50 @@ def test_who_waits_for_events_is_told_at_once_what_to_leave_alone(world: World) 
     world.stuck.add(A)
     while not world.caught(A):
         world.step()
-    assert [*events.orders] == [f"skip {A}"]
+    assert [*events.orders] == [f"avoid {A}"]
     events.open_again()
     world.run(3.0)
     assert [child.role for child in world.caught(A)] == ["poll"]
+    assert world.prober.listening == {B, C}
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_a_gpu_that_is_kept_apart_is_heard_until_it_is_let_go(world: World, hangs: bool) -> None:
+    listener = world.prober.events.child
+    world.slow[A] = 0.4
+    world.hung.update([A] if hangs else [])
+    for _ in range(50):
+        world.step()
+        assert [child for child in world.living if A in child.listening] == [listener]
+        assert not any(child is listener for child, _ in world.touched), "all are unheard while it opens the driver"
+    assert world.prober.isolated == {A}
+    world.prober.let_go({A}, world.now)
+    world.run(1.0)
+    assert world.prober.listening == listener.gpus == {B, C}
+
+
+def test_a_gpu_that_comes_while_another_is_kept_apart_is_heard(world: World) -> None:
+    world.gone.add(C)
+    for child in world.living:
+        child.open_again()
+    world.slow[A] = 0.4
+    world.run(1.0)
+    assert world.prober.listening == {A, B}
+    world.gone.clear()
+    world.prober.main.child.open_again()
+    world.run(1.0)
+    assert world.prober.listening == {A, B, C}
+    assert [child.only for child in world.living if A in child.listening] == [A]
+
+
+def test_a_listener_that_is_stuck_while_it_holds_a_hanging_gpu_is_replaced(world: World) -> None:
+    listener = world.prober.events.child
+    world.hung.add(A)
+    world.run(2.0)
+    listener.at = ("", world.now)
+    listener.run = lambda _now: None  # not even to end
+    world.run(POLICY.init_deadline + 2.0)
+    assert world.prober.stuck == {A: (listener.pid,)}
     assert world.prober.listening == {B, C}
 
 
