@@ -9,10 +9,14 @@ import logging
 import os
 import sys
 from typing import Any
+from weakref import WeakSet
 
 import structlog
 
+log = structlog.get_logger(__name__)
+
 _PROCESS: dict[str, object] = {}
+_UNWRITABLE: WeakSet[logging.FileHandler] = WeakSet()
 
 
 def bind_process(**fields: object) -> None:
@@ -39,6 +43,7 @@ def configure_logging(level: str | None = None) -> None:
 
     if level is None:
         shield(loss_line)
+        logging.FileHandler.handle = _to_file_if_possible  # type: ignore[method-assign,assignment]
     threshold = logging.getLevelNamesMapping()[(level or os.environ.get("ELASTIC_LOG_LEVEL", "info")).upper()]
     structlog.configure(
         processors=[
@@ -52,6 +57,21 @@ def configure_logging(level: str | None = None) -> None:
         logger_factory=structlog.WriteLoggerFactory(sys.stderr),
         cache_logger_on_first_use=False,
     )
+
+
+def _to_file_if_possible(handler: logging.FileHandler, record: logging.LogRecord) -> bool:
+    """For the files of a logging configuration, such as vLLM reads. Python's handlers pass over errors as they write,
+    but not as they open a file again after a rotation: that would end a rank, or a request, for a line of its log."""
+    try:
+        taken = logging.Handler.handle(handler, record)
+    except OSError as error:
+        if handler not in _UNWRITABLE:
+            _UNWRITABLE.add(handler)
+            log.warning("log_file_unwritable", file=handler.baseFilename, reason=error.strerror)
+        return False
+    if taken:
+        _UNWRITABLE.discard(handler)
+    return taken
 
 
 def _renderer(form: str) -> structlog.types.Processor:

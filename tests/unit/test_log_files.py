@@ -1,0 +1,47 @@
+"""Files that a logging configuration names, after a rotation that went wrong."""
+
+from __future__ import annotations
+
+import logging
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from logging.handlers import WatchedFileHandler
+from pathlib import Path
+
+import pytest
+import structlog
+
+from elastic_daemon.telemetry.logs import configure_logging
+
+
+@pytest.fixture
+def started(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setenv("ELASTIC_LOG_FORMAT", "journal")
+    monkeypatch.setattr("watchdog.output.shield", lambda _: None)
+    monkeypatch.setattr(logging.FileHandler, "handle", logging.Handler.handle)  # to have it undone
+    yield
+    structlog.reset_defaults()
+
+
+@pytest.mark.usefixtures("started")
+@pytest.mark.parametrize("kind", [logging.FileHandler, WatchedFileHandler])
+def test_a_file_that_cannot_be_opened_again_costs_its_lines_alone(
+    kind: type[logging.FileHandler], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    configure_logging()
+    file = tmp_path / "logs" / "vllm.log"
+    file.parent.mkdir()
+    logger = logging.Logger("engine")
+    with closing(kind(file)) as handler:
+        logger.addHandler(handler)
+        for _ in range(2):
+            handler.close()  # as uvicorn has it done, when it configures its own log
+            shutil.rmtree(file.parent)
+            logger.error("lost")
+            logger.error("lost too")
+            file.parent.mkdir()
+            logger.error("written")
+            assert file.read_text() == "written\n"
+            (said,) = capsys.readouterr().err.splitlines()
+            assert "log_file_unwritable" in said and str(file) in said and "No such file" in said
