@@ -91,7 +91,7 @@ class Heir:
         try:
             self.pid = os.fork()
             if self.pid == 0:
-                _become(command, estate.descriptors, ignored, environment(environ))
+                _become(command, estate, ignored, environment(environ))
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked)
 
@@ -132,11 +132,27 @@ def environment(start: Mapping[str, str]) -> dict[str, str]:
     return now | {name: start[name] for name in EXPORTED if name in start}
 
 
-def _become(command: list[str], kept: Sequence[int], ignored: Sequence[int], env: Mapping[str, str]) -> None:
+def _enter_again() -> Unfit | None:
+    """A working directory that was removed, if another one has its path: torch cannot be imported without any."""
+    try:
+        os.getcwd()
+    except FileNotFoundError:
+        path = os.readlink("/proc/self/cwd").removesuffix(" (deleted)")
+        try:
+            os.chdir(path)  # no other: paths in the settings may be relative
+        except OSError as error:
+            return Unfit(f"the daemon's working directory {path} was removed ({error.strerror}): make it again")
+    return None
+
+
+def _become(command: list[str], estate: Estate, ignored: Sequence[int], env: Mapping[str, str]) -> None:
     """In a fork. Signals stay blocked until it can follow them."""
     try:
         os.setpgid(0, 0)
-        for descriptor in kept:
+        if (unfit := _enter_again()) is not None:
+            os.write(estate.line, encode(unfit))
+            return
+        for descriptor in estate.descriptors:
             os.set_inheritable(descriptor, True)
         for number in ignored:
             signal.signal(number, signal.SIG_IGN)
