@@ -343,6 +343,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self.model_executor.before_step = self._steps.launch
         self._steps.reads_blocks = self.scheduler.reads_blocks
         self._steps.scored_tokens = self.scheduler.scored_tokens
+        self._steps.picture_sizes = self.scheduler.picture_sizes
         self.scheduler.get_grammar_bitmask = self._masks
         self._steps.announce_work_of(self.scheduler)
         threading.Thread(target=self.listen, name="control", daemon=True).start()

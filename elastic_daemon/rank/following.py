@@ -193,9 +193,7 @@ class Follower:
         if isinstance(order, Do):
             return getattr(self, order.name)(*order.arguments)
         if order.method == "execute_model" and self._cost.layers:
-            step, cost = order.arguments[0], self._cost
-            logits_s = step.total_num_scheduled_tokens * cost.row_s  # only the core knows which prompts are scored
-            self._step_s = min(PATIENCE_S, cost.layers * cost.layer_s(step) + cost.intake_s(step) + logits_s)
+            self._step_s = min(PATIENCE_S, self._cost.longest_s(order.arguments[0]))
         (result,) = self._executor.collective_rpc(order.method, args=order.arguments, kwargs=order.named)
         if order.method == "sample_tokens":
             self._sampled = result.sampled_token_ids

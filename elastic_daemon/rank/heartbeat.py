@@ -197,6 +197,7 @@ class Steps:
         """Whether some are on their way from another server."""
         self.scored_tokens: Callable[[SchedulerOutput], int] = lambda scheduled: 0
         """How many tokens of prompts get logits in a step."""
+        self.picture_sizes: Callable[[SchedulerOutput], list[int]] = lambda scheduled: []
 
     @property
     def busy_s(self) -> float:
@@ -300,6 +301,7 @@ class Steps:
         phase, rows, layer_s, once_s = step_phase(scheduled), sampled_rows(scheduled), 0.0, 0.0
         if phase is Phase.PREFILL:
             rows, layer_s = rows + self.scored_tokens(scheduled), self._cost.layer_s(scheduled)
+            layer_s += self._cost.encoder_s(self.picture_sizes(scheduled))
             once_s = self._cost.intake_s(scheduled)
         elif (decode_s := self._cost.decode_s(scheduled)) * self._cost.layers >= SLIGHT_S:
             layer_s = decode_s

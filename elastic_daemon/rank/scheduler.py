@@ -243,6 +243,11 @@ class ElasticScheduler(Scheduler):
         planned = step.num_scheduled_tokens.items()
         return sum(count for name, count in planned if count > 1 and are_scored(self.requests[name].sampling_params))
 
+    def picture_sizes(self, step: SchedulerOutput) -> list[int]:
+        """The tokens of each that is encoded in a step."""
+        planned = step.scheduled_encoder_inputs.items()
+        return [self.requests[name].get_num_encoder_embeds(one) for name, inputs in planned for one in inputs]
+
     def reads_blocks(self) -> bool:
         """Whether a request waits for those of another server."""
         if self.connector is None or not self.connector.loads_go_on:

@@ -8,6 +8,8 @@ worker.
 
 from __future__ import annotations
 
+import math
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from vllm import envs
@@ -27,7 +29,10 @@ slow core took a tenth of that."""
 GARBAGE_S = 5e-8
 """For Python to look for garbage among the tokens of requests, also of those that wait. A core took half of that."""
 PICTURE_S = 1.0
-"""Counted in each layer for a picture or video. Its encoder runs before the first, and its size is not known here."""
+"""Counted in each layer for a picture or video, however small. Its encoder runs before the first."""
+PATCHES = 4
+"""Of a picture, for each of its tokens. In an encoder each attends to all others, and at once, however a prompt is cut
+into steps."""
 WIDEST_HEAD = 256
 """vLLM names the latent vector as the head of latent attention, but prompts are computed with plain heads, unless
 batches are to be invariant."""
@@ -71,6 +76,10 @@ class StepCost:
         each = step.total_num_scheduled_tokens / len(step.num_scheduled_tokens)
         return each * sum(step.scheduled_cached_reqs.num_computed_tokens) * self.pair_s
 
+    def encoder_s(self, sizes: Iterable[int]) -> float:
+        """Attention in pictures of so many tokens, in a layer. The model's layers stand in for the encoder's."""
+        return sum((PATCHES * tokens) ** 2 for tokens in sizes) * self.pair_s
+
     def layer_s(self, step: SchedulerOutput) -> float:
         cached = step.scheduled_cached_reqs
         contexts = dict(zip(cached.req_ids, cached.num_computed_tokens, strict=True))
@@ -78,3 +87,9 @@ class StepCost:
         pairs = sum(count * (contexts.get(name, 0) + count / 2) for name, count in step.num_scheduled_tokens.items())
         pictures = sum(map(len, step.scheduled_encoder_inputs.values()))
         return step.total_num_scheduled_tokens * self.token_s + pairs * self.pair_s + pictures * PICTURE_S
+
+    def longest_s(self, step: SchedulerOutput) -> float:
+        """All of a step, for a follower. Only the core knows which prompts are scored, and how large pictures are."""
+        if step.scheduled_encoder_inputs:
+            return math.inf
+        return self.layers * self.layer_s(step) + self.intake_s(step) + step.total_num_scheduled_tokens * self.row_s

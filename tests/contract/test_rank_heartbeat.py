@@ -334,6 +334,19 @@ def test_so_are_many_answers_to_one_long_prompt(tmp_path, requests, drafts, laye
         assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
 
 
+def test_so_is_a_large_picture_of_which_a_step_computes_few_tokens(tmp_path):
+    planned = SchedulerOutput.make_empty()
+    planned.num_scheduled_tokens, planned.total_num_scheduled_tokens = {"a": 2}, 2
+    page = HeartbeatWriter(tmp_path, 0, 1)
+    planned.scheduled_encoder_inputs = {"a": [0]}
+    cost = StepCost(layers=10, pair_s=1e-9)
+    steps = Steps(page, cost=cost)
+    steps.picture_sizes = lambda _: [10_000]
+    steps.launch(planned)
+    assert steps.busy_s == pytest.approx(26.0)
+    assert cost.longest_s(planned) >= steps.busy_s
+
+
 def test_so_are_many_rows_of_logits_and_masks(tmp_path):
     def step(requests, tokens):
         planned = SchedulerOutput.make_empty()

@@ -179,6 +179,7 @@ NAMED_FLAGS_OF_VLLM = {
     "--generation-config",
     "--max-num-active-seqs",
     "--mm-encoder-only",
+    "--mm-processor-kwargs",
     "--no-swa-bounded-replay",
     "--revision",
     "--tokenizer",
