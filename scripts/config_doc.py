@@ -77,7 +77,7 @@ process cannot read its environment anew.
 - The event `reloaded` names what differs and has to wait for a restart (`needs_restart`).
 - Where anything at all is wrong, nothing changes, and the event `reload_failed` says why.
 - `log_level` changes for supervisor, front end and ranks, and not for watchdogs or agents.
-- What the daemon already waits for keeps its deadline.
+- What the daemon already waits for keeps its deadline. Downloads keep the `start_timeout` of the supervisor's start.
 
 A daemon stops when its terminal closes, unless it was started with `nohup` or `setsid`. After a logout that left it
 running, SIGHUP is a reload again.
