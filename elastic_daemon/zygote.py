@@ -32,6 +32,7 @@ from elastic_daemon.host.reprieve import Reprieve
 from elastic_daemon.host.stacks import dump_no_core
 from elastic_daemon.host.titles import set_title
 from elastic_daemon.settings import umask
+from elastic_daemon.telemetry.log_handlers import bound_handlers
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat import gpu_survey
 from elastic_daemon.vllm_compat.checkpoint_identity import Checkpoint
@@ -278,6 +279,7 @@ class Zygote:
             set_title(f"API server {number}")
             waiting.use(number)
             self._require_texts()
+            bound_handlers()
             run_api_process(self._deployment, order, own, waiting)
 
         def replace() -> None:
@@ -332,12 +334,14 @@ class Zygote:
         from elastic_daemon.rank.process import run_rank
         from elastic_daemon.vllm_compat.rank_config import for_rank
 
+        bound_handlers()
         run_rank(for_rank(self._deployment.config, self._plan(order, followers=followers)), order)
 
     def _follow(self, order: ForkRank, shard: int, descriptor: int) -> None:
         from elastic_daemon.rank.following import run_follower
         from elastic_daemon.vllm_compat.rank_config import for_rank
 
+        bound_handlers()
         run_follower(for_rank(self._deployment.config, self._plan(order, shard=shard)), order, descriptor)
 
     def _plan(self, order: ForkRank, **of_shard: Any) -> Any:
@@ -364,6 +368,7 @@ class Zygote:
         from elastic_daemon.frontend.frontend import run_frontend
 
         self._require_texts()
+        bound_handlers()
         run_frontend(self._deployment, order, servers)
 
     def _require_texts(self) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import logging
 import math
 import os
 import socket
@@ -21,6 +22,7 @@ from fastapi import FastAPI
 from prometheus_client import REGISTRY
 from starlette.types import ASGIApp
 from tenacity import AsyncRetrying
+from uvicorn.logging import DefaultFormatter
 from vllm.envs import enable_envs_cache
 from vllm.v1.engine.async_llm import AsyncLLM
 
@@ -168,10 +170,12 @@ class ApiServer:
         await self._proxy.connect()
         self._guard = AccessGuard(self._proxy, _rules_of(settings))
         self._sizes = SizeLimits(self._guard, settings.max_body_bytes)
+        _log_as_uvicorn()
         self._server = uvicorn.Server(
             uvicorn.Config(
                 ProbePaths(CorsForRefusals(self._sizes, vars(deployment.args))),
                 lifespan="on",
+                log_config=None,
                 log_level="warning",
                 access_log=False,
                 workers=1,  # else $WEB_CONCURRENCY, which is meant for other servers
@@ -290,6 +294,13 @@ class ApiServer:
         except ConfigError as error:  # it goes on with the certificate that it has
             log.warning("certificate_unreadable", reason=str(error))
         configure_logging(settings.log_level)
+
+
+def _log_as_uvicorn() -> None:
+    """If uvicorn saw to this, it would close the handlers of vLLM's log, and wait for one that stands still."""
+    handler, logger = logging.StreamHandler(), logging.getLogger("uvicorn")
+    handler.setFormatter(DefaultFormatter("%(levelprefix)s %(message)s"))
+    logger.handlers, logger.propagate = [handler], False
 
 
 def _limits_of(settings: FrontendSettings) -> Limits:

@@ -1,0 +1,41 @@
+"""Prepares a front end as a fork of the zygote does, and prints as JSON what that has done to the process."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import os
+import sys
+from types import SimpleNamespace
+from unittest import mock
+
+from elastic_daemon.host.launcher import child_environment
+
+if __name__ == "__main__":
+    os.environ.update(child_environment())
+    from elastic_daemon.zygote import import_engine
+
+    import_engine()
+    from elastic_daemon.frontend.api_server import ApiServer
+    from elastic_daemon.frontend.control_proxy import ControlProxy
+    from elastic_daemon.frontend.engine_client import ElasticClient
+    from elastic_daemon.rank.vocabulary import read_for_forks
+    from elastic_daemon.settings.settings import Settings
+    from elastic_daemon.supervisor.frontend_link import frontend_settings
+    from elastic_daemon.vllm_compat.configure import configure
+
+    deployment = configure(Settings().vllm_flags, 2, 1, "cpu")
+    read_for_forks(deployment.config)
+
+    async def prepare() -> None:
+        order = SimpleNamespace(settings=frontend_settings(Settings()), tls=None, http_socket="")
+        client = ElasticClient(deployment.config, "inproc://input", "inproc://output", 0.0)
+        with mock.patch.object(ControlProxy, "connect"):
+            await ApiServer(deployment, order, client).prepare()
+
+    before = set(sys.modules)
+    with mock.patch.object(logging, "shutdown") as closing:
+        asyncio.run(prepare())
+    imported = sorted(name for name in sys.modules.keys() - before if name.startswith("vllm."))
+    print(json.dumps({"imported": imported, "closed_handlers": closing.called}))

@@ -1,0 +1,21 @@
+"""What a front end does between its fork and its first request."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests import nursery
+
+pytestmark = pytest.mark.contract
+
+
+@pytest.fixture(scope="module")
+def prepared() -> Any:
+    return nursery.answer("tests.contract.prepared_frontend", timeout_s=120)
+
+
+def test_it_closes_no_handler_of_the_log(prepared: Any) -> None:
+    """It would wait for one that stands still."""
+    assert not prepared["closed_handlers"]
