@@ -52,6 +52,7 @@ from elastic_daemon.rank.step_state import StepState
 from elastic_daemon.rank.stream_counters import StreamCounters
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat.asked_logs import asked_of, let_through
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.changed import changed
 from elastic_daemon.vllm_compat.graph_modes import pieces_hold_collectives
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
@@ -208,6 +209,10 @@ class ElasticWorker:
         with self.groups.rehearsal(plan.position % members, members):
             load()
         self.adopt_group(self.model_runner._loaded.placed)
+
+    def initialize_from_config(self, kv_cache_config: Any) -> None:
+        super().initialize_from_config(kv_cache_config)  # type: ignore[misc]  # of vLLM's worker
+        VLLM.copy_whole_blocks(self.model_runner.kv_caches)
 
     def rehearse(self) -> None:
         """Run the model alone for this group and those after a loss or two. Experts stay where they are, so that what

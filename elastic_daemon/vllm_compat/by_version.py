@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
+import torch
 import vllm
 from vllm.compilation.breakable_cudagraph import is_breakable_cudagraph_enabled
 from vllm.config import CompilationConfig, CUDAGraphMode, LoRAConfig, ParallelConfig, VllmConfig
@@ -84,6 +85,11 @@ class Vllm032:
 
     def adapt_embeddings(self, _: LoRAConfig) -> None:
         """Let adapters change the embedding and the head, as this version always does."""
+
+    def copy_whole_blocks(self, caches: list[torch.Tensor]) -> None:
+        """Put a runner's caches in order. For a hit within a block (`--prefix-match-unit`) vLLM copies that block, but
+        of caches at one address only in the first. That of a recurrent layer has only the beginning of each block."""
+        caches.sort(key=lambda cache: cache.nbytes, reverse=True)
 
     def prepared(self, prepare: Any, step: Any, *, warmup: bool) -> Any:
         """A step of this size that is ready to be captured, as vLLM's runner prepares it."""
@@ -173,6 +179,9 @@ class Vllm035(Vllm032):
         adapters.enable_embedding_modules = True  # or it serves an adapter without these parts
         # It would then score no prompt of any client, since its head cannot. Ours can (`rank/adapted_prompts.py`).
         LoRAConfig.validate_prompt_logprobs = lambda *_: None
+
+    def copy_whole_blocks(self, _: list[torch.Tensor]) -> None:
+        pass
 
     def prepared(self, prepare: Any, step: Any, *, warmup: bool) -> Any:
         return prepare(step)

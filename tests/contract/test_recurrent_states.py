@@ -2,16 +2,19 @@
 model. A state is one number for all tokens so far, so whatever a request starts from can be checked."""
 
 import zlib
+from types import SimpleNamespace
 
 import pytest
 import torch
 from vllm.sampling_params import SamplingParams
 from vllm.utils.hashing import sha256
-from vllm.v1.core.kv_cache_utils import get_request_block_hasher
+from vllm.v1.core.kv_cache_utils import KVCacheBlockCopy, get_request_block_hasher
 from vllm.v1.request import Request
 from vllm.v1.structured_output import StructuredOutputManager
+from vllm.v1.worker import utils
 
 from elastic_daemon.rank.scheduler import ElasticAsyncScheduler, ElasticScheduler
+from elastic_daemon.rank.worker import ElasticWorker
 from elastic_daemon.vllm_compat.resume import restore_output, resuming_params
 from elastic_daemon.vllm_compat.versions import V0_35, V0_36
 from tests.contract.installed import has, needs
@@ -96,3 +99,21 @@ class RecurrentWorld(World):
 @pytest.mark.parametrize("seed", range(10))
 def test_a_request_starts_from_the_right_state_whatever_was_cut(kind, in_flight, within_steps, seed):
     RecurrentWorld(kind, seed, within_steps).live(in_flight)
+
+
+def test_a_hit_within_a_block_gets_all_of_that_block(monkeypatch):
+    """A state is smaller than the keys and values that other blocks have in its place."""
+    memory = torch.arange(2 * 4 * 8.0).view(2, 4, 8)  # layers, blocks, numbers
+
+    class WithCaches:
+        def initialize_from_config(self, _):
+            self.model_runner = SimpleNamespace(kv_caches=[memory[0, :, :3], memory[0], memory[1]])
+
+    class Worker(ElasticWorker, WithCaches):
+        pass
+
+    worker = Worker()
+    worker.initialize_from_config(None)
+    monkeypatch.setattr(utils, "async_tensor_h2d", torch.as_tensor)
+    utils.copy_kv_cache_blocks_inplace(worker.model_runner.kv_caches, 4, [KVCacheBlockCopy(1, 2)])
+    assert torch.equal(memory[:, 2], memory[:, 1])
