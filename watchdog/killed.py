@@ -14,10 +14,12 @@ class Killed:
         self._reap_s = reap_s
         self._starved_s = starved_s
         self._children: list[tuple[str, Child]] = []
+        self.passed_over: set[Child] = set()
+        """Those of them whose end nobody waits for."""
 
     def __contains__(self, key: str) -> bool:
         """A child that was killed there has not ended: no other may go there."""
-        return any(one == key for one, _ in self._children)
+        return any(one == key and child not in self.passed_over for one, child in self._children)
 
     def add(self, key: str, child: Child) -> None:
         self._children.append((key, child))
@@ -25,6 +27,7 @@ class Killed:
     def remove(self, child: Child) -> None:
         """It has ended."""
         self._children = [(key, one) for key, one in self._children if one is not child]
+        self.passed_over.discard(child)
 
     def stuck(self, now: float) -> dict[str, tuple[int, ...]]:
         """Pids of those that survived SIGKILL. One whose start hangs has none, and says nothing of its GPU."""

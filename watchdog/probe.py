@@ -319,9 +319,12 @@ class Prober:
                 self.sink.late(call.gpu, now, {"call": call.name, "seconds": seconds})
         elif not isinstance(slot, Apart):
             self._troubles[child.role] = f"{call.name} does not return"
-        # A listener may have been caught by a GPU that hangs: the others must not wait for its end.
-        hanging = (gpu for gpu, case in self.apart.items() if gpu in child.gpus and case.unanswered is not None)
-        self._replace(slot, now, key=call.gpu or next(hanging, ""), put_off=again)
+        # A listener may have been caught by a GPU that hangs: the others must not wait for its end. It is no evidence
+        # against that GPU, which may only be the first that was asked when all stood still.
+        hangs = any(gpu in child.gpus and case.unanswered is not None for gpu, case in self.apart.items())
+        if hangs and not call.gpu and len(self._killed.passed_over) < self.policy.max_isolated:
+            self._killed.passed_over.add(child)
+        self._replace(slot, now, key=call.gpu, put_off=again)
         if is_new:
             self._tell_skips(listen_on=True)
 
@@ -399,7 +402,7 @@ class Prober:
                 self._on_opened(child, message, now)
             case "poll":
                 self._on_poll(child, message, now)
-            case "event" if message["gpu"] is not None:
+            case "event" if message["gpu"] is not None and not self._is_echo(child, message["gpu"]):
                 self.sink.event(message["gpu"], message["signal"], message["data"], now)
             case "listening":
                 child.listening = frozenset(message["gpus"])
@@ -459,10 +462,15 @@ class Prober:
             self._tell_listen(gpu)
 
     def _tell_listen(self, gpu: str) -> None:
-        """Only where the listener has left it out: an event that is heard twice would confirm itself."""
+        """Where the listener has left it out, or has not found it: it looks for none that is kept apart."""
         listener, own = self.events.child, self.apart[gpu].child
-        if listener is not None and gpu in listener.skip and own is not None and not own.listening:
+        if listener is not None and listener.opened and gpu not in listener.gpus and own and not own.listening:
             own.tell("listen")
+
+    def _is_echo(self, child: Child, gpu: str) -> bool:
+        """The listener has registered it too, by an older order. An event that is heard twice would confirm itself."""
+        listener = self.events.child
+        return listener is not None and child is not listener and gpu in listener.listening
 
     def _on_poll(self, child: Child, message: Message, now: float) -> None:
         only = next((gpu for gpu, case in self.apart.items() if case.child is child), None)

@@ -73,6 +73,10 @@ class FakeChild:
             self._obey(self.orders.popleft())
         self._to_open = True
 
+    def hear(self, gpu: str) -> None:
+        if gpu in self.listening and self.killed is None:
+            self._on_message(self, {"t": "event", "gpu": gpu, "signal": "xid", "data": 79})
+
     def kill(self, now: float) -> None:
         if self.killed is None:
             self.killed = now
@@ -167,6 +171,7 @@ class World:
         """GPUs that were ever said to be absent."""
         self.read: dict[str, float] = {}
         self.details: list[Mapping[str, Any]] = []
+        self._heard = 0
         self._pid = 0
         self.prober = Prober({}, self)
 
@@ -207,6 +212,13 @@ class World:
         for _ in range(round(seconds / STEP_S)):
             self.step()
 
+    def xid(self, gpu: str) -> int:
+        """How often it is reported."""
+        self._heard = 0
+        for child in self.living:
+            child.hear(gpu)
+        return self._heard
+
     def caught(self, gpu: str) -> list[FakeChild]:
         """Who was killed in a call on this GPU and has not ended."""
         return [child for child in self.living if child.killed is not None and child.at and child.at[0] == gpu]
@@ -222,7 +234,7 @@ class World:
         self.read.update(dict.fromkeys(readings, now))
 
     def event(self, *_: object) -> None:
-        pass
+        self._heard += 1
 
     def condition(self, gpu: str, signal: str, holds: bool, now: float, detail: Mapping[str, Any]) -> None:
         self.conditions[gpu, signal] = holds

@@ -136,8 +136,64 @@ def test_a_listener_that_is_stuck_while_it_holds_a_hanging_gpu_is_replaced(world
     listener.at = ("", world.now)
     listener.run = lambda _now: None  # not even to end
     world.run(POLICY.init_deadline + 2.0)
-    assert world.prober.stuck == {A: (listener.pid,)}
+    assert world.prober.stuck == {"events": (listener.pid,)}
     assert world.prober.listening == {B, C}
+
+
+def stick_listener_in_a_stall(world: World) -> None:
+    """The GPU that was asked first is kept apart. All answer again, and the listener stays where it is."""
+    listener = world.prober.events.child
+    world.hung.update(GPUS)
+    listener.at = ("", world.now)
+    listener.run = lambda _now: None
+    world.run(POLICY.init_deadline + 2.0)
+    world.heal()
+    world.run(POLICY.retry[1] + POLICY.settled)
+
+
+def test_a_listener_that_stays_stuck_convicts_no_gpu(world: World) -> None:
+    stick_listener_in_a_stall(world)
+    assert not world.said("driver_wedged")
+    assert (world.prober.isolated, world.prober.listening) == (set(), set(GPUS))
+
+
+def test_stuck_listeners_do_not_fill_the_machine(world: World) -> None:
+    world.prober.policy = ProbePolicy(max_isolated=3)
+    for _ in range(4):
+        stick_listener_in_a_stall(world)
+    assert len(world.prober.stuck["events"]) == 4
+    assert world.prober.events.child is None
+
+
+def test_a_gpu_that_is_slow_when_it_comes_is_heard(world: World) -> None:
+    """It is kept apart by its first reading, before any list has it."""
+    world.gone.add(C)
+    for child in world.living:
+        child.open_again()
+    world.run(1.0)
+    world.gone.clear()
+    world.slow[C] = 0.4
+    world.run(1.0)
+    assert world.prober.isolated == {C}
+    assert [world.xid(gpu) for gpu in GPUS] == [1, 1, 1]
+
+
+def test_an_xid_counts_once_if_the_listener_has_answered_an_older_order(world: World) -> None:
+    """A GPU is slow again, and heard by its own child, before the listener has opened the driver to take it back."""
+    listener = world.prober.events.child
+    world.slow[A] = 0.4
+    world.run(1.0)
+    listener.open_again()
+    world.run(1.0)
+    run, listener.run = listener.run, lambda _now: None
+    world.slow.clear()
+    world.run(POLICY.settled + 1.0)
+    assert not world.prober.isolated
+    world.slow[A] = 0.4
+    world.run(1.0)
+    listener.run = run
+    world.run(1.0)
+    assert world.xid(A) == 1
 
 
 def test_a_gpu_gets_no_child_of_its_own_while_the_one_for_all_is_there(world: World) -> None:
