@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import errno
+import io
 import logging
 import os
 import sys
@@ -17,6 +19,7 @@ log = structlog.get_logger(__name__)
 
 _PROCESS: dict[str, object] = {}
 _UNWRITABLE: WeakSet[logging.FileHandler] = WeakSet()
+_OPEN = logging.FileHandler._open
 
 
 def bind_process(**fields: object) -> None:
@@ -44,6 +47,7 @@ def configure_logging(level: str | None = None) -> None:
     if level is None:
         shield(loss_line)
         logging.FileHandler.handle = _to_file_if_possible  # type: ignore[method-assign,assignment]
+        logging.FileHandler._open = _open_file  # type: ignore[method-assign,assignment]
     threshold = logging.getLevelNamesMapping()[(level or os.environ.get("ELASTIC_LOG_LEVEL", "info")).upper()]
     structlog.configure(
         processors=[
@@ -72,6 +76,21 @@ def _to_file_if_possible(handler: logging.FileHandler, record: logging.LogRecord
     if taken:
         _UNWRITABLE.discard(handler)
     return taken
+
+
+def _open_file(handler: logging.FileHandler) -> io.TextIOWrapper:
+    """Such a file may be /dev/stdout or /dev/stderr. They are sockets here, which cannot be opened by a name."""
+    from watchdog.logs import loss_line
+    from watchdog.output import Outlet
+
+    try:
+        return _OPEN(handler)
+    except OSError as error:
+        for fd in (1, 2):
+            if error.errno == errno.ENXIO and os.path.samestat(os.stat(handler.baseFilename), os.fstat(fd)):
+                outlet: Any = Outlet(fd, loss_line)
+                return io.TextIOWrapper(outlet, "utf-8", "backslashreplace")
+        raise
 
 
 def _renderer(form: str) -> structlog.types.Processor:

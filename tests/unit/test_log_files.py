@@ -1,9 +1,11 @@
-"""Files that a logging configuration names, after a rotation that went wrong."""
+"""Files that a logging configuration names, and that cannot be opened."""
 
 from __future__ import annotations
 
 import logging
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from logging.handlers import WatchedFileHandler
@@ -20,6 +22,7 @@ def started(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setenv("ELASTIC_LOG_FORMAT", "journal")
     monkeypatch.setattr("watchdog.output.shield", lambda _: None)
     monkeypatch.setattr(logging.FileHandler, "handle", logging.Handler.handle)  # to have it undone
+    monkeypatch.setattr(logging.FileHandler, "_open", logging.FileHandler._open)
     yield
     structlog.reset_defaults()
 
@@ -45,3 +48,16 @@ def test_a_file_that_cannot_be_opened_again_costs_its_lines_alone(
             assert file.read_text() == "written\n"
             (said,) = capsys.readouterr().err.splitlines()
             assert "log_file_unwritable" in said and str(file) in said and "No such file" in said
+
+
+def test_standard_output_and_error_may_be_named_as_files() -> None:
+    program = """
+import logging
+from elastic_daemon.telemetry.logs import configure_logging
+configure_logging()
+for name in ("/dev/stdout", "/dev/stderr"):
+    logging.basicConfig(filename=name, format="%(message)s", force=True)
+    logging.error(name)
+"""
+    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert (ran.stdout, ran.stderr) == ("/dev/stdout\n", "/dev/stderr\n")
