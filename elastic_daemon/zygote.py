@@ -435,12 +435,15 @@ def import_engine() -> None:
             gpu_survey.first_slots()
         with breakable_imports():
             import elastic_daemon.frontend.api_process
+            import elastic_daemon.frontend.forkable
             import elastic_daemon.frontend.frontend
             import elastic_daemon.rank.core
             import elastic_daemon.rank.following
             import elastic_daemon.rank.process
             import elastic_daemon.vllm_compat.configure
-            import elastic_daemon.vllm_compat.rank_config  # noqa: F401
+            import elastic_daemon.vllm_compat.rank_config
+
+            elastic_daemon.frontend.forkable.import_needed()
     except ImportError as error:
         raise engine_missing(error) from error
 

@@ -19,3 +19,8 @@ def prepared() -> Any:
 def test_it_closes_no_handler_of_the_log(prepared: Any) -> None:
     """It would wait for one that stands still."""
     assert not prepared["closed_handlers"]
+
+
+def test_it_imports_nothing_of_vllm(prepared: Any) -> None:
+    """After an upgrade it would mix two versions."""
+    assert prepared["imported"] == []
