@@ -106,14 +106,16 @@ def _feed(past: _Past, output: Sequence[int], manager: StructuredOutputManager) 
     """Returns how many tokens were accepted.
 
     Each is fed after it became output, as it was when it came: what ends a reasoning section, and what comes after the
-    end of a grammar, depends on that. Only where no section ends many are passed over at once.
+    end of a grammar, depends on that. Only where no section ends many are passed over at once. Some parsers see no end
+    where another section begins behind it, so none of the many may be a token that marks such a thing.
     """
     request, done = cast(Request, past), 0
+    marks = set(manager.tokenizer.get_added_vocab().values()) if manager.reasoner_cls is not None else set()
     while done < len(output):
         stride = list(output[done : done + THINKING_STRIDE])
         past.all_token_ids += stride
         bounds = manager._get_constraint_bounds(request, stride, spec_tokens_committed=True)
-        if bounds.grammar_start <= len(stride):
+        if bounds.grammar_start <= len(stride) or not marks.isdisjoint(stride):
             del past.all_token_ids[-len(stride) :]
             for accepted, token in enumerate(stride):
                 past.all_token_ids.append(token)

@@ -249,6 +249,26 @@ def test_long_thinking_holds_up_nobody(config: VllmConfig, ended: bool) -> None:
     assert (len(bench.allows(resumed)) == 10) is ended
 
 
+class Rethinker(Reasoner):
+    """Goes by the last mark that it is shown, as Kimi K3's parser does. The token for unknown text begins a section."""
+
+    BEGIN = 2
+
+    def is_reasoning_end_streaming(self, _, delta):
+        return [token for token in delta if token in (self._end, self.BEGIN)][-1:] == [self._end]
+
+
+def test_the_first_end_of_reasoning_counts_though_more_of_it_follows(config):
+    bench = Bench(config, ElasticScheduler)
+    bench.manager.reasoner_cls = Rethinker
+    grammar, output = {"regex": "1[^;]*;"}, [*bench.tokens("ab~1"), Rethinker.BEGIN]
+    lived = bench.lived(grammar, output)
+    resumed = bench.admit(grammar, output, "resumed")
+    bench.step()
+    assert resumed.structured_output_request.reasoning_ended
+    assert bench.mask(resumed) == bench.mask(lived)
+
+
 class Reader(Reasoner):
     asked: ClassVar[list[tuple[threading.Thread, int]]] = []
 
