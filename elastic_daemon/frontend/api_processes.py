@@ -314,8 +314,7 @@ class ApiProcesses:
             if not askers:
                 return
             began = time.monotonic()
-            # One that hangs would make each reading late, until it is killed.
-            await self._ask([(one, TellMetrics) for one in self._processes if one.silence.silent_s <= ANSWER_S])
+            await self._ask((process, TellMetrics) for process in self._answering())
             total = added((*(one.metrics for one in self._processes), self._metrics_of_ended))
             held = self._client.held + self.waits.elsewhere
             total = tuple(with_held(total, held, self._client.membership.ranks.values()))
@@ -348,7 +347,11 @@ class ApiProcesses:
         self._client.service.hold_timeout_s = settings.hold_timeout_s
         configure_logging(settings.log_level)
         self._tell_all(settings)
-        await self._ask([(process, Sync) for process in self._processes])
+        await self._ask((process, Sync) for process in self._answering())
+
+    def _answering(self) -> list[ApiHandle]:
+        """One that hangs would make each question late, and the membership behind it, until it is killed."""
+        return [process for process in self._processes if process.silence.silent_s <= ANSWER_S]
 
     def stop(self, within_s: float | None = None) -> None:
         self.stopping = True

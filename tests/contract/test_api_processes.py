@@ -364,6 +364,16 @@ async def test_no_connection_goes_to_a_process_that_says_nothing(world):
     writer.close()
 
 
+async def test_settings_do_not_wait_for_a_process_that_says_nothing(world, monkeypatch):
+    """After a takeover the membership comes behind them."""
+    monkeypatch.setattr("elastic_daemon.frontend.api_processes.ANSWER_S", TIMEOUT_S + 1)
+    for handle in world.api._processes:
+        handle.silence.silent_s = TIMEOUT_S + 2
+    async with asyncio.timeout(TIMEOUT_S):
+        await world.api.adopt(frontend_settings(Settings(hold_timeout=77)))
+    assert world.api._client.service.hold_timeout_s == 77
+
+
 @pytest.mark.parametrize("stops", [False, True])
 async def test_connections_wait_while_no_process_has_room(world, monkeypatch, stops):
     """One of the two never takes any."""
