@@ -11,7 +11,7 @@ import errno
 import mmap
 import queue
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar
 
@@ -19,6 +19,7 @@ import structlog
 from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_fixed
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.request import Request
 
 from elastic_daemon.controller.policy import CHECKPOINT_PATIENCE_S, PATIENCE_S
 from elastic_daemon.rank.held_tokens import HeldTokens
@@ -171,7 +172,7 @@ def step_phase(scheduled: SchedulerOutput) -> Phase:
 
 
 class _Work(NamedTuple):
-    """What a step may take: in each layer, and once, for its new requests and its logits."""
+    """What a step may take: in each layer, and once, for its new requests, adapters and logits."""
 
     layer_s: float = 0.0
     once_s: float = 0.0
@@ -193,6 +194,9 @@ class Steps:
         self._in_flight: deque[_Work | None] = deque()
         """None for one that does not count."""
         self._layer_s = self._once_s = self._transfer_s = self._beside_s = self._garbage_s = 0.0
+        self._requests: Mapping[str, Request] = {}
+        self._adapters: set[str] = set()
+        """Those of the last step: only they are sure to be loaded."""
         self.reads_blocks: Callable[[], bool] = bool
         """Whether some are on their way from another server."""
         self.scored_tokens: Callable[[SchedulerOutput], int] = lambda scheduled: 0
@@ -232,6 +236,7 @@ class Steps:
         """With many or long requests it takes seconds between two steps. The time is asked for only while it works:
         a device that hangs is found no later for it."""
         seconds, held = 0.0, HeldTokens(scheduler)
+        self._requests = scheduler.requests
 
         def announced(work: Callable[..., T], anew: bool = False) -> Callable[..., T]:
             def call(*arguments: Any, **options: Any) -> T:
@@ -258,9 +263,16 @@ class Steps:
             self._garbage_s = garbage_s
             self._allow()
 
+    def _loading_s(self, scheduled: SchedulerOutput) -> float:
+        """For the adapters of a step. One that is loaded may push out another that the step needs, so all count."""
+        asked = (self._requests[name].lora_request for name in scheduled.num_scheduled_tokens)
+        before, self._adapters = self._adapters, {one.lora_name for one in asked if one is not None}
+        return 0.0 if self._adapters <= before else sum(self._cost.adapter_s[name] for name in self._adapters)
+
     def forget(self) -> None:
         """The device is through with the steps of an epoch that is over."""
         self._in_flight.clear()
+        self._adapters.clear()
         self._garbage_s = 0.0
         self._allow()
 
@@ -306,6 +318,8 @@ class Steps:
         elif (decode_s := self._cost.decode_s(scheduled)) * self._cost.layers >= SLIGHT_S:
             layer_s = decode_s
         once_s += rows * self._cost.row_s
+        if self._cost.adapter_s:
+            once_s += self._loading_s(scheduled)
         self._in_flight.append(work := _Work(layer_s, once_s if once_s >= SLIGHT_S else 0.0))
         if any(work):
             self._allow()
@@ -314,6 +328,7 @@ class Steps:
     def launch_idle(self) -> None:
         """The same of one without requests."""
         self._in_flight.append(_Work())
+        self._adapters.clear()
         self.begin(Phase.DECODE)
 
     def land(self) -> None:

@@ -9,12 +9,14 @@ worker.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 
 from vllm import envs
 from vllm.config import VllmConfig
 from vllm.v1.core.sched.output import SchedulerOutput
+
+from elastic_daemon.vllm_compat.rank_plan import rank_plan
 
 SLOW_FLOPS = {"cpu": 5e9, "cuda": 1e14}
 """A core that others want too, and a tenth of what an H100 can do in bfloat16."""
@@ -28,6 +30,8 @@ SIFT_S = 2e-6
 slow core took a tenth of that."""
 GARBAGE_S = 5e-8
 """For Python to look for garbage among the tokens of requests, also of those that wait. A core took half of that."""
+ADAPT_S = 3e-8
+"""For the host to copy, convert and scale one weight of an adapter, on GPUs too. A slow core took a third of that."""
 PICTURE_S = 1.0
 """Counted in each layer for a picture or video, however small. Its encoder runs before the first."""
 PATCHES = 4
@@ -41,12 +45,13 @@ batches are to be invariant."""
 @dataclass(frozen=True)
 class StepCost:
     """In one of the `layers`: `token_s` for each token, and `pair_s` for each that it attends to. Behind them:
-    `row_s` for each row of logits."""
+    `row_s` for each row of logits. Before them: `adapter_s` to load an adapter, by its name."""
 
     layers: int = 0
     token_s: float = 0.0
     pair_s: float = 0.0
     row_s: float = 0.0
+    adapter_s: Mapping[str, float] = field(default_factory=dict)
 
     @classmethod
     def of(cls, config: VllmConfig) -> StepCost:
@@ -57,12 +62,17 @@ class StepCost:
         device = config.device_config.device_type
         flops = SLOW_FLOPS[device]
         row_s = model.get_vocab_size() * (2 * model.get_hidden_size() / flops + LOGIT_S[device])
-        return cls(model.get_total_num_hidden_layers(), 2 * weights / flops, 4 * heads / flops, row_s)
+        adapters = rank_plan(config).adapters if config.lora_config else ()
+        adapter_s = {one.name: ADAPT_S * sum(tensor.numel() for tensor in one.tensors.values()) for one in adapters}
+        return cls(model.get_total_num_hidden_layers(), 2 * weights / flops, 4 * heads / flops, row_s, adapter_s)
 
     @staticmethod
     def intake_s(step: SchedulerOutput) -> float:
-        """Of what is computed already: a step has room for few requests of which nothing is."""
-        return INTAKE_S * sum(new.num_computed_tokens for new in step.scheduled_new_reqs)
+        """Of what is computed already: a step has room for few requests of which nothing is. And of the tokens that
+        requests list, which may be all of the vocabulary with runner V1."""
+        sampling = filter(None, (new.sampling_params for new in step.scheduled_new_reqs))
+        listed = sum(len(one.allowed_token_ids or ()) + len(one.logit_bias or ()) for one in sampling)
+        return INTAKE_S * (listed + sum(new.num_computed_tokens for new in step.scheduled_new_reqs))
 
     @staticmethod
     def scheduling_s(requests: int, tokens: int) -> float:

@@ -71,6 +71,7 @@ def test_a_rank_is_given_the_time_for_that(monkeypatch):
         model_config=SimpleNamespace(**{f"get_{name}": lambda *_, size=size: size for name, size in sizes.items()}),
         parallel_config=SimpleNamespace(tensor_parallel_size=1),
         device_config=SimpleNamespace(device_type="cuda"),
+        lora_config=None,
     )
     invariant = StepCost.of(config)
     monkeypatch.delenv(VARIABLE)

@@ -15,6 +15,7 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from vllm.sampling_params import SamplingParams
 from vllm.v1.core.sched.output import CachedRequestData, SchedulerOutput
 from vllm.v1.engine import EngineCoreRequestType
 from vllm.v1.engine.core import EngineCore, EngineCoreProc
@@ -117,9 +118,13 @@ def test_an_idle_loop_that_is_woken_without_a_pause_beats():
         assert (source.get(), len(beats)) == (number, number + 1)
 
 
+def newcomer(name: str, computed: int = 0, sampling: SamplingParams | None = None) -> Any:
+    return SimpleNamespace(req_id=name, num_computed_tokens=computed, sampling_params=sampling)
+
+
 def scheduled(tokens: dict[str, int], new: int = 0, drafts: dict[str, list[int]] | None = None) -> SchedulerOutput:
     output = SchedulerOutput.make_empty()
-    output.scheduled_new_reqs = [SimpleNamespace(req_id=str(index), num_computed_tokens=0) for index in range(new)]
+    output.scheduled_new_reqs = [newcomer(str(index)) for index in range(new)]
     output.scheduled_cached_reqs = CachedRequestData.make_empty()
     output.num_scheduled_tokens = tokens
     output.total_num_scheduled_tokens = sum(tokens.values())
@@ -371,9 +376,7 @@ def test_so_are_the_contexts_that_a_worker_is_given_again_after_a_loss(tmp_path)
     """Each request computes one token. Taken for hung, the rank would be fenced, and have to begin with it again."""
     planned = SchedulerOutput.make_empty()
     planned.num_scheduled_tokens, planned.total_num_scheduled_tokens = dict.fromkeys(map(str, range(50)), 1), 50
-    planned.scheduled_new_reqs = [
-        SimpleNamespace(req_id=name, num_computed_tokens=200_000) for name in planned.num_scheduled_tokens
-    ]
+    planned.scheduled_new_reqs = [newcomer(name, 200_000) for name in planned.num_scheduled_tokens]
     page = HeartbeatWriter(tmp_path, 0, 1)
     steps = Steps(page)
     with PageReader(page.path) as reader:
@@ -381,6 +384,31 @@ def test_so_are_the_contexts_that_a_worker_is_given_again_after_a_loss(tmp_path)
         assert (reader.read().allowance_ns / 1e9, steps.busy_s) == pytest.approx((20, 20))
         steps.land()
         assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
+
+
+@pytest.mark.parametrize("listed", [{"allowed_token_ids": [7] * 5000}, {"logit_bias": dict.fromkeys(range(5000), 1.0)}])
+def test_so_are_the_tokens_that_new_requests_list(listed):
+    planned = scheduled(dict.fromkeys(map(str, range(100)), 1))
+    planned.scheduled_new_reqs = [newcomer(name, 0, SamplingParams(**listed)) for name in planned.num_scheduled_tokens]
+    steps = Steps(NoPage())
+    steps.launch(planned)
+    assert steps.busy_s == pytest.approx(1.0)
+
+
+def test_so_are_adapters_that_may_have_to_be_loaded():
+    adapters = {"a": SimpleNamespace(lora_name="a"), "b": SimpleNamespace(lora_name="b"), "-": None}
+    steps = Steps(NoPage(), cost=StepCost(adapter_s={"a": 2.0, "b": 3.0}))
+    steps.announce_work_of(Mock(requests={name: SimpleNamespace(lora_request=one) for name, one in adapters.items()}))
+
+    def asked(names):
+        steps.launch(scheduled(dict.fromkeys(names, 1)))
+        seconds = steps.busy_s
+        steps.land()
+        return seconds
+
+    assert [asked(names) for names in ("-", "a-", "a", "ab", "b", "a")] == [0, 2, 0, 5, 0, 2]
+    steps.forget()
+    assert asked("a") == 2, "its step may have been cut before it was loaded"
 
 
 def arrive(scheduler, requests, tokens):
