@@ -123,14 +123,18 @@ def requests_in(content: Any) -> int:
     """
     if not isinstance(content, dict):
         return 1
-    prompts = _batch(content.get("prompt")) + _batch(content.get("prompt_embeds"))
-    if isinstance(talks := content.get("messages"), list) and talks and isinstance(talks[0], list):
-        prompts += len(talks)  # a batch of conversations
     try:
         choices = int(content.get("n") or 1)  # as vLLM takes it: a text may be a number
     except (ValueError, TypeError, OverflowError):
         choices = 1
-    return max(1, prompts) * max(1, choices)
+    return prompts_in(content) * max(1, choices)
+
+
+def prompts_in(content: dict[str, Any]) -> int:
+    prompts = _batch(content.get("prompt")) + _batch(content.get("prompt_embeds"))
+    if isinstance(talks := content.get("messages"), list) and talks and isinstance(talks[0], list):
+        prompts += len(talks)  # a batch of conversations
+    return max(1, prompts)
 
 
 def _batch(prompt: Any) -> int:

@@ -10,6 +10,7 @@ from elastic_daemon.api.error_responses import bad_request, too_large, unavailab
 from elastic_daemon.frontend.admission import Limits, Queue, requests_in
 from elastic_daemon.frontend.json_body import PARSED, parse_json
 from elastic_daemon.frontend.json_shape import Bounds, Shape
+from elastic_daemon.frontend.repeated import too_often
 
 
 class AdmissionGate:
@@ -73,6 +74,8 @@ class BatchGate:
         if requests > (most := self.limits.max_waiting):
             message = f"this makes {requests} requests, one for each choice of each prompt: at most {most} can wait"
             return await bad_request(message)(scope, receive, send)
+        if (excess := too_often(content)) is not None:
+            return await bad_request(f"{excess}: shorten them, or send several requests")(scope, receive, send)
         seconds = self._queue.widen(requests, self.limits, time.monotonic())
         if seconds is not None:
             others = self._queue.in_all - 1

@@ -55,6 +55,26 @@ async def joined(queue: Queue, number: int) -> None:
             await asyncio.sleep(0.005)
 
 
+@pytest.mark.parametrize(
+    ("name", "value", "served", "refused"),
+    [
+        ("bad_words", ["a" * 600_000], {"n": 2}, {"prompt": ["a", "b"]}),
+        ("stop", "a" * 10_000, {"n": 2}, {"n": 4000}),
+        ("allowed_token_ids", [7] * 10_000, {"n": 2}, {"prompt": ["a", "b"], "n": 2000}),
+        ("logit_bias", dict.fromkeys(map(str, range(10_000)), 1), {"n": 2}, {"n": 4000}),
+    ],
+    ids=["bad_words", "stop", "allowed_token_ids", "logit_bias"],
+)
+async def test_a_parameter_counts_as_often_as_it_is_worked_on(
+    name: str, value: Any, served: dict[str, Any], refused: dict[str, Any]
+) -> None:
+    gate = BatchGate(JSONResponse({}), Queue(), Limits(4096, 600.0))
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(gate), base_url="http://daemon") as http:
+        assert (await http.post("/v1/completions", json={name: value} | served)).is_success
+        answer = await http.post("/v1/completions", json={name: value} | refused)
+    assert answer.status_code == 400 and answer.json()["error"]["message"].startswith(name)
+
+
 async def test_a_full_queue_refuses_and_says_when_to_come_again() -> None:
     queue = Queue()
     queue.departures.serving(True, time.monotonic())
