@@ -301,6 +301,10 @@ def _log_as_uvicorn() -> None:
     handler, logger = logging.StreamHandler(), logging.getLogger("uvicorn")
     handler.setFormatter(DefaultFormatter("%(levelprefix)s %(message)s"))
     logger.handlers, logger.propagate = [handler], False
+    # By default a logging configuration silences all loggers that it does not name, uvicorn's and asyncio's too.
+    for other in tuple(logging.root.manager.loggerDict.values()):
+        if isinstance(other, logging.Logger):
+            other.disabled = False
 
 
 def _limits_of(settings: FrontendSettings) -> Limits:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
+import logging.config
 import os
 import sys
 from types import SimpleNamespace
@@ -34,8 +34,10 @@ if __name__ == "__main__":
         with mock.patch.object(ControlProxy, "connect"):
             await ApiServer(deployment, order, client).prepare()
 
+    logging.config.dictConfig({"version": 1})  # as vLLM does with a file
     before = set(sys.modules)
     with mock.patch.object(logging, "shutdown") as closing:
         asyncio.run(prepare())
     imported = sorted(name for name in sys.modules.keys() - before if name.startswith("vllm."))
-    print(json.dumps({"imported": imported, "closed_handlers": closing.called}))
+    silent = [name for name in ("uvicorn.error", "asyncio") if not logging.getLogger(name).isEnabledFor(logging.ERROR)]
+    print(json.dumps({"imported": imported, "closed_handlers": closing.called, "silent": silent}))

@@ -21,6 +21,10 @@ def test_it_closes_no_handler_of_the_log(prepared: Any) -> None:
     assert not prepared["closed_handlers"]
 
 
+def test_a_logging_configuration_silences_no_errors_of_the_server(prepared: Any) -> None:
+    assert prepared["silent"] == []
+
+
 def test_it_imports_nothing_of_vllm(prepared: Any) -> None:
     """After an upgrade it would mix two versions."""
     assert prepared["imported"] == []
