@@ -25,6 +25,7 @@ from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon.rank.grammars import GrammarLibraries, lead_grammar, outlast_lack_of_threads
 from elastic_daemon.rank.kv_events import publishing_by_number
+from elastic_daemon.rank.partial_hits import wait_for_blocks_to_copy
 from elastic_daemon.rank.vocabulary import grammar_libraries
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.changed import changed
@@ -67,6 +68,8 @@ class ElasticScheduler(Scheduler):
         """Requests that have moved here, and have not been in a step since."""
         self._rubbish: set[int] = set()
         """Blocks where void steps may have left what is no number: to be cleaned until a step is complete."""
+        if VLLM.copies_unwritten_blocks:
+            wait_for_blocks_to_copy(self)
         manager = self.structured_output_manager
         outlast_lack_of_threads(manager)
         if VLLM.compiles_each_grammar_by_its_own_library:

@@ -50,6 +50,8 @@ class Vllm032:
     """Whose kernels on a GPU go by the size of a step, also where batches are to be invariant."""
     masks_by_the_size_of_a_step = True
     """Whether the number of requests chooses the kernel for `top_p`."""
+    copies_unwritten_blocks = True
+    """Whether a hit within a block may be one on what the same step is yet to write."""
     twins_drilled = False
     """Whether the twins of published models have survived on a GPU. They prove tensor parallelism there, blocks from
     other servers, and DeepSeek-V4's format."""
@@ -227,6 +229,7 @@ class Vllm036(Vllm035):
 
     mistakes_single_tokens = False
     masks_by_the_size_of_a_step = False
+    copies_unwritten_blocks = False
     twins_drilled = False
 
     def graph_mode_given(self, compilation: CompilationConfig) -> CUDAGraphMode | None:

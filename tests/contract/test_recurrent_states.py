@@ -34,18 +34,20 @@ def state_of(tokens):
 class RecurrentWorld(World):
     block = BLOCK
 
-    def __init__(self, kind, seed, within_steps):
-        """`within_steps`: whether the layer can hand out a state from within a prompt."""
+    def __init__(self, kind, seed, within_steps, unit=BLOCK):
+        """`within_steps`: whether the layer can hand out a state from within a prompt. `unit`: of hits, in tokens."""
         super().__init__(seed, [])
-        self.within_steps = within_steps
+        self.within_steps, self.unit = within_steps, unit
         config = self.config(kind)
         config.cache_config.num_gpu_blocks, config.cache_config.mamba_cache_mode = BLOCKS, "align"
         layers = attention(BLOCK)
         able = {"num_prefill_checkpoint_blocks": 1, "prefill_checkpoint_alignment": 1} if within_steps else {}
         kept = cache(BLOCKS, layers, recurrent(BLOCK, page_bytes(layers), **able))
         kept.prefix_cache_retention_interval = config.cache_config.prefix_cache_retention_interval
-        self.scheduler = kind(config, kept, StructuredOutputManager(config), BLOCK)
+        self.scheduler = kind(config, kept, StructuredOutputManager(config), BLOCK, hash_block_size=unit)
         self.cache = torch.full((BLOCKS,), RUBBISH)
+        self.keys = torch.full((BLOCKS, BLOCK), RUBBISH)
+        """Of the layer with attention: the tokens themselves."""
 
     def ask(self, name):
         """Requests come in pairs, from one conversation: the same turn or the next. Some have been on another rank."""
@@ -54,11 +56,15 @@ class RecurrentWorld(World):
             self.known = self.random.randrange(20, 90)
         told = self.known + self.random.randrange(4)
         prompt = self.random.choice((told, self.random.randrange(10, told)))
-        self.truth[name] = self.conversation[: told + self.random.randrange(1, 30)]
-        params = SamplingParams(max_tokens=len(self.truth[name]) - prompt, ignore_eos=True)
-        params = resuming_params(params, self.conversation[prompt:told])
-        hasher = get_request_block_hasher(BLOCK, sha256)
-        request = self.requests[name] = Request(name, self.conversation[:prompt], params, None, block_hasher=hasher)
+        self.admit(name, self.conversation[: told + self.random.randrange(1, 30)], prompt, told)
+
+    def admit(self, name, truth, prompt, told):
+        """So many tokens of `truth` are its prompt, and so many its client has."""
+        self.truth[name] = truth
+        params = SamplingParams(max_tokens=len(truth) - prompt, ignore_eos=True)
+        params = resuming_params(params, truth[prompt:told])
+        hasher = get_request_block_hasher(self.unit, sha256)
+        request = self.requests[name] = Request(name, truth[:prompt], params, None, block_hasher=hasher)
         restore_output(request)
         self.scheduler.add_request(request)
 
@@ -66,10 +72,16 @@ class RecurrentWorld(World):
         def write(block, tokens):
             self.cache[block] = RUBBISH if cut else state_of(tokens)
 
-        for copy in planned.kv_cache_block_copies or ():
-            self.cache[copy.dst_block_id] = self.cache[copy.src_block_id]
+        copies = planned.kv_cache_block_copies or ()
+        sources, targets = [copy.src_block_id for copy in copies], [copy.dst_block_id for copy in copies]
+        self.cache[targets], self.keys[targets] = self.cache[sources], self.keys[sources]  # all at once
+        for part in parts.values():
+            keys = self.keys[part.blocks[0]].flatten()
+            keys[part.start : part.end] = RUBBISH if cut else torch.tensor(part.tokens[part.start : part.end])
+            self.keys[part.blocks[0]] = keys.view(-1, BLOCK)
         for part in parts.values():
             if part.start and not cut:
+                assert self.keys[part.blocks[0]].flatten()[: part.start].tolist() == part.tokens[: part.start]
                 found = self.cache[part.blocks[1][(part.start - 1) // self.block]]
                 assert found == state_of(part.tokens[: part.start]), f"the state after {part.start} tokens"
         within = self.states_within(planned, parts) if self.within_steps else {}
@@ -88,7 +100,7 @@ class RecurrentWorld(World):
         found = {}
         for name, part in parts.items():
             lengths = [part.end], [part.end - part.start]
-            (offset,), (column,) = compute_mamba_prefill_checkpoints(*lengths, BLOCK, self.block, 1, BLOCK, 0)
+            (offset,), (column,) = compute_mamba_prefill_checkpoints(*lengths, self.unit, self.block, 1, self.unit, 0)
             if offset:
                 found[name] = offset, part.blocks[1][column]
         return found
@@ -99,6 +111,29 @@ class RecurrentWorld(World):
 @pytest.mark.parametrize("seed", range(10))
 def test_a_request_starts_from_the_right_state_whatever_was_cut(kind, in_flight, within_steps, seed):
     RecurrentWorld(kind, seed, within_steps).live(in_flight)
+
+
+@pytest.mark.parametrize("keys_evicted", [False, True])
+def test_a_hit_within_a_block_waits_until_that_is_written(keys_evicted):
+    """Two answers to a known prompt move here at once. The first one copies the block in which that prompt ends, or
+    computes it again, and the cache offers that block to the second."""
+    world, truth = RecurrentWorld(ElasticScheduler, 0, False, unit=4), continued(list(range(38)), 20)
+
+    def finish():
+        while world.scheduler.requests:
+            world.plan()
+            world.complete()
+
+    world.admit("earlier", truth[:39], 38, 38)
+    finish()
+    if keys_evicted:
+        found, _, _ = world.scheduler.kv_cache_manager.get_computed_blocks(world.requests["earlier"])
+        world.scheduler.kv_cache_manager.evict_blocks({found.blocks[0][-1].block_id})
+        world.keys[found.blocks[0][-1].block_id] = RUBBISH
+    for name in ("first", "second"):
+        world.admit(name, truth, 38, 50)
+    finish()
+    assert [list(world.requests[name].all_token_ids) for name in ("first", "second")] == [truth, truth]
 
 
 def test_a_hit_within_a_block_gets_all_of_that_block(monkeypatch):

@@ -104,6 +104,23 @@ SCHEDULER = (
     ReliedOn(
         "vllm.v1.core.kv_cache_manager.KVCacheManager.get_blocks", "blocks of a void step", ("self", "request_id")
     ),
+    ReliedOn(
+        "vllm.v1.core.kv_cache_manager.KVCacheManager.allocate_slots",
+        "wrapped: a hit within a block waits until that is written",
+        until=V0_35,
+    ),
+    ReliedOn(
+        "vllm.v1.core.kv_cache_coordinator.HybridKVCacheCoordinator",
+        "says whether there are such hits",
+        attributes=("enable_partial_hash_hits",),
+        until=V0_35,
+    ),
+    ReliedOn(
+        "vllm.v1.core.single_type_kv_cache_manager.SingleTypeKVCacheManager",
+        "knows the blocks that the next step is to write",
+        attributes=("_pending_cow_copies", "block_size", "req_to_blocks"),
+        until=V0_35,
+    ),
     ReliedOn("vllm.v1.core.kv_cache_utils.KVCacheBlock", "one of them", attributes=("block_id",)),
     ReliedOn(
         "vllm.v1.request.Request",

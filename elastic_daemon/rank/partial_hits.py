@@ -1,0 +1,44 @@
+"""Hits of the prefix cache that end within a block (`--prefix-match-unit`, with recurrent layers).
+
+A request gets a copy of that block before its step. But the cache offers a block from when a step is planned that is to
+fill it, and so the copy may be made too early. The request then attends to rubbish; on a GPU vLLM may notice, and end
+the rank. Requests that begin alike meet this when they come in one step, as they do after a fault.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from vllm.v1.core.kv_cache_manager import KVCacheBlocks
+from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.request import Request
+
+
+def wait_for_blocks_to_copy(scheduler: Scheduler) -> None:
+    """Such a request finds no room in this step, as one does whose state of a recurrent layer is not there yet."""
+    cache = scheduler.kv_cache_manager
+    if not cache.coordinator.enable_partial_hash_hits:
+        return
+    allocate = cache.allocate_slots
+
+    def allocate_slots(request: Request, tokens: int, **options: Any) -> KVCacheBlocks | None:
+        hit = options.get("num_new_computed_tokens")
+        if hit and _ends_in_unwritten(scheduler, hit, options["new_computed_blocks"]):
+            return None
+        return allocate(request, tokens, **options)
+
+    cache.allocate_slots = allocate_slots
+
+
+def _ends_in_unwritten(scheduler: Scheduler, hit: int, found: KVCacheBlocks) -> bool:
+    """Whether the step that is being planned is to copy or to compute some of the last block's part of `hit` tokens."""
+    for manager, blocks in zip(scheduler.kv_cache_manager.coordinator.single_type_managers, found.blocks, strict=True):
+        if not blocks or hit % manager.block_size == 0:
+            continue
+        last, place = blocks[-1], slice(len(blocks) - 1, len(blocks))
+        behind = (request for request in scheduler.running if request.num_computed_tokens < hit)
+        unwritten = [block for request in behind for block in manager.req_to_blocks[request.request_id][place]]
+        unwritten += (copy for _, copy in manager._pending_cow_copies)
+        if any(block is last for block in unwritten):
+            return True
+    return False
