@@ -291,7 +291,7 @@ def _agree_and_settle(
     settled = graphs.settle(wanted, requests)
     if agreed is not None and settled.num_tokens != wanted.num_tokens:  # pieces come in other sizes than whole steps
         agreed.num_tokens_across_dp.fill_(settled.num_tokens)
-    if agreed is not None and settled != wanted:
+    if agreed is not None and agreed.uniform_token_count is not None and settled.cg_mode != CUDAGraphMode.FULL:
         # An idle rank makes up another batch for such a step, and a model that drafts holds its batch against this.
         agreed = replace(agreed, uniform_token_count=None)
     return settled, agreed

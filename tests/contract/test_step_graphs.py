@@ -208,12 +208,14 @@ def test_steps_with_prompts_hold_collectives_only_where_pieces_end(graphs: StepG
 
 
 @pytest.mark.parametrize("graphs", ["pieces-stay"], indirect=True)
+@pytest.mark.parametrize(
+    "wanted", [BatchExecutionDescriptor(FULL, 6, 2, uniform_token_count=3), MIXED], ids=["not-captured", "too-large"]
+)
 def test_ranks_know_the_size_of_pieces_that_take_the_place_of_a_whole_step(
-    graphs: StepGraphs, monkeypatch: pytest.MonkeyPatch
+    graphs: StepGraphs, wanted: BatchExecutionDescriptor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two requests with two drafts each. Expert layers exchange as many tokens as was agreed on."""
-    wanted = BatchExecutionDescriptor(FULL, 6, 2, uniform_token_count=3)
-    known = {"num_tokens_across_dp": torch.tensor([6, 6]), "uniform_token_count": 3}
+    known = {"num_tokens_across_dp": torch.tensor([wanted.num_tokens] * 2), "uniform_token_count": 3}
     agreed = DPSyncState(**{field.name: known.get(field.name) for field in dataclasses.fields(DPSyncState)})
     monkeypatch.setattr(step_graphs, "_agree", lambda *_, **__: (wanted, agreed))
     settled, told = step_graphs._agree_and_settle(graphs, 2, 6, 3)
