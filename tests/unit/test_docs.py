@@ -181,6 +181,7 @@ NAMED_FLAGS_OF_VLLM = {
     "--mm-encoder-only",
     "--mm-processor-kwargs",
     "--no-swa-bounded-replay",
+    "--prefix-match-unit",
     "--revision",
     "--tokenizer",
     "--data-parallel-address",
