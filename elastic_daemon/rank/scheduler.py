@@ -15,6 +15,7 @@ from vllm.v1.core.kv_cache_utils import KVCacheBlock
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.interface import PauseState
 from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.core.sched.request_queue import SchedulingPolicy
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.core.single_type_kv_cache_manager import (
     ChunkedLocalAttentionManager,
@@ -159,7 +160,13 @@ class ElasticScheduler(Scheduler):
     def _free_request_blocks(self, request: Request) -> None:
         if request.num_in_flight_tokens > 0 and self._in_flight:
             self._in_flight[-1].update(self._blocks_in_flight(request))
+        # By priority vLLM also preempts a request that it has just planned, and the cache offers what that was to
+        # compute. Nobody computes it now.
+        dropped = self.policy == SchedulingPolicy.PRIORITY and request.status == RequestStatus.RUNNING
+        unwritten = self._blocks_in_flight(request) if dropped else None
         super()._free_request_blocks(request)
+        if unwritten:
+            self.kv_cache_manager.evict_blocks(unwritten)
 
     @property
     def is_between_steps(self) -> bool:

@@ -164,6 +164,25 @@ def test_priorities_count_for_requests_that_move_too():
     assert order_of_admission("priority", *arrivals) == ["high", moved, "low"]
 
 
+@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
+def test_the_cache_offers_nothing_that_was_planned_before_an_urgent_request_took_the_room(kind):
+    """The third part of a prompt gets the last two blocks, and the urgent request needs one in the same step."""
+    flags = {"scheduling_policy": "priority", "long_prefill_token_threshold": 2 * BLOCK}
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_batched_tokens=4 * BLOCK, **flags)
+    scheduler = make(kind, arguments.create_engine_config(), blocks=11)
+    params, hasher = SamplingParams(max_tokens=8, ignore_eos=True), get_request_block_hasher(BLOCK, sha256)
+    long = Request("long", list(range(9 * BLOCK)), params, None, priority=1, block_hasher=hasher)
+    for one in (long, Request("urgent", [7] * 2 * BLOCK, params, None, block_hasher=hasher)):
+        scheduler.add_request(one)
+        step = scheduler.schedule()
+        output = sampled(step, [])
+        output.sampled_token_ids = [[1] if name == "urgent" else [] for name in output.req_ids]
+        scheduler.update_from_output(step, output)
+    assert scheduler.schedule().num_scheduled_tokens == {"urgent": 1}
+    _, offered, *_ = scheduler.kv_cache_manager.get_computed_blocks(long)
+    assert offered == 6 * BLOCK
+
+
 def test_void_steps_do_not_count_towards_the_last_token(config: VllmConfig) -> None:
     """vLLM plans no step behind those that are sure to end a request."""
     scheduler = make(ElasticAsyncScheduler, config)

@@ -31,6 +31,7 @@ SCHEDULER = (
             "finished_req_ids",
             "kv_cache_manager",
             "max_num_scheduled_tokens",
+            "policy",
             "requests",
             "reset_preempted_req_ids",
             "running",
@@ -89,6 +90,7 @@ SCHEDULER = (
         ("self", "scheduler_output", "model_runner_output"),
     ),
     ReliedOn(f"{_SCHED}.scheduler.Scheduler.finish_requests", "wrapped: the heartbeat says how long it may take"),
+    ReliedOn(f"{_SCHED}.request_queue.SchedulingPolicy.PRIORITY", "preempts requests that are planned already"),
     ReliedOn(f"{_SCHED}.async_scheduler.AsyncScheduler", "base of ElasticAsyncScheduler"),
     ReliedOn(
         "vllm.v1.core.kv_cache_manager.KVCacheManager",
