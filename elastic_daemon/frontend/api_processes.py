@@ -156,7 +156,7 @@ class ApiProcesses:
 
     def _hand_over(self, connection: socket.socket) -> bool:
         """To the process that has fewest, of those with room. To one that has long said nothing only if all have."""
-        heard = [one for one in self._processes if one.silence.silent_s <= ANSWER_S] or self._processes
+        heard = self._answering() or self._processes
         return any(process.hand(connection) for process in sorted(heard, key=lambda one: one.connections))
 
     async def _wait_for_room(self, connection: socket.socket, listener: socket.socket) -> None:
