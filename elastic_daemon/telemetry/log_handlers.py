@@ -1,20 +1,29 @@
 """Handlers of a logging configuration, such as vLLM reads. They write for as long as it takes: to a syslog that stands
-still, a pipe that nobody reads, or a file on storage that hangs. Ranks and front end do not wait that long."""
+still, a pipe that nobody reads, or a file on storage that hangs. Ranks and front end do not wait that long, nor
+fail with a file that cannot be opened."""
 
 from __future__ import annotations
 
 import contextlib
+import errno
+import io
 import logging
 import os
 import threading
 from contextvars import Context, copy_context
 from queue import SimpleQueue
+from typing import Any
+from weakref import WeakSet
 
 import structlog
 
-from watchdog.output import PATIENCE_S
+from watchdog.logs import loss_line
+from watchdog.output import PATIENCE_S, Outlet
 
 log = structlog.get_logger(__name__)
+
+_UNWRITABLE: WeakSet[logging.FileHandler] = WeakSet()
+_OPEN = logging.FileHandler._open
 
 
 class _Aside:
@@ -62,3 +71,36 @@ def bound_handlers() -> None:
         if handler.name is not None and type(handler) is not logging.StreamHandler:
             with contextlib.suppress(RuntimeError):
                 handler.handle = _Aside(handler).handle
+
+
+def guard_files() -> None:
+    """For all handlers of files, also those that are made later."""
+    logging.FileHandler.handle = _to_file_if_possible  # type: ignore[method-assign,assignment]
+    logging.FileHandler._open = _open_file  # type: ignore[method-assign,assignment]
+
+
+def _to_file_if_possible(handler: logging.FileHandler, record: logging.LogRecord) -> bool:
+    """For the files of a logging configuration, such as vLLM reads. Python's handlers pass over errors as they write,
+    but not as they open a file again after a rotation: that would end a rank, or a request, for a line of its log."""
+    try:
+        taken = logging.Handler.handle(handler, record)
+    except OSError as error:
+        if handler not in _UNWRITABLE:
+            _UNWRITABLE.add(handler)
+            log.warning("log_file_unwritable", file=handler.baseFilename, reason=error.strerror)
+        return False
+    if taken:
+        _UNWRITABLE.discard(handler)
+    return taken
+
+
+def _open_file(handler: logging.FileHandler) -> io.TextIOWrapper:
+    """Such a file may be /dev/stdout or /dev/stderr. They are sockets here, which cannot be opened by a name."""
+    try:
+        return _OPEN(handler)
+    except OSError as error:
+        for fd in (1, 2):
+            if error.errno == errno.ENXIO and os.path.samestat(os.stat(handler.baseFilename), os.fstat(fd)):
+                outlet: Any = Outlet(fd, loss_line)
+                return io.TextIOWrapper(outlet, "utf-8", "backslashreplace")
+        raise

@@ -5,21 +5,14 @@
 
 from __future__ import annotations
 
-import errno
-import io
 import logging
 import os
 import sys
 from typing import Any
-from weakref import WeakSet
 
 import structlog
 
-log = structlog.get_logger(__name__)
-
 _PROCESS: dict[str, object] = {}
-_UNWRITABLE: WeakSet[logging.FileHandler] = WeakSet()
-_OPEN = logging.FileHandler._open
 
 
 def bind_process(**fields: object) -> None:
@@ -45,9 +38,10 @@ def configure_logging(level: str | None = None) -> None:
     from watchdog.output import shield
 
     if level is None:
+        from elastic_daemon.telemetry.log_handlers import guard_files  # it needs `watchdog` too
+
         shield(loss_line)
-        logging.FileHandler.handle = _to_file_if_possible  # type: ignore[method-assign,assignment]
-        logging.FileHandler._open = _open_file  # type: ignore[method-assign,assignment]
+        guard_files()
     threshold = logging.getLevelNamesMapping()[(level or os.environ.get("ELASTIC_LOG_LEVEL", "info")).upper()]
     structlog.configure(
         processors=[
@@ -61,36 +55,6 @@ def configure_logging(level: str | None = None) -> None:
         logger_factory=structlog.WriteLoggerFactory(sys.stderr),
         cache_logger_on_first_use=False,
     )
-
-
-def _to_file_if_possible(handler: logging.FileHandler, record: logging.LogRecord) -> bool:
-    """For the files of a logging configuration, such as vLLM reads. Python's handlers pass over errors as they write,
-    but not as they open a file again after a rotation: that would end a rank, or a request, for a line of its log."""
-    try:
-        taken = logging.Handler.handle(handler, record)
-    except OSError as error:
-        if handler not in _UNWRITABLE:
-            _UNWRITABLE.add(handler)
-            log.warning("log_file_unwritable", file=handler.baseFilename, reason=error.strerror)
-        return False
-    if taken:
-        _UNWRITABLE.discard(handler)
-    return taken
-
-
-def _open_file(handler: logging.FileHandler) -> io.TextIOWrapper:
-    """Such a file may be /dev/stdout or /dev/stderr. They are sockets here, which cannot be opened by a name."""
-    from watchdog.logs import loss_line
-    from watchdog.output import Outlet
-
-    try:
-        return _OPEN(handler)
-    except OSError as error:
-        for fd in (1, 2):
-            if error.errno == errno.ENXIO and os.path.samestat(os.stat(handler.baseFilename), os.fstat(fd)):
-                outlet: Any = Outlet(fd, loss_line)
-                return io.TextIOWrapper(outlet, "utf-8", "backslashreplace")
-        raise
 
 
 def _renderer(form: str) -> structlog.types.Processor:
