@@ -192,6 +192,8 @@ def configure(
     alone = (max_ranks or ranks) == 1 and not redundant and shards == 1
     implied.check_balancing(args.eplb_config, alone=alone)
     implied.check_tables(args.engram_config)
+    if not alone:
+        implied.keep_scales_numbers(args.compilation_config)
     if not args.enforce_eager and not alone:
         keep_graphs = keep_graphs_of_pieces if shards == 1 else keep_graphs_that_end
         keep_graphs(args.compilation_config)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import structlog
-from vllm.config import EngramConfig, EPLBConfig, ModelConfig, VllmConfig
+from vllm.config import CompilationConfig, EngramConfig, EPLBConfig, ModelConfig, VllmConfig
+from vllm.platforms import current_platform
 
 from elastic_daemon.errors import ConfigError
 
@@ -19,6 +20,10 @@ MOOT_IN_BALANCING = {
     "enable_migration_batching": OWN_TRANSFERS,
 }
 """Options of `--eplb-config`, and why they change nothing."""
+
+WITHOUT_FP8_KERNEL = "-quant_fp8"
+BLACKWELL = 100
+"""The compute capability from which DeepGEMM packs scales into their exponents, and traps on one that is no number."""
 
 
 def check(config: VllmConfig, *, alone: bool) -> None:
@@ -85,6 +90,19 @@ def check_tables(engram: EngramConfig | None) -> None:
         raise ConfigError(
             "--engram-config dp_shared_memory is not supported: vLLM shares the table among the ranks of a start, and "
             "none that joins later could have it; leave it out, and each rank has its own"
+        )
+
+
+def keep_scales_numbers(compilation: CompilationConfig) -> None:
+    """Before vLLM makes its configuration, of ranks that may have peers. Left to itself it takes its kernel for FP8 in
+    blocks, which passes over NaN. The code in its place makes scales of NaN from the rubbish of a void step."""
+    if WITHOUT_FP8_KERNEL in compilation.custom_ops and current_platform.has_device_capability(BLACKWELL):
+        compilation.custom_ops = [op for op in compilation.custom_ops if op != WITHOUT_FP8_KERNEL]
+        log.warning(
+            "flag_replaced",
+            flag=f"--compilation-config custom_ops {WITHOUT_FP8_KERNEL}",
+            instead="auto",
+            reason="on these GPUs a step that is cut could else end the ranks that are left, in DeepGEMM",
         )
 
 

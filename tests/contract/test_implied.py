@@ -104,6 +104,18 @@ def test_the_log_names_options_of_balancing_that_change_nothing(options, moot):
     assert [line["flag"] for line in logs if line["event"] == "flag_without_effect"] == moot
 
 
+@pytest.mark.parametrize(("capability", "ranks", "stays_off"), [(100, 2, False), (90, 2, True), (100, 1, True)])
+def test_the_kernel_for_fp8_is_left_to_vllm_where_rubbish_would_end_a_survivor(
+    monkeypatch, capability, ranks, stays_off
+):
+    monkeypatch.setattr(implied, "current_platform", SimpleNamespace(has_device_capability=capability.__ge__))
+    with structlog.testing.capture_logs() as logs:
+        config = configured("--compilation-config", '{"custom_ops": ["-quant_fp8", "-rms_norm"]}', ranks=ranks)
+    assert "-rms_norm" in config.compilation_config.custom_ops
+    assert ("-quant_fp8" in config.compilation_config.custom_ops) == stays_off
+    assert any("quant_fp8" in line.get("flag", "") for line in logs) != stays_off
+
+
 def test_vllm_does_not_see_redundant_experts_of_drafts():
     """0.35, which has the option, would ask for --enable-eplb even where that is given."""
     balancing = SimpleNamespace(draft_num_redundant_experts=0)
