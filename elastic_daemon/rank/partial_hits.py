@@ -3,6 +3,9 @@
 A request gets a copy of that block before its step. But the cache offers a block from when a step is planned that is to
 fill it, and so the copy may be made too early. The request then attends to rubbish; on a GPU vLLM may notice, and end
 the rank. Requests that begin alike meet this when they come in one step, as they do after a fault.
+
+So they do with a convolution that keeps its last inputs as a short sliding window, as in Inkling: one kernel writes
+these for the first request, and reads them for the second.
 """
 
 from __future__ import annotations
@@ -11,13 +14,14 @@ from typing import Any
 
 from vllm.v1.core.kv_cache_manager import KVCacheBlocks
 from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.core.single_type_kv_cache_manager import SingleTypeKVCacheManager, SlidingWindowManager
 from vllm.v1.request import Request
 
 
 def wait_for_blocks_to_copy(scheduler: Scheduler) -> None:
     """Such a request finds no room in this step, as one does whose state of a recurrent layer is not there yet."""
     cache = scheduler.kv_cache_manager
-    if not cache.coordinator.enable_partial_hash_hits:
+    if not (cache.coordinator.enable_partial_hash_hits or any(map(_convolves, cache.coordinator.single_type_managers))):
         return
     allocate = cache.allocate_slots
 
@@ -30,10 +34,16 @@ def wait_for_blocks_to_copy(scheduler: Scheduler) -> None:
     cache.allocate_slots = allocate_slots
 
 
+def _convolves(manager: SingleTypeKVCacheManager) -> bool:
+    """Whether its layers look back one block at most. If they are attention after all, a hit only comes a step late."""
+    block: int = manager.block_size
+    return isinstance(manager, SlidingWindowManager) and int(manager.get_num_skipped_tokens(2 * block)) >= block
+
+
 def _ends_in_unwritten(scheduler: Scheduler, hit: int, found: KVCacheBlocks) -> bool:
     """Whether the step that is being planned is to copy or to compute some of the last block's part of `hit` tokens."""
     for manager, blocks in zip(scheduler.kv_cache_manager.coordinator.single_type_managers, found.blocks, strict=True):
-        if not blocks or hit % manager.block_size == 0:
+        if not blocks or (hit % manager.block_size == 0 and not _convolves(manager)):
             continue
         last, place = blocks[-1], slice(len(blocks) - 1, len(blocks))
         behind = (request for request in scheduler.running if request.num_computed_tokens < hit)

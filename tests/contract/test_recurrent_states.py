@@ -19,7 +19,7 @@ from elastic_daemon.vllm_compat.resume import restore_output, resuming_params
 from elastic_daemon.vllm_compat.versions import V0_35, V0_36
 from tests.contract.installed import has, needs
 from tests.contract.moving_blocks import World, continued
-from tests.contract.scheduler_parts import attention, cache, page_bytes, recurrent
+from tests.contract.scheduler_parts import attention, cache, page_bytes, recurrent, sliding
 
 pytestmark = pytest.mark.contract
 
@@ -134,6 +134,25 @@ def test_a_hit_within_a_block_waits_until_that_is_written(keys_evicted):
         world.admit(name, truth, 38, 50)
     finish()
     assert [list(world.requests[name].all_token_ids) for name in ("first", "second")] == [truth, truth]
+
+
+@pytest.mark.parametrize(("window", "together"), [(4, False), (2 * BLOCK, True)])
+def test_a_hit_on_the_inputs_of_a_convolution_waits_until_they_are_written(window, together):
+    """Inkling keeps them as a short window. Attention does without the wait: it reads after all is written."""
+    if has(V0_36):
+        pytest.skip("there a layer asks for the wait itself")
+    world = RecurrentWorld(ElasticScheduler, 0, False)
+    config = world.config(ElasticScheduler)
+    config.cache_config.num_gpu_blocks = BLOCKS
+    kept = cache(BLOCKS, attention(BLOCK), sliding(BLOCK, window))
+    world.scheduler = ElasticScheduler(config, kept, StructuredOutputManager(config), BLOCK)
+    for name in ("first", "second"):
+        world.admit(name, continued(list(range(38)), 5), 38, 38)
+    world.plan()
+    assert ("second" in world.steps[0][1]) == together
+    if not together:
+        world.plan()
+    assert world.steps[-1][1]["second"].start == 2 * BLOCK, "it has the hit all the same"
 
 
 def test_a_hit_within_a_block_gets_all_of_that_block(monkeypatch):

@@ -123,6 +123,12 @@ SCHEDULER = (
         attributes=("_pending_cow_copies", "block_size", "req_to_blocks"),
         until=V0_35,
     ),
+    ReliedOn(
+        "vllm.v1.core.single_type_kv_cache_manager.SlidingWindowManager.get_num_skipped_tokens",
+        "tells the short window of a convolution",
+        ("self", "num_computed_tokens"),
+        until=V0_35,
+    ),
     ReliedOn("vllm.v1.core.kv_cache_utils.KVCacheBlock", "one of them", attributes=("block_id",)),
     ReliedOn(
         "vllm.v1.request.Request",
