@@ -52,6 +52,10 @@ class Vllm032:
     """Whether the number of requests chooses the kernel for `top_p`."""
     copies_unwritten_blocks = True
     """Whether a hit within a block may be one on what the same step is yet to write."""
+    splits_whole_pictures = True
+    """Whether a step may end within a picture in spite of `--disable-chunked-mm-input`."""
+    overbooks_adapters = True
+    """Whether a request that sits a step out loses the slot of its adapter, and yet comes back."""
     twins_drilled = False
     """Whether the twins of published models have survived on a GPU. They prove tensor parallelism there, blocks from
     other servers, and DeepSeek-V4's format."""
@@ -157,6 +161,8 @@ class Vllm035(Vllm032):
     counts_preemptions = "collect_stats"
     converts_errors_of_streams = True
     varying_layers = ""
+    splits_whole_pictures = False
+    overbooks_adapters = False
     twins_drilled = True
 
     def settle_memory(self, args: Namespace) -> None:

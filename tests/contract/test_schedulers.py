@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
 import pytest
 from vllm.config import VllmConfig
 from vllm.engine.arg_utils import EngineArgs
+from vllm.lora.request import LoRARequest
 from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
 from vllm.sampling_params import SamplingParams
 from vllm.utils.hashing import sha256
@@ -19,6 +21,7 @@ from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 
 from elastic_daemon.rank.scheduler import ElasticAsyncScheduler, ElasticScheduler
+from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.changed import changed
 from elastic_daemon.vllm_compat.resume import restore_output, resumed_output, resuming_params
 from elastic_daemon.vllm_compat.versions import V0_35, V0_36
@@ -437,6 +440,48 @@ def test_a_picture_that_a_void_step_was_to_encode_is_encoded(kind: type[ElasticS
     assert scheduler.schedule().scheduled_encoder_inputs == {"seeing": [0]}
     scheduler.void_steps()
     assert scheduler.schedule().scheduled_encoder_inputs == {"seeing": [0]}
+
+
+def steps_of_pictures(*lengths, encoded=512, adapters=(), **flags):
+    """Prompts that come at once: 4 tokens of text, a picture, and 4 more. Where the steps of each one end."""
+    flags |= {"max_num_batched_tokens": 64, "max_num_seqs": 8, "enable_prefix_caching": False}
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, **flags)
+    scheduler = make(ElasticScheduler, arguments.create_engine_config())
+    scheduler.encoder_cache_manager, scheduler.max_num_encoder_input_tokens = EncoderCacheManager(encoded), encoded
+    ends = {str(number): [] for number in range(len(lengths))}
+    for name, length, adapter in zip_longest(ends, lengths, adapters):
+        pictures = [MultiModalFeatureSpec(None, "image", name, PlaceholderRange(4, length))] if length else []
+        params, lora = SamplingParams(max_tokens=3), adapter and LoRARequest(str(adapter), adapter, "/none")
+        scheduler.add_request(Request(name, [7] * (length + 8), params, None, mm_features=pictures, lora_request=lora))
+    while scheduler.requests:
+        step = scheduler.schedule()
+        assert step.num_scheduled_tokens
+        output = sampled(step, [1])
+        for name, tokens in zip(output.req_ids, output.sampled_token_ids, strict=True):
+            one = scheduler.requests[name]
+            if not one.num_output_tokens:
+                ends[name].append(one.num_computed_tokens)
+            if one.is_prefill_chunk:
+                tokens.clear()
+        scheduler.update_from_output(step, output)
+    return list(ends.values())
+
+
+def test_pictures_that_come_at_once_are_each_read_in_one_step():
+    assert steps_of_pictures(40, 40, 40, disable_chunked_mm_input=True) == [[48], [4, 48], [4, 48]]
+
+
+@pytest.mark.skipif(not VLLM.splits_whole_pictures, reason="later versions wait for good")
+def test_a_picture_that_no_step_has_room_for_is_read_in_parts():
+    assert steps_of_pictures(70, disable_chunked_mm_input=True) == [[4, 68, 78]]
+    parts = steps_of_pictures(40, 40, disable_chunked_mm_input=True, long_prefill_token_threshold=30)
+    assert parts == [[4, 34, 48]] * 2
+
+
+def test_a_prompt_that_sits_a_step_out_keeps_the_slot_of_its_adapter():
+    """The encoder takes one picture in a step, so the third waits beside room for the text."""
+    steps = steps_of_pictures(30, 30, 30, 0, encoded=32, adapters=(1, 1, 2, 3), enable_lora=True, max_loras=2)
+    assert [ends[-1] for ends in steps] == [38, 38, 38, 8]
 
 
 def test_a_state_that_a_void_step_was_to_copy_leaves_the_cache() -> None:

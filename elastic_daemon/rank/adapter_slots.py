@@ -1,0 +1,29 @@
+"""No more adapters among running requests than a step has slots for (`--max-loras`).
+
+vLLM 0.32 counts only those of the step that it plans. A prompt may have to sit one out: for room, where many have come
+at once after a fault. Another adapter then gets its slot, and the next step ends the rank.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from vllm.v1.core.kv_cache_manager import KVCacheBlocks
+from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.request import Request, RequestStatus
+
+
+def keep_slots_of_all_that_run(scheduler: Scheduler) -> None:
+    """A request that would need one more finds no room in this step."""
+    if scheduler.lora_config is None:
+        return
+    allocate, slots = scheduler.kv_cache_manager.allocate_slots, scheduler.lora_config.max_loras
+
+    def allocate_slots(request: Request, tokens: int, **options: Any) -> KVCacheBlocks | None:
+        if request.lora_request and request.status != RequestStatus.RUNNING:
+            adapters = {one.lora_request.lora_int_id for one in (request, *scheduler.running) if one.lora_request}
+            if len(adapters) > slots:
+                return None
+        return allocate(request, tokens, **options)
+
+    scheduler.kv_cache_manager.allocate_slots = allocate_slots
