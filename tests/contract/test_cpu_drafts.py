@@ -45,7 +45,7 @@ def first_tokens(drafter_draws):
 def as_in_a_rank(monkeypatch):
     current_platform.import_kernels()
     current_platform.register_triton_kernel_overrides()
-    for name in ("apply_top_k_top_p", "expand_batch_to_tokens"):
+    for name in ("apply_top_k_top_p", "expand_batch_to_tokens", "rejection_sample"):
         monkeypatch.setattr(rejection_sampler, name, getattr(rejection_sampler, name))
     enable_drawn_drafts()
 
@@ -54,6 +54,15 @@ def test_a_step_may_have_no_drafts_left():
     wanted = SimpleNamespace(temperature=torch.ones(1), top_k=torch.tensor([2]).int(), top_p=None, all_greedy=False)
     logits = rejection_sampler.apply_sampling_constraints(torch.zeros(0, 5), torch.zeros(1).int(), wanted)
     assert logits.shape == (0, 5)
+
+
+def test_a_draft_that_only_fills_a_place_is_never_accepted():
+    """The last token of the vocabulary is certain. It lies just before the row of the second request."""
+    wanted = SimpleNamespace(temperature=torch.ones(2), all_greedy=False, all_random=True, generators={})
+    logits = torch.tensor([0.0, 0.0, 1.0]).log().repeat(2, 1)
+    drafts, ends, bonus = torch.tensor([2, -1]).int(), torch.tensor([1, 2]).int(), torch.zeros(2, 1).int()
+    tokens = rejection_sampler.rejection_sample(drafts, [1, 1], 1, ends, None, logits, bonus, wanted)
+    assert tokens.tolist() == [[2, 0], [2, -1]]
 
 
 @pytest.mark.parametrize("drafter_draws", [False, True])
