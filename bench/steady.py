@@ -55,6 +55,7 @@ def parser() -> argparse.ArgumentParser:
         "--prompts", type=_numbers, default=_numbers(PROMPTS), metavar="N[,N]", help=f"their tokens ({PROMPTS})"
     )
     parser.add_argument("--tokens", type=positive, default=128, metavar="N", help="of a completion (%(default)s)")
+    parser.add_argument("--vary", type=int, default=0, metavar="N", help="tokens fewer or more, at most (%(default)s)")
     parser.add_argument("--seconds", type=float, default=10.0, metavar="S", help="for each load (%(default)g)")
     parser.add_argument("--warm-up", type=float, default=0.0, metavar="S", help="under each load, before (%(default)g)")
     parser.add_argument("--rounds", type=positive, default=1, metavar="N", help="lives of each server (%(default)s)")
@@ -91,12 +92,13 @@ async def under(
     trace: str = "",
     warm_up_s: float = 0.0,
     turn: int = 0,
+    vary: int = 0,
 ) -> Figures:
     """Measure one server under one load. `trace`: the name of one that is taken meanwhile. `warm_up_s`: what comes
     before does not count. `turn`: each has prompts of its own, as each load has, or a prefix cache would know them.
-    Raises ElasticError where a client failed."""
-    prompt = min(load.prompt, server.longest - tokens)
-    wanted = Wanted(server.url, server.model, prompt, tokens, ids, f"{load} {turn} {bool(trace)}")
+    `vary`: as in `Wanted`. Raises ElasticError where a client failed."""
+    prompt = min(load.prompt, server.longest - tokens - vary)
+    wanted = Wanted(server.url, server.model, prompt, tokens, ids, f"{load} {turn} {bool(trace)}", vary)
     numbers = [range(load.clients)[first : first + PER_PROCESS] for first in range(0, load.clients, PER_PROCESS)]
     clients = [members.fork(steady_clients.run, wanted, own) for own in numbers]
     try:
@@ -185,7 +187,7 @@ async def _measure_round(
             if here.problem is None:
                 with _noting(here):
                     here.figures[load] = await under(
-                        load, server, chosen.tokens, chosen.seconds, ids, warm_up_s=chosen.warm_up, turn=turn
+                        load, server, chosen.tokens, chosen.seconds, ids, "", chosen.warm_up, turn, chosen.vary
                     )
                     say(f"{here.side}, {load}: {here.figures[load]}")
                     write_json(chosen.json, report.to_json())
@@ -212,6 +214,8 @@ def _noting(here: Round) -> Iterator[None]:
 def main(arguments: Sequence[str] | None = None) -> int:
     own = parser()
     chosen = own.parse_args(arguments)
+    if not 0 <= chosen.vary < chosen.tokens:
+        own.error("--vary: expected 0 or more, and less than --tokens")
     try:
         some = sides(chosen.beside)
     except ValueError as error:
@@ -221,7 +225,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     setting = Setting(chosen.device, model, chosen.ranks, shared, tuple(chosen.serve_args), chosen.start_timeout)
     if chosen.traces is not None:
         traces.listen(chosen.traces)
-    report = Steady(setting=asdict(setting), tokens=chosen.tokens, seconds=chosen.seconds)
+    report = Steady(setting=asdict(setting), tokens=chosen.tokens, vary=chosen.vary, seconds=chosen.seconds)
     return conduct(report, measure(report, some, chosen, setting), chosen.json)
 
 

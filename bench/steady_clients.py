@@ -39,7 +39,10 @@ whether they were the first of a completion."""
 @dataclass(frozen=True)
 class Wanted:
     """What is asked of the server at `url`. `prompt`, `tokens`: of each completion. `vocabulary`: prompts have ids
-    below this. `seed`: another one gives other prompts."""
+    below this. `seed`: another one gives other prompts. `vary`: completions have up to so many tokens fewer or more.
+
+    Where requests queue, one begins when another ends. If all are equally long, those that began in one step do so
+    again and again, and the chance of the first seconds decides the figures of a window of any length."""
 
     url: str
     model: str
@@ -47,6 +50,7 @@ class Wanted:
     tokens: int
     vocabulary: int
     seed: str = ""
+    vary: int = 0
 
 
 class Client(asyncio.Protocol):
@@ -92,7 +96,8 @@ class Client(asyncio.Protocol):
             **key_header(),
         }
         lines = ["POST /v1/completions HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items()), "", ""]
-        self._wanted, self._count, self._accepted, self._tail = asks.tokens, 0, False, b""
+        self._wanted = asks.tokens + (self._random.randint(-asks.vary, asks.vary) if asks.vary else 0)
+        self._count, self._accepted, self._tail = 0, False, b""
         self._asked = time.monotonic()
         self._transport.write("\r\n".join(lines).encode() + content)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from statistics import median
+from statistics import fmean, median
 from typing import Any
 
 from rich.table import Table
@@ -19,6 +19,8 @@ from elastic_daemon.errors import ElasticError
 SHOWN = ("tokens_per_s", "first_s", "first_p99_s", "between_s", "between_p99_s", "busiest")
 WAITS = 3
 """For a first token, that a load should be measured for."""
+STEEP = 1.5
+"""Where times between tokens differ by this factor around their median, that is mostly chance."""
 
 
 @dataclass(frozen=True, order=True)
@@ -38,6 +40,7 @@ class Figures:
 
     `completions`: those that began within the window. Times in seconds, at the median and the 99th percentile.
     `processors`: how many each of the server's processes kept busy; where that is 1, Python holds it up.
+    `between_around_s`: the 40th and the 60th percentile.
     """
 
     tokens_per_s: float
@@ -47,6 +50,8 @@ class Figures:
     between_p99_s: float
     completions: int
     processors: Mapping[str, float] = field(default_factory=dict)
+    between_mean_s: float = 0.0
+    between_around_s: tuple[float, float] = (0.0, 0.0)
 
     def __str__(self) -> str:
         return (
@@ -81,6 +86,8 @@ class Figures:
             between_p99_s=percentile(gaps, 0.99),
             completions=len(begun),
             processors={name: seconds / window.seconds for name, seconds in computed.items()},
+            between_mean_s=fmean(gaps) if gaps else 0.0,
+            between_around_s=(percentile(gaps, 0.4), percentile(gaps, 0.6)),
         )
 
 
@@ -101,10 +108,11 @@ class Round:
 
 @dataclass
 class Steady(Report):
-    """`setting`: of all servers. `tokens`: of each completion. `seconds`: for each load."""
+    """`setting`: of all servers. `tokens`: of each completion, give or take `vary`. `seconds`: for each load."""
 
     setting: Mapping[str, Any] = field(default_factory=dict)
     tokens: int = 0
+    vary: int = 0
     seconds: float = 0.0
     rounds: list[Round] = field(default_factory=list)
 
@@ -162,7 +170,7 @@ class Steady(Report):
         for one in {(one.side, one.start_s): one for one in self.rounds}.values():  # rounds may share a life
             memory = (one.memory.get(name) for name in ("host", "gpu", "cache_tokens"))
             rest.add_row(one.side, f"{one.start_s:.1f}", *("-" if it is None else f"{it:.0f}" for it in memory))
-        return [speed, rest, *self._too_short()]
+        return [speed, rest, *self._too_short(), *self._steep()]
 
     def _too_short(self) -> list[str]:
         """Requests that queue come and go in waves, and a window that holds few of these is mostly chance."""
@@ -172,6 +180,21 @@ class Steady(Report):
             if self.seconds < WAITS * wait_s:
                 wanted = f"--seconds {math.ceil(WAITS * wait_s)}"
                 notes.append(f"{load}: a first token takes {wait_s:.1f} s, so that figures are rough without {wanted}")
+        return notes
+
+    def _steep(self) -> list[str]:
+        """Steps with a prompt take several times as long as others. Where about half of all have one, a few more or
+        fewer move the median from one kind to the other."""
+        notes = []
+        for load in self._loads():
+            pairs = [(ours, stock) for ours, stock in self.pairs("ours", load) if stock.between_mean_s]
+            around = (one.between_around_s for pair in pairs for one in pair)
+            if steep := next(((low, high) for low, high in around if high > STEEP * low), None):
+                share = median(ours.between_mean_s / stock.between_mean_s for ours, stock in pairs)
+                notes.append(
+                    f"{load}: the median between tokens is rough, for the middle fifth takes {steep[0] * 1000:.1f} to "
+                    f"{steep[1] * 1000:.1f} ms; the mean is {share:.3f} of stock's"
+                )
         return notes
 
     def to_json(self) -> dict[str, Any]:

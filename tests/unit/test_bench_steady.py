@@ -81,6 +81,17 @@ def test_clients_do_not_end_together_whichever_have_room(admitted) -> None:
     assert max(later - end for end, later in itertools.pairwise([0, *ends, 1000])) < 2 * 1000 / len(admitted)
 
 
+@pytest.mark.parametrize(("vary", "expected"), [(0, {4}), (2, {2, 3, 4, 5, 6})])
+def test_lengths_vary_as_asked_and_alike_for_all_servers(vary, expected) -> None:
+    def lengths() -> list[int]:
+        client, _, wire = connected(vary=vary)
+        for _ in range(50):
+            client.data_received(HEAD + chunk(1) + TAIL)
+        return [body["max_tokens"] for body in wire.bodies[1:]]
+
+    assert lengths() == lengths() and set(lengths()) == expected
+
+
 def test_client_reports_a_refusal() -> None:
     client, _, wire = connected()
     client.data_received(b'HTTP/1.1 503 Service Unavailable\r\n\r\n{"error": "no"}')
@@ -156,6 +167,19 @@ def test_a_window_that_is_short_beside_the_queue_is_pointed_out():
     assert not steady.tables()[2:]
 
 
+def test_a_median_between_two_kinds_of_steps_is_pointed_out():
+    def beside(**slow: int) -> Steady:
+        def figures(count: int) -> Figures:
+            came = [(1.0, 0.050 if number < count else 0.014, 1, False) for number in range(100)]
+            return Figures.of(came, Window(0.0, 2.0), {})
+
+        return steady_of(*(Round(side, figures={Load(2000, 256): figures(count)}) for side, count in slow.items()))
+
+    (note,) = beside(stock=50, ours=51).tables()[2:]
+    assert note.endswith("14.0 to 50.0 ms; the mean is 1.011 of stock's")
+    assert not beside(stock=20, ours=21).tables()[2:]
+
+
 def test_servers_get_the_same_flags() -> None:
     setting = Setting("cuda", "/models/some", ranks=2, flags=("--max-model-len", "4096"))
     command = stock_arguments(Side("stock", Kind.STOCK, ("--seed", "1")), setting, 8000)
@@ -171,7 +195,9 @@ def test_one_more_server() -> None:
         sides(["piecewise"])
 
 
-@pytest.mark.parametrize("arguments", [["--clients", "0"], ["--beside", "x"], ["--json", "/nowhere/at/all.json"]])
+@pytest.mark.parametrize(
+    "arguments", [["--clients", "0"], ["--vary", "128"], ["--beside", "x"], ["--json", "/nowhere/at/all.json"]]
+)
 def test_wrong_arguments_are_refused(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as ended:
         steady.main(arguments)
