@@ -34,6 +34,23 @@ def wait_for_blocks_to_copy(scheduler: Scheduler) -> None:
     cache.allocate_slots = allocate_slots
 
 
+def finish_blocks_of_hits(scheduler: Scheduler) -> None:
+    """A step that begins within a block ends with that, also where layers can hand out a state from within a step.
+
+    Else the block keeps the state of the hit, and the cache offers that as the one at its end. It does so if the prompt
+    ends soon after, and the step goes on: through the output of a request that has moved or starts over.
+    """
+    if not scheduler.mamba_partial_cache_hit:
+        return
+    split, block = scheduler._mamba_block_aligned_split, scheduler.cache_config.block_size
+
+    def split_at_block(request: Request, tokens: int, *hits: int) -> int:
+        start, tokens = request.num_computed_tokens + sum(hits), split(request, tokens, *hits)
+        return min(tokens, -start % block) if start % block and start < request.num_tokens - 1 else tokens
+
+    scheduler._mamba_block_aligned_split = split_at_block
+
+
 def _convolves(manager: SingleTypeKVCacheManager) -> bool:
     """Whether its layers look back one block at most. If they are attention after all, a hit only comes a step late."""
     block: int = manager.block_size

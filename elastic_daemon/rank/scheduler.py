@@ -27,7 +27,7 @@ from vllm.v1.request import Request, RequestStatus
 from elastic_daemon.rank.adapter_slots import keep_slots_of_all_that_run
 from elastic_daemon.rank.grammars import GrammarLibraries, lead_grammar, outlast_lack_of_threads
 from elastic_daemon.rank.kv_events import publishing_by_number
-from elastic_daemon.rank.partial_hits import wait_for_blocks_to_copy
+from elastic_daemon.rank.partial_hits import finish_blocks_of_hits, wait_for_blocks_to_copy
 from elastic_daemon.rank.vocabulary import grammar_libraries
 from elastic_daemon.rank.whole_pictures import keep_pictures_whole
 from elastic_daemon.vllm_compat.by_version import VLLM
@@ -73,6 +73,8 @@ class ElasticScheduler(Scheduler):
         """Blocks where void steps may have left what is no number: to be cleaned until a step is complete."""
         if VLLM.copies_unwritten_blocks:
             wait_for_blocks_to_copy(self)
+        if VLLM.mistakes_states_of_hits:
+            finish_blocks_of_hits(self)
         if VLLM.splits_whole_pictures:
             keep_pictures_whole(self)
         if VLLM.overbooks_adapters:

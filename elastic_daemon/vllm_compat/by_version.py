@@ -52,6 +52,8 @@ class Vllm032:
     """Whether the number of requests chooses the kernel for `top_p`."""
     copies_unwritten_blocks = True
     """Whether a hit within a block may be one on what the same step is yet to write."""
+    mistakes_states_of_hits = True
+    """Whether the cache may offer the state of a hit within a block as that of the whole block."""
     splits_whole_pictures = True
     """Whether a step may end within a picture in spite of `--disable-chunked-mm-input`."""
     overbooks_adapters = True
@@ -161,6 +163,7 @@ class Vllm035(Vllm032):
     counts_preemptions = "collect_stats"
     converts_errors_of_streams = True
     varying_layers = ""
+    mistakes_states_of_hits = False
     splits_whole_pictures = False
     overbooks_adapters = False
     twins_drilled = True

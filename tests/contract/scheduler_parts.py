@@ -41,7 +41,7 @@ def recurrent(block: int, page_bytes: int, **more: Any) -> Any:
     """A group of one recurrent layer that keeps a state for so many tokens, and lets the prefix cache have it."""
     state = {"block_size": block, "shapes": ((16,),), "dtypes": (torch.float32,), "page_size_padded": page_bytes}
     if VLLM.has_runner_v1:
-        return interface.KVCacheGroupSpec(["recurrent"], interface.MambaSpec(**state, mamba_cache_mode="align"))
+        return interface.KVCacheGroupSpec(["recurrent"], interface.MambaSpec(**state, mamba_cache_mode="align", **more))
     from vllm.v1.core.single_type_kv_cache_manager import MambaManager
 
     layer = MambaManager.layer_config(interface.MambaSpec(**state), enable_prefix_caching=True, **more)

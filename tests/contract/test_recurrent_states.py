@@ -17,7 +17,7 @@ from elastic_daemon.rank.scheduler import ElasticAsyncScheduler, ElasticSchedule
 from elastic_daemon.rank.worker import ElasticWorker
 from elastic_daemon.vllm_compat.resume import restore_output, resuming_params
 from elastic_daemon.vllm_compat.versions import V0_35, V0_36
-from tests.contract.installed import has, needs
+from tests.contract.installed import has
 from tests.contract.moving_blocks import World, continued
 from tests.contract.scheduler_parts import attention, cache, page_bytes, recurrent, sliding
 
@@ -97,17 +97,17 @@ class RecurrentWorld(World):
             return (planned.mamba_prefill_checkpoints or {}).get(1, {})
         from vllm.model_executor.layers.mamba.checkpoint import compute_mamba_prefill_checkpoints
 
-        found = {}
+        found, last = {}, (self.unit, 0) if has(V0_35) else (False, self.unit)
         for name, part in parts.items():
             lengths = [part.end], [part.end - part.start]
-            (offset,), (column,) = compute_mamba_prefill_checkpoints(*lengths, self.unit, self.block, 1, self.unit, 0)
+            (offset,), (column,) = compute_mamba_prefill_checkpoints(*lengths, self.unit, self.block, 1, *last)
             if offset:
                 found[name] = offset, part.blocks[1][column]
         return found
 
 
 @pytest.mark.parametrize(("kind", "in_flight"), [(ElasticScheduler, 1), (ElasticAsyncScheduler, 2)])
-@pytest.mark.parametrize("within_steps", [False, pytest.param(True, marks=needs(V0_35))])
+@pytest.mark.parametrize("within_steps", [False, True])
 @pytest.mark.parametrize("seed", range(10))
 def test_a_request_starts_from_the_right_state_whatever_was_cut(kind, in_flight, within_steps, seed):
     RecurrentWorld(kind, seed, within_steps).live(in_flight)
@@ -134,6 +134,17 @@ def test_a_hit_within_a_block_waits_until_that_is_written(keys_evicted):
         world.admit(name, truth, 38, 50)
     finish()
     assert [list(world.requests[name].all_token_ids) for name in ("first", "second")] == [truth, truth]
+
+
+def test_an_answer_that_moves_onto_a_hit_within_a_block_leaves_no_wrong_state():
+    """Its hit ends at 20, its prompt soon after 32, and its first step could reach to 53."""
+    world, truth = RecurrentWorld(ElasticScheduler, 0, True, unit=4), continued(list(range(10)), 46)
+    for name, prompt, told in (("earlier", 22, 22), ("moved", 33, 53), ("later", 33, 33)):
+        world.admit(name, truth[: told + 3], prompt, told)
+        while world.scheduler.requests:
+            world.plan()
+            world.complete()
+    assert list(world.requests["later"].all_token_ids) == truth[:36]
 
 
 @pytest.mark.parametrize(("window", "together"), [(4, False), (2 * BLOCK, True)])
