@@ -175,6 +175,7 @@ NAMED_FLAGS_OF_VLLM = {
     "--attention-backend",
     "--attention-config",
     "--code-revision",
+    "--disable-hybrid-kv-cache-manager",
     "--disable-log-stats",
     "--generation-config",
     "--max-num-active-seqs",

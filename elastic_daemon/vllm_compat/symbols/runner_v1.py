@@ -137,6 +137,8 @@ RUNNER_V1 = (
         "replaced on CPU, where it fails in a step without drafts",
         ("logits", "k", "p"),
     ),
+    ReliedOn("vllm.v1.sample.rejection_sampler.rejection_sample", "wrapped on CPU, where it may accept a draft of -1"),
+    ReliedOn("vllm.v1.sample.rejection_sampler.generate_uniform_probs", "changed meanwhile: none is drawn for that"),
     ReliedOn(
         "vllm.v1.sample.ops.topk_topp_sampler.TopKTopPSampler.forward_cpu",
         "takes one integer from a generator for a token, or noise in float64",

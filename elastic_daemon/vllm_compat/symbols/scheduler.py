@@ -46,6 +46,24 @@ SCHEDULER = (
         until=V0_32,
     ),
     ReliedOn(
+        f"{_SCHED}.scheduler.Scheduler",
+        "says whether steps end with blocks of recurrent layers, and whether hits do",
+        attributes=("mamba_partial_cache_hit", "need_mamba_block_aligned_split"),
+        until=V0_32,
+    ),
+    ReliedOn(
+        f"{_SCHED}.scheduler.Scheduler._mamba_block_aligned_split",
+        "wrapped: a step that begins within a block ends with it",
+        ("self", "request", "num_new_tokens", "num_new_local_computed_tokens", "num_external_computed_tokens"),
+        until=V0_32,
+    ),
+    ReliedOn(
+        f"{_SCHED}.scheduler.Scheduler._try_schedule_encoder_inputs",
+        "wrapped: a picture that is read whole waits for room",
+        ("self", "request", "num_computed_tokens", "num_new_tokens", "encoder_compute_budget", "shift_computed_tokens"),
+        until=V0_32,
+    ),
+    ReliedOn(
         f"{_SCHED}.scheduler.Scheduler._handle_blocked_waiting_request",
         "extended: promotes a request whose grammar is ready",
         ("self", "request"),
@@ -108,7 +126,7 @@ SCHEDULER = (
     ),
     ReliedOn(
         "vllm.v1.core.kv_cache_manager.KVCacheManager.allocate_slots",
-        "wrapped: a hit within a block waits until that is written",
+        "wrapped: a request waits until its hit is written, or its adapter has a slot",
         until=V0_35,
     ),
     ReliedOn(
