@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+from vllm.distributed.kv_transfer import get_kv_transfer_group, has_kv_transfer_group
+from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.sample.ops.topk_topp_sampler import register_top_k_top_p_warmups
 from vllm.v1.worker.gpu.model_runner import GPUModelRunner
 from vllm.v1.worker.gpu.spec_decode.speculator import DraftModelSpeculator
@@ -45,6 +47,13 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
         if isinstance(self.cudagraph_manager, StepGraphs):
             self.cudagraph_manager.drop_step_state = self._step_state.drop
         return int(super().capture_model(**options))
+
+    def update_requests(self, step: SchedulerOutput) -> None:
+        """Here vLLM clears blocks, and copies to them. What they held may still be on its way to host memory, and
+        before 0.36 it waits for that only afterwards: later requests would load zeros. To wait twice does no harm."""
+        if (step.new_block_ids_to_zero or step.kv_cache_block_copies) and has_kv_transfer_group():
+            get_kv_transfer_group().handle_preemptions(step.kv_connector_metadata)
+        super().update_requests(step)
 
     def sample_tokens(self, grammar_output: Any) -> Any:
         """vLLM hands out the tokens of a step while the device still drafts. But the step must not count before that is

@@ -98,7 +98,9 @@ class World:
         """For some tokens more. Many requests begin alike."""
         begin = [5 + self.random.randrange(7)] * self.random.choice((40, 70))
         prompt = [*begin, *(self.random.randrange(4) for _ in range(self.random.randrange(1, 20)))]
-        more = self.random.randrange(1, 30)
+        self.ask_for(name, prompt, self.random.randrange(1, 30))
+
+    def ask_for(self, name: str, prompt: list[int], more: int) -> None:
         hasher = get_request_block_hasher(self.block, sha256)
         params = SamplingParams(max_tokens=more, ignore_eos=True, extra_args=self.extra(prompt))
         arrived = time.time() - self.late_s

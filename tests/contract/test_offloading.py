@@ -13,18 +13,23 @@ import structlog
 import torch
 from vllm.config import KVTransferConfig
 from vllm.distributed import nixl_utils
+from vllm.distributed.kv_transfer import kv_transfer_state
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
+from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.base import CanonicalKVCacheRef, CanonicalKVCaches, CanonicalKVCacheTensor
 from vllm.v1.structured_output import StructuredOutputManager
+from vllm.v1.worker.gpu.model_runner import GPUModelRunner
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.rank.runner_v2 import ElasticRunnerV2
 from elastic_daemon.rank.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.vllm_compat import kv_connectors, offloading
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import parse_flags
 from elastic_daemon.vllm_compat.offloading_cpu import CopyingWorker
 from elastic_daemon.vllm_compat.versions import V0_36
-from tests.contract.installed import needs
+from tests.contract.installed import has, needs
 from tests.contract.moving_blocks import World
 from tests.contract.scheduler_parts import attention, cache, page_bytes, sliding
 
@@ -68,6 +73,33 @@ def test_what_a_request_reads_is_right_whatever_was_cut(
     world = OffloadingWorld(kind, monkeypatch, seed, window)
     world.live(in_flight)
     assert world.loaded > 5
+
+
+@pytest.mark.skipif(has(V0_36), reason="this vLLM waits in time itself")
+def test_a_block_is_in_host_memory_before_it_is_cleared_for_another_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    """vLLM clears new blocks where a model has caches of several types, as for sparse attention."""
+    monkeypatch.setattr(KVCacheConfig, "has_mixed_precision_kv_cache", True)
+    world = OffloadingWorld(ElasticScheduler, monkeypatch, 0, None)
+    monkeypatch.setattr(kv_transfer_state, "_KV_CONNECTOR_AGENT", world.worker)
+    runner, compute, cleared = ElasticRunnerV2.__new__(ElasticRunnerV2), world.compute, []
+
+    def clear(_: GPUModelRunner, step: SchedulerOutput) -> None:
+        cleared.extend(blocks := step.new_block_ids_to_zero or [])
+        world.cache[blocks] = 0
+
+    def clear_and_compute(step: SchedulerOutput, *parts: Any, **options: Any) -> Any:
+        runner.update_requests(step)
+        return compute(step, *parts, **options)
+
+    monkeypatch.setattr(GPUModelRunner, "update_requests", clear)
+    monkeypatch.setattr(world, "compute", clear_and_compute)
+    fills_the_cache = [5] * 250
+    for name, prompt in {"first": fills_the_cache, "other": [6] * 70, "again": fills_the_cache}.items():
+        world.ask_for(name, prompt, 1)
+        while world.scheduler.has_unfinished_requests():
+            world.plan()
+            world.complete()
+    assert len(cleared) > BLOCKS and world.loaded == 1
 
 
 def transfer(connector: str, role: str = "kv_both", **extra: Any) -> KVTransferConfig:
