@@ -121,6 +121,11 @@ MODEL_RUNNER = (
     ReliedOn("vllm.multimodal.utils._can_batch_mm_items", "changed where batches are to be invariant: none can"),
     ReliedOn(f"{_RUNNER}.mm.encoder_runner.EncoderRunner.execute_mm_encoder", "wrapped: that holds while it runs"),
     ReliedOn(f"{_RUNNER}.model_runner.GPUModelRunner._remove_request", "forgets a request", ("self", "req_id")),
+    ReliedOn(
+        f"{_RUNNER}.model_runner.GPUModelRunner.update_requests",
+        "extended: blocks are stored before it clears them",
+        ("self", "scheduler_output"),
+    ),
     ReliedOn(f"{_RUNNER}.model_runner.GPUModelRunner._dummy_run", "a step without requests"),
     ReliedOn(f"{_RUNNER}.model_runner.GPUModelRunner.capture_model", "extended", ("self", "profile_only")),
     ReliedOn(
