@@ -25,6 +25,7 @@ from vllm.v1.core.single_type_kv_cache_manager import (
 from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon.rank.adapter_slots import keep_slots_of_all_that_run
+from elastic_daemon.rank.encoded_pictures import encode_what_is_planned, finish_pictures_before_waiting
 from elastic_daemon.rank.grammars import GrammarLibraries, lead_grammar, outlast_lack_of_threads
 from elastic_daemon.rank.kv_events import publishing_by_number
 from elastic_daemon.rank.partial_hits import finish_blocks_of_hits, wait_for_blocks_to_copy
@@ -77,6 +78,9 @@ class ElasticScheduler(Scheduler):
             finish_blocks_of_hits(self)
         if VLLM.splits_whole_pictures:
             keep_pictures_whole(self)
+        if VLLM.mistakes_encoded_pictures:
+            encode_what_is_planned(self)
+            finish_pictures_before_waiting(self)
         if VLLM.overbooks_adapters:
             keep_slots_of_all_that_run(self)
         manager = self.structured_output_manager

@@ -56,6 +56,8 @@ class Vllm032:
     """Whether the cache may offer the state of a hit within a block as that of the whole block."""
     splits_whole_pictures = True
     """Whether a step may end within a picture in spite of `--disable-chunked-mm-input`."""
+    mistakes_encoded_pictures = True
+    """Whether their cache may name one that the worker lacks, or be full of those that wait for each other."""
     overbooks_adapters = True
     """Whether a request that sits a step out loses the slot of its adapter, and yet comes back."""
     twins_drilled = False
@@ -165,6 +167,7 @@ class Vllm035(Vllm032):
     varying_layers = ""
     mistakes_states_of_hits = False
     splits_whole_pictures = False
+    mistakes_encoded_pictures = False
     overbooks_adapters = False
     twins_drilled = True
 

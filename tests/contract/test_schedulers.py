@@ -484,6 +484,61 @@ def test_a_prompt_that_sits_a_step_out_keeps_the_slot_of_its_adapter():
     assert [ends[-1] for ends in steps] == [38, 38, 38, 8]
 
 
+def seeing(name, length, *pictures, priority=0):
+    """`pictures`: where each begins, and its tokens."""
+    features = [MultiModalFeatureSpec(None, "image", f"{name}{at}", PlaceholderRange(at, n)) for at, n in pictures]
+    return Request(name, [7] * length, SamplingParams(max_tokens=3), None, mm_features=features, priority=priority)
+
+
+def step_with_pictures(scheduler, encoded):
+    """`encoded`: what the worker holds. It is all that the step reads."""
+    step = scheduler.schedule()
+    encoded.difference_update(step.free_encoder_mm_hashes)
+    output = sampled(step, [1])
+    for (name, count), tokens in zip(step.num_scheduled_tokens.items(), output.sampled_token_ids, strict=True):
+        one = scheduler.requests[name]
+        encoded.update(one.mm_features[number].identifier for number in step.scheduled_encoder_inputs.get(name, ()))
+        for picture in one.mm_features:
+            if 0 < one.num_computed_tokens - picture.mm_position.offset < picture.mm_position.length + count:
+                assert picture.identifier in encoded
+        if one.is_prefill_chunk:
+            tokens.clear()
+    scheduler.update_from_output(step, output)
+
+
+def scheduler_of_pictures(blocks, **flags):
+    """Its cache of encoded ones has room for 64 tokens."""
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, enable_prefix_caching=False, **flags)
+    scheduler = make(ElasticScheduler, arguments.create_engine_config(), blocks)
+    scheduler.encoder_cache_manager, scheduler.max_num_encoder_input_tokens = EncoderCacheManager(64), 64
+    return scheduler
+
+
+def test_a_picture_of_a_request_that_is_preempted_by_priority_is_encoded():
+    """The third step reaches the picture, and then has no block left for the urgent request."""
+    scheduler, encoded = scheduler_of_pictures(5, scheduling_policy="priority", long_prefill_token_threshold=16), set()
+    scheduler.add_request(patient := seeing("patient", 60, (34, 20), priority=1))
+    scheduler.add_request(seeing("last", 64, priority=2))  # a prompt that is alone is read in one step
+    step_with_pictures(scheduler, encoded)
+    scheduler.finish_requests("last", RequestStatus.FINISHED_ABORTED)
+    scheduler.add_request(seeing("urgent", 16))
+    for _ in range(12):
+        step_with_pictures(scheduler, encoded)
+    assert patient.num_preemptions and not scheduler.requests
+
+
+@pytest.mark.parametrize("between", [0, 1])
+def test_pictures_in_a_row_do_not_wait_for_each_other_while_a_model_drafts(between, monkeypatch):
+    """The cache has room for both of one request, and is full with the first of each."""
+    monkeypatch.setattr(VllmConfig, "num_prefill_lookahead_tokens", 1)
+    scheduler, encoded = scheduler_of_pictures(64, long_prefill_token_threshold=16), set()
+    for name in "ab":
+        scheduler.add_request(seeing(name, 70, (4, 30), (34 + between, 30)))
+    for _ in range(20):
+        step_with_pictures(scheduler, encoded)
+    assert not scheduler.requests
+
+
 def test_a_state_that_a_void_step_was_to_copy_leaves_the_cache() -> None:
     """vLLM keeps the state of a recurrent layer at the end of a prompt in a block that belongs to no request."""
     wide, fine = 4 * BLOCK, BLOCK

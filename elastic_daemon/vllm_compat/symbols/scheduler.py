@@ -59,8 +59,38 @@ SCHEDULER = (
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler._try_schedule_encoder_inputs",
-        "wrapped: a picture that is read whole waits for room",
+        "wrapped: a picture that is read whole waits for room, and none waits a token before its end",
         ("self", "request", "num_computed_tokens", "num_new_tokens", "encoder_compute_budget", "shift_computed_tokens"),
+        until=V0_32,
+    ),
+    ReliedOn(
+        f"{_SCHED}.scheduler.Scheduler",
+        "says how far a model that drafts reads ahead",
+        attributes=("num_prefill_lookahead",),
+        until=V0_32,
+    ),
+    ReliedOn(
+        f"{_SCHED}.scheduler.Scheduler._free_encoder_inputs",
+        "wrapped: a picture is given up with its last token",
+        ("self", "request"),
+        until=V0_32,
+    ),
+    ReliedOn(
+        f"{_SCHED}.scheduler.Scheduler._allocate_encoder_inputs",
+        "wrapped: the step that is being planned encodes for this request",
+        ("self", "request", "input_ids", "duplicate_input_ids"),
+        until=V0_32,
+    ),
+    ReliedOn(
+        f"{_SCHED}.scheduler.Scheduler._request_blocks_can_be_freed",
+        "wrapped: such a request is not preempted",
+        ("self", "request"),
+        until=V0_32,
+    ),
+    ReliedOn(
+        f"{_SCHED}.scheduler.Scheduler._update_after_schedule",
+        "wrapped: the step is planned",
+        ("self", "scheduler_output"),
         until=V0_32,
     ),
     ReliedOn(
