@@ -1,4 +1,4 @@
-"""No more adapters among running requests than a step has slots for (`--max-loras`).
+"""No more adapters among running requests than a step has slots for (`--max-loras`), and who gives one up.
 
 vLLM 0.32 counts only those of the step that it plans. A prompt may have to sit one out: for room, where many have come
 at once after a fault. Another adapter then gets its slot, and the next step ends the rank.
@@ -6,6 +6,7 @@ at once after a fault. Another adapter then gets its slot, and the next step end
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import Any
 
 from vllm.v1.core.kv_cache_manager import KVCacheBlocks
@@ -27,3 +28,13 @@ def keep_slots_of_all_that_run(scheduler: Scheduler) -> None:
         return allocate(request, tokens, **options)
 
     scheduler.kv_cache_manager.allocate_slots = allocate_slots
+
+
+def adapter_in_the_way(scheduler: Scheduler, request: Request) -> int | None:
+    """If the adapter of this request finds no slot: the one that fewest running requests use."""
+    if scheduler.lora_config is None or not request.lora_request:
+        return None
+    users = Counter(one.lora_request.lora_int_id for one in scheduler.running if one.lora_request)
+    if request.lora_request.lora_int_id in users or len(users) < scheduler.lora_config.max_loras:
+        return None
+    return int(min(sorted(users), key=users.__getitem__))

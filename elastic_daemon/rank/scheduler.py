@@ -24,7 +24,7 @@ from vllm.v1.core.single_type_kv_cache_manager import (
 )
 from vllm.v1.request import Request, RequestStatus
 
-from elastic_daemon.rank.adapter_slots import keep_slots_of_all_that_run
+from elastic_daemon.rank.adapter_slots import adapter_in_the_way, keep_slots_of_all_that_run
 from elastic_daemon.rank.encoded_pictures import encode_what_is_planned, finish_pictures_before_waiting
 from elastic_daemon.rank.grammars import GrammarLibraries, lead_grammar, outlast_lack_of_threads
 from elastic_daemon.rank.kv_events import publishing_by_number
@@ -70,6 +70,8 @@ class ElasticScheduler(Scheduler):
         """A request that has moved here stands at the end of the queue."""
         self._moved: set[str] = set()
         """Requests that have moved here, and have not been in a step since."""
+        self._yielding: int | None = None
+        """The adapter that is to give up its slot, as far as the step that is being planned has got in the queue."""
         self._rubbish: set[int] = set()
         """Blocks where void steps may have left what is no number: to be cleaned until a step is complete."""
         if VLLM.copies_unwritten_blocks:
@@ -92,6 +94,7 @@ class ElasticScheduler(Scheduler):
 
     def schedule(self, *arguments: Any, **options: Any) -> SchedulerOutput:
         self._in_flight.append(set())
+        self._yielding = None
         if self._out_of_turn:
             self._give_each_its_turn()
         with self._those_that_kept_blocks_first():
@@ -357,7 +360,18 @@ class ElasticScheduler(Scheduler):
             restore_output(request)
         if request.status == RequestStatus.PREEMPTED and request.request_id not in self._met:
             request.status = RequestStatus.WAITING
-        return ready
+        return ready and not self._waits_for_an_answer(request)
+
+    def _waits_for_an_answer(self, request: Request) -> bool:
+        """vLLM lets requests pass one whose adapter has no slot. An answer that has moved here would stand still for as
+        long as they keep coming, so the new ones of one adapter wait behind it."""
+        if not request.lora_request or request.num_computed_tokens:
+            return False
+        if not _has_begun(request):
+            return bool(request.lora_request.lora_int_id == self._yielding)
+        if self._yielding is None and request.request_id in self._moved:
+            self._yielding = adapter_in_the_way(self, request)
+        return False
 
 
 class ElasticAsyncScheduler(ElasticScheduler, AsyncScheduler):

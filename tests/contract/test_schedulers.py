@@ -484,6 +484,30 @@ def test_a_prompt_that_sits_a_step_out_keeps_the_slot_of_its_adapter():
     assert [ends[-1] for ends in steps] == [38, 38, 38, 8]
 
 
+@pytest.mark.parametrize(("priority", "waits"), [(0, 3), (1, 20)])
+def test_an_answer_that_moves_here_gets_a_slot_for_its_adapter_while_others_keep_coming(priority, waits):
+    """Unless those are more urgent. Only the adapter with fewer requests gives way."""
+    flags = {"enable_lora": True, "max_loras": 2, "scheduling_policy": "priority" if priority else "fcfs"}
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, **flags)
+    scheduler, moved, steps = make(ElasticScheduler, arguments.create_engine_config()), later_attempt("moved", 2), []
+
+    def ask(name, adapter, tokens, output=(), priority=0):
+        params, lora = resuming_params(SamplingParams(max_tokens=tokens), output), LoRARequest(name, adapter, "/none")
+        restore_output(one := Request(name, [7] * 4, params, None, lora_request=lora, priority=priority))
+        scheduler.add_request(one)
+
+    for number in range(28):
+        ask(f"busy{number}", 1, 6)
+        ask(f"calm{number}", 2, 4)
+        if number == 8:
+            ask(moved, 3, 4, [5], priority)
+        complete(scheduler, step := scheduler.schedule(), 1)
+        assert f"busy{number}" in step.num_scheduled_tokens
+        steps.append(step.num_scheduled_tokens)
+    assert [*(moved in step for step in steps[8:]), True].index(True) == waits
+    assert "calm27" in steps[-1]
+
+
 def seeing(name, length, *pictures, priority=0):
     """`pictures`: where each begins, and its tokens."""
     features = [MultiModalFeatureSpec(None, "image", f"{name}{at}", PlaceholderRange(at, n)) for at, n in pictures]

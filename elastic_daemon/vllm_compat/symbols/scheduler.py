@@ -30,6 +30,7 @@ SCHEDULER = (
             "block_size",
             "finished_req_ids",
             "kv_cache_manager",
+            "lora_config",
             "max_num_scheduled_tokens",
             "policy",
             "requests",
@@ -95,7 +96,7 @@ SCHEDULER = (
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler._handle_blocked_waiting_request",
-        "extended: promotes a request whose grammar is ready",
+        "extended: promotes a request whose grammar is ready, and holds back those of an adapter in the way",
         ("self", "request"),
     ),
     ReliedOn(
