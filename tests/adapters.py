@@ -54,11 +54,11 @@ def write_adapter_of(directory, sizes, seed=0, rank=8, **config):
     return directory
 
 
-def merge(adapter: Path, directory: Path) -> Path:
-    """The bundled model with an adapter's weights added to its own: what the adapter has to answer like."""
+def merge(adapter: Path, directory: Path, model: Path = BUNDLED_MODEL) -> Path:
+    """A model with an adapter's weights added to its own: what the adapter has to answer like."""
     from safetensors.torch import load_file, save_file
 
-    shutil.copytree(BUNDLED_MODEL, directory)
+    shutil.copytree(model, directory)
     weights, added = load_file(directory / "model.safetensors"), load_file(adapter / "adapter_model.safetensors")
     config = json.loads((adapter / "adapter_config.json").read_text())
     for name, first in added.items():

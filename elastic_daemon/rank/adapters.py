@@ -35,6 +35,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.adapted_prompts import Slots, prompts_adapted
 from elastic_daemon.rank.adapted_tokens import AdaptedTokens, part_of
 from elastic_daemon.rank.adapter_layers import Layers, Size, misfit
+from elastic_daemon.rank.adapter_places import known_names, reorder_rows, repeat_parts
 from elastic_daemon.rank.groups.sharded import Shard
 from elastic_daemon.vllm_compat.adapters import Adapter
 from elastic_daemon.vllm_compat.by_version import VLLM
@@ -80,6 +81,7 @@ def _layers_of(config: VllmConfig, model: torch.nn.Module) -> Layers:
     supported, packed = get_supported_lora_modules(model), get_packed_modules_mapping(model)
     # Latent attention multiplies these weights with others once they are loaded, and never calls the layer again.
     folded = {id(module.kv_b_proj) for module in model.modules() if isinstance(module, MLAAttention)}
+    folded |= {id(module) for name, module in modules.items() if name.rpartition(".")[2] in VLLM.uncalled_layers}
     # Some code calls a layer by a second name. vLLM adapts it there too, but only where it knows that name.
     names: dict[int, set[str]] = defaultdict(set)
     for name, module in modules.items():
@@ -216,11 +218,23 @@ class DenseLayers(LRUCacheLoRAModelManager):
         self._spare_slots = int(self.device.type == "cpu")
         super()._create_lora_modules()
         self._spare_slots = 0  # only layers have it: no adapter is to get there
+        repeat_parts(self.model, self.packed_modules)
+        self._known = known_names(self.model, self.modules, self.packed_modules)
         self._head = next((one for one in self.modules.values() if isinstance(one, LogitsProcessorWithLoRA)), None)
         group = get_tp_group()
         self._shard = Shard(group.rank_in_group, group.world_size)
         if self._shard.count > 1:
             self._let_share_tokens()
+
+    def fit(self, adapter: LoRAModel) -> None:
+        """Make an adapter of the checkpoint one of vLLM's model. Raises ConfigError if a part would be left out."""
+        reorder_rows(self.model, adapter.loras)
+        for name in sorted(adapter.loras.keys() & self._known.keys()):  # of two for one layer, all take the same
+            adapter.loras.setdefault(self._known[name], adapter.loras.pop(name))
+        encoders = _encoders_of(self.model)
+        left_out = [name for name in adapter.loras if name not in self._known and not name.startswith(encoders)]
+        if left_out and self.lora_config.target_modules is None:
+            raise ConfigError(f"vLLM would leave out what it changes in {min(left_out)}")
 
     def _let_share_tokens(self) -> None:
         requests = self.max_num_seqs + 1  # what fills a part up counts as one
@@ -276,7 +290,7 @@ class RankAdapters(LRUCacheWorkerLoRAManager):
 
     def _load_adapter(self, lora_request: LoRARequest) -> LoRAModel:
         adapter, model = self._adapters[lora_request.lora_name], self._adapter_manager.model
-        return LoRAModel.from_lora_tensors(
+        loaded = LoRAModel.from_lora_tensors(
             lora_request.lora_int_id,
             {name: tensor.clone() for name, tensor in adapter.tensors.items()},  # vLLM scales them where they are
             adapter.config,
@@ -286,6 +300,8 @@ class RankAdapters(LRUCacheWorkerLoRAManager):
             weights_mapper=_renames(model),
             skip_prefixes=_skipped(model),
         )
+        self._adapter_manager.fit(loaded)
+        return loaded
 
     def _try_all(self) -> None:
         """Load each adapter once: what fails now would end this rank in the middle of a step. Raises ConfigError."""

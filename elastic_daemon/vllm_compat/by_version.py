@@ -60,6 +60,8 @@ class Vllm032:
     """Whether their cache may name one that the worker lacks, or be full of those that wait for each other."""
     overbooks_adapters = True
     """Whether a request that sits a step out loses the slot of its adapter, and yet comes back."""
+    uncalled_layers: tuple[str, ...] = ("wo_a", "fused_wkv_wgate")
+    """Whose weights DeepSeek-V4 hands to kernels itself, which know no adapters."""
     twins_drilled = False
     """Whether the twins of published models have survived on a GPU. They prove tensor parallelism there, blocks from
     other servers, and DeepSeek-V4's format."""
@@ -169,6 +171,7 @@ class Vllm035(Vllm032):
     splits_whole_pictures = False
     mistakes_encoded_pictures = False
     overbooks_adapters = False
+    uncalled_layers = ()
     twins_drilled = True
 
     def settle_memory(self, args: Namespace) -> None:

@@ -99,6 +99,22 @@ ADAPTERS = (
         attributes=("lora_index_to_id", "max_num_batched_tokens", "max_num_seqs", "modules", "vocab_size"),
     ),
     ReliedOn(
+        f"{_LORA}.model_manager.LoRAModelManager",
+        "names the parts of a layer that is made of several; a part may come twice",
+        attributes=("packed_modules",),
+    ),
+    ReliedOn(f"{_LORA}.lora_model.LoRAModel", "has what an adapter changes, by layer", attributes=("loras",)),
+    ReliedOn(
+        "vllm.model_executor.models.utils.WeightsMapper",
+        "tells weights that are loaded into several parts of a layer",
+        attributes=("orig_to_new_stacked",),
+    ),
+    ReliedOn(
+        "vllm.model_executor.models.llama4.Llama4ForCausalLM.permute_qk_weight_for_rotary",
+        "puts the rows of an adapter in the order of those of the weight",
+        ("self", "name", "loaded_weight"),
+    ),
+    ReliedOn(
         f"{_LORA}.layers.base_linear.BaseLinearLayerWithLoRA.set_mapping",
         "gives a layer its kernels for adapters, whose place ours take",
         ("self", "punica_wrapper"),
