@@ -6,11 +6,18 @@ others into two places, and it has several names for some layers. It does not do
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import contextlib
+import functools
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
-from vllm.lora.lora_weights import LoRALayerWeights
+from vllm.model_executor.layers.linear import LinearBase
+from vllm.model_executor.layers.vocab_parallel_embedding import VocabParallelEmbedding
+
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.host.expert_sums import as_bytes
+from elastic_daemon.vllm_compat.changed import changed
 
 SHARDS = {"q": 0, "k": 1, "v": 2}
 """Places of the parts of attention's layer. Those of other layers go by their number."""
@@ -50,12 +57,59 @@ def known_names(
     return known | {name: name for name in adapted}  # vLLM adapts the head in another module than that of its name
 
 
-def reorder_rows(model: torch.nn.Module, changes: Mapping[str, LoRALayerWeights]) -> None:
-    """As the model does with queries and keys, where its kernel turns other pairs by position than the checkpoint."""
-    for prefix, reordered in _with("permute_qk_weight_for_rotary", model):
-        for name, change in changes.items():
+def row_order(model: torch.nn.Module) -> Callable[[str, torch.Tensor], torch.Tensor]:
+    """Reorders the rows of a layer, given with its name, as the model does with queries and keys where its kernel turns
+    other pairs by position than the checkpoint."""
+    found = list(_with("permute_qk_weight_for_rotary", model))
+
+    def in_order(name: str, rows: torch.Tensor) -> torch.Tensor:
+        for prefix, reordered in found:
             if name.startswith(prefix):
-                _, change.lora_b = reordered(f"{name}.weight", change.lora_b)
+                _, rows = reordered(f"{name}.weight", rows)
+        return rows
+
+    return in_order
+
+
+def unaltered(
+    model: torch.nn.Module,
+    layers: Iterable[torch.nn.Module],
+    weights: Iterable[tuple[str, torch.Tensor]],
+    adapter_of: Callable[[str], tuple[str, str] | None],
+) -> Iterator[tuple[str, torch.Tensor]]:
+    """`weights`, as they come. Raises ConfigError if one that an adapter changes gets into `layers` with other values.
+
+    `adapter_of`: for the name of a tensor, an adapter that changes it and the model's name of its layer.
+    What arrives with another shape or type was cut up or converted, and is not judged.
+    """
+    in_order = row_order(model)
+    arrived: list[torch.Tensor] = []
+
+    def noting(loader: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(loader)  # some code asks a loader what it can do, by its attributes
+        def load(param: torch.nn.Parameter, loaded_weight: torch.Tensor, *names: Any, **rest: Any) -> Any:
+            arrived.append(loaded_weight)
+            return loader(param, loaded_weight, *names, **rest)
+
+        return load
+
+    with contextlib.ExitStack() as stack:
+        for layer in layers:
+            weight: Any = getattr(layer, "weight", None)
+            if isinstance(layer, LinearBase | VocabParallelEmbedding) and hasattr(weight, "weight_loader"):
+                stack.enter_context(changed(weight, weight_loader=noting(weight.weight_loader)))
+        for name, stored in weights:
+            yield name, stored  # the model's code loads it before it asks for the next one
+            alike = [one for one in arrived if (one.shape, one.dtype) == (stored.shape, stored.dtype)]
+            arrived.clear()
+            if alike and (found := adapter_of(name)):
+                adapter, its_layer = found
+                due = in_order(its_layer, stored)
+                if not any(one is due or torch.equal(as_bytes(one), as_bytes(due.to(one))) for one in alike):
+                    raise ConfigError(
+                        f"--lora-modules {adapter}: vLLM alters {name} as it loads it, and would not alter the adapter "
+                        "alike; merge the adapter into the model"
+                    )
 
 
 def _with(attribute: str, model: torch.nn.Module) -> Iterator[tuple[str, Any]]:

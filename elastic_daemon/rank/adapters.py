@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import torch
@@ -35,7 +35,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.adapted_prompts import Slots, prompts_adapted
 from elastic_daemon.rank.adapted_tokens import AdaptedTokens, part_of
 from elastic_daemon.rank.adapter_layers import Layers, Size, misfit
-from elastic_daemon.rank.adapter_places import known_names, reorder_rows, repeat_parts
+from elastic_daemon.rank.adapter_places import known_names, repeat_parts, row_order, unaltered
 from elastic_daemon.rank.groups.sharded import Shard
 from elastic_daemon.vllm_compat.adapters import Adapter
 from elastic_daemon.vllm_compat.by_version import VLLM
@@ -63,6 +63,24 @@ def require_fit(config: VllmConfig, model: torch.nn.Module) -> None:
         with _naming(adapter):
             if reason := misfit(_changed_by(adapter, model), layers, text_alone=text_alone):
                 raise ConfigError(reason)
+
+
+def require_unaltered(
+    config: VllmConfig, model: torch.nn.Module, weights: Iterable[tuple[str, torch.Tensor]]
+) -> Iterable[tuple[str, torch.Tensor]]:
+    """`weights` for the model to load, which raise ConfigError if it alters one that an adapter was made for."""
+    if config.lora_config is None:
+        return weights
+    adapters = {layer: one.name for one in rank_plan(config).adapters for layer in _changed_by(one, model)}
+    mapper, packed = _renames(model), get_packed_modules_mapping(model)
+    targets = config.lora_config.target_modules
+
+    def adapter_of(name: str) -> tuple[str, str] | None:
+        layer = "".join([name] if mapper is None else mapper.apply_list([name])).removesuffix(".weight")
+        return (adapters[layer], layer) if layer in adapters else None
+
+    layers = [layer for name, layer in model.named_modules() if is_in_target_modules(name, targets, packed)]
+    return unaltered(model, layers, weights, adapter_of)
 
 
 @contextlib.contextmanager
@@ -228,7 +246,9 @@ class DenseLayers(LRUCacheLoRAModelManager):
 
     def fit(self, adapter: LoRAModel) -> None:
         """Make an adapter of the checkpoint one of vLLM's model. Raises ConfigError if a part would be left out."""
-        reorder_rows(self.model, adapter.loras)
+        in_order = row_order(self.model)
+        for name, change in adapter.loras.items():
+            change.lora_b = in_order(name, change.lora_b)
         for name in sorted(adapter.loras.keys() & self._known.keys()):  # of two for one layer, all take the same
             adapter.loras.setdefault(self._known[name], adapter.loras.pop(name))
         encoders = _encoders_of(self.model)

@@ -6,6 +6,7 @@ that has the sum of both as its model (`merged`).
 
 from __future__ import annotations
 
+import json
 import sys
 from dataclasses import replace
 from functools import partial
@@ -23,6 +24,21 @@ from tests.contract.sharded_ranks import Process, Said, generate, prompts, store
 
 VARIANTS = {"gemma4": {"attention_k_eq_v": True}}
 """Where published checkpoints are harder to adapt than the tiny one."""
+K2_HORIZON = {
+    "architectures": ["K2HorizonForCausalLM"],
+    "num_experts": 8,
+    "num_shared_experts": 0,
+    "mova_num_experts": 0,
+    "moe_gate_bias": False,
+    "router_score_func": "softmax",
+    "router_scaling_factor": 1.0,
+    "layernorm_num_groups": 1,
+    "query_key_norm": False,
+    "attention_gate_func": None,
+}
+AS_QWEN = {"k2_half": K2_HORIZON | {"rope_head_dim": 16}, "k2_whole": K2_HORIZON | {"rope_head_dim": 32}}
+"""Models that transformers lacks, and that can load the weights of Qwen3 MoE. Where only a part of a head is turned by
+position, vLLM reorders the rows of K2-Horizon."""
 NAME = "adapter"
 
 
@@ -31,9 +47,11 @@ def write_all(model: str) -> None:
     path = Path(model)
     family = FAMILIES[path.name]
     FAMILIES[path.name] = replace(family, own=family.own | VARIANTS.get(path.name, {}))
+    config = write(path.name, path) / "config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | AS_QWEN.get(path.name, {})))
     sizes = {
         name.removesuffix(".weight"): weight.shape[::-1]
-        for name, weight in load_file(write(path.name, path) / "model.safetensors").items()
+        for name, weight in load_file(path / "model.safetensors").items()
         if weight.dim() == 2 and ".layers." in name and ".experts." not in name
     }
     merge(write_adapter_of(path.with_name(NAME), sizes, lora_alpha=1), path.parent / "merged" / path.name, path)
@@ -47,6 +65,8 @@ def said(model: str, scratch: Path, place: Any, adapted: bool) -> Said:
 
 
 def answers(family: str, _: int, scratch: Path) -> dict[str, Any]:
+    if family in AS_QWEN:
+        FAMILIES[family] = FAMILIES["qwen3_moe"]
     Fork(write_all, str(scratch / family), scratch / "checkpoint.log").answer()
     FenceWord(scratch / "fence", writer=True)
     with store_apart() as place:

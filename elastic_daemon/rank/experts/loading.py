@@ -22,7 +22,7 @@ from vllm.model_executor.models.interfaces import MixtureOfExperts
 from elastic_daemon.errors import ConfigError, ElasticError
 from elastic_daemon.placement import IntArray, Placement, initial
 from elastic_daemon.rank import gpu_invariance, single_token
-from elastic_daemon.rank.adapters import require_fit
+from elastic_daemon.rank.adapters import require_fit, require_unaltered
 from elastic_daemon.rank.experts import activation_scales
 from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, ExpertSources, Weights, one_by_one
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, column_slots, loading_into
@@ -149,7 +149,8 @@ def _load(
             in_layout.enter_context(activation_scales.shared(layer, own))
 
     def get_all_weights(model_config: ModelConfig, model: torch.nn.Module) -> Weights:
-        return one_by_one(model, sources.watch(stock_weights(model_config, model)))
+        weights = sources.watch(stock_weights(model_config, model))
+        return one_by_one(model, weights if before else require_unaltered(config, model, weights))
 
     loader.get_all_weights = get_all_weights
     loader.load_weights = load_weights

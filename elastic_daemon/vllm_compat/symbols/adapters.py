@@ -110,6 +110,11 @@ ADAPTERS = (
         attributes=("orig_to_new_stacked",),
     ),
     ReliedOn(
+        "vllm.model_executor.models.utils.WeightsMapper.apply_list",
+        "tells the layer that a tensor of the checkpoint is for",
+        ("self", "values"),
+    ),
+    ReliedOn(
         "vllm.model_executor.models.llama4.Llama4ForCausalLM.permute_qk_weight_for_rotary",
         "puts the rows of an adapter in the order of those of the weight",
         ("self", "name", "loaded_weight"),
