@@ -21,6 +21,10 @@ WAITS = 3
 """For a first token, that a load should be measured for."""
 STEEP = 1.5
 """Where times between tokens differ by this factor around their median, that is mostly chance."""
+STANDSTILL = 5
+"""Times the 99th percentile: a wait that no step explains."""
+COMPILER_S = 0.5
+"""The least that Triton takes for a kernel of experts."""
 
 
 @dataclass(frozen=True, order=True)
@@ -52,6 +56,7 @@ class Figures:
     processors: Mapping[str, float] = field(default_factory=dict)
     between_mean_s: float = 0.0
     between_around_s: tuple[float, float] = (0.0, 0.0)
+    between_most_s: float = 0.0
 
     def __str__(self) -> str:
         return (
@@ -88,6 +93,7 @@ class Figures:
             processors={name: seconds / window.seconds for name, seconds in computed.items()},
             between_mean_s=fmean(gaps) if gaps else 0.0,
             between_around_s=(percentile(gaps, 0.4), percentile(gaps, 0.6)),
+            between_most_s=max(gaps, default=0.0),
         )
 
 
@@ -170,7 +176,7 @@ class Steady(Report):
         for one in {(one.side, one.start_s): one for one in self.rounds}.values():  # rounds may share a life
             memory = (one.memory.get(name) for name in ("host", "gpu", "cache_tokens"))
             rest.add_row(one.side, f"{one.start_s:.1f}", *("-" if it is None else f"{it:.0f}" for it in memory))
-        return [speed, rest, *self._too_short(), *self._steep()]
+        return [speed, rest, *self._too_short(), *self._steep(), *self._standstills()]
 
     def _too_short(self) -> list[str]:
         """Requests that queue come and go in waves, and a window that holds few of these is mostly chance."""
@@ -196,6 +202,15 @@ class Steady(Report):
                     f"{steep[1] * 1000:.1f} ms; the mean is {share:.3f} of stock's"
                 )
         return notes
+
+    def _standstills(self) -> list[str]:
+        """One of these takes more from a round than the bar allows."""
+        return [
+            f"{one.side}, {load}: a round stood still for {it.between_most_s:.1f} s; see in its log whether it compiled"
+            for one in self.rounds
+            for load, it in one.figures.items()
+            if it.between_most_s > max(COMPILER_S, STANDSTILL * it.between_p99_s)
+        ]
 
     def to_json(self) -> dict[str, Any]:
         return {**vars(self), "outcome": None, "rounds": [one.to_json() for one in self.rounds]}

@@ -180,6 +180,17 @@ def test_a_median_between_two_kinds_of_steps_is_pointed_out():
     assert not beside(stock=20, ours=21).tables()[2:]
 
 
+@pytest.mark.parametrize(
+    ("usual_s", "longest_s", "noted"), [(0.05, 1.6, True), (0.002, 0.04, False), (0.8, 1.6, False)]
+)
+def test_a_standstill_is_pointed_out(usual_s, longest_s, noted):
+    came = [(1.0, wait_s, 1, False) for wait_s in [usual_s] * 200 + [longest_s]]
+    rounds = Round("stock", figures={Load(64, 1): FIGURES}), Round("ours", figures={})
+    rounds[1].figures[Load(64, 1)] = Figures.of(came, Window(0.0, 2.0), {})
+    notes = [note for note in steady_of(*rounds).tables()[2:] if "stood still" in note]
+    assert [note.startswith("ours") and "1.6 s" in note for note in notes] == [True] * noted
+
+
 def test_servers_get_the_same_flags() -> None:
     setting = Setting("cuda", "/models/some", ranks=2, flags=("--max-model-len", "4096"))
     command = stock_arguments(Side("stock", Kind.STOCK, ("--seed", "1")), setting, 8000)
