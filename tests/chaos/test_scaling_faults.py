@@ -220,9 +220,10 @@ def test_losses_and_orders_again_and_again(service: Service) -> None:
         lose_and_restore(3)
 
     def grown() -> dict[str, tuple[int, int]]:
-        """By more than a connection that comes and goes: what each loss or order left behind would be six."""
+        """By more than a connection that comes and goes, or a thread that asyncio's pool adds when its others are
+        still busy: what each loss or order left behind would be six."""
         now = holdings(cluster)
-        room = {name: 2 * name.startswith("descriptors") for name in now}
+        room = {name: {"descriptors": 2, "threads": 1}.get(name.split()[0], 0) for name in now}
         return {name: (before[name], held) for name, held in now.items() if held > before[name] + room[name]}
 
     with contextlib.suppress(AssertionError):  # connections of clients that have just gone, and the dead not yet reaped
