@@ -18,13 +18,11 @@ def keep_slots_of_all_that_run(scheduler: Scheduler) -> None:
     """A request that would need one more finds no room in this step."""
     if scheduler.lora_config is None:
         return
-    allocate, slots = scheduler.kv_cache_manager.allocate_slots, scheduler.lora_config.max_loras
+    allocate = scheduler.kv_cache_manager.allocate_slots
 
     def allocate_slots(request: Request, tokens: int, **options: Any) -> KVCacheBlocks | None:
-        if request.lora_request and request.status != RequestStatus.RUNNING:
-            adapters = {one.lora_request.lora_int_id for one in (request, *scheduler.running) if one.lora_request}
-            if len(adapters) > slots:
-                return None
+        if request.status != RequestStatus.RUNNING and adapter_in_the_way(scheduler, request) is not None:
+            return None
         return allocate(request, tokens, **options)
 
     scheduler.kv_cache_manager.allocate_slots = allocate_slots
