@@ -238,6 +238,7 @@ class DenseLayers(LRUCacheLoRAModelManager):
         self._spare_slots = 0  # only layers have it: no adapter is to get there
         repeat_parts(self.model, self.packed_modules)
         self._known = known_names(self.model, self.modules, self.packed_modules)
+        self._in_order = row_order(self.model)
         self._head = next((one for one in self.modules.values() if isinstance(one, LogitsProcessorWithLoRA)), None)
         group = get_tp_group()
         self._shard = Shard(group.rank_in_group, group.world_size)
@@ -246,9 +247,8 @@ class DenseLayers(LRUCacheLoRAModelManager):
 
     def fit(self, adapter: LoRAModel) -> None:
         """Make an adapter of the checkpoint one of vLLM's model. Raises ConfigError if a part would be left out."""
-        in_order = row_order(self.model)
         for name, change in adapter.loras.items():
-            change.lora_b = in_order(name, change.lora_b)
+            change.lora_b = self._in_order(name, change.lora_b)
         for name in sorted(adapter.loras.keys() & self._known.keys()):  # of two for one layer, all take the same
             adapter.loras.setdefault(self._known[name], adapter.loras.pop(name))
         encoders = _encoders_of(self.model)

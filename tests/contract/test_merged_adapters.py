@@ -43,9 +43,9 @@ def test_an_adapter_is_refused_where_only_the_weights_would_be_altered(answers):
 def test_no_part_of_an_adapter_is_left_out_unasked():
     """vLLM passes over some layers that it could adapt, such as the router of Nemotron."""
     parts = SimpleNamespace(tower_model=["pictures."], connector=[])
-    model = SimpleNamespace(named_modules=list, get_mm_mapping=lambda: parts)
+    model = SimpleNamespace(get_mm_mapping=lambda: parts)
     config = SimpleNamespace(target_modules=None)
-    layers = SimpleNamespace(model=model, lora_config=config, _known={"o_proj": "o_proj"})
+    layers = SimpleNamespace(model=model, lora_config=config, _known={"o_proj": "o_proj"}, _in_order=lambda _, b: b)
     changed = ("o_proj", "pictures.o_proj", "router")
     adapter = SimpleNamespace(loras={name: SimpleNamespace(lora_b=None) for name in changed})
     with pytest.raises(ConfigError, match=r"leave out what it changes in router$"):
