@@ -24,7 +24,7 @@ STEEP = 1.5
 STANDSTILL = 5
 """Times the 99th percentile: a wait that no step explains."""
 COMPILER_S = 0.5
-"""The least that Triton takes for a kernel of experts."""
+"""Less than Triton takes for a kernel of experts, which was 0.8 s on the host of an H200."""
 
 
 @dataclass(frozen=True, order=True)
