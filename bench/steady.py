@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import json
 import os
+import random
 import shlex
 import sys
 import tempfile
@@ -20,6 +21,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from pathlib import Path
 
+import httpx
+
 from bench import members, steady_clients
 from bench.command import make_parser, positive, say, write_json
 from bench.exposition import samples_of
@@ -27,12 +30,13 @@ from bench.footprint import PROC, descendants, memory_mib, title
 from bench.gpu import driver, traces
 from bench.load import Window
 from bench.report import conduct
-from bench.servers import Running, Setting, Side, client, running, sides
+from bench.servers import FIRST_ANSWER_S, Running, Setting, Side, client, running, sides
 from bench.steady_clients import Wanted
 from bench.steady_figures import Figures, Load, Round, Steady
 from elastic_daemon.cli.console import make_console
 from elastic_daemon.cli.drill.daemon import Display
 from elastic_daemon.errors import ElasticError
+from elastic_daemon.rank.rehearsal import own_tokens
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 
 CLIENTS, PROMPTS = "1,16,64,256", "64,2000"
@@ -81,6 +85,19 @@ def vocabulary(model: str | None) -> int:
         return int(json.loads(config.read_text())["vocab_size"])
     except (OSError, KeyError, ValueError):
         return 1000
+
+
+async def warm_kernels(server: Running, ids: int) -> None:
+    """One prompt of each length for which Triton compiles. A server would else stand still for a second in whichever
+    round first has such a step. Raises ElasticError."""
+    async with client(server.url, FIRST_ANSWER_S) as asking:
+        for length in own_tokens(server.longest - 1):
+            prompt = random.Random(length).choices(range(steady_clients.FIRST_ID, ids), k=length)
+            body = {"model": server.model, "prompt": prompt, "max_tokens": 1}
+            try:
+                (await asking.post("/v1/completions", json=body)).raise_for_status()
+            except httpx.HTTPError as error:
+                raise ElasticError(f"a prompt of {length} tokens, to warm it up, has failed: {error!r}") from error
 
 
 async def under(
@@ -166,8 +183,11 @@ async def measure(report: Steady, some: Sequence[Side], chosen: argparse.Namespa
                     with _noting(failed):
                         server = await stack.enter_async_context(running(side, setting, logs, display))
                         say(f"{side.name}: the first completion is answered after {server.start_s:.1f} s")
+                        if setting.device == "cuda":
+                            await warm_kernels(server, vocabulary(setting.model))
                     if failed.problem is not None:
                         report.rounds.append(failed)
+                        return side.name, None
                     return side.name, server
 
                 started = await asyncio.gather(*map(start, group))

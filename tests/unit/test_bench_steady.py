@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import json
 import os
@@ -220,7 +221,14 @@ ANSWER = HEAD + b"".join(chunk(count) for count in range(1, 5)) + TAIL
 
 
 async def _served(seconds: float, answer: bytes, recoveries=None) -> Figures:
-    """Real client processes, at a server that knows one answer."""
+    """Real client processes."""
+    async with answering_server(answer, [], recoveries) as running:
+        return await steady.under(Load(64, 2), running, 4, seconds, 100)
+
+
+@contextlib.asynccontextmanager
+async def answering_server(answer, asked, recoveries=None):
+    """It knows one answer, and puts each body into `asked`."""
     answering: set[asyncio.Task[Any] | None] = set()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -229,7 +237,7 @@ async def _served(seconds: float, answer: bytes, recoveries=None) -> Figures:
             while True:
                 head = await reader.readuntil(b"\r\n\r\n")
                 length = int(head.lower().partition(b"content-length: ")[2].partition(b"\r\n")[0])
-                await reader.readexactly(length)
+                asked.append(await reader.readexactly(length))
                 writer.write(answer)
         except (asyncio.IncompleteReadError, ConnectionError):
             writer.close()
@@ -240,7 +248,7 @@ async def _served(seconds: float, answer: bytes, recoveries=None) -> Figures:
             recoveries=recoveries, url=f"http://127.0.0.1:{port}", model="m", longest=100, pid=os.getpid()
         )
         try:
-            return await steady.under(Load(64, 2), running, 4, seconds, 100)
+            yield running
         finally:
             async with asyncio.timeout(10):  # until the server knows that its clients are gone
                 await asyncio.gather(*filter(None, answering))
@@ -254,6 +262,27 @@ def test_client_processes_begin_and_stop_when_told() -> None:
 def test_a_client_that_is_refused_is_an_error() -> None:
     with pytest.raises(ElasticError, match="clients failed: HTTP/1"):
         asyncio.run(_served(0.1, b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n"))
+
+
+def warmed(status):
+    async def prompts():
+        asked = []
+        async with answering_server(b"HTTP/1.1 %d X\r\ncontent-length: 0\r\n\r\n" % status, asked) as running:
+            await steady.warm_kernels(running, 100)
+        return [json.loads(body)["prompt"] for body in asked]
+
+    return asyncio.run(prompts())
+
+
+def test_kernels_are_warmed_by_prompts_that_fit_and_that_no_cache_knows():
+    prompts = warmed(200)
+    assert {1, 63, 64, 96, 99} <= set(map(len, prompts)) and max(map(len, prompts)) == 99
+    assert len({tuple(prompt[:16]) for prompt in prompts}) == len(prompts)
+
+
+def test_a_server_that_refuses_to_be_warmed_is_an_error():
+    with pytest.raises(ElasticError, match="a prompt of 1 tokens"):
+        warmed(400)
 
 
 def test_figures_of_a_daemon_that_has_recovered_do_not_count():
