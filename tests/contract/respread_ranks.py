@@ -66,7 +66,6 @@ class ServingRank(GroupRank):
             model_runner=SimpleNamespace(eplb_state=self._eplb, expert_slots=None, device=torch.device("cpu")),
             column=self._column,
             mover=self._eplb,
-            groups=self._groups,
         )
         identity = self._rank, self._rank + 1
         self._background = Background(identity, worker, None, Steps(NoPage()), self.sent.append, lambda: None)

@@ -93,10 +93,10 @@ class Background:
         """Called after each step: at most one layer moves. Raises PeerLost.
 
         It counts as a step in the heartbeat, the same for all: a rank that hangs before it can be told from its peers.
+        A GPU may still be busy with the step: the move is planned meanwhile, and follows it on the stream.
         """
         if self._respreading.is_moving:
             self._steps.begin(Phase.DECODE)
-            self._worker.groups.ep.device_group.synchronize()  # or a step in flight would count as time of the move
             self._respreading.advance()
             self._steps.end()
 
