@@ -143,7 +143,8 @@ groups:
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#control-loop-slow"
 
       - alert: FrontEndMissing
-        expr: elastic_epoch > 0 unless on (instance) vllm:num_requests_running
+        # Both come from the front end. With --disable-log-stats it has none of vLLM's.
+        expr: elastic_epoch > 0 unless on (instance) (vllm:num_requests_running or python_info)
         for: 1m
         labels:
           severity: critical

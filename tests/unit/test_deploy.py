@@ -11,12 +11,14 @@ from typing import Any
 
 import pytest
 import yaml
+from prometheus_client import REGISTRY
 from prometheus_client.parser import text_string_to_metric_families
 
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.protocol import RecoveryKind
 from elastic_daemon.controller.recovery import Timer
 from elastic_daemon.placement import Source
+from elastic_daemon.telemetry.exposition import Exposition
 from elastic_daemon.telemetry.metrics import PRESERVED, Metrics
 from tests.unit.test_metrics import EXPORTED, VIEW
 
@@ -127,6 +129,16 @@ def test_the_first_of_a_kind_raises_an_alert_too(alert: dict[str, Any]) -> None:
         for chosen in itertools.product(*wanted):
             found = [one.value for one in there if one.name == name and set(chosen) <= set(one.labels.items())]
             assert found and not any(found), (name, chosen)
+
+
+def test_a_front_end_without_vllms_statistics_is_not_missing() -> None:
+    def asked_for(text: str) -> set[str]:
+        (expression,) = (alert["expr"] for alert in ALERTS if alert["alert"] == "FrontEndMissing")
+        names = {sample.name for family in text_string_to_metric_families(text) for sample in family.samples}
+        return names & set(re.findall(r"[\w:]+", expression.partition("unless")[2]))
+
+    assert asked_for(Exposition(REGISTRY).render()) >= {"python_info"}
+    assert not asked_for(Metrics().render(VIEW)), "the supervisor answers alone while there is none"
 
 
 def test_alerts_have_names_of_their_own() -> None:
