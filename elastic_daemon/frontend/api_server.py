@@ -200,6 +200,7 @@ class ApiServer:
         try:
             await self._client.service.until_serving()
         except NotServed as error:
+            self._client.watch.queue.refused += 1  # it is in no ledger, so nobody counts it as lost
             return str(error)
         return None
 

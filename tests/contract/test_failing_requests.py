@@ -117,6 +117,16 @@ async def test_all_in_flight_end_once(front: Front) -> None:
     assert fail_in_flight(front.llm, front.client, "too late") == 0, "nobody is counted twice"
 
 
+@pytest.mark.parametrize(("serving", "hold"), [(True, True), (False, True), (False, False)])
+async def test_who_is_held_in_vain_counts_as_refused(front: Front, serving: bool, hold: bool) -> None:
+    api = ApiServer(cast(Deployment, None), cast(ForkFrontend, None), front.client)
+    api._gate, front.client.service.hold_timeout_s = Mock(), 0.0
+    ranks = {1: 0} if serving else {}
+    await front.client.apply(Membership(1, serving, hold, "no ranks", ranks, dict.fromkeys(ranks, "")))
+    assert (await api._until_serving() is None) == serving
+    assert api.waits.refused == (0 if serving else 1)
+
+
 class Answering(Frontend):
     """A front end without a server, which follows what it is told."""
 
