@@ -46,7 +46,7 @@ from elastic_daemon.frontend.api_replacements import Replacements
 from elastic_daemon.frontend.api_server import Waits
 from elastic_daemon.frontend.api_zygote import ApiPool
 from elastic_daemon.frontend.engine_client import ElasticClient
-from elastic_daemon.frontend.load_gauges import with_held
+from elastic_daemon.frontend.load_gauges import with_adapters, with_held
 from elastic_daemon.frontend.service import NotServed, not_handed_over
 from elastic_daemon.host.silence import HUNG_S, LOOK_S
 from elastic_daemon.host.stacks import STACKS_DELAY_S
@@ -315,12 +315,23 @@ class ApiProcesses:
                 return
             began = time.monotonic()
             await self._ask((process, TellMetrics) for process in self._answering())
-            total = added((*(one.metrics for one in self._processes), self._metrics_of_ended))
-            held = self._client.held + self.waits.elsewhere
-            total = tuple(with_held(total, held, self._client.membership.ranks.values()))
+            total = self._all_metrics()
             for process, question in askers:
                 process.tell(Metrics(question, process.names_said.left_out(total)))
             await asyncio.sleep(min(LONGEST_REST_S, REST * (time.monotonic() - began)))
+
+    def _all_metrics(self) -> tuple[Family, ...]:
+        """What the processes have last told, and what only the ledger knows."""
+        client = self._client
+        total: Iterable[Family] = added((*(one.metrics for one in self._processes), self._metrics_of_ended))
+        if (lora := client.vllm_config.lora_config) is not None:
+            requests = (
+                (adapter.lora_name, entry.owner is not None and bool(entry.output))
+                for entry in client.ledger.entries
+                if (adapter := entry.request.lora_request) is not None
+            )
+            total = with_adapters(total, requests, lora.max_loras, time.time())
+        return tuple(with_held(total, client.held + self.waits.elsewhere, client.membership.ranks.values()))
 
     async def fail(self, requests: Iterable[str] | None, reason: str) -> int:
         wanted: dict[ApiHandle, tuple[str, ...] | None] = dict.fromkeys(self._processes)

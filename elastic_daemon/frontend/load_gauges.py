@@ -6,12 +6,15 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable, Iterator
 
+from elastic_daemon.telemetry.exposition import sample_name
 from elastic_daemon.telemetry.families import Family
 
 GAUGES = ("vllm:num_requests_running", "vllm:num_requests_waiting", "vllm:kv_cache_usage_perc")
 
 WAITING = {"vllm:num_requests_waiting": "", "vllm:num_requests_waiting_by_reason": 'reason="deferred"'}
 """Gauges that count requests without a rank, and the label of the series that does."""
+
+ADAPTERS = "vllm:lora_requests_info"
 
 _ENGINE = re.compile(r'[{,]engine="(\d+)"')
 
@@ -25,6 +28,25 @@ def with_held(families: Iterable[Family], held: int, ranks: Collection[int]) -> 
             yield Family.of(family.heading, family.names or "", values)
         else:
             yield family
+
+
+def with_adapters(
+    families: Iterable[Family], requests: Iterable[tuple[str, bool]], max_loras: int, now: float
+) -> Iterator[Family]:
+    """`requests`: the adapter of each that has one, and whether it runs. `now`: seconds since 1970.
+
+    Gateways go by the newest series of this gauge. Of several API servers only the first would set it, and knows the
+    adapters of its own clients alone.
+    """
+    used = sorted(set(requests))
+    labels = {
+        "max_lora": str(max_loras),
+        "running_lora_adapters": ",".join(adapter for adapter, runs in used if runs),
+        "waiting_lora_adapters": ",".join(adapter for adapter, runs in used if not runs),
+    }
+    for family in families:
+        is_it = family.heading.endswith(f" {ADAPTERS} gauge\n")
+        yield Family.of(family.heading, sample_name(ADAPTERS, labels), [now]) if is_it else family
 
 
 def serving_first(text: str, ranks: Collection[int]) -> str:

@@ -77,7 +77,7 @@ class _Read:
 
     def _names_of(self, labels: tuple[str, ...], child: Any) -> list[str]:
         name, own = self._metric._name, dict(zip(self._metric._labelnames, labels, strict=True))
-        return [_name(name + sample.name, {**own, **sample.labels}) for sample in child._child_samples()]
+        return [sample_name(name + sample.name, {**own, **sample.labels}) for sample in child._child_samples()]
 
 
 def _values(child: Any) -> list[float]:
@@ -97,7 +97,7 @@ def _heading(family: Metric) -> str:
     return f"# HELP {name} {help_}\n# TYPE {name} {family.type}\n"
 
 
-def _name(name: str, labels: dict[str, str]) -> str:
+def sample_name(name: str, labels: dict[str, str]) -> str:
     escaped = (
         (label, value.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\""))
         for label, value in sorted(labels.items())

@@ -16,7 +16,8 @@ import pytest
 import torch
 import zmq.asyncio
 from structlog.testing import capture_logs
-from vllm.config import VllmConfig
+from vllm.config import LoRAConfig, VllmConfig
+from vllm.lora.request import LoRARequest
 from vllm.v1.engine import EngineCoreOutputs
 from vllm.v1.metrics.stats import SchedulerStats
 from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
@@ -512,6 +513,29 @@ async def test_who_asks_for_metrics_during_a_reading_shares_the_next(world):
     assert await answer() == (1, "2.0")
     await reading(5)
     assert [await answer(), await answer()] == [(2, "10.0"), (3, "10.0")]
+
+
+async def test_metrics_name_the_adapters_of_all_processes(world):
+    await world.serve()
+    world.client.vllm_config.lora_config = LoRAConfig(max_loras=3)
+    first, second = world.processes
+    for number, (process, name) in enumerate([(second, "b"), (first, "a"), (second, "c"), (second, None)], 1):
+        asked = request(str(name))
+        asked.lora_request = name and LoRARequest(name, number, "/adapter")
+        await process.client.add_request_async(asked)
+        await world.rank.added()
+    for process, name in ((first, "a"), (second, "b")):
+        await world.rank.say(name, 5)
+        await process.outputs()
+    gauge, began = "vllm:lora_requests_info", time.time()
+    series = gauge + '{max_lora="3",running_lora_adapters="%s",waiting_lora_adapters="%s"}'
+    first.writer.write(word(AskMetrics(1)))
+    for process, own in ((first, series % ("a", "a") + " 1\n"), (second, "")):
+        told = (*parsed(f"# TYPE {gauge} gauge\n{own}"),)
+        process.writer.write(word(Metrics((await process.told(TellMetrics)).question, told)))
+    (family,) = (await first.told(Metrics)).families
+    ((name, value),) = family.samples()
+    assert name == series % ("a,b", "c") and value >= began
 
 
 async def test_one_that_says_nothing_for_long_is_ended(world, monkeypatch):
