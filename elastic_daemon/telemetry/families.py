@@ -67,6 +67,8 @@ def added(processes: Iterable[Iterable[Family]]) -> tuple[Family, ...]:
 
 def _added(alike: Sequence[Family]) -> Family:
     """All processes have the same names in the families that are large."""
+    if alike[0].heading.endswith("_info gauge\n"):
+        return alike[0]  # its facts are labels: where processes differ, a rank would have two series, and joins fail
     heading, join = alike[0].heading, np.maximum if alike[0].is_gauge else np.add
     values: dict[str, list[npt.NDArray[np.float64]]] = defaultdict(list)
     for family in alike:

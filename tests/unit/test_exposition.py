@@ -124,3 +124,8 @@ def test_names_are_said_again_only_when_they_have_changed(registry):
         assert with_names() == ["late_total"]
         late.labels(path).inc()
         assert with_names() == []
+
+
+def test_one_process_describes_the_cache_for_all():
+    one, other = (f'# TYPE cache_info gauge\ncache_info{{blocks="{blocks}",engine="0"}} 1.0\n' for blocks in (8, 4))
+    assert added([one, other]) == one
