@@ -37,6 +37,7 @@ from elastic_daemon.frontend.admission_gate import AdmissionGate, BatchGate
 from elastic_daemon.frontend.control_proxy import ControlProxy
 from elastic_daemon.frontend.hold_gate import HoldGate
 from elastic_daemon.frontend.holding_client import HoldingClient
+from elastic_daemon.frontend.http_metrics import HttpMetrics, registered
 from elastic_daemon.frontend.json_body import take_parsed
 from elastic_daemon.frontend.json_shape import Bounds
 from elastic_daemon.frontend.load_gauges import serving_first, with_held
@@ -164,8 +165,9 @@ class ApiServer:
         gated = self._gate = AdmissionGate(
             HoldGate(batches, self._until_serving, self._client.service.is_serving), queue, limits
         )
+        counted = HttpMetrics(gated, served.routes, served.root_path or "", registered())
         self._proxy = ControlProxy(
-            self._traced(gated, served), self._order.http_socket, self._for_gateways, self._outlook
+            self._traced(counted, served), self._order.http_socket, self._for_gateways, self._outlook
         )
         await self._proxy.connect()
         self._guard = AccessGuard(self._proxy, _rules_of(settings))

@@ -127,6 +127,8 @@ def test_metrics_of_engine_and_daemon_come_together(cluster: Cluster, client: op
     assert families["elastic_epoch"].samples[0].value == cluster.health()["epoch"]
     engines = {sample.labels["engine"] for sample in families["vllm:generation_tokens"].samples}
     assert engines == {"0", "1", "2", "3"}
+    answered = {"handler": "/v1/completions", "method": "POST", "status": "2xx"}
+    assert answered in [sample.labels for sample in families["http_requests"].samples]
     cache = families["vllm:cache_config_info"].samples[0].labels
     assert int(cache["num_gpu_blocks"]) == 4 * int(cache["kv_cache_size_tokens"]) // int(cache["block_size"])
     recorded = json.loads(VLLM_METRICS.read_text(encoding="utf-8"))["metrics"]
