@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import torch
+from vllm.lora.layers.base_linear import BaseLinearLayerWithLoRA
 from vllm.model_executor.layers.linear import LinearBase
 from vllm.model_executor.layers.vocab_parallel_embedding import VocabParallelEmbedding
 
@@ -83,13 +84,16 @@ def unaltered(
     What arrives with another shape or type was cut up or converted, and is not judged.
     """
     in_order = row_order(model)
-    arrived: list[torch.Tensor] = []
+    arrived: list[tuple[torch.Tensor, torch.Tensor]] = []  # what a loader has got, and what has become of it
 
-    def noting(loader: Callable[..., Any]) -> Callable[..., Any]:
+    def noting(loader: Callable[..., Any], shards: int) -> Callable[..., Any]:
         @functools.wraps(loader)  # some code asks a loader what it can do, by its attributes
         def load(param: torch.nn.Parameter, loaded_weight: torch.Tensor, *names: Any, **rest: Any) -> Any:
-            arrived.append(loaded_weight)
-            return loader(param, loaded_weight, *names, **rest)
+            result = loader(param, loaded_weight, *names, **rest)
+            # A loader may alter it too, which shows where the parameter is all of it and nothing else.
+            whole = shards == 1 and param.shape == loaded_weight.shape and param.is_floating_point()
+            arrived.append((loaded_weight, param.data if whole else loaded_weight))
+            return result
 
         return load
 
@@ -97,10 +101,10 @@ def unaltered(
         for layer in layers:
             weight: Any = getattr(layer, "weight", None)
             if isinstance(layer, LinearBase | VocabParallelEmbedding) and hasattr(weight, "weight_loader"):
-                stack.enter_context(changed(weight, weight_loader=noting(weight.weight_loader)))
+                stack.enter_context(changed(weight, weight_loader=noting(weight.weight_loader, layer.tp_size)))
         for name, stored in weights:
             yield name, stored  # the model's code loads it before it asks for the next one
-            alike = [one for one in arrived if (one.shape, one.dtype) == (stored.shape, stored.dtype)]
+            alike = [kept for got, kept in arrived if (got.shape, got.dtype) == (stored.shape, stored.dtype)]
             arrived.clear()
             if alike and (found := adapter_of(name)):
                 adapter, its_layer = found
@@ -110,6 +114,25 @@ def unaltered(
                         f"--lora-modules {adapter}: vLLM alters {name} as it loads it, and would not alter the adapter "
                         "alike; merge the adapter into the model"
                     )
+
+
+@contextlib.contextmanager
+def passed_over() -> Iterator[set[torch.nn.Module]]:
+    """Afterwards has the adapted layers whose weight was taken meanwhile, and whose adapters were not.
+
+    Code of some models hands a weight to a kernel of its own. Some of it then adds the adapters by itself.
+    """
+    found: set[torch.nn.Module] = set()
+    asked: dict[str, set[torch.nn.Module]] = {"weight": set(), "lora_b_stacked": set()}
+
+    def noting(layer: torch.nn.Module, name: str) -> Any:
+        if name in asked:
+            asked[name].add(layer)
+        return object.__getattribute__(layer, name)
+
+    with changed(BaseLinearLayerWithLoRA, __getattribute__=noting):
+        yield found
+    found |= asked["weight"] - asked["lora_b_stacked"]
 
 
 def _with(attribute: str, model: torch.nn.Module) -> Iterator[tuple[str, Any]]:

@@ -35,7 +35,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.adapted_prompts import Slots, prompts_adapted
 from elastic_daemon.rank.adapted_tokens import AdaptedTokens, part_of
 from elastic_daemon.rank.adapter_layers import Layers, Size, misfit
-from elastic_daemon.rank.adapter_places import known_names, repeat_parts, row_order, unaltered
+from elastic_daemon.rank.adapter_places import known_names, passed_over, repeat_parts, row_order, unaltered
 from elastic_daemon.rank.groups.sharded import Shard
 from elastic_daemon.vllm_compat.adapters import Adapter
 from elastic_daemon.vllm_compat.by_version import VLLM
@@ -256,6 +256,13 @@ class DenseLayers(LRUCacheLoRAModelManager):
         if left_out and self.lora_config.target_modules is None:
             raise ConfigError(f"vLLM would leave out what it changes in {min(left_out)}")
 
+    def changed_by(self, adapter: Adapter) -> Iterator[tuple[str, torch.nn.Module]]:
+        """Each name in it, with the adapted layer that has this part."""
+        whole = {part: name for name, parts in self.packed_modules.items() for part in parts}
+        for name in _changed_by(adapter, self.model):
+            if known := self._known.get(name):
+                yield name, self.modules[whole.get(known, known)]
+
     def _let_share_tokens(self) -> None:
         requests = self.max_num_seqs + 1  # what fills a part up counts as one
         self._own_part = get_punica_wrapper(
@@ -307,6 +314,17 @@ class RankAdapters(LRUCacheWorkerLoRAManager):
         """While the tokens of a step are sampled and its prompts are scored. `step`: its hidden states."""
         layers: DenseLayers = self._adapter_manager
         return layers.scoring(step)
+
+    def prove_step(self, runner: Any, tokens: int) -> None:
+        """Run the model before it has graphs. Raises ConfigError if that would leave out a part of an adapter."""
+        with passed_over() as layers:
+            runner._dummy_run(tokens, skip_eplb=True, num_active_loras=0)  # to make some up would touch all layers
+        for adapter in self._adapters.values() if layers else ():
+            if left_out := [name for name, layer in self._adapter_manager.changed_by(adapter) if layer in layers]:
+                raise ConfigError(
+                    f"--lora-modules {adapter.name}: vLLM computes with the weight of {min(left_out)} past its "
+                    "adapters; merge the adapter into the model"
+                )
 
     def _load_adapter(self, lora_request: LoRARequest) -> LoRAModel:
         adapter, model = self._adapters[lora_request.lora_name], self._adapter_manager.model

@@ -54,6 +54,12 @@ class ElasticCPUWorker(ElasticWorker, CPUWorker):
         set_random_seed(self.model_config.seed)
         self.model_runner = ElasticCPUModelRunner(self.vllm_config, self.device)
 
+    def prove_step(self) -> None:
+        super().prove_step()
+        if self.vllm_config.lora_config is not None:
+            with ElasticWorker.rehearsal(self):
+                self.model_runner.lora_manager.prove_step(self.model_runner, 1)
+
     def connect(
         self, store: Store, prefix: str, position: int, members: int, is_void: Callable[[], bool], page: Page
     ) -> EpochConnections:

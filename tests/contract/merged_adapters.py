@@ -13,10 +13,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
 from safetensors.torch import load_file
+from vllm.model_executor.models.qwen3_moe import Qwen3MoeAttention, Qwen3MoeSparseMoeBlock
 
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.rank.groups.store_client import connect_store
+from elastic_daemon.vllm_compat.changed import changed
 from tests.adapters import merge, write_adapter_of
 from tests.contract.families import FAMILIES, write
 from tests.contract.family_ranks import Fork
@@ -42,6 +45,48 @@ position, vLLM reorders the rows of K2-Horizon."""
 NAME = "adapter"
 
 
+def scale_router(block: Any) -> None:
+    """As Muse Spark does, which needs a GPU."""
+
+    def load(param: torch.Tensor, loaded_weight: torch.Tensor) -> None:
+        param.data.copy_(4 * loaded_weight)
+
+    block.gate.weight.weight_loader = load
+
+
+def pass_over(attention: Any, *, adds: bool = False) -> None:
+    """As Hunyuan V4 does with kernels for some GPUs. `adds`: as Inkling 2 does."""
+
+    def forward(positions: torch.Tensor, hidden_states: torch.Tensor) -> torch.Tensor:
+        layer = attention.qkv_proj
+        output = torch.nn.functional.linear(hidden_states, layer.weight)
+        if adds and hasattr(layer, "base_layer"):
+            output = layer._apply_lora_to_output(hidden_states, output)
+        with changed(layer, forward=lambda _: (output, None)):
+            return type(attention).forward(attention, positions, hidden_states)
+
+    attention.forward = forward
+    attention.qkv_proj.quant_method.process_weights_after_loading = lambda _: None  # or a CPU drops the weight
+
+
+HABITS = {
+    "scaled": (Qwen3MoeSparseMoeBlock, scale_router),
+    "passed_over": (Qwen3MoeAttention, pass_over),
+    "added": (Qwen3MoeAttention, partial(pass_over, adds=True)),
+}
+"""Qwen3 MoE with those of other models: a part of it, and what is done to each when it is built."""
+
+
+def take_habit(kind: Any, change: Any) -> None:
+    build = kind.__init__
+
+    def build_and_change(self: Any, *arguments: Any, **options: Any) -> None:
+        build(self, *arguments, **options)
+        change(self)
+
+    kind.__init__ = build_and_change
+
+
 def write_all(model: str) -> None:
     """The adapter changes all matrices in the layers of the checkpoint, but those of experts."""
     path = Path(model)
@@ -59,13 +104,17 @@ def write_all(model: str) -> None:
 
 def said(model: str, scratch: Path, place: Any, adapted: bool) -> Said:
     flags = ("--enable-lora", "--lora-modules", f"{NAME}={scratch / NAME}") if adapted else ()
+    if habit := HABITS.get(Path(model).name):
+        take_habit(*habit)
     process = Process(model, scratch, connect_store(place), 0, 0, 1, flags)
+    if adapted:
+        process.worker.prove_step()
     process.join(1 + adapted, (0,))
     return generate(process.core, prompts(1), 4, [NAME if adapted else None])
 
 
 def answers(family: str, _: int, scratch: Path) -> dict[str, Any]:
-    if family in AS_QWEN:
+    if family in AS_QWEN | HABITS:
         FAMILIES[family] = FAMILIES["qwen3_moe"]
     Fork(write_all, str(scratch / family), scratch / "checkpoint.log").answer()
     FenceWord(scratch / "fence", writer=True)

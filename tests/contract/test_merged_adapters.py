@@ -18,13 +18,18 @@ COMPARED = {
     "gemma4:1": "keys that are the values",
     "dots1:1": "layers with two names",
     "k2_whole:1": "weights that are copied but stay the same",
+    "added:1": "code that takes a weight and adds its adapters",
 }
-ALTERED = "k2_half:1"
+REFUSED = {
+    "k2_half:1": "alters model.layers.0.self_attn.k_proj.weight",
+    "scaled:1": "alters model.layers.0.mlp.gate.weight",
+    "passed_over:1": "computes with the weight of model.layers.0.self_attn.k_proj past",
+}
 
 
 @pytest.fixture(scope="module")
 def answers(tmp_path_factory):
-    return told("tests.contract.merged_adapters", str(tmp_path_factory.mktemp("merged")), *COMPARED, ALTERED)
+    return told("tests.contract.merged_adapters", str(tmp_path_factory.mktemp("merged")), *COMPARED, *REFUSED)
 
 
 @pytest.mark.parametrize("asked", COMPARED, ids=COMPARED.values())
@@ -34,10 +39,11 @@ def test_an_adapter_follows_the_weights_that_it_was_made_for(answers, asked):
     assert_same(found["adapted"], found["merged"])
 
 
-def test_an_adapter_is_refused_where_only_the_weights_would_be_altered(answers):
-    found = answers[ALTERED]
+@pytest.mark.parametrize("asked", REFUSED)
+def test_an_adapter_is_refused_where_it_would_not_follow_them(answers, asked):
+    found = answers[asked]
     assert isinstance(found["merged"], list), found
-    assert "--lora-modules adapter: vLLM alters model.layers.0.self_attn.k_proj.weight" in str(found["adapted"])
+    assert f"--lora-modules adapter: vLLM {REFUSED[asked]}" in str(found["adapted"])
 
 
 def test_no_part_of_an_adapter_is_left_out_unasked():

@@ -125,6 +125,12 @@ ADAPTERS = (
         ("self", "punica_wrapper"),
     ),
     ReliedOn(
+        f"{_LORA}.layers.base_linear.BaseLinearLayerWithLoRA",
+        "watched for a step: who takes its weight has to take its adapters too",
+        attributes=("lora_b_stacked",),
+    ),
+    ReliedOn(f"{_LORA}.layers.base_linear.BaseLinearLayerWithLoRA.weight", "the same"),
+    ReliedOn(
         f"{_LORA}.layers.LoRAMapping",
         "says which adapter each token has",
         ("index_mapping", "prompt_mapping", "is_prefill", "type"),
