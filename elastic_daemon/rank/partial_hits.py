@@ -10,12 +10,43 @@ these for the first request, and reads them for the second.
 
 from __future__ import annotations
 
+import contextlib
 from typing import Any
 
+import structlog
+from vllm.config import VllmConfig
+from vllm.v1.core import kv_cache_coordinator
 from vllm.v1.core.kv_cache_manager import KVCacheBlocks
+from vllm.v1.core.kv_cache_utils import get_max_concurrency_for_kv_cache_config
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.core.single_type_kv_cache_manager import SingleTypeKVCacheManager, SlidingWindowManager
+from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request
+
+from elastic_daemon.vllm_compat.changed import changed
+
+log = structlog.get_logger(__name__)
+
+
+def only_with_room(config: VllmConfig, cache: KVCacheConfig) -> contextlib.AbstractContextManager[None]:
+    """While a scheduler is made: hits end with blocks where the cache has none to spare for the copies.
+
+    vLLM accepts a cache that holds the longest request without them. Such a request would wait for good, and all
+    behind it.
+    """
+    wanted = kv_cache_coordinator.partial_hash_hits_enabled
+
+    def enabled(*arguments: Any, **options: Any) -> bool:
+        if not wanted(*arguments, **options):
+            return False
+        longest = round(cache.num_blocks / get_max_concurrency_for_kv_cache_config(config, cache))
+        least = longest + len(cache.kv_cache_groups) + 1  # a copy in each group, and the block that stands for none
+        if cache.num_blocks < least:
+            reason = f"hits within a block need a KV cache of {least} blocks, and it has {cache.num_blocks}"
+            log.warning("flag_without_effect", flag="--prefix-match-unit", reason=reason)
+        return bool(cache.num_blocks >= least)
+
+    return changed(kv_cache_coordinator, partial_hash_hits_enabled=enabled)
 
 
 def wait_for_blocks_to_copy(scheduler: Scheduler) -> None:

@@ -22,13 +22,14 @@ from vllm.v1.core.single_type_kv_cache_manager import (
     FullAttentionManager,
     SlidingWindowManager,
 )
+from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon.rank.adapter_slots import adapter_in_the_way, keep_slots_of_all_that_run
 from elastic_daemon.rank.encoded_pictures import encode_what_is_planned, finish_pictures_before_waiting
 from elastic_daemon.rank.grammars import GrammarLibraries, lead_grammar, outlast_lack_of_threads
 from elastic_daemon.rank.kv_events import publishing_by_number
-from elastic_daemon.rank.partial_hits import finish_blocks_of_hits, wait_for_blocks_to_copy
+from elastic_daemon.rank.partial_hits import finish_blocks_of_hits, only_with_room, wait_for_blocks_to_copy
 from elastic_daemon.rank.vocabulary import grammar_libraries
 from elastic_daemon.rank.whole_pictures import keep_pictures_whole
 from elastic_daemon.vllm_compat.by_version import VLLM
@@ -55,9 +56,11 @@ class ElasticScheduler(Scheduler):
     on offering such blocks.
     """
 
-    def __init__(self, vllm_config: VllmConfig, *arguments: Any, **options: Any) -> None:
-        with publishing_by_number(vllm_config):
-            super().__init__(vllm_config, *arguments, **options)
+    def __init__(
+        self, vllm_config: VllmConfig, kv_cache_config: KVCacheConfig, *arguments: Any, **options: Any
+    ) -> None:
+        with publishing_by_number(vllm_config), only_with_room(vllm_config, kv_cache_config):
+            super().__init__(vllm_config, kv_cache_config, *arguments, **options)
         self._met: set[str] = set()
         """Requests that the worker knows."""
         self._in_flight: deque[set[int]] = deque()

@@ -39,6 +39,7 @@ from elastic_daemon.vllm_compat import (
     retired_options,
     speculation,
     tensor_parallel,
+    whole_requests,
 )
 from elastic_daemon.vllm_compat.adapters import Adapter, read_adapters
 from elastic_daemon.vllm_compat.api_servers import api_servers
@@ -230,6 +231,7 @@ def configure(
             "take this one as it is with --experimental"
         )
     speculation.check(config, max_ranks or ranks, experimental=experimental)
+    whole_requests.make_room(config)
     kv_connectors.install(config, device)
     adapters = read_adapters(args, config.lora_config, config.model_config)
     tensor_parallel.check(config, max_ranks or ranks, experimental=experimental)

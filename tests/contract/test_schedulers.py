@@ -7,10 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from vllm.config import VllmConfig
+from vllm.config import SpeculativeConfig, VllmConfig
 from vllm.engine.arg_utils import EngineArgs
 from vllm.lora.request import LoRARequest
 from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
+from vllm.platforms import current_platform
 from vllm.sampling_params import SamplingParams
 from vllm.utils.hashing import sha256
 from vllm.v1.core.encoder_cache_manager import EncoderCacheManager
@@ -23,6 +24,7 @@ from vllm.v1.structured_output import StructuredOutputManager
 from elastic_daemon.rank.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.changed import changed
+from elastic_daemon.vllm_compat.configure import configure
 from elastic_daemon.vllm_compat.resume import restore_output, resumed_output, resuming_params
 from elastic_daemon.vllm_compat.versions import V0_35, V0_36
 from elastic_daemon.wire.attempt_ids import later_attempt
@@ -561,6 +563,45 @@ def test_pictures_in_a_row_do_not_wait_for_each_other_while_a_model_drafts(betwe
     for _ in range(20):
         step_with_pictures(scheduler, encoded)
     assert not scheduler.requests
+
+
+@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
+@pytest.mark.parametrize("spare", [0, 2])
+def test_the_longest_requests_end_in_the_least_cache_with_hits_within_blocks(kind, spare):
+    wide = 4 * BLOCK
+    config = EngineArgs(str(MODEL), block_size=wide, max_model_len=4 * wide).create_engine_config()
+    config.cache_config.num_gpu_blocks = blocks = 1 + 4 + 2 + spare  # none, those of attention, and two states
+    config.cache_config.mamba_cache_mode = "align"
+    layers = attention(wide)
+    kept = cache(blocks, layers, recurrent(wide, page_bytes(layers)))
+    scheduler = kind(config, kept, StructuredOutputManager(config), wide, hash_block_size=BLOCK)
+    params, hasher = SamplingParams(max_tokens=4, ignore_eos=True), get_request_block_hasher(BLOCK, sha256)
+    for name in ("first", "alike"):
+        scheduler.add_request(one := Request(name, list(range(250)), params, None, block_hasher=hasher))
+        in_flight = []
+        for _ in range(20):
+            step = scheduler.schedule()
+            in_flight.append((step, sampled(step, [] if one.is_prefill_chunk else [1])))
+            if len(in_flight) > (kind is ElasticAsyncScheduler):
+                scheduler.update_from_output(*in_flight.pop(0))
+        assert one.is_finished()
+        for step, output in in_flight:
+            scheduler.update_from_output(step, output)
+    assert scheduler.kv_cache_manager.coordinator.enable_partial_hash_hits == bool(spare)
+
+
+@pytest.mark.parametrize(("scheduled", "drafts"), [(100, 0), (512, 3)])
+def test_without_chunked_prefill_a_step_has_room_for_the_longest_request(monkeypatch, scheduled, drafts):
+    monkeypatch.setattr(SpeculativeConfig, "max_num_new_slots_for_drafting", drafts)  # as heads do that draft at once
+    flags = ["--model", str(MODEL), "--max-model-len", "512", "--max-num-batched-tokens", "512"]
+    flags += ["--block-size", str(BLOCK), "--no-enable-chunked-prefill", "--max-num-scheduled-tokens", str(scheduled)]
+    flags += ["--speculative-config", '{"method": "ngram", "num_speculative_tokens": 3}']
+    config = configure(flags, 1, 0, current_platform.device_type).config
+    scheduler = make(ElasticScheduler, config)
+    hasher = get_request_block_hasher(BLOCK, sha256)
+    scheduler.add_request(Request("longest", [7] * 511, SamplingParams(), None, block_hasher=hasher))
+    assert scheduler.schedule().num_scheduled_tokens == {"longest": 511}
+    assert config.compilation_config.compile_ranges_endpoints[-1] == config.scheduler_config.max_num_batched_tokens
 
 
 def test_a_state_that_a_void_step_was_to_copy_leaves_the_cache() -> None:

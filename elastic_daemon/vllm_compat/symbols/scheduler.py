@@ -9,6 +9,17 @@ _SCHED = "vllm.v1.core.sched"
 _GRAMMARS = "vllm.v1.structured_output"
 
 SCHEDULER = (
+    ReliedOn("vllm.config.SpeculativeConfig.max_num_new_slots_for_drafting", "what drafts take of a step's tokens"),
+    ReliedOn("vllm.config.VllmConfig._set_compile_ranges", "called again for larger steps", ("self",)),
+    ReliedOn(
+        "vllm.v1.core.kv_cache_coordinator.partial_hash_hits_enabled",
+        "changed while a scheduler is made: such hits need spare blocks",
+    ),
+    ReliedOn(
+        "vllm.v1.core.kv_cache_utils.get_max_concurrency_for_kv_cache_config",
+        "tells how many blocks the longest request takes",
+        ("vllm_config", "kv_cache_config"),
+    ),
     ReliedOn(
         f"{_SCHED}.output.SchedulerOutput",
         "names blocks that the cache offers before a step has written a state to them",
