@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Any
 
+from elastic_daemon.frontend.load_header import Load
 from elastic_daemon.telemetry.families import Family
 from elastic_daemon.wire.codec import Decoder, encode
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
@@ -38,7 +39,7 @@ class Ready:
 @dataclass(frozen=True)
 class Seen:
     """Said twice a second. `connections`: how many are open, of `taken` since the start. `held`: requests that wait for
-    a group to serve them. `refused`, `refusing`: as in `Waits`."""
+    a group to serve them. `refused`, `refusing`: as in `Waits`. Answered by `Load`."""
 
     connections: int
     taken: int
@@ -120,7 +121,7 @@ class Stop:
 
 
 FromApi = Ready | Seen | Abort | Failed | Synced | AskMetrics | Metrics
-ToApi = Membership | FrontendSettings | Sync | Fail | TellMetrics | Metrics | SupervisorGone | Stop
+ToApi = Membership | FrontendSettings | Sync | Fail | TellMetrics | Metrics | Load | SupervisorGone | Stop
 FROM_API: Decoder[FromApi] = Decoder(FromApi)
 TO_API: Decoder[ToApi] = Decoder(ToApi)
 

@@ -35,6 +35,7 @@ from elastic_daemon.frontend.api_messages import (
 )
 from elastic_daemon.frontend.api_server import ApiServer, save_time
 from elastic_daemon.frontend.api_zygote import Ends
+from elastic_daemon.frontend.load_header import Load
 from elastic_daemon.frontend.remote_client import RemoteClient
 from elastic_daemon.host.stacks import show_stacks
 from elastic_daemon.tasks import Tasks
@@ -139,6 +140,8 @@ class ApiProcess:
                 whole = self._names_heard.filled_in(families)
                 if (asked := self._answers.pop(question, None)) is not None and not asked.done():
                     asked.set_result(whole)
+            case Load():
+                self._client.told_load = message
             case SupervisorGone():
                 self._api.supervisor_gone()
             case Stop(within_s):

@@ -13,6 +13,7 @@ import socket
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, assert_never
 
@@ -212,6 +213,8 @@ class ApiProcesses:
             case Seen():
                 process.seen = message
                 process.silence.end()
+                load = self._client.load
+                process.tell(replace(load, waiting=load.waiting + self.waits.elsewhere))
             case Abort(requests):
                 self._abort(requests)
             case Failed(question, answer):

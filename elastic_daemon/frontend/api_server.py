@@ -41,6 +41,7 @@ from elastic_daemon.frontend.http_metrics import HttpMetrics, registered
 from elastic_daemon.frontend.json_body import take_parsed
 from elastic_daemon.frontend.json_shape import Bounds
 from elastic_daemon.frontend.load_gauges import serving_first, with_held
+from elastic_daemon.frontend.load_header import LoadHeader
 from elastic_daemon.frontend.openai_app import describe_cache, fail_in_flight, fail_requests, make_app, make_llm
 from elastic_daemon.frontend.service import NotServed
 from elastic_daemon.frontend.stand_in import Outlook
@@ -165,7 +166,8 @@ class ApiServer:
         gated = self._gate = AdmissionGate(
             HoldGate(batches, self._until_serving, self._client.service.is_serving), queue, limits
         )
-        counted = HttpMetrics(gated, served.routes, served.root_path or "", registered())
+        told = gated if deployment.args.disable_log_stats else LoadHeader(gated, lambda: self._client.load)
+        counted = HttpMetrics(told, served.routes, served.root_path or "", registered())
         self._proxy = ControlProxy(
             self._traced(counted, served), self._order.http_socket, self._for_gateways, self._outlook
         )

@@ -20,6 +20,7 @@ from vllm.v1.metrics.stats import SchedulerStats
 from elastic_daemon.frontend.applied import Applied
 from elastic_daemon.frontend.drain import Drain, following
 from elastic_daemon.frontend.ledger import Entry, Handover, Ledger
+from elastic_daemon.frontend.load_header import Load
 from elastic_daemon.frontend.prefilled import Prefilled
 from elastic_daemon.frontend.routing import Capacity
 from elastic_daemon.frontend.runner_limits import wrap_seed
@@ -70,6 +71,12 @@ class ElasticClient(WiredClient):
     @property
     def held(self) -> int:
         return super().held + len(self.ledger) - len(self.ledger.attempts)
+
+    @property
+    def load(self) -> Load:
+        burdens = [self.ledger.burdens[incarnation] for incarnation in self._membership.ranks]
+        waiting = self.held + sum(max(burden.requests - burden.running, 0) for burden in burdens)
+        return Load(waiting, sum(burden.usage for burden in burdens if burden.requests) / max(len(burdens), 1))
 
     def in_flight_by_rank(self) -> dict[int, int]:
         return {rank: self.ledger.load(incarnation) for incarnation, rank in self._membership.ranks.items()}

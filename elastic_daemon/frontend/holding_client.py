@@ -16,6 +16,7 @@ from vllm.v1.engine import EngineCoreOutputs
 from vllm.v1.engine.core_client import AsyncMPClient, BackgroundResources
 
 from elastic_daemon.frontend.admission import Waiting
+from elastic_daemon.frontend.load_header import Load
 from elastic_daemon.frontend.request_watch import RequestWatch
 from elastic_daemon.frontend.service import Service
 from elastic_daemon.wire.frontend_messages import Membership
@@ -50,6 +51,10 @@ class HoldingClient(AsyncMPClient):
     def held(self) -> int:
         """Requests that wait here, and on no rank."""
         return self.service.waiting
+
+    @property
+    def load(self) -> Load:
+        raise NotImplementedError
 
     def _meet(self, membership: Membership) -> None:
         """Go by it from now on, and by what its new ranks say of themselves."""

@@ -17,6 +17,7 @@ from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 from elastic_daemon.frontend.admission import Waiting
 from elastic_daemon.frontend.api_messages import Abort, Frame, Kind, packed, word
 from elastic_daemon.frontend.holding_client import HoldingClient
+from elastic_daemon.frontend.load_header import Load
 from elastic_daemon.frontend.service import NotServed
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.wire.frontend_messages import Membership
@@ -29,7 +30,12 @@ class RemoteClient(HoldingClient):
         """`waiting`: of all processes like this one. `send`: to the front end's."""
         super().__init__(config, hold_timeout_s, zmq.Context(), waiting)
         self._send = send
+        self.told_load = Load()
         self._encoder, self._decoder = MsgpackEncoder(), MsgpackDecoder(list[EngineCoreOutputs])
+
+    @property
+    def load(self) -> Load:
+        return self.told_load
 
     def follow(self, membership: Membership) -> None:
         self._meet(membership)

@@ -48,6 +48,7 @@ from elastic_daemon.frontend.api_processes import ANSWER_S, ApiProcesses
 from elastic_daemon.frontend.api_zygote import ApiPool, Ends, ends
 from elastic_daemon.frontend.engine_client import ElasticClient
 from elastic_daemon.frontend.frontend import Frontend
+from elastic_daemon.frontend.load_header import Load
 from elastic_daemon.frontend.remote_client import RemoteClient
 from elastic_daemon.settings.settings import Settings
 from elastic_daemon.supervisor.frontend_link import frontend_settings
@@ -177,6 +178,20 @@ async def test_each_process_gets_the_tokens_of_its_clients(world: World) -> None
     await second.client.abort_requests_async(["other"])
     assert await world.rank.aborted() == ["other"]
     assert len(world.client.ledger) == 0
+
+
+async def test_each_process_is_told_the_load_of_the_whole_group(world):
+    await world.serve()
+    first, second = world.processes
+    await first.client.add_request_async(request("waits on its rank"))
+    await world.rank.added()
+    await world.rank.uses(0.5)
+    await first.outputs()
+    second.writer.write(word(Seen(0, 0, 2, 0, None)))
+    assert await second.told(Load) == Load(waiting=3, usage=0.5)
+    await world.serve(serving=False)
+    second.writer.write(word(Seen(0, 0, 2, 0, None)))
+    assert await second.told(Load) == Load(waiting=3, usage=0.0), "the rank is lost, and its request is not"
 
 
 async def test_each_client_gets_its_own_logprobs(world):
