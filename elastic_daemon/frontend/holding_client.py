@@ -9,6 +9,7 @@ import time
 import weakref
 from typing import Any
 
+import msgspec
 import zmq
 from vllm.config import VllmConfig
 from vllm.lora.request import LoRARequest
@@ -81,6 +82,15 @@ class HoldingClient(AsyncMPClient):
     async def add_lora_async(self, lora_request: LoRARequest) -> bool:
         """Called as the application is made, which may be before there are ranks. Each has all adapters in memory."""
         return True
+
+    def get_kv_event_sources(self) -> dict[int, Any]:
+        """Of the members, by their numbers. vLLM goes by the places in which ranks have started, and forgets none."""
+        members = self._membership
+        sources = {
+            rank: msgspec.msgpack.decode(base64.b64decode(members.ready[incarnation])).get("kv_events_config")
+            for incarnation, rank in members.ranks.items()
+        }
+        return {rank: source for rank, source in sources.items() if source is not None}
 
     async def get_supported_tasks_async(self) -> tuple[str, ...]:
         return ("generate",)

@@ -61,6 +61,7 @@ SERVED_ROUTES = frozenset(
         "/tokenize",
         "/detokenize",
         "/version",
+        "/kv_event_sources",
     }
 )
 """All that is mounted of vLLM's routes. Its health, elastic, development and /invocations routes never are."""

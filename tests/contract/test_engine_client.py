@@ -107,6 +107,22 @@ async def world(socket_dir: Path) -> AsyncIterator[World]:
     context.destroy(linger=0)
 
 
+async def test_sources_of_kv_events_are_those_of_the_members_by_their_numbers(world):
+    """Both have started in the same place of the group."""
+    world.client.vllm_config.model_config = SimpleNamespace(max_model_len=1)
+
+    async def sources(epoch, ranks):
+        said = {one: {"endpoint": f"inproc://{rank}"} for one, rank in ranks.items()}
+        ready = {one: ready_with_blocks_of(None, kv_events_config=said[one]) for one in ranks}
+        await world.client.apply(Membership(epoch, True, True, "", ranks, ready))
+        return world.client.get_kv_event_sources()
+
+    assert await sources(1, {A: 0, B: 2}) == {0: {"endpoint": "inproc://0"}, 2: {"endpoint": "inproc://2"}}
+    assert await sources(2, {B: 2}) == {2: {"endpoint": "inproc://2"}}
+    await world.client.apply(Membership(3, True, True, "", {B: 2}, {B: ready_with_blocks_of(None)}))
+    assert world.client.get_kv_event_sources() == {}, "it publishes none"
+
+
 async def test_requests_of_a_draining_rank_go_on_elsewhere_at_once(world: World) -> None:
     world.connect(A, B)
     await world.serve(RANKS)

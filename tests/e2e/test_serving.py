@@ -166,7 +166,7 @@ def test_only_listed_routes_are_mounted(cluster: Cluster) -> None:
     assert "/v1/chat/completions" in routes
     control = CONTROL_PATHS | CONTROL_TEMPLATES
     assert control <= set(routes)
-    inference = ("/v1/", "/tokenize", "/detokenize", "/version")
+    inference = ("/v1/", "/tokenize", "/detokenize", "/version", "/kv_event_sources")
     assert not {path for path in set(routes) - control if not path.startswith(inference)}
 
 

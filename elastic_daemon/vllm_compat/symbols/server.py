@@ -23,6 +23,7 @@ SERVER = (
     ReliedOn(f"{_SERVE}.openai.models.api_router.attach_router", "served routes", ("app",)),
     ReliedOn(f"{_SERVE}.serve.tokenize.api_router.attach_router", "served routes", ("app",)),
     ReliedOn(f"{_SERVE}.serve.instrumentator.basic.router", "the route /load"),
+    ReliedOn("vllm.v1.engine.core_client.MPClient.get_kv_event_sources", "overridden: by numbers of ranks", ("self",)),
     ReliedOn(f"{_SERVE}.serve.instrumentator.offline_docs.attach_router", "the page /docs without internet", ("app",)),
     ReliedOn(f"{_SERVE}.serve.middleware.x_request_id.XRequestIdMiddleware", "the header X-Request-Id"),
     *since_0_35(
