@@ -179,6 +179,7 @@ NAMED_FLAGS_OF_VLLM = {
     "--disable-log-stats",
     "--generation-config",
     "--max-num-active-seqs",
+    "--max-num-scheduled-tokens",
     "--mm-encoder-only",
     "--mm-processor-kwargs",
     "--no-swa-bounded-replay",
