@@ -171,10 +171,8 @@ class ApiProcesses:
         """Hear it, and each one that takes its place, until all stop."""
         while True:
             await self._hear(process)
-            if self.stopping:
-                return
             self._go_on_without(process)
-            if (new := await self._replacements.replace(process.number)) is None:
+            if self.stopping or (new := await self._replacements.replace(process.number)) is None:
                 return
             process = new
 
@@ -192,7 +190,7 @@ class ApiProcesses:
                 self._take(process, message)
 
     def _go_on_without(self, process: ApiHandle) -> None:
-        """It has crashed. Raises SystemExit if none is left."""
+        """It has crashed, or has had its last client in a stop. Raises SystemExit if none is left, unless all stop."""
         self._processes.remove(process)
         self._pool.waiting.forget(process.number)
         self._metrics_of_ended = added((self._metrics_of_ended, (one for one in process.metrics if not one.is_gauge)))
@@ -200,9 +198,12 @@ class ApiProcesses:
         process.close()
         requests = [request_id for request_id, asked in self._of.items() if asked is process]
         self._abort(requests)
-        self._lose(len(requests))
-        log.error("api_server_ended", number=process.number, requests=len(requests), left=len(self._processes))
-        if not self.started or not self._processes:
+        lost = len(requests) + process.seen.held
+        if self.stopping and not lost:
+            return
+        self._lose(lost)
+        log.error("api_server_ended", number=process.number, requests=lost, left=len(self._processes))
+        if not self.stopping and not (self.started and self._processes):
             raise SystemExit(1)
 
     def _take(self, process: ApiHandle, message: FromApi) -> None:
@@ -270,6 +271,8 @@ class ApiProcesses:
 
     def _share_out(self, step: EngineCoreOutputs, shares: dict[ApiHandle, list[EngineCoreOutputs]]) -> None:
         """The first process also gets what the rank says of itself."""
+        if not self._processes:  # all have stopped
+            return
         first = self._processes[0]
         theirs: dict[ApiHandle, list[EngineCoreOutput]] = defaultdict(list)
         if step.scheduler_stats is not None:

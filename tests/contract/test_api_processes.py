@@ -575,3 +575,35 @@ async def test_all_are_told_to_stop(world: World) -> None:
     world.api.stop(3.0)
     for process in world.processes:
         assert await process.told(Stop) == Stop(3.0)
+
+
+async def test_one_that_has_ended_in_a_stop_is_not_waited_for(world, monkeypatch):
+    """The front end would end before it has counted the requests that the others have cut off."""
+    monkeypatch.setattr("elastic_daemon.frontend.api_processes.ANSWER_S", 10 * TIMEOUT_S)
+    idle, busy = world.processes
+    with capture_logs() as logs:
+        world.api.stop()
+        await idle.told(Stop)
+        idle.writer.write(word(Seen(0, 0, 0, 7, None)))
+        idle.writer.write_eof()
+        with pytest.raises(asyncio.IncompleteReadError):  # the front end closes its side
+            await asyncio.wait_for(world.following[0], TIMEOUT_S)
+    failing = asyncio.ensure_future(world.api.fail(None, "too late"))
+    busy.writer.write(word(Failed((await busy.told(Fail)).question, 2)))
+    assert await asyncio.wait_for(failing, TIMEOUT_S) == 2
+    assert (logs, world.lost, world.api.waits.refused) == ([], [], 7)
+
+
+@pytest.mark.parametrize("stops", [False, True])
+async def test_what_one_has_held_is_lost_with_it_too_also_in_a_stop(world, stops):
+    await world.serve()
+    first, _ = world.processes
+    await first.client.add_request_async(request("lost"))
+    await world.rank.added()
+    first.writer.write(word(Seen(3, 3, 2, 0, None)))
+    await first.told(Load)
+    if stops:
+        world.api.stop()
+    first.writer.close()
+    assert await world.rank.aborted() == ["lost"]
+    assert (world.lost, world.api.waits.elsewhere) == ([3], 0)
