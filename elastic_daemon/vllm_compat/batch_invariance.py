@@ -37,8 +37,13 @@ def settle(config: VllmConfig, device: str) -> None:
         getattr(config.model_config.hf_text_config, "kv_source_layer_ids", ())
         and config.cache_config.swa_bounded_replay
     ):
-        reason = "some layers see only the end of a prompt, or of an answer that moves; give --no-swa-bounded-replay"
-        log.warning("tokens_may_differ", reason=reason)
+        config.cache_config.swa_bounded_replay = False
+        log.info(
+            "flag_replaced",
+            flag="--swa-bounded-replay",
+            instead="--no-swa-bounded-replay",
+            reason=f"some layers would see only the end of an answer that moves, and {VARIABLE} asks for equal tokens",
+        )
     _choose_attention(config)
     config.compilation_config.inductor_compile_config.update(UNTIMED)
     if config.kernel_config.enable_flashinfer_autotune:

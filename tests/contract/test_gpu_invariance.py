@@ -106,9 +106,10 @@ def configured(head=128, window=None, cache="auto", latent=False, backend=None, 
 
 
 @pytest.mark.parametrize(("sources", "replay", "named"), [((), True, 0), ([2, 8], True, 1), ([2, 8], False, 0)])
-def test_layers_that_see_only_the_end_of_a_prompt_are_named(sources, replay, named):
-    _, logs = configured(sources=sources, replay=replay)
-    assert sum("--no-swa-bounded-replay" in line["reason"] for line in logs) == named
+def test_no_layer_sees_only_the_end_of_a_prompt(sources, replay, named):
+    config, logs = configured(sources=sources, replay=replay)
+    assert config.cache_config.swa_bounded_replay is (replay and not sources)
+    assert sum(line.get("instead") == "--no-swa-bounded-replay" for line in logs) == named
 
 
 def test_no_rank_chooses_kernels_by_its_timing():
