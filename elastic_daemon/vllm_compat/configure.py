@@ -38,6 +38,7 @@ from elastic_daemon.vllm_compat import (
     pictures,
     retired_options,
     speculation,
+    survivors,
     tensor_parallel,
     whole_requests,
 )
@@ -222,6 +223,7 @@ def configure(
     if not config.model_config.is_moe or experts < 2:
         raise ConfigError(f"{args.model} is a dense model to vLLM: without experts there is nothing to shrink")
     implied.check(config, alone=alone)
+    implied.keep_windows_of_convolutions(config)
     unproven = _unproven_format(config, device)
     if unproven and not experimental:
         others = f"a checkpoint in one of {', '.join(sorted(PROVEN_FORMATS))}"
@@ -240,6 +242,8 @@ def configure(
     slots = evenly_shared(slots_of(experts, ranks, survive_losses, redundant), shards)
     if device == "cuda":
         memory_forecast.warn_of_memory(config, ranks, survive_losses, slots, partial(_room, config, ranks_per_gpu))
+        if (max_ranks or ranks) > 1:
+            survivors.warn_of_shared_ends(config, ranks_per_gpu)
     _make_elastic(config, ranks, max_ranks or ranks, slots * ranks - experts, device)
     if not alone:
         _balance_experts(config, one_host=one_host)

@@ -7,6 +7,7 @@ from vllm.config import CompilationConfig, EngramConfig, EPLBConfig, ModelConfig
 from vllm.platforms import current_platform
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.vllm_compat.by_version import VLLM
 
 log = structlog.get_logger(__name__)
 
@@ -103,6 +104,22 @@ def keep_scales_numbers(compilation: CompilationConfig) -> None:
             flag=f"--compilation-config custom_ops {WITHOUT_FP8_KERNEL}",
             instead="auto",
             reason="on these GPUs a step that is cut could else end the ranks that are left, in DeepGEMM",
+        )
+
+
+def keep_windows_of_convolutions(config: VllmConfig) -> None:
+    """Some keep their last inputs in the KV cache, as a short sliding window. By that window the scheduler knows that a
+    hit on them has to wait until they are written, and this flag would make full attention of it."""
+    scheduler = config.scheduler_config
+    convolves = getattr(config.model_config.hf_text_config, "sconv_kernel_size", None)
+    has_early_hits = config.cache_config.enable_prefix_caching and VLLM.copies_unwritten_blocks
+    if convolves and has_early_hits and scheduler.disable_hybrid_kv_cache_manager:
+        scheduler.disable_hybrid_kv_cache_manager = False
+        log.warning(
+            "flag_replaced",
+            flag="--disable-hybrid-kv-cache-manager",
+            instead="--no-disable-hybrid-kv-cache-manager",
+            reason="requests that begin alike in one step could else read inputs of convolutions that are not written",
         )
 
 

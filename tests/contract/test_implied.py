@@ -116,6 +116,19 @@ def test_the_kernel_for_fp8_is_left_to_vllm_where_rubbish_would_end_a_survivor(
     assert any("quant_fp8" in line.get("flag", "") for line in logs) != stays_off
 
 
+@pytest.mark.parametrize(
+    ("options", "hits", "at_risk"),
+    [({"sconv_kernel_size": 4}, True, True), ({"sconv_kernel_size": 4}, False, False), ({}, True, False)],
+)
+def test_inputs_of_convolutions_stay_in_a_window(options, hits, at_risk):
+    flags = ("--hf-overrides", json.dumps(options), f"--{'' if hits else 'no-'}enable-prefix-caching")
+    with structlog.testing.capture_logs() as logs:
+        config = configured("--disable-hybrid-kv-cache-manager", *flags)
+    replaced = at_risk and VLLM.copies_unwritten_blocks
+    assert config.scheduler_config.disable_hybrid_kv_cache_manager is not replaced
+    assert sum(line.get("flag") == "--disable-hybrid-kv-cache-manager" for line in logs) == replaced
+
+
 def test_vllm_does_not_see_redundant_experts_of_drafts():
     """0.35, which has the option, would ask for --enable-eplb even where that is given."""
     balancing = SimpleNamespace(draft_num_redundant_experts=0)

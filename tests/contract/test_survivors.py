@@ -1,0 +1,48 @@
+"""Setups on GPUs in which the loss of one rank may end others."""
+
+from types import SimpleNamespace
+
+import pytest
+from structlog.testing import capture_logs
+from transformers import DeepseekV4Config
+from vllm.config import AttentionConfig
+
+from elastic_daemon.vllm_compat import survivors
+
+pytestmark = pytest.mark.contract
+
+PLAIN, COMPRESSED = SimpleNamespace(), DeepseekV4Config()
+
+
+def hints(ranks_per_gpu=1, backend=None, model=PLAIN):
+    config = SimpleNamespace(
+        model_config=SimpleNamespace(hf_text_config=model),
+        attention_config=AttentionConfig(backend=backend),
+    )
+    with capture_logs() as logs:
+        survivors.warn_of_shared_ends(config, ranks_per_gpu)
+    return [line["hint"] for line in logs if line["event"] == "survivors_may_end"]
+
+
+@pytest.mark.parametrize(("listens", "ranks_per_gpu", "said"), [(True, 2, 1), (True, 1, 0), (False, 2, 0)])
+def test_ranks_that_share_a_gpu_by_mps_are_named(monkeypatch, tmp_path, listens, ranks_per_gpu, said):
+    monkeypatch.setenv(survivors.MPS_DIRECTORY, str(tmp_path))
+    if listens:
+        (tmp_path / "control").touch()
+    assert ["mps" in hint for hint in hints(ranks_per_gpu)] == [True] * said
+
+
+@pytest.mark.parametrize(
+    ("family", "backend", "model", "hint"),
+    [
+        (100, "FLASHINFER_MLA_SPARSE_DSV4", COMPRESSED, "--attention-backend"),
+        (100, "FLASHINFER_MLA_SPARSE_DSV41", SimpleNamespace(compress_ratios=[2]), "--attention-backend"),
+        (120, None, COMPRESSED, "drill"),
+        (120, None, PLAIN, None),
+        (100, None, COMPRESSED, None),
+        (90, "FLASHINFER_MLA", COMPRESSED, None),  # as a published command has it: vLLM takes FlashMLA
+    ],
+)
+def test_compressed_attention_by_flashinfer_is_named(monkeypatch, family, backend, model, hint):
+    monkeypatch.setattr(survivors, "current_platform", SimpleNamespace(is_device_capability_family=family.__eq__))
+    assert [hint in said for said in hints(backend=backend, model=model)] == [True] * bool(hint)
