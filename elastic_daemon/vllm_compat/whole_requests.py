@@ -1,7 +1,7 @@
 """Without chunked prefill a request is read in one step, and one that has moved with its answer so far.
 
-vLLM only asks that `--max-num-batched-tokens` holds the longest. But some ways to draft take a part of each step, and
-`--max-num-scheduled-tokens` may be less. A request that no step has room for would block the queue for good.
+Before 0.36 vLLM only asks that `--max-num-batched-tokens` holds the longest. But some ways to draft take a part of each
+step, and `--max-num-scheduled-tokens` may be less. A request that no step has room for would block the queue for good.
 """
 
 from __future__ import annotations

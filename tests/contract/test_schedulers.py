@@ -21,6 +21,7 @@ from vllm.v1.engine import EngineCoreEventType
 from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 
+from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.changed import changed
@@ -28,7 +29,7 @@ from elastic_daemon.vllm_compat.configure import configure
 from elastic_daemon.vllm_compat.resume import restore_output, resumed_output, resuming_params
 from elastic_daemon.vllm_compat.versions import V0_35, V0_36
 from elastic_daemon.wire.attempt_ids import later_attempt
-from tests.contract.installed import needs
+from tests.contract.installed import has, needs
 from tests.contract.scheduler_parts import attention, cache, page_bytes, recurrent, sampled
 
 pytestmark = pytest.mark.contract
@@ -596,6 +597,10 @@ def test_without_chunked_prefill_a_step_has_room_for_the_longest_request(monkeyp
     flags = ["--model", str(MODEL), "--max-model-len", "512", "--max-num-batched-tokens", "512"]
     flags += ["--block-size", str(BLOCK), "--no-enable-chunked-prefill", "--max-num-scheduled-tokens", str(scheduled)]
     flags += ["--speculative-config", '{"method": "ngram", "num_speculative_tokens": 3}']
+    if has(V0_36):  # it sees that by itself
+        with pytest.raises(ConfigError, match=f"one step fits only {scheduled - drafts} prompt tokens"):
+            configure(flags, 1, 0, current_platform.device_type)
+        return
     config = configure(flags, 1, 0, current_platform.device_type).config
     scheduler = make(ElasticScheduler, config)
     hasher = get_request_block_hasher(BLOCK, sha256)
