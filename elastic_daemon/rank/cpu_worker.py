@@ -56,9 +56,7 @@ class ElasticCPUWorker(ElasticWorker, CPUWorker):
 
     def prove_step(self) -> None:
         super().prove_step()
-        if self.vllm_config.lora_config is not None:
-            with ElasticWorker.rehearsal(self):
-                self.model_runner.lora_manager.prove_step(self.model_runner, 1)
+        self.prove_adapters(1)
 
     def connect(
         self, store: Store, prefix: str, position: int, members: int, is_void: Callable[[], bool], page: Page

@@ -86,7 +86,7 @@ class ElasticGPUWorker(ElasticWorker, Worker):
 
     def compile_or_warm_up_model(self) -> Any:
         self._tune()
-        self._prove_adapters()
+        self.prove_adapters(1, self.scheduler_config.max_num_batched_tokens)  # models choose their kernels by size
         self.rehearse()  # before vLLM captures graphs and begins to complain of kernels that are compiled
         members = len(rank_plan(self.vllm_config).members)
         with ElasticWorker.rehearsal(self):
@@ -100,14 +100,6 @@ class ElasticGPUWorker(ElasticWorker, Worker):
         runner = self.model_runner
         step = partial(runner._dummy_run, self.scheduler_config.max_num_batched_tokens, skip_eplb=True)
         return StepPeak.of(step, routed_layers(runner._moe_model), self.device)
-
-    def _prove_adapters(self) -> None:
-        """Models choose their kernels by the size of a step. Raises ConfigError."""
-        if self.vllm_config.lora_config is None:
-            return
-        with ElasticWorker.rehearsal(self):
-            for tokens in (1, self.scheduler_config.max_num_batched_tokens):
-                self.model_runner.lora_manager.prove_step(self.model_runner, tokens)
 
     def _tune(self) -> None:
         """Have FlashInfer choose its kernels, earlier than vLLM would, and run each. Where it finds its choices in its

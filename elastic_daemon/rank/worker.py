@@ -268,6 +268,14 @@ class ElasticWorker:
         with self.rehearsal():
             prove_step(runner.device.type, step)
 
+    def prove_adapters(self, *sizes: int) -> None:
+        """In steps of so many tokens, in each process by itself. Raises ConfigError if one would lack a part."""
+        if self.vllm_config.lora_config is None:
+            return
+        with ElasticWorker.rehearsal(self):
+            for tokens in sizes:
+                self.model_runner.lora_manager.prove_step(self.model_runner, tokens)
+
     def connect(
         self, store: Store, prefix: str, position: int, members: int, is_void: Callable[[], bool], page: Page
     ) -> EpochConnections:

@@ -138,7 +138,7 @@ def test_a_rank_whose_group_may_grow_measures_a_step_before_there_are_graphs(man
     monkeypatch.setattr(module.ElasticWorker, "rehearsal", rehearsal)
     monkeypatch.setattr(module.ElasticWorker, "compile_or_warm_up_model", lambda _: order.append("graphs"))
     worker = object.__new__(module.ElasticGPUWorker)
-    worker._tune = worker._prove_adapters = worker.vllm_config = worker.scheduler_config = worker.device = MagicMock()
+    worker._tune = worker.prove_adapters = worker.vllm_config = worker.scheduler_config = worker.device = MagicMock()
     worker.rehearse = lambda: order.append("rehearsed")
     worker.parallel_config = SimpleNamespace(elastic_ep_max_dp_size=max_ranks)
     model = SimpleNamespace(moe_layers=[SimpleNamespace(routed_experts=gpu.layer)])
