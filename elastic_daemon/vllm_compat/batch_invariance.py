@@ -9,6 +9,7 @@ from vllm.config import VllmConfig
 from vllm.v1.attention.backends.registry import AttentionBackendEnum
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.settings.resolve import flag_of
 from elastic_daemon.vllm_compat.by_version import VLLM
 
 log = structlog.get_logger(__name__)
@@ -33,27 +34,19 @@ def settle(config: VllmConfig, device: str) -> None:
     if pictures is not None and pictures.mm_encoder_attn_dtype and not pictures.mm_encoder_fp8_scale_path:
         reason = "each rank scales its encoder's attention by the pictures before; give --mm-encoder-fp8-scale-path"
         log.warning("tokens_may_differ", reason=reason)
-    if (
-        getattr(config.model_config.hf_text_config, "kv_source_layer_ids", ())
-        and config.cache_config.swa_bounded_replay
-    ):
-        config.cache_config.swa_bounded_replay = False
-        log.info(
-            "flag_replaced",
-            flag="--swa-bounded-replay",
-            instead="--no-swa-bounded-replay",
-            reason=f"some layers would see only the end of an answer that moves, and {VARIABLE} asks for equal tokens",
-        )
+    if getattr(config.model_config.hf_text_config, "kv_source_layer_ids", ()):
+        reason = f"some layers would see only the end of an answer that moves, and {VARIABLE} asks for equal tokens"
+        _switch_off(config.cache_config, "swa_bounded_replay", reason)
     _choose_attention(config)
     config.compilation_config.inductor_compile_config.update(UNTIMED)
-    if config.kernel_config.enable_flashinfer_autotune:
-        config.kernel_config.enable_flashinfer_autotune = False
-        log.info(
-            "flag_replaced",
-            flag="--enable-flashinfer-autotune",
-            instead="--no-enable-flashinfer-autotune",
-            reason=f"each rank would choose kernels by its own timing, and {VARIABLE} asks for equal sums",
-        )
+    reason = f"each rank would choose kernels by its own timing, and {VARIABLE} asks for equal sums"
+    _switch_off(config.kernel_config, "enable_flashinfer_autotune", reason)
+
+
+def _switch_off(section: object, option: str, reason: str) -> None:
+    if getattr(section, option):
+        setattr(section, option, False)
+        log.info("flag_replaced", flag=flag_of(option), instead=flag_of(f"no_{option}"), reason=reason)
 
 
 def flash_attention_varies(head_size: int, window: int | None, cache_dtype: str) -> str:
