@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import copy
 import time
 from collections import defaultdict
 from collections.abc import Sequence
 
-import msgspec
 import structlog
 from msgspec.structs import replace
 from vllm.config import VllmConfig
@@ -19,6 +17,7 @@ from vllm.v1.metrics.stats import SchedulerStats
 
 from elastic_daemon.frontend.applied import Applied
 from elastic_daemon.frontend.drain import Drain, following
+from elastic_daemon.frontend.holding_client import introduced
 from elastic_daemon.frontend.ledger import Entry, Handover, Ledger
 from elastic_daemon.frontend.load_header import Load
 from elastic_daemon.frontend.prefilled import Prefilled
@@ -363,7 +362,7 @@ def _capacity(ready: str, config: VllmConfig) -> Capacity | None:
     """From what a rank has said of itself, if anything."""
     if not ready:
         return None
-    said = msgspec.msgpack.decode(base64.b64decode(ready))
+    said = introduced(ready)
     seats = config.scheduler_config.max_num_active_seqs or said["max_num_seqs"]
     return Capacity(seats, said["max_num_batched_tokens"], said.get("kv_cache_size_tokens"), said["max_loras"])
 

@@ -23,6 +23,12 @@ from elastic_daemon.frontend.service import Service
 from elastic_daemon.wire.frontend_messages import Membership
 
 
+def introduced(ready: str) -> dict[str, Any]:
+    """What a rank has said of itself, from its entry in `Membership.ready`."""
+    said: dict[str, Any] = msgspec.msgpack.decode(base64.b64decode(ready))
+    return said
+
+
 class HoldingClient(AsyncMPClient):
     def __init__(
         self, config: VllmConfig, hold_timeout_s: float, context: zmq.Context[Any], waiting: Waiting | None = None
@@ -87,7 +93,7 @@ class HoldingClient(AsyncMPClient):
         """Of the members, by their numbers. vLLM goes by the places in which ranks have started, and forgets none."""
         members = self._membership
         sources = {
-            rank: msgspec.msgpack.decode(base64.b64decode(members.ready[incarnation])).get("kv_events_config")
+            rank: introduced(members.ready[incarnation]).get("kv_events_config")
             for incarnation, rank in members.ranks.items()
         }
         return {rank: source for rank, source in sources.items() if source is not None}
