@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import tomllib
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -11,7 +12,7 @@ from typing import Any
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.variables import FOREIGN
-from elastic_daemon.settings.vllm_arity import WITHOUT_OPPOSITE
+from elastic_daemon.settings.vllm_arity import PERHAPS_ONE, WITHOUT_OPPOSITE
 
 ENGINE_TABLE = "vllm"
 """The table of the file whose entries are flags of vLLM."""
@@ -23,6 +24,10 @@ PREFIX = "ELASTIC_"
 
 TYPO_LIKENESS = 0.75
 """Variables of others begin with `ELASTIC_` too: only what looks like a setting of ours counts as a slip."""
+
+FLAG_NAME = re.compile(r"[a-z0-9]\w*")
+
+WITH_SECRETS = ("api_key", "admin_key", "hf_token")
 
 
 @dataclass(frozen=True)
@@ -116,11 +121,21 @@ def from_toml(text: str, path: str, known: Collection[str]) -> dict[str, Given]:
             raise ConfigError(f"{label}: the daemon reads this one itself: give it above [{ENGINE_TABLE}]")
         if not table and name not in known:
             raise ConfigError(f"{label}: no such setting{_nearest(name, known, str) or _engine_hint(name)}")
-        full = f"{ENGINE_TABLE}.{name}" if table else name
+        full = engine_name(name, at) if table else name
         if full in found:
             raise ConfigError(f"{label}: given twice, first at {found[full].origin}")
         found[full] = Given(value, at, label)
     return found
+
+
+def engine_name(name: str, at: str) -> str:
+    """`vllm.NAME`. Raises ConfigError for what vLLM would refuse, with a value that may be a secret in its message."""
+    flag = name.partition(".")[0]
+    if not FLAG_NAME.fullmatch(flag):  # not shown: the value may have slipped into it
+        raise ConfigError(f"{at}: expected the name of a flag, without dashes before it, such as max-model-len")
+    if not any(it.startswith(flag) for it in WITH_SECRETS) and (close := _nearest(flag, WITH_SECRETS, str)):
+        raise ConfigError(f"{at}: no such setting{close}")
+    return f"{ENGINE_TABLE}.{name}"
 
 
 def _entries(
@@ -186,7 +201,8 @@ def as_flags(table: Mapping[str, Any]) -> tuple[str, ...]:
             case True:
                 flags.append(flag)
             case False:
-                flags += [] if flag in WITHOUT_OPPOSITE or flag.startswith("--no-") else [flag_of("no_" + name)]
+                no_opposite = flag in WITHOUT_OPPOSITE | PERHAPS_ONE or flag.startswith("--no-")
+                flags += [] if no_opposite else [flag_of("no_" + name)]
             case list():
                 flags += [flag, *map(as_text, value)]
             case str() if flag == FILE_FLAG:

@@ -9,11 +9,18 @@ from typing import Any
 import yaml
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.settings.resolve import ENGINE_TABLE, Given
+from elastic_daemon.settings.resolve import ENGINE_TABLE, Given, engine_name
 from elastic_daemon.settings.settings import SECRETS
 
 NAMED = re.compile(r"\b(alias|tag|handle) ['\"].*")
 """What YAML takes for such a name is often a key that begins with its mark."""
+
+
+class _Loader(yaml.SafeLoader):
+    """No flag takes a date: what looks like one is a key, a name or a revision."""
+
+
+_Loader.add_constructor("tag:yaml.org,2002:timestamp", _Loader.construct_yaml_str)
 
 
 def from_yaml(text: str, path: str, known: Collection[str]) -> dict[str, Given]:
@@ -22,7 +29,7 @@ def from_yaml(text: str, path: str, known: Collection[str]) -> dict[str, Given]:
     Raises ConfigError, with path and line.
     """
     try:
-        loader = yaml.SafeLoader(text)
+        loader = _Loader(text)
         root = loader.get_single_node()
         content = None if root is None else loader.construct_document(root)  # it puts what `<<` names into `root`
     except Exception as error:  # tags raise what they like. Its whole message shows the line, which may have a key
@@ -45,7 +52,7 @@ def from_yaml(text: str, path: str, known: Collection[str]) -> dict[str, Given]:
         if name in known:
             found[name] = Given(_setting(name, value, node), at, f"{at}: {key}")
         elif value not in (None, []):
-            found[f"{ENGINE_TABLE}.{name}"] = Given(value, at, f"{at}: {key}")
+            found[engine_name(name, at)] = Given(value, at, f"{at}: {key}")
     return found
 
 

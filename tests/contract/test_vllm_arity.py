@@ -14,7 +14,7 @@ from vllm.utils.argparse_utils import FlexibleArgumentParser
 from elastic_daemon.cli import make_parser, vllm_hosts
 from elastic_daemon.cli.serve_line import SHORT_FLAGS, own_flags, read_line
 from elastic_daemon.settings.early_flags import early_value, read_early
-from elastic_daemon.settings.resolve import as_flags, flag_of
+from elastic_daemon.settings.resolve import as_flags, engine_name, flag_of
 from elastic_daemon.settings.sources import Sources
 from elastic_daemon.settings.vllm_arity import LETTERS, PERHAPS_ONE, SEVERAL, SWITCHES, WITHOUT_OPPOSITE, words_taken
 from elastic_daemon.settings.vllm_flags import OURS
@@ -116,6 +116,7 @@ def test_the_file_of_vllm_means_what_it_means_to_vllm(tmp_path):
         enforce-eager: true
         enable-prefix-caching: false
         disable-log-stats: false
+        hf-token: false
         ignore-patterns: []
         eplb-config.window_size: 7
         compilation-config:
@@ -127,6 +128,11 @@ def test_the_file_of_vllm_means_what_it_means_to_vllm(tmp_path):
     theirs = vars(parse_flags(["--model", "M", "--config", str(file)]))
     assert ours == theirs
     assert (ours["max_model_len"], ours["eplb_config"].window_size) == (4000, 7)
+
+
+def test_no_flag_of_vllm_passes_for_a_slip_in_a_file(flags: dict[str, argparse.Action]) -> None:
+    for name in (flag[2:].replace("-", "_") for flag in flags if flag.startswith("--")):
+        assert engine_name(name, "v.yaml:1") == f"vllm.{name}"
 
 
 def test_no_other_flag_passes_for_one_that_is_read_early(flags: dict[str, argparse.Action]) -> None:

@@ -252,7 +252,6 @@ def test_the_file_of_vllm_works_in_the_place_of_ours(tmp_path):
         ("- port\n", "v.yaml: expected names of flags"),
         ("port: 1\napi-key:\n", "v.yaml:2: api-key: it is empty, and would keep nobody out"),
         ("port: many\n", "v.yaml:1: port: "),
-        ("revision: 2027-13-01\n", "v.yaml: this is no YAML"),
         ("port: !!bool x\n", "v.yaml: this is no YAML"),
         ("api-key: *s3cret\n", r"v.yaml:1: found undefined alias: put quotes around a value that begins with . or !$"),
         ("api-key: !s3cret\n", r"v.yaml:1: [a-z ]* tag: put quotes around a value that begins with . or !$"),
@@ -275,6 +274,21 @@ def test_settings_in_yaml_count_as_they_are_written(tmp_path):
     assert (settings.restore, settings.watchdog, settings.experimental) == ("off", "off", True)
     assert (settings.api_key, settings.admin_key.get_secret_value()) == (("0123", "1.50"), "1_000")
     assert as_flags(settings.vllm) == ()
+
+
+@pytest.mark.parametrize("name", ["--api-key", "--hf-token", "--api-key=s3cret", "api-keys", "adminkey", "hf-tokn"])
+@pytest.mark.parametrize(("file", "text"), [("v.yaml", "\n{}: s3cret"), ("c.toml", '[vllm]\n"{}" = "s3cret"')])
+def test_a_secret_under_a_wrong_name_is_refused_and_not_shown(tmp_path, file, text, name):
+    (tmp_path / file).write_text(text.format(name))
+    with pytest.raises(ConfigError, match=f"{file}:2: ") as refused:
+        Sources({"config": tmp_path / file}, {}).load()
+    assert "s3cret" not in str(refused.value)
+
+
+def test_yaml_has_no_dates_and_false_is_no_token(tmp_path):
+    (file := tmp_path / "v.yaml").write_text("api-key: 2027-13-01\nhf-overrides: {2027-01-01: 1}\nhf-token: false\n")
+    settings = Sources({"config": file}, {}).load().settings
+    assert (settings.api_key, as_flags(settings.vllm)) == (("2027-13-01",), ('--hf-overrides={"2027-01-01": 1}',))
 
 
 def test_what_is_shown_of_yaml_is_toml_that_says_the_same(tmp_path):
