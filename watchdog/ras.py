@@ -20,6 +20,7 @@ from typing import Any
 
 from watchdog.errors import RasError
 from watchdog.logs import log
+from watchdog.nccl_files import in_nccl_files
 
 TIMEOUT_S = 6.0
 """For the whole question. NCCL itself waits about 5 s for a process that does not answer."""
@@ -56,8 +57,9 @@ def _unheard(status: dict[str, Any]) -> bool:
 
 
 def address() -> tuple[str, int]:
-    """Where RAS listens, from `NCCL_RAS_ADDR` as NCCL reads it. Raises RasError."""
-    text = os.environ.get("NCCL_RAS_ADDR", "localhost:28028")
+    """Where RAS listens, from `NCCL_RAS_ADDR` in the environment or in NCCL's files. Raises RasError."""
+    name = "NCCL_RAS_ADDR"
+    text = os.environ.get(name) or in_nccl_files([name]).get(name, "localhost:28028")
     host, _, port = text.rpartition(":")
     if not port.isdecimal():
         raise RasError(f"NCCL_RAS_ADDR {text!r} is not HOST:PORT")

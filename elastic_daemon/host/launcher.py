@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import ctypes
 import os
-import pwd
 import re
 import secrets
 import signal
@@ -39,6 +38,7 @@ from elastic_daemon.wire.zygote_messages import (
     ToZygote,
 )
 from watchdog import linux
+from watchdog.nccl_files import in_nccl_files
 from watchdog.polling import can_read
 from watchdog.runtime_dir import can_be_made
 
@@ -85,9 +85,6 @@ their peers."""
 FROM_NCCL_FILES = ("NCCL_CUMEM_ENABLE", "NCCL_MAX_P2P_NCHANNELS", "NCCL_IB_DISABLE", "NCCL_MNNVL_ENABLE")
 """What operators are told to set, which they may do in NCCL's files. Defaults without which a recovery may hang win
 over these files, which often come with a machine's image."""
-
-NCCL_FILE_OF_HOST = "/etc/nccl.conf"
-
 
 _PR_SET_CHILD_SUBREAPER = 36
 
@@ -160,22 +157,7 @@ def child_environment(interface: str | None = None) -> dict[str, str]:
     if interface is not None:
         # NCCL takes a name for the beginning of names, unless it has this mark: eth1 would also be eth10.
         forced |= {"GLOO_SOCKET_IFNAME": interface, "NCCL_SOCKET_IFNAME": f"={interface}"}
-    return {**CHILD_ENVIRONMENT, **_in_nccl_files(), **ours, "PATH": path, **forced}
-
-
-def _in_nccl_files() -> dict[str, str]:
-    """As NCCL reads them: the first line for a name counts, and the user's file comes before the host's."""
-    files = [NCCL_FILE_OF_HOST]
-    with contextlib.suppress(KeyError):  # a user without a name
-        files.insert(0, os.environ.get("NCCL_CONF_FILE") or f"{pwd.getpwuid(os.getuid()).pw_dir}/.nccl.conf")
-    found: dict[str, str] = {}
-    for file in files:
-        with contextlib.suppress(OSError):
-            for line in Path(file).read_text(encoding="ascii", errors="ignore").splitlines():
-                name, _, value = line.partition("=")
-                if name in FROM_NCCL_FILES and value.strip():
-                    found.setdefault(name, value.strip())
-    return found
+    return {**CHILD_ENVIRONMENT, **in_nccl_files(FROM_NCCL_FILES), **ours, "PATH": path, **forced}
 
 
 def spare_home(instead: Path) -> dict[str, str]:

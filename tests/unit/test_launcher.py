@@ -42,7 +42,8 @@ def nccl_files(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Path:
     for name in (*CHILD_ENVIRONMENT, *launcher.FROM_NCCL_FILES, "NCCL_CONF_FILE"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr("pwd.getpwuid", lambda _: SimpleNamespace(pw_dir=str(tmp_path)))
-    monkeypatch.setattr(launcher, "NCCL_FILE_OF_HOST", str(tmp_path / "host"))
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.setattr("watchdog.nccl_files.FILE_OF_HOST", str(tmp_path / "host"))
     return tmp_path
 
 
@@ -60,6 +61,9 @@ def test_files_of_nccl_come_between_environment_and_defaults(nccl_files: Path, m
     assert child_environment()[name] == "1"
     (nccl_files / ".nccl.conf").write_text(f"{name}=2\n")
     assert child_environment()[name] == "2"
+    (nccl_files / "home").mkdir()
+    (nccl_files / "home" / ".nccl.conf").write_text(f"{name}=5\n")
+    assert child_environment()[name] == "5"
     (nccl_files / "named").write_text(f"{name}=3\n")
     monkeypatch.setenv("NCCL_CONF_FILE", str(nccl_files / "named"))
     assert child_environment()[name] == "3"

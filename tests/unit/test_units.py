@@ -205,6 +205,7 @@ def test_the_watchdog_reaches_nccl_s_ras_and_nothing_beyond_loopback(
 ) -> None:
     """Without an address family or in a network of its own, NCCL RAS would be silent."""
     monkeypatch.delenv("NCCL_RAS_ADDR", raising=False)
+    monkeypatch.setattr(ras, "in_nccl_files", lambda _: {})
     assert ras.address()[0] == "localhost", "which is 127.0.0.1, ::1 or both"
     [families] = setting(installed, UNITS[1], "RestrictAddressFamilies")
     assert set(families.split()) == {"AF_UNIX", "AF_INET", "AF_INET6"}

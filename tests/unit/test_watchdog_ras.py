@@ -83,9 +83,14 @@ def test_nobody_listens() -> None:
         ask(where, WAIT_S)
 
 
-def test_where_it_listens(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_where_it_listens(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("NCCL_CONF_FILE", str(tmp_path / "user"))
+    monkeypatch.setattr("watchdog.nccl_files.FILE_OF_HOST", str(tmp_path / "host"))
     monkeypatch.delenv("NCCL_RAS_ADDR", raising=False)
     assert address() == ("localhost", 28028)
+    for port, file in enumerate(("host", "user"), 3):
+        (tmp_path / file).write_text(f"NCCL_RAS_ADDR=127.0.0.1:{port}\n")
+        assert address() == ("127.0.0.1", port)
     monkeypatch.setenv("NCCL_RAS_ADDR", "[::1]:5")
     assert address() == ("::1", 5)
     monkeypatch.setenv("NCCL_RAS_ADDR", "here")
