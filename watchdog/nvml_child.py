@@ -168,10 +168,8 @@ class Child:
 class EventsChild(Child):
     def run(self) -> None:
         while True:
-            wrong = self.driver.listen()
-            self.announce(wrong)
+            self.announce(self.driver.listen())
             opened = time.monotonic()
-            retry_at = time.monotonic() + REOPEN_S[1] if wrong or self.driver.unreadable else None
             while not self.obey(self._commands.wait(0)):
                 try:
                     self.pass_on_event(EVENT_WAIT_MS)
@@ -181,8 +179,6 @@ class EventsChild(Child):
                         self.obey(self._commands.wait(REOPEN_S[0]))
                     break
                 self._page.count_cycle()
-                if retry_at is not None and time.monotonic() > retry_at:
-                    break
             send("deaf")
             self.obey(self._commands.wait(0))  # what must be left alone has priority
             self.open()

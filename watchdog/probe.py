@@ -32,6 +32,7 @@ from watchdog.child import Call, Child, Message
 from watchdog.killed import Killed
 from watchdog.logs import log
 from watchdog.places import BY_INDEX, Places, place, write_places
+from watchdog.reopening import REOPEN_S
 
 _NO_START = "the process that is to ask it does not start"
 
@@ -113,6 +114,10 @@ class Prober:
         """When the driver has last answered for which GPU."""
         self._woken: dict[str, float] = {}
         """GPUs that took long to wake up, and after how long each went back to the others."""
+        self._readable: dict[str, bool] = {}
+        """Whether the last reading of a GPU has succeeded."""
+        self._listen_at = 0.0
+        """From then on the listener may be asked again for GPUs that it does not hear."""
         self._noted: set[tuple[str, str, tuple[str, ...]]] = set()
         self._closing = False
         self._now = 0.0
@@ -212,6 +217,7 @@ class Prober:
             self._judge(gpu, case, now)
             self._look_after(case, now)
         self._take_back(now)
+        self._listen_again(now)
         self._start_missing(now)
 
     def close(self) -> None:
@@ -382,6 +388,15 @@ class Prober:
             self.sink.condition(gpu, "driver_slow", False, now, {})
         self._tell_skips()
 
+    def _listen_again(self, now: float) -> None:
+        """For a GPU that is not heard, but only if it can be read: events of all others are lost in each attempt."""
+        listener = self.events.child
+        if listener is None or not listener.opened or now < self._listen_at:
+            return
+        if any(self._readable.get(gpu) for gpu in self.present - self.apart.keys() - listener.listening):
+            self._listen_at = now + REOPEN_S[1]
+            self._tell_skip(listener)
+
     def _skip(self) -> Places:
         return {gpu: self._places.get(gpu) for gpu in self.apart}
 
@@ -408,6 +423,8 @@ class Prober:
                 child.listening = frozenset(message["gpus"])
             case "deaf":
                 child.listening = frozenset()
+                if child is self.events.child:  # it tries by itself
+                    self._listen_at = now + REOPEN_S[1]
             case "broken":  # GPUs stay fit: they are still read, and no rank could start anywhere otherwise
                 self._broken = now, message["error"]
                 log.info("nvml_events_broken", error=message["error"])
@@ -422,6 +439,7 @@ class Prober:
         for gpu, listed in gpus.items():
             place(self._places, gpu, listed["slot"])
         if child is self.events.child:
+            self._listen_at = now + REOPEN_S[1]
             self._on_listening(child, message)
         else:
             self._on_listed(child, gpus, message, now)
@@ -482,6 +500,7 @@ class Prober:
         # A GPU with a child of its own is spoken for by that one: what another says of it is older.
         own = {gpu for gpu, case in self.apart.items() if case.child not in (None, child) and case.child.opened}
         if readings := {gpu: reading for gpu, reading in message["gpus"].items() if gpu not in own}:
+            self._readable.update({gpu: reading["status"] == "ok" for gpu, reading in readings.items()})
             self.sink.readings(readings, now)
         if only is None:
             slow = {gpu: seconds for gpu, seconds in message["slow"].items() if seconds > self.policy.slow_reading}

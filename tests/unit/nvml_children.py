@@ -104,7 +104,8 @@ class FakeChild:
             self._on_message(self, self._opened())
         if self.opened and self.role == "poll" and self._touch(self._mine(), now):
             slow = {gpu: self._world.slow[gpu] for gpu in self._mine() if gpu in self._world.slow}
-            self._on_message(self, {"t": "poll", "gpus": {gpu: {} for gpu in self._mine()}, "slow": slow})
+            readings = {gpu: {"status": "error" if gpu in self._world.failing else "ok"} for gpu in self._mine()}
+            self._on_message(self, {"t": "poll", "gpus": readings, "slow": slow})
         if self.once and self.opened:
             self._end(0)
 
@@ -130,7 +131,8 @@ class FakeChild:
             {"uuid": gpu, "index": number, "name": "", "slot": None, "missing": []} for number, gpu in enumerate(mine)
         ]
         wanted = {self.only} if self.only else {*GPUS, *self.expected} - self.left_alone
-        return {"t": "opened", "driver": "1", "gpus": gpus, "unreadable": {}, "deaf": {}, "skip": [*self.left_alone],
+        deaf = dict.fromkeys(self._world.failing, "Unknown Error")
+        return {"t": "opened", "driver": "1", "gpus": gpus, "unreadable": {}, "deaf": deaf, "skip": [*self.left_alone],
                 "absent": sorted(wanted - {*mine}), "expect": [*self.expected]}  # fmt: skip
 
     def _mine(self) -> tuple[str, ...]:
@@ -160,6 +162,8 @@ class World:
         """And who makes one survives SIGKILL."""
         self.gone: set[str] = set()
         """The driver does not list these."""
+        self.failing: set[str] = set()
+        """These answer with errors, and cannot be registered."""
         self.slow: dict[str, float] = {}
         """How long a reading takes."""
         self.living: set[FakeChild] = set()

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from tests.unit.nvml_children import GPUS, World
 from watchdog import probe
 from watchdog.probe import ProbePolicy
+from watchdog.reopening import REOPEN_S
 
 A, B, C = GPUS
 POLICY = ProbePolicy()
@@ -406,6 +407,19 @@ def test_a_wait_for_events_that_fails_is_a_trouble_until_one_has_ended(world: Wo
             assert world.prober.trouble == "the wait for its events fails: Unknown Error"
     world.step()
     assert world.prober.trouble is None
+
+
+def test_the_listener_begins_anew_for_an_unheard_gpu_only_when_that_can_be_read(world: World) -> None:
+    listener = world.prober.events.child
+    world.failing.add(A)
+    listener.open_again()
+    while world.now < listener.started + 3 * REOPEN_S[1]:
+        world.step()
+        assert world.prober.listening == {B, C}
+        assert not listener.orders, "the others would not be heard meanwhile"
+    world.failing.clear()
+    world.run(1.0)
+    assert world.prober.listening == set(GPUS)
 
 
 def test_a_gpu_stays_apart_while_its_first_reading_there_gets_on(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
