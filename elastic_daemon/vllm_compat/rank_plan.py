@@ -8,10 +8,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from torch.distributed import DistStoreError
 from vllm.config import VllmConfig, get_current_vllm_config
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
+from elastic_daemon.errors import StartError
 from elastic_daemon.vllm_compat.adapters import Adapter
 from elastic_daemon.vllm_compat.checkpoint_identity import Checkpoint
 
@@ -103,6 +105,13 @@ class LocalExecutor(UniProcExecutor):
     """
 
     before_step: Callable[[SchedulerOutput], None] | None = None
+
+    def __init__(self, vllm_config: VllmConfig) -> None:
+        try:
+            super().__init__(vllm_config)
+        except DistStoreError as error:  # it names no file
+            directory = os.path.realpath(rank_plan(vllm_config).scratch_dir)
+            raise StartError(f"cannot write to {directory} in the runtime directory: {error}") from error
 
     def execute_model(self, scheduler_output: SchedulerOutput, non_block: bool = False) -> Any:
         if self.before_step is not None:

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
+from torch.distributed import FileStore
 from vllm.config import replace
 from vllm.lora.request import LoRARequest
 from vllm.model_executor.layers.mamba.gdn.qwen_gdn_linear_attn import _resolve_gdn_prefill_backend
 from vllm.multimodal.inputs import MultiModalFeatureSpec, MultiModalKwargsItem, PlaceholderRange
 from vllm.sampling_params import SamplingParams
 from vllm.v1.core.sched.output import NewRequestData
+from vllm.v1.executor.uniproc_executor import UniProcExecutor
 from vllm.v1.request import Request
 
+from elastic_daemon.errors import StartError
 from elastic_daemon.frontend.holding_client import HoldingClient
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import configure
 from elastic_daemon.vllm_compat.rank_config import for_rank
-from elastic_daemon.vllm_compat.rank_plan import RankPlan, rank_plan
+from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan, give_plan, rank_plan
 from elastic_daemon.vllm_compat.versions import V0_36
 from tests.contract.installed import needs
 
@@ -96,3 +101,11 @@ def test_layers_of_kimi_find_their_kernels_there_too():
 def test_no_layer_is_asked_for_a_kernel_of_whole_steps():
     config = replace(config_with("--kernel-config", '{"monokernel": true}'))
     assert "decode_backend" not in config.additional_config
+
+
+def test_a_rank_names_the_directory_where_it_cannot_write(tmp_path, monkeypatch):
+    monkeypatch.setattr(UniProcExecutor, "__init__", lambda *_: FileStore(str(tmp_path), 1).set("key", "value"))
+    (tmp_path / "descriptor").symlink_to(tmp_path)
+    give_plan(config := SimpleNamespace(additional_config={}), RankPlan(0, (0,), 1, str(tmp_path / "descriptor")))
+    with pytest.raises(StartError, match=f"cannot write to {tmp_path} in the runtime directory: Is a directory"):
+        LocalExecutor(config)
