@@ -7,10 +7,12 @@ import os
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import uvicorn
 
+from elastic_daemon.loose_threads import in_loose_thread
 from elastic_daemon.settings.tls import Tls
 from watchdog import linux
 
@@ -44,7 +46,7 @@ async def watch_files(paths: Iterable[str], changed: Callable[[], None], interva
     settled = Settled(stamps(watched))
     while True:
         await asyncio.sleep(interval_s)
-        if settled.look(await asyncio.to_thread(stamps, watched)):
+        if settled.look(await in_loose_thread(partial(stamps, watched))):
             changed()
 
 
@@ -63,7 +65,7 @@ async def renew_aside(tls: Tls, config: uvicorn.Config) -> None:
     A thread only reads them: OpenSSL does not guard a context that changes while connections are made of it.
     Raises ConfigError or OSError.
     """
-    copy, files = await asyncio.to_thread(_in_memory, tls)
+    copy, files = await in_loose_thread(partial(_in_memory, tls))
     with files:
         renew(copy, config)
 

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import structlog
 
-from elastic_daemon.host.loose_threads import in_loose_thread
 from elastic_daemon.host.storage_trial import wait_until_it_answers
+from elastic_daemon.loose_threads import in_loose_thread
 from elastic_daemon.model_size.file_identity import Files, date_repairs, difference, files_in, unreadable
 from elastic_daemon.wire.zygote_messages import Judged
 

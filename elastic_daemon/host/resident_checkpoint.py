@@ -16,10 +16,10 @@ from pathlib import Path
 import structlog
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.host.loose_threads import in_loose_thread
 from elastic_daemon.host.memory_limits import require_memory
 from elastic_daemon.host.page_cache import is_dropped_at_open
 from elastic_daemon.host.storage_trial import wait_until_it_answers
+from elastic_daemon.loose_threads import in_loose_thread
 from elastic_daemon.model_size.extents import Extent
 from elastic_daemon.model_size.read_ahead import read_ahead
 from elastic_daemon.model_size.reading import loaded_files

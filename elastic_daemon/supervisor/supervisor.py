@@ -43,11 +43,11 @@ from elastic_daemon.host.children import Processes
 from elastic_daemon.host.keeper import EXIT_BROKEN, HANDED_ON, Kept
 from elastic_daemon.host.launcher import Zygote
 from elastic_daemon.host.links.hub import name_store
-from elastic_daemon.host.loose_threads import in_loose_thread
 from elastic_daemon.host.resident_checkpoint import keep_resident
 from elastic_daemon.host.silence import HUNG_S
 from elastic_daemon.host.watchdog.gpus import VISIBLE
 from elastic_daemon.host.watchdog.side import WatchdogSide
+from elastic_daemon.loose_threads import in_loose_thread
 from elastic_daemon.settings.settings import Device, Settings
 from elastic_daemon.settings.sources import Sources
 from elastic_daemon.settings.tls import Tls

@@ -17,7 +17,7 @@ LAYERS = (
     {"api", "host", "vllm_compat"},
     {"telemetry", "wire"},
     {"controller", "model_size", "settings"},
-    {"placement", "errors", "tasks"},
+    {"placement", "errors", "loose_threads", "tasks"},
 )
 """From the top. Each folder (or file) imports from layers below its own, and from none beside it."""
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from elastic_daemon.host.loose_threads import ABANDONED, in_loose_thread, leave
+from elastic_daemon.loose_threads import ABANDONED, in_loose_thread, leave
 
 BUSY = """
 import asyncio, atexit, sys, time
-from elastic_daemon.host.loose_threads import in_loose_thread, leave
+from elastic_daemon.loose_threads import in_loose_thread, leave
 
 async def main():
     asyncio.ensure_future(in_loose_thread(lambda: time.sleep(60)))

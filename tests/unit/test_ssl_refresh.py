@@ -8,10 +8,11 @@ import os
 import threading
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from elastic_daemon.api.ssl_refresh import Settled, stamps, watch_files
+from elastic_daemon.api.ssl_refresh import Settled, renew_aside, stamps, watch_files
 
 LOOK_S = 0.02
 
@@ -105,3 +106,25 @@ async def test_the_loop_does_not_wait_for_a_look(pair: tuple[Path, Path], monkey
 
 def test_stamps_of_nothing(tmp_path: Path) -> None:
     assert stamps([str(tmp_path / "none")]) == (None,)
+
+
+@pytest.mark.parametrize("reading", ["stamps", "_in_memory"])
+def test_the_end_of_a_loop_does_not_wait_for_storage_that_hangs(reading: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked, answers, answered = threading.Event(), threading.Event(), threading.Event()
+
+    def hang(_: object) -> None:
+        if threading.current_thread() is not threading.main_thread():
+            asked.set()
+            answers.wait(10.0)
+            answered.set()
+
+    async def serve() -> None:
+        work = watch_files((), Mock(), 0.0) if reading == "stamps" else renew_aside(Mock(), Mock())
+        task = asyncio.create_task(work)
+        await until(asked.is_set)
+        task.cancel()
+
+    monkeypatch.setattr(f"elastic_daemon.api.ssl_refresh.{reading}", hang)
+    asyncio.run(serve())
+    assert not answered.is_set()
+    answers.set()

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from elastic_daemon.host.loose_threads import in_loose_thread
+from elastic_daemon.loose_threads import in_loose_thread
 from watchdog.threads import ThreadsOrCaller, get_by_without_threads
 
 
