@@ -140,7 +140,8 @@ class Service:
                     self._state.save()
                 except StateError as error:
                     log.error("state_not_saved", error=str(error))
-            status_path(self._settings.runtime_dir).unlink(missing_ok=True)
+            with contextlib.suppress(OSError):
+                status_path(self._settings.runtime_dir).unlink()
             log.info("watchdog_stopped")
 
     # What the children found (probe.Sink):

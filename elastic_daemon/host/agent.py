@@ -25,7 +25,7 @@ from elastic_daemon.host.children import Processes
 from elastic_daemon.host.launcher import Zygote, ZygoteProcess, adopt_orphans, reap_orphans
 from elastic_daemon.host.links.client_ports import ClientPorts
 from elastic_daemon.host.links.gates import Gates
-from elastic_daemon.host.rank_files import remove_pages
+from elastic_daemon.host.rank_files import discard, remove_pages
 from elastic_daemon.host.resident_checkpoint import ResidentCheckpoint
 from elastic_daemon.host.runtime_dir import RuntimeDir
 from elastic_daemon.host.watchdog.agent_desk import AgentDesk
@@ -237,7 +237,7 @@ class Agent:
         self._zygote.stop()
         before.end()
         for lifeline in self._runtime.scratch.glob("lifeline-*"):
-            lifeline.unlink(missing_ok=True)
+            discard(lifeline)
         self._fence.start_over()
         await self._wake_zygote()
 
@@ -402,7 +402,7 @@ class Agent:
     def _rank_ended(self, who: Identity, ending: str | None) -> None:
         self._gpus_of.pop(who, None)
         self._say(m.RankEnded(*who, ending))
-        page_path(Path(self._runtime.home), who[1]).unlink(missing_ok=True)
+        discard(page_path(Path(self._runtime.home), who[1]))
 
     def _link_broke(self, pid: int) -> None:
         """What it was sent, or has said, may be lost: an answer that never comes is worse than a rank that starts."""

@@ -9,6 +9,7 @@ Robust mutexes are POSIX; the numbers below are those of glibc and musl.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import errno
 import mmap
@@ -62,7 +63,8 @@ def follow(path: Path, on_death: Callable[[], None]) -> None:
 
 def _wait(mutex: ctypes.Array[ctypes.c_char], path: Path, on_death: Callable[[], None]) -> None:
     code = _libc.pthread_mutex_lock(mutex)  # without the interpreter's lock
-    path.unlink(missing_ok=True)
+    with contextlib.suppress(OSError):
+        path.unlink()
     if code == errno.EOWNERDEAD:
         on_death()
     else:

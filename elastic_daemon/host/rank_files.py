@@ -11,6 +11,12 @@ from watchdog.heartbeat.layout import DIRECTORY_NAME
 from watchdog.heartbeat.page import page_path, unfinished_path
 
 
+def discard(path: Path) -> None:
+    """If it can be removed. A directory that has turned read-only is not worth the end of whoever tidies up."""
+    with contextlib.suppress(OSError):
+        path.unlink()
+
+
 def remove_files_of(order: ForkRank, pids: Sequence[int]) -> None:
     """Once all these processes of the rank have ended, and before another rank can get one of their pids."""
     scratch, page = Path(order.scratch_dir), page_path(Path(order.heartbeat_dir), order.incarnation)
@@ -18,15 +24,13 @@ def remove_files_of(order: ForkRank, pids: Sequence[int]) -> None:
     for shard, pid in enumerate(pids, 1):  # without the first process, if that could not be forked
         files += scratch / f"lifeline-{order.incarnation}-{shard}", scratch / f"torch-{pid}", unfinished_path(page, pid)
     for path in files:
-        with contextlib.suppress(OSError):
-            path.unlink()
+        discard(path)
 
 
 def remove_pages(runtime_dir: Path) -> None:
     """All heartbeat pages, while no rank lives: the next daemon counts incarnations from the start."""
     folder = runtime_dir / DIRECTORY_NAME
     for page in folder.glob("rank-*.page"):
-        with contextlib.suppress(OSError):
-            page.unlink()
+        discard(page)
     with contextlib.suppress(OSError):
         folder.rmdir()

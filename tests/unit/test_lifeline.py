@@ -128,6 +128,15 @@ def test_who_follows_may_be_killed_and_another_goes_on(tmp_path: Path, holder: H
     assert list(tmp_path.iterdir()) == [], "the file goes with its holder"
 
 
+def test_a_death_is_told_though_the_file_cannot_be_removed(tmp_path: Path, holder: Holder) -> None:
+    process = holder()
+    dead = followed(tmp_path)
+    (tmp_path / "lifeline").unlink()
+    (tmp_path / "lifeline").mkdir()
+    process.kill()
+    assert dead.wait(10)
+
+
 def test_nothing_to_follow(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         followed(tmp_path)

@@ -16,7 +16,7 @@ from elastic_daemon.host.watchdog.side import WatchdogSide
 from elastic_daemon.settings.sources import load_settings
 from elastic_daemon.supervisor.target_store import load_target, store_target
 from tests.unit.test_watch_desk import Plane
-from watchdog.heartbeat.page import HeartbeatWriter
+from watchdog.heartbeat.page import HeartbeatWriter, page_path
 from watchdog.state import FILE_NAME
 from watchdog.status import status_path, write_status
 
@@ -34,6 +34,13 @@ def test_gpus_that_the_watchdog_has_seen(tmp_path: Path) -> None:
     for broken in ("{", "[]", '{"gpus": [{}]}', '{"gpus": null}'):
         status_path(tmp_path).write_text(broken)
         assert known_gpus(tmp_path) == frozenset()
+
+
+def test_a_page_that_cannot_be_removed_is_left(tmp_path: Path) -> None:
+    """An error would end the supervisor in the middle of a recovery."""
+    (page := page_path(tmp_path, 1)).mkdir(parents=True)
+    side(tmp_path, Plane()).remove_page(1)
+    assert page.exists()
 
 
 def test_only_a_known_gpu_is_released(tmp_path: Path) -> None:

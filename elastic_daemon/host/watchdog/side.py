@@ -16,12 +16,13 @@ from elastic_daemon.controller.health import WatchdogView
 from elastic_daemon.controller.membership import IN_GROUP
 from elastic_daemon.host.barred_store import FILE_NAME as BARRED_FILE_NAME
 from elastic_daemon.host.barred_store import load_barred
-from elastic_daemon.host.rank_files import remove_pages
+from elastic_daemon.host.rank_files import discard, remove_pages
 from elastic_daemon.host.watchdog.desk import Deployment, DeskMemory, Refused, VerdictBody, WatchdogDesk
 from elastic_daemon.host.watchdog.driver import GpusUnknown, ask_driver, known_gpus, pages_read, simulate
 from elastic_daemon.host.watchdog.gpus import VISIBLE, AllowList
 from elastic_daemon.host.watchdog.process import WatchdogProcess
 from elastic_daemon.host.watchdog.routes import with_watchdog_routes
+from elastic_daemon.loose_threads import in_loose_thread
 from elastic_daemon.settings.settings import Device, Settings, WatchMode
 from watchdog.gpu_names import find_gpu
 from watchdog.heartbeat.page import page_path
@@ -96,7 +97,7 @@ class WatchdogSide:
             return
         if settings.device is Device.CPU:
             self._forget_simulated()
-        self.barred = await asyncio.to_thread(load_barred, settings)
+        self.barred = await in_loose_thread(lambda: load_barred(settings))
         if self.barred:
             self._deployment.events.record("gpus_still_barred", {"gpus": self.barred})
         if settings.device is Device.CPU:
@@ -154,7 +155,7 @@ class WatchdogSide:
 
     def remove_page(self, incarnation: int) -> None:
         """The heartbeat page of a rank that has ended."""
-        page_path(self._runtime_dir, incarnation).unlink(missing_ok=True)
+        discard(page_path(self._runtime_dir, incarnation))
 
     def _forget_simulated(self) -> None:
         """Simulated GPUs are healthy after a start; what was remembered of them goes, unless it is kept elsewhere."""
