@@ -1,5 +1,5 @@
-"""vLLM's gauges of load, for gateways and autoscalers. Some read only the first series, and would take a server whose
-first rank is lost for an idle one. All would take one for idle whose requests have no rank. Pure."""
+"""vLLM's gauges of load, for gateways and autoscalers. Some read only the first series or the last, and would take a
+server for idle that lacks that rank. All would take one for idle whose requests have no rank. Pure."""
 
 from __future__ import annotations
 
@@ -61,15 +61,18 @@ def with_caches(families: Iterable[Family], caches: Iterable[dict[str, str]]) ->
 
 
 def serving_first(text: str, ranks: Collection[int]) -> str:
-    """`text`: an exposition, in which the series of a metric stand together."""
+    """`text`: an exposition, in which the series of a metric stand together. Absent ranks come right after the first
+    one that serves, so that the last one serves too."""
+    lowest = min(ranks, default=None)
 
-    def is_absent(line: str) -> bool:
-        return (found := _ENGINE.search(line)) is None or int(found[1]) not in ranks
+    def place(line: str) -> tuple[bool, bool]:
+        rank = int(found[1]) if (found := _ENGINE.search(line)) else -1
+        return rank != lowest, rank in ranks
 
     for gauge in GAUGES:
         if (first := text.find(f"\n{gauge}{{")) < 0:
             continue
         end = text.find("\n", text.rfind(f"\n{gauge}{{") + 1)
         lines = text[first + 1 : end].split("\n")
-        text = "\n".join((text[:first], *sorted(lines, key=is_absent))) + text[end:]
+        text = "\n".join((text[:first], *sorted(lines, key=place))) + text[end:]
     return text

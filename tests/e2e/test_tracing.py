@@ -135,6 +135,6 @@ def test_gaps_of_clients_and_idle_gauges_of_the_lost_rank(traced: Cluster) -> No
     assert samples["elastic_client_gap_seconds_count", ""] == 16
     assert samples["vllm:num_requests_running", "2"] == 0
     assert samples["vllm:kv_cache_usage_perc", "2"] == 0
-    assert [engine for name, engine in samples if name == "vllm:num_requests_running"][:4] == ["0", "1", "3", "2"]
+    assert [engine for name, engine in samples if name == "vllm:num_requests_running"][:4] == ["0", "2", "1", "3"]
     assert samples["elastic_status", "degraded"] == 1
     assert samples["elastic_control_loop_lag_seconds_count", ""] > 10

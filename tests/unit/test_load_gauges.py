@@ -1,4 +1,4 @@
-"""A gateway that reads the first series of a gauge reads that of a rank which serves."""
+"""A gateway that reads the first or the last series of a gauge reads that of a rank which serves."""
 
 import pytest
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
@@ -16,7 +16,10 @@ def exposition(order):
     return generate_latest(registry).decode()
 
 
-@pytest.mark.parametrize(("ranks", "order"), [({0, 1, 2}, [0, 1, 2]), ({1, 2}, [1, 2, 0]), ({2}, [2, 0, 1])])
+@pytest.mark.parametrize(
+    ("ranks", "order"),
+    [({0, 1, 2}, [0, 1, 2]), ({1, 2}, [1, 0, 2]), ({0, 1}, [0, 2, 1]), ({2}, [2, 0, 1]), ((), [0, 1, 2])],
+)
 def test_only_the_order_changes(ranks, order):
     assert serving_first(exposition([0, 1, 2]), ranks) == exposition(order)
 
