@@ -62,6 +62,9 @@ hundreds of them would hold up every client for seconds."""
 SCRAPE_LOOKS = 50
 """The same for `/metrics`, since the silence began. Alerts begin anew after a scrape that lacks their series."""
 
+SCRAPER = "x-prometheus-scrape-timeout-seconds"
+"""Only who sends this header waits that long. Gateways do not, and take a server whose gauges are late for full."""
+
 INFORM_S = 5.0
 """So old the body of `/health` may be when the supervisor falls silent."""
 
@@ -150,7 +153,7 @@ class ControlProxy:
     async def _probe(self, request: httpx.Request) -> httpx.Response | None:
         """None: the supervisor is late with this probe, or still with an earlier one."""
         began, looks = time.monotonic(), 0 if self._late else PROBE_LOOKS
-        if request.url.path == "/metrics":
+        if request.url.path == "/metrics" and SCRAPER in request.headers:
             looks = max(looks, SCRAPE_LOOKS - round((began - (self._silent_since or began)) / LOOK_S))
         if not looks:
             return None

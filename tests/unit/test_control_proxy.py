@@ -235,7 +235,8 @@ async def test_a_scrape_outwaits_a_stall_that_probes_do_not(socket_dir, monkeypa
         httpx.AsyncClient(base_url=f"http://{host}:{port}", timeout=30) as client,
     ):
         assert (await client.get("/readyz")).json()["status"] == "recovering"
-        scrape = asyncio.ensure_future(client.get("/metrics"))
+        assert (await client.get("/metrics")).text == "ours 1\n", "a gateway does not wait"
+        scrape = asyncio.ensure_future(client.get("/metrics", headers={"X-Prometheus-Scrape-Timeout-Seconds": "10"}))
         await asyncio.wait_for(scraped.wait(), 30)
         turning.set()
         assert (await scrape).text == "ours 1\ntheirs 1\n"
