@@ -22,10 +22,10 @@ from elastic_daemon.cli.serve_arguments import add_serve_arguments
 from elastic_daemon.cli.serve_help import searched, show_help
 from elastic_daemon.cli.serve_line import own_flags, read_line
 from elastic_daemon.cli.serve_process import prepare_process
-from elastic_daemon.cli.vllm_hosts import Balanced, SeveralHosts, several_hosts
+from elastic_daemon.cli.vllm_hosts import Balanced, SeveralHosts, host_flags, several_hosts
 from elastic_daemon.errors import ConfigError, ElasticError, wrong_watchdog
-from elastic_daemon.host.loose_threads import leave
 from elastic_daemon.host.titles import keep_room
+from elastic_daemon.loose_threads import leave
 from elastic_daemon.settings.resolve import with_places
 from elastic_daemon.settings.settings import Settings
 from elastic_daemon.settings.sources import Sources
@@ -183,16 +183,11 @@ TAKES_ALL_FLAGS = ("serve", "config")
 def serve(sources: Sources, begin: Beginning | None = None) -> int:
     """`begin`: in the place of `keep`."""
     from elastic_daemon.cli.named_files import named_files
-    from elastic_daemon.host.shim import let_finish, place_of, stand_before
+    from elastic_daemon.host.shim import place_of, stand_before
 
     keep_room()
     service = place_of(sources.environ) if begin is None else None
-    try:
-        loaded = sources.load()
-    except ConfigError:
-        if service is not None:
-            let_finish(service, sources.environ)
-        raise
+    loaded = sources.load()
     prepare_process(loaded.settings.runtime_dir)
     export_logging(loaded.settings)
     line: ServiceLine | None = None
@@ -269,13 +264,42 @@ def sources_of(arguments: argparse.Namespace, engine_flags: Sequence[str]) -> So
 
 def _answer_balancer(balanced: Balanced, arguments: argparse.Namespace) -> None:
     """It is elsewhere, and finds a server where vLLM's would be: on all addresses, unless somebody named one."""
-    loaded = sources_of(arguments, ()).load()
+    loaded = sources_of(arguments, ()).part("port", "more_ports")
     if "host" not in loaded.given:
         arguments.host = "0.0.0.0"
     if "ignore_rank_header" not in loaded.given:
         arguments.ignore_rank_header = True  # it counts the ranks of each server from 0
     if more := balanced.more_ports(loaded.settings.port):
         arguments.more_ports = ",".join(map(str, dict.fromkeys((*more, *loaded.settings.more_ports))))
+
+
+def _follow_hosts(arguments: argparse.Namespace, rest: Sequence[str]) -> SeveralHosts | None:
+    """Put among `arguments` what vLLM's flags say of hosts: in `rest`, variable and file. Raises ConfigError."""
+    sources = sources_of(arguments, ())
+    known = sources.part("data_parallel_size")
+    ranks = known.settings.data_parallel_size if "data_parallel_size" in known.given else None
+    flags = (*sources.among_flags(host_flags()), *rest)
+    try:
+        hosts = several_hosts(flags, ranks, has_key="hosts_key" in known.given)
+    except ConfigError as error:
+        raise ConfigError(with_places(str(error), known.given)) from error
+    if hosts is None:
+        return None
+    if hosts.balanced is not None:
+        _answer_balancer(hosts.balanced, arguments)
+    if hosts.joins:  # these are the first host's business, and make sense only with what that one listens on
+        vars(arguments).update(dict.fromkeys(known.given.keys() & {"survive_hosts", "agents"}))
+    elif hosts.meet_at is not None:
+        arguments.hosts_listen, arguments.local_ranks = hosts.meet_at, hosts.ranks
+    return hosts
+
+
+def _let_finish() -> None:
+    """A service is started with a bad setting: its last daemon may still serve, and would lose its requests."""
+    from elastic_daemon.host.shim import let_finish, place_of
+
+    if (service := place_of(os.environ)) is not None:
+        let_finish(service, os.environ)
 
 
 def _serve_or_show(parser: argparse.ArgumentParser, given: list[str], begin: Beginning | None) -> int:
@@ -289,17 +313,18 @@ def _serve_or_show(parser: argparse.ArgumentParser, given: list[str], begin: Beg
     if line.model is not None:
         arguments.model = line.model
     shows = arguments.command == "config" or "print_config" in arguments
-    has_key = sources_of(arguments, ()).load().settings.hosts_key is not None
-    if (hosts := several_hosts(rest, getattr(arguments, "data_parallel_size", None), has_key=has_key)) is not None:
-        rest = list(hosts.others)
-        if hosts.balanced is not None:
-            _answer_balancer(hosts.balanced, arguments)
-        if hosts.joins:
-            return show_config(sources_of(arguments, rest), "json" in arguments) if shows else join(hosts, arguments)
-        if hosts.meet_at is not None:
-            arguments.hosts_listen, arguments.local_ranks = hosts.meet_at, hosts.ranks
-    sources = sources_of(arguments, rest)
-    if (at := line.perhaps) is not None and "model" not in sources.load().given:
+    try:
+        sources = sources_of(arguments, rest)
+        if (hosts := _follow_hosts(arguments, rest)) is not None:
+            sources = replace(sources_of(arguments, hosts.others), followed=host_flags())
+        has_model = "model" in sources.load().given
+    except ConfigError:
+        if not shows and begin is None:
+            _let_finish()
+        raise
+    if hosts is not None and hosts.joins:
+        return show_config(sources, "json" in arguments) if shows else join(hosts, arguments)
+    if (at := line.perhaps) is not None and not has_model:
         return _serve_or_show(parser, [command, words[at], *words[:at], *words[at + 1 :]], begin)
     return show_config(sources, "json" in arguments) if shows else serve(sources, begin)
 

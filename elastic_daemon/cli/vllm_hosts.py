@@ -78,7 +78,10 @@ def several_hosts(flags: Sequence[str], ranks: int | None, *, has_key: bool = Fa
 
     Raises ConfigError.
     """
-    found, others = read_early(_parser(), flags)
+    try:
+        found, others = read_early(_parser(), flags)
+    except argparse.ArgumentError as error:
+        raise ConfigError(str(error)) from error
     balanced = _balanced(found, ranks)
     if found.rank is not None and not (found.rank or found.external or found.address or has_key):
         return None  # the first rank, and no word of others
@@ -134,8 +137,13 @@ def _one_host(balanced: Balanced) -> Balanced | None:
     return balanced if balanced.ports > 1 else None
 
 
+def host_flags() -> frozenset[str]:
+    """All that `several_hosts` reads."""
+    return frozenset(_parser()._option_string_actions)
+
+
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="elastic-daemon serve", add_help=False, allow_abbrev=False)
+    parser = argparse.ArgumentParser("elastic-daemon serve", add_help=False, allow_abbrev=False, exit_on_error=False)
     add = parser.add_argument
     add("--data-parallel-size-local", "-dpl", dest="local", type=int)
     add("--data-parallel-address", "-dpa", dest="address")

@@ -12,6 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from elastic_daemon.settings.resolve import FILE_FLAG, as_flags
+from elastic_daemon.settings.vllm_arity import words_taken
 
 
 def read_early(parser: argparse.ArgumentParser, words: Sequence[str]) -> tuple[argparse.Namespace, list[str]]:
@@ -32,6 +33,18 @@ def early_value(words: Sequence[str], *names: str) -> str | None:
     except argparse.ArgumentError:
         return None
     return value
+
+
+def take_early(words: Sequence[str], names: Collection[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """The flags of these names with their values, and all other words. A file that they name is not read."""
+    taken: list[str] = []
+    rest: list[str] = []
+    values = 0
+    for word in words:
+        flag, equals, _ = _written_out(word, names).partition("=")
+        (taken if flag in names or (values and not word.startswith("--")) else rest).append(word)
+        values = words_taken(flag)[0] if flag in names and not equals else 0
+    return tuple(taken), tuple(rest)
 
 
 def _written_out(word: str, names: Collection[str]) -> str:

@@ -13,6 +13,7 @@ from typing import Any
 
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, ValidationInfo, field_validator
 
+from elastic_daemon.settings.early_flags import take_early
 from elastic_daemon.settings.resolve import as_flags
 from elastic_daemon.settings.tls import Tls
 from watchdog.runtime_dir import default_runtime_dir
@@ -104,6 +105,8 @@ class Settings(BaseModel):
     """Everything the supervisor needs to know. `engine_flags` go to vLLM after those of `vllm`."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+
+    _followed: frozenset[str] = frozenset()
 
     model: str | None = Field(None, description="a directory or hub id; without one the bundled tiny-moe")
     data_parallel_size: int = Field(
@@ -437,10 +440,16 @@ class Settings(BaseModel):
     @property
     def vllm_flags(self) -> tuple[str, ...]:
         """The flags of vLLM's own server for this deployment; the user's come last and win."""
+        _, own = take_early((*as_flags(self.vllm), *self.engine_flags), {"--model", *self._followed})
         if self.bundled:
-            bundled = ("--model", str(BUNDLED_MODEL), "--served-model-name", BUNDLED_NAME, *BUNDLED_FLAGS)
-            return (*bundled, *as_flags(self.vllm), *self.engine_flags)
-        return ("--model", str(self.model), *as_flags(self.vllm), *self.engine_flags)
+            return ("--model", str(BUNDLED_MODEL), "--served-model-name", BUNDLED_NAME, *BUNDLED_FLAGS, *own)
+        return ("--model", str(self.model), *own)
+
+    def having_followed(self, flags: frozenset[str]) -> Settings:
+        """These flags of vLLM are not handed on. They stay where they were given, so that a reload sees them change."""
+        settings = self.model_copy()
+        settings._followed = flags
+        return settings
 
 
 def key_header() -> dict[str, str]:

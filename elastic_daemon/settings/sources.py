@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -11,7 +12,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.settings.early_flags import early_value
+from elastic_daemon.settings.early_flags import early_value, take_early
 from elastic_daemon.settings.gpu_room import ranks_with_room
 from elastic_daemon.settings.resolve import (
     ENGINE_TABLE,
@@ -46,6 +47,8 @@ OTHER_VARIABLES = frozenset(
 )
 """Variables of ours that are no settings of `serve`."""
 
+KNOWN = Settings.model_fields.keys() - {ENGINE_TABLE}
+
 PATHS = frozenset(name for name, it in Settings.model_fields.items() if it.annotation in (Path, Path | None)) | {
     "model"
 }
@@ -67,35 +70,43 @@ class Loaded:
 
 @dataclass(frozen=True)
 class Sources:
-    """Flags as the command line had them, and the environment: what a start and each reload read anew from the file."""
+    """Flags as the command line had them, and the environment: what a start and each reload read anew from the file.
+
+    `followed`: flags of vLLM that have been turned into `flags`.
+    """
 
     flags: Mapping[str, Any] = field(repr=False)
     environ: Mapping[str, str] = field(default_factory=lambda: dict(os.environ), repr=False)
+    followed: frozenset[str] = frozenset()
 
     @property
     def file(self) -> Path | None:
         name = self.flags.get("config") or self.environ.get(CONFIG_VARIABLE)
         return user_path(str(name)) if name else None
 
+    def part(self, *names: str) -> Loaded:
+        """With only these settings judged: others may need what is still to be concluded. Raises ConfigError."""
+        given = _resolved(self._layers())
+        _refuse_empty(given)
+        return Loaded(_validated({name: given[name].value for name in names if name in given}, given), given)
+
+    def among_flags(self, names: Collection[str]) -> tuple[str, ...]:
+        """These flags of vLLM, wherever they were given. The last wins. Raises ConfigError."""
+        return take_early(_all_flags(self._layers()), names)[0]
+
     def load(self) -> Loaded:
         """Raises ConfigError: its message names the flag, the variable, or the file with the line."""
-        known = Settings.model_fields.keys() - {ENGINE_TABLE}
-        flags = {name: value for name, value in self.flags.items() if name != "config"}
-        layers = [from_flags(flags, known), from_environment(self.environ, known, OTHER_VARIABLES, GUARDS)]
-        if self.file is not None:
-            layers.append(self._layer_of(self.file, known))
-        given = _resolved(layers)
-        if "model" not in given and (model := _model_among_flags(given)):
-            given["model"] = model
+        given = _resolved(self._layers())
         for name, (variable, value) in vllm_settings(self.environ).items():
             if name not in given and f"{name}_file" not in given:
                 given[name] = Given((value,) if value else "", variable, variable)  # one key, commas and all
         _refuse_empty(given)
         given = {name: _expanded(it) if name in PATHS else it for name, it in given.items()}
-        values: dict[str, Any] = {name: it.value for name, it in given.items() if name in known}
+        values: dict[str, Any] = {name: it.value for name, it in given.items() if name in KNOWN}
         if table := engine_table(given):
             values[ENGINE_TABLE] = table
-        doubts = [f"{given[name].label}: others on this machine can read it in `ps`" for name in flags.keys() & SECRETS]
+        in_ps = self.flags.keys() & SECRETS
+        doubts = [f"{given[name].label}: others on this machine can read it in `ps`" for name in in_ps]
         for file in filter(None, (self.file if given.keys() & SECRETS else None, *_read_keys(values, given))):
             if remedy := _remedy(file):
                 doubts.append(f"{file}: others on this machine can read the keys in it: {remedy}")
@@ -110,7 +121,12 @@ class Sources:
         admin_key = (settings.admin_key.get_secret_value(),) if settings.admin_key is not None else ()
         keys = {"api_key": settings.api_key, "admin_key": admin_key}
         quoted = tuple(given[name].label for name in keys if any(unquoted(key) != key for key in keys[name]))
-        return Loaded(settings, given, self.file, tuple(sorted(doubts)), quoted)
+        return Loaded(settings.having_followed(self.followed), given, self.file, tuple(sorted(doubts)), quoted)
+
+    def _layers(self) -> list[Layer]:
+        flags = {name: value for name, value in self.flags.items() if name != "config"}
+        layers: list[Layer] = [from_flags(flags, KNOWN), from_environment(self.environ, KNOWN, OTHER_VARIABLES, GUARDS)]
+        return layers if self.file is None else [*layers, self._layer_of(self.file, KNOWN)]
 
     def _room(self, settings: Settings, given: Mapping[str, Given]) -> int | None:
         """For how many ranks there are GPUs, where that is fewer than the default and nobody gave a number."""
@@ -174,18 +190,19 @@ def _resolved(layers: Sequence[Layer]) -> dict[str, Given]:
                 raise ConfigError(f"{label}: expected one value")
             if name not in given and f"{name}_file" not in given:
                 given[name] = Given(tuple(values) if name == "api_key" else values[0], line.origin, label)
+    # Else it would be served with the name and the sizes of the bundled model, or that one in its place.
+    if "model" not in given and (model := early_value(_all_flags(layers), "--model")) is not None:
+        given["model"] = Given(model, "flags of vLLM", "flags of vLLM: --model")
     return given
 
 
-def _model_among_flags(given: Mapping[str, Given]) -> Given | None:
-    """Else it would be served with the name and the sizes of the bundled model, or that one in its place."""
-    line = given.get("engine_flags")
-    try:
-        words = () if line is None else Settings(engine_flags=line.value).engine_flags
-    except ValidationError:
-        return None  # told with all other settings
-    model = early_value((*as_flags(engine_table(given)), *words), "--model")
-    return None if model is None else Given(model, "flags of vLLM", "flags of vLLM: --model")
+def _all_flags(layers: Sequence[Layer]) -> list[str]:
+    """For vLLM, also in `engine_flags` that others replace: no flag on the command line takes away model or hosts."""
+    words = list(as_flags(engine_table(resolve(layers))))
+    for line in (layer["engine_flags"] for layer in reversed(layers) if "engine_flags" in layer):
+        with contextlib.suppress(ValidationError):  # told with all other settings, if it is the one that counts
+            words += Settings(engine_flags=line.value).engine_flags
+    return words
 
 
 def _refuse_empty(given: Mapping[str, Given]) -> None:

@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.settings.early_flags import early_value
 from elastic_daemon.settings.resolve import (
     Given,
     as_flags,
@@ -226,8 +227,10 @@ def test_a_model_among_the_flags_for_vllm_is_not_the_bundled_one(
     Path("v.yaml").write_text("model: org/big\n")
     Path("c.toml").write_text(text)
     flags = Sources({"config": "c.toml"}, {}).load().settings.vllm_flags
-    assert flags in {("--model", "org/big", *rest) for rest in (("--model", "org/big"), ("--config", "v.yaml"))}
-    assert Sources({"config": "c.toml", "model": "org/own"}, {}).load().settings.model == "org/own"
+    assert flags in {("--model", "org/big", *rest) for rest in ((), ("--config", "v.yaml"))}
+    own = Sources({"config": "c.toml", "model": "org/own"}, {}).load().settings
+    assert own.model == early_value(own.vllm_flags, "--model") == "org/own"
+    assert Sources({"config": "c.toml", "engine_flags": ("--seed", "1")}, {}).load().settings.model == "org/big"
 
 
 def test_the_file_of_vllm_works_in_the_place_of_ours(tmp_path):

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from elastic_daemon.cli import command_line
 from elastic_daemon.cli.vllm_hosts import RPC_PORT, SUPERVISOR_PORT, Balanced, SeveralHosts, several_hosts
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.host import shim
+from elastic_daemon.supervisor.reload import compare
+from tests.unit.command_line import run
 
 OTHERS = ("--max-model-len", "4096", "--trust-remote-code", "--seed", "-1")
 
@@ -102,3 +106,65 @@ def test_a_port_for_each_rank_and_one_for_probes() -> None:
 def test_what_cannot_be(line: str, why: str) -> None:
     with pytest.raises(ConfigError, match=why):
         read(line)
+
+
+@pytest.fixture
+def begun(clean_environment, tmp_path):
+    """What `serve` would go on with: the sources of a first host, or what a further one knows of hosts."""
+    found = []
+    clean_environment.chdir(tmp_path)
+    clean_environment.setattr(command_line, "serve", lambda sources, _: found.append(sources) or 0)
+    clean_environment.setattr(command_line, "join", lambda hosts, _: found.append(hosts) or 0)
+
+    def begin(line, **environ):
+        for name, value in environ.items():
+            clean_environment.setenv(name, value)
+        assert run("serve", "org/big", *line.split()) == 0
+        return found.pop()
+
+    return begin
+
+
+def test_the_number_of_all_ranks_may_be_given_elsewhere(begun):
+    assert begun("-dpl 4", ELASTIC_DATA_PARALLEL_SIZE="4").load().settings.hosts_listen is None
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("v.yaml", "data-parallel-size-local: 2\ndata-parallel-address: 10.0.0.1\ndata-parallel-rpc-port: 1\nseed: 1"),
+        ("c.toml", "[vllm]\ndata_parallel_size_local = 2\nseed = 1\ndata_parallel_address = '10.0.0.1'"),
+        ("c.toml", "engine_flags = '-dpl 2 --seed=1 --data_parallel_addr=10.0.0.1 -dpp 1'"),
+    ],
+)
+def test_flags_for_hosts_count_in_a_file(begun, tmp_path, name, text):
+    (tmp_path / name).write_text(text)
+    line = f"--config {name} -dp 4 -dpp 7 --hosts-key k"
+    sources = begun(line)
+    first = sources.load().settings
+    assert (first.hosts_listen, first.local_ranks) == ("10.0.0.1:7", 2)
+    assert first.vllm_flags == ("--model", "org/big", "--seed=1")
+    assert begun(f"{line} --headless -O2") == SeveralHosts("10.0.0.1:7", 2, True, ("-O2",))
+    (tmp_path / name).write_text(text.replace("10.0.0.1", "10.0.0.2"))
+    assert compare(first, sources.load().settings).waiting, "a restart of the service would pass over it"
+
+
+def test_a_bad_flag_for_hosts_is_told_with_its_line(clean_environment, tmp_path, capsys):
+    (file := tmp_path / "v.yaml").write_text("data-parallel-size-local: two")
+    assert run("config", "--config", str(file)) == 2
+    assert capsys.readouterr().err.endswith(f"'two' ({file}:1)\n")
+
+
+@pytest.mark.parametrize("more", ["", "-dph", "--headless", "-dph -dpr 2"])
+def test_settings_are_judged_with_what_flags_for_hosts_say(clean_environment, more):
+    assert run("config", *f"-dp 4 -dpl 2 -dpa 10.0.0.1 --hosts-key k --survive-hosts 1 {more}".split()) == 0
+
+
+@pytest.mark.parametrize("line", ["-dpl 2", "--port 70000", "--config none.toml"])
+@pytest.mark.parametrize(("command", "times"), [("serve", 1), ("config", 0)])
+def test_a_restart_with_a_bad_setting_lets_the_last_daemon_finish(clean_environment, command, times, line):
+    told = []
+    clean_environment.setattr(shim, "place_of", lambda _: "service")
+    clean_environment.setattr(shim, "let_finish", lambda place, _: told.append(place))
+    assert run(command, *line.split()) == 2
+    assert told == ["service"] * times
