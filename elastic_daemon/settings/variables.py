@@ -10,6 +10,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from importlib.util import find_spec
 
 from elastic_daemon.errors import ConfigError
 
@@ -74,6 +75,9 @@ SERVER_VARIABLES = (
 )  # fmt: skip
 """tests/contract/test_vllm_variables.py finds those that vLLM's server reads."""
 
+MODELSCOPE = "VLLM_USE_MODELSCOPE"
+"""With it, and without its package, the import of vLLM fails as if that were not installed."""
+
 FOREIGN = re.compile(
     r"ELASTIC_((APM|OTEL|AGENT|CLOUD|SEARCH|SERVICE|PORT)_.*|HOSTS|CA_CERTS|API_KEY_ID|REQUEST_TIMEOUT)"
 )
@@ -88,6 +92,8 @@ def vllm_settings(environ: Mapping[str, str]) -> dict[str, tuple[str, str]]:
     Raises:
         ConfigError: for a variable that switches on what does not exist here.
     """
+    if environ.get(MODELSCOPE, "").strip().lower() in ("1", "true") and find_spec("modelscope") is None:
+        raise ConfigError(f"{MODELSCOPE} is set, and its package is missing: pip install modelscope, or unset it")
     found = {}
     for variable in SERVER_VARIABLES:
         value = environ.get(variable.name)

@@ -8,6 +8,7 @@ import pytest
 
 from elastic_daemon.api.access import access_rules
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.settings import variables
 from elastic_daemon.settings.resolve import variable_of
 from elastic_daemon.settings.settings import GUARDS, Settings, key_header
 from elastic_daemon.settings.settings_table import all_settings
@@ -174,3 +175,11 @@ def test_a_home_is_found_where_no_shell_has_done_it(monkeypatch: pytest.MonkeyPa
     assert problem(ELASTIC_STATE_DIR="$HOME/x") == (
         "ELASTIC_STATE_DIR: variables are not expanded here: write $HOME/x out"
     )
+
+
+def test_modelscope_needs_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(variables, "find_spec", lambda _: None)
+    assert problem(VLLM_USE_MODELSCOPE="True").endswith("pip install modelscope, or unset it")
+    assert not load(VLLM_USE_MODELSCOPE="False").given
+    monkeypatch.setattr(variables, "find_spec", lambda name: name)
+    assert not load(VLLM_USE_MODELSCOPE="1").given
