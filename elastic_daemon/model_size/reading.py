@@ -13,6 +13,7 @@ from typing import Any, Final
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.model_size import other_weights
 from elastic_daemon.model_size.dialects import (
+    NESTED,
     THINKER,
     in_common_words,
     matrices_of_expert,
@@ -43,8 +44,13 @@ PREDICTING = re.compile(r"(?:^|\.)mtp\.")
 """Layers that predict further tokens, where they are not numbered after the others."""
 
 
-def read_model_size(directory: Path, expert_bytes: float | None = None, other_bytes: float | None = None) -> ModelSize:
-    """The size of the model in `directory`; what is given overrides what is read.
+def read_model_size(
+    directory: Path,
+    expert_bytes: float | None = None,
+    other_bytes: float | None = None,
+    overrides: Mapping[str, Any] | None = None,
+) -> ModelSize:
+    """The size of the model in `directory`; what is given overrides what is read. `overrides`: vLLM's of config.json.
 
     With weights there, what is stored is counted (if loading converts it to another dtype, the given bytes have to say
     so). With config.json alone, sizes are computed from it. Of models for which nobody has checked that, `other_bytes`
@@ -53,7 +59,7 @@ def read_model_size(directory: Path, expert_bytes: float | None = None, other_by
     Raises:
         ConfigError: no config.json, no experts in it, or something that can be neither read nor computed.
     """
-    config = text_config(directory)
+    config = text_config(directory, overrides)
     experts = next((config[name] for name in EXPERT_COUNTS if config.get(name)), None)
     if not isinstance(experts, int):
         raise ConfigError(f"{directory}: config.json has none of {', '.join(EXPERT_COUNTS)}: a dense model?")
@@ -70,13 +76,15 @@ def read_model_size(directory: Path, expert_bytes: float | None = None, other_by
     elif other_bytes is None and not stored.other_bytes:
         other_bytes = _computed_other_bytes(config, layers, directory)
     if other_bytes is None:  # experts are in the total, under whatever name
+        if overrides and config["num_hidden_layers"] != text_config(directory).get("num_hidden_layers"):
+            raise ConfigError(f"{directory}: the total of its weights is that of other layers")
         if not (total := stored.other_bytes or indexed_bytes(directory)):
             raise ConfigError(f"{directory} has no weights and no index of them: give --other-bytes")
         other_bytes = max(total - experts * len(layers) * expert_bytes, 0.0)
     return ModelSize(experts, len(layers), expert_bytes, other_bytes)
 
 
-def text_config(directory: Path) -> dict[str, Any]:
+def text_config(directory: Path, overrides: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Raises ConfigError."""
     path = directory / "config.json"
     try:
@@ -87,10 +95,16 @@ def text_config(directory: Path) -> dict[str, Any]:
         raise ConfigError(f"{path} cannot be read: {error}") from error
     if not isinstance(config, dict):
         raise ConfigError(f"{path} is not a JSON object")
-    config = in_common_words(config)
+    config = in_common_words(_overridden(config, overrides or {}))
     if not config.get("quantization_config") and (directory / QUANTIZATION_FILE).exists():
         config["quantization_config"] = _quantization(directory / QUANTIZATION_FILE)
     return config
+
+
+def _overridden(config: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """As by `--hf-overrides`: the configuration of a part is changed, and any other value replaced."""
+    parts = (name for name in NESTED if config.get(name) and isinstance(overrides.get(name), dict))
+    return {**config, **overrides, **{name: _overridden(config[name], overrides[name]) for name in parts}}
 
 
 def _quantization(path: Path) -> dict[str, Any]:

@@ -27,9 +27,13 @@ def warn_of_memory(
     """`find_room`: says how many bytes a rank may use of each of its GPUs, one of which may not answer. Says nothing of
     a model whose size is not known."""
     shards = config.parallel_config.tensor_parallel_size
+    model = config.model_config
+    if model.hf_config_path not in (None, model.model) or callable(model.hf_overrides):
+        return
     try:
-        directory = _directory(config.model_config)
-        size, scratch, room = read_model_size(directory), Scratch.of(text_config(directory), ranks), find_room()
+        directory = _directory(model)
+        size = read_model_size(directory, overrides=model.hf_overrides)
+        scratch, room = Scratch.of(text_config(directory, model.hf_overrides), ranks), find_room()
     except Exception as error:  # of any kind: an estimate keeps no model from being served
         log.debug("size_unknown", reason=str(error))
         return

@@ -23,7 +23,12 @@ def answer(room: float | None) -> float:
 def warned(directory: Path, room: float | None, **how: Any) -> list[dict[str, Any]]:
     config: Any = SimpleNamespace(
         parallel_config=SimpleNamespace(tensor_parallel_size=how.pop("shards", 1)),
-        model_config=SimpleNamespace(model=str(directory), revision=None),
+        model_config=SimpleNamespace(
+            model=str(directory),
+            revision=None,
+            hf_overrides=how.pop("overrides", {}),
+            hf_config_path=how.pop("other", None),
+        ),
         scheduler_config=SimpleNamespace(max_num_batched_tokens=how.pop("tokens", 2048)),
         cache_config=SimpleNamespace(kv_cache_memory_bytes=how.pop("cache", None)),
     )
@@ -45,6 +50,24 @@ def test_what_does_not_fit_is_said_with_what_does(model: str, how: dict[str, Any
     (entry,) = warned(MODELS[model].write(tmp_path), **how)
     assert entry["event"] == "weights_too_large"
     assert entry["hint"].startswith(hint)
+
+
+@pytest.mark.parametrize(
+    ("model", "overrides", "warns"),
+    [
+        ("deepseek-ai/DeepSeek-V3", {"num_hidden_layers": 8}, False),
+        ("deepseek-ai/DeepSeek-V3", {"rope_scaling": {"factor": 4}}, True),
+        ("nvidia/Kimi-K2.5-NVFP4", {"text_config": {"num_hidden_layers": 8}}, False),
+        ("nvidia/Kimi-K2.5-NVFP4", {"text_config": {"num_hidden_layers": 60}}, True),
+        ("nvidia/Kimi-K2.5-NVFP4", {"num_hidden_layers": 8}, True),
+    ],
+)
+def test_the_model_is_as_overrides_make_it(tmp_path, model, overrides, warns):
+    assert bool(warned(MODELS[model].write(tmp_path), 73 * GIB, ranks=4, slots=128, overrides=overrides)) == warns
+
+
+def test_a_configuration_that_vllm_does_not_read_says_nothing(tmp_path):
+    assert not warned(MODELS["deepseek-ai/DeepSeek-V3"].write(tmp_path), GIB, ranks=8, slots=37, other="org/other")
 
 
 def test_what_fits_is_no_matter(tmp_path: Path) -> None:
