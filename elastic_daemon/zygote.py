@@ -20,6 +20,7 @@ import socket
 import sys
 import traceback
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NoReturn, assert_never
 
 from elastic_daemon.errors import ConfigError, ElasticError, StartError, engine_missing
@@ -37,6 +38,7 @@ from elastic_daemon.telemetry.log_handlers import bound_handlers
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.vllm_compat import gpu_survey
 from elastic_daemon.vllm_compat.checkpoint_identity import Checkpoint
+from elastic_daemon.vllm_compat.complaints import complaint_of
 from elastic_daemon.vllm_compat.devices import VISIBLE, choose_device, share_of_channels
 from elastic_daemon.vllm_compat.graph_breaks import breakable_imports
 from elastic_daemon.vllm_compat.side_files import SideFiles, when_readable
@@ -422,6 +424,19 @@ def refuse_forks_with_cuda() -> None:
         raise StartError("parsing the flags initialized CUDA in the process that forks the ranks: this is a defect")
 
 
+@contextmanager
+def naming_variables() -> Iterator[None]:
+    """vLLM and its libraries read variables when they are imported, and say only what value they cannot read."""
+    try:
+        yield
+    except ValueError as error:
+        theirs = sorted(name for name in os.environ if name.startswith(("VLLM_", "HF_", "TORCH_")))
+        if not (names := [name for name in theirs if repr(os.environ[name]) in str(error)]):
+            raise
+        raise ConfigError(f"{' or '.join(names)}: vLLM cannot read its value ({complaint_of(error)})") from error
+
+
+@naming_variables()
 def import_engine() -> None:
     """Import what ranks and front end need, so that their forks find it in memory.
 
