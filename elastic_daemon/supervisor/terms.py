@@ -59,7 +59,7 @@ def _fields_of(type_: type) -> tuple[str, ...]:
     if is_dataclass(type_):
         return tuple(field.name for field in fields(type_))
     if issubclass(type_, BaseModel):
-        return tuple(type_.model_fields)
+        return (*type_.model_fields, *type_.__private_attributes__)  # a pickle has both
     if found := getattr(type_, "_fields", ()):  # of a named tuple
         return tuple(found)
     if type_.__module__.startswith(("elastic_daemon.", "watchdog.")):

@@ -8,6 +8,7 @@ from dataclasses import dataclass, make_dataclass
 from enum import Enum
 
 import pytest
+from pydantic import BaseModel
 
 from elastic_daemon.supervisor.terms import SAID, describe, terms
 from elastic_daemon.wire.rank_messages import FromRank
@@ -43,6 +44,19 @@ def described(type_: object) -> set[str]:
 def test_a_message_with_other_fields_is_another(other: type) -> None:
     assert described(message(rank=int, inner=Inner)) == described(message(rank=int, inner=Inner))
     assert described(message(rank=int, inner=Inner)) != described(other)
+
+
+def test_a_private_attribute_counts():
+    class Record(BaseModel):
+        rank: int
+
+    before = described(Record)
+
+    class Record(BaseModel):
+        rank: int
+        _seen: bool = False
+
+    assert described(Record) != before
 
 
 def test_what_a_message_is_made_of_counts_too() -> None:
