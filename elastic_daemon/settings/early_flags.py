@@ -14,12 +14,12 @@ from pathlib import Path
 from elastic_daemon.settings.resolve import FILE_FLAG, as_flags
 from elastic_daemon.settings.vllm_arity import words_taken
 
+NOT_SHORT = ("--", "--data-parallel-size")
+"""No abbreviations, though flags that are read here begin like them."""
+
 
 def read_early(parser: argparse.ArgumentParser, words: Sequence[str]) -> tuple[argparse.Namespace, list[str]]:
-    """As `parse_known_args`, with all spellings that vLLM takes, and its file. `parser` has whole names, with dashes.
-
-    No other flag that `words` can have may be the beginning of one of these.
-    """
+    """As `parse_known_args`, with all of vLLM's spellings, and its file. `parser` has whole names, with dashes."""
     names = parser._option_string_actions
     return parser.parse_known_args([_written_out(word, names) for word in (*_of_file(words), *words)])
 
@@ -49,8 +49,9 @@ def take_early(words: Sequence[str], names: Collection[str]) -> tuple[tuple[str,
 
 def _written_out(word: str, names: Collection[str]) -> str:
     given, equals, value = word.partition("=")
-    meant = [name for name in names if name.startswith(given.replace("_", "-"))]
-    return meant[0] + equals + value if len(meant) == 1 and given.startswith("--") and given != "--" else word
+    begin = given.replace("_", "-")
+    meant = [name for name in names if name.startswith(begin)]
+    return meant[0] + equals + value if len(meant) == 1 and given.startswith("--") and begin not in NOT_SHORT else word
 
 
 def _of_file(words: Sequence[str]) -> tuple[str, ...]:

@@ -13,7 +13,7 @@ from vllm.utils.argparse_utils import FlexibleArgumentParser
 
 from elastic_daemon.cli import make_parser, vllm_hosts
 from elastic_daemon.cli.serve_line import SHORT_FLAGS, own_flags, read_line
-from elastic_daemon.settings.early_flags import early_value, read_early
+from elastic_daemon.settings.early_flags import early_value, read_early, take_early
 from elastic_daemon.settings.resolve import as_flags, engine_name, flag_of
 from elastic_daemon.settings.sources import Sources
 from elastic_daemon.settings.vllm_arity import LETTERS, PERHAPS_ONE, SEVERAL, SWITCHES, WITHOUT_OPPOSITE, words_taken
@@ -139,5 +139,7 @@ def test_no_other_flag_passes_for_one_that_is_read_early(flags: dict[str, argpar
     parser = vllm_hosts._parser()
     for flag in ("--model", "--tensor-parallel-size", "--load-format", "--root-path", "--hf-token"):
         parser.add_argument(flag)
-    others = [flag for flag in flags if flag not in parser._option_string_actions and flags[flag].dest not in OURS]
+    others = [flag for flag in flags if flag not in parser._option_string_actions and flag != "--config"]
+    assert not take_early(others, parser._option_string_actions)[0]
+    others.remove("-dp")  # `serve` has taken it from the command line
     assert read_early(parser, others)[1] == others
