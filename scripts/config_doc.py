@@ -55,9 +55,10 @@ vLLM wins. The file may be in UTF-8 or UTF-16, with any line ends. A model that 
 where no `MODEL` is given.
 
 **vLLM's own file** works in its place, if its name ends in `.yaml` or `.yml`. It has no tables: a name that is one of
-the settings below counts as that, and any other goes to vLLM. What says which host this is, such as `--headless`,
-belongs on the command line. To have both files, name vLLM's under `[vllm]` (`config="FILE.yaml"`): it is for vLLM
-alone then, and all other flags win over it. `off`, and a key of digits, count as they are written.
+the settings below counts as that, and any other goes to vLLM. Names have no dashes before them. Flags for
+[hosts](hosts.md), such as `headless`, count there, as under `[vllm]` and in `engine_flags`. To have both files, name
+vLLM's under `[vllm]` (`config="FILE.yaml"`): it is for vLLM alone then, names no hosts, and all other flags win over
+it. `off`, a date, and a key of digits count as they are written.
 
 **In variables** an empty one counts as not set. For keys, key files and TLS an empty one is a mistake, because ignoring
 it would let everybody in. `ELASTIC_API_KEY` has commas between keys; other lists are split like a command line.
