@@ -24,7 +24,10 @@ MAX_SOCKET_PATH_BYTES = 107
 
 FENCE: Final = "scratch/fence"
 
-HELD: Final = (*SOCKET_NAMES, FENCE, "nvml-simulator.state")
+STORE_FILE: Final = "store"
+"""In the scratch folder: address and port of the rendezvous store, which the supervisor has on loopback."""
+
+HELD: Final = (*SOCKET_NAMES, FENCE, f"scratch/{STORE_FILE}", "nvml-simulator.state")
 """What has to stay within reach of processes that start later."""
 
 LOOK_S: Final = 0.5

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ctypes
 import os
+import shutil
 import socket
 import ssl
 import struct
@@ -14,7 +16,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import structlog
@@ -93,6 +95,22 @@ async def test_what_is_said_on_one_host_arrives_on_the_other(tmp_path: Path, soc
         _, store = await asyncio.open_connection(world.gates.store_host, world.gates.store_port)
         store.close()
         writer.close()
+
+
+async def test_the_store_is_found_after_the_runtime_directory_was_removed(socket_dir: Path, key: Path) -> None:
+    """Or no rank of a further host could join again."""
+    with contextlib.closing(RuntimeDir(socket_dir / "a")) as runtime:
+        runtime.furnish()
+        hub = Hub(runtime.home, server_side(key), ("0.0.0.0", 0))
+        for removed in (True, False):  # the second one is that of the next supervisor
+            with socket.create_server(("127.0.0.1", 0)) as store:
+                name_store(runtime.scratch, store.getsockname())
+                runtime.look()
+                if removed:
+                    shutil.rmtree(runtime.path)
+                    assert runtime.look()
+                with contextlib.closing(await hub._reach("store")) as reached:
+                    assert reached.writer.get_extra_info("peername") == store.getsockname()
 
 
 async def test_an_end_is_no_break(socket_dir: Path, key: Path) -> None:
@@ -241,6 +259,27 @@ async def test_ports_are_opened_when_a_trouble_has_passed(
         socket.create_connection(for_clients.getsockname()).close()
         assert [line["event"] for line in logs] == ["clients_refused", "clients_admitted"]
         await ports.close()
+
+
+async def test_a_port_that_was_taken_meanwhile_is_waited_for(
+    for_clients: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An error would end the agent, and its ranks."""
+    monkeypatch.setattr(client_ports, "RETRY_S", (0.001, 0.01))
+    ports = ClientPorts((for_clients,), AsyncMock(return_value=Mock()))
+    await ports.open()
+    ports.refuse()
+    with structlog.testing.capture_logs() as logs:
+        async with asyncio.timeout(30):
+            with socket.create_server(for_clients.getsockname()):
+                opening = asyncio.create_task(ports.open())
+                while not logs and not opening.done():
+                    await asyncio.sleep(0.01)
+            await opening
+    socket.create_connection(for_clients.getsockname()).close()
+    assert [line["event"] for line in logs] == ["clients_refused", "clients_admitted"]
+    assert "in use" in logs[0]["reason"]
+    await ports.close()
 
 
 @pytest.mark.parametrize("end", [ClientPorts.give_up, ClientPorts.refuse])

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
@@ -60,10 +61,18 @@ class ClientPorts:
         async for attempt in retrying:
             with attempt:
                 (await self._reach()).close()
+                self._listen()
         for one in self._bound:
-            one.listen(BACKLOG)
             self._accepting.append(asyncio.create_task(accept_all(one, self._carriers.take)))
         log.info("clients_admitted", ports=[one.getsockname()[1] for one in self._bound])
+
+    def _listen(self) -> None:
+        """On all or none. Raises OSError: another server can take a port while it refuses."""
+        with contextlib.ExitStack() as undo:
+            for one in self._bound:
+                one.listen(BACKLOG)
+                undo.callback(one.shutdown, socket.SHUT_RDWR)
+            undo.pop_all()
 
     def give_up(self) -> None:
         """Trying to open them. If they are open, they stay so."""
@@ -95,5 +104,7 @@ def _log_first_failure(attempt: RetryCallState) -> None:
     if attempt.attempt_number == 1:
         assert attempt.outcome is not None
         error = attempt.outcome.exception()
-        hint = "it is tried again; if this lasts, give the first host a --host that others can reach"
+        taken = getattr(error, "errno", None) == errno.EADDRINUSE
+        remedy = "choose another --port here" if taken else "give the first host a --host that others can reach"
+        hint = f"it is tried again; if this lasts, {remedy}"
         log.error("clients_refused", reason=getattr(error, "strerror", None) or str(error), hint=hint)

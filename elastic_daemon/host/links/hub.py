@@ -19,6 +19,7 @@ import structlog
 from elastic_daemon.host.links.carriers import BUSY_S, Carriers
 from elastic_daemon.host.links.relay import Ends, Talk, relay, watch
 from elastic_daemon.host.links.sockets import accept_all, readable
+from elastic_daemon.host.runtime_dir import STORE_FILE
 from elastic_daemon.wire.host_messages import OF_A_CLIENT, OPEN, OPENED, Place
 
 log = structlog.get_logger(__name__)
@@ -27,9 +28,6 @@ Address = tuple[str, int]
 
 OPEN_TIMEOUT_S = 5.0
 """A caller has to say by then what it wants."""
-
-STORE_FILE = "store"
-"""In the scratch folder: address and port of the rendezvous store, which the supervisor has on loopback."""
 
 
 def name_store(scratch: Path, address: Address) -> None:
