@@ -14,6 +14,7 @@ from typing import Final
 
 import structlog
 
+from elastic_daemon.host.rank_files import discard
 from elastic_daemon.host.service_unit import ServiceUnit
 from elastic_daemon.wire.codec import BadMessage, encode
 from elastic_daemon.wire.credentials import peer_of
@@ -73,8 +74,7 @@ class ServiceLine:
     def ended(self, status: int) -> None:
         """The last word."""
         self._say(Ended(status))
-        with contextlib.suppress(OSError):
-            self._path.unlink()
+        discard(self._path)
 
     def close(self) -> None:
         """In a fork, which has nothing to say here."""
@@ -129,7 +129,7 @@ class ServiceLine:
                 self._poller.unregister(self._door)
                 self._door.close()
                 self._door = None
-                self._path.unlink(missing_ok=True)  # it says that this process waits
+                discard(self._path)  # it says that this process waits
                 self._talk_to(line)
                 self._say(self._started_in)
                 return None

@@ -78,12 +78,15 @@ class ServiceUnit:
     def kill_others(self, patience_s: float) -> None:
         """What an earlier start of the service has left, as long as nobody else looks after it."""
         until = time.monotonic() + patience_s
-        while (others := set(self.processes()) - {os.getpid()}) and time.monotonic() < until:
+        spared = {os.getpid()}
+        while (others := set(self.processes()) - spared) and time.monotonic() < until:
             for pid in others:
                 try:
                     os.kill(pid, signal.SIGKILL)
                 except ProcessLookupError:
                     pass
+                except PermissionError:  # another user's, as what ExecStartPre=+ has left
+                    spared.add(pid)
             time.sleep(0.05)
 
 

@@ -41,6 +41,8 @@ from elastic_daemon.host.service_line import Wish
 from elastic_daemon.host.service_unit import ServiceUnit
 from elastic_daemon.host.shim import Place, stand_before
 
+if "NO_UNLINK" in os.environ:
+    Path.unlink = lambda path, missing_ok=False: os.rmdir(path)  # which fails for a socket
 place = Place(ServiceUnit("test.service"), Path(sys.argv[1]))
 service = stand_before(place, dict(os.environ), {})
 if isinstance(service, int):
@@ -116,6 +118,28 @@ def test_a_restart_leaves_the_keeper_to_the_next_one(service: Service) -> None:
         assert service.start() == f"keeper {keeper} again"
     assert service.stop() == 0
     assert not proc.alive([keeper])
+
+
+def test_a_keeper_goes_on_though_its_socket_cannot_be_removed(service: Service) -> None:
+    service.start(NO_UNLINK="1")
+    keeper = service.keeper
+    assert service.stop("restart") == EXIT_LET_GO
+    assert service.start(NO_UNLINK="1") == f"keeper {keeper} again"
+
+
+def test_a_process_of_another_user_in_the_unit_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    left, asked = {7, 8}, []
+
+    def kill(pid: int, _: int) -> None:
+        asked.append(pid)
+        if pid == 7:
+            raise PermissionError
+        left.remove(pid)
+
+    monkeypatch.setattr(os, "kill", kill)
+    monkeypatch.setattr(ServiceUnit, "processes", lambda _: list(left))
+    ServiceUnit("test.service").kill_others(10)
+    assert sorted(asked) == [7, 8]
 
 
 def test_a_start_in_other_circumstances_begins_anew(service: Service) -> None:
