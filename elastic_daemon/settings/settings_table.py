@@ -160,10 +160,14 @@ def _is_secret(flag: str) -> bool:
 
 def mask_flags(flags: Sequence[str]) -> list[str]:
     """A command line without the values of secret flags."""
-    masked, hide = [], False
+    masked, hide, keys = [], False, False
     for flag in flags:
         name, equals, _ = flag.partition("=")
         secret = name.startswith("--") and _is_secret(name.removeprefix("--"))
+        if flag.startswith("-"):  # of API keys there may be several, up to the next flag
+            keys = secret and name.startswith("--a")
+        elif keys:
+            hide = True
         masked.append(MASK if hide else name + equals + MASK if secret and equals else flag)
         hide = secret and not equals
     return masked

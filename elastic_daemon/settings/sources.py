@@ -191,8 +191,12 @@ def _resolved(layers: Sequence[Layer]) -> dict[str, Given]:
             if name not in given and f"{name}_file" not in given:
                 given[name] = Given(tuple(values) if name == "api_key" else values[0], line.origin, label)
     # Else it would be served with the name and the sizes of the bundled model, or that one in its place.
-    if "model" not in given and (model := early_value(_all_flags(layers), "--model")) is not None:
-        given["model"] = Given(model, "flags of vLLM", "flags of vLLM: --model")
+    words, label = _all_flags(layers), "flags of vLLM: --model"
+    named, _ = take_early(words, ("--model",))
+    if named and early_value(named, "--model") is None:  # it is not handed on, so that vLLM cannot refuse it
+        raise ConfigError(f"{label}: expected one value")
+    if "model" not in given and (model := early_value(words, "--model")) is not None:
+        given["model"] = Given(model, "flags of vLLM", label)
     return given
 
 

@@ -233,6 +233,13 @@ def test_a_model_among_the_flags_for_vllm_is_not_the_bundled_one(
     assert Sources({"config": "c.toml", "engine_flags": ("--seed", "1")}, {}).load().settings.model == "org/big"
 
 
+@pytest.mark.parametrize("line", ["--model", "--model --seed 1"])
+def test_a_model_that_is_missing_behind_its_flag_is_not_the_bundled_one(clean_environment, capsys, line):
+    """As a shell leaves it of `--model $UNSET`."""
+    assert run("config", *line.split()) == 2
+    assert "--model: expected one value" in capsys.readouterr().err
+
+
 def test_the_file_of_vllm_works_in_the_place_of_ours(tmp_path):
     file = tmp_path / "v.yaml"
     file.write_text(
@@ -376,6 +383,7 @@ def test_flags_that_cannot_be_read_are_not_shown(
 
 def test_masked_flags() -> None:
     assert mask_flags(["--hf-token", "x", "--y", "--hf_token=z"]) == ["--hf-token", MASK, "--y", f"--hf_token={MASK}"]
+    assert mask_flags(["--api-k", "a", "b", "-tp", "2"]) == ["--api-k", MASK, MASK, "-tp", "2"]
     marks = ["--watermark", "0.1", "--watermark-config", '{"key":7}', "--watermark-config.key=7"]
     assert mask_flags(marks) == [*marks[:3], MASK, f"--watermark-config.key={MASK}"]
     assert mask_flags(["--", "x", "--hf-tokens", "y", "-h", "z"]) == ["--", "x", "--hf-tokens", "y", "-h", "z"]
