@@ -26,6 +26,7 @@ from elastic_daemon.cli.vllm_hosts import Balanced, SeveralHosts, host_flags, se
 from elastic_daemon.errors import ConfigError, ElasticError, wrong_watchdog
 from elastic_daemon.host.titles import keep_room
 from elastic_daemon.loose_threads import leave
+from elastic_daemon.settings.early_flags import take_early
 from elastic_daemon.settings.resolve import with_places
 from elastic_daemon.settings.settings import Settings
 from elastic_daemon.settings.sources import Sources
@@ -290,7 +291,9 @@ def _follow_hosts(arguments: argparse.Namespace, rest: Sequence[str]) -> Several
     if hosts.joins:  # these are the first host's business, and make sense only with what that one listens on
         vars(arguments).update(dict.fromkeys(known.given.keys() & {"survive_hosts", "agents"}))
     elif hosts.meet_at is not None:
-        arguments.hosts_listen, arguments.local_ranks = hosts.meet_at, hosts.ranks
+        said = {"hosts_listen": hosts.meet_at, "local_ranks": hosts.ranks}
+        on_the_line, _ = take_early(rest, host_flags())  # if none is, the daemon's own flags win over file and variable
+        vars(arguments).update(said if on_the_line else said | vars(arguments))
     return hosts
 
 

@@ -24,6 +24,7 @@ from dataclasses import dataclass
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.early_flags import read_early
+from elastic_daemon.settings.settings import Settings
 
 RPC_PORT = 29550
 """vLLM's default of `--data-parallel-rpc-port`."""
@@ -86,6 +87,8 @@ def several_hosts(flags: Sequence[str], ranks: int | None, *, has_key: bool = Fa
     if found.rank is not None and not (found.rank or found.external or found.address or has_key):
         return None  # the first rank, and no word of others
     local = 1 if found.rank is not None else found.local
+    if ranks is None and found.address is None and not found.start:
+        ranks = Settings.model_fields["data_parallel_size"].default
     if not found.headless and (local is None or local == ranks):
         return None if balanced is None else SeveralHosts(None, None, False, tuple(others), _one_host(balanced))
     start = found.start if found.rank is None else found.rank

@@ -125,6 +125,17 @@ def begun(clean_environment, tmp_path):
     return begin
 
 
+def test_the_number_of_all_ranks_may_be_the_default(begun):
+    assert begun("", ELASTIC_ENGINE_FLAGS="-dpl 4").load().settings.hosts_listen is None
+
+
+def test_the_command_line_wins_over_flags_for_hosts_from_elsewhere(begun):
+    own = "--hosts-key k --hosts-listen 10.0.0.2:7"
+    settings = begun(own, ELASTIC_ENGINE_FLAGS="-dpl 2 -dpa 10.0.0.1").load().settings
+    assert (settings.hosts_listen, settings.local_ranks) == ("10.0.0.2:7", 2)
+    assert begun(f"{own} -dpp 8").load().settings.hosts_listen == "10.0.0.1:8"
+
+
 def test_the_number_of_all_ranks_may_be_given_elsewhere(begun):
     assert begun("-dpl 4", ELASTIC_DATA_PARALLEL_SIZE="4").load().settings.hosts_listen is None
 
