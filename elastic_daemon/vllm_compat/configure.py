@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import logging
 import math
 import os
 from argparse import Namespace
@@ -266,6 +267,9 @@ def _require_readable_variables() -> None:
         except ValueError as error:
             hint = "; a switch is 1 or 0" if os.environ[name].lower() in ("true", "false") else ""
             raise ConfigError(f"{name}: vLLM cannot read its value ({complaint_of(error)}){hint}") from error
+    heeded = envs.VLLM_CONFIGURE_LOGGING and not envs.VLLM_LOGGING_CONFIG_PATH
+    if heeded and envs.VLLM_LOGGING_LEVEL not in logging.getLevelNamesMapping():
+        raise ConfigError("VLLM_LOGGING_LEVEL: expected debug, info, warning, error or critical")
 
 
 def _keep_cuda_untouched() -> None:

@@ -63,3 +63,9 @@ def test_a_value_that_vllm_cannot_read_is_refused_by_its_name(name: str, monkeyp
     monkeypatch.setenv(name, "true")
     with pytest.raises(ConfigError, match=f"^{name}: .*'true'.*1 or 0"):
         configure(["--model", str(BUNDLED_MODEL)], 2, 1, "cpu")
+
+
+def test_an_unknown_level_of_the_log_is_not_blamed_on_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("VLLM_LOGGING_LEVEL", "loud")
+    with pytest.raises(ConfigError, match=r"^VLLM_LOGGING_LEVEL: expected debug"):
+        configure(["--model", str(BUNDLED_MODEL)], 2, 1, "cpu")
