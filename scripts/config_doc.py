@@ -56,9 +56,10 @@ where no `MODEL` is given.
 
 **vLLM's own file** works in its place, if its name ends in `.yaml` or `.yml`. It has no tables: a name that is one of
 the settings below counts as that, and any other goes to vLLM. Names have no dashes before them. Flags for
-[hosts](hosts.md), such as `headless`, count there, as under `[vllm]` and in `engine_flags`. To have both files, name
-vLLM's under `[vllm]` (`config="FILE.yaml"`): it is for vLLM alone then, names no hosts, and all other flags win over
-it. `off`, a date, and a key of digits count as they are written.
+[hosts](hosts.md), such as `headless`, count there, as under `[vllm]` and in `engine_flags`, even those that the command
+line replaces: a change in these needs a stop and a start. To have both files, name vLLM's under `[vllm]`
+(`config="FILE.yaml"`): it is for vLLM alone then, names no hosts, and all other flags win over it. `off`, a date, and a
+key of digits count as they are written.
 
 **In variables** an empty one counts as not set. For keys, key files and TLS an empty one is a mistake, because ignoring
 it would let everybody in. `ELASTIC_API_KEY` has commas between keys; other lists are split like a command line.

@@ -280,8 +280,9 @@ def _follow_hosts(arguments: argparse.Namespace, rest: Sequence[str]) -> Several
     known = sources.part("data_parallel_size")
     ranks = known.settings.data_parallel_size if "data_parallel_size" in known.given else None
     flags = (*sources.among_flags(host_flags()), *rest)
+    on_the_line, _ = take_early(rest, host_flags())
     try:
-        hosts = several_hosts(flags, ranks, has_key="hosts_key" in known.given)
+        hosts = several_hosts(flags, ranks, has_key="hosts_key" in known.given, stored=not on_the_line)
     except ConfigError as error:
         raise ConfigError(with_places(str(error), known.given)) from error
     if hosts is None:
@@ -292,7 +293,7 @@ def _follow_hosts(arguments: argparse.Namespace, rest: Sequence[str]) -> Several
         vars(arguments).update(dict.fromkeys(known.given.keys() & {"survive_hosts", "agents"}))
     elif hosts.meet_at is not None:
         said = {"hosts_listen": hosts.meet_at, "local_ranks": hosts.ranks}
-        on_the_line, _ = take_early(rest, host_flags())  # if none is, the daemon's own flags win over file and variable
+        # The daemon's own flags win over file and variable.
         vars(arguments).update(said if on_the_line else said | vars(arguments))
     return hosts
 

@@ -73,9 +73,11 @@ class SeveralHosts:
     balanced: Balanced | None = None
 
 
-def several_hosts(flags: Sequence[str], ranks: int | None, *, has_key: bool = False) -> SeveralHosts | None:
+def several_hosts(
+    flags: Sequence[str], ranks: int | None, *, has_key: bool = False, stored: bool = False
+) -> SeveralHosts | None:
     """What these flags of vLLM say of hosts, None: nothing. `ranks`: of all hosts, None: not given. `has_key`: there is
-    a key for hosts.
+    a key for hosts. `stored`: all are from a file or a variable, where rank 0 with an address starts one host.
 
     Raises ConfigError.
     """
@@ -84,7 +86,7 @@ def several_hosts(flags: Sequence[str], ranks: int | None, *, has_key: bool = Fa
     except argparse.ArgumentError as error:
         raise ConfigError(str(error)) from error
     balanced = _balanced(found, ranks)
-    if found.rank is not None and not (found.rank or found.external or found.address or has_key):
+    if found.rank is not None and not (found.rank or found.external or has_key or (found.address and not stored)):
         return None  # the first rank, and no word of others
     local = 1 if found.rank is not None else found.local
     if ranks is None and found.address is None and not found.start:

@@ -53,8 +53,9 @@ class Refusal:
 NO_SUCH_ROUTES = "only the routes of OpenAI's and Anthropic's APIs are served"
 SUPERVISOR = "the daemon ends no server that a probe finds unhealthy: it replaces ranks"
 ADAPTED_EXPERTS = "adapters of experts are not served: what they add to an expert would not move with it"
-BALANCED = "on the command line it says where a balancer finds the daemon (docs/hosts.md); elsewhere give more_ports"
-WHICH_HOST = "on the command line it says which host this is (docs/hosts.md); elsewhere the daemon numbers the ranks"
+BALANCED = "it says where a balancer finds the daemon (docs/hosts.md), but not in a second file"
+SEVERAL_HOSTS = "it says that there are several hosts (docs/hosts.md), but not in a second file"
+WHICH_HOST = "it says which host this is (docs/hosts.md), but not in a second file"
 OWN_LIMITS = "the daemon has limits of its own for headers"
 
 HONOURED = frozenset(
@@ -112,7 +113,7 @@ OWN_DEADLINES = "the daemon's groups have deadlines of their own: give --start-t
 
 MOOT = {
     "cohere_is_reasoning_model": NO_SUCH_ROUTES,
-    "data_parallel_supervisor_port": "only with --data-parallel-multi-port-external-lb on the command line",
+    "data_parallel_supervisor_port": "only with --data-parallel-multi-port-external-lb",
     "dp_supervisor_probe_failure_threshold": SUPERVISOR,
     "dp_supervisor_probe_interval_s": SUPERVISOR,
     "dp_supervisor_probe_timeout_s": SUPERVISOR,
@@ -181,15 +182,11 @@ REFUSED = (
     Refusal("data_parallel_hybrid_lb", BALANCED),
     Refusal("data_parallel_rank", WHICH_HOST, (None, 0)),
     Refusal("data_parallel_start_rank", WHICH_HOST, (None, 0)),
-    Refusal(
-        "data_parallel_size_local",
-        "on the command line it says that there are several hosts (docs/hosts.md); elsewhere give local_ranks",
-        (None,),
-    ),
+    Refusal("data_parallel_size_local", SEVERAL_HOSTS, (None,)),
     Refusal("data_parallel_backend", "the daemon starts the ranks itself", ("mp",)),
     Refusal("nnodes", "each further host has an agent: docs/hosts.md", (1,)),
     Refusal("headless_client_handshake_address", "the daemon starts front end and ranks itself", (None,)),
-    Refusal("headless", "on the command line it makes this a further host (docs/hosts.md)"),
+    Refusal("headless", WHICH_HOST),
     Refusal("enable_elastic_ep", "vLLM's own elastic scaling needs Ray and aborts requests; this daemon replaces it"),
     Refusal("enable_fault_tolerance", "vLLM's own fault tolerance aborts requests; this daemon replaces it"),
     Refusal("distributed_executor_backend", "core and worker of a rank share one process", (None, "uni", "mp")),

@@ -129,6 +129,11 @@ def test_the_number_of_all_ranks_may_be_the_default(begun):
     assert begun("", ELASTIC_ENGINE_FLAGS="-dpl 4").load().settings.hosts_listen is None
 
 
+def test_a_stored_first_rank_without_a_key_is_one_host(begun):
+    settings = begun("", ELASTIC_ENGINE_FLAGS="--data-parallel-rank 0 -dpa 10.0.0.1").load().settings
+    assert (settings.hosts_listen, settings.host) == (None, "127.0.0.1")
+
+
 def test_the_command_line_wins_over_flags_for_hosts_from_elsewhere(begun):
     own = "--hosts-key k --hosts-listen 10.0.0.2:7"
     settings = begun(own, ELASTIC_ENGINE_FLAGS="-dpl 2 -dpa 10.0.0.1").load().settings
