@@ -98,7 +98,7 @@ class _Shim:
             with found:
                 keeper = peer_of(found).pid
                 if (reason := self._differs_from(found)) is None:
-                    found.send(encode(Renew()))
+                    _tell(found, Renew())
                     if isinstance(ended := self._attend(found, keeper), int):
                         return ended
                     reason = ended
@@ -139,15 +139,15 @@ class _Shim:
                 case OnItsOwn(True):
                     return EXIT_LET_GO
                 case OnItsOwn(False):
-                    os.kill(keeper, signal.SIGTERM)
+                    _signal(keeper, signal.SIGTERM)
                 case Unfit(reason):
                     return reason
                 case Ended(ended):
                     status = ended
                 case signal.SIGTERM if self._unit.is_restarted and self._unit.lets_processes_stay:
-                    line.send(encode(LetGo()))
+                    _tell(line, LetGo())
                 case signal.Signals():
-                    os.kill(keeper, message)
+                    _signal(keeper, message)
                 case _:
                     pass
         with contextlib.suppress(ChildProcessError):
@@ -157,13 +157,12 @@ class _Shim:
 
     def see_end(self, line: socket.socket, keeper: int) -> None:
         """Let it finish what it does, and say nothing of it but that this takes time."""
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(keeper, signal.SIGTERM)
+        _signal(keeper, signal.SIGTERM)
         for message in self._hear(line, keeper):
             if isinstance(message, Notify):
                 self._manager.send(**{name: it for name, it in message.fields.items() if name == "EXTEND_TIMEOUT_USEC"})
             elif isinstance(message, signal.Signals):
-                os.kill(keeper, message)
+                _signal(keeper, message)
 
     def _hear(self, line: socket.socket, keeper: int) -> Iterator[object]:
         """What the keeper says, and signals to this process, until the keeper has ended."""
@@ -189,6 +188,18 @@ class _Shim:
                     return
         finally:
             os.close(pidfd)
+
+
+def _signal(keeper: int, number: signal.Signals) -> None:
+    """A keeper may end at any moment. Its status is still to be read then."""
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(keeper, number)
+
+
+def _tell(line: socket.socket, message: Renew | LetGo) -> None:
+    """As `_signal`."""
+    with contextlib.suppress(ConnectionError):
+        line.send(encode(message))
 
 
 def _packet(line: socket.socket) -> bytes | None:

@@ -120,6 +120,21 @@ def test_a_restart_leaves_the_keeper_to_the_next_one(service: Service) -> None:
     assert not proc.alive([keeper])
 
 
+@pytest.mark.parametrize("job", ["stop", "restart"])
+def test_a_signal_for_a_keeper_that_has_just_ended_leaves_its_status(service, job):
+    service.start()
+    assert service.stop("restart") == EXIT_LET_GO
+    service.start()  # no child of this one: its pid is gone with its end
+    service.job(job)
+    service.main.send_signal(signal.SIGSTOP)
+    os.waitpid(service.main.pid, os.WUNTRACED)
+    os.kill(service.keeper, signal.SIGTERM)
+    wait_until(lambda: not proc.alive([service.keeper]), 15, "an end of the keeper")
+    service.main.terminate()
+    service.main.send_signal(signal.SIGCONT)
+    assert service.main.wait(10) == 0
+
+
 def test_a_keeper_goes_on_though_its_socket_cannot_be_removed(service: Service) -> None:
     service.start(NO_UNLINK="1")
     keeper = service.keeper
