@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
+import torch
 from vllm import SamplingParams
 from vllm.config import set_current_vllm_config
 from vllm.engine.arg_utils import EngineArgs
@@ -38,9 +39,17 @@ SHARE = 0.05
 """Of a GPU, on which ranks of several models may run at once."""
 LENGTH, SEQUENCES = 128, 4
 MEMORY = 32 << 20
+LATENT = "CPU_MLA"
+"""The latent attention that each processor has, in each dtype. Other models take no notice."""
 
 Said = list[list[list[float]]]
 """For each prompt, the tokens with their log-probabilities."""
+
+
+def mend_stock_on_cpu() -> None:
+    """Without it stock vLLM is nothing to compare with."""
+    rotate_all_heads()  # or GLM-4.7-Flash and others would say something wrong
+    torch.cpu._init_amx()  # or a small model in bfloat16 would end with SIGILL, where the processor has AMX
 
 
 def stock(model: str, dtype: str, kernel: str = "auto") -> dict[str, Any]:
@@ -49,7 +58,8 @@ def stock(model: str, dtype: str, kernel: str = "auto") -> dict[str, Any]:
     if DEVICE != "cpu":
         own["gpu_memory_utilization"] = SHARE
     else:
-        rotate_all_heads()  # or GLM-4.7-Flash and others would say something wrong
+        mend_stock_on_cpu()
+        own["attention_backend"] = LATENT
     config = EngineArgs(model=model, dtype=dtype, moe_backend=kernel, enforce_eager=True, **own).create_engine_config()
     core = EngineCore(config, UniProcExecutor, False)
     return {"kernel": _kernel(core), "said": _generate(core)}
@@ -61,6 +71,8 @@ def recovered(model: str, dtype: str, kernel: str = "auto", *, experimental: boo
     flags += ["--max-model-len", str(LENGTH), "--max-num-seqs", str(SEQUENCES)]
     if DEVICE != "cpu":
         flags += ["--enforce-eager", "--gpu-memory-utilization", str(SHARE)]
+    else:
+        flags += ["--attention-backend", LATENT]
     deployment = configure(["--model", model, *flags], 2, 1, DEVICE, experimental=experimental)
     with tempfile.TemporaryDirectory() as scratch:
         config = for_rank(deployment.config, RankPlan(1, (0, 1), deployment.slots, scratch))

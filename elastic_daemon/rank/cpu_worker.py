@@ -26,12 +26,14 @@ from elastic_daemon.rank.heartbeat import Page
 from elastic_daemon.rank.leading import LeadingWorker
 from elastic_daemon.rank.runner_v1.cpu import ElasticCPUModelRunner
 from elastic_daemon.rank.worker import ElasticWorker, alone
+from elastic_daemon.vllm_compat.amx import ask_for_tiles
 
 
 class ElasticCPUWorker(ElasticWorker, CPUWorker):
     """vLLM's CPU worker with groups that belong to an epoch."""
 
     def init_device(self) -> None:
+        ask_for_tiles(self.model_config.dtype)
         enable_expert_parallelism()
         rotate_all_heads()
         multiply_any_layout()

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import structlog
-import torch
 from vllm import envs
 from vllm.config import VllmConfig
 from vllm.v1.attention.backends.registry import AttentionBackendEnum
 
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.resolve import flag_of
+from elastic_daemon.vllm_compat import amx
 from elastic_daemon.vllm_compat.by_version import VLLM
 
 log = structlog.get_logger(__name__)
@@ -89,9 +89,7 @@ def _require_kernels_of_cpu(config: VllmConfig) -> None:
             f"{VARIABLE}=1: on CPU the kernels for {what} are not proven to round alike in all steps; unset it, and "
             "take --dtype float32 to make changed tokens rare"
         )
-    plain = config.attention_config.backend == AttentionBackendEnum.CPU_MLA or not torch.cpu._is_amx_tile_supported()
-    if config.model_config.use_mla and not plain:
+    if amx.computes_latent_attention(config):
         raise ConfigError(
-            f"{VARIABLE}=1: latent attention with AMX is not proven to round alike in all steps; add "
-            "--attention-backend CPU_MLA"
+            f"{VARIABLE}=1: latent attention with AMX is not proven to round alike in all steps; add {amx.PLAIN_LATENT}"
         )

@@ -31,6 +31,7 @@ from elastic_daemon.settings.settings import Settings
 from elastic_daemon.settings.vllm_flags import READ_HERE, misplaced, moot, refusals
 from elastic_daemon.telemetry.trace_settings import traces_endpoint
 from elastic_daemon.vllm_compat import (
+    amx,
     batch_invariance,
     expert_kernels,
     implied,
@@ -242,6 +243,8 @@ def configure(
     tensor_parallel.check(config, max_ranks or ranks, experimental=experimental)
     pictures.settle(config)
     batch_invariance.settle(config, device)
+    if device == "cpu":
+        amx.check(config)
     slots = evenly_shared(slots_of(experts, ranks, survive_losses, redundant), shards)
     if device == "cuda":
         memory_forecast.warn_of_memory(config, ranks, survive_losses, slots, partial(_room, config, ranks_per_gpu))

@@ -23,8 +23,6 @@ TOKENS, TAKEN_OVER_AT = 14, 6
 LONG = 1900
 """Tokens of a prompt: more than attention takes in one tile."""
 FLAGS = ("--max-model-len", "2048", "--no-enable-prefix-caching")
-WITHOUT_AMX = ("--attention-backend", "CPU_MLA")
-"""For latent attention; other models take no notice."""
 
 
 def asked(rank):
@@ -42,7 +40,7 @@ def shuffled(process, column, shard, shards):
 
 def serve(model, scratch, place, rank, shard, shards):
     store = connect_store(place)
-    process = Process(model, scratch, store, rank, shard, shards, (*FLAGS, *WITHOUT_AMX))
+    process = Process(model, scratch, store, rank, shard, shards, FLAGS)
     process.worker.prepare_loads()
     process.await_others(RANKS * shards)
     whole = process.placement(tuple(range(RANKS)))

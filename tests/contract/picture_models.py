@@ -14,7 +14,7 @@ import transformers
 from safetensors.torch import load_file, save_file
 from vllm import LLM, SamplingParams
 
-from elastic_daemon.rank.cpu_rotary import rotate_all_heads
+from bench.recovered import mend_stock_on_cpu
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests.contract import families, picture_questions
 from tests.contract.families import FAMILIES, SIZES
@@ -187,7 +187,7 @@ def _transpose_experts(path: Path) -> None:
 def stock(family: str, model: Path) -> list[list[list[float]]]:
     """For each question, the tokens with their log-probabilities."""
     os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
-    rotate_all_heads()
+    mend_stock_on_cpu()
     reader = picture_questions.READERS[family]
     llm = LLM(
         str(model),

@@ -34,10 +34,9 @@ from vllm.v1.engine import EngineCoreRequest
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
-from bench.recovered import DEVICE, tokens_with_logprobs
+from bench.recovered import DEVICE, LATENT, mend_stock_on_cpu, tokens_with_logprobs
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.placement import Placement, initial
-from elastic_daemon.rank.cpu_rotary import rotate_all_heads
 from elastic_daemon.rank.groups.host_group import peer_fault
 from elastic_daemon.rank.groups.store_client import connect_store
 from elastic_daemon.rank.heartbeat import NoPage
@@ -135,7 +134,8 @@ def store_apart() -> Iterator[Rendezvous]:
 def stock(model: str) -> list[Said]:
     own: dict[str, Any] = {"max_model_len": 256, "max_num_seqs": 8, "kv_cache_memory_bytes": 32 << 20}
     if DEVICE == "cpu":
-        rotate_all_heads()  # or GLM-4.7-Flash and others would say something wrong
+        mend_stock_on_cpu()
+        own["attention_backend"] = LATENT
     else:
         own |= {**OF_GPU, "async_scheduling": False, "enable_flashinfer_autotune": False}
     config = EngineArgs(model=model, dtype=dtype(model), enforce_eager=True, **own).create_engine_config()
@@ -160,6 +160,8 @@ class Process:
         flags = ["--model", model, "--dtype", dtype(model), "--tensor-parallel-size", str(shards), *FLAGS, *more]
         if DEVICE != "cpu":
             flags += [*SWITCHES_OF_GPU, *(f"--{name}={value}" for name, value in OF_GPU.items())]
+        else:
+            flags += ["--attention-backend", LATENT]
         deployment = configure(flags, ranks, ranks - 1, DEVICE, ranks * shards, experimental=DEVICE != "cpu")
         members, adapters = tuple(range(ranks)), deployment.adapters
         plan = RankPlan(rank, members, deployment.slots, str(scratch), adapters=adapters, shard=shard, shards=shards)

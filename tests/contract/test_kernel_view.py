@@ -31,7 +31,8 @@ def test_a_kernel_that_wants_a_round_number_of_ids_gets_it_from_the_first_step_o
 
 def test_a_rank_that_starts_alone_takes_the_kernel_of_those_that_will_join_it(tmp_path):
     found = moved(tmp_path, 1, "choosy")
-    assert (found["kernel"], found["refused"], found["wrong"]) == ("CPUUnquantizedExperts", None, [])
+    assert found["kernel"].endswith("CPUUnquantizedExperts")  # each kind of processor has its own
+    assert (found["refused"], found["wrong"]) == (None, [])
 
 
 def test_a_kernel_that_trusts_the_size_of_its_group_is_told_of_a_second_rank_from_the_first_step_on(tmp_path):

@@ -57,11 +57,33 @@ def test_deepseek_v2_serves_and_survives(tmp_path: Path) -> None:
     """Latent attention."""
     model = checkpoint("deepseek_v2", tmp_path / "model")
     expected = stock_vllm(model)
-    with Cluster(tmp_path / "run", str(model), "--data-parallel-size", "3", *FLAGS) as cluster:
+    with Cluster(tmp_path / "run", str(model), "-dp", "3", "--attention-backend", "CPU_MLA", *FLAGS) as cluster:
         reference = run_streams(cluster)
         assert [seen.token_ids for seen in reference] == expected
         assert_same(run_streams(cluster, during=lambda: cluster.kill(1)), reference)
         cluster.verify_experts()
+
+
+@pytest.mark.skipif("amx_tile" not in Path("/proc/cpuinfo").read_text(), reason="the processor has no AMX")
+def test_latent_attention_by_amx_survives(tmp_path):
+    """It has bfloat16 only, in which close draws change. After another prompt a token is 0.3 nats from the best."""
+    import torch
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    model = checkpoint("deepseek_v2", tmp_path / "model")
+    chunks = ("--max-num-batched-tokens", "64", "--max-num-seqs", "16", "--block-size", "32")
+    with Cluster(tmp_path / "run", str(model), "-dp", "3", *FLAGS, "--dtype", "bfloat16", *chunks) as cluster:
+        prompts = [prompt * times for prompt in PROMPTS[:6] for times in (1, 9)]
+        streams = run_streams(cluster, prompts, during=lambda: cluster.kill(1), at_tokens=len(prompts) * TOKENS // 2)
+        assert cluster.logged("request_readmitted")
+        cluster.verify_experts()
+    exact, tokenizer = AutoModelForCausalLM.from_pretrained(model), AutoTokenizer.from_pretrained(model)
+    for seen in streams:
+        assert (seen.error, len(seen.token_ids)) == (None, TOKENS)
+        tokens = torch.tensor([tokenizer.encode(seen.prompt) + seen.token_ids])
+        with torch.no_grad():
+            logits = exact(tokens[:, :-1]).logits[0, -TOKENS:]
+        assert (logits.amax(-1) - logits[range(TOKENS), seen.token_ids]).mean() < 0.01
 
 
 @pytest.mark.thorough

@@ -99,6 +99,8 @@ MODEL_RUNNER = (
         "patched on CPU: for transposed inputs, and where batches are to be invariant",
         ("layer", "x", "weight", "bias"),
     ),
+    ReliedOn("torch.cpu._is_amx_tile_supported", "by which vLLM chooses its kernels on CPU", ()),
+    ReliedOn("torch.cpu._init_amx", "asks Linux for AMX, which those kernels do not", ()),
     ReliedOn(
         "vllm.v1.attention.backends.cpu_attn.CPUAttentionMetadataBuilder.build",
         "patched on CPU, where batches are to be invariant",
