@@ -63,6 +63,8 @@ CHILD_ENVIRONMENT = {
     "NCCL_NVLS_ENABLE": "0",
     # Only experts move between pairs of ranks. NCCL's 32 would take 2.6 GiB of each of 8 GPUs, anew in each recovery.
     "NCCL_MAX_P2P_NCHANNELS": "8",
+    # torch would note the stack of Python at each collective, for a dump that ranks never write.
+    "TORCH_FR_BUFFER_SIZE": "0",
     "VLLM_NO_USAGE_STATS": "1",
     "VLLM_LOGGING_LEVEL": "ERROR",
     "TORCH_CPP_LOG_LEVEL": "ERROR",

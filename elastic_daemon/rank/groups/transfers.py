@@ -28,8 +28,8 @@ class Arrived:
 
     def deliver(self) -> None:
         """Needs no peer, so that no death cuts it short."""
-        for piece, place in zip(self.pieces, self.places, strict=True):
-            place.copy_(piece)
+        if self.places:  # in one launch: the GPU waits for the host here
+            torch._foreach_copy_(list(self.places), list(self.pieces))
 
 
 class EpochTransfers:
@@ -43,6 +43,8 @@ class EpochTransfers:
         self._group = group
         self._round_bytes = round_bytes
         self._spare = torch.empty(spare_bytes, dtype=torch.uint8, device=group.device)
+        # Its kernel takes 30 ms to load, which clients would wait for.
+        Arrived(*(list(side) for side in self._spare.new_zeros((2, 2, ALIGNMENT)))).deliver()
 
     def exchange(self, sends: ByRank, receives: ByRank, most: int) -> Arrived:
         """With all other ranks. Nothing is written to `receives` yet. Raises PeerLost.
