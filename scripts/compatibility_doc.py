@@ -83,6 +83,11 @@ start daemons with.
 GLM-4.7-Flash, LFM2, and DeepSeek models without YaRN say something else on CPU than `vllm serve --enforce-eager`: its
 kernel for rotary embeddings turns their queries wrongly, and the daemon takes another way. Stock vLLM is right with
 `--compilation-config '{"custom_ops": ["-rotary_embedding"]}'`.
+
+**A processor with AMX** (Xeons from Sapphire Rapids on) gets other kernels from vLLM. Their latent attention has
+bfloat16 only: with another `--dtype` the daemon refuses to start without `--attention-backend CPU_MLA`. These kernels
+do not ask Linux for AMX, so that a small model in bfloat16 may end stock vLLM with SIGILL. The daemon's ranks ask. The
+tests have run with AMX, with AVX-512 alone, and with vLLM and torch held to their kernels for AVX2.
 """
 
 COMMANDS = """
