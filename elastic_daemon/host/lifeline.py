@@ -9,7 +9,6 @@ Robust mutexes are POSIX; the numbers below are those of glibc and musl.
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import errno
 import mmap
@@ -19,6 +18,8 @@ from collections.abc import Callable
 from pathlib import Path
 
 import structlog
+
+from elastic_daemon.host.rank_files import discard
 
 log = structlog.get_logger(__name__)
 
@@ -63,8 +64,7 @@ def follow(path: Path, on_death: Callable[[], None]) -> None:
 
 def _wait(mutex: ctypes.Array[ctypes.c_char], path: Path, on_death: Callable[[], None]) -> None:
     code = _libc.pthread_mutex_lock(mutex)  # without the interpreter's lock
-    with contextlib.suppress(OSError):
-        path.unlink()
+    discard(path)
     if code == errno.EOWNERDEAD:
         on_death()
     else:

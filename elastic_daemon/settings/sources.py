@@ -126,7 +126,7 @@ class Sources:
     def _layers(self) -> list[Layer]:
         flags = {name: value for name, value in self.flags.items() if name != "config"}
         layers: list[Layer] = [from_flags(flags, KNOWN), from_environment(self.environ, KNOWN, OTHER_VARIABLES, GUARDS)]
-        return layers if self.file is None else [*layers, self._layer_of(self.file, KNOWN)]
+        return layers if self.file is None else [*layers, self._layer_of(self.file)]
 
     def _room(self, settings: Settings, given: Mapping[str, Given]) -> int | None:
         """For how many ranks there are GPUs, where that is fewer than the default and nobody gave a number."""
@@ -135,17 +135,17 @@ class Sources:
         ranks = ranks_with_room(settings.vllm_flags, settings.ranks_per_gpu, self.environ)
         return ranks if ranks is not None and ranks < settings.data_parallel_size else None
 
-    def _layer_of(self, path: Path, known: Collection[str]) -> dict[str, Given]:
+    def _layer_of(self, path: Path) -> dict[str, Given]:
         """TOML counts as that under any name."""
         text = self._read(path)
         try:
-            return from_toml(text, str(path), known)
+            return from_toml(text, str(path), KNOWN)
         except ConfigError:
             if path.suffix not in (".yaml", ".yml"):
                 raise
         from elastic_daemon.settings.yaml_file import from_yaml  # few commands need the time that its import takes
 
-        return from_yaml(text, str(path), known)
+        return from_yaml(text, str(path), KNOWN)
 
     def _read(self, path: Path) -> str:
         named = "--config" if self.flags.get("config") else CONFIG_VARIABLE

@@ -43,8 +43,8 @@ class EpochTransfers:
         self._group = group
         self._round_bytes = round_bytes
         self._spare = torch.empty(spare_bytes, dtype=torch.uint8, device=group.device)
-        # Its kernel takes 30 ms to load, which clients would wait for.
-        Arrived(*(list(side) for side in self._spare.new_zeros((2, 2, ALIGNMENT)))).deliver()
+        pieces, places = self._spare.new_zeros((2, 2, ALIGNMENT))
+        Arrived(pieces.unbind(), places.unbind()).deliver()  # or clients would wait while a GPU loads its kernel
 
     def exchange(self, sends: ByRank, receives: ByRank, most: int) -> Arrived:
         """With all other ranks. Nothing is written to `receives` yet. Raises PeerLost.
