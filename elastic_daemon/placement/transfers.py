@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -46,3 +46,18 @@ def transfers(old: IntArray, new: IntArray, hosts: Sequence[int]) -> list[Transf
         sent[sender] += sender != receiver
         found.append(Transfer(sender, held[sender], receiver, tuple(wanted[expert, receiver])))
     return found
+
+
+def side_by_side(layers: Iterable[Sequence[Transfer]]) -> Iterator[Sequence[Transfer]]:
+    """The transfers of the first layers, as far as no rank sends in two of them, and none receives in two.
+
+    A link carries both ways at once, and a layer often has one sender: together they take as long as the longest.
+    """
+    senders: set[int] = set()
+    receivers: set[int] = set()
+    for planned in layers:
+        if any(one.sender in senders or one.receiver in receivers for one in planned):
+            return
+        senders.update(one.sender for one in planned)
+        receivers.update(one.receiver for one in planned)
+        yield planned

@@ -366,9 +366,9 @@ class Follower:
     def aim(self, table: IntArray) -> None:
         self._own.mover.aim(table)
 
-    def move(self, layer: int) -> None:
+    def move(self, layers: tuple[int, ...]) -> None:
         """Raises PeerLost."""
-        self._own.mover.move(layer)
+        self._own.mover.move(layers)
 
     def forget_load(self) -> None:
         self._own.mover.forget_load()

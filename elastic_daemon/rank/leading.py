@@ -20,7 +20,7 @@ from elastic_daemon.host.expert_copies import HostCopies
 from elastic_daemon.placement import IntArray, Load, Placement, SlotLoad
 from elastic_daemon.rank.experts.eplb import ElasticEplbState
 from elastic_daemon.rank.experts.expert_slots import SlotContent
-from elastic_daemon.rank.experts.respread import Mover
+from elastic_daemon.rank.experts.respread import Moved, Mover
 from elastic_daemon.rank.experts.tiers import Loaded, TierLoad
 from elastic_daemon.rank.followers import Do, Followers, Run
 from elastic_daemon.rank.groups.epoch_groups import EpochConnections
@@ -105,9 +105,9 @@ class LeadingMover:
         self._followers.tell(Do("aim", (table,)))
         self._own.aim(table)
 
-    def move(self, layer: int) -> int:
-        self._followers.tell(Do("move", (layer,)))
-        return self._own.move(layer)
+    def move(self, layers: tuple[int, ...]) -> Moved:
+        self._followers.tell(Do("move", (layers,)))
+        return self._own.move(layers)
 
     def forget_load(self) -> None:
         self._followers.tell(Do("forget_load"))

@@ -52,8 +52,9 @@ class Rank(eplb.ElasticEplbState):
     def _allreduce_list(self, tensors):
         return tensors
 
-    def move(self, layer):
-        self._move.routes.commit(self.state, layer)
+    def move(self, layers):
+        self._move.routes.commit(self.state, layers[0])
+        return eplb.Moved(1, 0)
 
     def count(self, turns):
         """Returns of how many windows each load was that it told of."""

@@ -113,6 +113,23 @@ def test_idle_ranks_run_until_all_is_moved_and_no_longer(group: list[RankProcess
     assert_all_hold(group, WANTED)
 
 
+def test_layers_of_any_format_move_in_one_step_if_each_has_its_own_sender_and_receiver(group):
+    """The first two ranks give each other an expert, in a layer each. Then the first one has to send again."""
+    table = np.stack(list(HELD.columns.values()))
+    for layer, receiver in enumerate((1, 0, 2)):
+        own = table[receiver, layer]
+        own[:2] = min({*range(EXPERTS)} - {*own})  # twice, so that it is copied within the rank too
+    wanted = Placement(EXPERTS, dict(zip(HELD.ranks, table, strict=True)))
+    all_do(group, "finish_requests")
+    for rank in group:
+        order(rank, respread(1, wanted))
+        rank.start("serve")
+    assert {checked(rank.answer()) for rank in group} == {3}, "a step to agree, one for two layers, one for the last"
+    assert_all_hold(group, wanted)
+    sizes = [sum(part.nbytes for part in weights_of(layer, 0)) for layer in (1, 0, 2)]
+    assert [state(rank)["sent"][0].bytes for rank in group] == sizes
+
+
 def test_a_rank_without_the_plan_keeps_all_running_until_it_has_it(group: list[RankProcess]) -> None:
     all_do(group, "finish_requests")
     order(group[0], respread(1, WANTED))

@@ -10,7 +10,7 @@ import pytest
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.placement import IntArray
-from elastic_daemon.rank.experts.respread import NO_PLAN, Plan, Respreading
+from elastic_daemon.rank.experts.respread import NO_PLAN, Moved, Plan, Respreading
 from elastic_daemon.wire.rank_messages import FromRank
 
 OLD = np.array([[0, 1], [2, 3], [4, 5]])
@@ -36,12 +36,13 @@ class Table:
     def aim(self, table: IntArray) -> None:
         self.aimed = table
 
-    def move(self, layer: int) -> int:
+    def move(self, layers: tuple[int, ...]) -> Moved:
         if self.fails:
             raise PeerLost("gone")
+        layer = layers[0]
         self.table[layer] = self.aimed[layer]
         self.moves.append(layer)
-        return 100
+        return Moved(1, 100)
 
     def forget_load(self) -> None:
         self.resets += 1

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elastic_daemon.placement import EMPTY, PlacementError
-from elastic_daemon.placement.transfers import transfers
+from elastic_daemon.placement.transfers import Transfer, side_by_side, transfers
 
 
 @given(ranks=st.integers(1, 6), slots=st.integers(1, 8), experts=st.integers(1, 20), seed=st.integers(0, 999))
@@ -46,3 +46,19 @@ def test_only_what_a_host_lacks_comes_from_another():
 def test_an_expert_that_nobody_holds_is_an_error():
     with pytest.raises(PlacementError, match="no rank holds expert 5, which rank 1 is to get"):
         transfers(np.array([0, 1]), np.array([0, 5]), [0, 0])
+
+
+@pytest.mark.parametrize(
+    ("layers", "together"),
+    [
+        pytest.param([[(0, 1)], [(1, 0)], [(0, 1)]], 2, id="both ways of a link"),
+        pytest.param([[(0, 1)], [(1, 2)], [(2, 0)]], 3, id="a ring"),
+        pytest.param([[(0, 1)], [(0, 2)], [(2, 3)]], 1, id="a sender twice"),
+        pytest.param([[(0, 1)], [(2, 3), (2, 1)]], 1, id="a receiver twice"),
+        pytest.param([[(0, 1)], [(1, 1)]], 1, id="its own experts take spare memory too"),
+        pytest.param([[(0, 1), (0, 2), (1, 2)], []], 2, id="nothing to send"),
+    ],
+)
+def test_layers_move_together_while_no_rank_sends_or_receives_in_two(layers, together):
+    planned = [[Transfer(sender, 0, receiver, (0,)) for sender, receiver in layer] for layer in layers]
+    assert list(side_by_side(planned)) == planned[:together]

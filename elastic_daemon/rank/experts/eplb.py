@@ -27,8 +27,9 @@ from vllm.utils.gpu_sync_debug import gpu_sync_allowed
 from elastic_daemon.placement import IntArray, Load, rebalance
 from elastic_daemon.placement.serving import Routes, reroute, serving
 from elastic_daemon.placement.tally import ENOUGH, Tally
-from elastic_daemon.placement.transfers import transfers
+from elastic_daemon.placement.transfers import side_by_side, transfers
 from elastic_daemon.rank.experts.expert_slots import SlotContent
+from elastic_daemon.rank.experts.respread import Moved
 from elastic_daemon.rank.groups.epoch_groups import PlannedProcessGroup, byte_view
 from elastic_daemon.rank.groups.transfers import EpochTransfers, size_of
 from elastic_daemon.rank.rehearsal import ALIGNED
@@ -56,18 +57,18 @@ class _Routes:
 
     @classmethod
     def of(cls, state: EplbModelState, table: IntArray, routes: Routes | None = None) -> _Routes:
-        copies, count = routes or serving(table, get_ep_group().world_size, state.last_expert_load.cpu().numpy())
+        copies, count = routes or serving(table, get_ep_group().world_size, state.last_expert_load.numpy())
         most = state.logical_to_physical_map.shape[2]  # more would be several on one rank, which relieves nobody
         copies, count = copies[:, :, :most], count.clip(max=most)
         device = state.physical_to_logical_map.device
-        return cls(*(torch.tensor(part, device=device) for part in (table, copies, count)))
+        held, serve, number = (torch.tensor(part, device=device) for part in (table, copies, count))
+        return cls(held, torch.nn.functional.pad(serve, (0, most - serve.shape[2]), value=-1), number)
 
     def commit(self, state: EplbModelState, layers: int | slice = slice(None)) -> None:
         """Experts lie like this now in these layers."""
-        state.physical_to_logical_map[layers] = self.table[layers]
-        state.logical_to_physical_map[layers] = -1
-        state.logical_to_physical_map[layers, :, : self.copies.shape[2]] = self.copies[layers]
-        state.logical_replica_count[layers] = self.count[layers]
+        places = state.physical_to_logical_map, state.logical_to_physical_map, state.logical_replica_count
+        routes = self.table, self.copies, self.count
+        torch._foreach_copy_([place[layers] for place in places], [part[layers] for part in routes])  # one launch
 
 
 def _routes_in_use(state: EplbModelState) -> Routes:
@@ -130,8 +131,9 @@ class ElasticEplbState(EplbState):
             assert state.num_unpadded_tokens_tensors is not None
             self._propagate_shared_tensors(model, state.num_unpadded_tokens_tensors)
         known = None if tokens is None else np.array(tokens, dtype=np.int64)
-        last = state.last_expert_load  # not changed in place: it may be a tensor of a step
-        state.last_expert_load = torch.ones_like(last) if known is None else torch.tensor(known, device=last.device)
+        # In host memory: to read it on the device would be to wait for the step that runs there.
+        unknown = torch.ones_like(state.last_expert_load, device="cpu")
+        state.last_expert_load = unknown if known is None else torch.tensor(known, device="cpu")
         _Routes.of(state, physical_to_logical).commit(state)
         asked_for_more = self.parallel_config.eplb_config.step_interval < EPLBConfig().step_interval
         self._tally = Tally(0 if asked_for_more else ENOUGH * get_ep_group().world_size, known)
@@ -205,41 +207,46 @@ class ElasticEplbState(EplbState):
     def aim(self, table: IntArray) -> None:
         """Layers are to move to `table` [layers, N * S]. To route all of them takes little longer than one."""
         (state,) = self.model_states.values()
-        self._move = _Move(state.physical_to_logical_map.cpu().numpy().copy(), table, _Routes.of(state, table))
+        routes = _Routes.of(state, table)  # first: the device is still busy with its step
+        self._move = _Move(state.physical_to_logical_map.cpu().numpy().copy(), table, routes)
 
-    def move(self, layer: int) -> int:
-        """Bring one layer to the table of `aim`, with all other ranks. Returns the bytes that this rank has received.
+    def move(self, layers: tuple[int, ...]) -> Moved:
+        """Bring the first of `layers` to the table of `aim`, with all other ranks, and those that can go beside it.
 
-        Raises PeerLost; the layer is as before then.
+        Raises PeerLost; all of them are as before then.
         """
         (state,) = self.model_states.values()
         move, group = self._move, get_ep_group()
-        weights = [byte_view(part).view(len(part), -1) for part in state.model.expert_weights[layer]]
         assert move is not None
         ranks, own = range(group.world_size), group.rank_in_group
         hosts = [0 for _ in ranks] if group.by_host is None else group.by_host.hosts
-        planned = transfers(move.old[layer], move.new[layer], hosts)
-        received = [one for one in planned if one.receiver == own]
+        each = (transfers(move.old[layer], move.new[layer], hosts) for layer in layers)
+        moving = dict(zip(layers, side_by_side(each), strict=False))
         sends: list[list[torch.Tensor]] = [[] for _ in ranks]
         receives: list[list[torch.Tensor]] = [[] for _ in ranks]
-        for one in planned:
-            if one.sender == own:
-                sends[one.receiver] += [part[one.slot] for part in weights]
-        for one in received:
-            receives[one.sender] += [part[one.slots[0]] for part in weights]
-        expert_bytes = size_of(weights) // len(weights[0])
-        most = max(Counter(one.sender for one in planned).values(), default=0)
+        further: list[tuple[torch.Tensor, torch.Tensor]] = []
+        sent: Counter[int] = Counter()
+        for layer, planned in moving.items():
+            weights = [byte_view(part).view(len(part), -1) for part in state.model.expert_weights[layer]]
+            expert_bytes = size_of(weights) // len(weights[0])
+            for sender, slot, receiver, (first, *others) in planned:
+                sent[sender] += expert_bytes
+                if sender == own:
+                    sends[receiver] += [part[slot] for part in weights]
+                if receiver == own:
+                    receives[sender] += [part[first] for part in weights]
+                    further += [(part[other], part[first]) for other, part in product(others, weights)]
 
-        self._boundary(layer, "transfer")
-        arrived = self._peers.exchange(sends, receives, most * expert_bytes)
-        self._boundary(layer, "commit")
+        self._boundary(moving, "transfer")
+        arrived = self._peers.exchange(sends, receives, max(sent.values(), default=0))
+        self._boundary(moving, "commit")
         arrived.deliver()
-        for first, *further in (one.slots for one in received):
-            for slot, part in product(further, weights):
-                part[slot].copy_(part[first])
-        move.routes.commit(state, layer)
-        self._boundary(layer, "done")
-        return expert_bytes * sum(one.sender != own for one in received)
+        for place, piece in further:
+            place.copy_(piece)
+        for layer in moving:
+            move.routes.commit(state, layer)
+        self._boundary(moving, "done")
+        return Moved(len(moving), sum(size_of(receives[sender]) for sender in ranks if sender != own))
 
     def rearrange(
         self,
@@ -259,7 +266,7 @@ class ElasticEplbState(EplbState):
         for state in self.model_states.values():
             if (load := self._tally.add(self._window_load(state))) is None:
                 return
-            state.last_expert_load = torch.tensor(load, device=self.device)
+            state.last_expert_load = torch.tensor(load, device="cpu")
             group = get_ep_group().device_group
             started = time.monotonic()
             old = state.physical_to_logical_map.cpu().numpy()
@@ -278,8 +285,9 @@ class ElasticEplbState(EplbState):
             moved = int((new != old).sum())
             if moved:
                 self.aim(new)
-            for layer in self.layers_unlike(new):
-                self.move(layer)
+            layers = self.layers_unlike(new)
+            while layers:
+                layers = layers[self.move(layers).layers :]
             if group.rank() == 0:
                 seconds = round(time.monotonic() - started, 4)
                 log.info("experts_rearranged", moved=moved, tokens=int(load.sum()), seconds=seconds)
@@ -301,6 +309,7 @@ class ElasticEplbState(EplbState):
         get_ep_group().device_group.synchronize()  # a sum that was aborted is no load
         return load.cpu().numpy()
 
-    def _boundary(self, layer: int, point: str) -> None:
+    def _boundary(self, layers: Iterable[int], point: str) -> None:
         if self.on_transfer is not None:
-            self.on_transfer(layer, point)
+            for layer in layers:
+                self.on_transfer(layer, point)

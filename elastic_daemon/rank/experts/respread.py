@@ -1,17 +1,17 @@
-"""Experts move while the group serves: all ranks agree on a plan, then move one layer after each step, in lockstep.
+"""Experts move while the group serves: all ranks agree on a plan, then move some after each step, in lockstep.
 
 A plan reaches the ranks at different moments, and a layer moves in a collective: all have to begin at the same step. So
 each says in the sync of vLLM's data-parallel engines which plan it holds, and learns in the same collective whether
-all hold the same. From then on each step of the group, also one without requests, is followed by one layer. Weights
-and table of a layer change together: a fence may come after any layer, and what ranks say they hold is true.
+all hold the same. From then on each step of the group, also one without requests, is followed by a layer and those that
+can go beside it. Weights and table of a layer change together: a fence may come after any step, and what ranks say they
+hold is true.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import structlog
 import torch
@@ -61,6 +61,13 @@ def sync(group: ProcessGroup, unfinished: bool, pausing: bool, serial: int, quie
     return Sync(running, paused, agreed, least_quiescing == -1)
 
 
+class Moved(NamedTuple):
+    """So many layers, of which this rank has received so many bytes."""
+
+    layers: int
+    bytes: int
+
+
 class Mover(Protocol):
     """What is asked of `ElasticEplbState`."""
 
@@ -68,7 +75,7 @@ class Mover(Protocol):
 
     def layers_unlike(self, table: IntArray) -> tuple[int, ...]: ...
     def aim(self, table: IntArray) -> None: ...
-    def move(self, layer: int) -> int: ...
+    def move(self, layers: tuple[int, ...]) -> Moved: ...
     def forget_load(self) -> None: ...
 
 
@@ -86,7 +93,7 @@ class Plan:
 @dataclass
 class _Progress:
     plan: Plan
-    layers: deque[int]
+    layers: tuple[int, ...]
     moved: int = 0
     bytes: int = 0
     seconds: float = 0.0
@@ -145,17 +152,16 @@ class Respreading:
             return
         plan, self._held = self._held, None
         assert plan is not None and plan.serial == serial
-        self._progress = _Progress(plan, deque(self._mover.layers_unlike(plan.table)))
+        self._progress = _Progress(plan, self._mover.layers_unlike(plan.table))
         self._mover.postponed = True
 
     def advance(self) -> None:
-        """Called on all ranks after each step: moves the next layer, or does nothing. Raises PeerLost."""
+        """Called on all ranks after each step: moves the next layers, or does nothing. Raises PeerLost."""
         progress = self._progress
         if progress is None:
             return
         if progress.layers:
-            self._move(progress, progress.layers[0])
-            progress.layers.popleft()
+            self._move(progress)
         if not progress.layers:
             self._progress = None
             self._mover.postponed = False
@@ -163,13 +169,15 @@ class Respreading:
                 self._mover.forget_load()
             self._report(progress)
 
-    def _move(self, progress: _Progress, layer: int) -> None:
+    def _move(self, progress: _Progress) -> None:
         stop = self._start_stopwatch()
         if not progress.moved:
             self._mover.aim(progress.plan.table)
-        progress.bytes += self._mover.move(layer)
+        moved = self._mover.move(progress.layers)
         taken = stop()
-        progress.moved += 1
+        progress.layers = progress.layers[moved.layers :]
+        progress.moved += moved.layers
+        progress.bytes += moved.bytes
         progress.seconds += taken
         progress.longest_s = max(progress.longest_s, taken)
 

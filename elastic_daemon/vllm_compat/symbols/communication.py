@@ -88,7 +88,7 @@ COMMUNICATION = (
     ReliedOn(f"{_TORCH}.ProcessGroup.allgather", "dispatch, with parts of different sizes"),
     ReliedOn(f"{_TORCH}.ProcessGroup.reduce_scatter", "combine, with parts of different sizes"),
     ReliedOn(f"{_TORCH}.ProcessGroup.alltoall_base", "moves experts"),
-    ReliedOn("torch._foreach_copy_", "puts experts that have moved into their slots"),
+    ReliedOn("torch._foreach_copy_", "puts experts that have moved into their slots, and their tables"),
     ReliedOn(f"{_TORCH}.ProcessGroup.allreduce", "all_reduce"),
     ReliedOn("vllm.third_party.pynvml.nvmlDeviceGetHandleByIndex", "replaced: passes over lost GPUs", ("index",)),
     ReliedOn("vllm.third_party.pynvml.nvmlDeviceGetHandleByUUID", "replaced: passes over lost GPUs", ("uuid",)),
