@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import socket
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -12,6 +11,7 @@ from typing import Any
 
 import structlog
 
+from elastic_daemon.host.rank_files import discard
 from elastic_daemon.host.state_file import load, store
 from elastic_daemon.settings.settings import Settings
 
@@ -34,8 +34,7 @@ def load_target(settings: Settings) -> int | None:
     discarded it."""
     path = target_path(settings)
     if settings.reset_target:
-        with contextlib.suppress(OSError):
-            path.unlink()
+        discard(path)
         return None
     return load(path, "target", partial(_parse, settings=settings))
 
