@@ -90,7 +90,7 @@ class Background:
             self._storing.stage()
 
     def advance(self) -> None:
-        """Called after each step: at most one layer moves. Raises PeerLost.
+        """Called after each step: the next layers of a move go. Raises PeerLost.
 
         It counts as a step in the heartbeat, the same for all: a rank that hangs before it can be told from its peers.
         A GPU may still be busy with the step: the move is planned meanwhile, and follows it on the stream.
