@@ -30,6 +30,6 @@ for version in "$@"; do (
     tests/contract/test_{asked_logs,balancing,kernel_cache,runner_limits,vocabulary}.py \
     tests/contract/test_{gpu_invariance,graph_modes,graph_pieces,implied,invariant_encoders,invariant_sampling,rank_config}.py \
     tests/contract/test_{engine_client,recurrent_states,replayed_requests,step_state,vllm_arity,vllm_flags}.py \
-    tests/contract/test_{by_version,engine_fence,offloading,remote_blocks,retired_options,schedulers,step_graphs,workspace}.py \
+    tests/contract/test_{by_version,engine_fence,offloading,remote_blocks,retired_options,schedulers,step_cost,step_graphs,workspace}.py \
     tests/contract/test_{sorting,trtllm}_kernels.py 'tests/chaos/test_joins.py::test_requests_go_on_as_they_are[offloaded]'
 ) done

@@ -34,8 +34,6 @@ log = structlog.get_logger(__name__)
 BEAT_S = 0.1
 """How often a main thread that waits for work beats. The watchdog's limits are made for at most 0.2 s."""
 
-STRETCH = 4
-"""Layers between two collectives, at most: some models begin with three dense ones."""
 TRANSFER_S = 5.0
 """For blocks from another server. Without RDMA, NIXL copies them in the thread that asks whether they have come."""
 SLIGHT_S = 0.1
@@ -208,14 +206,14 @@ class Steps:
         """How long this rank may go on with work that no fence ends. For any thread."""
         return BUSY_IN.get(self._page.phase) or self._time_for(self._cost.layers)
 
-    def _time_for(self, layers: int) -> float:
+    def _time_for(self, layers: float) -> float:
         once_s = self._once_s + self._transfer_s + self._beside_s + self._garbage_s
         return min(PATIENCE_S, self._layer_s * layers + once_s)
 
     def _allow(self) -> None:
         self._layer_s = sum(work.layer_s for work in self._in_flight if work)
         self._once_s = sum(work.once_s for work in self._in_flight if work)
-        self._page.allow(self._time_for(self._cost.layers if self._per_step or self._alone else STRETCH))
+        self._page.allow(self._time_for(self._cost.layers if self._per_step or self._alone else self._cost.stretch))
 
     def making_masks(self) -> contextlib.AbstractContextManager[None]:
         """Of grammars. Nobody knows beforehand whether one takes microseconds, or a look at each token there is."""

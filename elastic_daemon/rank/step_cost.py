@@ -13,11 +13,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from vllm import envs
-from vllm.config import VllmConfig
+from vllm.config import ModelConfig, ParallelConfig, VllmConfig
 from vllm.v1.core.sched.output import SchedulerOutput
 
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
 
+STRETCH = 4
+"""Layers of a model between two collectives, at most: some begin with three dense ones."""
 SLOW_FLOPS = {"cpu": 5e9, "cuda": 1e14}
 """A core that others want too, and a tenth of what an H100 can do in bfloat16."""
 LOGIT_S = {"cpu": 5e-7, "cuda": 2e-9}
@@ -42,29 +44,50 @@ WIDEST_HEAD = 256
 batches are to be invariant."""
 
 
+def _layer_flops(model: ModelConfig, parallel: ParallelConfig) -> tuple[float, float]:
+    """For a token, and for each that it attends to."""
+    weights = 12 * model.get_hidden_size() ** 2 / parallel.tensor_parallel_size  # as in a dense layer
+    head = model.get_head_size() if envs.VLLM_BATCH_INVARIANT else min(model.get_head_size(), WIDEST_HEAD)
+    return 2 * weights, 4 * model.get_num_attention_heads(parallel) * head
+
+
+def _drafting_layers(config: VllmConfig) -> float:
+    """The model that drafts, in layers of the one that serves."""
+    speculative = config.speculative_config
+    if speculative is None or speculative.method == "ngram":
+        return 0.0
+    drafting = speculative.draft_model_config
+    its = _layer_flops(drafting, speculative.draft_parallel_config)
+    served = _layer_flops(config.model_config, config.parallel_config)
+    return drafting.get_total_num_hidden_layers() * max(a / b for a, b in zip(its, served, strict=True) if b)
+
+
 @dataclass(frozen=True)
 class StepCost:
     """In one of the `layers`: `token_s` for each token, and `pair_s` for each that it attends to. Behind them:
-    `row_s` for each row of logits. Before them: `adapter_s` to load an adapter, by its name."""
+    `row_s` for each row of logits. Before them: `adapter_s` to load an adapter, by its name.
 
-    layers: int = 0
+    `stretch`: the most layers between two collectives. Both counts have all of a model that drafts, which may be dense.
+    """
+
+    layers: float = 0
     token_s: float = 0.0
     pair_s: float = 0.0
     row_s: float = 0.0
     adapter_s: Mapping[str, float] = field(default_factory=dict)
+    stretch: float = STRETCH
 
     @classmethod
     def of(cls, config: VllmConfig) -> StepCost:
-        model, parallel = config.model_config, config.parallel_config
-        weights = 12 * model.get_hidden_size() ** 2 / parallel.tensor_parallel_size  # as in a dense layer
-        head = model.get_head_size() if envs.VLLM_BATCH_INVARIANT else min(model.get_head_size(), WIDEST_HEAD)
-        heads = model.get_num_attention_heads(parallel) * head
-        device = config.device_config.device_type
+        model, device = config.model_config, config.device_config.device_type
         flops = SLOW_FLOPS[device]
+        token_s, pair_s = (one / flops for one in _layer_flops(model, config.parallel_config))
         row_s = model.get_vocab_size() * (2 * model.get_hidden_size() / flops + LOGIT_S[device])
         adapters = rank_plan(config).adapters if config.lora_config else ()
         adapter_s = {one.name: ADAPT_S * sum(tensor.numel() for tensor in one.tensors.values()) for one in adapters}
-        return cls(model.get_total_num_hidden_layers(), 2 * weights / flops, 4 * heads / flops, row_s, adapter_s)
+        drafting = _drafting_layers(config)
+        layers = model.get_total_num_hidden_layers() + drafting
+        return cls(layers, token_s, pair_s, row_s, adapter_s, STRETCH + drafting)
 
     @staticmethod
     def intake_s(step: SchedulerOutput) -> float:
@@ -81,10 +104,10 @@ class StepCost:
         return INTAKE_S * tokens + SIFT_S * requests**2
 
     def decode_s(self, step: SchedulerOutput) -> float:
-        """Attention in a layer of a step without prompts. Requests that share a prefix each attend to all of it, so
-        that the size of the KV cache does not bound this. Asked in each step, and therefore cheaper than `layer_s`."""
-        each = step.total_num_scheduled_tokens / len(step.num_scheduled_tokens)
-        return each * sum(step.scheduled_cached_reqs.num_computed_tokens) * self.pair_s
+        """A layer of a step without prompts. Requests that share a prefix each attend to all of it, so that the size
+        of the KV cache does not bound this. Asked in each step, and therefore cheaper than `layer_s`."""
+        context = sum(step.scheduled_cached_reqs.num_computed_tokens) / len(step.num_scheduled_tokens)
+        return step.total_num_scheduled_tokens * (self.token_s + context * self.pair_s)
 
     def encoder_s(self, sizes: Iterable[int]) -> float:
         """Attention in pictures of so many tokens, in a layer. The model's layers stand in for the encoder's."""

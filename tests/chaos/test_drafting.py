@@ -70,6 +70,23 @@ def test_experts_that_draft_may_be_of_another_size(tmp_path: Path) -> None:
 
 
 @pytest.mark.thorough
+def test_a_dense_model_that_drafts_for_seconds_is_not_taken_for_a_hang(tmp_path: Path) -> None:
+    """The other rank waits for the next collective meanwhile."""
+    drafting = nursery.answer("tests.contract.drafting_models", "dense", str(tmp_path / "model"), timeout_s=60)
+    room = ("--kv-cache-memory-bytes", str(512 << 20), "--block-size", "32", "--max-num-seqs", "256")
+    arguments = ("--data-parallel-size", "2", "--max-num-batched-tokens", "2048", *room, *drafting)
+    with Cluster(tmp_path / "run", *arguments) as cluster:
+        run_streams(cluster, PROMPTS[:1], TOKENS)  # the watchdog learns how long steps take
+        for prompts in ([[7] * 2000], [[7, 8]] * 256):
+            body = {"prompt": prompts, "max_tokens": 4, "ignore_eos": True}
+            answer = httpx.post(
+                f"{cluster.url}/v1/completions", json=body, headers={"X-data-parallel-rank": "0"}, timeout=300
+            )
+            assert answer.status_code == 200, answer.text
+            assert not cluster.events("rank_excluded")
+
+
+@pytest.mark.thorough
 def test_multi_token_prediction(tmp_path: Path) -> None:
     """The layer that drafts is part of the checkpoint, and some of its drafts are right. Ranks have two processes."""
     drafting = nursery.answer("tests.contract.drafting_models", "mtp", str(tmp_path / "model"), timeout_s=60)

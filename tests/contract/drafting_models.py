@@ -12,6 +12,7 @@ from pathlib import Path
 
 import torch
 from safetensors.torch import load_file, save_file
+from transformers import Qwen3Config, Qwen3ForCausalLM
 
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests.contract.families import write
@@ -91,15 +92,28 @@ def write_wider(directory: Path) -> Path:
     return directory
 
 
+def write_dense(directory: Path) -> Path:
+    """A deep model without experts, with random weights and the tokens of the bundled one."""
+    served = json.loads((BUNDLED_MODEL / "config.json").read_text())
+    sizes = {"hidden_size": 512, "intermediate_size": 1536, "num_hidden_layers": 28, "head_dim": 64}
+    sizes |= {"num_attention_heads": 8, "num_key_value_heads": 2}
+    sizes |= {name: served[name] for name in ("vocab_size", "max_position_embeddings")}
+    Qwen3ForCausalLM(Qwen3Config(**sizes)).save_pretrained(directory)
+    return directory
+
+
 def drafting_flags(method: str, directory: Path) -> tuple[str, ...]:
     """Have two tokens drafted for the bundled model, or with `mtp` for one that can. Writes what that needs.
 
-    `wider` is `draft_model` with larger experts than those that serve."""
+    `wider` is `draft_model` with larger experts than those that serve, `dense` with none, and far larger."""
     drafting, served = {"method": method, "num_speculative_tokens": 2}, ()
     if method == "mtp":
         served = ("--model", str(add_prediction_layer(write("glm4_moe", directory))), "--dtype", "float32")
-    elif method == "wider":
-        drafting |= {"method": "draft_model", "model": str(write_wider(directory))}
+    elif method in ("wider", "dense"):
+        drafting |= {
+            "method": "draft_model",
+            "model": str((write_wider if method == "wider" else write_dense)(directory)),
+        }
     elif method == "ngram":
         drafting["prompt_lookup_max"] = 2
     else:

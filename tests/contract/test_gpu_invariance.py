@@ -72,6 +72,7 @@ def test_a_rank_is_given_the_time_for_that(monkeypatch):
         parallel_config=SimpleNamespace(tensor_parallel_size=1),
         device_config=SimpleNamespace(device_type="cuda"),
         lora_config=None,
+        speculative_config=None,
     )
     invariant = StepCost.of(config)
     monkeypatch.delenv(VARIABLE)

@@ -26,7 +26,6 @@ from elastic_daemon.rank.groups.mesh import LOOK_UP_S
 from elastic_daemon.rank.heartbeat import (
     BEAT_S,
     PATIENCE_S,
-    STRETCH,
     TRANSFER_S,
     BeatingQueue,
     NoPage,
@@ -36,7 +35,7 @@ from elastic_daemon.rank.heartbeat import (
 )
 from elastic_daemon.rank.held_tokens import REQUESTS_A_STEP, HeldTokens
 from elastic_daemon.rank.idle_steps import IdleSteps
-from elastic_daemon.rank.step_cost import StepCost
+from elastic_daemon.rank.step_cost import STRETCH, StepCost
 from tests.contract.group_ranks import Ranks, all_do, build, checked, running
 from tests.e2e.service_manager import wait_until
 from tests.page_directory import PageDirectory
@@ -337,6 +336,17 @@ def test_so_are_many_answers_to_one_long_prompt(tmp_path, requests, drafts, laye
         assert (reader.read().allowance_ns / 1e9, steps.busy_s) == pytest.approx((STRETCH * layer_s, 10 * layer_s))
         steps.land()
         assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
+
+
+def test_so_are_many_tokens_that_a_deep_model_drafts_behind(tmp_path):
+    names = list(map(str, range(200)))
+    planned = scheduled(dict.fromkeys(names, 3), drafts={name: [7, 7] for name in names})
+    planned.scheduled_cached_reqs = SimpleNamespace(req_ids=names, num_computed_tokens=[2] * 200)
+    page = HeartbeatWriter(tmp_path, 0, 1)
+    steps = Steps(page, cost=StepCost(layers=110, token_s=1e-4, stretch=104))
+    with PageReader(page.path) as reader:
+        steps.launch(planned)
+        assert (reader.read().allowance_ns / 1e9, steps.busy_s) == pytest.approx((104 * 0.06, 110 * 0.06))
 
 
 def test_so_is_a_large_picture_of_which_a_step_computes_few_tokens(tmp_path):
