@@ -36,6 +36,7 @@ from elastic_daemon.host.runtime_dir import RuntimeDir
 from elastic_daemon.host.titles import keep_room
 from elastic_daemon.settings.settings import MAX_RANKS, Device, Settings
 from elastic_daemon.settings.sources import Sources
+from elastic_daemon.settings.variables import require_modelscope
 from elastic_daemon.supervisor.terminal import GRACE_S, Terminal
 from elastic_daemon.telemetry.logs import configure_logging
 from watchdog.notify import Notifier, Supervision
@@ -94,6 +95,7 @@ def run_joining(arguments: Joining) -> int:
         raise ConfigError(f"--name {arguments.name}: expected a name without @")
     if not all(is_port(str(port)) for port in arguments.ports) or len({*arguments.ports}) < len(arguments.ports):
         raise ConfigError(f"{', '.join(map(str, arguments.ports))}: expected ports for clients, 1 to 65535, each once")
+    require_modelscope(os.environ)
     context = client_side(arguments.hosts_key)
     bound = tuple(bind(arguments.host, port, listen=False) for port in arguments.ports)
     prepare_process(arguments.runtime_dir)

@@ -86,14 +86,19 @@ FOREIGN = re.compile(
 SERVICE_LINK = re.compile(r"(tcp|udp|sctp)://")
 
 
+def require_modelscope(environ: Mapping[str, str]) -> None:
+    """Raises ConfigError if vLLM is to use it, and cannot."""
+    if environ.get(MODELSCOPE, "").strip().lower() in ("1", "true") and find_spec("modelscope") is None:
+        raise ConfigError(f"{MODELSCOPE} is set, and its package is missing: pip install modelscope, or unset it")
+
+
 def vllm_settings(environ: Mapping[str, str]) -> dict[str, tuple[str, str]]:
     """Setting -> variable and value, of those that vLLM's variables give.
 
     Raises:
         ConfigError: for a variable that switches on what does not exist here.
     """
-    if environ.get(MODELSCOPE, "").strip().lower() in ("1", "true") and find_spec("modelscope") is None:
-        raise ConfigError(f"{MODELSCOPE} is set, and its package is missing: pip install modelscope, or unset it")
+    require_modelscope(environ)
     found = {}
     for variable in SERVER_VARIABLES:
         value = environ.get(variable.name)

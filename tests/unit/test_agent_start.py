@@ -13,6 +13,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.host import agent
 from elastic_daemon.host.watchdog.desk import GpusBody
 from elastic_daemon.host.watchdog.gpus import VISIBLE
+from elastic_daemon.settings import variables
 from elastic_daemon.settings.settings import FOREVER_S, Device
 from elastic_daemon.wire.host_messages import VoidThere, Welcome
 from tests.unit.test_watch_side import listing
@@ -84,6 +85,14 @@ def test_quarantine_of_an_earlier_agent_is_kept(monkeypatch, tmp_path):
 def run(tmp_path, *flags, first="127.0.0.1:8311"):
     line = ["agent", first, "--hosts-key", str(tmp_path / "hosts.pem"), "--runtime-dir", str(tmp_path / "run"), *flags]
     return run_agent(make_parser().parse_args(line))
+
+
+def test_modelscope_needs_its_package_on_each_host(clean_environment, tmp_path):
+    clean_environment.setenv("ELASTIC_LOG_LEVEL", "info")  # so that it is put back
+    clean_environment.setenv(variables.MODELSCOPE, "1")
+    clean_environment.setattr(variables, "find_spec", lambda _: None)
+    with pytest.raises(ConfigError, match="pip install modelscope, or unset it"):
+        run(tmp_path)
 
 
 @pytest.fixture
