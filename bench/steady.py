@@ -36,7 +36,7 @@ from bench.steady_figures import Figures, Load, Round, Steady
 from elastic_daemon.cli.console import make_console
 from elastic_daemon.cli.drill.daemon import Display
 from elastic_daemon.errors import ElasticError
-from elastic_daemon.rank.rehearsal import own_tokens
+from elastic_daemon.rank.rehearsal import ALIGNED, TOKENS, own_tokens
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 
 CLIENTS, PROMPTS = "1,16,64,256", "64,2000"
@@ -90,6 +90,11 @@ def vocabulary(model: str | None) -> int:
 async def warm_kernels(server: Running, ids: int) -> None:
     """One prompt of each length for which Triton compiles. A server would else stand still for a second in whichever
     round first has such a step. Raises ElasticError."""
+    if server.longest <= TOKENS[-1] + ALIGNED:
+        say(
+            f"no prompt is long enough to compile the kernels for steps of more than {TOKENS[-1]} tokens: where loads "
+            f"have such steps, give both servers --max-model-len {2 * TOKENS[-1]}"
+        )
     async with client(server.url, FIRST_ANSWER_S) as asking:
         for length in own_tokens(server.longest - 1):
             prompt = random.Random(length).choices(range(steady_clients.FIRST_ID, ids), k=length)

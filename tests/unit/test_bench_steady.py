@@ -264,10 +264,11 @@ def test_a_client_that_is_refused_is_an_error() -> None:
         asyncio.run(_served(0.1, b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n"))
 
 
-def warmed(status):
+def warmed(status, longest=100):
     async def prompts():
         asked = []
         async with answering_server(b"HTTP/1.1 %d X\r\ncontent-length: 0\r\n\r\n" % status, asked) as running:
+            running.longest = longest
             await steady.warm_kernels(running, 100)
         return [json.loads(body)["prompt"] for body in asked]
 
@@ -278,6 +279,12 @@ def test_kernels_are_warmed_by_prompts_that_fit_and_that_no_cache_knows():
     prompts = warmed(200)
     assert {1, 63, 64, 96, 99} <= set(map(len, prompts)) and max(map(len, prompts)) == 99
     assert len({tuple(prompt[:16]) for prompt in prompts}) == len(prompts)
+
+
+@pytest.mark.parametrize(("longest", "large"), [(4096, set()), (8192, {8176, 8191})])
+def test_kernels_that_no_prompt_reaches_are_pointed_out(capsys, longest, large):
+    assert {len(prompt) for prompt in warmed(200, longest) if len(prompt) > 4096} == large
+    assert ("--max-model-len 8192" in "".join(capsys.readouterr())) is not bool(large)
 
 
 def test_a_server_that_refuses_to_be_warmed_is_an_error():
