@@ -109,11 +109,10 @@ def drafting_flags(method: str, directory: Path) -> tuple[str, ...]:
     drafting, served = {"method": method, "num_speculative_tokens": 2}, ()
     if method == "mtp":
         served = ("--model", str(add_prediction_layer(write("glm4_moe", directory))), "--dtype", "float32")
-    elif method in ("wider", "dense"):
-        drafting |= {
-            "method": "draft_model",
-            "model": str((write_wider if method == "wider" else write_dense)(directory)),
-        }
+    elif method == "wider":
+        drafting |= {"method": "draft_model", "model": str(write_wider(directory))}
+    elif method == "dense":
+        drafting |= {"method": "draft_model", "model": str(write_dense(directory))}
     elif method == "ngram":
         drafting["prompt_lookup_max"] = 2
     else:
