@@ -1,8 +1,9 @@
 """CUDA graphs that hold collectives: they end with the group whose collectives these are.
 
-A whole decode step is captured when all ranks of an epoch are about to run one of its size. Steps with prompts are
-graphs in pieces, from one attention layer to the next. Either these are captured in each epoch, too (`all_end`), or
-they end at expert layers as well, hold no collective, and are captured while a rank starts.
+A whole decode step is captured when all ranks of an epoch are about to run one of its size, and no larger graph will do
+(`step_schedule.py`). Steps with prompts are graphs in pieces, from one attention layer to the next. Either these are
+captured in each epoch, too (`all_end`), or they end at expert layers as well, hold no collective, and are captured
+while a rank starts.
 
 NCCL wants a collective to be in a graph on all ranks or on none. So ranks decide alike: by what they agree on before
 each step anyway, by a schedule that counts these steps, and by a word of each after a capture.
@@ -63,6 +64,7 @@ class _OnDemand(CudaGraphManager):
         """Whether no graph outlives its group: steps run without until they are captured."""
         self._kept: torch.cuda.CUDAGraph | None = None
         self._collectives: dict[BatchExecutionDescriptor, Any] = {}
+        self._sizes: dict[BatchExecutionDescriptor, list[BatchExecutionDescriptor]] = {}
         self._unused: list[Any] = []
         """Pieces of captures that some rank has failed in."""
         self._disposal = GraphDisposal(self.device)
@@ -137,6 +139,8 @@ class _OnDemand(CudaGraphManager):
         whole = wanted.cg_mode == CUDAGraphMode.FULL
         ends = whole or (self.all_end and wanted.cg_mode == CUDAGraphMode.PIECEWISE)
         able = ends and self.ready() and self._group() is not None
+        if able and wanted not in self._collectives:
+            wanted = self._schedule.padded(self._with_room_for(wanted), self._collectives)
         way = self._schedule.next(wanted, able, wanted in self._collectives)
         self._next = None
         if not ends:
@@ -147,6 +151,19 @@ class _OnDemand(CudaGraphManager):
         if self.all_end:
             return replace(wanted, cg_mode=CUDAGraphMode.NONE, num_reqs=requests)
         return self.dispatch(wanted.num_reqs or wanted.num_tokens, wanted.num_tokens, None, wanted.num_active_loras)
+
+    def _with_room_for(self, wanted: BatchExecutionDescriptor) -> list[BatchExecutionDescriptor]:
+        """That step, and then what ranks would agree on if one of them had more of the same, smallest first."""
+        if wanted not in self._sizes:
+            larger = [
+                step
+                for step in self._capture_descs.get(wanted.cg_mode, ())
+                if step.num_tokens > wanted.num_tokens
+                and (step.num_reqs or 0) >= (wanted.num_reqs or 0)
+                and replace(step, num_tokens=wanted.num_tokens, num_reqs=wanted.num_reqs) == wanted
+            ]
+            self._sizes[wanted] = [wanted, *sorted(larger, key=lambda step: step.num_tokens)]
+        return self._sizes[wanted]
 
     def run_fullgraph(self, desc: BatchExecutionDescriptor) -> Any:
         with self._counted():
@@ -289,7 +306,7 @@ def _agree_and_settle(
         options["need_eager"] = options.get("need_eager", False) or graphs.all_end
     wanted, agreed = _agree(graphs, requests, tokens, uniform, *arguments, **options)
     settled = graphs.settle(wanted, requests)
-    if agreed is not None and settled.num_tokens != wanted.num_tokens:  # pieces come in other sizes than whole steps
+    if agreed is not None and settled.num_tokens != wanted.num_tokens:  # padded, or pieces in place of a whole step
         agreed.num_tokens_across_dp.fill_(settled.num_tokens)
     if agreed is not None and agreed.uniform_token_count is not None and settled.cg_mode != CUDAGraphMode.FULL:
         # An idle rank makes up another batch for such a step, and a model that drafts holds its batch against this.

@@ -5,9 +5,10 @@ All ranks of a group count the same steps, and so decide alike without a word.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Hashable
+from collections import Counter, defaultdict
+from collections.abc import Container, Hashable, Sequence
 from enum import Enum, auto
+from typing import Protocol, TypeVar
 
 SEEN = 1
 """So many steps of a size run without a graph, and an epoch's first: after a fault clients get a token first, and many
@@ -17,6 +18,18 @@ PIECES_EVERY = 8192
 next. These two take as long as twenty others: a quarter of a percent."""
 BACK_OFF = 8
 """So many steps of a size run without a graph after its capture has failed, and that many times more each time."""
+PADDING = 100
+"""Steps of a size are padded to a larger one until that has added up to the tokens of so many of them. Its own graph
+costs two steps without one, as much as twenty to forty others, and a token of padding takes far less than a real one.
+Sizes are eight tokens apart: a load that varies would else have dozens captured in the first seconds of an epoch."""
+
+
+class Step(Protocol):
+    @property
+    def num_tokens(self) -> int: ...
+
+
+Size = TypeVar("Size", bound=Step)
 
 
 class Way(Enum):
@@ -33,6 +46,25 @@ class StepSchedule:
         self._steps = 0
         self._seen: Counter[Hashable] = Counter()
         self._failures: Counter[Hashable] = Counter()
+        self._padding: defaultdict[Hashable, float] = defaultdict(float)
+
+    def padded(self, sizes: Sequence[Size], captured: Container[Size]) -> Size:
+        """As what a step of the first of `sizes` is to run. The others have room for it, and ascend.
+
+        It takes the next graph that there is, or has one made for all sizes up to the next power of two.
+        """
+        own = sizes[0]
+        if own in captured:
+            return own
+        power = 1 << (own.num_tokens - 1).bit_length()
+        shared = [at for at, size in enumerate(sizes) if size.num_tokens <= power and not self._failures[size]][-1:]
+        larger = next((at for at in range(1, len(sizes)) if at in shared or sizes[at] in captured), None)
+        if larger is None:
+            return own
+        self._padding[own] += sizes[larger].num_tokens / own.num_tokens - 1
+        if self._padding[own] > PADDING * BACK_OFF ** self._failures[own]:
+            return own
+        return self.padded(sizes[larger:], captured)
 
     def next(self, size: Hashable, whole: bool, captured: bool) -> Way:
         """How the next step is to run. `whole`: it could be a graph; `captured`: there is one for this `size`."""

@@ -226,6 +226,35 @@ def test_ranks_know_the_size_of_pieces_that_take_the_place_of_a_whole_step(
     assert drafted.num_tokens == 8
 
 
+@pytest.mark.parametrize("graphs", ["pieces-end"], indirect=True)
+@pytest.mark.parametrize("large", [DECODE, MIXED], ids=["whole", "pieces"])
+def test_a_step_is_padded_to_a_graph_of_its_kind_and_all_ranks_know_to_how_much(graphs, group, large, monkeypatch):
+    small = dataclasses.replace(large, num_tokens=4, num_reqs=large.num_reqs and 4)
+    serve(graphs, large, FIRST_CAPTURE)
+    known = {"num_tokens_across_dp": torch.tensor([4, 4]), "uniform_token_count": large.uniform_token_count}
+    agreed = DPSyncState(**{field.name: known.get(field.name) for field in dataclasses.fields(DPSyncState)})
+    monkeypatch.setattr(step_graphs, "_agree", lambda *_, **__: (small, agreed))
+    settled, told = step_graphs._agree_and_settle(graphs, 3, 3, large.uniform_token_count)
+    assert (settled, told.num_tokens_across_dp.tolist()) == (large, [8, 8])
+    assert told.uniform_token_count == large.uniform_token_count
+    assert (list(graphs._collectives), graphs._next) == ([large], large)
+
+
+@pytest.mark.parametrize("graphs", ["pieces-end"], indirect=True)
+@pytest.mark.parametrize(
+    "other",
+    [
+        BatchExecutionDescriptor(FULL, 4, 2, uniform_token_count=2),
+        BatchExecutionDescriptor(FULL, 4, 4, max_query_len=2),
+        BatchExecutionDescriptor(PIECEWISE, 4, None),
+    ],
+    ids=["with-drafts", "with-some-drafts", "with-a-prompt"],
+)
+def test_no_step_takes_the_graph_of_another_kind(graphs, other):
+    serve(graphs, DECODE, FIRST_CAPTURE)
+    assert [graphs.settle(other, 2) for _ in range(SEEN + 1)][-1] == other
+
+
 def test_no_rank_replays_what_another_could_not_capture(graphs: StepGraphs, group: Group) -> None:
     group.others_can = False
     assert FULL not in serve(graphs, DECODE, 3 * FIRST_CAPTURE)
