@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import shutil
 import subprocess
-import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from elastic_daemon.model_size import file_identity
 from elastic_daemon.vllm_compat.checkpoint_identity import Checkpoint, CheckpointChanged, identify
 
 BUNDLED = Path(__file__).parents[2] / "elastic_daemon" / "models" / "tiny_moe"
@@ -132,17 +133,21 @@ def test_no_date_is_offered_for_weights_with_another_header(model: Path) -> None
         checkpoint.require_file(str(weights))
 
 
-def test_two_hundred_files_cost_next_to_nothing(tmp_path: Path) -> None:
+def test_of_two_hundred_files_only_the_headers_are_read(tmp_path, monkeypatch):
     header = json.dumps({f"model.layers.{n}.weight": {"dtype": "F32", "shape": [1]} for n in range(1000)}).encode()
     for number in range(200):
         with (tmp_path / f"model-{number:05}.safetensors").open("wb") as file:
             file.write(len(header).to_bytes(8, "little") + header)
             file.truncate(4 << 30)  # sparse
     checkpoint = identify(str(tmp_path))
-    seconds = []
-    for _ in range(5):
-        started = time.process_time()
-        checkpoint.require_all()
-        seconds.append(time.process_time() - started)
-    assert min(seconds) < 0.1
+    read_up_to = []
+
+    class Watched(io.FileIO):
+        def close(self):
+            read_up_to.append(self.tell())
+            super().close()
+
+    monkeypatch.setattr(file_identity, "open", lambda path, *_, **__: Watched(path), raising=False)
+    checkpoint.require_all()
+    assert read_up_to == [8 + len(header)] * 200
     assert isinstance(checkpoint, Checkpoint) and len(checkpoint.files) == 200
