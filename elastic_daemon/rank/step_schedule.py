@@ -24,7 +24,7 @@ costs two steps without one, as much as twenty to forty others, and a token of p
 Sizes are eight tokens apart: a load that varies would else have dozens captured in the first seconds of an epoch."""
 
 
-class Step(Protocol):
+class Step(Hashable, Protocol):
     @property
     def num_tokens(self) -> int: ...
 
