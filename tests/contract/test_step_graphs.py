@@ -154,6 +154,13 @@ def serve(graphs: StepGraphs, wanted: BatchExecutionDescriptor, steps: int) -> l
     return [graphs.settle(wanted, requests=3).cg_mode for _ in range(steps)]
 
 
+def agree_on(wanted, uniform, monkeypatch):
+    """Two ranks do, before the next step. `uniform`: the tokens of each request."""
+    known = {"num_tokens_across_dp": torch.tensor([wanted.num_tokens] * 2), "uniform_token_count": uniform}
+    agreed = DPSyncState(**{field.name: known.get(field.name) for field in dataclasses.fields(DPSyncState)})
+    monkeypatch.setattr(step_graphs, "_agree", lambda *_, **__: (wanted, agreed))
+
+
 def test_a_rank_tries_a_whole_step_as_it_starts_and_keeps_none(graphs: StepGraphs) -> None:
     assert graphs.able
     ran = graphs.ran  # type: ignore[attr-defined]
@@ -215,9 +222,7 @@ def test_ranks_know_the_size_of_pieces_that_take_the_place_of_a_whole_step(
     graphs: StepGraphs, wanted: BatchExecutionDescriptor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two requests with two drafts each. Expert layers exchange as many tokens as was agreed on."""
-    known = {"num_tokens_across_dp": torch.tensor([wanted.num_tokens] * 2), "uniform_token_count": 3}
-    agreed = DPSyncState(**{field.name: known.get(field.name) for field in dataclasses.fields(DPSyncState)})
-    monkeypatch.setattr(step_graphs, "_agree", lambda *_, **__: (wanted, agreed))
+    agree_on(wanted, 3, monkeypatch)
     settled, told = step_graphs._agree_and_settle(graphs, 2, 6, 3)
     assert (settled, told.num_tokens_across_dp.tolist()) == (MIXED, [8, 8])
     # An idle rank now makes up one request of eight tokens, and its model that drafts uses the agreement again.
@@ -231,9 +236,7 @@ def test_ranks_know_the_size_of_pieces_that_take_the_place_of_a_whole_step(
 def test_a_step_is_padded_to_a_graph_of_its_kind_and_all_ranks_know_to_how_much(graphs, group, large, monkeypatch):
     small = dataclasses.replace(large, num_tokens=4, num_reqs=large.num_reqs and 4)
     serve(graphs, large, FIRST_CAPTURE)
-    known = {"num_tokens_across_dp": torch.tensor([4, 4]), "uniform_token_count": large.uniform_token_count}
-    agreed = DPSyncState(**{field.name: known.get(field.name) for field in dataclasses.fields(DPSyncState)})
-    monkeypatch.setattr(step_graphs, "_agree", lambda *_, **__: (small, agreed))
+    agree_on(small, large.uniform_token_count, monkeypatch)
     settled, told = step_graphs._agree_and_settle(graphs, 3, 3, large.uniform_token_count)
     assert (settled, told.num_tokens_across_dp.tolist()) == (large, [8, 8])
     assert told.uniform_token_count == large.uniform_token_count
