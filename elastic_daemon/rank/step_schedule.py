@@ -19,9 +19,9 @@ next. These two take as long as twenty others: a quarter of a percent."""
 BACK_OFF = 8
 """So many steps of a size run without a graph after its capture has failed, and that many times more each time."""
 PADDING = 100
-"""Steps of a size are padded to a larger one until that has added up to the tokens of so many of them. Its own graph
-costs two steps without one, as much as twenty to forty others, and a token of padding takes far less than a real one.
-Sizes are eight tokens apart: a load that varies would else have dozens captured in the first seconds of an epoch."""
+"""Steps of a size are padded to a larger one until that has added up to the tokens of so many of them. An estimate: its
+own graph costs two steps without one, some twenty others, and experts pass over padding. Sizes are eight tokens apart,
+so that a load that varies would else have dozens captured in the first seconds of an epoch."""
 
 
 class Step(Hashable, Protocol):
