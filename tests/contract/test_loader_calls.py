@@ -60,3 +60,4 @@ def test_the_benchmark_loads_experts_in_each_way(tmp_path):
     assert status == 0, said[-3000:]
     found = json.loads((tmp_path / "found").read_text())
     assert found["experts"] > 0 and found["wrong"] == 0
+    assert {"as in a recovery", "from copies"} <= found["seconds"].keys()
