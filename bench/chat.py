@@ -1,0 +1,205 @@
+"""Serve chat requests with a trained model through a kill, a rejoin, a scale-down and a scale-up.
+
+Clients repeat a fixed set of greedy chat requests. Every stream must complete. With `VLLM_BATCH_INVARIANT=1` its tokens
+must also equal those of a run without faults; otherwise rounding may change them, and the report only counts that.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import shlex
+import signal
+import sys
+import time
+from collections.abc import Awaitable, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any
+
+import httpx
+from rich.table import Table
+
+from bench.command import make_parser, positive, say
+from bench.deployment import live, until_serving
+from bench.report import Report, conduct, figures_table
+from bench.servers import client
+from elastic_daemon.cli.drill.daemon import Daemon, victims_of
+from elastic_daemon.errors import ElasticError
+
+PROMPTS = (
+    "Explain why the sky is blue.",
+    "Write a Python function that merges two sorted lists.",
+    "Give me a simple way to bake bread.",
+    "What happened at the battle of Waterloo?",
+    "Prove that there are infinitely many primes.",
+    "Erzähle ein kurzes Märchen über einen Fuchs.",
+    "Write an SQL query that counts purchases per customer, and explain it.",
+    "Draft a polite email that declines a meeting.",
+)
+TIMEOUT_S = 900.0
+RETRY_S = 0.5
+
+
+@dataclass
+class Stream:
+    """One streamed response. `arrivals` has the request's start time, then the arrival time of each chunk."""
+
+    prompt: str
+    arrivals: list[float] = field(default_factory=list)
+    token_ids: list[int] = field(default_factory=list)
+    text: str = ""
+    error: str | None = "the stream ended without a finish reason"
+
+
+@dataclass
+class Phase:
+    """The streams that were in flight during one fault or resize."""
+
+    name: str
+    streams: int
+    lost: int
+    changed: int
+    max_itl_s: float
+    sample: str
+
+
+@dataclass
+class ChatReport(Report):
+    phases: list[Phase] = field(default_factory=list)
+    recoveries: Any = None
+
+    def tables(self) -> list[Table | str]:
+        table = figures_table("phase", "streams", "lost", "changed", "max ITL, ms")
+        for phase in self.phases:
+            table.add_row(
+                phase.name, str(phase.streams), str(phase.lost), str(phase.changed), f"{phase.max_itl_s * 1000:.0f}"
+            )
+        return [table, *(f"{phase.name}: {phase.sample!r}" for phase in self.phases)]
+
+
+async def chat(http: httpx.AsyncClient, prompt: str, max_tokens: int) -> Stream:
+    stream = Stream(prompt, [time.monotonic()])
+    body = {
+        "messages": [{"role": "user", "content": prompt}],
+        "max_tokens": max_tokens,
+        "temperature": 0,
+        "stream": True,
+        "return_token_ids": True,
+    }
+    try:
+        async with http.stream("POST", "/v1/chat/completions", json=body) as response:
+            async for line in response.raise_for_status().aiter_lines():
+                if not line.startswith("data: {"):
+                    continue
+                chunk = json.loads(line.removeprefix("data: "))
+                if "error" in chunk:
+                    stream.error = str(chunk["error"])
+                    break
+                for choice in chunk["choices"]:
+                    stream.arrivals.append(time.monotonic())
+                    stream.token_ids += choice.get("token_ids") or []
+                    stream.text += choice["delta"].get("content") or ""
+                    if choice.get("finish_reason") in ("stop", "length"):
+                        stream.error = None
+    except httpx.HTTPError as error:
+        stream.error = repr(error)
+    return stream
+
+
+async def under_load(url: str, options: argparse.Namespace, action: Awaitable[object]) -> list[Stream]:
+    """Run `action` once every client has completed a request, and return all streams up to its end."""
+    streams: list[Stream] = []
+    warm, done = asyncio.Barrier(options.clients + 1), asyncio.Event()
+
+    async def repeat(prompt: str) -> None:
+        async with client(url, TIMEOUT_S) as http:
+            streams.append(await chat(http, prompt, options.tokens))
+            await warm.wait()
+            while not done.is_set():
+                streams.append(stream := await chat(http, prompt, options.tokens))
+                if stream.error:
+                    await asyncio.sleep(RETRY_S)
+
+    clients = [asyncio.create_task(repeat(PROMPTS[index % len(PROMPTS)])) for index in range(options.clients)]
+    try:
+        await warm.wait()
+        # Half a response later, so that the fault interrupts decoding.
+        await asyncio.sleep(min(stream.arrivals[-1] - stream.arrivals[0] for stream in streams) / 2)
+        await action
+    finally:
+        done.set()
+        await asyncio.gather(*clients)
+    return streams
+
+
+async def run_cycle(report: ChatReport, daemon: Daemon, options: argparse.Namespace) -> None:
+    ranks = options.ranks
+    await until_serving(daemon, ranks)
+    async with client(daemon.url, TIMEOUT_S) as http:
+        reference = {prompt: await chat(http, prompt, options.tokens) for prompt in PROMPTS[: options.clients]}
+
+    async def request(path: str, body: dict[str, Any], active: int) -> None:
+        response = await daemon.post(path, body, TIMEOUT_S)
+        if response.is_error:
+            raise ElasticError(f"POST {path} returned {response.status_code}: {response.text}")
+        await until_serving(daemon, active)
+
+    async def kill() -> None:
+        with victims_of(await daemon.health(), [0]) as victims:
+            victims[0].send(signal.SIGKILL)
+        await until_serving(daemon, ranks - 1)
+
+    async def phase(name: str, action: Awaitable[object]) -> None:
+        say(f"  {name}")
+        streams = await under_load(daemon.url, options, action)
+        errors = [stream.error for stream in streams if stream.error]
+        changed = [s for s in streams if not s.error and s.token_ids != reference[s.prompt].token_ids]
+        itl, slowest = max(
+            ((b - a, s) for s in streams for a, b in pairwise(s.arrivals[1:])),
+            key=lambda gap: gap[0],
+            default=(0.0, streams[0]),
+        )
+        report.phases.append(Phase(name, len(streams), len(errors), len(changed), itl, slowest.text))
+        if errors:
+            report.problems.append(f"{name}: {len(errors)} streams failed, the first with: {errors[0]}")
+        if changed and os.environ.get("VLLM_BATCH_INVARIANT") == "1":
+            report.problems.append(f"{name}: {len(changed)} streams changed despite VLLM_BATCH_INVARIANT=1")
+
+    await phase("no fault", asyncio.sleep(0))
+    await phase("kill", kill())
+    await phase("rejoin", request("/ranks/0/release", {"drain_timeout": TIMEOUT_S}, ranks))
+    for name, size in (("scale down", ranks - 1), ("scale up", ranks)):
+        body = {"new_data_parallel_size": size, "drain_timeout": TIMEOUT_S}
+        await phase(name, request("/scale_elastic_ep", body, size))
+    report.recoveries = await daemon.get("/recoveries")
+
+
+def parser() -> argparse.ArgumentParser:
+    parser = make_parser("chat", __doc__)
+    parser.add_argument("--model", required=True, help="directory or Hugging Face id of a chat model")
+    parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu", help="default: %(default)s")
+    parser.add_argument("--ranks", type=positive, default=4, metavar="N", help="default: %(default)s")
+    parser.add_argument("--ranks-per-gpu", type=positive, default=1, metavar="R", help="default: %(default)s")
+    parser.add_argument("--clients", type=positive, default=16, metavar="N", help="default: %(default)s")
+    parser.add_argument("--tokens", type=positive, default=128, metavar="N", help="per response (default: %(default)s)")
+    parser.add_argument("--serve-args", default="", metavar="FLAGS", help="more flags for `elastic-daemon serve`")
+    return parser
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    options = parser().parse_args(arguments)
+    # The fewest slots that survive one loss, so that a kill forces experts to be loaded again.
+    flags = [options.model, "--device", options.device, "--survive-losses", "1", "--restore", "off"]
+    if options.ranks_per_gpu > 1:
+        flags += ["--ranks-per-gpu", str(options.ranks_per_gpu)]
+    flags += shlex.split(options.serve_args)
+    report = ChatReport()
+    work = live(report, options.model, options.ranks, lambda daemon: run_cycle(report, daemon, options), flags)
+    return conduct(report, work, options.json)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
