@@ -1,21 +1,21 @@
-# A daemon on two nodes of a Kubernetes cluster, with two ranks on each. docs/hosts.md explains it.
+# A daemon on two Kubernetes nodes with two ranks each: see docs/hosts.md#kubernetes.
 #
-# It takes the LeaderWorkerSet API in the cluster, a Secret `elastic-hosts` with the key of the hosts, and an image with
-# the daemon. Without a model it serves the bundled one.
+# It requires the LeaderWorkerSet API, a Secret `elastic-hosts` with the nodes' key, and an image with the daemon.
+# Without a model argument it serves the bundled model.
 apiVersion: leaderworkerset.x-k8s.io/v1
 kind: LeaderWorkerSet
 metadata:
   name: elastic
 spec:
-  # Each one would be a daemon of its own.
+  # Each replica would be a separate daemon.
   replicas: 1
   leaderWorkerTemplate:
     size: 2
-    # The daemon goes on when a pod is lost, and takes its ranks back when it returns. Any other policy ends all pods.
+    # The daemon survives a lost pod, and its ranks rejoin later. Any other policy restarts all pods.
     restartPolicy: None
     leaderTemplate:
       spec:
-        # --shutdown-timeout, and 20 seconds.
+        # --shutdown-timeout plus 20 seconds.
         terminationGracePeriodSeconds: 50
         enableServiceLinks: false
         automountServiceAccountToken: false
@@ -37,7 +37,8 @@ spec:
           - name: daemon
             image: elastic-daemon:0.1.0
             command: ["elastic-daemon", "serve"]
-            # A model would be the first of them: a folder of a volume that all pods mount, or a hub id.
+            # To serve a model, add it as the first argument: a Hugging Face id, or a directory on a volume that all
+            # pods mount.
             args:
               - --device=cpu
               - --data-parallel-size=4
@@ -61,8 +62,8 @@ spec:
                 containerPort: 8000
               - name: hosts
                 containerPort: 7700
-            # Programs and vLLM may take minutes to be read from a cold disk. Later on the daemon heals itself: a restart
-            # would cost all ranks, so it comes only when nothing has answered for a minute.
+            # Reading the code from a cold disk can take minutes. After startup the daemon recovers by itself, and a
+            # restart would lose all ranks, so the liveness probe allows a minute without a response.
             startupProbe:
               httpGet: {path: /livez, port: http}
               periodSeconds: 5
@@ -88,9 +89,9 @@ spec:
               - {name: key, mountPath: /etc/elastic-daemon, readOnly: true}
               - {name: shm, mountPath: /dev/shm}
               - {name: run, mountPath: /run/elastic}
-              # Compiled kernels and models of the hub: take a PersistentVolumeClaim if they are to outlive the pod.
+              # Compiled kernels and downloaded models. Use a PersistentVolumeClaim to keep them.
               - {name: home, mountPath: /var/cache/elastic}
-              # Wanted ranks and barred GPUs: take a PersistentVolumeClaim if they are to outlive the pod.
+              # The target size and barred GPUs. Use a PersistentVolumeClaim to keep them.
               - {name: state, mountPath: /var/lib/elastic}
         volumes:
           - name: key
@@ -107,7 +108,7 @@ spec:
             emptyDir: {}
     workerTemplate:
       spec:
-        # As above: when all pods are stopped, these ranks serve until the daemon's requests have finished.
+        # As above: when all pods stop, these ranks serve until the daemon's requests have finished.
         terminationGracePeriodSeconds: 50
         enableServiceLinks: false
         automountServiceAccountToken: false
@@ -117,7 +118,7 @@ spec:
           - name: agent
             image: elastic-daemon:0.1.0
             command: ["elastic-daemon", "agent"]
-            # The LeaderWorkerSet sets the variable: the name of the first pod.
+            # The LeaderWorkerSet sets this variable to the leader pod's name.
             args:
               - $(LWS_LEADER_ADDRESS):7700
               - --device=cpu
@@ -134,7 +135,7 @@ spec:
               - {name: shm, mountPath: /dev/shm}
               - {name: run, mountPath: /run/elastic}
               - {name: home, mountPath: /var/cache/elastic}
-              # Quarantine of GPUs: take a PersistentVolumeClaim if it is to outlive the pod.
+              # The GPU quarantine. Use a PersistentVolumeClaim to keep it.
               - {name: state, mountPath: /var/lib/elastic}
         volumes:
           - name: key
@@ -148,14 +149,14 @@ spec:
           - name: state
             emptyDir: {}
 ---
-# Where clients ask.
+# The endpoint for clients.
 apiVersion: v1
 kind: Service
 metadata:
   name: elastic-daemon
 spec:
-  # A daemon that is not ready still holds requests, and answers /health, /metrics and orders. Drop this as soon as
-  # there is another one to ask: with more replicas, or with maxSurge.
+  # A daemon that is not ready still holds requests and serves /health, /metrics and operations. Remove this if there is
+  # another daemon to route to: with more replicas, or with maxSurge.
   publishNotReadyAddresses: true
   selector:
     leaderworkerset.sigs.k8s.io/name: elastic
@@ -165,7 +166,7 @@ spec:
       port: 8000
       targetPort: http
 ---
-# Ranks compute over connections that are not encrypted: nobody else may reach them.
+# Traffic between ranks is not encrypted, so only the daemon's pods may reach them.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

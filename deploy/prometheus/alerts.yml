@@ -1,8 +1,7 @@
-# Alerts of elastic-daemon. Each is explained in docs/operations.md, under its name.
+# Alert rules for elastic-daemon. docs/operations.md#alerts has a section for each.
 #
-# Load with `rule_files` (prometheus.yml beside this file is an example). Change what is said of time and severity as
-# you like; the names are what the runbook goes by. `runbook_url` leads to the project's repository: docs/metrics.md says
-# how to have it lead to a page of yours.
+# Load this file with `rule_files`, as in prometheus.yml. Adjust durations and severities freely, but keep the names,
+# which the runbook uses. docs/metrics.md#prometheus-and-grafana shows how to point `runbook_url` at your own copy.
 groups:
   - name: elastic-daemon
     rules:
@@ -117,8 +116,8 @@ groups:
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#watchdog-down"
 
       - alert: GpuExcluded
-        # A signal has no series before its first verdict, and what begins at 1 has not increased: so what is new counts.
-        # But not what is new to a Prometheus that has been asking for less than ten minutes.
+        # A signal has no series before its first verdict, so increase() misses that one. New series therefore count
+        # too, unless Prometheus itself has been scraping for less than ten minutes.
         expr: >-
           increase(elastic_watchdog_verdicts_total{verdict=~"drain|exclude"}[10m]) > 0
           or (elastic_watchdog_verdicts_total{verdict=~"drain|exclude"}
@@ -143,7 +142,7 @@ groups:
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#control-loop-slow"
 
       - alert: FrontEndMissing
-        # Both come from the front end. With --disable-log-stats it has none of vLLM's.
+        # Both metrics come from the front end. With --disable-log-stats, only python_info exists.
         expr: elastic_epoch > 0 unless on (instance) (vllm:num_requests_running or python_info)
         for: 1m
         labels:

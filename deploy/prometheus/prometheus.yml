@@ -1,9 +1,7 @@
-# An example: what Prometheus needs to know of elastic-daemon.
+# An example Prometheus configuration for elastic-daemon: prometheus --config.file=deploy/prometheus/prometheus.yml
 #
-#   prometheus --config.file=deploy/prometheus/prometheus.yml
-#
-# /metrics needs no key, also where other routes do. With TLS, set `scheme: https`, and where
-# the daemon asks for certificates (--ssl-cert-reqs 2) `tls_config`, with `cert_file` and `key_file`.
+# /metrics never needs a key. With TLS, set `scheme: https`. If the daemon requires client certificates (--ssl-cert-reqs
+# 2), also set `cert_file` and `key_file` in `tls_config`.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s
@@ -12,7 +10,7 @@ rule_files:
   - alerts.yml
 
 scrape_configs:
-  - job_name: elastic-daemon  # the alert DaemonDown goes by this name
+  - job_name: elastic-daemon  # The alerts DaemonDown and SupervisorMissing match this name.
     static_configs:
       - targets:
           - localhost:8000
