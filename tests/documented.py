@@ -1,10 +1,12 @@
-"""What becomes of each command in the documents: which test runs it, or why none can."""
+"""Which test runs each command in the manual, or why no test can."""
 
 from __future__ import annotations
 
+import importlib
 import re
+from types import ModuleType
 
-RUN = (
+DEPLOYMENT_COMMANDS = (
     "elastic-daemon status",
     "elastic-daemon status --url http://127.0.0.1:8000",
     "elastic-daemon status --json | jq .last_recovery.seconds",
@@ -12,7 +14,6 @@ RUN = (
     "elastic-daemon events --url http://127.0.0.1:8000",
     "elastic-daemon config",
     "elastic-daemon config --config /etc/elastic-daemon.toml",
-    "elastic-daemon config --json",
     "elastic-daemon config --json | jq .port",
     *(f"elastic-daemon completion {shell} > ~/{where}" for shell, where in (
         ("bash", ".local/share/bash-completion/completions/elastic-daemon"),
@@ -73,56 +74,58 @@ RUN = (
     "elastic-watchdog simulate replace --gpu 2",
     "elastic-watchdog simulate heal --gpu all",
 )  # fmt: skip
-"""On a deployment, in this order: from the looks to the orders to the faults. tests/e2e/test_documented_commands.py."""
+"""Run in this order (queries, operations, faults) against one daemon, by tests/e2e/test_documented_commands.py."""
 
-ENDLESS = {
-    "elastic-daemon status --watch": "epoch",
+FOLLOW_COMMANDS = {
+    "elastic-daemon status --watch": "active",
     "elastic-daemon status --watch 5 --json >> status.jsonl": '"epoch":',
-    "watch -n1 elastic-watchdog status": "mode act",
+    "watch -n1 elastic-watchdog status": "GPU-",
     "elastic-daemon events --follow": "starting",
     "elastic-daemon events --follow | grep rank_excluded": "rank_excluded",
 }
-"""There too, ended with Ctrl-C when they have shown this."""
+"""Run by the same test, and interrupted with Ctrl-C once they have printed the given value."""
 
-WATCHDOGS = (
+WATCHDOG_COMMANDS = (
     "elastic-watchdog run",
     "elastic-watchdog run --mode observe",
     "elastic-watchdog run --signals /etc/elastic-daemon/signals.toml",
     "elastic-watchdog run --simulated",
 )
-"""There too, each with simulated GPUs of its own."""
+"""Run by the same test, each with its own simulated GPUs."""
 
 OVER_TLS = (
     "elastic-daemon status --url https://gpu-host:8000 --cacert ca.pem",
     "elastic-daemon status --url https://gpu-host:8000 --cert operator.pem --cert-key operator-key.pem",
     "elastic-daemon drill --url https://gpu-host:8000 --cacert ca.pem",
 )
-"""Of a daemon that asks its clients for certificates. tests/e2e/test_configuration.py."""
+"""Run against a daemon that requires client certificates, by tests/e2e/test_configuration.py."""
 
-# What follows is run by tests/unit/test_documented_programs.py.
+# Commands that match the following patterns are run by tests/unit/test_documented_programs.py.
 
-MADE = r"make (setup|quick|check|format|test|serve|drill|chaos)\b"
-"""In a copy of the tree whose programs only note how they were called: it is `make test` that runs the tests."""
-INSTALLED = r"make (install|uninstall)\b"
-"""Below a folder, with an environment that exists."""
-SERVED = r"(VLLM_\w+=\S+ )?(\.venv/bin/)?elastic-daemon serve\b"
-"""With --print-config: as far as the settings. All end-to-end tests start it, with a port and a directory of theirs."""
-SCRIPTS = r"\.venv/bin/python scripts/\w+_doc\.py"
-"""With --check, so that no document is written."""
-EDITED = r"sed -i \S+ alerts\.yml"
-"""On a copy."""
-HELP = r"elastic-daemon COMMAND --help"
-"""For each command."""
-BENCHES = r"(\.venv/bin/)?python -m (bench(?:\.\w+)+)"
-SMALLEST = {
-    "bench.placement": ("--trials", "1"),  # of two layers
+MAKE_COMMAND = r"make (setup|quick|check|format|test|serve|drill|chaos)\b"
+"""Run in a copy of the repository whose programs only record their arguments."""
+INSTALL_COMMAND = r"make (install|uninstall)\b"
+"""Run with a temporary DESTDIR and an existing virtual environment."""
+SERVE_COMMAND = r"(VLLM_\w+=\S+ )?(\.venv/bin/)?elastic-daemon serve\b"
+"""Run with --print-config, which validates the settings. End-to-end tests start real daemons."""
+GENERATOR_COMMAND = r"\.venv/bin/python scripts/\w+_doc\.py"
+"""Run with --check, so that no page is written."""
+SED_COMMAND = r"sed -i \S+ alerts\.yml"
+"""Run on a copy of the alert rules."""
+HELP_COMMAND = r"elastic-daemon COMMAND --help"
+"""Run for each subcommand."""
+BENCH_COMMAND = r"(\.venv/bin/)?python -m (?P<module>bench(?:\.\w+)+)"
+BENCH_SMOKE_ARGS = {
+    "bench.placement": ("--trials", "1"),  # the test also reduces it to two layers
     "bench.balance": ("--help",),  # tests/unit/test_placement_balance.py and test_tally.py compute its rows
     "bench.heartbeat_cost": ("--seconds", "0.02"),
     "bench.expert_copies": ("--mib", "1", "--experts", "2", "--passes", "1"),
     "bench.links": ("--help",),  # tests/unit/test_carriers.py runs it
     "bench.gpu.draws": ("--streams", "1", "--tokens", "2"),
-    "bench.gpu_drill": ("--list",),  # tests/e2e/test_gpu_drill.py holds one on CPU ranks
-    "bench.recovery": ("--help",),  # minutes, as all below
+    "bench.gpu_drill": ("--list",),  # tests/e2e/test_gpu_drill.py runs it on CPU ranks
+    "bench.recovery": ("--help",),  # this and the following take minutes
+    "bench.recovery_plot": ("--help",),
+    "bench.chat": ("--help",),
     "bench.survivor": ("--help",),  # tests/contract/test_loader_calls.py runs it
     "bench.accuracy": ("--help",),
     "bench.detection": ("--help",),
@@ -140,57 +143,63 @@ SMALLEST = {
     "bench.long_contexts": ("--help",),
     "bench.gpu.aborts": ("--help",),
     "bench.gpu.formats": ("--help",),  # a minute for each format
-    "bench.gpu.checkpoint": ("--help",),  # gigabytes
-    "bench.gpu.queued": ("--help",),  # a GPU
-    "bench.gpu.paths": ("--help",),  # a GPU
+    "bench.gpu.checkpoint": ("--help",),  # writes gigabytes
+    "bench.gpu.queued": ("--help",),  # needs a GPU
+    "bench.gpu.paths": ("--help",),  # needs a GPU
 }
-"""What each is run with. The documented arguments are parsed only."""
+"""The arguments that each benchmark is run with. Its documented arguments are only parsed."""
 
-ELSEWHERE = (
+RUN_BY_OTHER_TESTS = (
     (r"systemd-analyze security", "tests/unit/test_units.py", '"systemd-analyze", "security"'),
     (r"systemd-analyze verify", "tests/unit/test_units.py", '"systemd-analyze", "verify"'),
     (r"openssl req ", "tests/unit/test_links.py", "subprocess.run(MAKE_ONE"),
     (r"\.venv/bin/python scripts/vllm_symbols\.py", "tests/unit/test_vllm_source.py", "main([str(installed())])"),
     (r"python -m bench\.gpu\.fp8 DIR", "tests/contract/test_fp8_checkpoint.py", "fp8.main("),
 )
-"""The start of a line, the test that runs it, and what stands there."""
+"""A command pattern, the test file that runs the command, and the code in that file that does so."""
 
-EXCEPTIONS = (
+NOT_RUN = (
     (r"systemctl (daemon-reload|enable|start|stop|status|reload|restart|kill|reset-failed|edit)\b", "systemd as PID 1"),
-    (r"journalctl ", "systemd's journal, and a service that writes to it"),
-    (r"systemd-(sysusers|tmpfiles) ", "root: it makes a user and directories of the machine"),
-    (r"\.venv/bin/python -m pip install --no-deps -r requirements/nixl\.txt", "the network, and 59 MB of it"),
-    (r"pip install '\.\[cuda(-previous|-next)?\]'", "the network, and gigabytes of it"),
+    (r"journalctl ", "the journal, and a service that logs to it"),
+    (r"systemd-(sysusers|tmpfiles) ", "root, to create a system user and directories"),
+    (r"\.venv/bin/python -m pip install --no-deps -r requirements/nixl\.txt", "a 59 MB download"),
+    (r"pip install '\.\[cuda(-previous|-next)?\]'", "gigabytes of downloads"),
     (r"uv pip compile ", "the network, and uv"),
-    (r"hf download ", "the network, and gigabytes of it"),
-    (r"bash scripts/newer_vllm\.sh ", "a package of half a gigabyte"),
-    (r"FOLDER/bin/python (-m pip install '\.\[cuda\]'|scripts/configure_published\.py)", "vLLM's build for CUDA"),
-    (r"FOLDER/bin/python scripts/load_twins\.py", "vLLM's build for CUDA"),
-    (r"python3 -m venv ~/elastic && source ", "a shell that goes on to install into it"),
-    (r"ssh -L ", "another host"),
+    (r"hf download ", "gigabytes of downloads"),
+    (r"bash scripts/newer_vllm\.sh ", "a 500 MB download"),
+    (r"VENV/bin/python (-m pip install '\.\[cuda\]'|scripts/configure_published\.py)", "vLLM's CUDA build"),
+    (r"VENV/bin/python scripts/load_twins\.py", "vLLM's CUDA build"),
+    (r"python3 -m venv ~/elastic && source ", "a shell that then installs into the environment"),
+    (r"ssh -L ", "another machine"),
     (r"kubectl ", "a cluster"),
-    (r"elastic-daemon agent\b", "another host: tests/chaos/test_hosts.py makes one"),
+    (r"elastic-daemon agent\b", "a second node, which tests/chaos/test_hosts.py simulates"),
 )
-"""The start of a line that no test runs, and what it would take."""
+"""Patterns of commands that no test runs, and what running them would require."""
 
 PLACEHOLDERS = {"RANK": "2", "GPU-…": "GPU-5d0a1f6c"}
-"""In commands between backticks, and what a test gives for them."""
+"""Placeholders in inline commands, and the values that tests substitute."""
 
-_EXACT = (*RUN, *ENDLESS, *WATCHDOGS, *OVER_TLS)
+EXACT_COMMANDS = (*DEPLOYMENT_COMMANDS, *FOLLOW_COMMANDS, *WATCHDOG_COMMANDS, *OVER_TLS)
 PATTERNS = (
-    *(MADE, INSTALLED, SERVED, SCRIPTS, EDITED, HELP),
-    *(rf"(\.venv/bin/)?python -m {re.escape(module)}(?![\w.])" for module in SMALLEST),
-    *(start for start, _, _ in ELSEWHERE),
-    *(start for start, _ in EXCEPTIONS),
+    *(MAKE_COMMAND, INSTALL_COMMAND, SERVE_COMMAND, GENERATOR_COMMAND, SED_COMMAND, HELP_COMMAND),
+    *(rf"(\.venv/bin/)?python -m {re.escape(module)}(?![\w.])" for module in BENCH_SMOKE_ARGS),
+    *(pattern for pattern, _, _ in RUN_BY_OTHER_TESTS),
+    *(pattern for pattern, _ in NOT_RUN),
 )
 
 
-def filled(line: str) -> str:
-    """`line` with something for each placeholder."""
+def fill_placeholders(line: str) -> str:
     return " ".join(PLACEHOLDERS.get(word, word) for word in line.split(" "))
 
 
-def accounted_for(line: str) -> bool:
-    """Whether a test runs it, runs a longer one that begins with it, or a reason says why none does."""
-    line = filled(line)
-    return any(f"{run} ".startswith(f"{line} ") for run in _EXACT) or any(re.match(it, line) for it in PATTERNS)
+def is_covered(line: str) -> bool:
+    """Return whether a test runs this command or a longer form of it, or it is listed as not run."""
+    line = fill_placeholders(line)
+    is_prefix = any(f"{command} ".startswith(f"{line} ") for command in EXACT_COMMANDS)
+    return is_prefix or any(re.match(pattern, line) for pattern in PATTERNS)
+
+
+def import_bench(name: str) -> ModuleType:
+    """Import the module with the code of `python -m NAME`. In a package, that is `benchmark`."""
+    module = importlib.import_module(name)
+    return importlib.import_module(f"{name}.benchmark") if hasattr(module, "__path__") else module

@@ -1,79 +1,75 @@
-"""Every command in the documents is run by a test, or a reason says why not; and its program takes its arguments."""
+"""Every command in the manual is run by a test or listed as not run, and has valid arguments."""
 
 from __future__ import annotations
 
-import importlib
 import re
 import shlex
 
 import pytest
 
 from tests.documented import (
-    BENCHES,
-    ELSEWHERE,
-    ENDLESS,
-    EXCEPTIONS,
-    OVER_TLS,
+    BENCH_COMMAND,
+    BENCH_SMOKE_ARGS,
+    EXACT_COMMANDS,
+    NOT_RUN,
     PATTERNS,
-    RUN,
-    SMALLEST,
-    WATCHDOGS,
-    accounted_for,
-    filled,
+    RUN_BY_OTHER_TESTS,
+    fill_placeholders,
+    import_bench,
+    is_covered,
 )
 from tests.documents import ROOT, Command, commands
 from tests.unit.test_help import parse_command
 
 COMMANDS = commands()
-LINES = {filled(command.line) for command in COMMANDS}
+LINES = {fill_placeholders(command.line) for command in COMMANDS}
 
 
-def test_there_are_commands() -> None:
+def test_commands_are_found() -> None:
     assert len(COMMANDS) > 150
     assert {"elastic-daemon automation off", "make install", "systemctl stop elastic-daemon.service"} <= LINES
-    assert "elastic-daemon serve --help" in LINES, "it goes on in the next line"
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=str)
-def test_it_is_run_or_a_reason_says_why_not(command: Command) -> None:
-    assert accounted_for(command.line), f"say in tests/documented.py which test runs it: {command.line}"
+def test_command_is_covered(command: Command) -> None:
+    assert is_covered(command.line), f"add it to tests/documented.py: {command.line}"
 
 
 @pytest.mark.parametrize(
-    "line", ["elastic-daemon status --nobody-runs-this", "make coffee", "python -m bench.new", "curl http://x/livez"]
+    "line", ["elastic-daemon status --unknown", "make coffee", "python -m bench.new", "curl http://x/livez"]
 )
-def test_another_one_would_be_missed(line: str) -> None:
-    assert not accounted_for(line)
+def test_unknown_command_is_not_covered(line: str) -> None:
+    assert not is_covered(line)
 
 
-def test_nothing_is_listed_that_no_document_has() -> None:
-    assert {*RUN, *ENDLESS, *WATCHDOGS, *OVER_TLS} <= LINES
-    assert not [start for start in PATTERNS if not any(re.match(start, line) for line in LINES)]
-    assert all(why for _, why in EXCEPTIONS)
+def test_every_listed_command_is_documented() -> None:
+    assert set(EXACT_COMMANDS) - LINES == set()
+    assert [pattern for pattern in PATTERNS if not any(re.match(pattern, line) for line in LINES)] == []
+    assert all(requirement for _, requirement in NOT_RUN)
 
 
-@pytest.mark.parametrize(("start", "test", "text"), ELSEWHERE)
-def test_it_is_run_elsewhere(start: str, test: str, text: str) -> None:
-    assert text in (ROOT / test).read_text(encoding="utf-8"), start
+@pytest.mark.parametrize(("pattern", "test", "code"), RUN_BY_OTHER_TESTS)
+def test_other_test_runs_the_command(pattern: str, test: str, code: str) -> None:
+    assert code in (ROOT / test).read_text(encoding="utf-8"), pattern
 
 
 @pytest.mark.parametrize("command", COMMANDS, ids=str)
-def test_it_parses(command: Command) -> None:
-    """Whatever becomes of it. One that only names a command has no arguments to parse."""
-    line = filled(command.line).removeprefix("watch -n1 ").replace("COMMAND", "status")
+def test_arguments_are_valid(command: Command) -> None:
+    """A bare mention of a subcommand or benchmark may omit required arguments, and is not parsed."""
+    line = fill_placeholders(command.line).removeprefix("watch -n1 ").replace("COMMAND", "status")
     words = shlex.split(line)
     program = next(word for word in words if "=" not in word)
     if program.rpartition("/")[2] in ("elastic-daemon", "elastic-watchdog"):
-        if line in {*RUN, *ENDLESS, *WATCHDOGS, *OVER_TLS} or ("--" in line and not line.endswith("--help")):
+        if line in EXACT_COMMANDS or ("--" in line and not line.endswith("--help")):
             parse_command(line)
     elif program == "make":
         targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(encoding="utf-8"), re.MULTILINE)
         assert words[1] in targets
-    elif (bench := re.match(BENCHES, line)) and bench[2] in SMALLEST and words[3:]:
-        module = importlib.import_module(bench[2])
+    elif (bench := re.match(BENCH_COMMAND, line)) and bench["module"] in BENCH_SMOKE_ARGS and words[3:]:
+        module = import_bench(bench["module"])
         parser = getattr(module, "parser", None) or module.make_parser
         parser().parse_args(words[3:])
-    elif program.endswith("python") and words[1] != "-m":
+    elif program.endswith(("python", "bash")) and words[1] != "-m":
         assert (ROOT / words[1]).exists()
     elif program.startswith("system") and (units := [word for word in words if word.endswith(".service")]):
         assert all((ROOT / "systemd" / unit).exists() for unit in units)

@@ -1,8 +1,7 @@
-"""Documented commands that need no daemon: make, benches as small as they go, `serve` as far as its settings."""
+"""The manual's commands that need no daemon: make targets, benchmarks, page generators and `serve` settings."""
 
 from __future__ import annotations
 
-import importlib
 import os
 import re
 import runpy
@@ -15,7 +14,15 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.settings.settings import BUNDLED_MODEL
-from tests.documented import EDITED, INSTALLED, MADE, SCRIPTS, SERVED, SMALLEST
+from tests.documented import (
+    BENCH_SMOKE_ARGS,
+    GENERATOR_COMMAND,
+    INSTALL_COMMAND,
+    MAKE_COMMAND,
+    SED_COMMAND,
+    SERVE_COMMAND,
+    import_bench,
+)
 from tests.documents import ROOT, commands
 from tests.unit.command_line import run
 from tests.unit.test_help import all_commands
@@ -32,92 +39,102 @@ def matching(pattern: str) -> list[str]:
 
 
 CHECKS = ["setup.sh", "python -m ruff check .", "python -m ruff format --check .", "python -m mypy watchdog"]
-
-
-RUNS = {
+STAGE_OPTIONS = {
     "unit": "-n 2 --dist worksteal",
     "contract": "-n 3 --dist loadfile",
     "e2e": "-n 2 --dist loadfile",
+    "chaos": "-n 2 --dist loadfile",
 }
 
 
 def staged(*stages: str, more: str = "") -> list[str]:
-    pytest = {"contract": "tests.warm_pytest"}
-    runs = [f"python -m {pytest.get(stage, 'pytest')} {RUNS[stage]} tests/{stage}{more}" for stage in stages]
+    """Return the calls of `make test` for these stages."""
+    runners = {"contract": "tests.warm_pytest"}
+    runs = [
+        f"python -m {runners.get(stage, 'pytest')} {STAGE_OPTIONS[stage]} -m not slow tests/{stage}{more}"
+        for stage in stages
+    ]
     return [*CHECKS, *runs]
 
 
-MAKES = {
-    "make setup": CHECKS[:1],
+QUICK = "python -m pytest tests/unit -q -n 2 --dist worksteal -m not long and not slow --hypothesis-profile=quick"
+MULTIMODAL = "python -m pytest -n 2 --dist loadfile -m multimodal tests/chaos"
+EXPECTED_CALLS = {
+    "make setup": ["setup.sh"],
     "make check": CHECKS,
-    "make quick": ["setup.sh", "python -m ruff check .",
-                   "python -m pytest tests/unit -q -n 2 --dist worksteal -m not long --hypothesis-profile=quick"],
+    "make quick": ["setup.sh", "python -m ruff check .", QUICK],
     "make format": ["setup.sh", "python -m ruff check --fix-only --quiet .", "python -m ruff format ."],
     "make drill": ["setup.sh", "elastic-daemon drill"],
     "make serve": ["setup.sh", "elastic-daemon serve"],
-    'make serve ARGS="…"': ["setup.sh", "elastic-daemon serve …"],
     "make chaos": ["setup.sh", "python -m bench.chaos"],
     'make chaos ARGS="--seed 5"': ["setup.sh", "python -m bench.chaos --seed 5"],
+    'make chaos ARGS="--seed 1094816207"': ["setup.sh", "python -m bench.chaos --seed 1094816207"],
+    "make test-all": ["setup.sh", "test_all.sh"],
     "make test-newer": ["setup.sh", "test_newer.sh"],
-    "make test-pictures": ["setup.sh", "torchvision_for_tests.sh",
-                           "python -m pytest -n 2 tests/chaos/test_pictures.py"],
-    "make test": staged("unit", "contract", "e2e"),
+    "make test-multimodal": ["setup.sh", "torchvision_for_tests.sh", MULTIMODAL],
+    "make test": staged(*STAGE_OPTIONS),
     'make test STAGES="unit contract"': staged("unit", "contract"),
-    'make test PYTEST_ARGS="-k test_placement"': staged("unit", "contract", "e2e", more=" -k test_placement"),
-    "make test REQUIRE_TOOLS=1": [f"{call} with all tools" if call != "setup.sh" else call
-                                  for call in staged("unit", "contract", "e2e")],
-}  # fmt: skip
-"""By command: what it calls."""
+    'make test PYTEST_ARGS="-k test_placement"': staged(*STAGE_OPTIONS, more=" -k test_placement"),
+    "make test REQUIRE_TOOLS=1": ["setup.sh", *(f"{call} with all tools" for call in staged(*STAGE_OPTIONS)[1:])],
+    'make serve ARGS="--port 8001"': ["setup.sh", "elastic-daemon serve --port 8001"],
+}
+"""The programs that each documented make command must call."""
 
 
 @pytest.fixture
 def tree(tmp_path: Path) -> Path:
-    """The Makefile and its scripts, with programs that note how they are called, and nothing else."""
+    """A copy of the Makefile and its scripts, with stub programs that record their arguments."""
     for name in ("Makefile", "scripts/check.sh", "scripts/test.sh"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
-    noted = 'echo "$(basename "$0")" "$@" ${REQUIRE_TOOLS:+with all tools} >> calls\n'
-    for script in ("setup.sh", "test_newer.sh", "torchvision_for_tests.sh"):
+    recorded = 'echo "$(basename "$0")" "$@" ${REQUIRE_TOOLS:+with all tools} >> calls\n'
+    for script in ("setup.sh", "test_all.sh", "test_newer.sh", "torchvision_for_tests.sh"):
         (tmp_path / "scripts" / script).write_text('echo "$(basename "$0")" >> calls\n')
     for program in ("python", "elastic-daemon"):
         (path := tmp_path / ".venv" / "bin" / program).parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(f"#!/bin/sh\n{noted}")
+        path.write_text(f"#!/bin/sh\n{recorded}")
         path.chmod(0o755)
-    for name in ("watchdog/__init__.py", *(f"tests/{stage}/test_it.py" for stage in ("unit", "contract", "e2e"))):
+    for name in ("watchdog/__init__.py", *(f"tests/{stage}/test_it.py" for stage in STAGE_OPTIONS)):
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).touch()
     return tmp_path
 
 
-def clean() -> dict[str, str]:
-    """Without what another make hands down: this test may run in one."""
-    own = ("MAKEFLAGS", "MFLAGS", "MAKELEVEL", "MAKEOVERRIDES", "STAGES", "PYTEST_ARGS", "REQUIRE_TOOLS", "ARGS")
-    return {name: value for name, value in os.environ.items() if name not in own}
+def environment_without_make() -> dict[str, str]:
+    """Return the environment without the variables of a parent make, which may be running this test."""
+    inherited = ("MAKEFLAGS", "MFLAGS", "MAKELEVEL", "MAKEOVERRIDES", "STAGES", "PYTEST_ARGS", "REQUIRE_TOOLS", "ARGS")
+    return {name: value for name, value in os.environ.items() if name not in inherited}
 
 
 def shell(line: str, where: Path) -> None:
-    done = subprocess.run(
-        ["bash", "-c", line], cwd=where, env=clean(), capture_output=True, text=True, timeout=60, check=False
+    result = subprocess.run(
+        ["bash", "-c", line],
+        cwd=where,
+        env=environment_without_make(),
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
     )
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
-@pytest.mark.parametrize("line", matching(MADE))
-def test_make_calls_what_it_should(line: str, tree: Path) -> None:
+@pytest.mark.parametrize("line", matching(MAKE_COMMAND))
+def test_make_calls_the_expected_programs(line: str, tree: Path) -> None:
     shell(line, tree)
-    noted = re.sub(r" --junit-xml=\S+", "", (tree / "calls").read_text())  # a temporary file
-    calls = [call for call in noted.splitlines() if "tests.nursery" not in call]
-    assert split(calls) == split(MAKES[line])  # checks run beside the first tests
+    recorded = re.sub(r" --junit-xml=\S+", "", (tree / "calls").read_text())
+    calls = [call for call in recorded.splitlines() if not re.search("tests.nursery|junit_summary", call)]
+    assert split(calls) == split(EXPECTED_CALLS[line])  # The checks run concurrently with the tests.
 
 
 def split(calls: list[str]) -> tuple[list[str], list[str]]:
-    """The checks, and the others."""
+    """Separate the static checks from the other calls."""
     checks = [call for call in calls if call.startswith(tuple(CHECKS))]
     return checks, [call for call in calls if call not in checks]
 
 
-@pytest.mark.parametrize("line", matching(INSTALLED))
-def test_make_installs_and_takes_away(line: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("line", matching(INSTALL_COMMAND))
+def test_install_and_uninstall(line: str, tmp_path: Path) -> None:
     given = dict(word.split("=") for word in shlex.split(line)[2:])
     environment(tmp_path / "venv")
     stage = f"DESTDIR={tmp_path / 'stage'} VENV={tmp_path / 'venv'}"
@@ -130,8 +147,8 @@ def test_make_installs_and_takes_away(line: str, tmp_path: Path) -> None:
         assert not unit.exists()
 
 
-@pytest.mark.parametrize("line", matching(SERVED))
-def test_serve_takes_its_settings(line: str, tmp_path: Path, clean_environment: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("line", matching(SERVE_COMMAND))
+def test_serve_accepts_the_settings(line: str, tmp_path: Path, clean_environment: pytest.MonkeyPatch) -> None:
     (tmp_path / "model").symlink_to(BUNDLED_MODEL)
     (tmp_path / "elastic-daemon.toml").write_text("survive_losses = 2\n")
     clean_environment.chdir(tmp_path)
@@ -140,41 +157,41 @@ def test_serve_takes_its_settings(line: str, tmp_path: Path, clean_environment: 
 
 
 @pytest.mark.parametrize("parser", all_commands(), ids=lambda parser: parser.prog)
-def test_every_command_helps(parser: object, capsys: pytest.CaptureFixture[str]) -> None:
+def test_every_command_has_help(parser: object, capsys: pytest.CaptureFixture[str]) -> None:
     program, *words = parser.prog.split()  # type: ignore[attr-defined]
     words = [word for word in words if not word.startswith("[")]
     if program == "elastic-daemon":
         assert run(*words, "--help") == 0
     else:
-        with pytest.raises(SystemExit) as ended:
+        with pytest.raises(SystemExit) as exit_info:
             watchdog_main([*words, "--help"])
-        assert ended.value.code == 0
+        assert exit_info.value.code == 0
     assert "usage: " in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("name", SMALLEST)
+@pytest.mark.parametrize("name", BENCH_SMOKE_ARGS)
 def test_a_bench_runs(name: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr(sys, "argv", [name, *SMALLEST[name]])
+    monkeypatch.setattr(sys, "argv", [name, *BENCH_SMOKE_ARGS[name]])
     monkeypatch.setattr("bench.placement.LAYERS", 2)
     try:
-        code = importlib.import_module(name).main()
-    except SystemExit as ended:  # its help
-        code = ended.code
+        code = import_bench(name).main()
+    except SystemExit as exit_info:  # --help exits.
+        code = exit_info.code
     assert not code
     assert capsys.readouterr().out
 
 
-@pytest.mark.parametrize("line", matching(SCRIPTS))
-def test_a_page_is_up_to_date(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("line", matching(GENERATOR_COMMAND))
+def test_generated_page_is_up_to_date(line: str, monkeypatch: pytest.MonkeyPatch) -> None:
     script = shlex.split(line)[1]
     monkeypatch.setattr(sys, "argv", [script, "--check"])
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exit_info:
         runpy.run_path(str(ROOT / script), run_name="__main__")
-    assert not ended.value.code
+    assert not exit_info.value.code
 
 
-@pytest.mark.parametrize("line", matching(EDITED))
-def test_the_runbook_of_alerts_moves(line: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("line", matching(SED_COMMAND))
+def test_runbook_urls_can_be_replaced(line: str, tmp_path: Path) -> None:
     shutil.copy(ROOT / "deploy" / "prometheus" / "alerts.yml", tmp_path)
     shell(line, tmp_path)
     urls = re.findall(r'runbook_url: "(.*)#', (tmp_path / "alerts.yml").read_text(encoding="utf-8"))
