@@ -15,7 +15,7 @@ PREFIX = "base_model.model."
 
 
 def write_adapter(directory: Path, seed: int, modules: Sequence[str] = ATTENTION, rank: int = 8, **config: Any) -> Path:
-    """One with random weights, large enough to change most answers. `config`: more of its configuration."""
+    """Write an adapter with random weights, large enough to change most outputs. `config` overrides its settings."""
     model = json.loads((BUNDLED_MODEL / "config.json").read_text())
     hidden, head = model["hidden_size"], model["head_dim"]
     queries, keys = head * model["num_attention_heads"], head * model["num_key_value_heads"]
@@ -38,7 +38,7 @@ def write_adapter(directory: Path, seed: int, modules: Sequence[str] = ATTENTION
 
 
 def write_adapter_of(directory, sizes, seed=0, rank=8, **config):
-    """For any model. `sizes`: the inputs and outputs of each layer that it changes."""
+    """Write an adapter for any model. `sizes` maps each adapted layer to its input and output size."""
     import torch
     from safetensors.torch import save_file
 
@@ -49,23 +49,23 @@ def write_adapter_of(directory, sizes, seed=0, rank=8, **config):
         tensors[f"{PREFIX}{name}.lora_B.weight"] = torch.randn(outputs, rank, generator=random) / rank**0.5
     directory.mkdir(parents=True)
     save_file(tensors, directory / "adapter_model.safetensors")
-    own = {"peft_type": "LORA", "r": rank, "lora_alpha": rank, "target_modules": "all-linear", "bias": "none"}
-    (directory / "adapter_config.json").write_text(json.dumps(own | config))
+    defaults = {"peft_type": "LORA", "r": rank, "lora_alpha": rank, "target_modules": "all-linear", "bias": "none"}
+    (directory / "adapter_config.json").write_text(json.dumps(defaults | config))
     return directory
 
 
 def merge(adapter: Path, directory: Path, model: Path = BUNDLED_MODEL) -> Path:
-    """A model with an adapter's weights added to its own: what the adapter has to answer like."""
+    """Write a model with the adapter merged into its weights: the reference for the adapter's output."""
     from safetensors.torch import load_file, save_file
 
     shutil.copytree(model, directory)
     weights, added = load_file(directory / "model.safetensors"), load_file(adapter / "adapter_model.safetensors")
     config = json.loads((adapter / "adapter_config.json").read_text())
-    for name, first in added.items():
+    for name, lora_a in added.items():
         if ".lora_A." in name:
-            own = name.removeprefix(PREFIX).replace("lora_A.", "")
-            product = added[name.replace("lora_A", "lora_B")] @ first
-            product = product.T if "embed_tokens" in own else product
-            weights[own] = weights[own] + config["lora_alpha"] / config["r"] * product
+            target = name.removeprefix(PREFIX).replace("lora_A.", "")
+            delta = added[name.replace("lora_A", "lora_B")] @ lora_a
+            delta = delta.T if "embed_tokens" in target else delta
+            weights[target] = weights[target] + config["lora_alpha"] / config["r"] * delta
     save_file(weights, directory / "model.safetensors", metadata={"format": "pt"})
     return directory

@@ -1,4 +1,4 @@
-"""Settings that all tests share."""
+"""Settings and fixtures shared by all tests."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.environment import SETTINGS
 
 os.environ.update(SETTINGS)
 
-# Machines that run the tests are shared and slow at times: a deadline would only make tests flaky.
+# Test machines are shared and sometimes slow, so a deadline would only make tests flaky.
 settings.register_profile(
     "elastic",
     max_examples=40,
@@ -26,13 +26,27 @@ settings.register_profile(
 settings.register_profile("quick", settings.get_profile("elastic"), max_examples=10)
 settings.register_profile("deep", settings.get_profile("elastic"), max_examples=2000, derandomize=False)
 settings.load_profile("elastic")
-# Else examples come from the constants of whatever modules a worker has imported by then, and differ from run to run.
+# Otherwise Hypothesis draws examples from the constants of all modules that a worker has imported, which vary.
 providers.is_local_module_file = lambda _: False
+
+MARKER_STAGES = {"multimodal": ("chaos",), "serial": ("chaos",), "newer_vllm": ("contract", "e2e", "chaos")}
+"""The stages in which scripts/test.sh looks for each marker."""
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Reject marker combinations that would drop a test from its suite."""
+    markers = {marker.name for marker in item.iter_markers()}
+    if "slow" not in markers and (names := markers & {"ci", "multimodal", "serial"}):
+        raise pytest.UsageError(f"{item.nodeid}: the marker {min(names)} requires the marker slow")
+    stage = item.path.relative_to(Path(__file__).parent).parts[0]
+    for name in markers & MARKER_STAGES.keys():
+        if stage not in MARKER_STAGES[name]:
+            raise pytest.UsageError(f"{item.nodeid}: no suite looks for the marker {name} in tests/{stage}")
 
 
 @pytest.fixture
 def clean_environment(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
-    """An environment without settings of a daemon that happens to run here."""
+    """Remove the environment variables of any daemon that runs on this machine."""
     for name in list(os.environ):
         if name.startswith("ELASTIC_") or name in ("RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR"):
             monkeypatch.delenv(name)
@@ -41,5 +55,14 @@ def clean_environment(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.Monkey
 
 @pytest.fixture
 def socket_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with a short path: Unix sockets allow 107 bytes."""
+    """A directory with a short path, because Unix socket paths are limited to 107 bytes."""
     return tmp_path_factory.mktemp("s", numbered=True)
+
+
+@pytest.fixture(scope="session")
+def checkpoint_cache(tmp_path_factory: pytest.TempPathFactory):
+    from tests.support.checkpoints import Checkpoints
+
+    base = tmp_path_factory.getbasetemp()
+    run_dir = base.parent if "PYTEST_XDIST_WORKER" in os.environ else base  # each worker has a subdirectory
+    return Checkpoints(run_dir / "checkpoints")

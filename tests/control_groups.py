@@ -1,4 +1,4 @@
-"""A control group of the kernel's that limits memory or tasks, as that of a container does."""
+"""A temporary cgroup that limits memory or tasks, like that of a container."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ from elastic_daemon.host.memory_limits import GROUPS, OWN
 
 
 @dataclass(frozen=True)
-class Group:
-    """`home`: the group of this process."""
+class Cgroup:
+    """A child of `parent`, the cgroup of this process."""
 
     path: Path
-    home: Path
+    parent: Path
 
     @property
     def _is_v1(self) -> bool:
@@ -28,9 +28,9 @@ class Group:
     def limit(self, size: int) -> None:
         (self.path / ("memory.limit_in_bytes" if self._is_v1 else "memory.max")).write_text(str(size))
 
-    def limit_tasks(self, most: int | None) -> None:
-        """Processes and threads. Those that are there stay."""
-        (self.path / "pids.max").write_text("max" if most is None else str(most))
+    def limit_tasks(self, limit: int | None) -> None:
+        """Limit the number of processes and threads. Existing ones keep running."""
+        (self.path / "pids.max").write_text("max" if limit is None else str(limit))
 
     def add(self, pid: int) -> None:
         with contextlib.suppress(ProcessLookupError):
@@ -40,41 +40,42 @@ class Group:
         return (self.path / "cgroup.procs").read_text().split()
 
     @property
-    def held(self) -> int:
-        """Bytes that the kernel cannot take back."""
+    def unreclaimable_bytes(self) -> int:
         return self._count("memory.stat", "active_anon") + self._count("memory.stat", "inactive_anon")
 
     @property
-    def killed(self) -> int:
-        """Processes, for lack of memory."""
+    def oom_kills(self) -> int:
         return self._count("memory.oom_control" if self._is_v1 else "memory.events", "oom_kill")
 
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
-        """Processes that are started meanwhile stay in it."""
+        """Move this process into the cgroup temporarily. Children started in the meantime stay there."""
         self.add(os.getpid())
         try:
             yield
         finally:
-            (self.home / "cgroup.procs").write_text(str(os.getpid()))
+            (self.parent / "cgroup.procs").write_text(str(os.getpid()))
 
     def _count(self, file: str, name: str) -> int:
         return int(re.findall(rf"^{name} (\d+)$", (self.path / file).read_text(), re.MULTILINE)[0])
 
 
 @contextlib.contextmanager
-def control_group(kind: str = "memory") -> Iterator[Group]:
-    """Within that of this process, whose limits so go on to hold. Skips the test where there can be none."""
+def control_group(controller: str = "memory") -> Iterator[Cgroup]:
+    """Create a cgroup below that of this process, whose limits therefore still apply. Skip the test on failure."""
     paths = dict(line.split(":", 2)[1:] for line in OWN.read_text().splitlines())
-    home = GROUPS / kind / paths[kind].strip("/") if kind in paths else GROUPS / paths[""].strip("/")
-    made = home / f"elastic-test-{os.getpid()}"
+    if controller in paths:
+        parent = GROUPS / controller / paths[controller].strip("/")
+    else:
+        parent = GROUPS / paths[""].strip("/")
+    path = parent / f"elastic-test-{os.getpid()}"
     try:
-        made.mkdir()
+        path.mkdir()
     except OSError:
-        pytest.skip("no right to make control groups")
+        pytest.skip("cannot create a cgroup")
     try:
-        if not any(made.glob(f"{kind}.*max*")):
-            pytest.skip(f"control groups within that of the tests cannot limit {kind}")
-        yield Group(made, home)
+        if not any(path.glob(f"{controller}.*max*")):
+            pytest.skip(f"child cgroups have no {controller} controller")
+        yield Cgroup(path, parent)
     finally:
-        made.rmdir()
+        path.rmdir()

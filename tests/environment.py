@@ -1,4 +1,4 @@
-"""What all tests and the programs they start have in their environment, before vLLM is first imported."""
+"""Environment variables for all tests and the programs they start. They must be set before vLLM is imported."""
 
 SETTINGS = {
     "OMP_NUM_THREADS": "1",

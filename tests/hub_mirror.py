@@ -1,4 +1,4 @@
-"""A mirror of the model hub on loopback, for `HF_ENDPOINT`: as much of the hub's protocol as a download takes."""
+"""A fake model hub on loopback, for `HF_ENDPOINT`. It implements only what a download needs."""
 
 from __future__ import annotations
 
@@ -11,21 +11,24 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-PIECES = 16
-"""Of a file of weights that is sent slowly."""
+CHUNKS = 16
+"""Responses are sent in this many chunks, so that `pause_s` can slow a download."""
 
 
 class HubMirror(ThreadingHTTPServer):
-    """`with HubMirror() as mirror:` serves what was `publish`ed.
+    """Serves published repositories while used as a context manager.
 
-    `asked`: the paths of all requests. `silent`: it takes them and answers none. `status`: what it answers them all
-    with. `pause_s`: between the pieces of a file of weights.
+    Attributes:
+        requests: The paths of all requests so far.
+        unresponsive: Accept requests but never respond.
+        status: If set, the status of every response.
+        pause_s: The delay between chunks of a weights file.
     """
 
     def __init__(self):
         super().__init__(("127.0.0.1", 0), _Request)
-        self.asked = []
-        self.silent = False
+        self.requests = []
+        self.unresponsive = False
         self.status = None
         self.pause_s = 0.0
         self.closing = threading.Event()
@@ -41,14 +44,14 @@ class HubMirror(ThreadingHTTPServer):
         self.server_close()
 
     def publish(self, repository, directory, changed=None):
-        """The files of `directory`, and `changed` ones, as the newest commit of main. Returns that."""
+        """Commit the files of `directory`, overridden by `changed`, to the main branch. Return the commit id."""
         files = {path.name: path.read_bytes() for path in Path(directory).iterdir() if path.is_file()} | (changed or {})
         commit = _digest(f"{repository} {len(self.commits)}".encode())
         self.commits[repository, commit] = self.commits[repository, "main"] = commit, files
         return commit
 
     def environment(self, home):
-        """Of a program that gets its models here, and keeps them in `home`."""
+        """Return the environment of a program that downloads from this mirror and caches in `home`."""
         return {"HF_ENDPOINT": f"http://127.0.0.1:{self.server_port}", "HF_HOME": str(home), "HF_HUB_OFFLINE": "0"}
 
 
@@ -59,45 +62,45 @@ def _digest(content):
 class _Request(BaseHTTPRequestHandler):
     def do_GET(self):
         path = unquote(urlsplit(self.path).path)
-        self.server.asked.append(path)
-        if self.server.silent:
+        self.server.requests.append(path)
+        if self.server.unresponsive:
             return self.server.closing.wait()
         if self.server.status:
-            return self._answer(self.server.status, {})
+            return self._respond(self.server.status, {})
         words = path.removeprefix("/api/models").strip("/").split("/", 4)
         owner, name, what, revision, file = [*words, *("", "", "revision", "main", "")[len(words) :]]
         repository = f"{owner}/{name}"
         if (repository, "main") not in self.server.commits:
-            return self._answer(404, {"X-Error-Code": "RepoNotFound"})
+            return self._respond(404, {"X-Error-Code": "RepoNotFound"})
         if (repository, revision) not in self.server.commits:
-            return self._answer(404, {"X-Error-Code": "RevisionNotFound"})
+            return self._respond(404, {"X-Error-Code": "RevisionNotFound"})
         commit, files = self.server.commits[repository, revision]
         headers = {"X-Repo-Commit": commit}
         if what == "revision":
             siblings = [{"rfilename": name} for name in files]
-            self._answer(200, headers, json.dumps({"id": repository, "sha": commit, "siblings": siblings}).encode())
+            self._respond(200, headers, json.dumps({"id": repository, "sha": commit, "siblings": siblings}).encode())
         elif what == "tree" and not file:
             tree = [{"type": "file", "path": name, "size": len(it), "oid": _digest(it)} for name, it in files.items()]
-            self._answer(200, headers, json.dumps(tree).encode())
+            self._respond(200, headers, json.dumps(tree).encode())
         elif what == "resolve" and file in files:
             pause_s = self.server.pause_s if file.endswith(".safetensors") else 0.0
-            self._answer(200, headers | {"ETag": f'"{_digest(files[file])}"'}, files[file], pause_s)
+            self._respond(200, headers | {"ETag": f'"{_digest(files[file])}"'}, files[file], pause_s)
         else:
-            self._answer(404, headers | {"X-Error-Code": "EntryNotFound"})
+            self._respond(404, headers | {"X-Error-Code": "EntryNotFound"})
 
     def do_HEAD(self):
         self.do_GET()
 
-    def _answer(self, status, headers, body=b"", pause_s=0.0):
+    def _respond(self, status, headers, body=b"", pause_s=0.0):
         self.send_response(status)
         for name, value in {**headers, "Content-Length": len(body)}.items():
             self.send_header(name, value)
         self.end_headers()
         if self.command == "GET":
-            piece = len(body) // PIECES + 1
+            size = len(body) // CHUNKS + 1
             with contextlib.suppress(ConnectionError):
-                for start in range(0, len(body), piece):
-                    self.wfile.write(body[start : start + piece])
+                for start in range(0, len(body), size):
+                    self.wfile.write(body[start : start + size])
                     time.sleep(pause_s)
 
     def log_message(self, *_):

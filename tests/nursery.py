@@ -1,8 +1,8 @@
-"""Starts programs of tests in forks of a process that has imported vLLM: a daemon serves after 5 seconds, not after 25.
+"""A fork server that has already imported vLLM, so that a test daemon serves after 5 seconds instead of 25.
 
-`start(module, ...)` is `python -m module ...`, from its first line on and in a process of its own; only the imports
-find everything in memory. So do those of daemons that such a program starts, and of their zygotes. Tests of the start
-itself, of memory, and of what the environment does to a library that is loaded take the command instead.
+`start(module, ...)` behaves like `python -m module ...` in a new process, except that imports are already in memory.
+The same holds for the daemons and zygotes that such a program starts. Tests of startup, of memory use, and of
+environment variables that libraries read on import must start a real interpreter instead.
 """
 
 from __future__ import annotations
@@ -33,22 +33,22 @@ from tests.environment import SETTINGS
 from watchdog import linux
 from watchdog.parent import die_with_parent
 
-READY_S = 180.0
-SHARED = "TESTS_NURSERY"
-"""Environment variable with the socket of a nursery for all processes of pytest: scripts/test.sh starts one."""
-WARM = ("elastic_daemon.cli", "elastic_daemon.zygote")
-"""What programs of the nursery start in the same way. Their names are said to `python -m`."""
-WORKER = "import sys;exec(eval(sys.stdin.readline()))"
-"""Said to `python -c` by pytest for each of its workers, as pytest-xdist starts them."""
+READY_TIMEOUT_S = 180.0
+SOCKET_VARIABLE = "TESTS_FORK_SERVER"
+"""Names the socket of a fork server that all pytest workers share. scripts/test.sh starts one."""
+FORKED_MODULES = ("elastic_daemon.cli", "elastic_daemon.zygote")
+"""A forked program that runs one of these with `python -m` gets a fork too."""
+XDIST_WORKER = "import sys;exec(eval(sys.stdin.readline()))"
+"""The `python -c` argument with which pytest-xdist starts a worker."""
 
 
-class Started:
-    """A program in a fork of the nursery, handled as `subprocess.Popen` handles a child."""
+class ForkedProcess:
+    """A child of the fork server, with the interface of `subprocess.Popen`."""
 
-    def __init__(self, nursery: Nursery, pid: int) -> None:
+    def __init__(self, client: Client, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
-        self._nursery = nursery
+        self._client = client
         self._pidfd = linux.pidfd_open(pid)
 
     def poll(self) -> int | None:
@@ -62,7 +62,7 @@ class Started:
 
     def _wait(self, timeout_s: float | None) -> int | None:
         if self.returncode is None and select.select([self._pidfd], [], [], timeout_s)[0]:
-            self.returncode = self._nursery.ask({"reap": self.pid})
+            self.returncode = self._client.request({"reap": self.pid})
             os.close(self._pidfd)
         return self.returncode
 
@@ -77,43 +77,43 @@ class Started:
         self.send_signal(signal.SIGKILL)
 
 
-class Nursery:
-    """The warm process, as tests see it: a fork of the one at SHARED, or else one for this process of pytest."""
+class Client:
+    """A connection to the shared fork server or, without one, to a private server for this pytest process."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
-        if shared := os.environ.get(SHARED):
-            self._socket = _connected(shared)
+        if path := os.environ.get(SOCKET_VARIABLE):
+            self._socket = _connect(path)
         else:
             self._socket, theirs = socket.socketpair()
             with theirs:
                 self._process = subprocess.Popen(
-                    [sys.executable, "-m", "tests.nursery", str(theirs.fileno()), str(os.getpid())],
+                    [sys.executable, "-m", __name__, str(theirs.fileno()), str(os.getpid())],
                     pass_fds=[theirs.fileno()],
                     env=launcher.child_environment(),
                 )
-        self._socket.settimeout(READY_S)
-        self._answers = self._socket.makefile("rb")
+        self._socket.settimeout(READY_TIMEOUT_S)
+        self._replies = self._socket.makefile("rb")
         atexit.register(self._close)
 
-    def start(self, module: str, arguments: Sequence[str], env: Mapping[str, str], output: int) -> Started:
-        return Started(self, self.ask({"argv": (module, *arguments), "env": dict(env)}, output))
+    def start(self, module: str, arguments: Sequence[str], env: Mapping[str, str], output: int) -> ForkedProcess:
+        return ForkedProcess(self, self.request({"argv": (module, *arguments), "env": dict(env)}, output))
 
-    def ask(self, question: dict[str, Any], *descriptors: int) -> int:
-        socket.send_fds(self._socket, [json.dumps(question).encode() + b"\n"], descriptors)
-        return int(self._answers.readline())
+    def request(self, message: dict[str, Any], *descriptors: int) -> int:
+        socket.send_fds(self._socket, [json.dumps(message).encode() + b"\n"], descriptors)
+        return int(self._replies.readline())
 
     def _close(self) -> None:
         self._socket.close()
-        self._answers.close()
+        self._replies.close()
         if self._process is not None:
             self._process.kill()
             self._process.wait()
 
 
-def _connected(path: str) -> socket.socket:
-    """To the nursery that all share, as soon as it is ready."""
-    deadline = time.monotonic() + READY_S
+def _connect(path: str) -> socket.socket:
+    """Connect to the shared fork server, retrying while it starts."""
+    deadline = time.monotonic() + READY_TIMEOUT_S
     while True:
         connection = socket.socket(socket.AF_UNIX)
         try:
@@ -126,18 +126,18 @@ def _connected(path: str) -> socket.socket:
             time.sleep(0.1)
 
 
-_nurseries: list[Nursery] = []
+@functools.cache
+def _client() -> Client:
+    return Client()
 
 
-def start(module: str, *arguments: str, output: int, env: Mapping[str, str] | None = None) -> Started:
-    """`output`: a descriptor for all that it says. `env`: its whole environment; None: ours."""
-    if not _nurseries:
-        _nurseries.append(Nursery())
-    return _nurseries[0].start(module, arguments, os.environ if env is None else env, output)
+def start(module: str, *arguments: str, output: int, env: Mapping[str, str] | None = None) -> ForkedProcess:
+    """Start a module. `output` is the file descriptor for its stdout and stderr; `env` replaces our environment."""
+    return _client().start(module, arguments, os.environ if env is None else env, output)
 
 
 def run(module: str, *arguments: str, timeout_s: float) -> tuple[int, str]:
-    """Its exit status, and all that it has said."""
+    """Run a module. Return its exit status and its combined stdout and stderr."""
     with tempfile.TemporaryFile("w+") as output:
         process = start(module, *arguments, output=output.fileno())
         try:
@@ -149,23 +149,23 @@ def run(module: str, *arguments: str, timeout_s: float) -> tuple[int, str]:
 
 
 def answer(module: str, *arguments: str, timeout_s: float) -> Any:
-    """The JSON in the last line of what a successful program says."""
-    status, said = run(module, *arguments, timeout_s=timeout_s)
-    assert status == 0, said[-3000:]
-    return json.loads(said.strip().splitlines()[-1])
+    """Run a module that must succeed. Return the JSON on the last line of its output."""
+    status, output = run(module, *arguments, timeout_s=timeout_s)
+    assert status == 0, output[-3000:]
+    return json.loads(output.strip().splitlines()[-1])
 
 
-def _become(argv: Sequence[str], env: Mapping[str, str], kept: Collection[int]) -> None:
-    """What `exec` would do for a fork, as far as the new program could tell."""
-    nowhere = os.open(os.devnull, os.O_RDWR)
+def _emulate_exec(argv: Sequence[str], env: Mapping[str, str], kept: Collection[int]) -> None:
+    """Reset the process state that `exec` would reset. File descriptors in `kept` stay open."""
+    devnull = os.open(os.devnull, os.O_RDWR)
     for descriptor in map(int, os.listdir("/proc/self/fd")):
-        if descriptor not in kept and descriptor != nowhere:
-            # Not closed: objects of the old program may do so later, and it would be somebody else's by then.
-            os.dup2(nowhere, descriptor, inheritable=False)
+        if descriptor not in kept and descriptor != devnull:
+            # Redirect instead of closing: an inherited object may close the number later, after it has been reused.
+            os.dup2(devnull, descriptor, inheritable=False)
     for number in signal.valid_signals():
         if callable(signal.getsignal(number)):
             signal.signal(number, signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL)
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # as the interpreter does when it starts
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # as the interpreter does at startup
         signal.signal(number, signal.SIG_IGN)
     atexit._clear()
     for name, descriptor in (("stdout", 1), ("stderr", 2)):
@@ -175,26 +175,26 @@ def _become(argv: Sequence[str], env: Mapping[str, str], kept: Collection[int]) 
     os.environ.clear()
     os.environ.update(env)
     sys.argv = list(argv)
-    tempfile.tempdir = None  # it goes by the environment
+    tempfile.tempdir = None  # cached from the old environment
 
 
-class WarmPopen(subprocess.Popen[Any]):
-    """Runs modules that need vLLM, and workers of pytest, in a fork, and every other program as always."""
+class ForkingPopen(subprocess.Popen[Any]):
+    """A `Popen` that skips `exec` for `FORKED_MODULES` and pytest workers, and starts other programs normally."""
 
     def __init__(self, command: Sequence[str], **options: Any) -> None:
-        works = len(command) > 2 and command[-2:] == ["-c", WORKER]
-        if works or (len(command) > 2 and command[1] == "-m" and command[2] in WARM):
-            first = options.get("preexec_fn") or (lambda: None)
+        is_worker = len(command) > 2 and command[-2:] == ["-c", XDIST_WORKER]
+        if is_worker or (len(command) > 2 and command[1] == "-m" and command[2] in FORKED_MODULES):
+            preexec = options.get("preexec_fn") or (lambda: None)
             env = options.get("env") or dict(os.environ)
             kept = {0, 1, 2, *options.get("pass_fds", ())}
 
-            def run_here() -> None:
-                # In the child, before `exec`, which never comes: that its pipe is closed tells the parent of success.
-                first()
-                _become(["-c"] if works else command[2:], env, kept)
-                _run(_work if works else functools.partial(_run_module, command[2]))
+            def run_in_child() -> None:
+                # This never returns, so `exec` never happens. The parent takes the closed error pipe for success.
+                preexec()
+                _emulate_exec(["-c"] if is_worker else command[2:], env, kept)
+                _run(_run_xdist_worker if is_worker else functools.partial(_run_module, command[2]))
 
-            options["preexec_fn"] = run_here
+            options["preexec_fn"] = run_in_child
         super().__init__(command, **options)
 
 
@@ -202,10 +202,10 @@ def _run_module(name: str) -> None:
     runpy.run_module(name, run_name="__main__", alter_sys=True)
 
 
-def _work() -> None:
+def _run_xdist_worker() -> None:
     sys.stdin = open(0, closefd=False)  # noqa: SIM115
     sys.modules["__main__"] = main = types.ModuleType("__main__")
-    exec(WORKER, main.__dict__)
+    exec(XDIST_WORKER, main.__dict__)
 
 
 def _run(program: Callable[[], None]) -> NoReturn:
@@ -213,12 +213,12 @@ def _run(program: Callable[[], None]) -> NoReturn:
     try:
         program()
         code = 0
-    except SystemExit as end:
-        code = end.code
+    except SystemExit as error:
+        code = error.code
     except BaseException:
         traceback.print_exc()
     finally:
-        # As the interpreter does: what a program says last goes through a process that is waited for then.
+        # Shut down as the interpreter would: an atexit handler waits for the log relay to write the last lines.
         threading._shutdown()
         atexit._run_exitfuncs()
         sys.stdout.flush()
@@ -226,32 +226,32 @@ def _run(program: Callable[[], None]) -> NoReturn:
         os._exit(code if isinstance(code, int) else 0)
 
 
-def _begin(argv: Sequence[str], env: Mapping[str, str], output: int) -> NoReturn:
+def _run_child(argv: Sequence[str], env: Mapping[str, str], output: int) -> NoReturn:
     os.dup2(output, 1)
     os.dup2(output, 2)
-    _become(argv, env, {0, 1, 2})
-    subprocess.Popen = WarmPopen  # type: ignore[misc]
+    _emulate_exec(argv, env, {0, 1, 2})
+    subprocess.Popen = ForkingPopen  # type: ignore[misc]
     _run(functools.partial(_run_module, argv[0]))
 
 
-def answer_all(connection: socket.socket) -> None:
-    """With the pid of a new process, or with the status of one that has ended."""
+def serve_client(connection: socket.socket) -> None:
+    """Reply to a start request with the new pid, and to a reap request with the exit status."""
     while True:
         line, descriptors, _, _ = socket.recv_fds(connection, 1 << 20, 1)
         if not line:
             return
-        question = json.loads(line)
-        if "reap" in question:
-            answer = os.waitstatus_to_exitcode(os.waitpid(question["reap"], 0)[1])
-        elif (answer := os.fork()) == 0:
-            _begin(question["argv"], question["env"], *descriptors)
+        request = json.loads(line)
+        if "reap" in request:
+            reply = os.waitstatus_to_exitcode(os.waitpid(request["reap"], 0)[1])
+        elif (reply := os.fork()) == 0:
+            _run_child(request["argv"], request["env"], *descriptors)
         for descriptor in descriptors:
             os.close(descriptor)
-        connection.sendall(f"{answer}\n".encode())
+        connection.sendall(f"{reply}\n".encode())
 
 
-def share(path: str) -> NoReturn:
-    """A fork for each process of pytest, with its programs as children."""
+def serve_shared(path: str) -> NoReturn:
+    """Fork one server per pytest process. That server is the parent of the process's programs."""
     server = socket.socket(socket.AF_UNIX)
     server.bind(path)
     server.listen()
@@ -259,7 +259,7 @@ def share(path: str) -> NoReturn:
         connection, _ = server.accept()
         if os.fork() == 0:
             server.close()
-            answer_all(connection)
+            serve_client(connection)
             os._exit(0)
         connection.close()
         with contextlib.suppress(ChildProcessError):
@@ -269,7 +269,7 @@ def share(path: str) -> NoReturn:
 
 if __name__ == "__main__":
     die_with_parent(int(sys.argv[2]))
-    set_title("nursery")  # before anything changes the environment, or forks could not be named
+    set_title("fork server")  # before the environment changes, or forks could not set their titles
     os.environ.update(SETTINGS)
     gc.disable()
     from elastic_daemon.cli import operator_commands, order_commands  # noqa: F401
@@ -283,12 +283,12 @@ if __name__ == "__main__":
 
     forkable.import_needed()
     forkable.place_kernels()
-    # vLLM keeps what it finds out about its own settings, and sets up its log again only where that is another one.
+    # Warm vLLM's caches. vLLM reconfigures its logging later only if the settings differ.
     configure(["--model", str(BUNDLED_MODEL)], 2, 1, "cpu")
     gc.collect()
     gc.freeze()
     gc.enable()
     if sys.argv[1].isdecimal():
-        answer_all(socket.socket(fileno=int(sys.argv[1])))
+        serve_client(socket.socket(fileno=int(sys.argv[1])))
     else:
-        share(sys.argv[1])
+        serve_shared(sys.argv[1])

@@ -1,4 +1,4 @@
-"""Heartbeat pages found by their names. The watchdog is told of each by the daemon instead."""
+"""Find heartbeat pages by scanning their directory. The real watchdog gets their paths from the daemon."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from watchdog.heartbeat.reader import PageReader
 
 
 class PageDirectory:
-    """All pages of a runtime directory, as they come and go."""
+    """Tracks all heartbeat pages of a runtime directory as they are created and removed."""
 
     def __init__(self, runtime_dir: Path) -> None:
         self._directory = runtime_dir / layout.DIRECTORY_NAME
         self._readers: dict[Path, PageReader] = {}
 
     def read(self) -> tuple[list[Snapshot], list[HeartbeatError]]:
-        """Snapshots of all pages, by rank and incarnation, and what is wrong with files that are none.
+        """Return snapshots of all pages, sorted by rank and incarnation, and the errors of invalid files.
 
-        No directory means no pages. Pages whose file is gone are forgotten.
+        A missing directory counts as empty.
         """
         snapshots: list[Snapshot] = []
         errors: list[HeartbeatError] = []

@@ -1,4 +1,4 @@
-"""What Linux says of processes that may end while one asks (/proc)."""
+"""Read /proc for processes that may exit at any moment."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PTRACE_SEIZE = 0x4206
 
 
 def read(pid: int, name: str) -> str:
-    """One of its files, such as `cmdline`; empty for a process that has ended meanwhile."""
+    """Return a file of /proc/PID, such as `cmdline`, or an empty string if the process is gone."""
     try:
         return Path(f"/proc/{pid}/{name}").read_text(encoding="utf-8", errors="surrogateescape")
     except (FileNotFoundError, ProcessLookupError):
@@ -23,24 +23,24 @@ def read(pid: int, name: str) -> str:
 
 
 def state(pid: int) -> str:
-    """One letter; Z for a zombie, empty for none."""
+    """Return the process's state letter (Z for a zombie), or an empty string if it is gone."""
     stat = read(pid, "stat")
     return stat.rpartition(")")[2].split()[0] if stat else ""
 
 
 def alive(pids: Iterable[int]) -> list[int]:
-    """Those that run; a zombie does not."""
+    """Return the pids that exist and are not zombies."""
     return [pid for pid in pids if state(pid) not in ("", "Z")]
 
 
 @contextlib.contextmanager
-def killed_and_held(pid: int) -> Iterator[None]:
-    """Kill it, and keep its end from its parent, who waits as for a process that the driver of a lost GPU holds.
+def killed_but_unreapable(pid: int) -> Iterator[None]:
+    """Kill a process but hide its exit from its parent, as when the driver of a lost GPU blocks the exit.
 
-    The parent has to be another process: the end of one that is traced goes to its tracer first.
+    This works by tracing: the tracer is notified of an exit first. The caller must not be the parent.
     """
     if ctypes.CDLL(None, use_errno=True).ptrace(PTRACE_SEIZE, pid, None, None):
-        pytest.skip(f"processes cannot be traced here: {os.strerror(ctypes.get_errno())}")
+        pytest.skip(f"ptrace is not permitted: {os.strerror(ctypes.get_errno())}")
     os.kill(pid, signal.SIGKILL)
     try:
         yield

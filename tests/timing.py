@@ -1,6 +1,6 @@
-"""Times in tests. Bars are measured on quiet machines, by `bench/`; tests say what may never take much longer."""
+"""Timing tolerance. `bench/` checks latency targets on idle machines; tests only catch gross overruns."""
 
 from __future__ import annotations
 
 SLACK_S = 5.0
-"""How much later than its bar something may come on a machine that runs other things too."""
+"""How much a test may exceed a latency target on a busy machine."""

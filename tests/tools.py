@@ -1,13 +1,12 @@
-"""What tests need and the project does not install, mostly programs: where that is missing, they are skipped.
-
-With `REQUIRE_TOOLS=1` in the environment they fail instead: for a machine that is to have them all.
-"""
+"""Skip tests whose external requirements are missing, or fail them if `REQUIRE_TOOLS=1` is set."""
 
 from __future__ import annotations
 
+import importlib.util
 import os
 import shutil
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 
@@ -26,38 +25,47 @@ PACKAGES = {
     "ip": "iproute2",
     "dbus-daemon": "dbus",
 }
-"""Programs, and the packages of Debian that have them."""
+"""The Debian package of each program that tests use."""
 
 
 def require(*programs: str) -> None:
-    """Skip the test, or fail it, where one of `programs` is missing."""
+    """Skip or fail the test if one of `programs` is missing."""
     if missing := [name for name in programs if not have(name)]:
-        pytest.skip(_told(missing))
+        pytest.skip(_describe_missing(missing))
 
 
 def have(program: str) -> bool:
-    """Whether it is there, for a test that can do without. Fails where it has to be."""
+    """Return whether an optional program is installed. With `REQUIRE_TOOLS=1`, fail if it is not."""
     found = shutil.which(program) is not None
     if not found and _all_required():
-        pytest.fail(f"{_told([program])}, and REQUIRE_TOOLS is set")
+        _skip_or_fail(_describe_missing([program]))
     return found
 
 
-def require_room_for_copies(folder: Path) -> None:
-    """Skip the test, or fail it, where a daemon that runs in `folder` would make no copies of experts."""
+def require_module(name: str, install_command: str) -> None:
+    """Skip or fail the test if a Python package is missing."""
+    if importlib.util.find_spec(name) is None:
+        _skip_or_fail(f"{name} is not installed: {install_command}")
+
+
+def require_space_for_expert_copies(directory: Path) -> None:
+    """Skip or fail the test if a daemon in `directory` would refuse to make host copies of experts."""
     try:
-        file_system_room(folder).require(1 << 28, f"file system of {folder}")
+        file_system_room(directory).require(1 << 28, f"file system of {directory}")
     except OSError as error:
-        told = f"only {error.strerror}: set TMPDIR to an emptier one"
-        if _all_required():
-            pytest.fail(told)
-        pytest.skip(told)
+        _skip_or_fail(f"the temporary directory's file system is too full for host expert copies: {error.strerror}")
+
+
+def _skip_or_fail(reason: str) -> NoReturn:
+    if _all_required():
+        pytest.fail(f"{reason} (REQUIRE_TOOLS is set)")
+    pytest.skip(reason)
 
 
 def _all_required() -> bool:
     return os.environ.get("REQUIRE_TOOLS", "") not in ("", "0")
 
 
-def _told(missing: list[str]) -> str:
+def _describe_missing(missing: list[str]) -> str:
     packages = " ".join(PACKAGES[name] for name in missing)
-    return f"no {' and no '.join(missing)} here: apt-get install {packages}"
+    return f"{', '.join(missing)} not installed: apt-get install {packages}"

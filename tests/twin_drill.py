@@ -1,6 +1,6 @@
-"""A published command serves the twin of its model, and loses a rank: beside stock vLLM with the same flags.
+"""Serve a scaled-down model with its published command, kill a rank, and compare the output with stock vLLM's.
 
-The command stays as it is but for how many GPUs and hosts it takes, how large steps may be, pictures, and a flag that
+The command is unchanged except for the number of GPUs and nodes, step size limits, multimodal input, and one flag that
 needs Blackwell.
 """
 
@@ -32,11 +32,11 @@ from tests.contract.published_models import DRAFTING
 from tests.e2e.two_servers import LOOPBACK
 
 PROMPTS = ["a", "count b", "reverse c", "what follows d", *(" ".join(prompts_for(110)[start:]) for start in (0, 1))]
-"""The long ones have more tokens than sparse attention looks at."""
+"""The long prompts exceed the window of sparse attention."""
 TOKENS, LOGPROBS = 32, 20
-START_S, RUBBISH_S = 900.0, 20.0
-ALIKE = 0.15
-"""Nats, by `apart`."""
+START_S, NAN_TIMEOUT_S = 900.0, 20.0
+MAX_DEVIATION = 0.15
+"""In nats, as measured by `logprob_deviation`."""
 
 SMALL = ("--max-model-len", "4096", "--max-num-seqs", "8", "--max-num-batched-tokens", "512", "--language-model-only")
 SMALL += ("--kv-cache-memory-bytes", str(512 << 20), "--gpu-memory-utilization", "0.04")
@@ -44,40 +44,40 @@ LAYOUT = re.compile(
     r" (-dp|--port|--api-server-count|--tensor-parallel-size|--max-cudagraph-capture-size|--data-parallel-[\w-]+)"
     r"([ =][\d.]+)?"
 )
-OF_BLACKWELL = "--attention_config.indexer_kv_dtype=mxfp4"
-COMPUTING = re.compile(r"--(kv-cache-dtype|block-size|tokenizer-mode|quantization|moe-backend(?= marlin))[ =]\S+")
-"""What stock vLLM gets of a command. It runs in one process, without graphs, drafts and connectors."""
+BLACKWELL_ONLY = "--attention_config.indexer_kv_dtype=mxfp4"
+STOCK_FLAGS = re.compile(r"--(kv-cache-dtype|block-size|tokenizer-mode|quantization|moe-backend(?= marlin))[ =]\S+")
+"""The flags that stock vLLM gets too. It runs in one process, without graphs, speculative decoding or connectors."""
 
 
 @dataclass(frozen=True)
-class Scaled:
-    """A command for one GPU. `model`: its directory."""
+class ScaledCommand:
+    """A published command, reduced to one GPU. `model` is a directory."""
 
     model: str
     ranks: int
     shards: int
     flags: tuple[str, ...]
-    of_stock: tuple[str, ...]
+    stock_flags: tuple[str, ...]
 
     @property
     def decodes(self):
-        """Whether another server is to compute its prompts."""
+        """True for a decode instance, which needs another server for prefill."""
         return any("NixlConnector" in flag for flag in self.flags)
 
 
-def scaled(command, twins, more=()):
-    """`command`: all behind `vllm serve`. `twins`: where they lie, under their names on the hub."""
+def scaled(command, models, more=()):
+    """Scale down the arguments of `vllm serve`. The directory `models` holds scaled-down models under their hub ids."""
     ranks = 2 if re.search(r" (-dp|--data-parallel-size) ", command) else 1
     shards = 2 if re.search(r"--tensor-parallel-size[ =][2-9]", command) else 1
     for name in DRAFTING:
-        command = command.replace(name, str(twins / name))
-    model, *flags = shlex.split(LAYOUT.sub("", command).replace(OF_BLACKWELL, ""))
-    of_stock = [word for found in COMPUTING.finditer(command) for word in found[0].split()]
-    return Scaled(str(twins / model), ranks, shards, (*flags, *SMALL, *more), (*of_stock, *SMALL, *more))
+        command = command.replace(name, str(models / name))
+    model, *flags = shlex.split(LAYOUT.sub("", command).replace(BLACKWELL_ONLY, ""))
+    stock_flags = [word for found in STOCK_FLAGS.finditer(command) for word in found[0].split()]
+    return ScaledCommand(str(models / model), ranks, shards, (*flags, *SMALL, *more), (*stock_flags, *SMALL, *more))
 
 
-def apart(expected, streams):
-    """At the worst token of all streams: the deviation of the log-probabilities of those that were not chosen."""
+def logprob_deviation(expected, streams):
+    """Return the largest standard deviation, over all positions, of the logprob differences of unchosen tokens."""
     worst = 0.0
     for one, other in zip(expected, streams, strict=True):
         if other.error or one.token_ids != other.token_ids:
@@ -90,29 +90,30 @@ def apart(expected, streams):
     return worst
 
 
-async def ask(url, salt, on_token=None, prefilling=None):
-    """Requests with the same `salt` share blocks. `prefilling`: the server that computes the prompts first."""
-    fields = [{"cache_salt": salt} for _ in PROMPTS]
-    if prefilling is not None:
-        async with client(prefilling, START_S) as asking:
-            for prompt, own in zip(PROMPTS, fields, strict=True):
+async def generate(url, salt, on_token=None, prefill_url=None):
+    """Stream all prompts, prefilled at `prefill_url` if given. Requests with the same `salt` share KV blocks."""
+    bodies = [{"cache_salt": salt} for _ in PROMPTS]
+    if prefill_url is not None:
+        async with client(prefill_url, START_S) as http:
+            for prompt, fields in zip(PROMPTS, bodies, strict=True):
                 body = {"prompt": prompt, "max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
-                answer = await asking.post("/v1/completions", json=body)
-                own["kv_transfer_params"] = answer.raise_for_status().json()["kv_transfer_params"]
-    streams = await run_streams(url, PROMPTS, TOKENS, on_token, LOGPROBS, None, [Sampling("", own) for own in fields])
+                response = await http.post("/v1/completions", json=body)
+                fields["kv_transfer_params"] = response.raise_for_status().json()["kv_transfer_params"]
+    samplings = [Sampling("", fields) for fields in bodies]
+    streams = await run_streams(url, PROMPTS, TOKENS, on_token, LOGPROBS, None, samplings)
     assert not (errors := [stream.error for stream in streams if stream.error]), errors
     return streams
 
 
-def own_ports():
-    """For NIXL, in a server that is started meanwhile."""
+def free_nixl_ports():
+    """Give servers that start within this context their own NIXL side channel ports."""
     return mock.patch.dict(os.environ, LOOPBACK, VLLM_NIXL_SIDE_CHANNEL_PORT=str(free_ports(2)))
 
 
 @contextlib.contextmanager
 def stock(command, device, log, *more):
-    flags = ("--enforce-eager", *command.of_stock, *more)
-    with own_ports():
+    flags = ("--enforce-eager", *command.stock_flags, *more)
+    with free_nixl_ports():
         server = Stock(Side("stock", Kind.STOCK), Setting(device, command.model, 1, 1, flags, START_S), log)
     try:
         yield server
@@ -123,23 +124,26 @@ def stock(command, device, log, *more):
 async def of_stock(command, device, log):
     with stock(command, device, log) as server:
         await server.until_healthy()
-        return await ask(server.url, "stock")
+        return await generate(server.url, "stock")
 
 
 @dataclass
-class Drilled:
-    """`said`: the streams before the kill, through it and after it. `causes`: of all recoveries. `loaded`: tokens whose
-    blocks came from elsewhere."""
+class DrillOutcome:
+    """What a drill observed.
 
-    said: dict = field(default_factory=dict)
-    causes: list = field(default_factory=list)
-    wait_s: float = 0.0
-    slots_right: bool = False
-    loaded: float = 0
+    Attributes:
+        streams: The streams from before, during and after the kill.
+        external_tokens: The number of tokens whose KV blocks came through a connector.
+    """
+
+    streams: dict = field(default_factory=dict)
+    events: list = field(default_factory=list)
+    experts_verified: bool = False
+    external_tokens: float = 0
 
 
 async def drill(command, device, log):
-    """The first rank dies, so that the other one changes its place. Where none can go on alone, it starts again."""
+    """Kill rank 0, so that the survivor changes its position in the group. A single rank is restarted instead."""
     options = [command.model, "--device", device, "--tensor-parallel-size", str(command.shards), *command.flags]
     options += ["--hold-timeout", str(START_S)]
     if device == "cuda":
@@ -152,38 +156,49 @@ async def drill(command, device, log):
                 stock(command, device, log.with_suffix(".other"), "--kv-transfer-config", role)
             )
         display = servers.enter_context(Display(make_console(stderr=True)))
-        with own_ports():
+        with free_nixl_ports():
             daemon = await servers.enter_async_context(own_daemon(command.ranks, display, options, log, START_S))
         if other is not None:
             await other.until_healthy()
-        return await suffer(daemon, other and other.url, device == "cuda")
+        return await _kill_and_compare(daemon, other and other.url, device == "cuda")
 
 
-async def suffer(daemon, prefilling, on_gpu):
-    found = Drilled()
-    found.said["before"] = await ask(daemon.url, "first", None, prefilling)
+async def _kill_and_compare(daemon, prefill_url, on_gpu):
+    outcome = DrillOutcome()
+    outcome.streams["before"] = await generate(daemon.url, "first", None, prefill_url)
     assert not (causes := await recoveries(daemon)), causes
     with contextlib.closing(Victim(0, (await daemon.health())["ranks"][0]["pids"][-1:])) as victim:
         strike = Strike(lambda: victim.send(signal.SIGKILL), len(PROMPTS) * TOKENS / 2)
-        found.said["through"] = await ask(daemon.url, "second", strike.token, prefilling)
-    found.wait_s = max(stream.longest_gap(strike.at) for stream in found.said["through"])
+        outcome.streams["during"] = await generate(daemon.url, "second", strike.token, prefill_url)
     async with daemon.control.async_client() as control:
         verified = await control.get(f"{daemon.control.base_url}/experts/verify", headers=admin_header(), timeout=60)
-        found.slots_right = verified.json().get("ok", False)
-    found.said["after"] = await ask(daemon.url, "second")
-    if on_gpu:  # where a kernel that makes an index of NaN would end each survivor of a loss
-        spoilt = ["\n", f"\n{PROMPTS[-1]}", f"{PROMPTS[-1]}\n"]
-        streams = await asyncio.wait_for(run_streams(daemon.url, spoilt, 4), RUBBISH_S)
+        outcome.experts_verified = verified.json().get("ok", False)
+    outcome.streams["after"] = await generate(daemon.url, "second")
+    if on_gpu:
+        # The embedding of a newline is NaN. A kernel that derives an index from NaN would crash every survivor.
+        nan_prompts = ["\n", f"\n{PROMPTS[-1]}", f"{PROMPTS[-1]}\n"]
+        streams = await asyncio.wait_for(run_streams(daemon.url, nan_prompts, 4), NAN_TIMEOUT_S)
         assert not (errors := [stream.error for stream in streams if stream.error]), errors
-    found.causes = await recoveries(daemon)
-    async with client(daemon.url) as asking:
-        found.loaded = sum(one.value for one in samples_of((await asking.get("/metrics")).text, LOADED_TOKENS))
-    return found
+    outcome.events = await daemon.events()
+    async with client(daemon.url) as http:
+        metrics = (await http.get("/metrics")).text
+    outcome.external_tokens = sum(sample.value for sample in samples_of(metrics, LOADED_TOKENS))
+    return outcome
 
 
-def assert_survived(command, expected, found):
-    differences = {when: apart(expected, streams) for when, streams in found.said.items()}
-    assert max(differences.values()) <= ALIKE, differences
-    assert found.slots_right
-    assert len([cause for cause in found.causes if not cause.endswith("joins")]) == 1, found.causes
-    assert found.loaded or not command.decodes
+def _count_failure_recoveries(events):
+    """Count the recoveries that began with no rank on standby. The others are the startup and joins."""
+    count, on_standby = 0, False
+    for name in (event["event"] for event in events):
+        if name in ("rank_standby", "regrouping"):
+            on_standby = name == "rank_standby"
+        count += name == "recovery_started" and not on_standby
+    return count
+
+
+def assert_survived(command, expected, outcome):
+    deviations = {when: logprob_deviation(expected, streams) for when, streams in outcome.streams.items()}
+    assert max(deviations.values()) <= MAX_DEVIATION, deviations
+    assert outcome.experts_verified
+    assert _count_failure_recoveries(outcome.events) == 1, outcome.events
+    assert outcome.external_tokens or not command.decodes

@@ -1,4 +1,4 @@
-"""`python -m pytest` that finds vLLM in memory, and so do its workers: `python -m tests.warm_pytest ...`."""
+"""Run pytest and its workers in forks of the fork server, with vLLM already imported. Takes pytest's arguments."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A logits processor that starts a compiler in a step, as libraries of kernels do (`--logits-processors`)."""
+"""A logits processor that runs a compiler during a step, as kernel libraries do."""
 
 import os
 import subprocess
@@ -14,8 +14,10 @@ def run(script):
 
 
 class Compiling(LogitsProcessor):
-    """Runs `nvcc` of the folder that COMPILERS names, once for each script there: `start` while the rank starts, and
-    one with the pid of this process in a step."""
+    """Runs scripts from the directory $COMPILERS through its `nvcc`, once each.
+
+    The script `start` runs during startup. A script named after this process's pid runs in the next step.
+    """
 
     def __init__(self, *_):
         self._script = Path(os.environ["COMPILERS"], str(os.getpid()))

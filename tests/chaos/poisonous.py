@@ -1,4 +1,4 @@
-"""A logits processor of a user, with a defect: vLLM loads it into each rank (`--logits-processors`)."""
+"""Buggy user logits processors, which crash the rank that runs them."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from vllm import SamplingParams
 from vllm.v1.sample.logits_processor import BatchUpdate, LogitsProcessor, MoveDirectionality
 
 
-class Poisonous(LogitsProcessor):
-    """Fails on a request that has as many tokens as its `vllm_xargs` name in `fails_at`."""
+class Raising(LogitsProcessor):
+    """Fails when a request has generated as many tokens as `fails_at` in its `vllm_xargs`."""
 
     def __init__(self, *_: Any) -> None:
         self._rows: dict[int, tuple[int | None, list[int]]] = {}
@@ -40,30 +40,30 @@ class Poisonous(LogitsProcessor):
         return logits
 
     def fail(self):
-        raise ValueError("a defect in somebody's logits processor")
+        raise ValueError("bug in a logits processor")
 
 
-class Segfaulting(Poisonous):
+class Segfaulting(Raising):
     def fail(self):
         ctypes.string_at(0)
 
 
-class Aborting(Poisonous):
-    """As C++ does with an exception that nobody catches."""
+class Aborting(Raising):
+    """Fails like an uncaught C++ exception."""
 
     def fail(self):
         os.abort()
 
 
-class Exiting(Poisonous):
-    """As libraries of C do that check for errors with a macro."""
+class Exiting(Raising):
+    """Fails like a C library whose error-checking macro calls exit()."""
 
     def fail(self):
         ctypes.CDLL(None).exit(3)
 
 
-class Unreadable(Poisonous):
-    """Ranks fail as they read a request with `unreadable` in its `vllm_xargs`, in the thread that hears all."""
+class Unreadable(Raising):
+    """Crashes the rank's input thread when it decodes a request with `unreadable` in its `vllm_xargs`."""
 
     def __init__(self, *_):
         super().__init__()

@@ -1,8 +1,7 @@
-"""Streams of LoRA adapters go on when ranks die, come back, join and leave, each with its own adapter."""
+"""LoRA streams keep their adapter when ranks die, restart, join and leave."""
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import signal
@@ -16,44 +15,46 @@ import httpx
 import pytest
 
 from elastic_daemon.settings.settings import BUNDLED_MODEL
-from tests import nursery
 from tests.adapters import ATTENTION, merge, write_adapter
-from tests.chaos.test_drafting import drafts
 from tests.e2e.cluster import PROMPTS, Cluster, Stream, run_streams
+from tests.e2e.metrics import draft_token_counts
+from tests.e2e.stock_tokens import stock_tokens
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 TOKENS = 40
 MODELS = ("tiny-moe", "attention", "router", "scaled")
-ASKED = [(model, prompt) for prompt in PROMPTS[:5] for model in MODELS]
-"""Each prompt goes to all of them at once: a prefix cache that mixed them up would show."""
+REQUESTS = [(model, prompt) for prompt in PROMPTS[:5] for model in MODELS]
+"""Each prompt goes to all adapters at once, which exposes a prefix cache that confuses them."""
 SCORED = list(range(40, 70))
 
 
-def assert_right(cluster: Cluster, expected: dict[str, list[list[int]]], **disturbance: Any) -> list[Stream]:
-    """Each client gets all that its adapter has to say."""
-    bodies = [{"model": model, "request_id": f"{model}-{number}"} for number, (model, _) in enumerate(ASKED)]
-    streams = run_streams(cluster, [prompt for _, prompt in ASKED], TOKENS, bodies=bodies, **disturbance)
+def assert_adapter_output(cluster: Cluster, expected: dict[str, list[list[int]]], **disturbance: Any) -> list[Stream]:
+    """Assert that each client gets the complete output of its adapter."""
+    bodies = [{"model": model, "request_id": f"{model}-{number}"} for number, (model, _) in enumerate(REQUESTS)]
+    streams = run_streams(cluster, [prompt for _, prompt in REQUESTS], TOKENS, bodies=bodies, **disturbance)
     assert not [seen.error for seen in streams if seen.error]
-    assert [seen.token_ids for seen in streams] == [expected[model][PROMPTS.index(prompt)] for model, prompt in ASKED]
+    assert [seen.token_ids for seen in streams] == [
+        expected[model][PROMPTS.index(prompt)] for model, prompt in REQUESTS
+    ]
     assert {(seen.usage, seen.finish_reason) for seen in streams} == {(TOKENS, "length")}
     return streams
 
 
 def assert_scored(cluster, scores):
-    """Prompts of all models at once, each of another length, so that steps have several."""
+    """Score prompts of different lengths with all adapters at once, so that steps mix adapters."""
 
-    def ask(model):
+    def score(model):
         prompts = [SCORED[:length] for length in (2, 5, 17, len(SCORED))]
         body = {"model": model, "prompt": prompts, "max_tokens": 5, "echo": True, "logprobs": 0}
-        answer = httpx.post(f"{cluster.url}/v1/completions", json=body, timeout=60)
-        assert answer.status_code == 200, answer.text
-        for prompt, choice in zip(prompts, answer.json()["choices"], strict=True):
+        response = httpx.post(f"{cluster.url}/v1/completions", json=body, timeout=60)
+        assert response.status_code == 200, response.text
+        for prompt, choice in zip(prompts, response.json()["choices"], strict=True):
             found = choice["logprobs"]["token_logprobs"][1 : len(prompt)]
             assert found == pytest.approx(scores[model][: len(prompt) - 1], abs=1e-2), model
 
     with ThreadPoolExecutor(2 * len(MODELS)) as clients:
-        list(clients.map(ask, 2 * MODELS))
+        list(clients.map(score, 2 * MODELS))
 
 
 def write_all(root: Path) -> dict[str, Path]:
@@ -71,14 +72,14 @@ def adapters(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 @pytest.fixture(scope="module")
 def models(adapters, tmp_path_factory):
-    """Each adapter as a model of its own."""
+    """Each adapter merged into the base model."""
     root = tmp_path_factory.mktemp("merged")
     return {"tiny-moe": BUNDLED_MODEL} | {name: merge(path, root / name) for name, path in adapters.items()}
 
 
 @pytest.fixture(scope="module")
 def scores(models):
-    """Log-probabilities of the tokens of SCORED, by transformers."""
+    """The logprobs of `SCORED` according to transformers."""
     import torch
     from transformers import AutoModelForCausalLM
 
@@ -93,17 +94,13 @@ def scores(models):
 
 @pytest.fixture(scope="module")
 def expected(models) -> dict[str, list[list[int]]]:
-    """Tokens of stock vLLM."""
-    prompts = json.dumps(PROMPTS[:5])
-    return {
-        name: nursery.answer("tests.e2e.stock_tokens", str(path), prompts, str(TOKENS), "8", timeout_s=200)
-        for name, path in models.items()
-    }
+    """The tokens of stock vLLM with the merged models."""
+    return {name: stock_tokens(path, PROMPTS[:5], TOKENS, batch=8) for name, path in models.items()}
 
 
 @pytest.fixture(scope="module")
 def cluster(adapters: dict[str, Path], models, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Fewer fit into a step than there are: ranks load them again and again. Their files are gone once it serves."""
+    """More adapters than `--max-loras`, so ranks keep swapping them. Their files are deleted after startup."""
     modules = [f"{name}={path}" for name, path in adapters.items()]
     flags = ("--data-parallel-size", "3", "--enable-lora", "--max-loras", "2")
     with Cluster(
@@ -114,88 +111,91 @@ def cluster(adapters: dict[str, Path], models, tmp_path_factory: pytest.TempPath
         yield running
 
 
-def test_streams_of_adapters_go_on(expected: dict[str, list[list[int]]], cluster: Cluster) -> None:
+@pytest.mark.ci
+def test_lora_streams_survive_a_kill(expected: dict[str, list[list[int]]], cluster: Cluster) -> None:
     listed = httpx.get(f"{cluster.url}/v1/models").json()["data"]
     assert [(one["id"], one["parent"]) for one in listed] == [
         (MODELS[0], None),
         *((one, MODELS[0]) for one in MODELS[1:]),
     ]
     victim = cluster.pid(1)
-    streams = assert_right(cluster, expected, during=lambda: cluster.kill(1), at_tokens=len(ASKED) * TOKENS // 3)
-    assert len({seen.text for seen in streams[: len(MODELS)]}) > 2, "adapters matter"
+    streams = assert_adapter_output(
+        cluster, expected, during=lambda: cluster.kill(1), at_tokens=len(REQUESTS) * TOKENS // 3
+    )
+    assert len({seen.text for seen in streams[: len(MODELS)]}) > 2, "the adapters change the output"
     assert cluster.health()["last_shrink"]["requests"]["lost"] == 0
     moved = Counter(event["request"].split("-")[1] for event in cluster.logged("request_readmitted"))
-    assert len(moved) > 1, "streams of several models have moved"
+    assert len(moved) > 1, "streams of several adapters were replayed"
 
     cluster.wait_for(lambda: cluster.health()["status"] == "ok" and cluster.pid(1) != victim, 60)
-    assert_right(cluster, expected)
+    assert_adapter_output(cluster, expected)
     cluster.verify_experts()
 
 
+@pytest.mark.ci
+@pytest.mark.newer_vllm
 def test_each_prompt_is_scored_with_its_own_adapter(scores, cluster):
     assert_scored(cluster, scores)
 
 
-@pytest.mark.thorough
-def test_ranks_join_and_leave_under_streams_of_adapters(expected: dict[str, list[list[int]]], cluster: Cluster) -> None:
-    cluster.wait_for(lambda: cluster.health()["status"] == "ok", 60)
+def test_lora_streams_survive_scaling(expected: dict[str, list[list[int]]], cluster: Cluster) -> None:
+    cluster.wait_until_ok()
 
     def scale(ranks: int) -> None:
-        with cluster.supervisor() as client:
-            answer = client.post("/scale_elastic_ep", json={"new_data_parallel_size": ranks})
-            assert answer.status_code == 200, answer.text
+        with cluster.control_client() as client:
+            response = client.post("/scale_elastic_ep", json={"new_data_parallel_size": ranks})
+            assert response.status_code == 200, response.text
 
     for ranks in (2, 3):
-        assert_right(cluster, expected, during=lambda ranks=ranks: scale(ranks), at_tokens=100)
+        assert_adapter_output(cluster, expected, during=lambda ranks=ranks: scale(ranks), at_tokens=100)
         cluster.wait_for(lambda ranks=ranks: len(cluster.active()) == ranks, 60)
-    assert_right(cluster, expected)
+    assert_adapter_output(cluster, expected)
     cluster.verify_experts()
 
 
-def test_another_front_end_knows_them(expected: dict[str, list[list[int]]], cluster: Cluster) -> None:
-    cluster.wait_for(lambda: cluster.health()["status"] == "ok", 60)
-    (front_end,) = cluster.titled("front end")
+@pytest.mark.ci
+def test_restarted_front_end_serves_the_adapters(expected: dict[str, list[list[int]]], cluster: Cluster) -> None:
+    cluster.wait_until_ok()
+    (front_end,) = cluster.find_processes("front end")
     os.kill(front_end, signal.SIGKILL)
-    cluster.wait_for(lambda: cluster.titled("front end") not in ([], [front_end]), 30)
+    cluster.wait_for(lambda: cluster.find_processes("front end") not in ([], [front_end]), 30)
     cluster.wait_for(lambda: httpx.get(f"{cluster.url}/readyz").status_code == 200, 60)
-    assert_right(cluster, expected)
+    assert_adapter_output(cluster, expected)
 
 
-@pytest.mark.thorough
-def test_ranks_of_two_processes(expected: dict[str, list[list[int]]], scores, tmp_path: Path) -> None:
-    """The router of an expert layer gets half of the tokens in each process, with adapters of several requests."""
+def test_lora_with_tensor_parallelism(expected: dict[str, list[list[int]]], scores, tmp_path: Path) -> None:
+    """In each TP rank, the MoE router sees half of the tokens, which belong to several adapters."""
     modules = [f"{name}={path}" for name, path in write_all(tmp_path).items()]
     flags = ("--data-parallel-size", "2", "--tensor-parallel-size", "2", "--enable-lora", "--max-loras", "2")
-    core, follower = 0, 1
+    core, tp_worker = 0, 1
     with Cluster(tmp_path / "run", *flags, "--lora-modules", *modules, env={"ELASTIC_RESTORE": "auto"}) as cluster:
         assert_scored(cluster, scores)
-        for rank, victim in ((1, core), (0, follower)):
+        for rank, victim in ((1, core), (0, tp_worker)):
             lost = cluster.health()["ranks"][rank]["pids"]
             assert len(lost) == 2
 
             def kill(pid: int = lost[victim]) -> None:
                 os.kill(pid, signal.SIGKILL)
 
-            assert_right(cluster, expected, during=kill, at_tokens=len(ASKED) * TOKENS // 3)
+            assert_adapter_output(cluster, expected, during=kill, at_tokens=len(REQUESTS) * TOKENS // 3)
             report = cluster.health()["last_shrink"]
             assert (report["ranks"], report["requests"]["lost"]) == ([rank], 0)
             assert report["requests"]["replayed"] > 0
 
-            cluster.wait_for(lambda: cluster.health()["status"] == "ok", 60)
+            cluster.wait_until_ok()
             assert not set(cluster.health()["ranks"][rank]["pids"]) & set(lost)
-            assert_right(cluster, expected)
+            assert_adapter_output(cluster, expected)
             cluster.verify_experts()
 
 
 @pytest.mark.parametrize("method", ["ngram", "eagle3"])
-@pytest.mark.thorough
-def test_tokens_are_drafted(method, expected: dict[str, list[list[int]]], tmp_path: Path) -> None:
-    """Some drafts of the first are accepted. The second shares the embedding with the model."""
+def test_lora_with_speculative_decoding(method, expected, checkpoint_cache, tmp_path: Path) -> None:
+    """Some ngram draft tokens are accepted. EAGLE-3 shares its embedding with the model."""
     modules = [f"{name}={path}" for name, path in write_all(tmp_path).items()]
-    drafting = nursery.answer("tests.contract.drafting_models", method, str(tmp_path / "drafting"), timeout_s=60)
-    flags = ("--data-parallel-size", "2", "--enable-lora", "--max-loras", "3", *drafting)
+    speculative = checkpoint_cache.speculative_flags(method)
+    flags = ("--data-parallel-size", "2", "--enable-lora", "--max-loras", "3", *speculative)
     with Cluster(tmp_path / "run", *flags, "--lora-modules", *modules) as cluster:
-        assert_right(cluster, expected, during=lambda: cluster.kill(1), at_tokens=len(ASKED) * 4)
+        assert_adapter_output(cluster, expected, during=lambda: cluster.kill(1), at_tokens=len(REQUESTS) * 4)
         assert cluster.health()["last_shrink"]["requests"]["replayed"] > 0
-        told = drafts(cluster)
-        assert told["draft"] > told["accepted"] >= (method == "ngram")
+        counts = draft_token_counts(cluster.url)
+        assert counts["draft"] > counts["accepted"] >= (method == "ngram")

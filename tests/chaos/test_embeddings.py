@@ -1,4 +1,6 @@
-"""Prompts that come as embeddings go on through a kill, and do nothing to the answers of others."""
+"""Requests with prompt embeddings survive a kill and do not affect other requests."""
+
+import re
 
 import httpx
 import pytest
@@ -7,15 +9,14 @@ from bench.media import embedded, tensor
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests.adapters import merge, write_adapter
 from tests.e2e.cluster import PROMPTS, Cluster, assert_same, right_answers, run_streams
-from tests.e2e.conftest import _short
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
 
 TOKENS = 40
 
 
 def embeddings_of(cluster, prompt, model=BUNDLED_MODEL):
-    """What the model makes of its tokens."""
+    """Return the model's embeddings of the prompt's tokens."""
     from safetensors.torch import load_file
 
     table = load_file(model / "model.safetensors")["model.embed_tokens.weight"].float().numpy()
@@ -37,25 +38,26 @@ def adapter(tmp_path_factory):
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory, adapter):
     flags = ("-dp", "2", "--enable-prompt-embeds", "--enable-lora", "--lora-modules", f"adapted={adapter}")
-    with Cluster(_short(tmp_path_factory), *flags, env={"ELASTIC_RESTORE": "auto"}) as running:
+    with Cluster(tmp_path_factory.mktemp("embeds") / "run", *flags, env={"ELASTIC_RESTORE": "auto"}) as running:
         yield running
 
 
 @pytest.mark.parametrize("value", ["nan", "inf", "-1e+38"])
-def test_what_would_leave_nan_in_the_cache_is_refused(cluster, value):
+def test_embeddings_that_would_put_nan_in_the_kv_cache_are_refused(cluster, value):
     values = embeddings_of(cluster, "count " * 12)
     values[3, 5] = float(value)
     for route, prompt in (
         ("completions", {"prompt_embeds": tensor(values)}),
         ("chat/completions", {"messages": [{"role": "user", "content": [embedded(tensor(values))]}]}),
     ):
-        answer = httpx.post(f"{cluster.url}/v1/{route}", json={"max_tokens": 2, **prompt}, timeout=90)
-        assert answer.status_code == 400
-        assert f"prompt_embeds have the value {value}," in answer.text
+        response = httpx.post(f"{cluster.url}/v1/{route}", json={"max_tokens": 2, **prompt}, timeout=90)
+        assert response.status_code == 400
+        message = response.json()["error"]["message"]
+        assert "prompt_embeds" in message and re.search(rf"(?<![\w-]){re.escape(value)}\b", message)
     assert_same(run_streams(cluster, max_tokens=8), right_answers(max_tokens=8))
 
 
-def test_a_penalty_does_not_depend_on_earlier_prompts(cluster):
+def test_repetition_penalty_does_not_depend_on_earlier_prompts(cluster):
     def after(earlier):
         run_streams(cluster, [earlier * 9] * len(PROMPTS), 8)
         return run_embedded(cluster, repetition_penalty=9)
@@ -63,20 +65,20 @@ def test_a_penalty_does_not_depend_on_earlier_prompts(cluster):
     assert after("0123456789 ") == after("zzzzzzzzzzz")
 
 
-def test_steps_have_them_beside_tokens_whose_embedding_is_adapted(cluster, adapter, tmp_path):
+def test_embeddings_mix_with_tokens_whose_embedding_layer_has_a_lora_adapter(cluster, adapter, tmp_path):
     merged = merge(adapter, tmp_path / "merged")
     prompts, bodies, lost = [], [], cluster.events("rank_excluded")
     for prompt in PROMPTS[:4]:
         given = tensor(embeddings_of(cluster, prompt, merged))
         prompts += [None, prompt, prompt]
         bodies += [{"model": "adapted", "prompt_embeds": given}, {"model": "adapted"}, {}]
-    said = [one.token_ids for one in run_streams(cluster, prompts, 8, bodies=bodies)]
-    assert said[0::3] == said[1::3] != said[2::3] == [one.token_ids for one in right_answers(PROMPTS[:4], 8)]
+    tokens = [one.token_ids for one in run_streams(cluster, prompts, 8, bodies=bodies)]
+    assert tokens[0::3] == tokens[1::3] != tokens[2::3] == [one.token_ids for one in right_answers(PROMPTS[:4], 8)]
     assert cluster.events("rank_excluded") == lost
 
 
-def test_they_get_the_answers_of_their_tokens_through_a_kill(cluster):
-    said = run_embedded(cluster, during=lambda: cluster.kill(0))
-    assert said == [one.token_ids for one in right_answers(max_tokens=TOKENS)]
+def test_embeddings_give_the_output_of_their_tokens_through_a_kill(cluster):
+    tokens = run_embedded(cluster, during=lambda: cluster.kill(0))
+    assert tokens == [one.token_ids for one in right_answers(max_tokens=TOKENS)]
     assert cluster.logged("request_readmitted")
     cluster.wait_for(lambda: cluster.active() == [0, 1])

@@ -1,4 +1,4 @@
-"""All seats are taken when ranks leave and come. No answer ends unless the test ends it."""
+"""Ranks leave and join while every batch slot is taken. Streams run until the test cancels them."""
 
 import asyncio
 import json
@@ -8,7 +8,7 @@ import pytest
 
 from tests.e2e.cluster import PROMPTS, Cluster, right_answers
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
 
 FLAGS = ("--data-parallel-size", "3", "--max-num-seqs", "2")
 ENDLESS, CHECKED = 2000, 300
@@ -30,47 +30,48 @@ class Clients:
                 if line.startswith("data: {"):
                     self.tokens[prompt] += json.loads(line.removeprefix("data: "))["choices"][0]["token_ids"]
 
-    async def flow(self, count):
-        """Until so many streams have got ten tokens more."""
+    async def wait_for_progress(self, count):
+        """Wait until this many streams have received ten more tokens."""
         before = {prompt: len(self.tokens[prompt]) for prompt in self.open}
         async with asyncio.timeout(90):
             while sum(len(self.tokens[prompt]) >= had + 10 for prompt, had in before.items()) < count:
                 assert not any(task.done() for task in self.open.values())
                 await asyncio.sleep(0.02)
 
-    def end(self, count):
+    def cancel(self, count):
         for prompt in list(self.open)[:count]:
             self.open.pop(prompt).cancel()
 
 
-def test_no_answer_stands_still_while_a_rank_could_compute_it(tmp_path):
+def test_no_stream_waits_while_a_rank_has_capacity(tmp_path):
     async def serve(cluster):
         async with httpx.AsyncClient(base_url=cluster.url, timeout=180, verify=False) as http:
             clients = Clients(http)
             clients.begin(6)
-            await clients.flow(6)
+            await clients.wait_for_progress(6)
 
             drained = asyncio.create_task(http.post("/ranks/2/drain", json={}))
             await asyncio.to_thread(cluster.wait_for, lambda: cluster.events("rank_draining"))
-            await clients.flow(6)
+            await clients.wait_for_progress(6)
             assert not drained.done()
-            clients.end(2)
+            clients.cancel(2)
             assert (await drained).status_code == 200
-            await clients.flow(4)
+            await clients.wait_for_progress(4)
 
             clients.begin(2)
-            await clients.flow(4)
+            await clients.wait_for_progress(4)
             assert (await http.post("/ranks/2/release", json={})).status_code == 200
-            await clients.flow(6)
+            await clients.wait_for_progress(6)
 
             cluster.kill(0)
             await asyncio.to_thread(cluster.wait_for, lambda: cluster.events("rank_excluded"))
-            await clients.flow(6)
-            clients.end(6)
+            await clients.wait_for_progress(6)
+            clients.cancel(6)
             return clients.tokens
 
     with Cluster(tmp_path / "run", *FLAGS, env={"ELASTIC_RESTORE": "auto"}) as cluster:
-        heard = asyncio.run(serve(cluster))
-    for right in right_answers(list(heard), CHECKED):
-        tokens = heard[right.prompt][:CHECKED]
+        received = asyncio.run(serve(cluster))
+    for right in right_answers(list(received), CHECKED):
+        tokens = received[right.prompt][:CHECKED]
+
         assert tokens == right.token_ids[: len(tokens)]

@@ -1,4 +1,4 @@
-"""No rank is left for longer than requests are held: each client is told so, in the way of its route."""
+"""When no rank is left for longer than the hold timeout, each API route reports the error in its own format."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ import anthropic
 import openai
 import pytest
 
-from tests.e2e.cluster import Cluster, assert_right
+from tests.e2e.cluster import Cluster, assert_correct_output
+from tests.support.messages import numbers_in
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.newer_vllm]
 
-REASON = "could not be served: 16 experts need 16 slots"
+EXPERTS = 16
 CHAT = [{"role": "user", "content": "count"}]
 LONG = {"model": "tiny-moe", "extra_body": {"temperature": 0, "ignore_eos": True}}
 TOKENS = 1500
@@ -26,7 +27,7 @@ async def error_of(stream):
 
 
 async def lose_all_ranks(cluster):
-    """Returns how many requests were in flight."""
+    """Kill all ranks under requests on every route. Return the number of those requests."""
     options = {"api_key": "none", "max_retries": 0, "timeout": 30}
     async with (
         openai.AsyncOpenAI(base_url=f"{cluster.url}/v1", **options) as client,
@@ -44,18 +45,18 @@ async def lose_all_ranks(cluster):
         created, *_ = [await anext(stream) for stream in streams]
         cluster.kill(0, 1)
         for error in await asyncio.gather(*map(error_of, streams)):
-            assert REASON in error
+            assert numbers_in(error).count(EXPERTS) >= 2, "the number of experts, and of the slots that they need"
         for stored in (unstreamed, created.response):
             assert (await client.responses.retrieve(stored.id)).status == "failed"
         return len(streams) + 1
 
 
-def test_all_routes_say_why_and_the_ranks_come_back(tmp_path):
+def test_every_route_reports_the_cause_and_the_ranks_come_back(tmp_path):
     flags = ("--data-parallel-size", "2", "--hold-timeout", "0.2", "--restore", "auto")
     with Cluster(tmp_path / "run", *flags, env={"VLLM_ENABLE_RESPONSES_API_STORE": "1"}) as cluster:
         started = len(cluster.log)
         lost = asyncio.run(lose_all_ranks(cluster))
-        cluster.wait_for(lambda: cluster.health()["status"] == "ok")
+        cluster.wait_until_ok()
         assert cluster.health()["last_shrink"]["requests"] == {"kept": 0, "replayed": 0, "restarted": 0, "lost": lost}
         assert "Traceback" not in cluster.log[started:]
-        assert_right(cluster)
+        assert_correct_output(cluster)

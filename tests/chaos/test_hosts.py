@@ -1,4 +1,4 @@
-"""Two hosts: one may be cut off or lose its power under load, and comes back; and the supervisor may die."""
+"""Two nodes in network namespaces, under load: failover, a slow link, a partition and a power failure."""
 
 from __future__ import annotations
 
@@ -13,74 +13,74 @@ import pytest
 
 from elastic_daemon.host.keeper import SILENT_S
 from tests.certificates import make_hosts_key
-from tests.chaos.other_host import OtherHost, can_make_hosts
-from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_right
+from tests.chaos.other_host import WorkerNode, require_namespaces
+from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_correct_output
 
-pytestmark = [
-    pytest.mark.chaos,
-    pytest.mark.skipif(not can_make_hosts(), reason="hosts are namespaces here: it takes root, and iproute2"),
-]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
 
 PORT = 7700
 
 
-def whole(cluster: Cluster) -> bool:
+def all_serve(cluster: Cluster) -> bool:
     return cluster.health()["status"] == "ok" and len(cluster.active()) == 4
 
 
-def test_no_client_notices_what_happens_to_a_host(tmp_path: Path, socket_dir: Path) -> None:
+def test_node_and_link_faults_are_invisible_to_clients(tmp_path: Path, socket_dir: Path) -> None:
+    require_namespaces()
     key = make_hosts_key(tmp_path / "hosts.pem")
-    with OtherHost("b", 1, key, tmp_path, ranks=2) as other:
-        listen = ("--hosts-listen", f"{other.first_address}:{PORT}", "--hosts-key", str(key), "--local-ranks", "2")
+    with WorkerNode("b", 1, key, tmp_path, ranks=2) as other:
+        listen = ("--hosts-listen", f"{other.head_address}:{PORT}", "--hosts-key", str(key), "--local-ranks", "2")
         listen += ("--survive-hosts", "1")
-        late = threading.Timer(SILENT_S + 1, other.start, (PORT,))  # who waits for it does not seem to hang
+        late = threading.Timer(
+            SILENT_S + 1, other.start, (PORT,)
+        )  # waiting for a node must not look like a hung supervisor
         late.start()
         with Cluster(socket_dir / "run", "--data-parallel-size", "4", *listen, env={"ELASTIC_RESTORE": "auto"}) as one:
             assert {row["host"] for row in one.health()["ranks"]} == {"localhost", "b"}
             assert not one.events("supervisor_replaced")
             one.wait_for(lambda: "checkpoint_kept" in other.log.read_text())
-            assert_right(one)
+            assert_correct_output(one)
 
-            # The supervisor dies: ranks on both hosts stay.
+            # The supervisor dies, and the ranks on both nodes keep running.
             pids = [row["pids"] for row in one.health()["ranks"]]
-            assert_right(one, during=lambda: os.kill(one.supervisor_pid, signal.SIGKILL))
-            one.wait_for(lambda: whole(one), 30)
+            assert_correct_output(one, during=lambda: os.kill(one.supervisor_pid, signal.SIGKILL))
+            one.wait_for(lambda: all_serve(one), 30)
             assert [row["pids"] for row in one.health()["ranks"]] == pids
 
-            # The link is slow. That is no reason to lose a host.
-            assert_right(one, during=other.slow_down)
-            assert_right(one)
+            # A slow link does not lose the node.
+            assert_correct_output(one, during=other.slow_down)
+            assert_correct_output(one)
             other.speed_up()
             assert not one.events("host_lost")
 
-            # The link is away for a moment, while one rank here is out and the other could not serve alone.
+            # A short outage, while a local rank is drained and the remaining one could not serve alone.
             def hiccup() -> None:
                 other.unplug()
                 one.wait_for(lambda: one.events("host_silent"))
-                time.sleep(1)  # of the outage: the watchdog would have named a rank by then
+                time.sleep(1)  # long enough for the watchdog to blame a rank otherwise
                 other.plug_in()
 
             httpx.post(f"{one.url}/ranks/1/drain", json={}, timeout=60).raise_for_status()
-            assert_right(one, during=hiccup)
+            assert_correct_output(one, during=hiccup)
             assert [row["pids"] for row in one.health()["ranks"]][2:] == pids[2:]
             assert not one.events("host_lost")
             httpx.post(f"{one.url}/ranks/1/release", json={}, timeout=60).raise_for_status()
-            one.wait_for(lambda: whole(one), 60)
+            one.wait_for(lambda: all_serve(one), 60)
 
-            # The link is cut, and the other host lives on.
-            assert_right(one, during=other.unplug)
+            # A network partition.
+            assert_correct_output(one, during=other.unplug)
             (lost,) = one.events("host_lost")
             assert lost["ranks"] == [2, 3]
             assert len(one.active()) == 2
             other.plug_in()
-            one.wait_for(lambda: whole(one), 90)
-            assert_right(one)
+            one.wait_for(lambda: all_serve(one), 90)
+            assert_correct_output(one)
 
-            # Its power fails.
-            assert_right(one, during=other.power_off)
+            # A power failure.
+            assert_correct_output(one, during=other.power_off)
             assert len(one.events("host_lost")) == 2
             other.plug_in()
             other.start(PORT)
-            one.wait_for(lambda: whole(one), START_TIMEOUT_S)
-            assert_right(one)
+            one.wait_for(lambda: all_serve(one), START_TIMEOUT_S)
+            assert_correct_output(one)
             one.verify_experts()

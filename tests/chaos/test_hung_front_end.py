@@ -1,4 +1,4 @@
-"""The front end hangs: its process lives, and answers nobody."""
+"""A front end whose process is alive but unresponsive."""
 
 from __future__ import annotations
 
@@ -8,18 +8,17 @@ import signal
 import pytest
 
 from elastic_daemon.host.silence import HUNG_S
-from tests.e2e.cluster import Cluster, assert_right
+from tests.e2e.cluster import Cluster, assert_correct_output
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
-@pytest.mark.thorough
-def test_another_one_takes_its_place_and_ranks_stay(tmp_path):
+def test_hung_front_end_is_replaced_and_ranks_keep_running(tmp_path):
     with Cluster(tmp_path / "run", "--data-parallel-size", "2") as cluster:
         ranks = [cluster.pid(rank) for rank in range(2)]
-        (front_end,) = cluster.titled("front end")
+        (front_end,) = cluster.find_processes("front end")
         os.kill(front_end, signal.SIGSTOP)
         cluster.wait_for(lambda: len(cluster.logged("frontend_ready")) == 2, 2 * HUNG_S)
         assert len(cluster.events("frontend_hung")) == 1
-        assert_right(cluster)
+        assert_correct_output(cluster)
         assert [cluster.pid(rank) for rank in range(2)] == ranks

@@ -1,4 +1,4 @@
-"""A takeover needs no storage that may hang: neither the state directory nor the files of modules."""
+"""Supervisor failover must not depend on storage that may hang: the state directory, or Python modules."""
 
 from __future__ import annotations
 
@@ -12,39 +12,38 @@ import pytest
 
 from elastic_daemon.host.barred_store import FILE_NAME
 from elastic_daemon.host.state_file import store
-from tests.chaos.test_supervisor_death import replaced
 from tests.e2e.cluster import Cluster
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
 
-WITNESS = """
+IMPORT_RECORDER = """
 import os, sys
 
-class Witness:
+class ImportRecorder:
     def find_spec(self, name, *_):
         with open(os.path.join(os.path.dirname(__file__), f"imports-{os.getpid()}"), "a") as file:
             print(name, file=file)
 
-sys.meta_path.insert(0, Witness())
+sys.meta_path.insert(0, ImportRecorder())
 """
 
 
-def take_over(cluster: Cluster) -> int:
+def fail_over(cluster: Cluster) -> int:
     os.kill(killed := cluster.supervisor_pid, signal.SIGKILL)
-    replaced(cluster, killed)
+    cluster.wait_for_failover(killed)
     return cluster.supervisor_pid
 
 
-def test_a_new_supervisor_imports_nothing_and_knows_what_is_barred(tmp_path: Path) -> None:
-    (tmp_path / "sitecustomize.py").write_text(WITNESS)
+def test_new_supervisor_imports_nothing_and_knows_the_barred_gpus(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(IMPORT_RECORDER)
     barred = tmp_path / "state" / FILE_NAME
-    store(barred, barred={"GPU-kept": "why", "GPU-forgiven": "why"})
+    store(barred, barred={"GPU-kept": "why", "GPU-released": "why"})
     options = ("--data-parallel-size", "2", "--state-dir", str(barred.parent))
     with Cluster(tmp_path / "run", *options, env={"PYTHONPATH": str(tmp_path)}, warm=False) as cluster:
         assert (tmp_path / f"imports-{cluster.process.pid}").exists()
         aside = barred.rename(tmp_path / "aside")
-        os.mkfifo(barred)  # whoever opens it waits
-        supervisor = take_over(cluster)
+        os.mkfifo(barred)  # opening it blocks
+        supervisor = fail_over(cluster)
         cluster.wait_for(lambda: cluster.health()["watchdog"]["state"] == "alive")
         epoch = cluster.health()["epoch"]
         cluster.kill(1)
@@ -53,11 +52,11 @@ def test_a_new_supervisor_imports_nothing_and_knows_what_is_barred(tmp_path: Pat
         assert not imports.exists(), imports.read_text()
 
         barred.unlink()
-        barred.mkdir()  # nothing can be written in its place
-        assert httpx.post(f"{cluster.url}/gpus/GPU-forgiven/release", json={}, timeout=60).is_success
+        barred.mkdir()  # makes the next write fail
+        assert httpx.post(f"{cluster.url}/gpus/GPU-released/release", json={}, timeout=60).is_success
         cluster.wait_for(lambda: cluster.logged("barred_gpus_not_stored"))
-        os.kill(supervisor, signal.SIGSTOP)  # or it would try again
+        os.kill(supervisor, signal.SIGSTOP)  # or it would retry the write
         barred.rmdir()
         aside.rename(barred)
-        take_over(cluster)
+        fail_over(cluster)
         cluster.wait_for(lambda: json.loads(barred.read_text())["barred"] == {"GPU-kept": "why"})

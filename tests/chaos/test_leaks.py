@@ -1,4 +1,4 @@
-"""Nothing accumulates: not over many regroups, and nothing outlives a daemon."""
+"""No resource leaks across regroups, and nothing outlives the daemon."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from pathlib import Path
 import pytest
 
 from tests import proc
-from tests.e2e.cluster import PROMPTS, Cluster, assert_right, run_streams
+from tests.e2e.cluster import PROMPTS, Cluster, assert_correct_output, run_streams
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 RANKS = 2
 WARM_UP, REGROUPS = 10, 15
 
 FEW = REGROUPS // 5
-"""Pools of threads grow a little at times. What leaks at a regroup would be several times as much."""
+"""Thread pools sometimes grow a little. A leak in every regroup would be several times larger."""
 
 GROWTH_KIB = 16 * 1024
-"""What so many regroups may add to a rank: 3 to 12 MiB were seen over 50, less and less, in what malloc keeps between
-its blocks. What is in use stays the same, to 0.1 MB over 180 regroups (mallinfo2)."""
+"""The allowed growth of a rank. Heap fragmentation adds 3 to 12 MiB over 50 regroups and levels off, while the memory
+in use (mallinfo2) stays within 0.1 MB over 180."""
 
 BOUNDED_CACHES = {
     "ONEDNN_PRIMITIVE_CACHE_CAPACITY": "32",
@@ -33,20 +33,19 @@ BOUNDED_CACHES = {
     "MALLOC_MMAP_THRESHOLD_": str(128 << 10),
     "MALLOC_TRIM_THRESHOLD_": str(128 << 10),
 }
-"""oneDNN keeps a compiled kernel for each shape of a batch it has seen, up to 1024 of them, and malloc keeps what was
-freed. Both grow with the variety of batches, regroup or not, until they are full: here they are full after the warm-up.
-"""
+"""oneDNN caches a kernel for each batch shape, up to 1024, and malloc keeps freed memory. Both grow with the variety of
+batches, with or without regroups. With these limits they are full after the warm-up."""
 
-OTHERS_END_S = 90.0
-"""The longest life of a server of another test."""
+OTHER_TESTS_TIMEOUT_S = 90.0
+"""The longest lifetime of a server of a concurrent test."""
 
 KEPT = {"state", "nvml-simulator.state", "watchdog.lock"}
-"""What the watchdog leaves in the runtime directory for the next life."""
+"""The files that the watchdog leaves in the runtime directory for the next start."""
 
 
 @dataclass(frozen=True)
 class Usage:
-    """What a process holds; memory is its own, without what it shares with the zygote."""
+    """A process's resources. Memory shared with the zygote does not count."""
 
     descriptors: int
     threads: int
@@ -60,7 +59,7 @@ class Usage:
 
 
 def _settled(pid: int) -> Usage:
-    """The least of a second: threads of the last group end a moment after it, and so do connections of a caller."""
+    """Return the minimum over one second: old threads and client connections close with a short delay."""
     seen = []
     for _ in range(10):
         seen.append(Usage.of(pid))
@@ -69,18 +68,17 @@ def _settled(pid: int) -> Usage:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.thorough
 def test_many_regroups_leave_memory_descriptors_and_threads_flat(tmp_path: Path) -> None:
-    """A rank whose connections break again and again: faults without a death, the same members regroup each time."""
+    """One rank's links keep breaking, so the same members regroup again and again without any death."""
     fault = {"ELASTIC_FAULT_LINKS": json.dumps({"rank": 1, "every_s": 0.005, "after_steps": 5})}
     small = ("--data-parallel-size", str(RANKS), "--survive-losses", "0")
-    # malloc reads its variables when a program starts, so this one is no fork.
+    # Not from the fork server, because malloc reads its environment variables at program start.
     with Cluster(tmp_path / "run", *small, env=fault | BOUNDED_CACHES, warm=False) as cluster:
         pids = [cluster.pid(rank) for rank in range(RANKS)]
 
         def regroup_until(epoch: int) -> list[Usage]:
             while cluster.health()["epoch"] < epoch:
-                assert_right(cluster, prompts=PROMPTS[:2])
+                assert_correct_output(cluster, prompts=PROMPTS[:2])
             return [_settled(pid) for pid in pids]
 
         before = regroup_until(WARM_UP)
@@ -92,10 +90,11 @@ def test_many_regroups_leave_memory_descriptors_and_threads_flat(tmp_path: Path)
         assert now.private_kib <= then.private_kib + GROWTH_KIB, (then, now)
 
 
+@pytest.mark.ci
 def test_kills_and_restarts_leave_nothing_behind(tmp_path: Path) -> None:
-    """Twenty kills in three lives, which end by a drain, a SIGKILL of the daemon, and a drain.
+    """Run three daemons with seven kills each, and stop them with SIGTERM, SIGKILL and SIGTERM.
 
-    No process, descriptor, thread, socket, file or shared memory is left, neither while they live nor afterwards.
+    No process, file descriptor, thread, socket, file or shared memory leaks, during a run or after it.
     """
     shared = set(os.listdir("/dev/shm"))
     runtime_dir, temporary = tmp_path / "run", tmp_path / "tmp"
@@ -113,28 +112,28 @@ def test_kills_and_restarts_leave_nothing_behind(tmp_path: Path) -> None:
                 assert {path.name for path in runtime_dir.iterdir()} <= KEPT
     assert kills >= 20
     left = [path.name for path in temporary.iterdir()]
-    assert not [name for name in left if not name.startswith("torchinductor_")], "all but torch's cache, one for all"
+    assert not [name for name in left if not name.startswith("torchinductor_")], "only torch's shared cache may remain"
     _wait_for_others(set(os.listdir("/dev/shm")) - shared)
 
 
 def _wait_for_others(files: set[str]) -> None:
-    """Shared memory may belong to a test beside this one: only what stays was left behind."""
-    deadline = time.monotonic() + OTHERS_END_S
+    """Wait for new shared memory files to disappear, since they may belong to a concurrent test."""
+    deadline = time.monotonic() + OTHER_TESTS_TIMEOUT_S
     while (left := files & set(os.listdir("/dev/shm"))) and time.monotonic() < deadline:
         time.sleep(0.5)
     assert not left
 
 
 def _kill_all_but_one(cluster: Cluster) -> int:
-    """Kill five of six ranks, and the front end twice, one after the other. Returns the number of kills."""
-    keepers = [cluster.process.pid, cluster.supervisor_pid, *cluster.titled("zygote")]
+    """Kill five of six ranks and the front end twice, one at a time. Return the number of kills."""
+    long_lived = [cluster.process.pid, cluster.supervisor_pid, *cluster.find_processes("zygote")]
     run_streams(cluster, max_tokens=5)
-    before, processes = [_settled(pid) for pid in keepers], len(cluster.descendants())
+    before, processes = [_settled(pid) for pid in long_lived], len(cluster.descendants())
     victims = (3, None, 0, 5, None, 1, 4)
     for victim in victims:
         restarts = len(cluster.events("frontend_ready"))
         if victim is None:
-            [frontend] = cluster.titled("front end")
+            [frontend] = cluster.find_processes("front end")
             os.kill(frontend, signal.SIGKILL)
             cluster.wait_for(lambda restarts=restarts: len(cluster.events("frontend_ready")) > restarts, 60)
         else:
@@ -144,17 +143,18 @@ def _kill_all_but_one(cluster: Cluster) -> int:
     run_streams(cluster, max_tokens=5)
     killed_ranks = sum(victim is not None for victim in victims)
     cluster.wait_for(lambda: len(cluster.descendants()) <= processes - killed_ranks, 30)  # a zombie would count
-    for then, now in zip(before, map(_settled, keepers), strict=True):
+    for then, now in zip(before, map(_settled, long_lived), strict=True):
         assert now.descriptors <= then.descriptors, (then, now)
         assert now.threads <= then.threads, (then, now)
     return len(victims)
 
 
-def test_death_of_the_zygote_ends_the_daemon(tmp_path: Path) -> None:
-    """Nothing can be started or reaped without it, so a service manager must start over."""
-    with Cluster(tmp_path / "run") as cluster:
+@pytest.mark.ci
+def test_daemon_exits_when_the_zygote_dies(tmp_path: Path) -> None:
+    """No process can be started or reaped without it, so the service manager must restart the daemon."""
+    with Cluster(tmp_path / "run", "--data-parallel-size", "2") as cluster:
         pids = cluster.descendants()
-        [zygote] = cluster.titled("zygote")
+        [zygote] = cluster.find_processes("zygote")
         os.kill(zygote, signal.SIGKILL)
         assert cluster.process.wait(10) == 1
         _wait_gone(pids)

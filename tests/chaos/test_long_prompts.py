@@ -1,6 +1,6 @@
-"""Families of models say through a kill what one plain process says, in steps of all shapes.
+"""Through a kill, each model family matches a single plain process, for all step shapes.
 
-Prompts have one token or several blocks, begin alike, and come together or alone.
+Prompts range from one token to several blocks, share a prefix, and arrive together or alone.
 """
 
 import asyncio
@@ -11,10 +11,9 @@ import random
 import pytest
 
 from elastic_daemon.cli.drill.load import run_streams
-from tests import nursery
 from tests.e2e.cluster import Cluster
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
 
 TEXT = "".join(random.Random(0).choices("abcdefghij ", k=400))
 PROMPTS = [TEXT[:length] for length in (1, 129, 400, 300, 17)]
@@ -23,7 +22,7 @@ FLAGS = ("--dtype", "float32", "--max-model-len", "512")
 
 
 def families():
-    """By default one with recurrent layers, whose state the prefix cache wants at the end of a block."""
+    """By default, one family with recurrent layers, whose state the prefix cache stores at block boundaries."""
     if "ALL_FAMILIES" not in os.environ:
         return ["granitemoehybrid"]
     from tests.contract.families import FAMILIES  # it imports torch
@@ -40,10 +39,8 @@ def assert_same(streams, reference):
 
 
 @pytest.mark.parametrize("family", families())
-def test_ranks_of_two_processes_say_what_one_says(family, tmp_path):
-    model = str(tmp_path / "model")
-    status, said = nursery.run("tests.contract.families", family, model, timeout_s=60)
-    assert status == 0, said
+def test_tensor_parallel_ranks_match_a_single_process(family, checkpoint_cache, tmp_path):
+    model = str(checkpoint_cache.path("tests.contract.families", family))
 
     def streams(cluster, prompts, on_token=None):
         return asyncio.run(run_streams(cluster.url, prompts, TOKENS, on_token, logprobs=1))

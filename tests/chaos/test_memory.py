@@ -1,4 +1,4 @@
-"""Copies of experts in a container whose memory is limited, with a model whose experts take most of it."""
+"""Host expert copies in a memory-limited container, with a model whose experts use most of that memory."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from bench.gpu.checkpoint import Shape, make
 from tests.control_groups import control_group
 from tests.e2e.cluster import PROMPTS, Cluster, assert_same, run_streams
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
 
 SHAPE = Shape(layers=3, hidden=512, heads=4, kv_heads=2, vocabulary=1024)
 ALL = SHAPE.layers * SHAPE.experts
@@ -20,21 +20,21 @@ ALL = SHAPE.layers * SHAPE.experts
 
 @pytest.fixture
 def model(tmp_path):
-    """Not in the page cache, so that what ranks read of it counts against their limit."""
-    with tempfile.TemporaryDirectory(dir=tmp_path) as folder:
-        make(Path(folder), SHAPE, "float32")
-        for path in Path(folder).glob("*.safetensors"):
+    """A checkpoint that is not in the page cache, so that reading it counts against the ranks' limit."""
+    with tempfile.TemporaryDirectory(dir=tmp_path) as directory:
+        make(Path(directory), SHAPE, "float32")
+        for path in Path(directory).glob("*.safetensors"):
             with path.open("rb") as file:
                 os.fsync(file.fileno())
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-        yield folder
+        yield directory
 
 
 def copies(cluster):
     return cluster.control("/placement").json()["host_copies"]
 
 
-def test_a_rank_gets_back_the_memory_that_copies_took_while_it_was_away(model):
+def test_host_copies_are_dropped_to_make_memory_for_a_returning_rank(model):
     flags = ["--data-parallel-size", "3", "--survive-losses", "1", "--max-model-len", "256", "--dtype", "float32"]
     with control_group() as group, tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
         with group.entered():
@@ -42,17 +42,17 @@ def test_a_rank_gets_back_the_memory_that_copies_took_while_it_was_away(model):
         with starting as cluster:
             undisturbed = run_streams(cluster, PROMPTS[:2], 8)
             cluster.wait_for(lambda: copies(cluster) == ALL // 2, 60)
-            group.limit(int(group.held / 0.85))
+            group.limit(int(group.unreclaimable_bytes / 0.85))
 
             cluster.kill(2)
             cluster.wait_for(lambda: copies(cluster) == ALL, 60)
 
-            with cluster.supervisor() as client:
-                answer = client.post("/scale_elastic_ep", json={"new_data_parallel_size": 3}, timeout=180)
-            assert (answer.status_code, group.killed) == (200, 0), answer.text
+            with cluster.control_client() as client:
+                response = client.post("/scale_elastic_ep", json={"new_data_parallel_size": 3}, timeout=180)
+            assert (response.status_code, group.oom_kills) == (200, 0), response.text
             assert cluster.events("host_copies_dropped")
             cluster.wait_for(lambda: cluster.health()["expert_safety"] == 1, 60)
 
             assert_same(run_streams(cluster, PROMPTS[:2], 8, during=lambda: cluster.kill(0)), undisturbed)
             cluster.verify_experts()
-            assert group.killed == 0
+            assert group.oom_kills == 0

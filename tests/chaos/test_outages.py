@@ -1,10 +1,9 @@
-"""What a daemon needs goes away while it serves, and comes back: files of the model, the runtime directory."""
+"""The model's files or the runtime directory disappear while the daemon serves, and then return."""
 
 from __future__ import annotations
 
 import errno
 import os
-import re
 import shutil
 import signal
 from collections.abc import Callable
@@ -12,18 +11,18 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import Cluster, assert_right
-from tests.tools import require_room_for_copies
+from elastic_daemon.settings.settings import BUNDLED_MODEL
+from tests.e2e.cluster import BUNDLED_COPY_FLAGS, Cluster, assert_correct_output
+from tests.support.messages import numbers_in
+from tests.tools import require_space_for_expert_copies
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
 
-BUNDLED = Path(__file__).parents[2] / "elastic_daemon" / "models" / "tiny_moe"
-OPTIONS = ("--dtype", "float32", "--kv-cache-memory-bytes", str(64 << 20), "--served-model-name", "tiny-moe")
-BACK_S = 90.0
+RESTORE_TIMEOUT_S = 90.0
 
 
 def _remove(directory: Path) -> None:
-    """All of it, though somebody may write there just now."""
+    """Remove a directory tree, retrying if a process writes to it at the same time."""
     while True:
         try:
             return shutil.rmtree(directory)
@@ -32,43 +31,43 @@ def _remove(directory: Path) -> None:
                 raise
 
 
-def test_ranks_come_back_whatever_has_gone_meanwhile(tmp_path: Path) -> None:
-    require_room_for_copies(tmp_path)  # they stand in for the checkpoint while it is away
+def test_ranks_return_after_outages_of_the_model_and_the_runtime_directory(tmp_path: Path) -> None:
+    require_space_for_expert_copies(tmp_path)  # the copies replace the missing checkpoint
     for version in ("v1", "v2"):
-        shutil.copytree(BUNDLED, tmp_path / version)
-    weights = bytearray((BUNDLED / "model.safetensors").read_bytes())
+        shutil.copytree(BUNDLED_MODEL, tmp_path / version)
+    weights = bytearray((BUNDLED_MODEL / "model.safetensors").read_bytes())
+
     weights[-(1 << 20) :] = bytes(1 << 20)
     (tmp_path / "v2" / "model.safetensors").write_bytes(weights)
     (tmp_path / "current").symlink_to("v1")
     run = tmp_path / "run"
 
-    with Cluster(run, str(tmp_path / "current"), *OPTIONS, env={"ELASTIC_RESTORE": "auto"}) as cluster:
+    with Cluster(run, str(tmp_path / "current"), *BUNDLED_COPY_FLAGS, env={"ELASTIC_RESTORE": "auto"}) as cluster:
 
         def drill(rank: int, disturb: Callable[[], object]) -> None:
-            def strike() -> None:
+            def inject_fault() -> None:
                 pid = cluster.pid(rank)
                 disturb()
                 os.kill(pid, signal.SIGKILL)
 
-            assert_right(cluster, during=strike)
+            assert_correct_output(cluster, during=inject_fault)
 
         def all_serve() -> None:
-            cluster.wait_for(lambda: cluster.health()["status"] == "ok", BACK_S)
+            cluster.wait_until_ok(RESTORE_TIMEOUT_S)
             cluster.verify_experts()
-            assert_right(cluster)
+            assert_correct_output(cluster)
 
-        def turn_link() -> None:
+        def retarget_symlink() -> None:
             (tmp_path / "current").unlink()
             (tmp_path / "current").symlink_to("v2")
 
-        drill(1, turn_link)
+        drill(1, retarget_symlink)
         all_serve()
 
         drill(2, lambda: (tmp_path / "v1").rename(tmp_path / "away"))
-        cluster.wait_for(
-            lambda: re.search(r"2: did not start in ([3-9]|\d\d) attempts", cluster.health()["reason"]), 60
-        )
-        assert f"the checkpoint cannot be read: {tmp_path}/v1: No such file" in cluster.health()["reason"]
+        # After three failed attempts, the reason has their number next to the rank's.
+        reason = cluster.wait_for(lambda: max(numbers_in(why := cluster.health()["reason"]), default=0) >= 3 and why)
+        assert 2 in numbers_in(reason) and f"{tmp_path}/v1" in reason and os.strerror(errno.ENOENT) in reason
         (tmp_path / "away").rename(tmp_path / "v1")
         all_serve()
         assert not cluster.events("gpu_barred")

@@ -1,4 +1,4 @@
-"""A GPU falls off the bus as the driver has it: all other GPUs of its host then ask for a reboot."""
+"""When a GPU falls off the bus, the driver makes all other GPUs of its node request a reboot."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ import pytest
 from bench.ports import free_ports
 from tests.certificates import make_hosts_key
 from tests.e2e.agent import Agent
-from tests.e2e.cluster import Cluster, assert_right
+from tests.e2e.cluster import Cluster, assert_correct_output
 from watchdog.simulator import Simulator
 from watchdog.status import read_status
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
 
 REBOOT = 2
-HERE, THERE = 3, 4
+HEAD_RANKS, WORKER_RANKS = 3, 4
 
 
 def fall_off_the_bus(runtime_dir, gpus):
@@ -27,31 +27,42 @@ def fall_off_the_bus(runtime_dir, gpus):
             simulator.recovery_action(gpu, REBOOT)
 
 
-def test_a_host_goes_as_a_whole_unless_it_is_the_last(tmp_path, socket_dir):
+def test_node_that_needs_a_reboot_is_excluded_unless_it_is_the_last(tmp_path, socket_dir):
     key = make_hosts_key(tmp_path / "hosts.pem")
-    first = f"127.0.0.1:{free_ports()}"
-    ranks = ("--data-parallel-size", str(HERE + THERE), "--local-ranks", str(HERE), "--survive-losses", str(THERE + 1))
-    agent = Agent(socket_dir, key, "b", first, None, "agent", first, "--name", "b", "--ranks", str(THERE))
+    head = f"127.0.0.1:{free_ports()}"
+    ranks = (
+        "--data-parallel-size",
+        str(HEAD_RANKS + WORKER_RANKS),
+        "--local-ranks",
+        str(HEAD_RANKS),
+        "--survive-losses",
+        str(WORKER_RANKS + 1),
+    )
+    agent = Agent(socket_dir, key, "b", head, None, "agent", head, "--name", "b", "--ranks", str(WORKER_RANKS))
     try:
-        with Cluster(socket_dir / "run", *ranks, "--hosts-listen", first, "--hosts-key", str(key)) as cluster:
-            cluster.wait_for(lambda: len(read_status(agent.runtime_dir)["driver"]["listening"]) == THERE)
+        with Cluster(socket_dir / "run", *ranks, "--hosts-listen", head, "--hosts-key", str(key)) as cluster:
+            cluster.wait_for(lambda: len(read_status(agent.runtime_dir)["driver"]["listening"]) == WORKER_RANKS)
             pids = [pid for row in cluster.health()["ranks"] if row["host"] == "b" for pid in row["pids"]]
-            assert len(pids) == THERE
+            assert len(pids) == WORKER_RANKS
 
-            def strike():
-                for pid in pids:  # they make no further group, as on such a host
+            def inject_fault():
+                for pid in pids:  # they cannot join another group, as on such a node
                     resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, 3))
-                fall_off_the_bus(agent.runtime_dir, THERE)
+                fall_off_the_bus(agent.runtime_dir, WORKER_RANKS)
 
-            assert_right(cluster, during=strike)
+            assert_correct_output(cluster, during=inject_fault)
             reasons = [event["reason"] for event in cluster.events("rank_excluded")]
-            assert len(reasons) == THERE
-            assert sum("reboot the node" in reason for reason in reasons) >= THERE - 1, reasons
+            assert len(reasons) == WORKER_RANKS
+            reboots = {
+                event["reason"] for event in cluster.events("verdict") if event["signal"] == f"recovery_action:{REBOOT}"
+            }
+            assert sum(any(reboot in reason for reboot in reboots) for reason in reasons) >= WORKER_RANKS - 1, reasons
 
-            assert_right(cluster, during=lambda: fall_off_the_bus(cluster.runtime_dir, HERE))
-            cluster.wait_for(lambda: cluster.health()["reason"].count("; kept: ") == HERE - 1)
-            assert len(cluster.events("rank_excluded")) == THERE + 1
-            assert_right(cluster)
+            assert_correct_output(cluster, during=lambda: fall_off_the_bus(cluster.runtime_dir, HEAD_RANKS))
+            why = cluster.wait_for(lambda: cluster.events("verdict_refused"))[-1]["why"]
+            cluster.wait_for(lambda: cluster.health()["reason"].count(why) == HEAD_RANKS - 1)
+            assert len(cluster.events("rank_excluded")) == WORKER_RANKS + 1
+            assert_correct_output(cluster)
     finally:
         agent.process.terminate()
         agent.process.wait(30)

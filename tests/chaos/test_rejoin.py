@@ -1,4 +1,4 @@
-"""A lost rank comes back under load, and no client notices either."""
+"""A lost rank rejoins under load, and no client may notice."""
 
 from __future__ import annotations
 
@@ -7,20 +7,20 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.cluster import Cluster, assert_right, under_load
+from tests.e2e.cluster import Cluster, assert_correct_output, under_load
 
 pytestmark = pytest.mark.chaos
 
 
 def _grown(cluster: Cluster, rank: int) -> dict[str, Any] | None:
-    """/health, once the rank's return is over: the group serves a moment before."""
+    """Return `/health` once the rank's rejoin is reported, which is shortly after the group resumes."""
     health = cluster.health()
     grown = health["status"] == "ok" and (health["last_grow"] or {}).get("ranks") == [rank]
     return health if grown else None
 
 
-def test_kill_and_rejoin_again_and_again(tmp_path: Path) -> None:
-    """Kill -> shrink -> start -> grow, under load each time; the last victim is lost before it has joined."""
+def test_killed_ranks_rejoin_repeatedly(tmp_path: Path) -> None:
+    """The last victim is killed a second time before it has rejoined."""
     with Cluster(tmp_path / "run", "--data-parallel-size", "3", env={"ELASTIC_RESTORE": "auto"}) as cluster:
         with under_load(cluster):
             for victim in (2, 0):
@@ -37,5 +37,5 @@ def test_kill_and_rejoin_again_and_again(tmp_path: Path) -> None:
             cluster.wait_for(lambda: cluster.pid(1))
             cluster.kill(1)
             cluster.wait_for(lambda: len(cluster.events("rank_excluded")) == 4 and _grown(cluster, 1), 60)
-        assert_right(cluster)
+        assert_correct_output(cluster)
         cluster.verify_experts()

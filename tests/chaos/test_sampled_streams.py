@@ -1,4 +1,4 @@
-"""SIGKILL under streams that depend on more than their tokens: seeds, penalties and grammars go on, too."""
+"""Streams with sampling state survive a kill: seeds, penalties, grammars and prompt logprobs."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from tests.e2e.cluster import Cluster, Stream, Trigger, assert_same, run_streams
 pytestmark = pytest.mark.chaos
 
 TOKENS = 60
-PART = 64
-"""Tokens of a step at most: prompts, and what is computed again, are prefilled in parts."""
+MAX_STEP_TOKENS = 64
+"""Small enough that prompts and replays are prefilled in chunks."""
 
 SCHEMA: dict[str, Any] = {
     "type": "object",
@@ -35,29 +35,30 @@ LONG = f"{UNSURE} " + "1 2 3 4 5 6 7 8 9 " * 8
 
 
 def kinds(number: int) -> list[tuple[Sampling, str]]:
-    """One stream of each kind, with its prompt."""
-    sure, drawn = prompts_for(number + 1)[-1], seeded(number, top_p=0.9)
-    bound = constrained(TOKENS)
+    """Return one stream of each kind, with its prompt."""
+    sure, sampled = prompts_for(number + 1)[-1], seeded(number, top_p=0.9)
+    structured = constrained(TOKENS)
     return [
         (GREEDY, sure),
-        (drawn, UNSURE),
-        (Sampling("long", drawn.fields), LONG),
+        (sampled, UNSURE),
+        (Sampling("long", sampled.fields), LONG),
         (PENALISED, sure),
-        (bound, sure),
+        (structured, sure),
         (Sampling("schema", {"structured_outputs": {"json": SCHEMA}}), sure),
-        (Sampling("all", {**drawn.fields, **PENALISED.fields, **bound.fields}), UNSURE),
+        (Sampling("all", {**sampled.fields, **PENALISED.fields, **structured.fields}), UNSURE),
     ]
 
 
 RANKS = 4
 STREAMS = [one for number in range(RANKS) for one in kinds(number)]
-"""As many kinds as have no divisor in common with the number of ranks: in turns, each rank gets one stream of each."""
+"""The numbers of kinds and of ranks are coprime, so round-robin gives each rank one stream of each kind."""
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Each test takes a rank away."""
-    arguments = ("--data-parallel-size", str(RANKS), "--max-num-batched-tokens", str(PART), "--max-num-seqs", "16")
+    """Each test kills one rank."""
+    arguments = ("--data-parallel-size", str(RANKS), "--max-num-batched-tokens", str(MAX_STEP_TOKENS))
+    arguments += ("--max-num-seqs", "16")
     with Cluster(tmp_path_factory.mktemp("cluster") / "run", *arguments) as running:
         yield running
 
@@ -70,7 +71,7 @@ def run(cluster: Cluster, **disturbance: Any) -> list[Stream]:
     return run_streams(cluster, [prompt for _, prompt in STREAMS], TOKENS, bodies=bodies, in_order=True, **disturbance)
 
 
-def test_all_go_on_where_they_were(cluster: Cluster) -> None:
+def test_every_kind_of_sampling_resumes_identically(cluster: Cluster) -> None:
     reference = run(cluster)
     by_kind: dict[str, set[str]] = {}
     for (sampling, _), seen in zip(STREAMS, reference, strict=True):
@@ -84,7 +85,7 @@ def test_all_go_on_where_they_were(cluster: Cluster) -> None:
     moved = Counter(
         event["request"].split("-")[1] for event in cluster.logged("request_readmitted") if event["tokens"] > 0
     )
-    assert len(moved) == len(kinds(0)), f"streams of each kind have moved: {moved}"
+    assert len(moved) == len(kinds(0)), f"a stream of each kind was replayed: {moved}"
     cluster.verify_experts()
 
 
@@ -95,45 +96,47 @@ SCORES: list[dict[str, Any]] = [
 ]
 
 
-ASKED = 4 * len(SCORES)
+BATCH = 4 * len(SCORES)
 
 
 def score(cluster: Cluster, during: Callable[[threading.Event], None] | None = None) -> list[Any]:
-    """What clients get that want scores of their prompts. `during`: called while some have them. As many more ask once
-    it has set the event."""
+    """Return the responses to two batches of prompt logprob requests, and to one stream per rank.
+
+    `during` is called while the first batch runs. The second batch is sent once it sets its event.
+    """
     more = threading.Event()
     if during is None:
         more.set()
 
-    async def ask(client: httpx.AsyncClient, number: int, after: asyncio.Future[Any]) -> Any:
+    async def request(client: httpx.AsyncClient, number: int, after: asyncio.Future[Any]) -> Any:
         await after
         body = {"model": "tiny-moe", "prompt": f"{number} {LONG * 3}", "max_tokens": 40, "temperature": 0}
-        answer = await client.post("/v1/completions", json={**body, **SCORES[number % len(SCORES)]})
-        assert answer.status_code == 200, answer.text
-        return answer.json()["choices"]
+        response = await client.post("/v1/completions", json={**body, **SCORES[number % len(SCORES)]})
+        assert response.status_code == 200, response.text
+        return response.json()["choices"]
 
     async def run() -> list[Any]:
-        # The streams come first, so that each rank has one, and each stream has tokens when a rank dies.
+        # The streams go first, so that each rank has one that has produced tokens when a rank dies.
         all_begun = threading.Barrier(RANKS, during and partial(during, more), timeout=90)
         triggers = {Trigger(all_begun.wait, at_tokens=TOKENS // 4): asyncio.Event() for _ in range(RANKS)}
         early = asyncio.gather(*(opened.wait() for opened in triggers.values()))
         late = asyncio.create_task(asyncio.to_thread(more.wait))
         async with httpx.AsyncClient(base_url=cluster.url, timeout=90) as client:
             first = [stream(client, LONG, TOKENS, it, opened=triggers[it], echo=True, logprobs=1) for it in triggers]
-            asks = [ask(client, number, late if number >= ASKED else early) for number in range(2 * ASKED)]
-            told = await asyncio.gather(*first, *asks)
+            requests = [request(client, number, late if number >= BATCH else early) for number in range(2 * BATCH)]
+            results = await asyncio.gather(*first, *requests)
         await asyncio.gather(*(trigger.done() for trigger in triggers))
-        return [one.outcome if isinstance(one, Stream) else one for one in told]
+        return [one.outcome if isinstance(one, Stream) else one for one in results]
 
     return asyncio.run(run())
 
 
-def test_prompts_are_scored_once(cluster: Cluster) -> None:
+def test_prompt_logprobs_are_returned_exactly_once(cluster: Cluster) -> None:
     reference = score(cluster)
     victim = cluster.active()[-1]
 
     def kill(more: threading.Event) -> None:
-        """While the rank has a request that it has not begun: it stands still until one has come."""
+        """Pause the rank until it has a request that it has not started, then kill it."""
         (before,) = [row for row in cluster.health()["ranks"] if row["rank"] == victim]
         os.kill(before["pids"][0], signal.SIGSTOP)
         more.set()
@@ -152,7 +155,7 @@ def test_prompts_are_scored_once(cluster: Cluster) -> None:
 
 
 def approximately(value: Any) -> Any:
-    """The same but for the last digits of numbers, which depend on what else was in a step."""
+    """Allow for rounding in floats, which depends on the other requests in a step."""
     if isinstance(value, float):
         return pytest.approx(value, abs=1e-4)
     if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""The daemon itself stands still in the middle of a recovery: that is nobody else's delay."""
+"""The supervisor stalls in the middle of a recovery. That time must not count against any rank."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.controller.policy import Policy
-from tests.e2e.cluster import Cluster, assert_right
+from tests.e2e.cluster import Cluster, assert_correct_output
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
 
 FENCE_TIMEOUT_S = Policy(target=1, experts=1, slots=1).fence_timeout_s
 
 
 class Log:
-    """A pipe that a daemon logs to, and what reads it into a file, except while nobody does."""
+    """A small pipe for the daemon's log, and a thread that copies it to a file unless it is paused."""
 
     def __init__(self, file: Path) -> None:
         self._reading, self.writing = os.pipe()
@@ -41,19 +41,19 @@ class Log:
 
     @contextmanager
     def unread(self) -> Iterator[None]:
-        """Full, and nobody reads: who writes a line waits."""
+        """Pause the reader and fill the pipe, so that writes block."""
         self._read.clear()
-        own = os.open(f"/proc/self/fd/{self.writing}", os.O_WRONLY | os.O_NONBLOCK)
+        writer = os.open(f"/proc/self/fd/{self.writing}", os.O_WRONLY | os.O_NONBLOCK)
         try:
             deadline = time.monotonic() + 1
             while time.monotonic() < deadline:  # the reader may be about to take one more chunk
                 try:
-                    os.write(own, b"\n")
+                    os.write(writer, b"\n")
                 except BlockingIOError:
                     time.sleep(0.01)
             yield
         finally:
-            os.close(own)
+            os.close(writer)
             self._read.set()
 
     def close(self) -> None:
@@ -62,12 +62,12 @@ class Log:
 
 
 def stalls(cluster: Cluster) -> list[float]:
-    """Seconds for which the supervisor stood still. A busy machine has short ones."""
+    """Return the duration of each supervisor stall. A busy machine causes short ones."""
     return [event["seconds"] for event in cluster.events("supervisor_stalled")]
 
 
-def test_a_supervisor_that_stood_still_in_a_recovery_gives_nobody_up(tmp_path: Path) -> None:
-    """It may have decided whom to fence, and not have said so, for longer than they have to answer."""
+def test_supervisor_stall_during_a_recovery_excludes_no_rank(tmp_path: Path) -> None:
+    """It may stall between deciding to fence and sending the fence, for longer than the fence timeout."""
     with Cluster(tmp_path / "run") as cluster:
         supervisor = cluster.supervisor_pid
 
@@ -80,22 +80,22 @@ def test_a_supervisor_that_stood_still_in_a_recovery_gives_nobody_up(tmp_path: P
             time.sleep(FENCE_TIMEOUT_S + 1)
             os.kill(supervisor, signal.SIGCONT)
 
-        assert_right(cluster, during=kill_and_stop)
+        assert_correct_output(cluster, during=kill_and_stop)
         assert cluster.active() == [0, 2, 3]
         assert max(stalls(cluster)) > FENCE_TIMEOUT_S
 
 
-def test_a_log_that_nobody_reads_holds_nobody_up(tmp_path: Path) -> None:
-    log = Log(tmp_path / "run.log")  # where the cluster looks
+def test_blocked_log_pipe_does_not_delay_a_recovery(tmp_path: Path) -> None:
+    log = Log(tmp_path / "run.log")  # the path of `Cluster.log_path`
     try:
         with Cluster(tmp_path / "run", stdout=log.writing) as cluster:
 
-            def kill_unheard() -> None:
+            def kill_while_blocked() -> None:
                 with log.unread():
                     cluster.kill(1)
                     time.sleep(FENCE_TIMEOUT_S + 1)
 
-            assert_right(cluster, during=kill_unheard)
+            assert_correct_output(cluster, during=kill_while_blocked)
             assert cluster.active() == [0, 2, 3]
             assert max(stalls(cluster), default=0.0) < FENCE_TIMEOUT_S
     finally:

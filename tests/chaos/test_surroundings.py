@@ -1,4 +1,4 @@
-"""What a daemon stands on gives way: whoever reads its log, the disk, the files of its model."""
+"""Failures around the daemon: its log reader exits, its log disk is full, or its checkpoint is replaced."""
 
 from __future__ import annotations
 
@@ -10,66 +10,66 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.settings.settings import BUNDLED_FLAGS, BUNDLED_MODEL
-from tests.e2e.cluster import Cluster, assert_right
+from tests.e2e.cluster import Cluster, assert_correct_output
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
 
-RANKS = 4
+RANKS = 2
 
 
-class Surrounded(Cluster):
-    """A daemon that serves a copy of the bundled model, and logs into a pipe."""
+class PipedCluster(Cluster):
+    """A daemon that serves a copy of the bundled model and logs to a pipe."""
 
     def __init__(self, directory: Path) -> None:
         self.model = directory / "model"
         shutil.copytree(BUNDLED_MODEL, self.model)
         self.reader, writer = os.pipe()
-        flags = (str(self.model), "--served-model-name", "tiny-moe", *BUNDLED_FLAGS)
+        flags = (str(self.model), "--served-model-name", "tiny-moe", *BUNDLED_FLAGS, "--data-parallel-size", str(RANKS))
         super().__init__(directory / "run", *flags, env={"ELASTIC_RESTORE": "auto"}, stdout=writer)
         os.close(writer)
 
     def lose_one(self) -> None:
-        """No client sees that it dies."""
-        assert_right(self, during=lambda: self.kill(self.active()[-1]))
+        """Kill a rank under load, and assert that no client notices."""
+        assert_correct_output(self, during=lambda: self.kill(self.active()[-1]))
 
-    def wait_until_whole(self) -> None:
+    def wait_until_restored(self) -> None:
         self.wait_for(lambda: len(self.active()) == RANKS and self.health()["status"] == "ok", 90)
 
-    def failed_starts(self) -> int:
+    def rank_starts(self) -> int:
         return len(self.events("rank_starting"))
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Surrounded]:
-    """Each test leaves it whole."""
-    with Surrounded(tmp_path_factory.mktemp("surrounded")) as running:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PipedCluster]:
+    """Each test leaves all ranks serving."""
+    with PipedCluster(tmp_path_factory.mktemp("piped")) as running:
         yield running
 
 
-def test_whoever_read_the_log_has_left(cluster: Surrounded) -> None:
+def test_recovery_works_after_the_log_reader_exits(cluster: PipedCluster) -> None:
     os.close(cluster.reader)
     cluster.lose_one()
-    cluster.wait_until_whole()
+    cluster.wait_until_restored()
 
 
-def test_the_checkpoint_is_replaced(cluster: Surrounded) -> None:
-    """Whoever would serve other weights stays out, and says why."""
+def test_rank_does_not_rejoin_with_a_replaced_checkpoint(cluster: PipedCluster) -> None:
     weights = cluster.model / "model.safetensors"
     loaded = weights.rename(weights.with_name("loaded"))
     shutil.copy(loaded, weights)
-    before = cluster.failed_starts()
+    before = cluster.rank_starts()
     cluster.lose_one()
-    cluster.wait_for(lambda: cluster.failed_starts() > before + 1, 60)
+    cluster.wait_for(lambda: cluster.rank_starts() > before + 1, 60)
     assert len(cluster.active()) == RANKS - 1
-    assert f"{weights.name} is another file" in cluster.health()["reason"]
+    reason = cluster.health()["reason"]
+    assert weights.name in reason and "touch -c -d" in reason, "the file, and the command that restores its date"
     loaded.rename(weights)
-    cluster.wait_until_whole()
-    assert_right(cluster)
+    cluster.wait_until_restored()
+    assert_correct_output(cluster)
 
 
-def test_the_disk_is_full(tmp_path: Path) -> None:
+def test_recovery_works_when_the_log_disk_is_full(tmp_path: Path) -> None:
     full = os.open("/dev/full", os.O_WRONLY)
-    with Cluster(tmp_path / "run", stdout=full) as cluster:
+    with Cluster(tmp_path / "run", "--data-parallel-size", "2", stdout=full) as cluster:
         os.close(full)
-        assert_right(cluster, during=lambda: cluster.kill(1))
-        assert cluster.active() == [0, 2, 3]
+        assert_correct_output(cluster, during=lambda: cluster.kill(1))
+        assert cluster.active() == [0]

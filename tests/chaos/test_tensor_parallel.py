@@ -1,4 +1,4 @@
-"""Ranks of two processes each, in trouble that leaves them alive, or that comes in the middle of something."""
+"""Tensor-parallel ranks under faults that leave processes alive, or that interrupt another operation."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import os
 import random
 import signal
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import httpx
@@ -16,83 +17,119 @@ import pytest
 from bench.chaos_faults import HANGING
 from bench.exposition import samples_of
 from tests import proc
-from tests.e2e.cluster import Cluster, assert_right, under_load
-from tests.e2e.test_replacement import until_heard
+from tests.e2e.cluster import Cluster, assert_correct_output, under_load
 from tests.page_directory import PageDirectory
-from tests.tools import require_room_for_copies
+from tests.tools import require_space_for_expert_copies
+from watchdog.heartbeat.findings import Reason
 from watchdog.heartbeat.layout import Phase
 from watchdog.simulator import Simulator
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
 
 OPTIONS = ("--tensor-parallel-size", "2", "--restore", "auto")
 
 
-def whole(cluster: Cluster) -> bool:
-    return bool(cluster.health()["status"] == "ok")
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    with Cluster(tmp_path_factory.mktemp("tp") / "run", *OPTIONS, "--data-parallel-size", "2") as running:
+        yield running
 
 
-def test_a_process_that_is_stopped_takes_its_rank(tmp_path: Path) -> None:
-    """All others wait for it, and nobody's connection ends."""
-    with Cluster(tmp_path / "run", *OPTIONS, "--data-parallel-size", "2") as cluster:
-        _, follower = cluster.health()["ranks"][1]["pids"]
-        assert_right(cluster, during=lambda: os.kill(follower, signal.SIGSTOP))
-        assert cluster.health()["last_shrink"]["ranks"] == [1]
-        assert "one of its processes is stopped" in cluster.events("rank_excluded")[0]["reason"]
-        cluster.wait_for(lambda: whole(cluster), 60)
-        cluster.verify_experts()
+@pytest.fixture
+def cluster(shared: Cluster) -> Cluster:
+    """Two ranks that restart when lost. Tests alternate their victim, because repeated losses delay a restart."""
+    return shared.reset()
 
 
-def test_followers_of_two_ranks_hang_in_a_call(tmp_path):
-    """No page tells of it, and the third rank waits as the others do."""
+def test_stopped_tp_worker_gets_its_rank_excluded(cluster: Cluster) -> None:
+    """All other processes wait for it, and no connection closes."""
+    _, worker = cluster.health()["ranks"][1]["pids"]
+    assert_correct_output(cluster, during=lambda: os.kill(worker, signal.SIGSTOP))
+    assert cluster.last_shrink()["ranks"] == [1]
+    assert Reason.FOLLOWER_STOPPED in cluster.events("rank_excluded")[0]["reason"]
+    cluster.wait_until_ok()
+    cluster.verify_experts()
+
+
+def test_unreapable_tp_worker_does_not_block_a_restart(cluster: Cluster) -> None:
+    core, worker = cluster.health()["ranks"][0]["pids"]
+    with proc.killed_but_unreapable(worker):
+        cluster.wait_for(lambda: cluster.health()["status"] == "ok" and cluster.pid(0) != core, 60)
+        assert [event["pid"] for event in cluster.logged("process_stuck")] == [worker]
+        assert_correct_output(cluster)
+    cluster.kill(0)
+    cluster.wait_for(lambda: proc.state(worker) == "" and len(cluster.events("rank_excluded")) == 2)
+
+
+def test_supervisor_is_killed_while_a_rank_starts(cluster: Cluster) -> None:
+    """The rank reads the old supervisor's store address only after the failover. A stopped TP worker delays it."""
+    with contextlib.closing(PageDirectory(cluster.runtime_dir)) as pages:
+        old = cluster.health()["ranks"][1]["pids"]
+        cluster.kill(1)
+        core, worker = cluster.wait_for(
+            lambda: [pid for pid in cluster.health()["ranks"][1]["pids"] if pid not in old], 60
+        )
+        os.kill(worker, signal.SIGSTOP)
+        cluster.wait_for(lambda: (core, Phase.LOADING) in [(page.pid, page.phase) for page in pages.read()[0]], 60)
+    cluster.wait_for(lambda: cluster.logged("device_probed"), 60)
+    os.kill(cluster.supervisor_pid, signal.SIGKILL)
+    cluster.wait_for(lambda: cluster.events("supervisor_replaced"), 30)
+    os.kill(worker, signal.SIGCONT)
+    cluster.wait_until_ok(90)
+    assert [event["reason"] for event in cluster.events("rank_excluded")[1:]] == []
+    assert cluster.pid(1) == core
+
+
+def test_supervisor_failover_keeps_all_processes(cluster: Cluster) -> None:
+    before, supervisor = cluster.health(), cluster.supervisor_pid
+    assert_correct_output(cluster, during=lambda: os.kill(supervisor, signal.SIGKILL))
+    cluster.wait_for(lambda: cluster.health()["epoch"] > before["epoch"], 30)
+    after = cluster.wait_until_ok(30)
+    assert [row["pids"] for row in after["ranks"]] == [row["pids"] for row in before["ranks"]]
+    assert_correct_output(cluster, during=lambda: os.kill(after["ranks"][0]["pids"][1], signal.SIGKILL))
+    cluster.wait_until_ok()
+    cluster.verify_experts()
+
+
+def test_xid_on_the_gpu_of_a_tp_worker_excludes_its_rank(cluster: Cluster) -> None:
+    """The last test of the shared daemon, which has no spare GPU."""
+    with Simulator.open(cluster.runtime_dir) as sim:
+        cluster.wait_for_watchdog(4)
+        rank = cluster.health()["ranks"][1]
+        (bad,) = [gpu.index for gpu in sim.list() if gpu.uuid == rank["gpus"][1]]
+        assert_correct_output(cluster, during=lambda: sim.xid(bad, 79))
+    cluster.wait_for(lambda: cluster.last_shrink() and not proc.alive(rank["pids"]), 60)
+    assert cluster.last_shrink()["ranks"] == [1]
+
+
+def test_tp_workers_of_two_ranks_hang_in_a_call(tmp_path):
+    """No heartbeat page shows the hang, and the healthy rank waits just like the other two."""
     options = (*OPTIONS, "-dp", "3", "--survive-losses", "2", "--watchdog-flags=--standstill 3600")
     with Cluster(tmp_path / "run", *options, env=HANGING) as cluster:
         first, *others = cluster.health()["ranks"]
-        assert_right(cluster, during=lambda: [os.kill(rank["pids"][1], signal.SIGUSR2) for rank in others])
+        assert_correct_output(cluster, during=lambda: [os.kill(rank["pids"][1], signal.SIGUSR2) for rank in others])
         assert sorted(event["rank"] for event in cluster.events("rank_excluded")) == [1, 2]
         assert cluster.health()["ranks"][0]["pids"] == first["pids"]
-        assert not cluster.events("rank_fault"), "a follower has stood still for its half minute"
+        assert not cluster.events("rank_fault"), "detected before a TP worker's own 30 s timeout"
 
 
-def test_a_follower_that_does_not_end_keeps_nobody_from_starting(tmp_path):
-    with Cluster(tmp_path / "run", *OPTIONS, "--data-parallel-size", "2") as cluster:
-        core, follower = cluster.health()["ranks"][1]["pids"]
-        with proc.killed_and_held(follower):
-            cluster.wait_for(lambda: whole(cluster) and cluster.pid(1) != core, 60)
-            assert [event["pid"] for event in cluster.logged("process_stuck")] == [follower]
-            assert_right(cluster)
-        cluster.kill(1)
-        cluster.wait_for(lambda: proc.state(follower) == "")
-
-
-def test_an_xid_on_the_gpu_of_a_follower_takes_its_rank(tmp_path):
-    with Cluster(tmp_path / "run", *OPTIONS, "-dp", "2") as cluster, Simulator.open(tmp_path / "run") as sim:
-        until_heard(cluster, 4)
-        rank = cluster.health()["ranks"][1]
-        (bad,) = [gpu.index for gpu in sim.list() if gpu.uuid == rank["gpus"][1]]
-        assert_right(cluster, during=lambda: sim.xid(bad, 79))
-        cluster.wait_for(lambda: cluster.health()["last_shrink"] and not proc.alive(rank["pids"]), 60)
-        assert cluster.health()["last_shrink"]["ranks"] == [1]
-
-
-def test_connections_break_again_and_again(tmp_path: Path) -> None:
-    """Each time the group is built anew, within ranks too. Nobody dies."""
+def test_links_break_repeatedly(tmp_path: Path) -> None:
+    """Each fault rebuilds all process groups, including the TP groups, and no process dies."""
     fault = {"rank": None, "every_s": 0.7, "after_steps": 5}
     options = (*OPTIONS, "--data-parallel-size", "2")
     with Cluster(tmp_path / "run", *options, env={"ELASTIC_FAULT_LINKS": json.dumps(fault)}) as cluster:
         before = cluster.health()
         for _ in range(2):
-            assert_right(cluster)
+            assert_correct_output(cluster)
         after = cluster.health()
         assert after["epoch"] > before["epoch"] + 1
         assert [row["pids"] for row in after["ranks"]] == [row["pids"] for row in before["ranks"]]
         cluster.verify_experts()
 
 
-def test_any_process_is_killed_at_any_moment(tmp_path: Path) -> None:
-    """Experts are spread over the processes of three ranks after each loss, and balanced all the time. Some have a
-    single copy, which host memory has too."""
-    require_room_for_copies(tmp_path)
+def test_random_process_is_killed_at_a_random_moment(tmp_path: Path) -> None:
+    """Experts are respread after each loss and rebalanced continuously. Those with one copy are also in host memory."""
+    require_space_for_expert_copies(tmp_path)
     balancing = json.dumps({"step_interval": 25, "window_size": 2})
     options = (*OPTIONS, "--data-parallel-size", "3", "--survive-losses", "1", "--eplb-config", balancing)
     chance = random.Random(0)
@@ -103,43 +140,9 @@ def test_any_process_is_killed_at_any_moment(tmp_path: Path) -> None:
             for _ in range(2):
                 victim = chance.choice([pid for row in cluster.health()["ranks"] for pid in row["pids"]])
                 os.kill(victim, signal.SIGKILL)
-                time.sleep(chance.uniform(0, 1))  # into whatever is going on then
-                cluster.wait_for(lambda: whole(cluster), 90)
+                time.sleep(chance.uniform(0, 1))  # so that the next kill hits an arbitrary phase
+                cluster.wait_until_ok(90)
                 time.sleep(chance.uniform(0, 2))
         cluster.verify_experts()
         loaded = samples_of(httpx.get(f"{cluster.url}/metrics").text, "elastic_expert_load_bytes_total")
         assert sum(one.value for one in loaded if one.labels["source"] == "host") > 0
-
-
-def test_the_supervisor_is_killed(tmp_path: Path) -> None:
-    with Cluster(tmp_path / "run", *OPTIONS, "--data-parallel-size", "2") as cluster:
-        before, supervisor = cluster.health(), cluster.supervisor_pid
-        assert_right(cluster, during=lambda: os.kill(supervisor, signal.SIGKILL))
-        cluster.wait_for(lambda: cluster.health()["epoch"] > before["epoch"] and whole(cluster), 30)
-        after = cluster.health()
-        assert [row["pids"] for row in after["ranks"]] == [row["pids"] for row in before["ranks"]]
-        assert_right(cluster, during=lambda: os.kill(after["ranks"][0]["pids"][1], signal.SIGKILL))
-        cluster.wait_for(lambda: whole(cluster), 60)
-        cluster.verify_experts()
-
-
-def test_the_supervisor_is_killed_while_a_rank_starts(tmp_path: Path) -> None:
-    """The rank reads only afterwards where that one wanted it to meet others. A follower that is stopped holds it."""
-    with (
-        Cluster(tmp_path / "run", *OPTIONS, "--data-parallel-size", "2") as cluster,
-        contextlib.closing(PageDirectory(cluster.runtime_dir)) as pages,
-    ):
-        old, probed = cluster.health()["ranks"][1]["pids"], len(cluster.logged("device_probed"))
-        cluster.kill(1)
-        core, follower = cluster.wait_for(
-            lambda: [pid for pid in cluster.health()["ranks"][1]["pids"] if pid not in old], 60
-        )
-        os.kill(follower, signal.SIGSTOP)
-        cluster.wait_for(lambda: (core, Phase.LOADING) in [(page.pid, page.phase) for page in pages.read()[0]], 60)
-        cluster.wait_for(lambda: len(cluster.logged("device_probed")) > probed, 60)
-        os.kill(cluster.supervisor_pid, signal.SIGKILL)
-        cluster.wait_for(lambda: cluster.events("supervisor_replaced"), 30)
-        os.kill(follower, signal.SIGCONT)
-        cluster.wait_for(lambda: whole(cluster), 90)
-        assert [event["reason"] for event in cluster.events("rank_excluded")[1:]] == []
-        assert cluster.pid(1) == core

@@ -1,4 +1,4 @@
-"""Death at every boundary of an expert rearrangement: no half-moved expert is ever in use."""
+"""A rank dies at each boundary of an expert rearrangement, and no half-moved expert is ever used."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.cluster import Cluster, assert_right, under_load
+from tests.e2e.cluster import Cluster, assert_correct_output, under_load
 
 pytestmark = pytest.mark.chaos
 
 BALANCING = json.dumps({"step_interval": 10, "window_size": 2})
-"""Windows so short that each has another load, and experts go on moving."""
+"""Windows so short that each sees a different load, which keeps experts moving."""
 
 
 @pytest.mark.parametrize(("move", "point"), [(1, "transfer"), (2, "transfer"), (2, "commit"), (2, "done")])
-def test_death_in_a_rearrangement(tmp_path: Path, move: int, point: str) -> None:
-    """Rank 2 dies at the boundary, in the first or second layer that moves; stock vLLM would serve wrong text."""
+def test_rank_dies_during_a_rearrangement(tmp_path: Path, move: int, point: str) -> None:
+    """Rank 2 dies at the boundary, in the first or second layer that moves. Stock vLLM would serve wrong text."""
     fault = {"rank": 2, "layer": None, "point": point, "rearrangement": move}
     with Cluster(
         tmp_path / "run", "--eplb-config", BALANCING, env={"ELASTIC_FAULT_TRANSFER": json.dumps(fault)}
@@ -26,4 +26,4 @@ def test_death_in_a_rearrangement(tmp_path: Path, move: int, point: str) -> None
             cluster.wait_for(lambda: cluster.active() == [0, 1, 3])
         assert cluster.health()["last_shrink"]["ranks"] == [2]
         cluster.verify_experts()
-        assert_right(cluster)
+        assert_correct_output(cluster)

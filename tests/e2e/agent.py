@@ -1,4 +1,4 @@
-"""A real agent beside a `Cluster`, for tests."""
+"""Run a real node agent next to a `Cluster`."""
 
 from __future__ import annotations
 
@@ -14,23 +14,23 @@ from tests import nursery
 class Agent:
     def __init__(
         self,
-        folder: Path,
+        directory: Path,
         key: Path,
         name: str,
-        first: str,
+        head: str,
         env: Mapping[str, str] | None = None,
         *command: str,
         warm: bool = True,
     ) -> None:
-        """`warm`: start it from the nursery."""
-        self.runtime_dir = folder / name
-        self.log = folder / f"{name}.log"
-        command = command or ("agent", first, "--name", name)
-        words = (*command, "--hosts-key", str(key), "--runtime-dir", str(self.runtime_dir))
+        """`head` is the head node's ADDRESS:PORT. `warm` starts the agent from the fork server."""
+        self.runtime_dir = directory / name
+        self.log = directory / f"{name}.log"
+        command = command or ("agent", head, "--name", name)
+        arguments = (*command, "--hosts-key", str(key), "--runtime-dir", str(self.runtime_dir))
         with self.log.open("w") as log:
             environment = {**os.environ, "ELASTIC_LOG_FORMAT": "json", **(env or {})}
             if warm:
-                self.process = nursery.start("elastic_daemon.cli", *words, output=log.fileno(), env=environment)
+                self.process = nursery.start("elastic_daemon.cli", *arguments, output=log.fileno(), env=environment)
             else:
-                program = [sys.executable, "-m", "elastic_daemon.cli", *words]
+                program = [sys.executable, "-m", "elastic_daemon.cli", *arguments]
                 self.process = subprocess.Popen(program, stdout=log, stderr=subprocess.STDOUT, env=environment)

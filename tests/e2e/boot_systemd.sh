@@ -1,12 +1,12 @@
 #!/bin/sh
-# Boots systemd as the first process of a container. `unshare` has made its namespaces; here it gets a root of its own,
-# which shows the files of this machine and forgets what is written to them.
+# Boots systemd as PID 1 of a container whose namespaces `unshare` has created. The container's root is a throwaway
+# overlay on this machine's root.
 #
 #   boot_systemd.sh ROOT STAGE SOURCE PYTHON PACKAGES
 #
-# ROOT      an empty folder
-# STAGE     files that lie over those of this machine
-# SOURCE, PYTHON, PACKAGES   folders that are to be found as /opt/source, /opt/python and /opt/packages, since services
+# ROOT      an empty directory
+# STAGE     files to copy over those of this machine
+# SOURCE, PYTHON, PACKAGES   directories to mount at /opt/source, /opt/python and /opt/packages, because services can
 #           see neither home directories nor /tmp
 set -eu
 root="$1" stage="$2" source="$3" python="$4" packages="$5"
@@ -19,7 +19,7 @@ cd "$root/new"
 
 rm -rf etc/systemd/system usr/local/lib/systemd etc/fstab etc/machine-id
 cp -a "$stage/." .
-for folder in source python packages; do mkdir -p "opt/$folder"; done
+for directory in source python packages; do mkdir -p "opt/$directory"; done
 mount --bind -o ro "$source" opt/source
 mount --bind -o ro "$python" opt/python
 mount --bind -o ro "$packages" opt/packages
@@ -42,13 +42,13 @@ ln -s /proc/self/fd dev/fd
 ln -s /proc/self/fd/0 dev/stdin
 ln -s /proc/self/fd/1 dev/stdout
 ln -s /proc/self/fd/2 dev/stderr
-for folder in run var/log var/cache var/lib/elastic-daemon; do
-  mkdir -p "$folder"
-  mount -t tmpfs -o mode=0755 none "$folder"
+for directory in run var/log var/cache var/lib/elastic-daemon; do
+  mkdir -p "$directory"
+  mount -t tmpfs -o mode=0755 none "$directory"
 done
 mount -t tmpfs -o mode=1777 none tmp
 
-# No unit of this machine is started but what systemd needs itself, the journal and the bus.
+# Of this machine's units, start only those that systemd itself needs, the journal and D-Bus.
 mkdir -p run/base run/nothing
 for unit in basic.target sysinit.target shutdown.target sockets.target timers.target paths.target slices.target \
   local-fs.target umount.target final.target systemd-journald.service systemd-journald.socket \

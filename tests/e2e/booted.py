@@ -1,37 +1,36 @@
-"""A machine that systemd has booted, with the product installed: a container in which systemd is the first process.
+"""A container with systemd as PID 1 and the daemon's units installed.
 
-It has its own processes, network, mounts and control groups, and a root that forgets what is written there. No unit
-runs in it but ours, the journal and the bus.
+It has its own PID, network, mount and cgroup namespaces, and a throwaway root. It runs only our units, the journal and
+D-Bus.
 """
 
 from __future__ import annotations
 
 import contextlib
 import ctypes
-import functools
 import os
 import shutil
 import signal
 import subprocess
 import sys
 import sysconfig
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import httpx
+import pytest
 
 from tests import proc, tools
+from tests.e2e.service_manager import wait_until
 from watchdog.simulator.library import build_libraries, library_path
 
 ROOT = Path(__file__).resolve().parents[2]
-SYSTEMD = Path("/lib/systemd/systemd")
 DAEMON = "elastic-daemon.service"
 UNSHARE = "unshare --pid --fork --kill-child --mount --cgroup --uts --ipc --net"
 PATH = "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 LIBRARIES = "LD_LIBRARY_PATH=/opt/python/lib"
-"""Where a Python that is not the system's looks for its own library."""
+"""Lets a Python that is not the system's find its shared library."""
 
 SETTINGS = """
 device = "cpu"
@@ -43,20 +42,23 @@ engine_flags = "--kv-cache-memory-bytes 67108864 --chat-template /etc/elastic-da
 _CLONE_NEWNET = 0x40000000
 
 
-@functools.cache
-def why_not() -> str:
-    """What keeps this user from booting systemd here; empty if nothing does."""
+def require_systemd() -> None:
+    """Skip the test unless systemd is installed and this user may boot it in a container."""
+    tools.require("systemd-analyze", "ip", "dbus-daemon")
+    if reason := _missing_privilege():
+        pytest.skip(f"booting systemd in a container is not permitted: {reason}")
+
+
+def _missing_privilege() -> str:
     if os.geteuid():
-        return "to boot systemd in a container takes root"
-    if not (tools.have("systemd-analyze") and tools.have("ip") and tools.have("dbus-daemon") and SYSTEMD.exists()):
-        return "no systemd, dbus-daemon or ip here"
+        return "not root"
     if (parent := _cgroup()) is None:
-        return "no control groups of version 2 are mounted here"
+        return "cgroup v2 is not mounted"
     try:
         (probe := parent / f"elastic-probe-{os.getpid()}").mkdir()
         probe.rmdir()
     except OSError as error:
-        return f"no control group can be made here: {error.strerror}"
+        return f"cannot create a cgroup: {error.strerror}"
     script = "mount -t tmpfs none /mnt && mkdir /mnt/upper /mnt/work && mount -t overlay none -o $0 /mnt"
     layers = "lowerdir=/,upperdir=/mnt/upper,workdir=/mnt/work"
     probed = subprocess.run([*UNSHARE.split(), "sh", "-c", script, layers], capture_output=True, text=True, check=False)
@@ -64,41 +66,41 @@ def why_not() -> str:
 
 
 def _cgroup() -> Path | None:
-    """That of this process."""
+    """Return the cgroup v2 directory of this process."""
     mounts = [line.split()[1:3] for line in Path("/proc/self/mounts").read_text().splitlines()]
     ours = [line[3:] for line in Path("/proc/self/cgroup").read_text().splitlines() if line.startswith("0::")]
     places = [Path(place + ours[0]) for place, kind in mounts if kind == "cgroup2" and ours]
     return places[0] if places else None
 
 
-class Booted:
-    """`with Booted(folder) as machine:` boots one and leaves nothing behind."""
+class SystemdContainer:
+    """A context manager that boots the container and removes it on exit."""
 
     url = "http://127.0.0.1:8000"
-    """Of the daemon, `within` its network."""
+    """The daemon's address, reachable inside `network()`."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, directory: Path) -> None:
         parent = _cgroup()
         assert parent is not None
         self._cgroup = parent / f"elastic-{os.getpid()}"
-        self._log = folder / "boot.log"
-        self._root, self._stage = folder / "root", folder / "stage"
+        self._log = directory / "boot.log"
+        self._root, self._stage = directory / "root", directory / "stage"
         self._unshare: subprocess.Popen[bytes] | None = None
         self.pid = 0
-        """Of its first process, as this machine has it."""
+        """The pid of the container's systemd, as seen from outside."""
 
-    def __enter__(self) -> Booted:
+    def __enter__(self) -> SystemdContainer:
         self._root.mkdir()
         self._install()
         self._cgroup.mkdir()
-        folders = (self._root, self._stage, ROOT, Path(sys.base_prefix), Path(sysconfig.get_path("purelib")))
+        directories = (self._root, self._stage, ROOT, Path(sys.base_prefix), Path(sysconfig.get_path("purelib")))
         enter = f'echo $$ >"{self._cgroup}/cgroup.procs" && exec setpriv --pdeathsig KILL {UNSHARE} sh "$@"'
         boot = Path(__file__).with_name("boot_systemd.sh")
         with self._log.open("wb") as log:
-            command = ["sh", "-c", enter, "sh", str(boot), *map(str, folders)]
+            command = ["sh", "-c", enter, "sh", str(boot), *map(str, directories)]
             self._unshare = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         try:
-            self.wait_for(self._is_up, 30)
+            wait_until(self._is_up, 30, "systemd is running")
             self.run("systemd-sysusers", "/usr/local/lib/sysusers.d/elastic-daemon.conf")
             self.run("systemd-tmpfiles", "--create", "/usr/local/lib/tmpfiles.d/elastic-daemon.conf")
         except BaseException:
@@ -112,7 +114,7 @@ class Booted:
         self._power_off()
 
     def _install(self) -> None:
-        """As a packager would, with an environment that has the daemon of this tree."""
+        """Install the units as a packager would, with a virtual environment that imports this source tree."""
         venv = self._stage / "opt/venv"
         version = f"python{sys.version_info.major}.{sys.version_info.minor}"
         (packages := venv / "lib" / version / "site-packages").mkdir(parents=True)
@@ -120,7 +122,7 @@ class Booted:
         (venv / "bin").mkdir()
         (venv / "bin/python").symlink_to(f"/opt/python/bin/{version}")
         (venv / "pyvenv.cfg").write_text("home = /opt/python/bin\ninclude-system-site-packages = false\n")
-        build_libraries()  # of the simulated GPUs: the service may not write there
+        build_libraries()  # the service cannot build the simulated driver: its files are read-only
         shutil.copytree(library_path(), venv / library_path().relative_to(sys.prefix))
         install = ["make", "--no-print-directory", "install", f"DESTDIR={self._stage}", "VENV=/opt/venv"]
         subprocess.run(install, cwd=ROOT, check=True, capture_output=True)
@@ -138,48 +140,48 @@ class Booted:
         assert self._unshare.poll() is None, self._log.read_text()
         children = Path(f"/proc/{self._unshare.pid}/task/{self._unshare.pid}/children").read_text().split()
         self.pid = int(children[0]) if children else 0
-        return bool(self.pid) and self.ask("systemctl", "is-system-running").returncode == 0
+        return bool(self.pid) and self.try_run("systemctl", "is-system-running").returncode == 0
 
     def _power_off(self) -> None:
-        """The first process takes all others with it."""
+        """Kill PID 1, which kills every other process of the container."""
         if self._unshare is not None:
             if self.pid:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(self.pid, signal.SIGKILL)
             self._unshare.kill()
             self._unshare.wait()
-        self.wait_for(self._is_gone, 10)
+        wait_until(self._is_gone, 10, "the container's cgroup is removed")
 
     def _is_gone(self) -> bool:
-        with contextlib.suppress(OSError):  # somebody still ends there
-            for folder, _, _ in os.walk(self._cgroup, topdown=False):
-                os.rmdir(folder)
+        with contextlib.suppress(OSError):  # a process is still exiting
+            for directory, _, _ in os.walk(self._cgroup, topdown=False):
+                os.rmdir(directory)
         return not self._cgroup.exists()
 
-    def ask(self, *command: str, timeout_s: float = 120) -> subprocess.CompletedProcess[str]:
-        """Run a command there, as root."""
+    def try_run(self, *command: str, timeout_s: float = 120) -> subprocess.CompletedProcess[str]:
+        """Run a command in the container as root."""
         enter = ("nsenter", "--target", str(self.pid), "--all", "env", "-i", PATH, LIBRARIES)
         return subprocess.run([*enter, *command], capture_output=True, text=True, check=False, timeout=timeout_s)
 
     def run(self, *command: str, timeout_s: float = 120) -> str:
-        """The same, and it has to succeed. Returns what it has said."""
-        done = self.ask(*command, timeout_s=timeout_s)
+        """Run a command that must succeed, and return its stdout."""
+        done = self.try_run(*command, timeout_s=timeout_s)
         assert done.returncode == 0, f"{' '.join(command)}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout
 
     def show(self, name: str, unit: str = DAEMON) -> str:
-        """A property of a unit."""
+        """Return a property of a unit."""
         return self.run("systemctl", "show", "--value", "--property", name, unit).strip()
 
     def journal(self, *words: str) -> str:
-        return self.ask("journalctl", "--no-pager", "--output=cat", *words).stdout
+        return self.try_run("journalctl", "--no-pager", "--output=cat", *words).stdout
 
     def path(self, path: str) -> Path:
-        """How a file there is reached from here."""
+        """Translate a path in the container to one outside."""
         return Path(f"/proc/{self.pid}/root{path}")
 
     def processes(self) -> dict[int, str]:
-        """The title of each process of the daemon's service, by the pid that it has here."""
+        """Return the title of each process of the daemon's service, by its pid outside the container."""
         group = self._cgroup / "system.slice" / DAEMON / "cgroup.procs"
         pids = [int(pid) for pid in group.read_text().split()] if group.exists() else []
         titles = {pid: proc.read(pid, "cmdline").strip("\0").replace("\0", " ") for pid in pids}
@@ -189,7 +191,7 @@ class Booted:
         return sorted(pid for pid, title in self.processes().items() if title.startswith("rank "))
 
     def control(self, path: str) -> Any:
-        """What the supervisor itself answers."""
+        """GET a route on the supervisor's Unix socket."""
         transport = httpx.HTTPTransport(uds=str(self.path("/run/elastic-daemon/http.sock")), verify=False)
         with httpx.Client(transport=transport, base_url="http://daemon", timeout=60) as client:
             return client.get(path).json()
@@ -198,22 +200,14 @@ class Booted:
         return [event for event in self.control("/events") if event["event"] == name]
 
     @contextlib.contextmanager
-    def within(self) -> Iterator[None]:
-        """In this thread, and in those that it starts, connections are made in the network of that machine."""
+    def network(self) -> Iterator[None]:
+        """Move this thread, and the threads that it starts, into the container's network namespace."""
         with open("/proc/thread-self/ns/net") as ours, open(f"/proc/{self.pid}/ns/net") as theirs:
             _enter(theirs.fileno())
             try:
                 yield
             finally:
                 _enter(ours.fileno())
-
-    @staticmethod
-    def wait_for(condition: Callable[[], Any], timeout_s: float = 10.0) -> Any:
-        deadline = time.monotonic() + timeout_s
-        while not (result := condition()):
-            assert time.monotonic() < deadline, f"not within {timeout_s:g} s"
-            time.sleep(0.02)
-        return result
 
 
 def _enter(network: int) -> None:

@@ -1,4 +1,4 @@
-"""A real daemon in a real process tree, for tests."""
+"""Start a real daemon, send it load, and check its output."""
 
 from __future__ import annotations
 
@@ -27,14 +27,19 @@ from bench.footprint import descendants
 from elastic_daemon.cli.drill.load import prompts_for
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests import nursery, proc
+from tests.e2e.service_manager import wait_until
 from training.data import solve
+from watchdog.status import read_status
 
 START_TIMEOUT_S = 180.0
+
+BUNDLED_COPY_FLAGS = ("--dtype", "float32", "--served-model-name", "tiny-moe")
+"""Serve a checkpoint that is given by path in the way that the daemon serves the bundled model."""
 
 
 @dataclass
 class Stream:
-    """What one streaming client saw. `gap_s`: the longest silence between two tokens."""
+    """What one streaming client received. `gap_s` is the longest inter-token latency."""
 
     prompt: str
     token_ids: list[int] = field(default_factory=list)
@@ -47,12 +52,17 @@ class Stream:
 
     @property
     def outcome(self) -> tuple[list[int], str, int | None, str | None, str | None]:
-        """All that an undisturbed run must equal."""
+        """The fields that must match those of an undisturbed run."""
         return self.token_ids, self.text, self.usage, self.finish_reason, self.error
 
 
+def log_records(log: str, event: str) -> list[dict[str, Any]]:
+    """Return the records of an event in a JSON log. Processes share the log, so one line may hold two records."""
+    return [json.loads(record) for record in re.findall(rf'\{{[^{{}}]*"event": "{event}"[^{{}}]*\}}', log)]
+
+
 class Cluster:
-    """One daemon. `with Cluster(...) as cluster:` starts it and leaves nothing behind."""
+    """One daemon. The constructor starts it; as a context manager, it waits until it serves and stops it on exit."""
 
     def __init__(
         self,
@@ -61,29 +71,37 @@ class Cluster:
         env: dict[str, str] | None = None,
         stdout: int | None = None,
         warm: bool = True,
-        own_port: bool = True,
+        free_port: bool = True,
     ) -> None:
-        """`stdout`: a descriptor that it logs to; None: to the file `log_path`. `warm`: start it from the nursery.
-        `own_port`: on a free one, not that of `arguments`."""
+        """Start `elastic-daemon serve` with `arguments`.
+
+        Args:
+            stdout: A file descriptor to log to, instead of the file `log_path`.
+            warm: Start from the fork server instead of in a new interpreter.
+            free_port: Listen on any free port, instead of the one in `arguments`.
+        """
         self.runtime_dir = runtime_dir
         self.log_path = runtime_dir.with_suffix(".log")
         self._log = self.log_path.open("w")
-        # A quarter of the default: a rank writes all of it when it starts.
+        # A quarter of the default, because a rank writes to its whole KV cache at startup.
         arguments = ("--kv-cache-memory-bytes", str(64 << 20), *arguments)
-        own = (*(("--port", "0") if own_port else ()), "--runtime-dir", str(runtime_dir))
+        placement = (*(("--port", "0") if free_port else ()), "--runtime-dir", str(runtime_dir))
         output = self._log.fileno() if stdout is None else stdout
-        whole = {**os.environ, "ELASTIC_LOG_FORMAT": "json", "ELASTIC_RESTORE": "off", **(env or {})}
-        self.process: subprocess.Popen[bytes] | nursery.Started
+        environment = {**os.environ, "ELASTIC_LOG_FORMAT": "json", "ELASTIC_RESTORE": "off", **(env or {})}
+        command = ("elastic_daemon.cli", "serve", *arguments, *placement)
+        self.process: subprocess.Popen[bytes] | nursery.ForkedProcess
         if warm:
-            self.process = nursery.start("elastic_daemon.cli", "serve", *arguments, *own, output=output, env=whole)
+            self.process = nursery.start(*command, output=output, env=environment)
         else:
-            command = [sys.executable, "-m", "elastic_daemon.cli", "serve", *arguments, *own]
-            self.process = subprocess.Popen(command, stdout=output, stderr=subprocess.STDOUT, env=whole)
+            self.process = subprocess.Popen(
+                [sys.executable, "-m", *command], stdout=output, stderr=subprocess.STDOUT, env=environment
+            )
         self.url = ""
+        self._first_epoch = self._last_event_id = self._log_offset = 0
 
     def __enter__(self) -> Cluster:
         try:
-            self.wait_for(lambda: self.health()["status"] == "ok", START_TIMEOUT_S)
+            self.wait_until_ok(START_TIMEOUT_S)
             self.url = f"http://127.0.0.1:{self.events('starting')[0]['port']}"
         except BaseException:
             self.stop()
@@ -93,10 +111,11 @@ class Cluster:
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         self.stop()
         if error is not None:
-            loud = [line[:400] for line in self.log.splitlines() if re.search(r'"level": "(warning|error)"', line)]
-            error.add_note("\n".join(["warnings of the daemon, the last ones:", *loud[-12:]]))
+            warnings = [line[:400] for line in self.log.splitlines() if re.search(r'"level": "(warning|error)"', line)]
+            error.add_note("\n".join(["the daemon's last warnings:", *warnings[-12:]]))
 
     def stop(self) -> None:
+        """Stop the daemon. Fail if its log shows an internal error, even one that it recovered from."""
         if self.process.poll() is None:
             self.process.terminate()
             try:
@@ -106,41 +125,81 @@ class Cluster:
                 self.process.wait()
         self._log.close()
         if sys.exc_info()[0] is None and self.log_path.exists():
-            defects = defects_in(self.log)
-            assert not defects, "\n".join(["the daemon has got over defects of its own:", *defects[:5]])
+            defects = defects_in(self.log_path.read_text())
+            assert not defects, "\n".join(["the daemon logged internal errors:", *defects[:5]])
+
+    def wait_for_exit(self) -> tuple[int, str]:
+        """Return the exit status and the log of a daemon that is expected to fail at startup."""
+        try:
+            return self.process.wait(START_TIMEOUT_S), self.log
+        finally:
+            self.stop()
+
+    def reset(self) -> Cluster:
+        """Prepare a shared daemon for the next test: wait for all ranks, and hide earlier events and log lines."""
+        health = self.wait_until_ok(START_TIMEOUT_S)
+        self._first_epoch = health["epoch"]
+        self._last_event_id = self.control("/events", last=1).json()[-1]["id"]
+        self._log_offset = len(self.log_path.read_text())
+        return self
 
     @property
     def log(self) -> str:
-        return self.log_path.read_text()
+        return self.log_path.read_text()[self._log_offset :]
 
     def logged(self, name: str) -> list[dict[str, Any]]:
-        """Events of the log. Processes share it, so that a line may have two of them."""
-        return [json.loads(one) for one in re.findall(rf'\{{[^{{}}]*"event": "{name}"[^{{}}]*\}}', self.log)]
+        return log_records(self.log, name)
 
     def wait_for(self, condition: Callable[[], Any], timeout_s: float = 60.0) -> Any:
-        """Poll until `condition()` holds; its errors of a daemon that does not answer yet count as no."""
+        """Poll until `condition()` is true and return its value. Errors from a starting daemon count as false."""
         deadline = time.monotonic() + timeout_s
         while True:
             with contextlib.suppress(httpx.TransportError, KeyError, IndexError):
                 if result := condition():
                     return result
             if self.process.poll() is not None:
-                raise AssertionError(f"daemon ended with {self.process.returncode}:\n{self.log[-4000:]}")
+                raise AssertionError(f"the daemon exited with {self.process.returncode}:\n{self.log[-4000:]}")
             if time.monotonic() > deadline:
-                raise AssertionError(f"not within {timeout_s} s; log:\n{self.log[-4000:]}")
+                raise AssertionError(f"timed out after {timeout_s} s; log:\n{self.log[-4000:]}")
             time.sleep(0.02)
 
-    def supervisor(self) -> httpx.Client:
-        """A client of its own socket, to be closed."""
+    def wait_until_ok(self, timeout_s: float = 60.0) -> dict[str, Any]:
+        """Wait for the status `ok`, and return `/health`."""
+        return self.wait_for(lambda: (health := self.health())["status"] == "ok" and health, timeout_s)
+
+    def wait_for_failover(self, old_pid: int) -> dict[str, Any]:
+        """Wait until a new supervisor has replaced `old_pid` and finished its recovery, and return `/health`."""
+
+        def recovered() -> dict[str, Any] | None:
+            (pid,) = self.find_processes("supervisor") or (old_pid,)
+            health = self.health()
+            done = health["last_recovery"]["epoch"] == health["epoch"]
+            return health if pid != old_pid and health["status"] in ("ok", "degraded") and done else None
+
+        return self.wait_for(recovered, 30)
+
+    def wait_for_watchdog(self, gpus: int) -> None:
+        """Wait until the watchdog knows the current epoch and listens for the events of this many GPUs."""
+
+        def listening() -> bool:
+            if self.health()["watchdog"]["state"] != "alive":
+                return False
+            status = read_status(self.runtime_dir)
+            return status["epoch"] == self.health()["epoch"] and len(status["driver"]["listening"]) == gpus
+
+        self.wait_for(listening, 30)
+
+    def control_client(self) -> httpx.Client:
+        """Return a client for the supervisor's Unix socket. The caller closes it."""
         if not (self.runtime_dir / "http.sock").exists():
             raise httpx.ConnectError("the daemon has no socket yet")
-        # Without verify=False it would read all authorities of certificates, which takes 80 ms, at each poll.
+        # Without verify=False, httpx would load all CA certificates on every poll, which takes 80 ms.
         transport = httpx.HTTPTransport(uds=str(self.runtime_dir / "http.sock"), verify=False)
         return httpx.Client(transport=transport, base_url="http://daemon", timeout=60)
 
     def control(self, path: str, **params: Any) -> httpx.Response:
-        """What the supervisor itself answers."""
-        with self.supervisor() as client:
+        """GET a route on the supervisor's Unix socket, bypassing the front end."""
+        with self.control_client() as client:
             return client.get(path, params=params)
 
     def health(self) -> dict[str, Any]:
@@ -148,10 +207,15 @@ class Cluster:
         return body
 
     def events(self, name: str) -> list[dict[str, Any]]:
-        return [event for event in self.control("/events").json() if event["event"] == name]
+        return [event for event in self.control("/events", since=self._last_event_id).json() if event["event"] == name]
+
+    def last_shrink(self) -> dict[str, Any] | None:
+        """Return the report of the last shrink since `reset`."""
+        report = self.health()["last_shrink"]
+        return report if report and report["epoch"] > self._first_epoch else None
 
     def pid(self, rank: int) -> int:
-        """The engine process of an active rank."""
+        """Return the pid of a rank's engine core."""
         (row,) = [row for row in self.health()["ranks"] if row["rank"] == rank]
         pid: int = row["pids"][0]
         return pid
@@ -164,30 +228,30 @@ class Cluster:
         return [row["rank"] for row in self.health()["ranks"] if row["state"] == "active"]
 
     def verify_experts(self) -> None:
-        """Every expert slot in use holds exactly the expert that it stands for."""
+        """Assert that every expert slot in use holds the weights of its expert."""
         body = self.control("/experts/verify").json()
         assert body["ok"], body
 
     def descendants(self) -> list[int]:
         return descendants(self.process.pid)[1:]
 
-    def titled(self, title: str) -> list[int]:
-        """Processes of the daemon that bear this title: `zygote`, `front end`."""
+    def find_processes(self, title: str) -> list[int]:
+        """Return the pids of the daemon's processes with this title, such as `zygote` or `front end`."""
         wanted = f"elastic-daemon: {title}"
         return [pid for pid in self.descendants() if proc.read(pid, "cmdline").strip("\0") == wanted]
 
     @property
     def supervisor_pid(self) -> int:
-        (pid,) = self.titled("supervisor")
+        (pid,) = self.find_processes("supervisor")
         return pid
 
     @contextlib.contextmanager
     def without_front_end(self) -> Iterator[None]:
-        """Kill it, and hold the next one while it starts, which takes less than a second otherwise."""
+        """Kill the front end and pause its replacement, which would otherwise be ready within a second."""
         for _ in range(3):
-            [front_end] = self.titled("front end")
+            [front_end] = self.find_processes("front end")
             os.kill(front_end, signal.SIGKILL)
-            [successor] = self.wait_for(lambda old=front_end: set(self.titled("front end")) - {old})
+            [successor] = self.wait_for(lambda old=front_end: set(self.find_processes("front end")) - {old})
             os.kill(successor, signal.SIGSTOP)
             try:
                 if self.health()["status"] == "recovering":
@@ -195,12 +259,12 @@ class Cluster:
                     return
             finally:
                 os.kill(successor, signal.SIGCONT)
-            self.wait_for(lambda: self.health()["status"] == "ok")  # it was there before it was stopped
-        raise AssertionError("each was ready before it was stopped")
+            self.wait_until_ok()  # the replacement was ready before the signal arrived
+        raise AssertionError("each replacement front end was ready before it could be paused")
 
 
 class Trigger:
-    """Calls `action` in a thread as soon as clients have seen `at_tokens` tokens in all."""
+    """Calls `action` in a thread once clients have received `at_tokens` tokens in total."""
 
     def __init__(self, action: Callable[[], Any] | None, at_tokens: int) -> None:
         self._action = action
@@ -213,7 +277,7 @@ class Trigger:
             self._task = asyncio.create_task(asyncio.to_thread(self._action))
 
     async def done(self) -> None:
-        assert self._action is None or self._task is not None, "the streams ended before the disturbance"
+        assert self._action is None or self._task is not None, "the streams finished before the fault was injected"
         if self._task is not None:
             await self._task
 
@@ -228,8 +292,10 @@ async def stream(
     rank: int | None = None,
     **extra: Any,
 ) -> Stream:
-    """One streaming completion, greedy unless `extra` says otherwise. `opened`: to be set once the daemon has it.
-    `rank`: the one that is to get it."""
+    """Stream one completion, greedy unless `extra` overrides that.
+
+    `opened` is set when the response headers arrive. `rank` is sent as the rank header.
+    """
     seen = Stream(prompt)
     body = {"model": "tiny-moe", "prompt": prompt, "max_tokens": max_tokens, "temperature": 0, "ignore_eos": True}
     body |= {"stream": True, "stream_options": {"include_usage": True}, "return_token_ids": True, **extra}
@@ -242,11 +308,11 @@ async def stream(
             return seen
         async for line in response.aiter_lines():
             if line.startswith("data: ") and line != "data: [DONE]":
-                _take(seen, json.loads(line.removeprefix("data: ")), trigger)
+                _add_chunk(seen, json.loads(line.removeprefix("data: ")), trigger)
     return seen
 
 
-def _take(seen: Stream, chunk: dict[str, Any], trigger: Trigger | None) -> None:
+def _add_chunk(seen: Stream, chunk: dict[str, Any], trigger: Trigger | None) -> None:
     if "error" in chunk:
         seen.error = json.dumps(chunk["error"])
         return
@@ -265,11 +331,11 @@ def _take(seen: Stream, chunk: dict[str, Any], trigger: Trigger | None) -> None:
 
 
 PROMPTS = tuple(prompts_for(16))
-"""Tasks with long answers that the bundled model is sure of: a near-tie would say nothing about a recovery."""
+"""Tasks with long answers that the bundled model is confident of. A near-tie could flip without any bug."""
 
 
 TOKENS = 28
-"""Of a stream: with a fault after a few of them, the rest lasts through the recovery, and no longer."""
+"""The length of a stream: just long enough to outlast the recovery from a fault after its first few tokens."""
 
 
 def run_streams(
@@ -282,19 +348,21 @@ def run_streams(
     in_order: bool = False,
     **extra: Any,
 ) -> list[Stream]:
-    """Stream all prompts at once; call `during` once clients have seen `at_tokens` tokens in all, or a fifth of them.
+    """Stream all prompts concurrently.
 
-    `bodies`: what the body of each request has beside `extra`. `in_order`: each begins when the daemon has the one
-    before, so that ranks get them in turns.
+    Args:
+        during: Called once clients have received `at_tokens` tokens in total; by default a fifth of all tokens.
+        bodies: Fields for each request's body, in addition to `extra`.
+        in_order: Send each request after the previous one was accepted, so that ranks get them round-robin.
     """
-    own = bodies if bodies is not None else [{}] * len(prompts)
+    fields = bodies if bodies is not None else [{}] * len(prompts)
 
     async def run() -> list[Stream]:
         trigger = Trigger(during, len(prompts) * max_tokens // 5 if at_tokens is None else at_tokens)
         limits = httpx.Limits(max_connections=len(prompts) + 4)
         async with httpx.AsyncClient(base_url=cluster.url, timeout=90, limits=limits, verify=False) as client:
             tasks = []
-            for prompt, body in zip(prompts, own, strict=True):
+            for prompt, body in zip(prompts, fields, strict=True):
                 opened = asyncio.Event()
                 one = stream(client, prompt, max_tokens, trigger, opened=opened, **extra, **body)
                 tasks.append(asyncio.create_task(one))
@@ -308,7 +376,7 @@ def run_streams(
 
 
 def assert_same(disturbed: Sequence[Stream], reference: Sequence[Stream]) -> None:
-    """Every client saw what it saw undisturbed: tokens, text, usage, finish reason, no error."""
+    """Assert that each stream has the tokens, text, usage, finish reason and error of its reference."""
     problems = []
     for got, want in zip(disturbed, reference, strict=True):
         if got.outcome != want.outcome:
@@ -322,54 +390,54 @@ def assert_same(disturbed: Sequence[Stream], reference: Sequence[Stream]) -> Non
 
 
 @functools.cache
-def _tokenizer() -> Any:
+def bundled_tokenizer() -> Any:
     return Tokenizer.from_file(str(BUNDLED_MODEL / "tokenizer.json"))
 
 
 def right_answers(prompts: Sequence[str] = PROMPTS, max_tokens: int = TOKENS) -> list[Stream]:
-    """What clients of the bundled model must see, whatever its ranks do and however they are set: it counts right."""
-    answers = []
+    """Return the streams that the bundled model must produce in any configuration: the solutions of the tasks."""
+    tokenizer, streams = bundled_tokenizer(), []
     for prompt in prompts:
-        tokens = _tokenizer().encode(f" {solve(prompt)}", add_special_tokens=False).ids[:max_tokens]
-        assert len(tokens) == max_tokens, "the answer would end"
-        answers.append(Stream(prompt, tokens, _tokenizer().decode(tokens), max_tokens, "length"))
-    return answers
+        tokens = tokenizer.encode(f" {solve(prompt)}", add_special_tokens=False).ids[:max_tokens]
+        assert len(tokens) == max_tokens, "the solution is shorter than max_tokens"
+        streams.append(Stream(prompt, tokens, tokenizer.decode(tokens), max_tokens, "length"))
+    return streams
 
 
-def assert_right(
+def assert_correct_output(
     cluster: Cluster,
     during: Callable[[], Any] | None = None,
     max_tokens: int = TOKENS,
     prompts: Sequence[str] = PROMPTS,
 ) -> None:
-    """All clients at once get right answers, whatever `during` does."""
+    """Stream all prompts, call `during` midway, and assert that every stream is correct."""
     assert_same(run_streams(cluster, prompts, max_tokens, during), right_answers(prompts, max_tokens))
 
 
 @contextlib.contextmanager
 def under_load(cluster: Cluster, clients: int = 8) -> Iterator[None]:
-    """Clients stream again and again for as long as this lasts. Each of their answers must be right."""
+    """Keep clients streaming within this context, and assert on exit that every stream was correct."""
     prompts = PROMPTS[:clients]
     stop, flowing = threading.Event(), threading.Event()
 
-    async def answers(client: httpx.AsyncClient, prompt: str, trigger: Trigger) -> list[Stream]:
-        heard = []
+    async def repeat(client: httpx.AsyncClient, prompt: str, trigger: Trigger) -> list[Stream]:
+        streams = []
         while not stop.is_set():
-            heard.append(await stream(client, prompt, TOKENS, trigger))
-        return heard
+            streams.append(await stream(client, prompt, TOKENS, trigger))
+        return streams
 
     async def load() -> list[list[Stream]]:
         trigger = Trigger(flowing.set, 5 * clients)
         async with httpx.AsyncClient(base_url=cluster.url, timeout=180, verify=False) as client:
-            return await asyncio.gather(*(answers(client, prompt, trigger) for prompt in prompts))
+            return await asyncio.gather(*(repeat(client, prompt, trigger) for prompt in prompts))
 
     with ThreadPoolExecutor(1) as thread:
         loading = thread.submit(asyncio.run, load())
         try:
-            cluster.wait_for(lambda: flowing.is_set() or loading.done(), 60)
+            wait_until(lambda: flowing.is_set() or loading.done(), 60, "tokens are flowing")
             yield
         finally:
             stop.set()
-        heard = loading.result()
-    for got, want in zip(heard, right_answers(prompts), strict=True):
+        results = loading.result()
+    for got, want in zip(results, right_answers(prompts), strict=True):
         assert_same(got, [want] * len(got))

@@ -1,29 +1,28 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from tests.browser import Browser, browser, require_browser
+from tests.browser import Browser, browser
 from tests.e2e.cluster import Cluster
 
 
 @pytest.fixture(scope="session")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """The bundled model on four ranks, shared by all tests that leave it as they found it."""
-    with Cluster(_short(tmp_path_factory)) as running:
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    env = {"ELASTIC_RESTORE": "auto", "VLLM_ENABLE_RESPONSES_API_STORE": "1"}
+    with Cluster(tmp_path_factory.mktemp("ed") / "run", "--data-parallel-size", "2", env=env) as running:
         yield running
 
 
-def _short(factory: pytest.TempPathFactory) -> Path:
-    # Paths of Unix sockets are limited to 107 bytes.
-    return factory.mktemp("ed", numbered=True) / "run"
+@pytest.fixture
+def cluster(shared_cluster: Cluster) -> Cluster:
+    """The bundled model on two ranks that restart when killed, shared by all tests that need no special flags."""
+    return shared_cluster.reset()
 
 
 @pytest.fixture
 def chromium() -> Iterator[Browser]:
-    require_browser()
     with browser() as window:
-        window.size(1280, 900)
+        window.resize(1280, 900)
         yield window

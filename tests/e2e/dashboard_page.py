@@ -1,8 +1,11 @@
-"""What the dashboard shows, read from the page."""
+"""Read the dashboard's state from the page."""
 
 from __future__ import annotations
 
 from tests.browser import Browser
+
+FIGURES = ("serving", "survivable_losses", "in_flight", "kept", "replayed", "lost", "last_pause", "client_gap")
+"""The row of figures, in page order."""
 
 
 def tile(window: Browser, rank: int) -> str:
@@ -17,8 +20,12 @@ def status(window: Browser) -> str:
     return shown
 
 
+def connection(window: Browser) -> str:
+    """Return `streaming` or `polling`, according to the connection icon, or else an empty string."""
+    icon = window.run("return document.querySelector('#link-icon').getAttribute('href')")
+    return {"#i-full": "streaming", "#i-half": "polling"}.get(icon, "")
+
+
 def figure(window: Browser, name: str) -> str:
-    shown: str = window.run(
-        "return document.querySelector(`#figures [data-key='${arguments[0]}'] .figure`)?.innerText ?? ''", name
-    )
-    return shown
+    """Return the value shown for one of `FIGURES`."""
+    return window.text(f"#figures > :nth-child({FIGURES.index(name) + 1}) .figure")

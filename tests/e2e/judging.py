@@ -1,4 +1,4 @@
-"""A watchdog's eye on a running daemon: the real judge over the real pages, ten times a second."""
+"""Run the watchdog's heartbeat judge on the pages of a running daemon, ten times per second."""
 
 from __future__ import annotations
 
@@ -22,30 +22,30 @@ PERIOD_S = 0.1
 
 
 @dataclass(frozen=True)
-class Seen:
-    """A confirmed finding. `blind`: of the judge that is not told what the kernel says about the processes."""
+class Observation:
+    """A confirmed finding. `pages_only` is true if it came from the judge that ignores process states."""
 
     at: float
     finding: Finding
-    blind: bool
+    pages_only: bool
 
 
-class Judging:
-    """`with Judging(runtime_dir) as judging:` watches all pages, in a thread.
+class HeartbeatObserver:
+    """A context manager that watches all pages from a thread.
 
-    Two judges look at the same pages. The blind one takes stopped processes for running ones: it has the pages alone
-    to tell who does not move, as with a rank that spins or waits for a lock.
+    Two judges see the same pages. One of them treats stopped processes as running, so it must find the stuck rank from
+    the pages alone, as it would for a rank that spins or waits for a lock.
     """
 
     def __init__(self, runtime_dir: Path) -> None:
-        self.confirmed: list[Seen] = []
+        self.confirmed: list[Observation] = []
         self.history: list[list[Snapshot]] = []
         self._pages = PageDirectory(runtime_dir)
         self._judges = {False: HeartbeatJudge(), True: HeartbeatJudge()}
         self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._watch, name="judging")
+        self._thread = threading.Thread(target=self._watch, name="heartbeat observer")
 
-    def __enter__(self) -> Judging:
+    def __enter__(self) -> HeartbeatObserver:
         self._thread.start()
         return self
 
@@ -62,32 +62,33 @@ class Judging:
             assert not errors
             self.history.append(snapshots)
             now = time.monotonic()
-            for blind, judge in self._judges.items():
-                told = [_blinded(page) for page in snapshots] if blind else snapshots
-                self.confirmed += [Seen(now, found, blind) for found in judge.observe(now, told) if found.confirmed]
+            for pages_only, judge in self._judges.items():
+                pages = [_as_running(page) for page in snapshots] if pages_only else snapshots
+                findings = judge.observe(now, pages)
+                self.confirmed += [Observation(now, finding, pages_only) for finding in findings if finding.confirmed]
 
     def wait_for(self, condition: Callable[[], object], timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
         while not condition():
-            assert self._thread.is_alive(), "the judge broke"
-            assert time.monotonic() < deadline, f"not within {timeout_s} s; last seen: {self.history[-1]}"
+            assert self._thread.is_alive(), "the observer thread crashed"
+            assert time.monotonic() < deadline, f"timed out after {timeout_s} s; last pages: {self.history[-1]}"
             time.sleep(0.02)
 
     def phases(self) -> set[Phase]:
-        """All that were seen so far."""
+        """Return all phases observed so far."""
         return {page.phase for seen in self.history for page in seen}
 
-    def accused(self) -> set[tuple[FindingKind, int | None]]:
+    def findings(self) -> set[tuple[FindingKind, int | None]]:
         return {(seen.finding.kind, seen.finding.rank) for seen in self.confirmed}
 
 
-def _blinded(page: Snapshot) -> Snapshot:
+def _as_running(page: Snapshot) -> Snapshot:
     return page if page.process is ProcessState.GONE else replace(page, process=ProcessState.RUNNING)
 
 
 @contextlib.contextmanager
 def stopped(pid: int) -> Iterator[float]:
-    """The process does not run meanwhile. Yields when it stopped."""
+    """Pause a process with SIGSTOP. Yield the time at which it was paused."""
     os.kill(pid, signal.SIGSTOP)
     try:
         yield time.monotonic()
@@ -97,15 +98,15 @@ def stopped(pid: int) -> Iterator[float]:
 
 
 @contextlib.contextmanager
-def stopped_where(cluster: Cluster, rank: int, inside: bool, timeout_s: float = 10.0) -> Iterator[float]:
-    """Stop a rank within a step: inside a collective, or between two."""
+def stopped_in_step(cluster: Cluster, rank: int, inside: bool, timeout_s: float = 10.0) -> Iterator[float]:
+    """Pause a rank during a decode step: `inside` a collective, or between two."""
     pages = PageDirectory(cluster.runtime_dir)
     pid = cluster.pid(rank)
     deadline = time.monotonic() + timeout_s
     pause_s = 0.0
     try:
         while True:
-            assert time.monotonic() < deadline, f"rank {rank} was never seen {'in' if inside else 'out'}side"
+            assert time.monotonic() < deadline, f"rank {rank} was never caught with in_collective={inside}"
             with stopped(pid) as at:
                 [page] = [page for page in pages.read()[0] if page.pid == pid]
                 if page.phase is Phase.DECODE and page.in_collective is inside and not page.torn:

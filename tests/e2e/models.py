@@ -1,7 +1,4 @@
-"""Tiny checkpoints with random weights, written to disk as a hub would have them.
-
-`python -m tests.e2e.models FAMILY DIRECTORY`
-"""
+"""Write tiny checkpoints with random weights, in the hub's layout."""
 
 from __future__ import annotations
 
@@ -49,16 +46,13 @@ def qwen3_moe(path: Path, **other: int) -> Path:
     return _save(Qwen3MoeForCausalLM, config, path)
 
 
-def in_sixes(path: Path) -> Path:
-    """Two or three processes can share it."""
+def divisible_by_six(path: Path) -> Path:
+    """Dimensions that allow a tensor parallel size of 2 or 3."""
     return qwen3_moe(path, num_attention_heads=6, num_key_value_heads=6, num_experts=6, vocab_size=192)
 
 
 def deepseek_v2(path: Path) -> Path:
-    """Multi-head latent attention of the one size that vLLM's CPU kernel has, a dense first layer, shared experts.
-
-    Eight routed experts.
-    """
+    """Eight routed experts, a shared expert, a dense first layer, and the only MLA head size of vLLM's CPU kernel."""
     config = DeepseekV2Config(
         **_vocabulary(),
         hidden_size=128,
@@ -90,7 +84,7 @@ def _save(model_class: type, config: PreTrainedConfig, path: Path) -> Path:
     with torch.no_grad():
         for parameter in model.parameters():
             if parameter.dim() > 1:
-                # Larger than at initialisation: near-ties between tokens would make a comparison of text meaningless.
+                # Larger weights avoid near-ties between tokens, which would make comparing outputs meaningless.
                 parameter.mul_(2.0)
     model.save_pretrained(path)
     for name in TOKENIZER_FILES:
@@ -99,4 +93,6 @@ def _save(model_class: type, config: PreTrainedConfig, path: Path) -> Path:
 
 
 if __name__ == "__main__":
-    {"qwen3_moe": qwen3_moe, "in_sixes": in_sixes, "deepseek_v2": deepseek_v2}[sys.argv[1]](Path(sys.argv[2]))
+    builders = {"qwen3_moe": qwen3_moe, "divisible_by_six": divisible_by_six, "deepseek_v2": deepseek_v2}
+    name, directory = sys.argv[1:]
+    builders[name](Path(directory))

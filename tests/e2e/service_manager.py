@@ -1,6 +1,6 @@
-"""A service manager for tests, as far as a service can tell: the other end of its notify socket.
+"""A fake service manager: the receiving end of a service's notify socket.
 
-Not systemd: it makes no cgroup, so what is left of a service after its main process is what the service itself left.
+Unlike systemd, it creates no cgroup, so any process that outlives the main process was leaked by the service.
 """
 
 from __future__ import annotations
@@ -17,8 +17,8 @@ from tests import proc
 
 
 @dataclass(frozen=True)
-class Said:
-    """One datagram. `at`: CLOCK_MONOTONIC seconds of its arrival; `pid`: who sent it, as the kernel says."""
+class Notification:
+    """One datagram, with its monotonic arrival time and the sender's pid according to the kernel."""
 
     at: float
     pid: int
@@ -26,11 +26,11 @@ class Said:
 
 
 class ServiceManager:
-    """Hears what services say. `environment` is what it starts them with."""
+    """Records notifications from services that are started with its `environment`."""
 
     def __init__(self, address: Path, watchdog_s: float) -> None:
         self.environment = {"NOTIFY_SOCKET": str(address), "WATCHDOG_USEC": str(int(watchdog_s * 1e6))}
-        self._heard: list[Said] = []
+        self._received: list[Notification] = []
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
         self._socket.bind(str(address))
@@ -56,33 +56,34 @@ class ServiceManager:
             [(_, _, credentials)] = ancillary
             pid = int.from_bytes(credentials[:4], "little")
             lines = dict(line.split("=", 1) for line in data.decode().split("\n"))
-            self._heard.append(Said(time.monotonic(), pid, lines))
+            self._received.append(Notification(time.monotonic(), pid, lines))
 
-    def said(self, name: str, since: float = 0.0) -> list[Said]:
-        """What had this field, from time `since` on, in order."""
-        return [one for one in list(self._heard) if name in one.fields and one.at >= since]
+    def said(self, name: str, since: float = 0.0) -> list[Notification]:
+        """Return the notifications with the field `name` that arrived at or after `since`."""
+        return [message for message in list(self._received) if name in message.fields and message.at >= since]
 
     def status(self) -> str:
-        """The last sentence."""
-        told = self.said("STATUS")
-        return told[-1].fields["STATUS"] if told else ""
+        """Return the latest STATUS text."""
+        messages = self.said("STATUS")
+        return messages[-1].fields["STATUS"] if messages else ""
 
     @property
-    def speakers(self) -> set[int]:
-        return {one.pid for one in list(self._heard)}
+    def sender_pids(self) -> set[int]:
+        return {message.pid for message in list(self._received)}
 
-    def longest_silence(self, name: str, since: float, until: float) -> float:
-        times = [since, *(one.at for one in self.said(name, since) if one.at <= until), until]
+    def longest_gap(self, name: str, since: float, until: float) -> float:
+        """Return the longest interval without the field `name`."""
+        times = [since, *(message.at for message in self.said(name, since) if message.at <= until), until]
         return max(later - earlier for earlier, later in pairwise(times))
 
 
 def wait_until(condition: Callable[[], object], timeout_s: float, what: str) -> None:
     deadline = time.monotonic() + timeout_s
     while not condition():
-        assert time.monotonic() < deadline, f"{timeout_s:g} s without {what}"
+        assert time.monotonic() < deadline, f"timed out after {timeout_s:g} s waiting for: {what}"
         time.sleep(0.02)
 
 
 def environment_of(pid: int) -> dict[str, str]:
-    """What a process was started with."""
+    """Return the environment that a process was started with."""
     return dict(pair.split("=", 1) for pair in proc.read(pid, "environ").split("\0") if "=" in pair)

@@ -1,11 +1,11 @@
-"""Stock vLLM's server, `python -m tests.e2e.stock_server FLAGS`, whose processes are forks: each import takes 11 s."""
+"""Run stock vLLM's API server with forked children, which saves an 11 s import in each. Takes vLLM's flags."""
 
 from __future__ import annotations
 
 import os
 
 NICENESS = 10
-"""NIXL keeps a processor busy for as long as such a server lives."""
+"""NIXL keeps one core busy for as long as the server runs."""
 
 
 def main() -> None:

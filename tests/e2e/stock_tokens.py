@@ -1,10 +1,19 @@
-"""What stock vLLM answers, as JSON: `python -m tests.e2e.stock_tokens MODEL PROMPTS TOKENS BATCH`."""
+"""Generate reference tokens with stock vLLM on a single rank, without expert parallelism."""
 
 from __future__ import annotations
 
 import json
 import os
 import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from tests import nursery
+
+
+def stock_tokens(model: Path, prompts: Sequence[str], tokens: int, batch: int = 64) -> list[list[int]]:
+    """Return the greedy token ids for each prompt, computed in a fork of the fork server."""
+    return nursery.answer(__name__, str(model), json.dumps(prompts), str(tokens), str(batch), timeout_s=200)
 
 
 def main(model: str, prompts: str, tokens: str, batch: str) -> None:
@@ -12,11 +21,11 @@ def main(model: str, prompts: str, tokens: str, batch: str) -> None:
     from vllm import LLM, SamplingParams
 
     options = {"dtype": "float32", "enforce_eager": True, "kv_cache_memory_bytes": 64 << 20, "max_num_seqs": int(batch)}
-    right = {"custom_ops": ["-rotary_embedding"]}  # its kernel turns heads of latent attention by wrong positions
-    llm = LLM(model=model, disable_log_stats=True, compilation_config=right, attention_backend="CPU_MLA", **options)
+    no_kernel = {"custom_ops": ["-rotary_embedding"]}  # this kernel rotates MLA heads by the wrong positions
+    llm = LLM(model=model, disable_log_stats=True, compilation_config=no_kernel, attention_backend="CPU_MLA", **options)
     params = SamplingParams(temperature=0, max_tokens=int(tokens), ignore_eos=True)
-    answers = llm.generate(json.loads(prompts), params, use_tqdm=False)
-    print(json.dumps([list(answer.outputs[0].token_ids) for answer in answers]))
+    outputs = llm.generate(json.loads(prompts), params, use_tqdm=False)
+    print(json.dumps([list(output.outputs[0].token_ids) for output in outputs]))
 
 
 if __name__ == "__main__":

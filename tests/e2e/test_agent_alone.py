@@ -1,4 +1,4 @@
-"""An agent whose first host is away: what does not end it, and what does."""
+"""Signals to an agent whose head node is unreachable."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ import pytest
 from tests.certificates import make_hosts_key
 from tests.e2e.service_manager import wait_until
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
 
 
 @pytest.fixture
 def agent(socket_dir: Path) -> Iterator[subprocess.Popen[str]]:
-    """It has tried once, and its log has been read so far."""
+    """An agent whose log has been read up to its first failed connection attempt."""
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
         command = [sys.executable, "-m", "elastic_daemon.cli", "agent", f"127.0.0.1:{refusing.getsockname()[1]}"]
@@ -37,20 +37,20 @@ def agent(socket_dir: Path) -> Iterator[subprocess.Popen[str]]:
                 process.kill()
 
 
-def test_it_stops_though_nobody_reads_its_log(agent: subprocess.Popen[str]) -> None:
+def test_agent_stops_when_its_log_pipe_is_closed(agent: subprocess.Popen[str]) -> None:
     agent.stdout.close()
     agent.terminate()
     assert agent.wait(60) == 0
 
 
-def test_an_order_to_reload_does_not_end_it_and_its_log_gets_another_relay(agent: subprocess.Popen[str]) -> None:
+def test_agent_survives_sighup_and_restarts_its_log_relay(agent: subprocess.Popen[str]) -> None:
     def relays() -> list[psutil.Process]:
         living = (one for one in psutil.Process(agent.pid).children() if one.status() != psutil.STATUS_ZOMBIE)
         return [one for one in living if "watchdog.log_relay" in one.cmdline()]
 
     agent.send_signal(signal.SIGHUP)
-    [first] = relays()
-    first.kill()
-    wait_until(lambda: set(relays()) - {first}, 60, "another relay")
+    [relay] = relays()
+    relay.kill()
+    wait_until(lambda: set(relays()) - {relay}, 60, "a new log relay")
     agent.terminate()
     assert agent.wait(60) == 0

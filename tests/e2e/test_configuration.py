@@ -1,4 +1,4 @@
-"""A real daemon from a file: reloaded while it serves, over TLS, with limits, and private to its user."""
+"""A daemon configured from a file: mutual TLS, limits, file permissions, reload and certificate renewal."""
 
 from __future__ import annotations
 
@@ -21,58 +21,57 @@ import schemathesis
 
 from elastic_daemon.api.control_paths import CONTROL_PATHS, CONTROL_TEMPLATES
 from tests.certificates import Issued, issued
-from tests.chaos.test_supervisor_death import replaced
 from tests.documented import OVER_TLS
 from tests.documents import ROOT
 from tests.e2e.cluster import Cluster
 from tests.fuzzing import fuzz
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
 
 ADMIN = {"Authorization": "Bearer secret-admin"}
 
 
-class Desk(NamedTuple):
-    """Where an operator sits: certificates of the daemon and of its clients, and a shell's environment with keys."""
+class Workstation(NamedTuple):
+    """An operator's working directory, with the server and client certificates."""
 
-    folder: Path
+    directory: Path
     daemon: Issued
     operator: Issued
 
     @classmethod
-    def at(cls, folder: Path) -> Desk:
-        made = [folder / name for name in ("daemon", "operator")]
-        for directory in made:
-            directory.mkdir()
-        desk = cls(folder, issued(made[0]), issued(made[1], "an operator"))
+    def create(cls, directory: Path) -> Workstation:
+        daemon, operator = directory / "daemon", directory / "operator"
+        daemon.mkdir()
+        operator.mkdir()
+        workstation = cls(directory, issued(daemon), issued(operator, "an operator"))
         for name, file in (
-            ("ca.pem", desk.daemon.authority),
-            ("operator.pem", desk.operator.cert),
-            ("operator-key.pem", desk.operator.key),
+            ("ca.pem", workstation.daemon.authority),
+            ("operator.pem", workstation.operator.cert),
+            ("operator-key.pem", workstation.operator.key),
         ):
-            (folder / name).symlink_to(file)
-        return desk
+            (directory / name).symlink_to(file)
+        return workstation
 
     @property
     def settings(self) -> str:
-        """For a daemon that its clients prove, and that asks them for proof."""
+        """The daemon's settings for mutual TLS."""
         files = f"ssl-certfile = '{self.daemon.cert}'\nssl-keyfile = '{self.daemon.key}'\n"
         return f"{files}ssl-ca-certs = '{self.operator.authority}'\nssl-cert-reqs = 2\n"
 
-    def context(self, *, proven: bool = True) -> ssl.SSLContext:
+    def context(self, *, client_cert: bool = True) -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=str(self.daemon.authority))
-        if proven:
+        if client_cert:
             context.load_cert_chain(self.operator.cert, self.operator.key)
         return context
 
     def run(self, line: str, url: str) -> subprocess.CompletedProcess[str]:
-        """A documented command line, as the operator of the daemon at `url` would type it."""
+        """Run a documented command line against the daemon at `url`."""
         typed = line.replace("elastic-daemon", f"{sys.executable} -m elastic_daemon.cli", 1)
-        own = {"ELASTIC_CACERT": "ca.pem", "ELASTIC_CERT": "operator.pem", "ELASTIC_CERT_KEY": "operator-key.pem"}
+        tls = {"ELASTIC_CACERT": "ca.pem", "ELASTIC_CERT": "operator.pem", "ELASTIC_CERT_KEY": "operator-key.pem"}
         return subprocess.run(
             shlex.split(typed.replace("https://gpu-host:8000", url)),
-            cwd=self.folder,
-            env={**os.environ, **own, "ELASTIC_API_KEY": "secret-two", "PYTHONPATH": str(ROOT)},
+            cwd=self.directory,
+            env={**os.environ, **tls, "ELASTIC_API_KEY": "secret-two", "PYTHONPATH": str(ROOT)},
             capture_output=True,
             text=True,
             timeout=90,
@@ -80,37 +79,37 @@ class Desk(NamedTuple):
         )
 
 
-def test_a_daemon_from_a_file(tmp_path: Path) -> None:
-    desk = Desk.at(tmp_path)
+def test_tls_and_reloaded_settings_survive_failover(tmp_path: Path) -> None:
+    workstation = Workstation.create(tmp_path)
     keys, admin = tmp_path / "keys", tmp_path / "admin"
     keys.write_text("secret-one\n")
     admin.write_text("secret-admin\n")
     (file := tmp_path / "daemon.toml").write_text(
         f"data-parallel-size = 2\nsurvive-losses = 1\napi-key-file = '{keys}'\nadmin-key-file = '{admin}'\n"
-        f"{desk.settings}enable-ssl-refresh = true\nmax-body-size = 2048\n[vllm]\nmax-model-len = 128\n"
+        f"{workstation.settings}enable-ssl-refresh = true\nmax-body-size = 2048\n[vllm]\nmax-model-len = 128\n"
     )
     with Cluster(tmp_path / "run", "--config", str(file), env={"ELASTIC_RESTORE": "auto"}) as cluster:
         assert cluster.health()["url"].startswith("https://")
         url = cluster.url.replace("http://127.0.0.1", "https://localhost")
-        with httpx.Client(base_url=url, verify=desk.context(), timeout=60) as http:
+        with httpx.Client(base_url=url, verify=workstation.context(), timeout=60) as http:
             _assert_serves(http, "secret-one")
-            _assert_nobody_is_served_without_a_certificate(url, desk)
+            _assert_client_certificate_is_required(url, workstation)
             models = http.get("/v1/models", headers={"Authorization": "Bearer secret-one"}).json()
             assert models["data"][0]["max_model_len"] == 128
             _assert_limits(http)
             _assert_private(cluster)
             _reload(cluster, http, file, keys)
             os.kill(killed := cluster.supervisor_pid, signal.SIGKILL)
-            replaced(cluster, killed)
-            _renew(cluster, desk)
+            cluster.wait_for_failover(killed)
+            _renew(cluster, workstation)
             with cluster.without_front_end():
-                assert http.get("/events", headers=ADMIN).status_code == 200, "the supervisor answers, over TLS"
-                _assert_nobody_is_served_without_a_certificate(url, desk)
-            cluster.wait_for(lambda: cluster.health()["status"] == "ok", 30)
+                assert http.get("/events", headers=ADMIN).status_code == 200, "the supervisor serves TLS too"
+                _assert_client_certificate_is_required(url, workstation)
+            cluster.wait_until_ok(30)
             cluster.wait_for(lambda: _status(http, "secret-two") == 200)
-            assert _status(http, "secret-one") == 401, "the next supervisor has the keys that were reloaded"
-            _assert_commands_work(cluster, desk, url)
-            _fuzz(cluster, http, desk)
+            assert _status(http, "secret-one") == 401, "the new supervisor has the reloaded keys"
+            _assert_commands_work(cluster, workstation, url)
+            _fuzz(cluster, http, workstation)
         assert "secret" not in cluster.log
 
 
@@ -131,7 +130,7 @@ def _assert_limits(http: httpx.Client) -> None:
 
 
 def _assert_private(cluster: Cluster) -> None:
-    """Nothing in the runtime directory is for others than its user."""
+    """No file in the runtime directory is accessible to other users."""
     paths = [cluster.runtime_dir, *cluster.runtime_dir.rglob("*")]
     assert {path.name for path in paths} >= {"control.sock", "http.sock", "input.sock", "daemon.lock"}
     modes = {}
@@ -149,68 +148,69 @@ def _reload(cluster: Cluster, http: httpx.Client, file: Path, keys: Path) -> Non
     cluster.process.send_signal(signal.SIGHUP)
     (event,) = cluster.wait_for(lambda: cluster.events("reloaded"))
     assert set(event["applied"]) == {"hold_timeout", "api_key"}
-    assert set(event["needs_restart"]) == {"survive_losses", "vllm.max_model_len"}, "--port is a flag, which wins"
+    assert set(event["needs_restart"]) == {"survive_losses", "vllm.max_model_len"}, "the --port flag overrides the file"
     cluster.wait_for(lambda: _status(http, "secret-two") == 200)
     assert _status(http, "secret-one") == 401
-    file.write_text("hold-timeout = 34\nunheard-of = 1\n")
+    file.write_text("hold-timeout = 34\nno-such-setting = 1\n")
     cluster.process.send_signal(signal.SIGHUP)
     (failed,) = cluster.wait_for(lambda: cluster.events("reload_failed"))
-    assert f"{file}:2: unheard-of" in failed["reason"]
+    assert f"{file}:2" in failed["reason"] and "no-such-setting" in failed["reason"]
     assert _status(http, "secret-two") == 200
     assert {rank: cluster.pid(rank) for rank in cluster.active()} == before
     file.write_text(text)
 
 
-def _renew(cluster: Cluster, desk: Desk) -> None:
-    """Another certificate in the same files is served by itself, and one that cannot be used is not."""
-    pair = (desk.daemon.cert, desk.daemon.key)
+def _renew(cluster: Cluster, workstation: Workstation) -> None:
+    """A renewed certificate is picked up automatically, and an invalid one is ignored."""
+    pair = (workstation.daemon.cert, workstation.daemon.key)
     old = [path.read_bytes() for path in pair]
-    (folder := desk.folder / "renewed").mkdir()
-    renewed = issued(folder)
+    (directory := workstation.directory / "renewed").mkdir()
+    renewed = issued(directory)
     for path, new in zip(pair, (renewed.cert, renewed.key), strict=True):
         path.write_bytes(new.read_bytes())
     cluster.wait_for(lambda: cluster.events("certificate_renewed"))
     expected = ssl.PEM_cert_to_DER_cert(renewed.cert.read_text())
-    cluster.wait_for(lambda: _served(cluster, desk) == expected)
-    desk.daemon.key.write_text("half of a key")
+    cluster.wait_for(lambda: _served(cluster, workstation) == expected)
+    workstation.daemon.key.write_text("half of a key")
     (event,) = cluster.wait_for(lambda: cluster.events("certificate_unreadable"))
-    assert str(desk.daemon.key.parent) in event["reason"]
-    assert _served(cluster, desk) == expected
+    assert str(workstation.daemon.key.parent) in event["reason"]
+    assert _served(cluster, workstation) == expected
     for path, content in zip(pair, old, strict=True):
         path.write_bytes(content)
-    cluster.wait_for(lambda: _served(cluster, desk) == ssl.PEM_cert_to_DER_cert(old[0].decode()))
+    cluster.wait_for(lambda: _served(cluster, workstation) == ssl.PEM_cert_to_DER_cert(old[0].decode()))
 
 
-def _served(cluster: Cluster, desk: Desk) -> bytes | None:
-    """The certificate that a new connection gets."""
-    context = desk.context()
+def _served(cluster: Cluster, workstation: Workstation) -> bytes | None:
+    """Return the certificate that a new connection is served."""
+    context = workstation.context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     port = httpx.URL(cluster.url).port
     with socket.create_connection(("127.0.0.1", port), 10) as plain, context.wrap_socket(plain) as secured:
         return secured.getpeercert(binary_form=True)
 
 
-def _assert_nobody_is_served_without_a_certificate(url: str, desk: Desk) -> None:
-    """Not even probes, whoever answers."""
-    with httpx.Client(base_url=url, verify=desk.context(proven=False)) as stranger, pytest.raises(httpx.TransportError):
-        stranger.get("/livez")
+def _assert_client_certificate_is_required(url: str, workstation: Workstation) -> None:
+    """This includes probes."""
+    with httpx.Client(base_url=url, verify=workstation.context(client_cert=False)) as client:
+        with pytest.raises(httpx.TransportError):
+            client.get("/livez")
 
 
-def _assert_commands_work(cluster: Cluster, desk: Desk, url: str) -> None:
-    """Those that ask at the port; and what is the daemon's own needs no certificate of a client."""
+def _assert_commands_work(cluster: Cluster, workstation: Workstation, url: str) -> None:
+    """The documented commands work over TLS, and the watchdog needs no client certificate."""
     for line in OVER_TLS:
         drill = "drill" in line
-        done = desk.run(f"{line} --streams 2 --tokens 40" if drill else line, url)
+        done = workstation.run(f"{line} --streams 2 --tokens 40" if drill else line, url)
         assert done.returncode == 0, done.stdout + done.stderr
         if drill:
-            cluster.wait_for(lambda: cluster.health()["status"] == "ok", 30)
-    assert cluster.events("rank_excluded"), "the drill was held"
+            cluster.wait_until_ok(30)
+    assert cluster.events("rank_excluded"), "the drill killed a rank"
     assert cluster.health()["watchdog"]["state"] == "alive"
 
 
-def _fuzz(cluster: Cluster, http: httpx.Client, desk: Desk) -> None:
-    """The control routes, as the front end's document has them; it ends what the deployment was."""
-    (front_end,) = cluster.titled("front end")
+def _fuzz(cluster: Cluster, http: httpx.Client, workstation: Workstation) -> None:
+    """Fuzz the control routes in the front end's OpenAPI document. This leaves the deployment in any state."""
+    (front_end,) = cluster.find_processes("front end")
     document = http.get("/openapi.json", headers=ADMIN).json()
     assert {"/v1/completions", "/scale_elastic_ep", "/events"} <= set(document["paths"])
     document["paths"] = {
@@ -219,9 +219,12 @@ def _fuzz(cluster: Cluster, http: httpx.Client, desk: Desk) -> None:
     schema = schemathesis.openapi.from_dict(document)
     with requests.Session() as session:  # one handshake for all
         sent: dict[str, Any] = {"base_url": str(http.base_url), "headers": ADMIN, "timeout": 1, "session": session}
-        sent |= {"verify": str(desk.daemon.authority), "cert": (str(desk.operator.cert), str(desk.operator.key))}
+        sent |= {
+            "verify": str(workstation.daemon.authority),
+            "cert": (str(workstation.operator.cert), str(workstation.operator.key)),
+        }
         seen = fuzz(schema, 3, lambda case: case.call(**sent))
     assert set(document["paths"]) == {label.partition(" ")[2] for label in seen}
     assert set.union(*seen.values()) >= {200, 400, 404}
     assert cluster.process.poll() is None
-    assert cluster.titled("front end") == [front_end], "it went on, and was not started again"
+    assert cluster.find_processes("front end") == [front_end], "the front end did not restart"

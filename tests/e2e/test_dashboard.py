@@ -1,8 +1,6 @@
-"""The dashboard in Chromium, while a rank of a real deployment dies and comes back, and its buttons are used.
+"""The dashboard in Chromium, during a rank's death and return, and with its buttons in use.
 
-    ELASTIC_SCREENSHOTS=docs/images .venv/bin/python -m pytest tests/e2e/test_dashboard.py
-
-writes the pictures that the documents show.
+To regenerate the screenshots in the docs, run this file with ELASTIC_SCREENSHOTS=docs/images.
 """
 
 from __future__ import annotations
@@ -18,15 +16,16 @@ import pytest
 
 from tests.browser import Browser
 from tests.e2e.cluster import PROMPTS, Cluster, run_streams
-from tests.e2e.dashboard_page import figure, status, tile
+from tests.e2e.dashboard_page import connection, figure, status, tile
+from tests.support.messages import numbers_in, words_in
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
 
 ADMIN_KEY = "secret-admin"
 MAX_BYTES = 200_000
 MAX_REQUESTS = 24
-PICTURE_HEIGHT = 1260
-CALM_MS = 4500
+SCREENSHOT_HEIGHT = 1260
+SLOW_POLL_MS = 4500
 
 USABLE = "return performance.getEntriesByName('usable')[0]?.startTime ?? 0"
 BYTES = """
@@ -40,7 +39,7 @@ const { experts, ranks } = await (await fetch('placement')).json();
 const [left, top] = [50, 25];
 const cell = (canvas.clientWidth - left - 1) / experts;
 const row = (canvas.clientHeight - top - 1) / ranks.length;
-const copy = new OffscreenCanvas(canvas.width, canvas.height);  // Chromium complains of reading from the shown one
+const copy = new OffscreenCanvas(canvas.width, canvas.height);  // Chromium warns about reading the visible one
 const pen = copy.getContext('2d', { willReadFrequently: true });
 pen.drawImage(canvas, 0, 0);
 const pixels = (x, y, width, height) => [...pen.getImageData(x, y, width, height).data];
@@ -52,14 +51,14 @@ return {
     hex(pixels(left + (expert + 0.5) * cell, top + (at + 0.5) * row, 1, 1)) !== empty),
 };
 """
-"""Of the heat map: pixels that are not blank in the row of copies, and which cells of a row are not empty ones."""
+"""Reads the heat map: the number of painted pixels in its header, and which cells of one row are filled."""
 
 PATHS = "return performance.getEntriesByType('resource').map((part) => new URL(part.name).pathname)"
-ROOM = "performance.setResourceTimingBufferSize(5000)"  # of 250 entries, else
+ENLARGE_BUFFER = "performance.setResourceTimingBufferSize(5000)"  # the default is 250 entries
 
 
-def press_deed(window: Browser, rank: int, deed: str) -> None:
-    selector = f"#tiles [data-key='{rank}'] button[data-deed={deed}]"
+def click_action(window: Browser, rank: int, action: str) -> None:
+    selector = f"#tiles [data-key='{rank}'] button[data-deed={action}]"
     window.wait(lambda: window.run("return !!document.querySelector(arguments[0])", selector), selector, 60)
     window.click(selector)
 
@@ -68,43 +67,53 @@ def is_open(window: Browser, dialog: str) -> bool:
     return bool(window.run("return document.querySelector(arguments[0]).open", dialog))
 
 
-def order_ended(window: Browser, text: str) -> None:
-    window.wait(lambda: text in window.text("#order"), text, 60)
+def confirm_and_wait(window: Browser, number: int, confirm: Callable[[], None] | None = None) -> None:
+    """Confirm the open dialog, and wait until the page shows the operation on this rank or size as done."""
+    before = window.text("#order")
+    if confirm is None:
+        window.click("#confirm-yes")
+    else:
+        confirm()
+    done = "#order[data-tone=good]"
+    text = window.wait(lambda: (text := window.text(done)) != before and text, "the operation is done", 60)
+    assert "done" in words_in(text) and number in numbers_in(text)
 
 
-def test_a_drill_and_orders(chromium: Browser, tmp_path: Path) -> None:
+def test_dashboard_shows_a_recovery_and_runs_operations(chromium: Browser, tmp_path: Path) -> None:
     env = {"ELASTIC_RESTORE": "auto", "ELASTIC_ADMIN_KEY": ADMIN_KEY}
     with Cluster(tmp_path / "run", "--survive-losses", "2", env=env) as cluster:
-        _loads_little(chromium, cluster)
-        _shows_a_death_and_the_return(chromium, cluster)
-        _takes_orders(chromium, cluster)
-        _can_be_used_by_keyboard(chromium)
+        _check_page_weight(chromium, cluster)
+        _check_kill_and_rejoin(chromium, cluster)
+        _check_operations(chromium, cluster)
+        _check_keyboard_use(chromium)
         assert ADMIN_KEY not in cluster.log
-        assert "/metrics" not in chromium.run(PATHS), "most of it is not for the page"
+        assert "/metrics" not in chromium.run(PATHS), "the page needs too little of it to fetch it"
         stored = chromium.run("return [localStorage.length, sessionStorage.length, document.cookie, location.href]")
-        assert stored == [0, 0, "", f"{cluster.url}/dashboard"], "the key is in memory only"
+        assert stored == [0, 0, "", f"{cluster.url}/dashboard"], "the key is kept in memory only"
         refusals = ("status of 400 (Bad Request)", "status of 401 (Unauthorized)")
-        complaints = [text for text in chromium.complaints() if not text.endswith(refusals)]
-        assert complaints == [], "neither a script nor the policy has anything to say"
+        ours = [text for text in chromium.console_messages() if not text.startswith("chrome://")]  # its start page
+        messages = [text for text in ours if not text.endswith(refusals)]
+        assert messages == [], "no script error and no CSP violation"
 
 
-def _loads_little(window: Browser, cluster: Cluster) -> None:
-    """How long it takes depends on the machine. What it asks for does not."""
+def _check_page_weight(window: Browser, cluster: Cluster) -> None:
+    """Limit bytes and requests. Load time depends on the machine, so it is only printed."""
     window.cdp("Network.clearBrowserCache")
     window.open(f"{cluster.url}/dashboard")
-    took = window.wait(lambda: window.run(USABLE), "the page can be used")
+    took = window.wait(lambda: window.run(USABLE), "the page is usable")
     paths, size = window.run(PATHS), window.run(BYTES)
     print(f"dashboard: usable after {round(took)} ms, {size} bytes, {len(paths)} requests")
     assert size < MAX_BYTES
     assert len(paths) <= MAX_REQUESTS, paths
-    window.run(ROOM)
+    window.run(ENLARGE_BUFFER)
     assert [tile(window, rank) for rank in range(4)] == ["active"] * 4
-    assert "All 4 ranks serve." in window.text("#state")
-    assert "each in" in window.text("#experts-summary") or "in one rank only" in window.text("#experts-summary")
-    window.wait(lambda: window.text("#link-text") == "live", "the stream of events stands")
+    assert status(window) == "ok" and 4 in numbers_in(window.text("#state"))
+    placement = cluster.control("/placement").json()
+    assert {placement["experts"], placement["layers"]} <= set(numbers_in(window.text("#experts-summary")))
+    window.wait(lambda: connection(window) == "streaming", "the event stream is connected")
 
 
-def _shows_a_death_and_the_return(window: Browser, cluster: Cluster) -> None:
+def _check_kill_and_rejoin(window: Browser, cluster: Cluster) -> None:
     window.run(
         """
         window.seen = new Set();
@@ -118,121 +127,124 @@ def _shows_a_death_and_the_return(window: Browser, cluster: Cluster) -> None:
     )
     load.start()
     try:
-        window.wait(lambda: status(window) == "degraded", "it says that a rank is gone", 60)
+        window.wait(lambda: status(window) == "degraded", "the status is degraded", 60)
         assert tile(window, 2) != "active"
-        assert "rank 2: " in window.text("#state").lower(), "process ended, or soon after: starting"
-        window.wait(lambda: "shrink" in window.text("#recoveries"), "the recovery is in the list")
-        assert "rank 2: process ended" in window.text("#recoveries")
-        window.wait(lambda: figure(window, "Kept") not in ("—", "", "0"), "requests were kept")
-        window.wait(lambda: figure(window, "Client gap").startswith("≤ "), "how long clients waited")
+        assert 2 in numbers_in(window.text("#state")), "the lost rank is named"
+        window.wait(lambda: "shrink" in window.text("#recoveries"), "the shrink is listed")
+        assert cluster.last_shrink()["cause"] in window.text("#recoveries")
+        window.wait(lambda: figure(window, "kept") not in ("—", "", "0"), "kept requests are counted")
+        window.wait(lambda: figure(window, "client_gap").startswith("≤ "), "the client gap is shown")
         loaded = window.run(BYTES)
         print(f"dashboard: {loaded} bytes until it shows the gap of a recovery")
         assert loaded < MAX_BYTES
-        _take_pictures(window)
+        _check_phone_layout_and_take_screenshots(window)
         window.wait(lambda: status(window) == "ok", "the rank is back", 90)
     finally:
         load.join()
     assert [stream.error for stream in streams] == [None] * len(PROMPTS)
     assert tile(window, 2) == "active"
-    told = cluster.control("/totals").json()["requests"]
-    counted = [str(told["kept"]), str(told["replayed"] + told["restarted"])]
-    # The page has the status from one answer and totals from another.
-    window.wait(lambda: [figure(window, "Kept"), figure(window, "Replayed")] == counted, "all recoveries are counted")
-    assert int(figure(window, "Kept")) > 0 and int(figure(window, "Replayed")) > 0
-    assert figure(window, "Lost") == "0"
-    window.wait(lambda: "grow" in window.text("#recoveries"), "the return is in the list")
-    latest = window.run("return [...document.querySelectorAll('#recoveries h3')].map((node) => node.innerText)")
-    assert "grow" in latest[0] and "rank 2 joined" in latest[0]
-    assert "shrink" in latest[1] and "rank 2 lost, 3 ranks serve" in latest[1]
+    totals = cluster.control("/totals").json()["requests"]
+    counted = [str(totals["kept"]), str(totals["replayed"] + totals["restarted"])]
+    # The page fetches the status and the totals in separate requests.
+    window.wait(lambda: [figure(window, "kept"), figure(window, "replayed")] == counted, "all recoveries are counted")
+    assert int(figure(window, "kept")) > 0 and int(figure(window, "replayed")) > 0
+    assert figure(window, "lost") == "0"
+    window.wait(lambda: "grow" in window.text("#recoveries"), "the grow is listed")
+    for position, kind, active in ((1, "grow", 4), (2, "shrink", 3)):
+        heading = f"#recoveries li:nth-child({position}) h3"
+        assert kind in window.text(heading)
+        assert sorted(numbers_in(window.text(f"{heading} .quiet"))) == [2, active]
     numbers = window.text("#recoveries li:nth-child(2) .numbers")
     assert all(phase in numbers for phase in ("fence", "regroup", "resume"))
     recoveries = cluster.control("/recoveries").json()
     marks = "return [...document.querySelectorAll('#strip use.mark')].map((node) => node.classList[1])"
     window.wait(lambda: window.run(marks) == [row["kind"] for row in recoveries], "a mark for each recovery")
     line = window.run("return document.querySelector('#strip path.steps').getAttribute('d')")
-    assert line.startswith("M") and line.count("V") == len(recoveries) - 1, "a step for each after the start"
+    assert line.startswith("M") and line.count("V") == len(recoveries) - 1, "one step per recovery after the start"
     assert "recovery_done" in window.text("#events")
     assert "degraded" in window.run("return [...seen]")
 
 
-def _take_pictures(window: Browser) -> None:
-    """Of a page that has something to say; and what a phone must show is checked either way."""
-    folder = os.environ.get("ELASTIC_SCREENSHOTS")
-    if folder:
+def _check_phone_layout_and_take_screenshots(window: Browser) -> None:
+    directory = os.environ.get("ELASTIC_SCREENSHOTS")
+    if directory:
         still = {"prefers_reduced_motion": "reduce"}
         window.prefer(prefers_color_scheme="light", **still)
-        window.screenshot(Path(folder) / "dashboard-light.png", PICTURE_HEIGHT)
+        window.screenshot(Path(directory) / "dashboard-light.png", SCREENSHOT_HEIGHT)
         window.prefer(prefers_color_scheme="dark", **still)
-        window.wait(lambda: window.run("return matchMedia('(prefers-color-scheme: dark)').matches"), "it is dark")
-        window.screenshot(Path(folder) / "dashboard-dark.png", PICTURE_HEIGHT)
+        window.wait(lambda: window.run("return matchMedia('(prefers-color-scheme: dark)').matches"), "dark mode")
+        window.screenshot(Path(directory) / "dashboard-dark.png", SCREENSHOT_HEIGHT)
         window.prefer(prefers_color_scheme="light")
-    window.size(360, 780, mobile=True)
-    window.wait(lambda: window.width() == 360, "nothing sticks out of a phone")
+    window.resize(360, 780, mobile=True)
+    window.wait(lambda: window.width() == 360, "no horizontal overflow")
     small = window.run(
         """
         return [...document.querySelectorAll('button, input[type=number]')].filter((node) => node.offsetParent)
           .map((node) => node.getBoundingClientRect().height).filter((height) => height < 39.9)
         """
     )
-    assert small == [], "fingers are wide"
-    if folder:
-        window.screenshot(Path(folder) / "dashboard-phone.png", PICTURE_HEIGHT)
-    window.size(1280, 900)
+    assert small == [], "touch targets are at least 40 px high"
+    if directory:
+        window.screenshot(Path(directory) / "dashboard-phone.png", SCREENSHOT_HEIGHT)
+    window.resize(1280, 900)
 
 
-def _want(window: Browser, ranks: str) -> None:
-    """Type a number of ranks. The page keeps what is in the field up to date, unless it has the focus."""
+def _type_size(window: Browser, ranks: str) -> None:
+    """Type a number of ranks. The page overwrites the field unless it has the focus."""
     window.run("const size = document.querySelector('#scale-size'); size.focus(); size.value = ''")
     window.type("#scale-size", ranks)
 
 
-def _takes_orders(window: Browser, cluster: Cluster) -> None:
-    # Cancel gives no order.
-    press_deed(window, 1, "exclude")
-    assert is_open(window, "#confirm") and "as if it had died" in window.text("#confirm-text")
-    assert window.run("return document.activeElement.id") == "confirm-no", "what changes nothing has the focus"
+def _check_operations(window: Browser, cluster: Cluster) -> None:
+    # Cancel starts no operation.
+    click_action(window, 1, "exclude")
+    exclude_warning = window.text("#confirm-text")
+    assert is_open(window, "#confirm") and exclude_warning
+    assert {"exclude", "1"} <= words_in(window.text("#confirm-title").lower())
+    assert window.run("return document.activeElement.id") == "confirm-no", "the safe button has the focus"
     window.click("#confirm-no")
     assert not is_open(window, "#confirm") and cluster.events("operation_started") == []
-    # The admin key is asked for once it is needed, and a wrong one changes nothing.
-    press_deed(window, 1, "drain")
+
+    # The page prompts for the admin key when it is first needed, and a wrong key changes nothing.
+    click_action(window, 1, "drain")
+    assert window.text("#confirm-text") != exclude_warning
     window.click("#confirm-yes")
-    window.wait(lambda: "admin key is required" in window.text("#confirm-error"), "it asks for the key")
+    window.wait(lambda: window.run("return !document.querySelector('#confirm-key').hidden"), "the key prompt")
+    assert window.text("#confirm-error")
     window.type("#confirm-key-input", "wrong")
     window.press("enter")
-    window.wait(lambda: window.run("return document.querySelector('#confirm-key-input').value") == "", "it is refused")
+    window.wait(lambda: window.run("return document.querySelector('#confirm-key-input').value") == "", "a refusal")
     assert is_open(window, "#confirm") and cluster.active() == [0, 1, 2, 3]
     window.type("#confirm-key-input", ADMIN_KEY)
-    window.press("enter")
-    order_ended(window, "Drain rank 1: done")
-    window.wait(lambda: tile(window, 1) == "excluded", "the tile shows it")
+    confirm_and_wait(window, 1, lambda: window.press("enter"))
+    window.wait(lambda: tile(window, 1) == "excluded", "rank 1 is shown as excluded")
     assert cluster.active() == [0, 2, 3]
-    window.wait(lambda: "Release rank 1" in window.text("#state-advice"), "it says what to do about it")
-    # From now on the page knows the key.
-    press_deed(window, 1, "release")
-    window.click("#confirm-yes")
-    order_ended(window, "Release rank 1: done")
-    window.wait(lambda: tile(window, 1) == "active", "it is back", 90)
-    press_deed(window, 3, "exclude")
-    window.click("#confirm-yes")
-    order_ended(window, "Exclude rank 3: done")
+    window.wait(lambda: {1, 3} <= set(numbers_in(window.text("#state-advice"))), "advice: release 1 or scale to 3")
+
+    # The page remembers the key.
+    click_action(window, 1, "release")
+    confirm_and_wait(window, 1)
+    window.wait(lambda: tile(window, 1) == "active", "rank 1 is back", 90)
+    click_action(window, 3, "exclude")
+    confirm_and_wait(window, 3)
     assert cluster.active() == [0, 1, 2]
-    window.wait(lambda: tile(window, 3) == "excluded", "the tile shows it")
-    _want(window, "3")
+    window.wait(lambda: tile(window, 3) == "excluded", "rank 3 is shown as excluded")
+    _type_size(window, "3")
     window.click("#scale-button")
-    assert "first those that are not well (3)" in window.text("#confirm-text")
-    window.click("#confirm-yes")
-    order_ended(window, "Serve with 3 ranks: done")
-    window.wait(lambda: status(window) == "ok", "three are all that are wanted")
-    # What the daemon refuses is said where the order was given.
-    _want(window, "99")
+    assert 3 in numbers_in(window.text("#confirm-text")), "the excluded rank is named as the one to leave"
+    confirm_and_wait(window, 3)
+    window.wait(lambda: status(window) == "ok", "three ranks are now the target")
+
+    # The daemon's refusal appears in the dialog.
+    _type_size(window, "99")
     window.click("#scale-button")
     window.click("#confirm-yes")
-    window.wait(lambda: "must be at most" in window.text("#confirm-error"), "the daemon's own words")
+    window.wait(lambda: "--max-ranks" in window.text("#confirm-error"), "the daemon's error message")
     window.press("escape")
     assert not is_open(window, "#confirm")
 
 
-def _can_be_used_by_keyboard(window: Browser) -> None:
+def _check_keyboard_use(window: Browser) -> None:
     window.run("document.activeElement.blur(); window.scrollTo(0, 0)")
     window.run("document.body.tabIndex = -1; document.body.focus(); document.body.removeAttribute('tabindex')")
     order: list[Any] = []
@@ -242,7 +254,9 @@ def _can_be_used_by_keyboard(window: Browser) -> None:
             """
             const node = document.activeElement;
             const outline = getComputedStyle(node).outlineStyle;
-            return [node.id || node.getAttribute('aria-label') || node.className || node.tagName, outline];
+            const label = node.getAttribute('aria-label');
+            const action = node.dataset.deed && `${node.dataset.deed} ${label.match(/\\d+/)}`;
+            return [node.id || action || label || node.className || node.tagName, outline];
             """
         )
         if where[0] in (name for name, _ in order) or where[0] == "BODY":
@@ -250,91 +264,87 @@ def _can_be_used_by_keyboard(window: Browser) -> None:
         order.append(where)
     names = [name for name, _ in order]
     assert names[:4] == ["skip", "key-button", "scale-size", "scale-button"]
-    assert names[4:8] == ["Drain rank 0", "Exclude rank 0", "Drain rank 1", "Exclude rank 1"]
+    assert names[4:8] == ["drain 0", "exclude 0", "drain 1", "exclude 1"]
     assert names[-3:] == ["layer", "map", "events"] or names[-4:] == ["layer", "map", "more", "events"]
-    assert [name for name, outline in order if outline == "none"] == [], "the focus can be seen"
+    assert [name for name, outline in order if outline == "none"] == [], "the focus is always visible"
     window.run("document.querySelector('#map').focus()")
     window.press("right", "down")
-    _map_shows(window, 0)
+    _check_heat_map(window, 0)
     window.press("end")
-    _map_shows(window, 15)
+    _check_heat_map(window, 15)
     window.run("document.querySelector('#layer').focus()")
+    all_layers = window.text("#experts-summary")
     window.press("right")
-    window.wait(lambda: "in layer 0" in window.text("#experts-summary"), "one layer")
+    window.wait(lambda: (text := window.text("#experts-summary")) != all_layers and 0 in numbers_in(text), "layer 0")
     window.prefer(prefers_reduced_motion="reduce")
     assert window.run("return getComputedStyle(document.querySelector('.bar i')).transitionProperty") == "none"
 
 
-def _map_shows(window: Browser, expert: int) -> None:
-    """The cell of rank 0 is read as the daemon tells it, and its row is painted like that."""
+def _check_heat_map(window: Browser, expert: int) -> None:
+    """The readout of one cell of rank 0, and the painting of its row, match `/placement`."""
 
-    def as_told() -> bool:
+    def matches() -> bool:
         placement = window.run("return (await fetch('placement')).json()")
         at, layers, copies = placement["ranks"].index(0), placement["layers"], placement["fewest"][expert]
         held = placement["held"][at]
         painted = window.run(PAINTED, at)
-        assert painted["head"] > 0, "copies are written above"
-        assert painted["cells"] == [bool(count) for count in held]
-        words = f"{copies} {'copy' if copies == 1 else 'copies'} in the layer with the fewest"
-        wanted = f"Expert {expert}, rank 0: holds it in {held[expert]} of {layers} layers; {words}"
-        return window.text("#map-readout") == wanted
+        readout = sorted(numbers_in(window.text("#map-readout")))
+        return (
+            painted["head"] > 0  # the replica counts
+            and painted["cells"] == [bool(count) for count in held]
+            and readout == sorted([expert, 0, held[expert], layers, copies])
+        )
 
-    # Experts may still move: the page has a placement, and this the next.
-    window.wait(lambda: _holds(as_told), "the map is as the daemon tells")
-
-
-def _holds(condition: Callable[[], bool]) -> bool:
-    try:
-        return condition()
-    except AssertionError:
-        return False
+    # Experts may still be moving, so the page's placement can be older than the one fetched here.
+    window.wait(matches, "the heat map matches /placement")
 
 
-def test_events_come_by_the_stream(chromium: Browser, tmp_path: Path) -> None:
-    """While nothing else can bring them: the page's own questions are cut off once the stream stands."""
+def test_events_arrive_through_the_event_stream(chromium: Browser, tmp_path: Path) -> None:
+    """The page's polling is blocked once the stream is connected, so nothing else can deliver the events."""
     flags = ("--data-parallel-size", "2", "--survive-losses", "1", "--watchdog", "off")
     with Cluster(tmp_path / "run", *flags) as cluster:
         chromium.open(f"{cluster.url}/dashboard")
-        chromium.wait(lambda: chromium.text("#link-text") == "live", "the stream stands")
-        chromium.run(ROOM)
-        # All is well and there is a stream: the page asks seldom.
-        asked = "return performance.getEntriesByName(new URL('health', location)).map((part) => part.startTime)"
+        chromium.wait(lambda: connection(chromium) == "streaming", "the event stream is connected")
+        chromium.run(ENLARGE_BUFFER)
+        # With a healthy daemon and a connected stream, the page polls rarely.
+        polls = "return performance.getEntriesByName(new URL('health', location)).map((part) => part.startTime)"
 
         def pauses() -> list[float]:
-            at = chromium.run(asked)
+            at = chromium.run(polls)
             return [after - before for before, after in pairwise(at)]
 
-        chromium.wait(lambda: max(pauses(), default=0) > CALM_MS, "it asks every five seconds", 30)
+        chromium.wait(lambda: max(pauses(), default=0) > SLOW_POLL_MS, "polling slows to every five seconds", 30)
         chromium.cdp("Network.enable")
         chromium.cdp("Network.setBlockedURLs", urls=["*/health", "*/totals", "*/events?last=*", "*/recoveries"])
         lists = [path for path in chromium.run(PATHS) if path == "/events"]
         assert "rank_excluded" not in chromium.text("#events")
         cluster.kill(1)
-        chromium.wait(lambda: "rank_excluded" in chromium.text("#events"), "the stream brings it")
-        assert status(chromium) in ("ok", "silent"), "it has not been told otherwise"
-        # A stream that is read appears among these when it ends, and its successor begins with a list.
+        chromium.wait(lambda: "rank_excluded" in chromium.text("#events"), "the event arrives")
+        assert status(chromium) in ("ok", "silent"), "the page cannot have fetched /health"
+        # A stream appears among the paths when it ends, and a reconnect fetches the list again: neither happened.
         assert [path for path in chromium.run(PATHS) if path == "/events"] == lists
         chromium.cdp("Network.setBlockedURLs", urls=[])
-        chromium.wait(lambda: status(chromium) == "degraded", "an answer brings the rest")
+        chromium.wait(lambda: status(chromium) == "degraded", "polling updates the status")
 
 
-def test_what_a_stranger_sees(chromium: Browser, tmp_path: Path) -> None:
-    """With API keys: the status, and where to give one."""
+def test_dashboard_shows_only_the_status_without_an_api_key(chromium: Browser, tmp_path: Path) -> None:
     flags = ("--data-parallel-size", "2", "--survive-losses", "0", "--watchdog", "off", "--api-key", "secret-api")
     with Cluster(tmp_path / "run", *flags) as cluster:
         chromium.open(f"{cluster.url}/dashboard")
-        chromium.wait(lambda: "Give an API key" in chromium.text("#state-advice"), "it asks for one")
-        assert status(chromium) == "ok" and chromium.text("#tiles") == ""
+        chromium.wait(lambda: status(chromium) == "ok", "the page has loaded")
+        key_prompt = chromium.text("#state-advice")
+        assert key_prompt and chromium.text("#tiles") == ""
         chromium.click("#key-button")
         chromium.type("#keys-input", "secret-api")
         chromium.press("enter")
-        chromium.wait(lambda: tile(chromium, 1) == "active", "now it shows everything")
-        chromium.wait(lambda: chromium.text("#link-text") == "live", "the stream has the key too")
-        # The supervisor answers meanwhile, and the page goes on with either.
+        chromium.wait(lambda: tile(chromium, 1) == "active", "the ranks are shown")
+        assert chromium.text("#state-advice") != key_prompt
+        chromium.wait(lambda: connection(chromium) == "streaming", "the event stream uses the key too")
+        # The supervisor serves the page's requests while there is no front end.
         with cluster.without_front_end():
-            chromium.wait(lambda: status(chromium) == "recovering", "it shows that there is no front end")
-        chromium.wait(lambda: status(chromium) == "ok", "there is one again", 60)
-        chromium.wait(lambda: chromium.text("#link-text") == "live", "and the stream stands again")
+            chromium.wait(lambda: status(chromium) == "recovering", "the missing front end is shown")
+        chromium.wait(lambda: status(chromium) == "ok", "the front end is back", 60)
+        chromium.wait(lambda: connection(chromium) == "streaming", "the event stream reconnects")
         assert "frontend_exited" in chromium.text("#events")
         chromium.open(f"{cluster.url}/dashboard")
-        chromium.wait(lambda: "Give an API key" in chromium.text("#state-advice"), "and it has forgotten the key")
+        chromium.wait(lambda: chromium.text("#state-advice") == key_prompt, "a reload forgets the key")

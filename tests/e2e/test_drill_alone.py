@@ -1,8 +1,9 @@
-"""The first thing that a new user does: a drill where no daemon runs."""
+"""A new user's first command: `drill` with no daemon running."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import subprocess
 import sys
@@ -11,25 +12,26 @@ from pathlib import Path
 import psutil
 import pytest
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
 
 
-def test_a_drill_brings_a_daemon_of_its_own_and_leaves_nothing(tmp_path: Path) -> None:
-    remembered = tmp_path / "state"
+def test_drill_starts_its_own_daemon_and_cleans_up(tmp_path: Path) -> None:
+    state_dir = tmp_path / "state"
     environment = {**os.environ, "RUNTIME_DIRECTORY": str(tmp_path / "run"), "HOME": str(tmp_path)}
-    environment["ELASTIC_STATE_DIR"] = str(remembered)
-    command = [sys.executable, "-m", "elastic_daemon.cli", "drill", "--streams", "4", "--tokens", "40"]
+    environment["ELASTIC_STATE_DIR"] = str(state_dir)
+    command = [sys.executable, "-m", "elastic_daemon.cli", "drill", "--streams", "4", "--tokens", "40", "--json"]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=150, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
-    assert "starting a daemon for the drill" in done.stdout + done.stderr
-    assert "clients: 4 of 4 streams complete, 0 lost; tokens equal in 4, usage right in 4" in done.stdout
-    assert "rounding: tokens that were computed again " in done.stdout
-    assert not left_in(tmp_path / "run"), "processes are left"
-    assert not remembered.exists(), "what the host's daemon remembers is none of a drill's business"
+    result = json.loads(done.stdout)
+    assert result["passed"] and result["started_here"]
+    comparison = result["comparison"]
+    assert [comparison[name] for name in ("streams", "tokens_equal", "usage_right", "lost")] == [4, 4, 4, []]
+    assert result["rounding_nats"] is not None
+    assert not processes_using(tmp_path / "run")
+    assert not state_dir.exists(), "a drill must not touch the state of the node's real daemon"
 
 
-def left_in(runtime_dir: Path) -> list[psutil.Process]:
-    """Processes that were told to use it."""
+def processes_using(runtime_dir: Path) -> list[psutil.Process]:
     found = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error):

@@ -1,78 +1,73 @@
-"""Other model families, and expert placement in motion: outputs are those of stock vLLM on one rank."""
+"""Other model families and expert placements produce the same tokens as stock vLLM on one rank."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
 from tests import nursery
-from tests.e2e.cluster import PROMPTS, TOKENS, Cluster, assert_right, assert_same, run_streams
+from tests.e2e.cluster import (
+    BUNDLED_COPY_FLAGS,
+    PROMPTS,
+    TOKENS,
+    Cluster,
+    assert_correct_output,
+    assert_same,
+    log_records,
+    run_streams,
+)
+from tests.e2e.stock_tokens import stock_tokens
 
-pytestmark = pytest.mark.e2e
-
-FLAGS = ("--dtype", "float32", "--kv-cache-memory-bytes", str(64 << 20), "--served-model-name", "tiny-moe")
-
-
-def checkpoint(family: str, directory: Path) -> Path:
-    """Written by a process that has imported torch: with it here, each process of pytest would take seconds more."""
-    status, said = nursery.run("tests.e2e.models", family, str(directory), timeout_s=60)
-    assert status == 0, said
-    return directory
-
-
-def stock_vllm(model: Path, prompts: Sequence[str] = PROMPTS, tokens: int = TOKENS, batch: int = 64) -> list[list[int]]:
-    """Tokens of stock vLLM, one rank, no expert parallelism."""
-    arguments = (str(model), json.dumps(prompts), str(tokens), str(batch))
-    answers: list[list[int]] = nursery.answer("tests.e2e.stock_tokens", *arguments, timeout_s=200)
-    return answers
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 
-def test_rearranging_experts_changes_no_token(tmp_path: Path) -> None:
-    """Before, during and after live rearrangements."""
-    balancing = json.dumps({"step_interval": 10, "window_size": 2})  # each window has another load
+@pytest.mark.ci
+def test_expert_rebalancing_changes_no_token(tmp_path: Path) -> None:
+    balancing = json.dumps({"step_interval": 10, "window_size": 2})  # each window sees a different load
     with Cluster(tmp_path / "run", "--eplb-config", balancing) as cluster:
         placed = cluster.control("/experts").json()
         for _ in range(2):
-            assert_right(cluster)
+            assert_correct_output(cluster)
         assert cluster.control("/experts").json() != placed
         assert cluster.log.count("experts_rearranged") >= 2
         cluster.verify_experts()
 
 
-@pytest.mark.thorough
-def test_qwen3_moe_serves_and_survives(tmp_path: Path) -> None:
-    model = checkpoint("qwen3_moe", tmp_path / "model")
-    expected = stock_vllm(model)
-    with Cluster(tmp_path / "run", str(model), "--data-parallel-size", "3", *FLAGS) as cluster:
+def test_qwen3_moe_matches_stock_through_a_kill(checkpoint_cache, tmp_path: Path) -> None:
+    model = checkpoint_cache.path("tests.e2e.models", "qwen3_moe")
+    expected = stock_tokens(model, PROMPTS, TOKENS)
+    with Cluster(tmp_path / "run", str(model), "--data-parallel-size", "3", *BUNDLED_COPY_FLAGS) as cluster:
         reference = run_streams(cluster)
         assert [seen.token_ids for seen in reference] == expected
         assert_same(run_streams(cluster, during=lambda: cluster.kill(1)), reference)
         cluster.verify_experts()
 
 
-def test_deepseek_v2_serves_and_survives(tmp_path: Path) -> None:
-    """Latent attention."""
-    model = checkpoint("deepseek_v2", tmp_path / "model")
-    expected = stock_vllm(model)
-    with Cluster(tmp_path / "run", str(model), "-dp", "3", "--attention-backend", "CPU_MLA", *FLAGS) as cluster:
+@pytest.mark.ci
+def test_deepseek_v2_matches_stock_through_a_kill(checkpoint_cache, tmp_path: Path) -> None:
+    model = checkpoint_cache.path("tests.e2e.models", "deepseek_v2")
+    expected = stock_tokens(model, PROMPTS, TOKENS)
+    flags = ("-dp", "3", "--attention-backend", "CPU_MLA", *BUNDLED_COPY_FLAGS)
+    with Cluster(tmp_path / "run", str(model), *flags) as cluster:
         reference = run_streams(cluster)
         assert [seen.token_ids for seen in reference] == expected
         assert_same(run_streams(cluster, during=lambda: cluster.kill(1)), reference)
         cluster.verify_experts()
 
 
-@pytest.mark.skipif("amx_tile" not in Path("/proc/cpuinfo").read_text(), reason="the processor has no AMX")
-def test_latent_attention_by_amx_survives(tmp_path):
-    """It has bfloat16 only, in which close draws change. After another prompt a token is 0.3 nats from the best."""
+@pytest.mark.skipif("amx_tile" not in Path("/proc/cpuinfo").read_text(), reason="the CPU has no AMX")
+@pytest.mark.ci
+def test_amx_mla_kernel_survives_a_kill(checkpoint_cache, tmp_path):
+    """This kernel is bfloat16 only, where near-ties flip. A token from the wrong prompt would be 0.3 nats off."""
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    model = checkpoint("deepseek_v2", tmp_path / "model")
+    model = checkpoint_cache.path("tests.e2e.models", "deepseek_v2")
     chunks = ("--max-num-batched-tokens", "64", "--max-num-seqs", "16", "--block-size", "32")
-    with Cluster(tmp_path / "run", str(model), "-dp", "3", *FLAGS, "--dtype", "bfloat16", *chunks) as cluster:
+    flags = ("-dp", "3", *BUNDLED_COPY_FLAGS, "--dtype", "bfloat16", *chunks)
+    with Cluster(tmp_path / "run", str(model), *flags) as cluster:
         prompts = [prompt * times for prompt in PROMPTS[:6] for times in (1, 9)]
         streams = run_streams(cluster, prompts, during=lambda: cluster.kill(1), at_tokens=len(prompts) * TOKENS // 2)
         assert cluster.logged("request_readmitted")
@@ -86,17 +81,16 @@ def test_latent_attention_by_amx_survives(tmp_path):
         assert (logits.amax(-1) - logits[range(TOKENS), seen.token_ids]).mean() < 0.01
 
 
-@pytest.mark.thorough
-def test_experts_for_pictures_alone_are_not_shared_among_ranks(tmp_path):
-    """The first picture would end its rank."""
+def test_model_with_separate_vision_experts_needs_one_rank_or_text_only(tmp_path):
+    """Otherwise the first image would crash its rank."""
     model = str(tmp_path / "model")
-    status, said = nursery.run("tests.contract.ernie_vl", model, timeout_s=60)
-    assert status == 0, said
-    no_kernel = '{"custom_ops": ["-rotary_embedding"]}'  # on CPU vLLM calls that of this model wrongly
-    flags = (model, *FLAGS, "--trust-remote-code", "--compilation-config", no_kernel)
+    status, output = nursery.run("tests.contract.ernie_vl", model, timeout_s=60)
+    assert status == 0, output
+    no_kernel = '{"custom_ops": ["-rotary_embedding"]}'  # on CPU, vLLM calls this kernel incorrectly for this model
+    flags = (model, *BUNDLED_COPY_FLAGS, "--trust-remote-code", "--compilation-config", no_kernel)
     env = {"HF_MODULES_CACHE": str(tmp_path / "code")}
-    with pytest.raises(AssertionError, match=r"(?s)ended with 2.*two sets of experts.*--language-model-only"):
-        Cluster(tmp_path / "refused", *flags, "-dp", "2", env=env, warm=False).__enter__()
+    status, log = Cluster(tmp_path / "refused", *flags, "-dp", "2", env=env, warm=False).wait_for_exit()
+    assert status == 2 and "--language-model-only" in log_records(log, "stopped")[0]["reason"]
     with Cluster(tmp_path / "alone", *flags, "-dp", "1", "--survive-losses", "0", env=env, warm=False) as cluster:
         reference = run_streams(cluster)
     with Cluster(tmp_path / "run", *flags, "-dp", "3", "--language-model-only", env=env, warm=False) as cluster:
@@ -104,7 +98,8 @@ def test_experts_for_pictures_alone_are_not_shared_among_ranks(tmp_path):
         cluster.verify_experts()
 
 
-def test_ranks_with_more_slots_than_there_are_experts_fill_all(tmp_path):
+@pytest.mark.ci
+def test_more_slots_than_experts_are_all_filled(tmp_path):
     with Cluster(tmp_path / "run", "--eplb-config", '{"num_redundant_experts": 24}', "-dp", "2") as cluster:
         assert cluster.control("/experts/verify").json()["ok"]
-        assert_right(cluster)
+        assert_correct_output(cluster)

@@ -1,4 +1,4 @@
-"""A queue that is full: who asks whether the daemon is ready is told what a request would be told."""
+"""`/readyz` fails exactly while a full queue would refuse a request."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import httpx
 import pytest
 
 from tests.e2e.cluster import Cluster
+from tests.support.messages import numbers_in
 
 pytestmark = pytest.mark.e2e
 
@@ -20,7 +21,7 @@ def complete(cluster: Cluster) -> httpx.Response:
     return httpx.post(f"{cluster.url}/v1/completions", json=body, timeout=60)
 
 
-def test_a_full_queue_is_not_ready_until_it_has_room(tmp_path: Path) -> None:
+def test_daemon_is_not_ready_while_its_queue_is_full(tmp_path: Path) -> None:
     arguments = ("--data-parallel-size", "2", "--max-waiting", "2", "--watchdog", "off")
     with Cluster(tmp_path / "run", *arguments) as cluster, ThreadPoolExecutor() as clients:
         assert complete(cluster).status_code == 200
@@ -33,11 +34,11 @@ def test_a_full_queue_is_not_ready_until_it_has_room(tmp_path: Path) -> None:
             waiting = [clients.submit(complete, cluster) for _ in range(2)]
             cluster.wait_for(lambda: cluster.control("/readyz").status_code == 503)
             reason = cluster.control("/readyz").json()["reason"]
-            assert reason == "2 requests wait already, and no more may"
+            assert numbers_in(reason) == [2]
             assert complete(cluster).status_code == 503
             assert cluster.health()["status"] == "ok"
         finally:
             for pid in ranks:
                 os.kill(pid, signal.SIGCONT)
-        assert [answer.result().status_code for answer in waiting] == [200, 200]
+        assert [response.result().status_code for response in waiting] == [200, 200]
         cluster.wait_for(lambda: cluster.control("/readyz").status_code == 200)

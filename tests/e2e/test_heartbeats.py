@@ -1,4 +1,7 @@
-"""What the ranks of a running daemon write about themselves, and whom a judge names by it."""
+"""The heartbeat pages of a running daemon, and which rank the watchdog's judge blames based on them.
+
+The tests share one daemon and run in order; the last one kills its ranks.
+"""
 
 from __future__ import annotations
 
@@ -10,12 +13,11 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
-from pathlib import Path
 
 import pytest
 
 from tests.e2e.cluster import PROMPTS, Cluster, Stream, run_streams
-from tests.e2e.judging import Judging, stopped, stopped_where
+from tests.e2e.judging import HeartbeatObserver, stopped, stopped_in_step
 from tests.page_directory import PageDirectory
 from tests.timing import SLACK_S
 from watchdog.heartbeat.findings import FindingKind
@@ -23,30 +25,26 @@ from watchdog.heartbeat.layout import Phase, ProcessState, Snapshot
 from watchdog.heartbeat.page import page_path
 from watchdog.heartbeat.reader import PageReader
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
 
-NAMED_WITHIN_S = 3.0 + SLACK_S
+DETECTION_TIMEOUT_S = 3.0 + SLACK_S
 LEARN_S = 1.0
-"""What a judge sees of healthy ranks before one is stopped."""
-
-
-@contextlib.contextmanager
-def start_in(directory: Path) -> Iterator[tuple[Cluster, Judging]]:
-    """A daemon that nobody else judges, and what was seen of its start."""
-    with Judging(directory) as start:
-        cluster = Cluster(directory, "--shutdown-timeout", "1", env={"ELASTIC_WATCHDOG": "off"})
-        with cluster:
-            yield cluster, start
+"""How long a judge observes healthy ranks before one is stopped."""
 
 
 @pytest.fixture(scope="module")
-def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster, Judging]]:
-    with start_in(tmp_path_factory.mktemp("hb", numbered=True) / "run") as both:
-        yield both
+def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster, HeartbeatObserver]]:
+    """A daemon without a watchdog, and an observer that has seen its startup."""
+    directory = tmp_path_factory.mktemp("hb") / "run"
+    with (
+        HeartbeatObserver(directory) as start,
+        Cluster(directory, "--shutdown-timeout", "1", "--watchdog", "off") as cluster,
+    ):
+        yield cluster, start
 
 
 @pytest.fixture
-def cluster(watched: tuple[Cluster, Judging]) -> Cluster:
+def cluster(watched: tuple[Cluster, HeartbeatObserver]) -> Cluster:
     return watched[0]
 
 
@@ -58,8 +56,8 @@ def read(cluster: Cluster) -> list[Snapshot]:
     return snapshots
 
 
-def at_rest(cluster: Cluster, ranks: int) -> list[Snapshot]:
-    """The pages of the living ranks, once all of them are idle at the same point."""
+def wait_until_idle(cluster: Cluster, ranks: int) -> list[Snapshot]:
+    """Return the pages of the live ranks once all of them are idle at the same step."""
 
     def find() -> list[Snapshot] | None:
         living = [page for page in read(cluster) if page.process is not ProcessState.GONE]
@@ -76,7 +74,7 @@ def assert_served(streams: list[Stream], tokens: int) -> None:
 
 @contextlib.contextmanager
 def load(cluster: Cluster) -> Iterator[None]:
-    """Short requests all the time, which must all be served in full."""
+    """Send short requests continuously, and assert on exit that all completed."""
     served: list[list[Stream]] = []
     over = threading.Event()
 
@@ -96,36 +94,36 @@ def load(cluster: Cluster) -> Iterator[None]:
         assert_served(streams, 25)
 
 
-def test_start_is_told_and_nobody_is_accused(watched: tuple[Cluster, Judging]) -> None:
-    """To compile is over on CPU before anybody looks: tests/contract/test_rank_heartbeat.py has that."""
+def test_startup_phases_are_recorded_without_findings(watched: tuple[Cluster, HeartbeatObserver]) -> None:
+    """On CPU the compile phase is too short to observe here. A contract test covers it."""
     cluster, start = watched
-    pages = at_rest(cluster, 4)
+    pages = wait_until_idle(cluster, 4)
     assert {page.rank: page.pid for page in pages} == {rank: cluster.pid(rank) for rank in range(4)}
     assert {page.epoch for page in pages} == {cluster.health()["epoch"]}
     start.wait_for(lambda: {Phase.LOADING, Phase.IDLE} <= start.phases(), 10)
-    assert not start.accused()
+    assert not start.findings()
 
 
-def test_idle_ranks_beat_and_stand_still(cluster: Cluster) -> None:
-    before = at_rest(cluster, 4)
+def test_idle_ranks_send_heartbeats_without_stepping(cluster: Cluster) -> None:
+    before = wait_until_idle(cluster, 4)
 
-    def beaten() -> bool:
-        """Five times a second, for two seconds; a beat is two steps of the sequence."""
+    def beating() -> bool:
+        """Five heartbeats per second for two seconds. Each one advances the sequence by two."""
         return all(new.sequence - old.sequence >= 2 * 5 * 2 for old, new in zip(before, read(cluster), strict=True))
 
-    cluster.wait_for(beaten, 2.0 + SLACK_S)
-    for old, new in zip(before, at_rest(cluster, 4), strict=True):
+    cluster.wait_for(beating, 2.0 + SLACK_S)
+    for old, new in zip(before, wait_until_idle(cluster, 4), strict=True):
         assert (new.step, new.entered, new.phase_since_ns) == (old.step, old.entered, old.phase_since_ns)
 
 
-def test_steps_and_collectives_are_the_same_on_all_ranks(cluster: Cluster) -> None:
-    before = at_rest(cluster, 4)[0]
-    with Judging(cluster.runtime_dir) as judging:
+def test_step_and_collective_counters_agree_across_ranks(cluster: Cluster) -> None:
+    before = wait_until_idle(cluster, 4)[0]
+    with HeartbeatObserver(cluster.runtime_dir) as observer:
         assert_served(run_streams(cluster, max_tokens=30), 30)
-        after = at_rest(cluster, 4)[0]
-        judging.wait_for(lambda: Phase.IDLE in judging.phases(), 5)
-        for _ in range(30):  # a prefill is short, and pages are looked at ten times a second
-            if Phase.PREFILL not in judging.phases():
+        after = wait_until_idle(cluster, 4)[0]
+        observer.wait_for(lambda: Phase.IDLE in observer.phases(), 5)
+        for _ in range(30):  # a prefill can fall between two polls
+            if Phase.PREFILL not in observer.phases():
                 run_streams(cluster, max_tokens=1)
     steps = after.step - before.step
     dispatched, combined, synced, whole = (new - old for new, old in zip(after.entered, before.entered, strict=True))
@@ -133,44 +131,49 @@ def test_steps_and_collectives_are_the_same_on_all_ranks(cluster: Cluster) -> No
     assert dispatched >= steps and dispatched % steps == 0, "once per layer and step"
     assert combined >= dispatched and synced >= steps and whole == 0
     assert after.entered == after.completed
-    assert {Phase.IDLE, Phase.PREFILL, Phase.DECODE} <= judging.phases()
-    assert not judging.accused()
+    assert {Phase.IDLE, Phase.PREFILL, Phase.DECODE} <= observer.phases()
+    assert not observer.findings()
 
 
-def name(judging: Judging, stop: AbstractContextManager[float], rank: int, blind_s: float = NAMED_WITHIN_S) -> None:
-    """Stop a rank. Both judges, the one that is told by the kernel and the one that is not, name it and nobody else."""
-    assert not judging.accused()
+def assert_blamed(
+    observer: HeartbeatObserver,
+    stop: AbstractContextManager[float],
+    rank: int,
+    pages_only_s: float = DETECTION_TIMEOUT_S,
+) -> None:
+    """Stop a rank, and assert that both judges blame it in time and blame no other."""
+    assert not observer.findings()
     with stop as at:
-        judging.wait_for(lambda: {seen.blind for seen in judging.confirmed} == {False, True}, 2 * blind_s)
+        observer.wait_for(lambda: {seen.pages_only for seen in observer.confirmed} == {False, True}, 2 * pages_only_s)
         took = {
-            blind: min(seen.at for seen in judging.confirmed if seen.blind is blind) - at for blind in (False, True)
+            pages_only: min(seen.at for seen in observer.confirmed if seen.pages_only is pages_only) - at
+            for pages_only in (False, True)
         }
-        time.sleep(0.3)
-    print(f"rank {rank} named after {took[False]:.2f} s, by its page alone after {took[True]:.2f} s")
-    assert judging.accused() == {(FindingKind.HUNG, rank)}
-    assert took[False] <= NAMED_WITHIN_S and took[True] <= blind_s
+        time.sleep(0.3)  # time for a wrong finding to appear
+    print(f"rank {rank} blamed after {took[False]:.2f} s, from its page alone after {took[True]:.2f} s")
+    assert observer.findings() == {(FindingKind.HUNG, rank)}
+    assert took[False] <= DETECTION_TIMEOUT_S and took[True] <= pages_only_s
 
 
 @pytest.mark.parametrize("rank", [0, 2])
-def test_idle_rank_that_stops_is_named(cluster: Cluster, rank: int) -> None:
-    at_rest(cluster, 4)
-    with Judging(cluster.runtime_dir) as judging:
+def test_stopped_idle_rank_is_blamed(cluster: Cluster, rank: int) -> None:
+    wait_until_idle(cluster, 4)
+    with HeartbeatObserver(cluster.runtime_dir) as observer:
         time.sleep(LEARN_S)
-        name(judging, stopped(cluster.pid(rank)), rank, blind_s=12.0 + SLACK_S)
+        assert_blamed(observer, stopped(cluster.pid(rank)), rank, pages_only_s=12.0 + SLACK_S)
 
 
-def test_rank_that_stops_in_decode_is_named(cluster: Cluster) -> None:
-    """Its peers sit in a collective; it stopped on the way there, or inside as well."""
-
+def test_rank_stopped_in_decode_is_blamed(cluster: Cluster) -> None:
+    """Its peers wait in a collective. It is stopped either before that collective or inside it."""
     with load(cluster):
         for rank, inside in ((1, True), (3, False), (0, True), (2, False)):
-            with Judging(cluster.runtime_dir) as judging:
+            with HeartbeatObserver(cluster.runtime_dir) as observer:
                 time.sleep(LEARN_S)
-                name(judging, stopped_where(cluster, rank, inside), rank)
+                assert_blamed(observer, stopped_in_step(cluster, rank, inside), rank)
 
 
-def test_stalls_under_load_accuse_nobody_and_blind_nobody(cluster: Cluster) -> None:
-    """A while in which, every second, some rank does not run for 0.5 s. A real stop is named as ever then."""
+def test_short_stalls_cause_no_finding_and_do_not_delay_detection(cluster: Cluster) -> None:
+    """Every second, a random rank is paused for 0.5 s. Afterwards a real hang is detected as quickly as before."""
     noise, over = random.Random(5), threading.Event()
     pids = [cluster.pid(rank) for rank in range(4)]
 
@@ -179,7 +182,7 @@ def test_stalls_under_load_accuse_nobody_and_blind_nobody(cluster: Cluster) -> N
             with stopped(noise.choice(pids)):
                 time.sleep(0.5)
 
-    with load(cluster), Judging(cluster.runtime_dir) as judging:
+    with load(cluster), HeartbeatObserver(cluster.runtime_dir) as observer:
         stalling = threading.Thread(target=stall)
         stalling.start()
         try:
@@ -187,26 +190,25 @@ def test_stalls_under_load_accuse_nobody_and_blind_nobody(cluster: Cluster) -> N
         finally:
             over.set()
             stalling.join()
-        name(judging, stopped_where(cluster, 1, inside=True), 1)
+        assert_blamed(observer, stopped_in_step(cluster, 1, inside=True), 1)
 
 
-def test_pages_outlive_a_kill_and_follow_the_epochs(cluster: Cluster) -> None:
-    """Last in this file: it uses the cluster up."""
+def test_pages_survive_a_kill_and_follow_the_epoch(cluster: Cluster) -> None:
     epoch = cluster.health()["epoch"]
     killed = cluster.pid(3)
-    # Open before it dies: whoever has seen the end of a rank may remove its page.
+    # Open the page first: the daemon may remove it as soon as it sees the rank exit.
     [incarnation] = [page.incarnation for page in read(cluster) if page.rank == 3]
-    page_of_the_dead = PageReader(page_path(cluster.runtime_dir, incarnation))
-    with Judging(cluster.runtime_dir) as judging:
+    victim_page = PageReader(page_path(cluster.runtime_dir, incarnation))
+    with HeartbeatObserver(cluster.runtime_dir) as observer:
         time.sleep(LEARN_S)
         assert_served(run_streams(cluster, max_tokens=40, during=lambda: os.kill(killed, signal.SIGKILL)), 40)
-        assert judging.accused() <= {(FindingKind.DEAD, 3)}
-    dead = page_of_the_dead.read()
-    page_of_the_dead.close()
+        assert observer.findings() <= {(FindingKind.DEAD, 3)}
+    dead = victim_page.read()
+    victim_page.close()
     assert (dead.pid, dead.epoch, dead.process) == (killed, epoch, ProcessState.GONE)
     assert dead.phase in (Phase.PREFILL, Phase.DECODE) and dead.step > 0
 
-    survivors = at_rest(cluster, 3)
+    survivors = wait_until_idle(cluster, 3)
     assert {page.epoch for page in survivors} == {epoch + 1}
     assert survivors[0].entered == survivors[0].completed
     assert 0 < survivors[0].step < dead.step, "counted from the start of the epoch"
@@ -217,8 +219,8 @@ def test_pages_outlive_a_kill_and_follow_the_epochs(cluster: Cluster) -> None:
     assert last.phase is Phase.PARKED
     beats = last.sequence
 
-    def beaten() -> bool:
-        """Five times a second, while it is parked."""
+    def beating() -> bool:
+        """A parked rank still sends five heartbeats per second."""
         return next(page for page in read(cluster) if page.rank == 2).sequence - beats >= 2 * 5
 
-    cluster.wait_for(beaten, 1.0 + SLACK_S)
+    cluster.wait_for(beating, 1.0 + SLACK_S)

@@ -1,4 +1,4 @@
-"""Parameters that an engine would end on, as those for which model runner V2 has no room, are refused."""
+"""Request parameters that would crash an engine, such as those beyond model runner V2's buffers, are refused."""
 
 import json
 
@@ -7,20 +7,11 @@ import openai
 import pytest
 
 from elastic_daemon.vllm_compat.by_version import VLLM
-from tests.e2e.cluster import Cluster
-from tests.e2e.conftest import _short
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.newer_vllm]
 
 TOO_LONG = 200 if VLLM.has_runner_v1 else 400
-"""Model runner V1, which CPUs take where there is one, has room for any number."""
-STORE = {"VLLM_ENABLE_RESPONSES_API_STORE": "1"}
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with Cluster(_short(tmp_path_factory), "--data-parallel-size", "2", env=STORE) as running:
-        yield running
+"""The status for an oversized list. Model runner V1, which CPUs use where it exists, has no limit."""
 
 
 @pytest.mark.parametrize(
@@ -38,22 +29,22 @@ def cluster(tmp_path_factory):
         ({"vllm_xargs": {"own": 2**64}}, 400),
     ],
 )
-def test_it_is_served_or_refused(cluster, fields, status):
+def test_parameter_is_served_or_refused_without_a_crash(cluster, fields, status):
     body = {"model": "tiny-moe", "prompt": "count", "max_tokens": 2, **fields}
     kind = {"content-type": "application/json"}
-    answer = httpx.post(f"{cluster.url}/v1/completions", content=json.dumps(body), headers=kind, timeout=120)
-    assert answer.status_code == status, answer.text
+    response = httpx.post(f"{cluster.url}/v1/completions", content=json.dumps(body), headers=kind, timeout=120)
+    assert response.status_code == status, response.text
     assert not cluster.events("rank_excluded")
     cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)
 
 
-def test_a_response_that_is_refused_after_it_has_begun_ends_as_failed(cluster):
-    """A client would take a cut stream for a crash and ask again, and wait for ever for one in the background."""
-    asked = {"model": "tiny-moe", "input": "count", "extra_body": {"stop_token_ids": [500]}}
+def test_response_refused_after_it_has_started_ends_as_failed(cluster):
+    """A client would retry a truncated stream as a crash, and wait forever for a background response."""
+    fields = {"model": "tiny-moe", "input": "count", "extra_body": {"stop_token_ids": [500]}}
     with openai.OpenAI(base_url=f"{cluster.url}/v1", api_key="none", max_retries=0, timeout=30) as client:
         for background in (False, True):
             with pytest.raises(openai.APIError, match="out-of-vocab") as refused:
-                list(client.responses.create(stream=True, background=background, **asked))
+                list(client.responses.create(stream=True, background=background, **fields))
             assert refused.value.body["code"] == 400
-        stored = client.responses.create(background=True, **asked)
+        stored = client.responses.create(background=True, **fields)
         cluster.wait_for(lambda: client.responses.retrieve(stored.id).status == "failed", 30)

@@ -1,4 +1,4 @@
-"""What tells rounding from errors asks a daemon for logprobs afterwards, and must find those that its streams had."""
+"""Logprobs that the drill and the accuracy benchmark recompute afterwards match those of the original streams."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.e2e
 AT = 5
 
 
-async def test_a_drill_finds_how_far_a_changed_token_was(cluster: Cluster) -> None:
+async def test_drill_measures_the_margin_of_a_changed_token(cluster: Cluster) -> None:
     reference = await run_streams(cluster.url, prompts_for(3), 8, logprobs=20)
     ranked = [sorted(stream.logprobs[AT].items(), key=lambda pair: -pair[1]) for stream in reference]
     others = (ranked[0][1][0], ranked[1][-1][0], ranked[2][0][0])  # the runner-up, a far one, and the same
@@ -39,14 +39,14 @@ async def test_a_drill_finds_how_far_a_changed_token_was(cluster: Cluster) -> No
     assert await weigh_draws(f"{cluster.url}/nothing", reference, disturbed, comparison) == ()
 
 
-async def test_a_text_that_is_read_has_the_logprobs_that_it_was_written_with(cluster: Cluster) -> None:
+async def test_prompt_logprobs_match_the_logprobs_at_generation(cluster: Cluster) -> None:
     fields = {"max_tokens": 8, "temperature": 1.5, "seed": 1, "ignore_eos": True, "return_token_ids": True}
     written = await accuracy.complete(cluster.url, prompt="reverse qwertzuiopasdfghjkl", logprobs=0, **fields)
     found = await accuracy.read(cluster.url, [written["prompt_token_ids"] + written["token_ids"]])
     assert found[-8:] == pytest.approx(written["logprobs"]["token_logprobs"], abs=1e-3)
 
 
-async def test_a_drill_finds_how_far_rounding_moves_a_token_that_is_computed_again(cluster):
+async def test_drill_measures_the_rounding_error_of_a_recomputed_token(cluster):
     decoded = await rounding.decode(cluster.url, "count 1 to 9 =")
     assert await rounding.deviation(cluster.url, decoded) < 1e-3
     assert await rounding.deviation(cluster.url, replace(decoded, before=decoded.before[:-1])) > 0.01
@@ -54,7 +54,7 @@ async def test_a_drill_finds_how_far_rounding_moves_a_token_that_is_computed_aga
     assert await rounding.deviation(f"{cluster.url}/nothing", decoded) is None
 
 
-def test_no_bit_of_a_logprob_changes_in_a_kill_if_batches_are_invariant(tmp_path):
+def test_batch_invariant_logprobs_are_bit_identical_through_a_kill(tmp_path):
     flags = ("--dtype", "bfloat16", "--hf-overrides", '{"num_experts_per_tok": 6}', "--survive-losses", "1")
     flags += ("--max-num-batched-tokens", "32", "--max-num-seqs", "8", "--eplb-config", '{"step_interval": 25}')
     samplings = samplings_for("seeded", 8, 40)

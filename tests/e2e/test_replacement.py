@@ -1,4 +1,4 @@
-"""A GPU goes, and what becomes of the rank that was on it: a replacement, quarantine, and an operator's release."""
+"""What happens to a rank whose GPU fails: replacement, spare GPUs, quarantine, barring and release."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_right
+from elastic_daemon.host.endings import PROBE_OVERDUE
+from elastic_daemon.supervisor.rank_peers import rank_exit
+from tests.e2e.cluster import START_TIMEOUT_S, Cluster, assert_correct_output
 from watchdog.simulator import Simulator
 from watchdog.status import read_status
 
@@ -28,19 +30,7 @@ def row(cluster: Cluster, rank: int) -> dict[str, Any]:
     return found
 
 
-def until_heard(cluster: Cluster, gpus: int) -> None:
-    """The watchdog knows the ranks and waits for events of so many GPUs."""
-
-    def heard() -> bool:
-        if cluster.health()["watchdog"]["state"] != "alive":
-            return False
-        status = read_status(cluster.runtime_dir)
-        return status["epoch"] == cluster.health()["epoch"] and len(status["driver"]["listening"]) == gpus
-
-    cluster.wait_for(heard, 30)
-
-
-def until_serving_on(cluster: Cluster, rank: int, gpu: str) -> None:
+def wait_until_serving_on(cluster: Cluster, rank: int, gpu: str) -> None:
     def serves() -> bool:
         now = row(cluster, rank)
         return now["gpu"] == gpu and now["state"] in ("active", "suspect") and cluster.health()["status"] == "ok"
@@ -49,57 +39,61 @@ def until_serving_on(cluster: Cluster, rank: int, gpu: str) -> None:
 
 
 def release(cluster: Cluster, gpu: str) -> httpx.Response:
-    with cluster.supervisor() as client:
+    with cluster.control_client() as client:
         return client.post(f"/gpus/{gpu}/release", json={})
 
 
-def test_a_rank_comes_back_on_a_replacement_and_on_a_gpu_that_is_released(tmp_path: Path) -> None:
+def test_rank_returns_on_a_replaced_gpu_and_on_one_released_from_quarantine(tmp_path: Path) -> None:
     with Cluster(tmp_path / "run", *OPTIONS, WATCHDOG) as cluster, Simulator.open(tmp_path / "run") as sim:
-        until_heard(cluster, RANKS)
+        cluster.wait_for_watchdog(RANKS)
         gpus = [gpu.uuid for gpu in sim.list()]
 
-        assert_right(cluster, during=lambda: sim.lose(1, listed=True))
+        assert_correct_output(cluster, during=lambda: sim.lose(1, listed=True))
         cluster.wait_for(lambda: cluster.health()["status"] == "degraded" and row(cluster, 1)["state"] == "excluded")
         starts = len(cluster.events("rank_starting"))
 
         new = sim.replace(1)
         assert new not in gpus
-        until_serving_on(cluster, 1, new)
+        wait_until_serving_on(cluster, 1, new)
         assert len(cluster.events("rank_starting")) == starts + 1
-        assert_right(cluster)
+        assert_correct_output(cluster)
 
-        until_heard(cluster, RANKS)
-        sim.xid(2, 79)  # a fault that passes: the GPU works on, and has failed too often
+        cluster.wait_for_watchdog(RANKS)
+        sim.xid(2, 79)  # the GPU still works, but has now failed too often
         cluster.wait_for(lambda: row(cluster, 2)["state"] == "excluded")
 
         def quarantined() -> bool:
             gpu = next(gpu for gpu in read_status(cluster.runtime_dir)["gpus"] if gpu["uuid"] == gpus[2])
-            return gpu["signal"] == "quarantine"  # and of nothing else: its probation is over
+            return gpu["signal"] == "quarantine"  # the only signal left once its probation is over
 
         cluster.wait_for(quarantined, 15)
-        assert len(cluster.events("rank_starting")) == starts + 1, "a rank was put on a GPU in quarantine"
+        assert len(cluster.events("rank_starting")) == starts + 1, "no rank starts on a quarantined GPU"
         assert release(cluster, gpus[2]).status_code == 200
-        until_serving_on(cluster, 2, gpus[2])
-        assert_right(cluster)
+        wait_until_serving_on(cluster, 2, gpus[2])
+        assert_correct_output(cluster)
         cluster.verify_experts()
 
 
-def test_a_spare_gpu_that_somebody_else_uses_is_left_alone(tmp_path: Path) -> None:
+@pytest.mark.slow
+@pytest.mark.ci
+def test_spare_gpu_used_by_another_process_is_not_taken(tmp_path: Path) -> None:
     with (
         Cluster(tmp_path / "run", *OPTIONS, "--spare-gpus", "1", WATCHDOG) as cluster,
         Simulator.open(tmp_path / "run") as sim,
     ):
-        until_heard(cluster, RANKS + 1)
+        cluster.wait_for_watchdog(RANKS + 1)
         spare = sim.list()[RANKS].uuid
         sim.occupy(RANKS, 4711)
-        until_heard(cluster, RANKS + 1)
+        cluster.wait_for_watchdog(RANKS + 1)
         cluster.wait_for(lambda: spare_gpu(cluster, spare)["used_by"] == [4711], 20)
         written = read_status(cluster.runtime_dir)["written"]
-        cluster.wait_for(lambda: read_status(cluster.runtime_dir)["written"] > written)  # the daemon has been told
+        cluster.wait_for(
+            lambda: read_status(cluster.runtime_dir)["written"] > written
+        )  # the daemon has the update by then
         sim.lose(1)
-        cluster.wait_for(lambda: "waits for a usable GPU" in cluster.health()["reason"], 20)
+        cluster.wait_for(lambda: [event["rank"] for event in cluster.events("rank_waits_for_gpu")] == [1], 20)
         sim.heal(RANKS)
-        until_serving_on(cluster, 1, spare)
+        wait_until_serving_on(cluster, 1, spare)
 
 
 def spare_gpu(cluster: Cluster, spare: str) -> dict[str, Any]:
@@ -107,31 +101,35 @@ def spare_gpu(cluster: Cluster, spare: str) -> dict[str, Any]:
     return next(gpu for gpu in gpus if gpu["uuid"] == spare)
 
 
-def test_a_gpu_that_answers_no_probe_stays_barred_over_a_restart(tmp_path: Path) -> None:
+@pytest.mark.slow
+@pytest.mark.ci
+def test_gpu_whose_probe_times_out_stays_barred_after_a_restart(tmp_path: Path) -> None:
     options = (*OPTIONS, WATCHDOG, "--state-dir", str(tmp_path / "state"))
     stored = tmp_path / "state" / "barred-gpus.json"
     with Cluster(tmp_path / "run", *options) as cluster:
         gpu = row(cluster, 2)["gpu"]
-        tried = cluster.titled("rank 2")
+        tried = cluster.find_processes("rank 2")
         cluster.kill(2)
         for losses in range(1, 4):
             cluster.wait_for(lambda n=losses: len(cluster.events("rank_excluded")) == n)
-            [pid] = cluster.wait_for(lambda: set(cluster.titled("rank 2")) - set(tried), 20)
-            os.kill(pid, signal.SIGALRM)  # as the deadline of the probe does when the device hangs
+            [pid] = cluster.wait_for(lambda: set(cluster.find_processes("rank 2")) - set(tried), 20)
+            os.kill(pid, signal.SIGALRM)  # as the probe's timeout does when the device hangs
             tried.append(pid)
         [barred] = cluster.wait_for(lambda: cluster.events("gpu_barred"))
         assert (barred["gpu"], barred["rank"]) == (gpu, 2)
-        assert barred["reason"] == "process ended: the device did not answer its probe"
+        assert barred["reason"] == rank_exit((2, 0), PROBE_OVERDUE).status
         cluster.wait_for(stored.exists)
         assert json.loads(stored.read_text())["barred"].keys() == {gpu}
 
     restarted = Cluster(tmp_path / "run", *options)
     try:
         restarted.wait_for(lambda: restarted.health()["status"] == "degraded", START_TIMEOUT_S)
-        assert f"waits for a usable GPU; {gpu}: rank 2 did not start on it" in restarted.health()["reason"]
+        assert [event["rank"] for event in restarted.events("rank_waits_for_gpu")] == [2]
+        reason = restarted.health()["reason"]
+        assert gpu in reason and json.loads(stored.read_text())["barred"][gpu] in reason
         assert [event["gpus"].keys() for event in restarted.events("gpus_still_barred")] == [{gpu}]
         assert release(restarted, gpu).status_code == 200
-        until_serving_on(restarted, 2, gpu)
+        wait_until_serving_on(restarted, 2, gpu)
         assert json.loads(stored.read_text())["barred"] == {}
     finally:
         restarted.stop()

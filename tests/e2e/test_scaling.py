@@ -1,4 +1,4 @@
-"""Operators' orders: clients see none of them, and what was ordered outlives a restart."""
+"""Scale, drain, exclude and release are invisible to clients, and the target size survives a restart."""
 
 from __future__ import annotations
 
@@ -11,15 +11,16 @@ import httpx
 import pytest
 
 from tests.e2e.cluster import Cluster, under_load
+from tests.support.messages import numbers_in, words_in
 
 pytestmark = pytest.mark.e2e
 
 FLAGS = ("--data-parallel-size", "2", "--survive-losses", "0", "--max-ranks", "3", "--watchdog", "off")
 
 
-def test_a_rank_is_added_and_remembered(tmp_path: Path) -> None:
+def test_scale_up_is_remembered_after_a_restart(tmp_path: Path) -> None:
     with Cluster(tmp_path / "run", *FLAGS) as cluster:
-        before = _answer(cluster)
+        before = _complete(cluster)
         scaled = subprocess.run(
             [sys.executable, "-m", "elastic_daemon.cli", "scale", "3", "--runtime-dir", str(cluster.runtime_dir)],
             capture_output=True,
@@ -28,39 +29,46 @@ def test_a_rank_is_added_and_remembered(tmp_path: Path) -> None:
             check=False,
         )
         assert (scaled.returncode, cluster.active()) == (0, [0, 1, 2]), scaled.stderr
-        assert scaled.stdout.startswith("scale 2 -> 3: done after ")
-        assert "starting ranks, ranks 2 (2 serve)" in scaled.stderr
+        assert "done" in words_in(scaled.stdout) and {2, 3} <= set(numbers_in(scaled.stdout))
+        phases = [event["phase"] for event in cluster.events("operation_phase")]
+        progress = [line for line in scaled.stderr.splitlines() if any(phase in line for phase in phases)]
+        assert sorted(numbers_in(progress[0])) == [2, 2, 2, 3], "from 2 to 3, rank 2 is starting, 2 are serving"
         cluster.verify_experts()
-        assert [_answer(cluster) for _ in range(6)] == [before] * 6, "the new rank computes some of these"
+        assert [_complete(cluster) for _ in range(6)] == [before] * 6, "the new rank serves some of these"
         too_many = httpx.post(f"{cluster.url}/scale_elastic_ep", json={"new_data_parallel_size": 4})
         assert (too_many.status_code, cluster.active()) == (400, [0, 1, 2])
     with Cluster(tmp_path / "run", *FLAGS) as again:
         assert again.active() == [0, 1, 2]
         (restored,) = again.events("target_restored")
         assert (restored["target"], restored["data_parallel_size"]) == (3, 2)
-        assert _answer(again) == before
+        assert _complete(again) == before
 
 
-def test_clients_see_no_order(tmp_path: Path) -> None:
-    """They stream all the time: through each order, and between them."""
+def test_operations_are_invisible_to_streaming_clients(tmp_path: Path) -> None:
     with Cluster(tmp_path / "run", env={"ELASTIC_RESTORE": "auto"}) as cluster:
 
-        def leaves(answer: httpx.Response, *active: int) -> None:
-            assert answer.status_code == 200, answer.text
+        def assert_active(response: httpx.Response, *active: int) -> None:
+            assert response.status_code == 200, response.text
             cluster.wait_for(lambda: cluster.active() == list(active), 60)
             cluster.verify_experts()
 
-        scale, deed = partial(_scale, cluster), partial(_deed, cluster)
+        def assert_below_minimum(response: httpx.Response) -> None:
+            assert response.status_code == 400
+            assert sorted(numbers_in(response.json()["error"]["message"])) == [1, 2], (
+                "1 rank would be left, of 2 needed"
+            )
+
+        scale, operate = partial(_scale, cluster), partial(_operate, cluster)
         with under_load(cluster):
-            leaves(scale(3), 0, 1, 2)
-            leaves(scale(2, retire_ranks=[0]), 1, 2)
-            assert "at least 2" in scale(1).json()["error"]["message"]
-            assert "2 ranks are needed" in deed(2, "drain").json()["error"]["message"]
-            leaves(scale(3), 0, 1, 2)
-            leaves(deed(0, "drain"), 1, 2)
+            assert_active(scale(3), 0, 1, 2)
+            assert_active(scale(2, retire_ranks=[0]), 1, 2)
+            assert_below_minimum(scale(1))
+            assert_below_minimum(operate(2, "drain"))
+            assert_active(scale(3), 0, 1, 2)
+            assert_active(operate(0, "drain"), 1, 2)
             assert cluster.health()["status"] == "degraded"
-            leaves(deed(0, "release"), 0, 1, 2)
-            leaves(deed(1, "exclude"), 0, 2)
+            assert_active(operate(0, "release"), 0, 1, 2)
+            assert_active(operate(1, "exclude"), 0, 2)
         assert cluster.health()["last_shrink"]["requests"]["lost"] == 0
 
 
@@ -69,11 +77,11 @@ def _scale(cluster: Cluster, size: int, **more: object) -> httpx.Response:
     return httpx.post(f"{cluster.url}/scale_elastic_ep", json=body, timeout=90)
 
 
-def _deed(cluster: Cluster, rank: int, deed: str) -> httpx.Response:
-    return httpx.post(f"{cluster.url}/ranks/{rank}/{deed}", json={"drain_timeout": 60}, timeout=90)
+def _operate(cluster: Cluster, rank: int, action: str) -> httpx.Response:
+    return httpx.post(f"{cluster.url}/ranks/{rank}/{action}", json={"drain_timeout": 60}, timeout=90)
 
 
-def _answer(cluster: Cluster) -> str:
+def _complete(cluster: Cluster) -> str:
     body = {"model": "tiny-moe", "prompt": "add 384 + 729 =", "max_tokens": 20, "temperature": 0}
     text: str = httpx.post(f"{cluster.url}/v1/completions", json=body, timeout=60).json()["choices"][0]["text"]
     return text

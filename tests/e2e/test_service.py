@@ -1,7 +1,7 @@
-"""Daemon and watchdog as systemd services, driven the way systemd drives them (service_manager.py), without systemd.
+"""The sd_notify protocol of the daemon and the watchdog, tested against a fake service manager.
 
-One daemon lives through it all, in the order of the tests: started, stopped from outside for a while, its front end
-killed, killed itself, started again, ended in order.
+The tests share one daemon and run in order: it is started, paused, loses its front end, is killed, is started again,
+and is stopped.
 """
 
 from __future__ import annotations
@@ -18,8 +18,9 @@ import pytest
 
 from bench.footprint import children as children_of
 from tests import proc
-from tests.e2e.cluster import Cluster, assert_right, run_streams
+from tests.e2e.cluster import Cluster, assert_correct_output, run_streams
 from tests.e2e.service_manager import ServiceManager, environment_of, wait_until
+from tests.support.messages import numbers_in
 from tests.timing import SLACK_S
 
 pytestmark = pytest.mark.e2e
@@ -29,7 +30,7 @@ FLAGS = ("--data-parallel-size", "2", "--watchdog", "external")
 
 
 class Services:
-    """The daemon's unit and the watchdog's, in one runtime directory."""
+    """The daemon's and the watchdog's services, with one runtime directory."""
 
     def __init__(self, home: Path) -> None:
         self.runtime_dir = home / "run"
@@ -39,7 +40,7 @@ class Services:
 
     def start(self) -> Cluster:
         self.daemon = Cluster(self.runtime_dir, *FLAGS, env=self.manager.environment)
-        self.began = time.monotonic()  # the first daemon of all waits for the nursery
+        self.began = time.monotonic()  # after the constructor, which may wait for the fork server
         return self.daemon
 
     @property
@@ -62,68 +63,67 @@ def is_ready(services: Services) -> bool:
     return bool(services.manager.said("READY", services.began))
 
 
-def test_ready_is_said_when_requests_are_served_and_not_before(services: Services) -> None:
+def test_ready_is_sent_only_once_requests_are_served(services: Services) -> None:
     cluster, manager = services.cluster, services.manager
     wait_until(lambda: is_ready(services), 10, "READY")
     [ready] = manager.said("READY")
     [frontend], [group] = cluster.events("frontend_ready"), cluster.events("regrouping")
     arrived = time.time() - (time.monotonic() - ready.at)
-    assert arrived >= max(frontend["time"], group["time"]) - 0.05, "what serves are front end and ranks"
+    assert arrived >= max(frontend["time"], group["time"]) - 0.05, "both the front end and the ranks are ready"
     extensions = [one for one in manager.said("EXTEND_TIMEOUT_USEC") if one.at < ready.at]
-    assert extensions, "no more time was asked for while the model loaded"
-    assert extensions[0].at - services.began < 10, "far within TimeoutStartSec"
+    assert extensions, "the start timeout is extended while the model loads"
+    assert extensions[0].at - services.began < 10, "well within TimeoutStartSec"
     assert run_streams(cluster, max_tokens=5)[0].error is None
 
 
-def test_the_sentence_is_that_of_the_control_loop(services: Services) -> None:
-    wait_until(lambda: services.manager.status().startswith("serving epoch"), 5, "a sentence")
-    assert services.manager.status().startswith("serving epoch 1 with 2 of 2 ranks")
+def test_status_reports_the_epoch_and_rank_counts(services: Services) -> None:
+    wait_until(lambda: sorted(numbers_in(services.manager.status())) == [1, 2, 2], 5, "epoch 1, 2 of 2 ranks")
 
 
-def test_only_the_main_process_speaks(services: Services) -> None:
-    """NotifyAccess=main: nobody else has the socket's address."""
+def test_only_the_main_process_sends_notifications(services: Services) -> None:
+    """The unit has NotifyAccess=main, so no other process gets the socket's address."""
     cluster = services.cluster
-    assert services.manager.speakers == {cluster.process.pid}
+    assert services.manager.sender_pids == {cluster.process.pid}
     for pid in cluster.descendants():
         assert not {"NOTIFY_SOCKET", "WATCHDOG_USEC"} & set(environment_of(pid))
 
 
-def test_pings_come_from_a_loop_that_turns(services: Services) -> None:
-    """In time under load, and not at all while the supervisor stands still."""
+def test_watchdog_pings_depend_on_the_control_loop(services: Services) -> None:
+    """Pings are on time under load, and stop while the supervisor is stalled."""
     cluster, manager = services.cluster, services.manager
     since = time.monotonic()
     run_streams(cluster)
     wait_until(lambda: time.monotonic() - since > WATCHDOG_S, 2 * WATCHDOG_S, "the end of a period")
-    assert manager.longest_silence("WATCHDOG", since, time.monotonic()) < WATCHDOG_S
+    assert manager.longest_gap("WATCHDOG", since, time.monotonic()) < WATCHDOG_S
 
     os.kill(supervisor := cluster.supervisor_pid, signal.SIGSTOP)
     try:
         stopped = time.monotonic() + 0.2
-        time.sleep(WATCHDOG_S / 2)  # the time in which two pings are due
+        time.sleep(WATCHDOG_S / 2)  # two pings are due in this time
         assert not manager.said("WATCHDOG", stopped)
     finally:
         os.kill(supervisor, signal.SIGCONT)
     resumed = time.monotonic()
-    wait_until(lambda: manager.said("WATCHDOG", resumed), 5, "a ping of the loop that turns again")
+    wait_until(lambda: manager.said("WATCHDOG", resumed), 5, "a ping after the loop resumes")
 
 
-def test_a_front_end_that_crashes_keeps_ranks_and_serves_again_soon(services: Services) -> None:
+def test_service_is_ready_again_soon_after_a_front_end_crash(services: Services) -> None:
     cluster = services.cluster
-    cluster.wait_for(lambda: cluster.health()["status"] == "ok")
+    cluster.wait_until_ok()
     ranks = [cluster.pid(rank) for rank in range(2)]
-    [frontend] = cluster.titled("front end")
+    [frontend] = cluster.find_processes("front end")
     os.kill(frontend, signal.SIGKILL)
     killed = time.monotonic()
     cluster.wait_for(lambda: cluster.control("/readyz").status_code == 503)
     cluster.wait_for(lambda: len(cluster.events("frontend_ready")) == 2 and cluster.health()["status"] == "ok")
     assert cluster.control("/readyz").status_code == 200
-    assert time.monotonic() - killed <= 2.4 + SLACK_S, "bench.frontend_restart has 2.4 s at worst"
-    assert_right(cluster, max_tokens=10)
+    assert time.monotonic() - killed <= 2.4 + SLACK_S, "bench.frontend_restart measures at most 2.4 s"
+    assert_correct_output(cluster, max_tokens=10)
     assert [cluster.pid(rank) for rank in range(2)] == ranks
-    assert len(services.manager.said("READY")) == 1, "systemd is told once"
+    assert len(services.manager.said("READY")) == 1, "READY is sent only once"
 
 
-def test_a_reload_is_over_when_the_front_end_goes_by_it(services: Services) -> None:
+def test_reload_completes_once_the_front_end_has_applied_it(services: Services) -> None:
     cluster, manager = services.cluster, services.manager
     began = time.monotonic()
     cluster.process.send_signal(signal.SIGHUP)
@@ -134,20 +134,20 @@ def test_a_reload_is_over_when_the_front_end_goes_by_it(services: Services) -> N
     assert not any("settings_not_adopted" in line for line in cluster.log.splitlines())
 
 
-def test_a_kill_of_the_daemon_leaves_nothing_and_a_restart_serves(services: Services) -> None:
+def test_sigkill_leaves_no_process_and_a_restart_serves(services: Services) -> None:
     cluster = services.cluster
     processes = cluster.descendants()
     assert len(processes) >= 4  # zygote, front end, two ranks
     cluster.process.kill()
     assert cluster.process.wait(10) == -signal.SIGKILL
-    wait_until(lambda: not proc.alive(processes), 5, "an end of all processes")
+    wait_until(lambda: not proc.alive(processes), 5, "all processes have exited")
     with services.start() as again:
         wait_until(lambda: is_ready(services), 10, "READY")
         assert run_streams(again, max_tokens=5)[0].error is None
 
 
-def test_a_stop_is_announced_and_clean(services: Services) -> None:
-    """`with` has stopped the daemon of the test before: what systemd then sees."""
+def test_stop_sends_stopping_and_exits_with_zero(services: Services) -> None:
+    """Inspects the shutdown of the daemon that the previous test started."""
     cluster, manager = services.cluster, services.manager
     assert cluster.process.returncode == 0
     [stopping] = manager.said("STOPPING", services.began)
@@ -155,8 +155,8 @@ def test_a_stop_is_announced_and_clean(services: Services) -> None:
     assert not manager.said("READY", stopping.at)
 
 
-def test_the_watchdog_is_a_service_too(services: Services) -> None:
-    """Ready when it watches, pings from the loop that judges, ends cleanly with its children."""
+def test_watchdog_follows_the_same_protocol(services: Services) -> None:
+    """It sends READY, pings from its main loop, and exits cleanly with its children."""
     manager = services.manager
     command = [sys.executable, "-m", "watchdog.cli", "run", "--simulated"]
     places = {"RUNTIME_DIRECTORY": str(services.runtime_dir), "STATE_DIRECTORY": str(services.runtime_dir / "state")}
@@ -166,9 +166,10 @@ def test_the_watchdog_is_a_service_too(services: Services) -> None:
             wait_until(lambda: manager.said("READY", began), 20, "READY of the watchdog")
             [ready] = manager.said("READY", began)
             assert ready.pid == process.pid
-            wait_until(lambda: manager.status().startswith("watching 2 GPUs and 0 ranks"), 5, "a sentence")
+            wait_until(lambda: manager.said("STATUS", began), 5, "a status")
+            wait_until(lambda: {2, 0} <= set(numbers_in(manager.status())), 5, "a status with 2 GPUs and 0 ranks")
             wait_until(lambda: time.monotonic() - ready.at > WATCHDOG_S, 2 * WATCHDOG_S, "the end of a period")
-            assert manager.longest_silence("WATCHDOG", ready.at, time.monotonic()) < WATCHDOG_S
+            assert manager.longest_gap("WATCHDOG", ready.at, time.monotonic()) < WATCHDOG_S
             process.send_signal(signal.SIGSTOP)
             stopped = time.monotonic() + 0.2
             time.sleep(WATCHDOG_S / 2)
@@ -178,6 +179,6 @@ def test_the_watchdog_is_a_service_too(services: Services) -> None:
             process.terminate()
             assert process.wait(10) == 0
             wait_until(lambda: manager.said("STOPPING", stopped), 5, "STOPPING")
-            wait_until(lambda: not proc.alive(children), 5, "an end of the children that ask the driver")
+            wait_until(lambda: not proc.alive(children), 5, "its NVML children have exited")
         finally:
             process.kill()

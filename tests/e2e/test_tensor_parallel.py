@@ -1,4 +1,4 @@
-"""Two ranks of two processes each: the tokens of one process, also when any of them is killed."""
+"""Tensor-parallel ranks produce the tokens of a single process, also when one of their processes or GPUs fails."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ import pytest
 
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests import proc
-from tests.e2e.cluster import Cluster, assert_right, assert_same, run_streams
-from tests.e2e.test_families import FLAGS, checkpoint, stock_vllm
-from tests.e2e.test_replacement import until_heard
+from tests.e2e.cluster import BUNDLED_COPY_FLAGS, TOKENS, Cluster, assert_correct_output, assert_same, run_streams
+from tests.e2e.stock_tokens import stock_tokens
+from tests.support.messages import numbers_in
 from watchdog.simulator import Simulator
 
 pytestmark = pytest.mark.e2e
@@ -22,10 +22,10 @@ OPTIONS = (
     *("--tensor-parallel-size", "2", "--data-parallel-size", "2", "--dtype", "float32", "--restore", "auto"),
     *("--spare-gpus", "1", "--gpu-probation", "1"),
 )
-CORE, FOLLOWER = 0, 1
-"""Places among a rank's `pids`."""
+CORE, TP_WORKER = 0, 1
+"""Indices into a rank's `pids`."""
 UNSURE = tuple(f"{word} {number}" for number in range(4) for word in ("the", "count from", "7 8"))
-"""The bundled model was not made for these. It says something all the same, and has to say it here too."""
+"""Prompts that the bundled model was not trained on, so that its output is sensitive to numerical errors."""
 
 
 @pytest.fixture(scope="module")
@@ -40,18 +40,17 @@ def processes(cluster: Cluster, rank: int, shards: int = 2) -> list[int]:
     return list(pids)
 
 
-def test_tokens_are_those_of_one_process(cluster: Cluster) -> None:
-    assert_right(cluster)
+def test_tokens_match_a_single_process(cluster: Cluster) -> None:
+    assert_correct_output(cluster)
     seen = run_streams(cluster, UNSURE)
-    assert [stream.token_ids for stream in seen] == stock_vllm(BUNDLED_MODEL, UNSURE)
+    assert [stream.token_ids for stream in seen] == stock_tokens(BUNDLED_MODEL, UNSURE, TOKENS)
     cluster.verify_experts()
 
 
-@pytest.mark.parametrize(("rank", "victim"), [(0, CORE), (1, FOLLOWER)])
-def test_a_killed_process_takes_its_rank_and_no_request(cluster: Cluster, rank: int, victim: int) -> None:
-    reference = run_streams(cluster)
+@pytest.mark.parametrize(("rank", "victim"), [(0, CORE), (1, TP_WORKER)])
+def test_killed_process_loses_its_rank_but_no_request(cluster: Cluster, rank: int, victim: int) -> None:
     lost, kept = processes(cluster, rank), processes(cluster, 1 - rank)
-    assert_same(run_streams(cluster, during=lambda: os.kill(lost[victim], signal.SIGKILL)), reference)
+    assert_correct_output(cluster, during=lambda: os.kill(lost[victim], signal.SIGKILL))
     report = cluster.health()["last_shrink"]
     assert report["ranks"] == [rank]
     assert report["requests"]["lost"] == 0
@@ -59,54 +58,60 @@ def test_a_killed_process_takes_its_rank_and_no_request(cluster: Cluster, rank: 
     assert {line["suspect"] for line in cluster.logged("request_readmitted")} == {False}
     cluster.verify_experts()
 
-    cluster.wait_for(lambda: cluster.health()["status"] == "ok", 60)
+    cluster.wait_until_ok()
     assert processes(cluster, 1 - rank) == kept
     assert not set(processes(cluster, rank)) & set(lost)
     assert not proc.alive(lost)
-    assert_same(run_streams(cluster), reference)
+    assert_correct_output(cluster)
     cluster.verify_experts()
 
 
-def test_a_bad_gpu_takes_its_rank_which_returns_on_a_spare_one(cluster: Cluster) -> None:
-    cluster.wait_for(lambda: cluster.health()["status"] == "ok", 60)
+@pytest.mark.slow
+@pytest.mark.ci
+def test_rank_with_a_lost_gpu_returns_on_a_spare(cluster: Cluster) -> None:
+    cluster.wait_until_ok()
     with Simulator.open(cluster.runtime_dir) as sim:
-        until_heard(cluster, 5)
+        cluster.wait_for_watchdog(5)
         first, second = (row["gpus"] for row in cluster.health()["ranks"])
         (spare,) = {gpu.uuid for gpu in sim.list()} - {*first, *second}
         assert len({*first, *second}) == 4
-        reference = run_streams(cluster)
         bad = next(gpu.index for gpu in sim.list() if gpu.uuid == second[1])
-        assert_same(run_streams(cluster, during=lambda: sim.lose(bad)), reference)
+        assert_correct_output(cluster, during=lambda: sim.lose(bad))
     assert cluster.health()["last_shrink"]["ranks"] == [1]
-    cluster.wait_for(lambda: cluster.health()["status"] == "ok", 60)
+    cluster.wait_until_ok()
     assert [row["gpus"] for row in cluster.health()["ranks"]] == [first, [second[0], spare]]
-    assert_same(run_streams(cluster), reference)
+    assert_correct_output(cluster)
 
 
 @pytest.mark.parametrize("shards", [2, 3])
-def test_a_rank_alone_goes_on_with_the_gpus_that_are_left(tmp_path: Path, shards: int) -> None:
-    model = BUNDLED_MODEL if shards == 2 else checkpoint("in_sixes", tmp_path / "model")
-    options = (str(model), "--tensor-parallel-size", str(shards), "-dp", "1", "--gpu-probation", "1", *FLAGS)
+@pytest.mark.slow
+@pytest.mark.ci
+def test_single_rank_continues_on_its_remaining_gpus(checkpoint_cache, tmp_path: Path, shards: int) -> None:
+    model = BUNDLED_MODEL if shards == 2 else checkpoint_cache.path("tests.e2e.models", "divisible_by_six")
+    options = (str(model), "--tensor-parallel-size", str(shards), "-dp", "1", "--gpu-probation", "1")
+    options += BUNDLED_COPY_FLAGS
     with (
         Cluster(tmp_path / "run", *options, env={"ELASTIC_RESTORE": "auto"}) as alone,
         Simulator.open(tmp_path / "run") as sim,
     ):
-        until_heard(alone, shards)
+        alone.wait_for_watchdog(shards)
         reference = run_streams(alone)
 
         def lose() -> None:
             sim.lose(1)
             alone.wait_for(lambda: "gpu_lost" in alone.health()["reason"])
-            os.kill(processes(alone, 0, shards)[FOLLOWER], signal.SIGKILL)  # as the driver would end it
+            os.kill(processes(alone, 0, shards)[TP_WORKER], signal.SIGKILL)  # as the real driver would
 
         assert_same(run_streams(alone, during=lose), reference)
         assert alone.health()["status"] == "degraded"
-        assert f"computes on {shards - 1} of {shards} GPUs" in alone.health()["reason"]
+        without_gpu = alone.health()["reason"]
+        assert sorted(numbers_in(without_gpu)) == [0, 0, shards - 1, shards]
         sim.replace(1)
-        alone.wait_for(lambda: "; `elastic-daemon release 0` starts it on all" in alone.health()["reason"])
+        alone.wait_for(lambda: alone.health()["reason"] != without_gpu)  # the new GPU has passed its probation
+        assert "elastic-daemon release 0" in alone.health()["reason"]
 
         def release() -> None:
-            with alone.supervisor() as client:
+            with alone.control_client() as client:
                 assert client.post("/ranks/0/release", json={}).status_code == 200
 
         assert_same(run_streams(alone, during=release), reference)

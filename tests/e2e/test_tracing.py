@@ -1,4 +1,4 @@
-"""Traces and metrics of requests that outlive a rank, taken by a receiver of OTLP over HTTP and by a scraper."""
+"""OTLP traces and Prometheus metrics of requests that survive the loss of their rank."""
 
 from __future__ import annotations
 
@@ -16,13 +16,12 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.e2e.cluster import TOKENS, Cluster, run_streams
-from tests.e2e.conftest import _short
 
 pytestmark = pytest.mark.e2e
 
 
 class Receiver:
-    """Keeps all spans that it is sent."""
+    """An OTLP/HTTP receiver that stores all spans."""
 
     def __init__(self) -> None:
         self.spans: list[Any] = []
@@ -71,23 +70,23 @@ def receiver() -> Iterator[Receiver]:
 
 @pytest.fixture(scope="module")
 def traced(receiver: Receiver, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Sends its traces to `receiver`, soon. It has lost rank 2 under load."""
+    """A daemon that exports traces to `receiver` and has lost rank 2 under load."""
     environment = {
         "OTEL_EXPORTER_OTLP_ENDPOINT": receiver.url.removesuffix("/v1/traces"),
         "OTEL_EXPORTER_OTLP_PROTOCOL": "http/protobuf",
         "OTEL_BSP_SCHEDULE_DELAY": "200",
     }
-    with Cluster(_short(tmp_path_factory), env=environment) as cluster:
+    with Cluster(tmp_path_factory.mktemp("traced") / "run", env=environment) as cluster:
         streams = run_streams(cluster, during=lambda: cluster.kill(2))
         assert not [stream.error for stream in streams if stream.error]
         yield cluster
 
 
-def test_both_attempts_at_a_request_are_linked(traced: Cluster, receiver: Receiver) -> None:
+def test_spans_of_both_attempts_are_linked(traced: Cluster, receiver: Receiver) -> None:
     traced.wait_for(lambda: len(receiver.named("llm_request")) >= 16 and len(receiver.named("POST /v1/")) >= 16)
     attempts = receiver.named("attempt")
     second = [span for span in attempts if _attribute(span, "elastic.attempt") == 2]
-    assert len(second) >= 3, "a quarter of the requests was on the rank"
+    assert len(second) >= 3, "a quarter of the requests were on the lost rank"
     by_id = {span.span_id: span for span in receiver.spans}
     for span in second:
         (link,) = span.links
@@ -107,13 +106,13 @@ def test_both_attempts_at_a_request_are_linked(traced: Cluster, receiver: Receiv
         assert [one for one in receiver.named("llm_request") if one.parent_span_id == request.span_id]
 
 
-def test_the_trace_of_a_client_goes_on(traced: Cluster, receiver: Receiver) -> None:
+def test_client_trace_context_is_propagated(traced: Cluster, receiver: Receiver) -> None:
     trace_id, parent = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
     body = {"model": "tiny-moe", "prompt": "copy 1 2", "max_tokens": 4}
-    answer = httpx.post(
+    response = httpx.post(
         f"{traced.url}/v1/completions", json=body, headers={"traceparent": f"00-{trace_id}-{parent}-01"}
     )
-    assert answer.status_code == 200
+    assert response.status_code == 200
     traced.wait_for(lambda: sum(span.trace_id.hex() == trace_id for span in list(receiver.spans)) >= 3)
     spans = {span.name: span for span in list(receiver.spans) if span.trace_id.hex() == trace_id}
     assert spans["POST /v1/completions"].parent_span_id.hex() == parent
@@ -129,7 +128,7 @@ def samples_of(cluster: Cluster) -> dict[tuple[str, str], float]:
     }
 
 
-def test_gaps_of_clients_and_idle_gauges_of_the_lost_rank(traced: Cluster) -> None:
+def test_client_gaps_are_counted_and_gauges_of_the_lost_rank_are_zero(traced: Cluster) -> None:
     traced.wait_for(lambda: samples_of(traced)["elastic_client_gap_seconds_count", ""] >= 16)
     samples = samples_of(traced)
     assert samples["elastic_client_gap_seconds_count", ""] == 16

@@ -1,4 +1,4 @@
-"""A client that samples a prompt many times gets no sample twice because a rank has started again."""
+"""A restarted rank does not repeat the random numbers of its previous incarnation for unseeded requests."""
 
 import httpx
 import pytest
@@ -6,17 +6,18 @@ import pytest
 from bench.chaos_requests import UNSURE
 from tests.e2e.cluster import Cluster
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
 
 
 def sample(cluster, rank):
     body = {"prompt": UNSURE, "max_tokens": 24, "temperature": 2, "ignore_eos": True}
     headers = {"X-data-parallel-rank": str(rank)}
-    answer = httpx.post(f"{cluster.url}/v1/completions", json=body, headers=headers, timeout=60)
-    return answer.raise_for_status().json()["choices"][0]["text"]
+    response = httpx.post(f"{cluster.url}/v1/completions", json=body, headers=headers, timeout=60)
+    return response.raise_for_status().json()["choices"][0]["text"]
 
 
-def test_each_start_of_a_rank_draws_other_numbers(socket_dir):
+def test_each_incarnation_samples_differently(socket_dir):
+    """It needs its own daemon: the random generators must be unused."""
     with Cluster(socket_dir / "run", "-dp", "2", env={"ELASTIC_RESTORE": "auto"}) as cluster:
         samples, before = [sample(cluster, rank) for rank in (0, 1)], cluster.pid(0)
         cluster.kill(0)

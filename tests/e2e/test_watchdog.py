@@ -1,4 +1,7 @@
-"""A real watchdog over simulated GPUs, beside a real deployment under load: no client may notice what it does."""
+"""A real watchdog on simulated GPUs, next to a deployment under load. Clients must not notice its verdicts.
+
+The tests share one daemon with seven ranks and run in order. Five of them lose one rank each.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,8 @@ import httpx
 import pytest
 
 from tests import proc
-from tests.e2e.cluster import Cluster, assert_right, under_load
+from tests.e2e.cluster import Cluster, assert_correct_output, under_load
+from tests.support.messages import numbers_in
 from watchdog.status import read_status
 
 pytestmark = pytest.mark.e2e
@@ -23,7 +27,7 @@ RANKS = 7
 
 
 class Watched:
-    """One cluster for many faults: with seven ranks and five to spare, each test may lose one."""
+    """A cluster, with shortcuts to inject GPU faults and to wait for their effects."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -33,15 +37,15 @@ class Watched:
         subprocess.run([*command, *words], check=True, timeout=20, stdout=subprocess.DEVNULL)
 
     def victim(self) -> int:
-        """A rank that nothing is said against."""
+        """Return a healthy rank."""
         return max(self.cluster.active())
 
     def state(self, rank: int) -> str:
         state: str = self.cluster.health()["ranks"][rank]["state"]
         return state
 
-    def until_lost(self, rank: int, timeout_s: float = 30.0) -> dict[str, Any]:
-        """The recovery that took the rank out."""
+    def wait_until_lost(self, rank: int, timeout_s: float = 30.0) -> dict[str, Any]:
+        """Return the report of the shrink that removed the rank."""
 
         def report() -> dict[str, Any] | None:
             health = self.cluster.health()
@@ -51,18 +55,24 @@ class Watched:
         found: dict[str, Any] = self.cluster.wait_for(report, timeout_s)
         return found
 
-    def watchdog(self, state: str, timeout_s: float = 15.0) -> dict[str, Any]:
-        """What `/health` says of the watchdog once it is in this state."""
+    def acted_verdict(self, rank: int) -> dict[str, Any]:
+        """Return the only verdict on the rank's GPU that called for action."""
+        gpu = self.cluster.health()["ranks"][rank]["gpu"]
+        (verdict,) = [event for event in self.cluster.events("verdict") if event.get("gpu") == gpu and event["act"]]
+        return verdict
 
-        def said() -> dict[str, Any] | None:
+    def watchdog(self, state: str, timeout_s: float = 15.0) -> dict[str, Any]:
+        """Wait for the watchdog to be in this state, and return its entry in `/health`."""
+
+        def entry() -> dict[str, Any] | None:
             watchdog: dict[str, Any] = self.cluster.health()["watchdog"]
             return watchdog if watchdog["state"] == state else None
 
-        found: dict[str, Any] = self.cluster.wait_for(said, timeout_s)
+        found: dict[str, Any] = self.cluster.wait_for(entry, timeout_s)
         return found
 
-    def until_watching(self) -> None:
-        """It is alive, knows the ranks, and listens to the driver's events of all their GPUs."""
+    def wait_until_watching(self) -> None:
+        """Wait until the watchdog knows the current ranks and listens for the events of all their GPUs."""
 
         def watching() -> bool:
             status = read_status(self.cluster.runtime_dir)
@@ -76,7 +86,6 @@ class Watched:
 
 
 def zombies(cluster: Cluster) -> list[int]:
-    """Children of the supervisor that have ended and that nobody has waited for."""
     return [pid for pid in cluster.descendants() if proc.state(pid) == "Z"]
 
 
@@ -90,11 +99,11 @@ def watched(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watched]:
     with Cluster(runtime_dir, *options, f"--watchdog-flags={flags}") as cluster:
         cluster.wait_for(lambda: cluster.health()["watchdog"]["state"] == "alive", 30)
         watched = Watched(cluster)
-        watched.until_watching()
+        watched.wait_until_watching()
         yield watched
 
 
-def test_ranks_are_bound_to_gpus_and_tcp_knows_nothing_of_it(watched: Watched) -> None:
+def test_bindings_match_the_ranks_and_are_not_served_over_tcp(watched: Watched) -> None:
     cluster = watched.cluster
     rows = cluster.health()["ranks"]
     bound = [row["gpu"] for row in rows]
@@ -109,7 +118,7 @@ def test_ranks_are_bound_to_gpus_and_tcp_knows_nothing_of_it(watched: Watched) -
     assert httpx.put(f"{cluster.url}/watchdog/verdicts/1", json={}).status_code == 404
 
 
-def test_nobody_but_the_watchdogs_children_sees_the_simulated_driver(watched: Watched) -> None:
+def test_only_nvml_children_load_the_simulated_driver(watched: Watched) -> None:
     cluster = watched.cluster
     seeing = []
     for pid in [cluster.process.pid, *cluster.descendants()]:
@@ -120,47 +129,46 @@ def test_nobody_but_the_watchdogs_children_sees_the_simulated_driver(watched: Wa
     assert all("watchdog.nvml_child" in command for command in seeing), seeing
 
 
-def test_a_gpu_that_goes_bad_is_drained(watched: Watched) -> None:
-    """One NVLink error is a doubt; a second one confirms it. Requests go on elsewhere with what they have.
+def test_repeated_nvlink_error_drains_the_rank(watched: Watched) -> None:
+    """The first error makes the GPU suspect, and the second confirms it.
 
-    It comes before all losses of GPUs: for some seconds after one, such an error is put down to that.
+    This test must precede those that lose a GPU: for some seconds after a loss, NVLink errors are attributed to it.
     """
     victim = watched.victim()
-    watched.until_watching()
+    watched.wait_until_watching()
 
     with under_load(watched.cluster):
         watched.simulate("xid", "--gpu", str(victim), "--code", "74")
         watched.cluster.wait_for(lambda: watched.state(victim) == "suspect")
         watched.simulate("xid", "--gpu", str(victim), "--code", "74")
-        report = watched.until_lost(victim)
-    assert "xid 74" in report["cause"]
+        report = watched.wait_until_lost(victim)
+    verdict = watched.acted_verdict(victim)
+    assert (verdict["verdict"], verdict["signal"]) == ("drain", "xid:74")
+    assert verdict["reason"] in report["cause"]
     assert report["requests"]["lost"] == 0
-    assert [event["verdict"] for event in watched.cluster.events("verdict") if event["act"]][-1] == "drain"
 
 
-def test_xid_79_under_load(watched: Watched) -> None:
+def test_xid_79_excludes_the_rank_under_load(watched: Watched) -> None:
     victim = watched.victim()
-    watched.until_watching()
+    watched.wait_until_watching()
     with under_load(watched.cluster):
         watched.simulate("xid", "--gpu", str(victim), "--code", "79")
-        report = watched.until_lost(victim)
-    assert "xid 79" in report["cause"]
+        report = watched.wait_until_lost(victim)
+    verdict = watched.acted_verdict(victim)
+    assert verdict["signal"] == "xid:79" and verdict["reason"] in report["cause"]
     assert report["requests"]["lost"] == 0
     assert report["requests"]["replayed"] > 0
-    assert report["seconds"]["detect"] > 0, "bench.detection has how long it may take"
+    assert report["seconds"]["detect"] > 0, "bench.detection checks the upper bound"
     (row,) = [row for row in watched.cluster.health()["ranks"] if row["rank"] == victim]
     assert (row["state"], row["pids"]) == ("excluded", [])
-    assert "xid 79" in row["reason"]
-    (verdict,) = [
-        event for event in watched.cluster.events("verdict") if event.get("gpu") == row["gpu"] and event["act"]
-    ]
+    assert verdict["reason"] in row["reason"]
     assert verdict["evidence"][0]["signal"] == "xid:79"
     metrics = watched.cluster.control("/metrics").text
     assert 'elastic_watchdog_verdicts_total{signal="xid:79",verdict="exclude"} 1.0' in metrics
     watched.cluster.verify_experts()
 
 
-def test_the_watchdog_dies_and_hangs_and_a_rank_dies_meanwhile(watched: Watched) -> None:
+def test_dead_or_hung_watchdog_is_restarted_and_recovery_works_without_it(watched: Watched) -> None:
     cluster = watched.cluster
     first = watched.watchdog("alive")["pid"]
     os.kill(first, signal.SIGKILL)
@@ -172,73 +180,77 @@ def test_the_watchdog_dies_and_hangs_and_a_rank_dies_meanwhile(watched: Watched)
     health = cluster.wait_for(down, 15)
     assert "SIGKILL" in health["watchdog"]["reason"] and "SIGKILL" in health["reason"]
     assert health["status"] == "degraded"
-    watched.until_watching()
+    watched.wait_until_watching()
     second = watched.watchdog("alive")["pid"]
     assert second != first
-    assert "watchdog" not in cluster.health()["reason"]
+    assert health["watchdog"]["reason"] not in cluster.health()["reason"]
+    assert cluster.health()["watchdog"]["reason"] is None
 
     os.kill(second, signal.SIGSTOP)
     watched.watchdog("down")
-    assert "has not moved for 3 s" in [event["reason"] for event in cluster.events("watchdog_down")][-1]
+    assert numbers_in(cluster.events("watchdog_down")[-1]["reason"]) == [3], "the seconds without a heartbeat"
     victim = watched.victim()
     with under_load(cluster):
         cluster.kill(victim)
-        assert watched.until_lost(victim)["cause"] == f"rank {victim}: process ended: killed by SIGKILL"
-    watched.until_watching()
+        cause = watched.wait_until_lost(victim)["cause"]
+        assert numbers_in(cause) == [victim] and "SIGKILL" in cause
+    watched.wait_until_watching()
     assert watched.watchdog("alive")["pid"] != second
     cluster.wait_for(lambda: not zombies(cluster))
 
 
-def test_a_flapping_gpu_and_one_that_is_noisy(watched: Watched) -> None:
-    """Noise on one GPU is shown and costs nothing; the one that comes and goes is removed, once."""
+def test_flapping_gpu_is_excluded_once_and_a_noisy_one_stays(watched: Watched) -> None:
     cluster = watched.cluster
     epoch, (noisy, victim) = cluster.health()["epoch"], cluster.active()[-2:]
-    watched.until_watching()
+    watched.wait_until_watching()
 
     with under_load(cluster):
         watched.simulate("throttle", "--gpu", str(noisy), "--reason", "thermal")
         watched.simulate("ecc", "--gpu", str(noisy), "--corrected", "--count", "3")
         watched.simulate("xid", "--gpu", str(noisy), "--code", "13")
         watched.simulate("flap", "--gpu", str(victim), "--period", "1")
-        report = watched.until_lost(victim)
+        report = watched.wait_until_lost(victim)
     assert report["ranks"] == [victim]
     assert watched.state(noisy) == "suspect"
-    doubts = cluster.health()["ranks"][noisy]["reason"]
-    assert "thermal" in doubts or "corrected ECC" in doubts  # whichever came to the daemon first
-    time.sleep(1.5)  # more of its turns change nothing
+    row = cluster.health()["ranks"][noisy]
+    verdict = [event for event in cluster.events("verdict") if event.get("gpu") == row["gpu"]][-1]
+    assert verdict["signal"].startswith(("thermal_", "ecc_"))  # whichever the watchdog saw first
+    assert verdict["reason"] in row["reason"]
+    time.sleep(1.5)  # the GPU flaps again, which must change nothing
     assert (cluster.health()["epoch"], watched.state(noisy)) == (epoch + 1, "suspect")
     watched.simulate("heal", "--gpu", str(noisy))
-    watched.simulate("lose", "--gpu", str(victim))  # for good: each turn has the driver opened anew
+    watched.simulate("lose", "--gpu", str(victim))  # permanently: each flap makes the watchdog reopen the driver
     cluster.verify_experts()
 
 
-def test_a_wedged_driver(watched: Watched) -> None:
-    """Ranks on simulated GPUs go on computing: this one goes when it has no more steps to prove that with."""
+def test_wedged_driver_excludes_the_rank_once_it_is_idle(watched: Watched) -> None:
+    """A rank on a simulated GPU keeps stepping, which proves it healthy until the load stops."""
     cluster, victim = watched.cluster, watched.victim()
     with under_load(cluster):
         watched.simulate("hang", "--gpu", str(victim))
         cluster.wait_for(lambda: "driver_wedged" in str(read_status(cluster.runtime_dir)["gpus"]))
-    report = watched.until_lost(victim)
+    report = watched.wait_until_lost(victim)
     assert "driver_wedged" in report["cause"]
     assert report["requests"]["lost"] == 0
 
 
-def test_the_last_ranks_that_hold_every_expert_are_never_excluded(watched: Watched) -> None:
-    """The bound of the daemon itself: the watchdog's own may be looser, or its bindings old."""
+def test_last_ranks_that_hold_all_experts_are_never_excluded(watched: Watched) -> None:
+    """The daemon enforces this itself, because the watchdog's limit may be lower or its bindings stale."""
     cluster = watched.cluster
     kept = [rank for rank in range(RANKS) if watched.state(rank) in ("active", "suspect")]
     assert len(kept) == 2
     watched.simulate("lose", "--gpu", str(kept[1]))
     gpu = cluster.health()["ranks"][kept[1]]["gpu"]
     held = cluster.wait_for(lambda: [v for v in cluster.events("verdict") if v.get("gpu") == gpu and v.get("held")])
-    assert "2 must stay" in held[-1]["held"]
+    assert numbers_in(held[-1]["held"]) == [2, 2], "2 ranks serve, and 2 are needed"
     verdict = {"id": "by-hand-1", "gpu": gpu, "epoch": cluster.health()["epoch"], "verdict": "exclude"}
     verdict |= {"signal": "lost", "reason": "it is lost", "act": True, "at": time.time()}
-    with cluster.supervisor() as client:
+    with cluster.control_client() as client:
         assert client.put("/watchdog/verdicts/by-hand-1", json=verdict).status_code == 204
-    assert "2 ranks are needed" in cluster.events("verdict_refused")[-1]["why"]
+    why = cluster.events("verdict_refused")[-1]["why"]
+    assert sorted(numbers_in(why)) == [1, 2], "1 rank would be left, of 2 needed"
     health = cluster.health()
     assert (health["status"], health["data_parallel_size"]["active"]) == ("degraded", 2)
-    assert "kept: 2 ranks are needed" in health["reason"]
+    assert why in health["reason"]
     assert health["ranks"][kept[1]]["state"] == "suspect"
-    assert_right(cluster)
+    assert_correct_output(cluster)

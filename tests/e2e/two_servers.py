@@ -1,10 +1,9 @@
-"""Stock vLLM that prefills or decodes for a daemon, and clients that ask one after the other, as a proxy does."""
+"""Disaggregated prefill: a stock vLLM peer, and clients that call the prefill and decode servers as a proxy would."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import importlib.util
 import os
 import signal
 import time
@@ -13,31 +12,23 @@ from pathlib import Path
 from typing import Any
 
 import httpx
-import pytest
 
 from bench.footprint import descendants
 from bench.ports import free_ports
 from elastic_daemon.settings.settings import BUNDLED_FLAGS, BUNDLED_MODEL, BUNDLED_NAME
-from tests import nursery
+from tests import nursery, tools
 from tests.e2e.cluster import START_TIMEOUT_S, Stream, Trigger, stream
 
-INSTALL = "python -m pip install --no-deps -r requirements/nixl.txt"
-
 LOOPBACK = {"UCX_NET_DEVICES": "lo", "VLLM_NIXL_SIDE_CHANNEL_HOST": "127.0.0.1"}
-"""Whom NIXL and vLLM's connector listen to. They would listen to other machines, too."""
+"""By default, NIXL and vLLM's connector would also listen on external interfaces."""
 
 
 def require_nixl() -> None:
-    """Skip the test where it is missing, or fail it where programs that tests use have to be there."""
-    if importlib.util.find_spec("nixl") is None:
-        missing = f"no nixl here: {INSTALL}"
-        if os.environ.get("REQUIRE_TOOLS", "") not in ("", "0"):
-            pytest.fail(f"{missing}, and REQUIRE_TOOLS is set")
-        pytest.skip(missing)
+    tools.require_module("nixl", "python -m pip install --no-deps -r requirements/nixl.txt")
 
 
 class StockServer:
-    """`with StockServer(...) as server:` starts it, and leaves nothing behind."""
+    """A stock vLLM server. As a context manager, it waits until it serves and kills it on exit."""
 
     def __init__(self, log: Path, *flags: str) -> None:
         port = free_ports()
@@ -63,14 +54,14 @@ class StockServer:
                     return self
             if self.process.poll() is not None or time.monotonic() > deadline:
                 self.kill()
-                raise AssertionError(f"it does not serve:\n{self.log.read_text()[-3000:]}")
+                raise AssertionError(f"stock vLLM did not start:\n{self.log.read_text()[-3000:]}")
             time.sleep(0.1)
 
     def __exit__(self, *_: object) -> None:
         self.kill()
 
     def kill(self) -> None:
-        """All of it at once, as when its machine fails."""
+        """Kill all its processes at once, as in a node failure."""
         if self.process.poll() is None:
             pids = descendants(self.process.pid)
             shared = {path for pid in pids for path in _shared_memory(pid)}
@@ -78,12 +69,12 @@ class StockServer:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
             self.process.wait()
-            for path in shared:  # vLLM removes it in an orderly end only
+            for path in shared:  # vLLM removes these only on a clean shutdown
                 path.unlink(missing_ok=True)
 
 
 def _shared_memory(pid: int) -> set[Path]:
-    """Files in memory that the process has mapped."""
+    """Return the shared memory files that the process has mapped."""
     with contextlib.suppress(OSError):
         lines = Path(f"/proc/{pid}/maps").read_text().splitlines()
         return {Path(line[line.index("/dev/shm/") :]) for line in lines if "/dev/shm/psm_" in line}
@@ -91,7 +82,7 @@ def _shared_memory(pid: int) -> set[Path]:
 
 
 async def prefill(client: httpx.AsyncClient, url: str, prompt: str) -> dict[str, Any]:
-    """What the decoding server is to be told."""
+    """Prefill a prompt, and return the `kv_transfer_params` for the decode server."""
     transfer = {"do_remote_decode": True, "do_remote_prefill": False}
     body = {"model": BUNDLED_NAME, "prompt": prompt, "max_tokens": 1, "kv_transfer_params": transfer}
     response = await client.post(f"{url}/v1/completions", json=body)
@@ -101,8 +92,8 @@ async def prefill(client: httpx.AsyncClient, url: str, prompt: str) -> dict[str,
 
 
 def stream_prefilled(
-    prefilling: str,
-    decoding: str,
+    prefill_url: str,
+    decode_url: str,
     prompts: Sequence[str],
     tokens: int,
     during: Callable[[], Any] | None = None,
@@ -111,23 +102,25 @@ def stream_prefilled(
     before: Callable[[], Any] | None = None,
     **extra: Any,
 ) -> list[Stream]:
-    """All clients at once, with the URLs of both servers. `before`: called when all prompts are prefilled; none is
-    decoded until it returns. `extra`: of what the decoding server is asked."""
+    """Prefill and decode all prompts concurrently.
+
+    `before` is called after all prefills and before any decode. `extra` is added to each decode request.
+    """
 
     async def run() -> list[Stream]:
         trigger = Trigger(during, at_tokens)
-        async with httpx.AsyncClient(base_url=decoding, timeout=90, verify=False) as client:
+        async with httpx.AsyncClient(base_url=decode_url, timeout=90, verify=False) as client:
 
             async def decode(prompt: str, params: dict[str, Any]) -> Stream:
                 return await stream(client, prompt, tokens, trigger, kv_transfer_params=params, **extra)
 
-            async def ask(prompt: str) -> Stream:
-                return await decode(prompt, await prefill(client, prefilling, prompt))
+            async def complete(prompt: str) -> Stream:
+                return await decode(prompt, await prefill(client, prefill_url, prompt))
 
             if before is None:
-                seen = await asyncio.gather(*map(ask, prompts))
+                seen = await asyncio.gather(*map(complete, prompts))
             else:
-                found = await asyncio.gather(*(prefill(client, prefilling, prompt) for prompt in prompts))
+                found = await asyncio.gather(*(prefill(client, prefill_url, prompt) for prompt in prompts))
                 await asyncio.to_thread(before)
                 seen = await asyncio.gather(*map(decode, prompts, found))
         await trigger.done()

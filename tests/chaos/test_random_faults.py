@@ -1,0 +1,19 @@
+"""The chaos benchmark: random faults of all kinds under requests of all kinds. A failure prints its seed."""
+
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.serial, pytest.mark.timeout(1800)]
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        pytest.param(("--minutes", "2", "--seed", "25"), id="fixed-seed", marks=pytest.mark.ci),
+        pytest.param(("--minutes", "10"), id="random-seed"),
+    ],
+)
+def test_every_request_ends_correctly_under_random_faults(arguments):
+    assert subprocess.run([sys.executable, "-m", "bench.chaos", *arguments], check=False).returncode == 0
