@@ -1,64 +1,69 @@
 # elastic-ep-daemon. `make` lists the targets.
 #
-# PYTHON           the Python to build .venv with (3.11 to 3.13; found by itself)
-# TORCH_INDEX_URL  where torch's CPU build is taken from if pip's own sources lack it
+# PYTHON           the interpreter to build .venv with (3.11 to 3.13; detected by default)
+# TORCH_INDEX_URL  index for torch's CPU build, if pip's configured indexes lack it
 # ARGS             arguments of `make serve`, `make drill` and `make chaos`
 # STAGES           test stages to run (unit contract e2e chaos gpu)
-# PYTEST_ARGS      further arguments of pytest
-# REQUIRE_TOOLS    1: a missing program that tests use (docs/contributing.md) fails them
-# PREFIX, SYSCONFDIR, DESTDIR, VENV   of `make install`: scripts/install.sh
+# PYTEST_ARGS      more pytest arguments
+# REQUIRE_TOOLS    1: fail tests whose external program is missing (docs/contributing.md)
+# PREFIX, SYSCONFDIR, DESTDIR, VENV   for `make install`: see scripts/install.sh
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
 .NOTPARALLEL:
-.PHONY: help setup drill serve quick test test-newer test-pictures check format chaos install uninstall clean distclean
+.PHONY: help setup drill serve quick test test-all test-newer test-multimodal test-pictures
+.PHONY: check format chaos install uninstall clean distclean
 
-# Exported as they came (empty is the same as unset to the scripts).
+# The scripts treat an empty variable as unset.
 export PYTHON TORCH_INDEX_URL STAGES PYTEST_ARGS REQUIRE_TOOLS PREFIX SYSCONFDIR DESTDIR VENV
 unexport ARGS
 
 help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' Makefile
 
 setup: ## build or refresh .venv (PYTHON=python3.12 picks a Python)
 	@bash scripts/setup.sh
 
-drill: setup ## kill a rank of a daemon under load, and say what clients saw, with ARGS="..." as arguments
+drill: setup ## kill a rank under load and report the effect on clients (ARGS="...")
 	@exec .venv/bin/elastic-daemon drill $(ARGS)
 
-serve: setup ## run the daemon, with ARGS="..." as its arguments
+serve: setup ## run the daemon (ARGS="...")
 	@exec .venv/bin/elastic-daemon serve $(ARGS)
 
-quick: setup ## lint, and the unit tests that take no time, in a minute
-	@.venv/bin/python -m ruff check . && SIM_SCHEDULES=300 .venv/bin/python -m pytest tests/unit -q -n 2 --dist worksteal -m "not long" --hypothesis-profile=quick $(PYTEST_ARGS)
+quick: setup ## lint and run the fastest unit tests (1 minute)
+	@.venv/bin/python -m ruff check . && SIM_SCHEDULES=300 .venv/bin/python -m pytest tests/unit -q -n 2 --dist worksteal -m "not long and not slow" --hypothesis-profile=quick $(PYTEST_ARGS)
 
-test: setup ## run the checks and the tests, stage by stage
+test: setup ## run the static checks and the fast tests (10 minutes on 2 cores)
 	@bash scripts/test.sh --with-checks
 
-test-newer: setup ## test what differs with vLLM 0.35 and 0.36, whose Python code runs on CPU for that
+test-all: setup ## run the static checks and every test; required before a release
+	@bash scripts/test_all.sh
+
+test-newer: setup ## repeat the version-dependent tests with vLLM 0.35 and 0.36, on CPU
 	@bash scripts/test_newer.sh
 
-test-pictures: setup ## test models that read pictures, with a torchvision that only these tests use
-	@bash scripts/torchvision_for_tests.sh
-	@PYTHONPATH=$(CURDIR)/.venv/torchvision .venv/bin/python -m pytest -n 2 tests/chaos/test_pictures.py $(PYTEST_ARGS)
+test-multimodal: setup ## test multimodal models, with a private copy of torchvision
+	@bash scripts/test.sh multimodal
 
-check: setup ## lint, check the layout and the types
+test-pictures: test-multimodal ## alias of test-multimodal
+
+check: setup ## check lint, formatting and types
 	@bash scripts/check.sh
 
-format: setup ## mend the layout and what the linter can mend
+format: setup ## format the code and apply the linter's fixes
 	@.venv/bin/python -m ruff check --fix-only --quiet . ; .venv/bin/python -m ruff format .
 
-chaos: setup ## ten minutes of faults of all kinds under requests of all kinds (ARGS="--seed 5 --minutes 3")
+chaos: setup ## inject random faults under mixed load for 10 minutes (ARGS="--seed 5 --minutes 3")
 	@exec .venv/bin/python -m bench.chaos $(ARGS)
 
 install: ## install daemon and systemd units (PREFIX=/usr/local, DESTDIR=, VENV= of an existing environment)
 	@bash scripts/install.sh install
 
-uninstall: ## take away what install has put there
+uninstall: ## remove the installed files
 	@bash scripts/install.sh uninstall
 
 clean: ## remove caches and build products, keep .venv
-	@rm -rf build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .setup.log
+	@rm -rf build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .test-reports .setup.log
 	@find . -name .venv -prune -o -name .git -prune -o -name __pycache__ -type d -prune -exec rm -rf {} +
 
 distclean: clean ## remove .venv too

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Static checks: lint and format of the whole tree, types of the source. Runs all
-# three and fails if one of them does.
+# Static checks: lint and formatting of the whole tree, and types of the source (not of tests). Runs all three, and
+# fails if any of them fails.
 set -uo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 
@@ -21,5 +21,5 @@ for package in elastic_daemon watchdog training bench; do
 done
 check mypy "${packages[@]}"
 
-if ((status)); then printf '[check] failed (make format mends layout)\n' >&2; fi
+if ((status)); then printf '[check] failed (make format fixes formatting)\n' >&2; fi
 exit "$status"

@@ -1,21 +1,32 @@
 #!/usr/bin/env bash
-# Runs the test stages in order and stops at the first that fails. A stage is a
-# folder of tests/; the files that lie in tests/ itself belong to the first one.
+# Runs one test suite, stage by stage, and stops at the first stage that fails. A stage is a directory of tests/; a suite
+# is a selection by pytest markers.
 #
-#   STAGES="unit contract" scripts/test.sh   only these stages
-#   PYTEST_ARGS="-x -k drain" scripts/test.sh
-#   REQUIRE_TOOLS=1 scripts/test.sh         fail where a program that tests use is missing
-#   scripts/test.sh --with-checks            scripts/check.sh too, beside the first stage
+#   scripts/test.sh [OPTION...] [SUITE]
+#
+#   fast           tests without the `slow` marker (default)
+#   slow           slow tests, except those of the next two suites
+#   multimodal     tests that need torchvision
+#   serial         tests that need every core, one at a time
+#   vllm-VERSION   tests marked `newer_vllm`; scripts/test_newer.sh sets up the environment
+#
+#   --with-checks  run scripts/check.sh in parallel with the first stage
+#   --ci           run only the tests marked `ci`
+#   --keep-going   run the remaining stages after a failure
+#
+#   STAGES="unit contract"      run only these stages
+#   PYTEST_ARGS="-x -k drain"   more pytest arguments; -m replaces the suite's selection
+#   REQUIRE_TOOLS=1             fail tests whose external program is missing, instead of skipping them
+#
+# JUnit reports are written to .test-reports/SUITE/STAGE.xml.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 ALL_STAGES=(unit contract e2e chaos gpu)
-read -ra stages <<<"${STAGES:-${ALL_STAGES[*]}}"
-read -ra pytest_args <<<"${PYTEST_ARGS:-}"
 
-# How many tests at once: more where many of them wait for a time to pass. A file stays with one process where its tests
-# share what they have started.
-declare -A HOW=(
+# Contract tests spend much of their time waiting, so they get a third worker. `loadfile` keeps a file on one worker,
+# because its tests share fixtures.
+declare -A PARALLELISM=(
   [unit]="-n 2 --dist worksteal"
   [contract]="-n 3 --dist loadfile"
   [e2e]="-n 2 --dist loadfile"
@@ -23,93 +34,102 @@ declare -A HOW=(
   [gpu]=""
 )
 
-# Importing vLLM takes 11 s: all processes of pytest fork one that has done it (tests/nursery.py).
-if [[ " ${stages[*]} " =~ \ (contract|e2e|chaos)\  ]]; then
-  nursery_dir="$(mktemp -d)"
-  export TESTS_NURSERY="$nursery_dir/socket"
-  .venv/bin/python -m tests.nursery "$TESTS_NURSERY" "$$" &
-  nursery=$!
-  trap 'kill "$nursery" 2>/dev/null || true; rm -rf "$nursery_dir"' EXIT
-fi
-
-# The type checker takes one core for half a minute.
-checking="" checked=""
-if [[ "${1:-}" == --with-checks ]]; then
-  checked="$(mktemp)"
-  bash scripts/check.sh >"$checked" 2>&1 &
-  checking=$!
-fi
-end_checks() {
-  if [[ -z "$checking" ]]; then return; fi
-  local status=0
-  wait "$checking" || status=$?
-  checking=""
-  cat "$checked"
-  rm -f "$checked"
-  if ((status)); then exit "$status"; fi
-}
-
-# pytest ends with 0 too where it has skipped every test, as those for GPUs on a machine without one.
-all_skipped() {
-  grep -qE '<testsuite [^>]*skipped="([0-9]+)" tests="\1"' "$1"
-}
-
-passed=() skipped=()
-for stage in "${stages[@]}"; do
-  paths=()
-  if [[ -d "tests/$stage" && -n "$(find "tests/$stage" -name 'test_*.py' -print -quit)" ]]; then
-    paths+=("tests/$stage")
-  fi
-  if [[ "$stage" == "${ALL_STAGES[0]}" ]]; then
-    for file in tests/test_*.py; do
-      if [[ -f "$file" ]]; then paths+=("$file"); fi
-    done
-  fi
-  if ((${#paths[@]} == 0)); then
-    printf '[test] stage %s: no tests, skipped\n' "$stage"
-    skipped+=("$stage")
-    continue
-  fi
-  printf '[test] stage %s: pytest %s\n' "$stage" "${paths[*]} ${pytest_args[*]}"
-  start=$SECONDS status=0
-  read -ra how <<<"${HOW[$stage]}"
-  pytest=pytest
-  if [[ "$stage" == contract ]]; then pytest=tests.warm_pytest; fi # its tests import vLLM themselves
-  report="$(mktemp)"
-  .venv/bin/python -m "$pytest" --junit-xml="$report" "${how[@]}" "${paths[@]}" "${pytest_args[@]}" || status=$?
-  if ((status == 0)) && all_skipped "$report"; then status=5; fi
-  rm -f "$report"
-  end_checks
-  case "$status" in
-    0)
-      printf '[test] stage %s: passed in %d s\n' "$stage" "$((SECONDS - start))"
-      passed+=("$stage")
-      ;;
-    5)
-      printf '[test] stage %s: no test has run, skipped\n' "$stage"
-      skipped+=("$stage")
-      ;;
-    *)
-      printf '[test] stage %s: FAILED after %d s\n' "$stage" "$((SECONDS - start))" >&2
-      exit "$status"
-      ;;
+suite=fast with_checks="" ci_only="" keep_going=""
+for argument in "$@"; do
+  case "$argument" in
+    --with-checks) with_checks=1 ;;
+    --ci) ci_only=1 ;;
+    --keep-going) keep_going=1 ;;
+    *) suite=$argument ;;
   esac
 done
-end_checks
 
-# A folder of tests that no stage runs would go unnoticed.
-for folder in tests/*/; do
-  name="$(basename "$folder")"
-  if [[ " ${ALL_STAGES[*]} " != *" $name "* && -n "$(find "$folder" -name 'test_*.py' -print -quit)" ]]; then
-    printf '[test] note: tests/%s belongs to no stage and was not run\n' "$name"
+# tests/conftest.py rejects a marker in a stage that its suite does not run.
+suite_stages="${ALL_STAGES[*]}"
+case "$suite" in
+  fast) markers="not slow" ;;
+  slow) markers="slow and not multimodal and not serial" ;;
+  multimodal)
+    markers=multimodal suite_stages=chaos
+    bash scripts/torchvision_for_tests.sh
+    export PYTHONPATH=$PWD/.venv/torchvision${PYTHONPATH:+:$PYTHONPATH}
+    ;;
+  serial)
+    markers=serial suite_stages=chaos
+    PARALLELISM[chaos]=""
+    ;;
+  vllm-*) markers=newer_vllm suite_stages="contract e2e chaos" ;;
+  *)
+    printf '[test] unknown suite or option: %s\n' "$suite" >&2
+    exit 2
+    ;;
+esac
+if [[ -n "$ci_only" ]]; then markers="ci and $markers"; fi
+read -ra pytest_args <<<"${PYTEST_ARGS:-}"
+
+for stage in ${STAGES:-}; do
+  if [[ " ${ALL_STAGES[*]} " != *" $stage "* ]]; then
+    printf '[test] unknown stage in STAGES: %s (stages: %s)\n' "$stage" "${ALL_STAGES[*]}" >&2
+    exit 2
   fi
 done
-# What was skipped for want of a program must not go unnoticed either. tests/tools.py has the packages.
-missing=()
-for tool in systemd-analyze chromium chromedriver zsh fish curl jq openssl watch ip dbus-daemon; do
-  if ! command -v "$tool" >/dev/null 2>&1; then missing+=("$tool"); fi
+stages=()
+for stage in ${STAGES:-$suite_stages}; do
+  if [[ " $suite_stages " == *" $stage "* && -d "tests/$stage" ]]; then stages+=("$stage"); fi
 done
-if ((${#missing[@]})); then
-  printf '[test] note: not here, and tests that need them skipped: %s (REQUIRE_TOOLS=1 fails them)\n' "${missing[*]}"
+
+# A test outside the stages would never run.
+stray=$(find tests -name 'test_*.py' | grep -vE "^tests/($(IFS='|' && echo "${ALL_STAGES[*]}"))/" || true)
+if [[ -n "$stray" ]]; then
+  printf '[test] these tests belong to no stage:\n%s\n' "$stray" >&2
+  exit 2
 fi
-printf '[test] passed: %s; skipped: %s; %d s in all\n' "${passed[*]:-none}" "${skipped[*]:-none}" "$SECONDS"
+
+reports=.test-reports/$suite
+rm -rf "$reports"
+mkdir -p "$reports"
+echo "*" >.test-reports/.gitignore
+scratch=$(mktemp -d)
+fork_server="" checks=""
+trap 'if [[ -n "$fork_server" ]]; then kill "$fork_server" 2>/dev/null || true; fi; rm -rf "$scratch"' EXIT
+
+# Importing vLLM takes 11 s, so all pytest workers fork their programs from one process that has already imported it.
+if [[ " ${stages[*]} " =~ \ (contract|e2e|chaos)\  ]]; then
+  export TESTS_FORK_SERVER=$scratch/socket
+  .venv/bin/python -m tests.nursery "$TESTS_FORK_SERVER" "$$" &
+  fork_server=$!
+fi
+
+if [[ -n "$with_checks" ]]; then
+  bash scripts/check.sh >"$scratch/checks" 2>&1 &
+  checks=$!
+fi
+
+failed=()
+wait_for_checks() {
+  if [[ -z "$checks" ]]; then return; fi
+  wait "$checks" || failed+=(checks)
+  checks=""
+  cat "$scratch/checks"
+}
+
+for stage in "${stages[@]}"; do
+  printf '[test] %s %s: pytest -m "%s" tests/%s %s\n' "$suite" "$stage" "$markers" "$stage" "${pytest_args[*]}"
+  read -ra parallelism <<<"${PARALLELISM[$stage]}"
+  pytest=pytest
+  if [[ "$stage" == contract ]]; then pytest=tests.warm_pytest; fi # these tests import vLLM themselves
+  status=0
+  .venv/bin/python -m "$pytest" --junit-xml="$reports/$stage.xml" "${parallelism[@]}" -m "$markers" "tests/$stage" \
+    "${pytest_args[@]}" || status=$?
+  if ((status != 0 && status != 5)); then failed+=("$stage"); fi # 5: no test was selected
+  wait_for_checks
+  if ((${#failed[@]})) && [[ -z "$keep_going" ]]; then break; fi
+done
+wait_for_checks
+
+.venv/bin/python -m tests.support.junit_summary "$reports"
+if ((${#failed[@]})); then
+  printf '[test] %s FAILED after %d s: %s\n' "$suite" "$SECONDS" "${failed[*]}" >&2
+  exit 1
+fi
+printf '[test] %s passed in %d s\n' "$suite" "$SECONDS"

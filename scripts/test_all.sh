@@ -1,0 +1,19 @@
+#!/usr/bin/env bash
+# Runs the static checks and every test suite, with all model families and weight formats. Continues after a failure.
+set -uo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
+
+rm -rf .test-reports
+failed=()
+ALL_FAMILIES=1 ALL_FORMATS=1 bash scripts/test.sh --keep-going --with-checks fast || failed+=(fast)
+ALL_FAMILIES=1 ALL_FORMATS=1 bash scripts/test.sh --keep-going slow || failed+=(slow)
+bash scripts/test.sh multimodal || failed+=(multimodal)
+bash scripts/test_newer.sh || failed+=(newer-vllm)
+WITH_RAY=1 bash scripts/test.sh serial || failed+=(serial)
+
+.venv/bin/python -m tests.support.junit_summary .test-reports/*
+if ((${#failed[@]})); then
+  printf '[test-all] FAILED after %d s: %s\n' "$SECONDS" "${failed[*]}" >&2
+  exit 1
+fi
+printf '[test-all] passed in %d s\n' "$SECONDS"
