@@ -114,12 +114,18 @@ wait_for_checks() {
 }
 
 for stage in "${stages[@]}"; do
-  printf '[test] %s %s: pytest -m "%s" tests/%s %s\n' "$suite" "$stage" "$markers" "$stage" "${pytest_args[*]}"
+  paths=("tests/$stage")
+  if [[ "$suite" == vllm-* ]]; then
+    # Collect only the files that use the marker: some others import modules that a newer vLLM no longer has.
+    mapfile -t paths < <(grep -rl --include='test_*.py' 'mark\.newer_vllm' "tests/$stage" | sort)
+    if ((${#paths[@]} == 0)); then continue; fi
+  fi
+  printf '[test] %s %s: pytest -m "%s" %s\n' "$suite" "$stage" "$markers" "${pytest_args[*]}"
   read -ra parallelism <<<"${PARALLELISM[$stage]}"
   pytest=pytest
   if [[ "$stage" == contract ]]; then pytest=tests.warm_pytest; fi # these tests import vLLM themselves
   status=0
-  .venv/bin/python -m "$pytest" --junit-xml="$reports/$stage.xml" "${parallelism[@]}" -m "$markers" "tests/$stage" \
+  .venv/bin/python -m "$pytest" --junit-xml="$reports/$stage.xml" "${parallelism[@]}" -m "$markers" "${paths[@]}" \
     "${pytest_args[@]}" || status=$?
   if ((status != 0 && status != 5)); then failed+=("$stage"); fi # 5: no test was selected
   wait_for_checks
