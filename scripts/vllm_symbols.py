@@ -16,9 +16,9 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 
-from elastic_daemon.vllm_compat.symbols import RELIED_ON, ReliedOn  # noqa: E402
 from elastic_daemon.vllm_compat.versions import V0_32, release  # noqa: E402
 from scripts.vllm_source import SourceTree, parameters  # noqa: E402
+from tests.contract.vllm_symbols import RELIED_ON, ReliedOn  # noqa: E402
 
 WITH_0_32 = "rank/runner_v1/"
 """What only deployments on that version import."""

@@ -36,8 +36,8 @@ from elastic_daemon.rank.cpu import map_to_physical_and_record
 from elastic_daemon.rank.groups.epoch_groups import EpochCommunicator, EpochGroup
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.resume import resumed_output, resuming_params
-from elastic_daemon.vllm_compat.symbols import RELIED_ON, ReliedOn
 from elastic_daemon.vllm_compat.versions import VERSIONS, check_version, release, require_drilled
+from tests.contract.vllm_symbols import RELIED_ON, ReliedOn
 
 pytestmark = pytest.mark.contract
 
@@ -182,7 +182,7 @@ def test_private_names_that_are_used_are_listed() -> None:
     listed = {relied_on.symbol.rpartition(".")[2] for relied_on in RELIED_ON}
     used = {name for path in (ROOT / "elastic_daemon").rglob("*.py") for name in private_names(path)}
     assert used, "the scan finds nothing: it is broken"
-    assert used <= listed, "add them to vllm_compat/symbols/"
+    assert used <= listed, "add them to tests/contract/vllm_symbols/"
 
 
 def test_our_engine_core_sets_all_that_the_replaced_constructor_sets() -> None:

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from elastic_daemon.vllm_compat.symbols import ReliedOn
 from scripts.vllm_symbols import changes, main, moved, version_of
+from tests.contract.vllm_symbols import ReliedOn
 
 SOURCES = {
     "__init__.py": "",

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, until_0_32
 from elastic_daemon.vllm_compat.versions import V0_35
+from tests.contract.vllm_symbols.relied_on import ReliedOn, until_0_32
 
 _BASE = "vllm.v1.spec_decode.llm_base_proposer.SpecDecodeBaseProposer"
 _V2 = "vllm.v1.worker.gpu"

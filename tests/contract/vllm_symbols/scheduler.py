@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn
 from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36
+from tests.contract.vllm_symbols.relied_on import ReliedOn
 
 _SCHED = "vllm.v1.core.sched"
 _GRAMMARS = "vllm.v1.structured_output"

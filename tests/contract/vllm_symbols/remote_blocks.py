@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35
 
 _NIXL = "vllm.distributed.kv_transfer.kv_connector.v1.nixl"
 _SCHEDULER = f"{_NIXL}.pull_scheduler.NixlPullConnectorScheduler"

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35, until_0_32
 from elastic_daemon.vllm_compat.versions import V0_35, V0_36
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35, until_0_32
 
 _WORKER = "vllm.v1.worker"
 _RUNNER = f"{_WORKER}.gpu"

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35
 from elastic_daemon.vllm_compat.versions import V0_32
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35
 
 _SERVE = "vllm.entrypoints"
 _RESPONSES = f"{_SERVE}.openai.responses.serving.OpenAIServingResponses"

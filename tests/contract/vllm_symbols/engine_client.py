@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35, stats_renamed
 from elastic_daemon.vllm_compat.versions import V0_36
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35, stats_renamed
 
 _CLIENT = "vllm.v1.engine.core_client"
 _SOCKET = ("ctx", "path", "socket_type", "bind", "identity", "linger", "router_handover", "listener")

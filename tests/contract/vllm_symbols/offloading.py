@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35
 from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35
 
 _TRANSFER = "vllm.distributed.kv_transfer"
 _CONNECTORS = f"{_TRANSFER}.kv_connector.v1"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_36
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36
 
 _MOE = "vllm.model_executor.layers.fused_moe"
 _LOADER = "vllm.model_executor.model_loader"

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_35
 from elastic_daemon.vllm_compat.versions import V0_35, V0_36
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_35
 
 _LORA = "vllm.lora"
 _RUNNER = "vllm.v1.worker.lora_model_runner_mixin.LoRAModelRunnerMixin"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, stats_renamed
 from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36
+from tests.contract.vllm_symbols.relied_on import ReliedOn, stats_renamed
 
 _CORE = "vllm.v1.engine.core"
 _SYNC = ReliedOn(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn
+from tests.contract.vllm_symbols.relied_on import ReliedOn
 
 _WORKER = "vllm.v1.worker"
 

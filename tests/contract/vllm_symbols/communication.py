@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from elastic_daemon.vllm_compat.symbols.relied_on import ReliedOn, since_0_36
 from elastic_daemon.vllm_compat.versions import V0_35
+from tests.contract.vllm_symbols.relied_on import ReliedOn, since_0_36
 
 _GROUPS = "vllm.distributed.parallel_state"
 _TORCH = "torch._C._distributed_c10d"

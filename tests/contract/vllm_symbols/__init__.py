@@ -1,0 +1,45 @@
+"""Every symbol of vLLM that is relied on without being public.
+
+docs/contributing.md says how a new version is taken in.
+"""
+
+from __future__ import annotations
+
+from tests.contract.vllm_symbols.adapters import ADAPTERS
+from tests.contract.vllm_symbols.communication import COMMUNICATION
+from tests.contract.vllm_symbols.drafting import DRAFTING
+from tests.contract.vllm_symbols.engine_client import ENGINE_CLIENT
+from tests.contract.vllm_symbols.engine_core import ENGINE_CORE
+from tests.contract.vllm_symbols.experts import EXPERTS
+from tests.contract.vllm_symbols.load_balancing import LOAD_BALANCING
+from tests.contract.vllm_symbols.model_hub import MODEL_HUB
+from tests.contract.vllm_symbols.model_runner import MODEL_RUNNER
+from tests.contract.vllm_symbols.offloading import OFFLOADING
+from tests.contract.vllm_symbols.quantization import QUANTIZATION
+from tests.contract.vllm_symbols.relied_on import ReliedOn, until_0_32
+from tests.contract.vllm_symbols.remote_blocks import REMOTE_BLOCKS
+from tests.contract.vllm_symbols.runner_v1 import RUNNER_V1
+from tests.contract.vllm_symbols.scheduler import SCHEDULER
+from tests.contract.vllm_symbols.server import SERVER
+
+RELIED_ON: tuple[ReliedOn, ...] = (
+    *ENGINE_CORE,
+    *ENGINE_CLIENT,
+    *SCHEDULER,
+    *MODEL_RUNNER,
+    *until_0_32(RUNNER_V1),
+    *DRAFTING,
+    *OFFLOADING,
+    *REMOTE_BLOCKS,
+    *COMMUNICATION,
+    *EXPERTS,
+    *QUANTIZATION,
+    *LOAD_BALANCING,
+    *SERVER,
+    *ADAPTERS,
+    *MODEL_HUB,
+)
+"""Of all versions. tests/contract/test_vllm_symbols.py checks those of the version that is installed, and
+scripts/vllm_symbols.py those of any other."""
+
+__all__ = ["RELIED_ON", "ReliedOn"]
