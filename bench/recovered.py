@@ -15,13 +15,15 @@ import torch
 from vllm import SamplingParams
 from vllm.config import set_current_vllm_config
 from vllm.engine.arg_utils import EngineArgs
+from vllm.model_executor.layers.rotary_embedding.base import RotaryEmbedding
 from vllm.platforms import current_platform
 from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequest
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
+from elastic_daemon import patches
+from elastic_daemon.patches.cpu import rotary_per_head
 from elastic_daemon.placement import initial
-from elastic_daemon.rank.cpu_rotary import rotate_all_heads
 from elastic_daemon.rank.experts.expert_slots import SlotContent
 from elastic_daemon.rank.experts.loader_calls import LoaderCalls
 from elastic_daemon.rank.experts.moe_layers import expert_layers
@@ -48,7 +50,8 @@ Said = list[list[list[float]]]
 
 def mend_stock_on_cpu() -> None:
     """Without it stock vLLM is nothing to compare with."""
-    rotate_all_heads()  # or GLM-4.7-Flash and others would say something wrong
+    # Otherwise GLM-4.7-Flash and other models produce wrong output.
+    patches.wrap("cpu.rotary", RotaryEmbedding, forward_cpu=rotary_per_head)
     torch.cpu._init_amx()  # or a small model in bfloat16 would end with SIGILL, where the processor has AMX
 
 

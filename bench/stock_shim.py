@@ -70,11 +70,12 @@ def enable_expert_parallelism_on_cpu() -> None:
     from vllm.distributed.device_communicators.cpu_communicator import CpuCommunicator
     from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedExperts
 
-    from elastic_daemon.rank.cpu import apply_local_experts
+    from elastic_daemon import patches
+    from elastic_daemon.patches.cpu import local_experts
 
     CpuCommunicator.all_gatherv = all_gatherv
     CpuCommunicator.reduce_scatterv = reduce_scatterv
-    CPUUnquantizedExperts.apply = apply_local_experts  # the daemon's, so that both sides compute as much
+    patches.wrap("cpu.local_experts", CPUUnquantizedExperts, apply=local_experts)  # so that both sides compute as much
 
 
 def all_gatherv(

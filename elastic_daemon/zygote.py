@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NoReturn, assert_never
 
+from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError, ElasticError, StartError, engine_missing
 from elastic_daemon.host.kept_sources import digest_of, keep_sources
 from elastic_daemon.host.links.fabrics import warn_of_multicast, warn_of_unused_fabrics
@@ -162,6 +163,7 @@ class Zygote:
         )
         rehearse(deployment)
         prepare_forks(deployment.config)
+        patches.check_targets(wanted.device)
         self._deployment = deployment
         model, load_config = deployment.config.model_config, deployment.config.load_config
         self._checkpoint = pin(model, named)
@@ -202,7 +204,8 @@ class Zygote:
 
     def _own_premises(self) -> Iterator[tuple[str, str]]:
         """Those that are not vLLM's. After an upgrade the first host's ranks have older code than a host that comes."""
-        yield "the code of the daemon's ranks, as of the last full start,", digest_of("elastic_daemon.rank")
+        code = digest_of("elastic_daemon.rank") + digest_of("elastic_daemon.patches")
+        yield "the code of the daemon's ranks, as of the last full start,", code
         yield from ((f"the version of {name}", it) for name, it in self._packages.items() if name in NCCL)
         yield from ((f"the digest of {flag}", digest) for flag, digest in self._side_files.digests.items())
 
@@ -443,16 +446,16 @@ def import_engine() -> None:
     Raises:
         ConfigError: vLLM is missing, cannot be imported, or is of another version.
     """
-    # vLLM imports Ray wherever it is installed, now or later. That takes a second, and no rank has a use for it.
-    sys.modules.setdefault("ray", None)  # type: ignore[arg-type]
+    if patches.claim("process.no_ray"):
+        sys.modules.setdefault("ray", None)  # type: ignore[arg-type]
     check_version()  # first: with another vLLM the imports below fail in ways that say little
     # It warns of each start without Triton, which nobody misses on CPU. On GPUs vLLM has more to say of that.
     logging.getLogger("torch._library.triton").setLevel(logging.ERROR)
     try:
         if has_cuda():
-            from elastic_daemon.vllm_compat.lost_gpus import pass_over_lost_gpus
+            from elastic_daemon.patches import nvml
 
-            pass_over_lost_gpus()
+            nvml.install()
             gpu_survey.first_slots()
         with breakable_imports():
             import elastic_daemon.frontend.api_process

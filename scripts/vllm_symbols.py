@@ -18,9 +18,11 @@ sys.path.insert(0, str(ROOT))
 
 from elastic_daemon.vllm_compat.versions import V0_32, release  # noqa: E402
 from scripts.vllm_source import SourceTree, parameters  # noqa: E402
-from tests.contract.vllm_symbols import RELIED_ON, ReliedOn  # noqa: E402
+from tests.contract.vllm_symbols import PATCH_TARGETS, RELIED_ON, ReliedOn  # noqa: E402
 
-WITH_0_32 = "rank/runner_v1/"
+SYMBOLS = (*RELIED_ON, *PATCH_TARGETS)
+
+WITH_0_32 = ("rank/runner_v1/", "patches/runner_v1.py")
 """What only deployments on that version import."""
 
 VERSION = re.compile(r"^__version__ = .*'(.+)'", re.MULTILINE)
@@ -34,7 +36,7 @@ def version_of(folder: Path) -> str:
     return found[1]
 
 
-def changes(folder: Path, version: str, listed: Iterable[ReliedOn] = RELIED_ON) -> Iterator[str]:
+def changes(folder: Path, version: str, listed: Iterable[ReliedOn] = SYMBOLS) -> Iterator[str]:
     """What is relied on with this version and is not so in the sources, a line each."""
     tree = SourceTree(folder)
     for one in listed:
@@ -77,7 +79,7 @@ def main(arguments: list[str]) -> int:
         return 2
     found = [*changes(folder, version), *moved(folder, version)]
     print(*found, sep="\n", end="\n" if found else "")
-    checked = sum(one.holds_for(version) for one in RELIED_ON)
+    checked = sum(one.holds_for(version) for one in SYMBOLS)
     print(f"vLLM {version}: {checked} symbols, {len(found)} changed", file=sys.stderr)
     return 1 if found else 0
 

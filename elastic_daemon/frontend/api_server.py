@@ -6,7 +6,6 @@ It stands in the front end's own process, or in several beside it: `api_processe
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import gc
 import logging
 import math
@@ -30,6 +29,7 @@ from elastic_daemon.api.access import AccessGuard, AccessRules
 from elastic_daemon.api.cors import CorsForRefusals
 from elastic_daemon.api.limits import BoundedHttp, SizeLimits, keep_alive_s
 from elastic_daemon.api.probe_paths import ProbePaths
+from elastic_daemon.api.server import EmbeddedServer
 from elastic_daemon.api.ssl_refresh import renew_aside
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.frontend.admission import Limits
@@ -180,7 +180,7 @@ class ApiServer:
         self._guard = AccessGuard(self._proxy, _rules_of(settings))
         self._sizes = SizeLimits(self._guard, settings.max_body_bytes)
         _log_as_uvicorn()
-        self._server = uvicorn.Server(
+        self._server = EmbeddedServer(
             uvicorn.Config(
                 ProbePaths(CorsForRefusals(self._sizes, vars(deployment.args)), served.root_path),
                 lifespan="on",
@@ -194,7 +194,6 @@ class ApiServer:
                 **(tls.uvicorn_options if tls is not None else {}),
             )
         )
-        self._server.capture_signals = contextlib.nullcontext  # type: ignore[method-assign, assignment]
 
     async def own_metrics(self) -> str:
         client = self._client

@@ -222,7 +222,7 @@ class ElasticClient(WiredClient):
         if self.ledger.has_orphans and self.service.is_serving():
             self._readmit()
 
-    async def add_request_async(self, request: EngineCoreRequest) -> None:
+    async def _add_request(self, request: EngineCoreRequest) -> None:
         request.client_index = self.client_index
         disown_output(request.sampling_params)
         wrap_seed(request.sampling_params)

@@ -1,8 +1,4 @@
-"""How a request ends that is given up or fails, on the routes where vLLM does not expect that, and what is logged.
-
-vLLM would cut a stream of /v1/responses without a word, and have the client of a response in the background wait for
-ever. On /v1/messages, 0.32 would tell the client that it could not parse the error.
-"""
+"""How a request ends that is given up or fails, on the routes where vLLM does not expect that, and what is logged."""
 
 from __future__ import annotations
 
@@ -20,8 +16,8 @@ from vllm.entrypoints.anthropic.serving import AnthropicServingMessages
 from vllm.entrypoints.openai.responses.serving import OpenAIServingResponses
 from vllm.exceptions import GracefulHTTPError
 
+from elastic_daemon import patches
 from elastic_daemon.frontend.service import NotServed
-from elastic_daemon.vllm_compat.by_version import VLLM
 
 log = structlog.get_logger(__name__)
 
@@ -93,8 +89,7 @@ def _is_news(record: logging.LogRecord) -> bool:
 
 def tell_on_all_routes(state: State) -> None:
     """`state`: of vLLM's application, with the handlers that vLLM has made."""
-    state.openai_serving_responses.__class__ = _Responses
-    if not VLLM.converts_errors_of_streams:
-        state.anthropic_serving_messages.__class__ = _Messages
+    patches.apply("frontend.responses_errors", state.openai_serving_responses, __class__=_Responses)
+    patches.apply("frontend.messages_errors", state.anthropic_serving_messages, __class__=_Messages)
     for handler in logging.getLogger("vllm").handlers:
         handler.addFilter(_is_news)

@@ -7,14 +7,14 @@ import asyncio
 import base64
 import time
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
 import zmq
 from vllm.config import VllmConfig
 from vllm.lora.request import LoRARequest
-from vllm.v1.engine import EngineCoreOutputs
+from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequest
 from vllm.v1.engine.core_client import AsyncMPClient, BackgroundResources
 
 from elastic_daemon.frontend.admission import Waiting
@@ -53,6 +53,9 @@ class HoldingClient(AsyncMPClient):
         self.everywhere = waiting
         self.watch = RequestWatch(waiting)
         self._membership = Membership(0, False, True, "starting", {}, {})
+        self.on_add_failed: Callable[[str], None] = lambda request_id: None
+        """Called when a request is rejected, or cancelled while it is held. AsyncLLM has registered it by then, and
+        would otherwise count it against its limits forever."""
 
     @property
     def membership(self) -> Membership:
@@ -84,6 +87,16 @@ class HoldingClient(AsyncMPClient):
         except BaseException:
             self.watch.queue.leave([request_id])
             raise
+
+    async def add_request_async(self, request: EngineCoreRequest) -> None:
+        try:
+            await self._add_request(request)
+        except BaseException:
+            self.on_add_failed(request.request_id)
+            raise
+
+    async def _add_request(self, request: EngineCoreRequest) -> None:
+        raise NotImplementedError
 
     def give_up(self, request_ids: list[str]) -> None:
         """Nobody waits for these any more."""

@@ -12,6 +12,8 @@ from fastapi.routing import APIRoute, request_response
 from starlette.requests import Request
 from starlette.responses import Response
 
+from elastic_daemon import patches
+
 PARSED = "elastic.json"
 """Where an ASGI scope has it."""
 
@@ -28,7 +30,7 @@ def take_parsed(app: FastAPI) -> None:
     """Let the routes of `app` take the body as parsed before, where it was."""
     for route in app.routes:
         if isinstance(route, APIRoute) and route.body_field is not None:
-            route.app = request_response(_with_parsed(route.get_route_handler()))
+            patches.apply("http.parse_body_once", route, app=request_response(_with_parsed(route.get_route_handler())))
 
 
 def _with_parsed(handler: Callable[[Request], Awaitable[Response]]) -> Callable[[Request], Awaitable[Response]]:

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import copy
 import secrets
 import threading
 from argparse import Namespace
-from collections.abc import Callable, Iterable, Iterator, Set
+from collections.abc import Callable, Iterable, Set
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest import mock
 
 from fastapi import FastAPI
 from prometheus_client import REGISTRY
@@ -30,11 +28,10 @@ from vllm.entrypoints.serve.instrumentator.offline_docs import attach_router as 
 from vllm.entrypoints.serve.middleware.x_request_id import XRequestIdMiddleware
 from vllm.entrypoints.serve.tokenize.api_router import attach_router as attach_tokenize_router
 from vllm.usage.usage_lib import UsageContext
-from vllm.v1.engine import EngineCoreRequest
 from vllm.v1.engine.async_llm import AsyncLLM
 from vllm.v1.engine.core_client import EngineCoreClient
-from vllm.v1.engine.output_processor import OutputProcessor
 
+from elastic_daemon import patches
 from elastic_daemon.api.routes.app import ControlPlane, make_control_app
 from elastic_daemon.api.routes.diskless import make_diskless
 from elastic_daemon.api.routes.openapi import control_document, merged
@@ -78,16 +75,13 @@ OFFLINE_FILES = "/static"
 TASKS = ("generate",)
 
 
-@contextlib.contextmanager
-def _engine_client(client: HoldingClient) -> Iterator[None]:
-    # AsyncLLM creates its client itself; there is no hook for another class.
-    with mock.patch.object(EngineCoreClient, "make_async_mp_client", staticmethod(lambda **_: client)):
-        yield
-
-
 def make_llm(deployment: Deployment, client: HoldingClient) -> AsyncLLM:
     asked_logs.let_through(asked_logs.asked_of(deployment.config))  # vLLM makes no logger of statistics otherwise
-    with _engine_client(client), pictures.sent_whole():
+    make_client = staticmethod(lambda **_: client)
+    with (
+        patches.applied("frontend.engine_client", EngineCoreClient, make_async_mp_client=make_client),
+        pictures.sent_whole(),
+    ):
         llm = AsyncLLM(
             vllm_config=deployment.config,
             executor_class=LocalExecutor,
@@ -103,36 +97,21 @@ def make_llm(deployment: Deployment, client: HoldingClient) -> AsyncLLM:
     check_requests(llm.input_processor, (require_objects, *of_runner))
     if (everywhere := client.everywhere) is not None:  # --max-num-queued-reqs is for all API servers together
         counts = SimpleNamespace(set_num_requests=everywhere.say_unfinished, get_num_requests=everywhere.unfinished)
-        llm.admission_stats = llm.output_processor.admission_stats = counts
-    _forget_what_is_not_added(llm.output_processor, client)
-    _trace_only_with_stats(llm.output_processor)
+        for owner in (llm, llm.output_processor):
+            patches.apply("frontend.shared_admission", owner, admission_stats=counts)
+    client.on_add_failed = lambda request_id: client.give_up(
+        llm.output_processor.abort_requests([request_id], internal=True)
+    )
+    patches.wrap("frontend.tracing_without_stats", llm.output_processor, do_tracing=_trace_only_with_stats)
     return llm
 
 
-def _forget_what_is_not_added(processor: OutputProcessor, client: HoldingClient) -> None:
-    """AsyncLLM notes a request before it hands it to the client. If it is refused there, or cancelled while it is held,
-    AsyncLLM would keep it for ever, and count it against its limits."""
-    add = client.add_request_async
-
-    async def add_request_async(request: EngineCoreRequest) -> None:
-        try:
-            await add(request)
-        except BaseException:
-            client.give_up(processor.abort_requests([request.request_id], internal=True))
-            raise
-
-    client.add_request_async = add_request_async
-
-
-def _trace_only_with_stats(processor: OutputProcessor) -> None:
-    """With `--disable-log-stats` vLLM 0.32 has none for the span of a request: its handler of outputs would fail."""
-    trace = processor.do_tracing
-
+def _trace_only_with_stats(trace: Callable[..., None]) -> Callable[..., None]:
     def do_tracing(output: Any, state: Any, stats: Any) -> None:
         if stats is not None:
             trace(output, state, stats)
 
-    processor.do_tracing = do_tracing
+    return do_tracing
 
 
 def _with_all_ranks(config: VllmConfig) -> VllmConfig:
@@ -156,7 +135,7 @@ def describe_cache(llm: AsyncLLM) -> None:
 async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
     """vLLM's application with `SERVED_ROUTES`, and those that flags add, ready to serve."""
     args = deployment.args
-    app = FastAPI(title="elastic-daemon", lifespan=lifespan, **_documents(args))
+    app = _App(title="elastic-daemon", lifespan=lifespan, **_documents(args))
     app.state.args = args
     app.state.server = SimpleNamespace()  # vLLM looks it up after each unexpected error, to end it if engines are dead
     app.root_path = args.root_path
@@ -168,7 +147,6 @@ async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
     served = SERVED_ROUTES | {path for flag, path in ROUTES_BY_FLAG.items() if getattr(args, flag)}
     app.router.routes[:] = [_described_aside(app, route) for route in app.router.routes if _is_served(route, served)]
     make_diskless(app.routes)
-    app.openapi = _with_control_routes(app.openapi)  # type: ignore[method-assign]
     init_exception_handler(app)
     app.add_middleware(
         CORSMiddleware,
@@ -193,20 +171,21 @@ def _documents(args: Namespace) -> dict[str, Any]:
     return {"docs_url": None, "redoc_url": None} if args.enable_offline_docs else {}
 
 
-def _with_control_routes(own: Callable[[], dict[str, Any]]) -> Callable[[], dict[str, Any]]:
-    """The document of an application that stands before the control routes."""
-    whole: dict[str, Any] = {}
-    making = threading.Lock()
+class _App(FastAPI):
+    """An application whose OpenAPI document also describes the control routes that it proxies."""
 
-    def openapi() -> dict[str, Any]:
-        if not whole:
-            with making:
-                if not whole:
-                    routes = make_control_app(cast(ControlPlane, None))  # to be described, never asked
-                    whole.update(merged(own(), control_document(routes)))
-        return whole
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self._document: dict[str, Any] = {}
+        self._document_lock = threading.Lock()
 
-    return openapi
+    def openapi(self) -> dict[str, Any]:
+        if not self._document:
+            with self._document_lock:
+                if not self._document:
+                    routes = make_control_app(cast(ControlPlane, None))  # only described, never called
+                    self._document = merged(super().openapi(), control_document(routes))
+        return self._document
 
 
 def _described_aside(app: FastAPI, route: BaseRoute) -> BaseRoute:

@@ -53,7 +53,7 @@ class RemoteClient(HoldingClient):
     def _ensure_output_queue_task(self) -> None:
         """`take` is called for what comes."""
 
-    async def add_request_async(self, request: EngineCoreRequest) -> None:
+    async def _add_request(self, request: EngineCoreRequest) -> None:
         if request.abort_immediately:
             return
         await self._queue_until_serving(request.request_id)

@@ -13,6 +13,7 @@ from vllm.sampling_params import SamplingParams
 from vllm.utils import random_uuid
 from vllm.v1.engine import EngineCoreRequest
 
+from elastic_daemon import patches
 from elastic_daemon.vllm_compat.finite import flaw_of
 
 OBJECTS = ("kv_transfer_params", "ec_transfer_params")
@@ -35,7 +36,7 @@ def check_requests(processor: Any, checks: Sequence[Callable[[SamplingParams], N
             # By VLLM_DISABLE_REQUEST_ID_RANDOMIZATION. Clients repeat ids, and all API servers share one ledger.
             request.request_id += f"-{random_uuid():.8}"
 
-    processor.assign_request_id = assign_request_id
+    patches.apply("frontend.request_checks", processor, assign_request_id=assign_request_id)
 
 
 def require_objects(params: SamplingParams) -> None:

@@ -1,8 +1,4 @@
-"""Adapters of the model's head where it scores the tokens of prompts, for `prompt_logprobs` and `echo`.
-
-vLLM tells the head's kernels the adapter of each token that is sampled, and then gives them the tokens of a prompt too.
-Those for CPUs fail on that, and end the rank. Those for GPUs take the adapters of other requests.
-"""
+"""Adapters of the model's head where it scores the tokens of prompts, for `prompt_logprobs` and `echo`."""
 
 from __future__ import annotations
 
@@ -14,7 +10,7 @@ from typing import Any
 
 import torch
 
-from elastic_daemon.vllm_compat.changed import changed
+from elastic_daemon import patches
 
 Slots = Sequence[int | None]
 """Where the adapter of each token lies in a layer; None for a token without one."""
@@ -51,8 +47,9 @@ def prompts_adapted(model: Any, head: Any, step: torch.Tensor, slots_of: Callabl
         if tokens.untyped_storage().data_ptr() != step.untyped_storage().data_ptr():
             return own(tokens)
         first = (tokens.storage_offset() - step.storage_offset()) // step.stride(0)
-        with changed(head, punica_wrapper=_PromptKernels(slots_of(slice(first, first + len(tokens))))):
+        kernels = _PromptKernels(slots_of(slice(first, first + len(tokens))))
+        with patches.applied("lora.prompt_logprobs", head, punica_wrapper=kernels):
             return own(tokens)
 
-    with changed(model, compute_logits=compute_logits):
+    with patches.applied("lora.prompt_logprobs", model, compute_logits=compute_logits):
         yield

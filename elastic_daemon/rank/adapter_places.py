@@ -16,9 +16,9 @@ from vllm.lora.layers.base_linear import BaseLinearLayerWithLoRA
 from vllm.model_executor.layers.linear import LinearBase
 from vllm.model_executor.layers.vocab_parallel_embedding import VocabParallelEmbedding
 
+from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.host.expert_sums import as_bytes
-from elastic_daemon.vllm_compat.changed import changed
 
 SHARDS = {"q": 0, "k": 1, "v": 2}
 """Places of the parts of attention's layer. Those of other layers go by their number."""
@@ -101,7 +101,8 @@ def unaltered(
         for layer in layers:
             weight: Any = getattr(layer, "weight", None)
             if isinstance(layer, LinearBase | VocabParallelEmbedding) and hasattr(weight, "weight_loader"):
-                stack.enter_context(changed(weight, weight_loader=noting(weight.weight_loader, layer.tp_size)))
+                loader = noting(weight.weight_loader, layer.tp_size)
+                stack.enter_context(patches.applied("lora.observe_loading", weight, weight_loader=loader))
         for name, stored in weights:
             yield name, stored  # the model's code loads it before it asks for the next one
             alike = [kept for got, kept in arrived if (got.shape, got.dtype) == (stored.shape, stored.dtype)]
@@ -130,7 +131,7 @@ def passed_over() -> Iterator[set[torch.nn.Module]]:
             asked[name].add(layer)
         return object.__getattribute__(layer, name)
 
-    with changed(BaseLinearLayerWithLoRA, __getattribute__=noting):
+    with patches.applied("lora.observe_reads", BaseLinearLayerWithLoRA, __getattribute__=noting):
         yield found
     found |= asked["weight"] - asked["lora_b_stacked"]
 

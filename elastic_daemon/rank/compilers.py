@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import inspect
 import pkgutil
 import sys
 import threading
@@ -17,23 +16,15 @@ from typing import Any
 
 import structlog
 
+from elastic_daemon import patches
+from elastic_daemon.errors import ConfigError
 from elastic_daemon.host.stacks import show_stacks
 from elastic_daemon.rank.heartbeat import Page
 from watchdog.heartbeat.layout import Phase
 
 log = structlog.get_logger(__name__)
 
-ENTRIES = (
-    ("triton.runtime.jit:JITFunction", "_do_compile"),
-    ("cutlass.base_dsl.compiler:CompileCallable", "_compile"),
-    ("flashinfer.jit.core:JitSpec", "build_and_load"),
-    ("flashinfer.jit.cubin_loader:", "download_file"),  # it gets some kernels ready-made, when a step asks for them
-    ("humming.jit.runtime:KernelRuntime", "prepare"),
-    ("humming.jit.runtime:KernelRuntime", "compile_many"),  # it has other threads prepare, and waits
-    ("tilelang.jit.kernel:JITKernel", "_compile_and_create_adapter"),
-    ("torch._dynamo.convert_frame:", "_compile"),
-)
-"""What each compiler calls only for code that this process does not have yet."""
+ENTRIES = patches.CATALOG["process.report_compilation"].targets
 
 NOTICED_S = 0.1
 """What takes less came from a cache."""
@@ -56,15 +47,14 @@ class Compilers:
         """All that are imported by now."""
         self._serves = serves
         show_stacks()
-        for path, name in [entry for entry in self._unwatched if entry[0].partition(":")[0] in sys.modules]:
-            self._unwatched.remove((path, name))
-            compiler = path.partition(".")[0]
+        for target in [entry for entry in self._unwatched if entry.partition(":")[0] in sys.modules]:
+            self._unwatched.remove(target)
+            module, _, path = target.partition(":")
+            compiler, (owner, _, name) = module.partition(".")[0], path.rpartition(".")
             try:
-                owner = pkgutil.resolve_name(path)
-                announced = self._announced(compiler, getattr(owner, name))
-                is_static = isinstance(inspect.getattr_static(owner, name), staticmethod)
-                setattr(owner, name, staticmethod(announced) if is_static else announced)
-            except AttributeError as error:  # another version than that of the lock
+                factory = {name: functools.partial(self._announced, compiler)}
+                patches.wrap("process.report_compilation", pkgutil.resolve_name(f"{module}:{owner}"), **factory)
+            except (AttributeError, ConfigError) as error:  # another version than that of the lock
                 log.warning("compiler_not_watched", compiler=compiler, error=str(error))
 
     @contextlib.contextmanager

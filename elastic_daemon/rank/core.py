@@ -22,7 +22,7 @@ import msgspec
 import structlog
 from vllm.config import VllmConfig
 from vllm.logging_utils.dump_input import dump_engine_exception
-from vllm.v1.core.sched.output import GrammarOutput, SchedulerOutput
+from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequest, EngineCoreRequestType
 from vllm.v1.engine.core import DPEngineCoreProc, EngineCoreProc
 from vllm.v1.engine.utils import EngineZmqAddresses
@@ -169,15 +169,6 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._idle.finish()  # they were launched before
         self._steps.land()
         super()._process_aborts_queue()
-
-    def _masks(self, step: SchedulerOutput) -> GrammarOutput | None:
-        """In place of the scheduler's `get_grammar_bitmask`, which may take seconds while all ranks wait."""
-        if not step.has_structured_output_requests:
-            return None
-        with self._steps.making_masks():  # first: a fence that comes from here on is told that the rank is busy
-            if self.is_fenced:
-                return None  # whatever is sampled will not count
-            return type(self.scheduler).get_grammar_bitmask(self.scheduler, step)
 
     def execute_dummy_batch(self) -> None:
         """A step without requests, to keep step with the others."""
@@ -344,8 +335,8 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._steps.reads_blocks = self.scheduler.reads_blocks
         self._steps.scored_tokens = self.scheduler.scored_tokens
         self._steps.picture_sizes = self.scheduler.picture_sizes
-        self.scheduler.get_grammar_bitmask = self._masks
-        self._steps.announce_work_of(self.scheduler)
+        self._steps.track_requests(self.scheduler.requests)
+        self.scheduler.steps, self.scheduler.is_fenced = self._steps, lambda: self.is_fenced
         threading.Thread(target=self.listen, name="control", daemon=True).start()
         break_links(self.plan.rank, self.worker.groups.abort, lambda: self.step_counter)
         ready = base64.b64encode(msgspec.msgpack.encode(self._make_ready_response())).decode()

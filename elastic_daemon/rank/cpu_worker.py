@@ -13,12 +13,7 @@ from vllm.utils.torch_utils import set_random_seed
 from vllm.v1.worker.cpu_worker import CPUWorker
 from vllm.v1.worker.gpu_worker import init_worker_distributed_environment
 
-from elastic_daemon.rank import cpu_invariance, invariant_encoders
-from elastic_daemon.rank.cpu import enable_expert_parallelism
-from elastic_daemon.rank.cpu_embedding import mask_tokens_eagerly
-from elastic_daemon.rank.cpu_linear import multiply_any_layout
-from elastic_daemon.rank.cpu_mamba import end_steps_at_blocks
-from elastic_daemon.rank.cpu_rotary import rotate_all_heads
+from elastic_daemon.patches import batch_invariance, cpu
 from elastic_daemon.rank.groups.epoch_groups import EpochConnections
 from elastic_daemon.rank.groups.host_group import HostGroup
 from elastic_daemon.rank.groups.sharded import ShardedConnections, ShardedGroups
@@ -34,14 +29,9 @@ class ElasticCPUWorker(ElasticWorker, CPUWorker):
 
     def init_device(self) -> None:
         ask_for_tiles(self.model_config.dtype)
-        enable_expert_parallelism()
-        rotate_all_heads()
-        multiply_any_layout()
-        mask_tokens_eagerly()
-        end_steps_at_blocks()
+        cpu.install()
         if envs.VLLM_BATCH_INVARIANT:
-            cpu_invariance.install(self.vllm_config)
-            invariant_encoders.install()
+            batch_invariance.install_on_cpu(self.vllm_config)
         self.device = torch.device("cpu")
         os.environ["VLLM_DIST_IDENT"] = f"elastic-{os.getpid()}"
         with alone(self.parallel_config):

@@ -10,7 +10,8 @@ from vllm.model_executor.model_loader.utils import get_model_architecture
 from vllm.platforms import current_platform
 from vllm.utils.import_utils import resolve_obj_by_qualname
 
-from elastic_daemon.rank.experts.moe_layers import balance_all_layers
+from elastic_daemon import patches
+from elastic_daemon.patches import moe
 
 NEEDED_LATER = (
     "numpy.ma",
@@ -35,7 +36,7 @@ def prepare_forks(config: VllmConfig) -> None:
     with contextlib.suppress(Exception):  # a model's code may raise anything, and ranks tell of it
         get_model_architecture(config.model_config)
     place_kernels()
-    balance_all_layers()
+    moe.install()
 
 
 def import_needed() -> None:
@@ -47,4 +48,4 @@ def place_kernels() -> None:
     """Once. Modules that are imported later find them in place."""
     platform = type(current_platform)
     platform.register_triton_kernel_overrides()
-    platform.register_triton_kernel_overrides = classmethod(lambda cls: None)
+    patches.apply("cpu.register_kernels_once", platform, register_triton_kernel_overrides=classmethod(lambda cls: None))

@@ -16,8 +16,7 @@ from vllm.utils.flashinfer import flashinfer_get_hybrid_num_tokens_buckets, has_
 from vllm.v1.worker.gpu_worker import Worker
 from vllm.v1.worker.workspace import current_workspace_manager
 
-from elastic_daemon.rank import gil, gpu_invariance, invariant_encoders, invariant_sampling
-from elastic_daemon.rank.experts import exact_sums
+from elastic_daemon.patches import batch_invariance, exact_sums, gil
 from elastic_daemon.rank.experts.moe_layers import routed_layers
 from elastic_daemon.rank.finite_blocks import FiniteBlocks
 from elastic_daemon.rank.groups.epoch_groups import EpochConnections
@@ -42,12 +41,12 @@ class ElasticGPUWorker(ElasticWorker, Worker):
     def init_device(self) -> None:
         if self.parallel_config.enable_eplb:  # else all experts are here for good
             exact_sums.install()
-            gil.release_in_waits(self.vllm_config.compilation_config.inductor_compile_config)
+            gil.install(self.vllm_config.compilation_config.inductor_compile_config)
         if envs.VLLM_BATCH_INVARIANT:
-            invariant_encoders.install()
-            invariant_sampling.install()
+            batch_invariance.encode_items_separately()
+            batch_invariance.mask_top_p_per_row()
         os.environ.update(RANK_ENVIRONMENT)
-        with alone(self.parallel_config), gpu_invariance.nccl_unpinned():
+        with alone(self.parallel_config), batch_invariance.nccl_channels_unpinned():
             super().init_device()
         self._prepared = prepare(self.device)
 
@@ -68,7 +67,7 @@ class ElasticGPUWorker(ElasticWorker, Worker):
             return ElasticRunnerV2(self.vllm_config, self.device)
         step_graphs.install()
         runner = ElasticRunnerV2(self.vllm_config, self.device)
-        runner.output_copy_stream = gil.releasing(runner.output_copy_stream)  # it waits for each step
+        gil.convert_copy_stream(runner)
         return runner
 
     def determine_available_memory(self) -> int:

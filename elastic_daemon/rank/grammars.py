@@ -18,6 +18,7 @@ from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.structured_output.backend_types import StructuredOutputBackend
 from vllm.v1.structured_output.request import StructuredOutputRequest
 
+from elastic_daemon import patches
 from watchdog.threads import ThreadsOrCaller
 
 log = structlog.get_logger(__name__)
@@ -27,11 +28,7 @@ THINKING_STRIDE = 64
 
 
 class GrammarLibraries:
-    """In place of `grammar_init` of a rank's manager: takes the library that the front end chose for a request.
-
-    vLLM takes the one that was chosen for the first request of all. That differs between ranks, and the next one might
-    allow other tokens.
-    """
+    """In place of `grammar_init` of a rank's manager: takes the library that the front end chose for a request."""
 
     def __init__(self, manager: StructuredOutputManager, ready: Mapping[str, StructuredOutputBackend]) -> None:
         self._manager, self._ready = manager, ready
@@ -62,7 +59,7 @@ def outlast_lack_of_threads(manager: StructuredOutputManager) -> None:
     """Its pools start threads on demand, also for the rank's main thread, which must not end if there is none."""
     for name, pool in vars(manager).items():
         if isinstance(pool, ThreadPoolExecutor):
-            setattr(manager, name, ThreadsOrCaller(pool._max_workers, "grammars"))
+            patches.apply("grammar.executors", manager, **{name: ThreadsOrCaller(pool._max_workers, "grammars")})
 
 
 @dataclass

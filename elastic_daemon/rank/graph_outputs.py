@@ -12,6 +12,8 @@ from typing import Any
 import torch
 from vllm.compilation.breakable_cudagraph import eager_break_during_capture
 
+from elastic_daemon import patches
+
 TURNS = 2
 """A layer does not overwrite what the one before it computed: a model may still read it."""
 
@@ -34,7 +36,8 @@ class GraphOutputs:
                 return tuple(self._keep((number % TURNS, which), each) for which, each in enumerate(outputs))
             return self._keep((number % TURNS, 0), outputs)
 
-        runner._forward_impl = eager_break_during_capture(forward)  # as it is, where the compiler splits
+        eager = eager_break_during_capture(forward)  # as it is, where the compiler splits
+        patches.apply("cuda_graphs.static_moe_outputs", runner, _forward_impl=eager)
 
     def _keep(self, place: tuple[int, int], output: torch.Tensor) -> torch.Tensor:
         if output.shape[0] > self._rows or (output.is_cuda and torch.cuda.is_current_stream_capturing()):

@@ -13,12 +13,11 @@ import queue
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 import structlog
 from tenacity import Retrying, retry_if_exception, stop_after_delay, wait_fixed
 from vllm.v1.core.sched.output import SchedulerOutput
-from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.request import Request
 
 from elastic_daemon.controller.policy import CHECKPOINT_PATIENCE_S, PATIENCE_S
@@ -193,6 +192,7 @@ class Steps:
         """None for one that does not count."""
         self._layer_s = self._once_s = self._transfer_s = self._beside_s = self._garbage_s = 0.0
         self._requests: Mapping[str, Request] = {}
+        self.held_tokens, self._scheduling_s = HeldTokens(self._requests), 0.0
         self._adapters: set[str] = set()
         """Those of the last step: only they are sure to be loaded."""
         self.reads_blocks: Callable[[], bool] = bool
@@ -230,29 +230,20 @@ class Steps:
             self._beside_s = outer_s
             self._allow()
 
-    def announce_work_of(self, scheduler: Scheduler) -> None:
-        """With many or long requests it takes seconds between two steps. The time is asked for only while it works:
-        a device that hangs is found no later for it."""
-        seconds, held = 0.0, HeldTokens(scheduler)
-        self._requests = scheduler.requests
+    def track_requests(self, requests: Mapping[str, Request]) -> None:
+        """Estimate work from the scheduler's live mapping of requests."""
+        self._requests, self.held_tokens = requests, HeldTokens(requests)
 
-        def announced(work: Callable[..., T], anew: bool = False) -> Callable[..., T]:
-            def call(*arguments: Any, **options: Any) -> T:
-                nonlocal seconds
-                if anew:  # once a step: aborts may come by the thousand
-                    tokens = held.in_step()
-                    seconds = self._cost.scheduling_s(len(scheduler.requests), tokens)
-                    self._hold(tokens)
-                if seconds < SLIGHT_S:
-                    return work(*arguments, **options)
-                with self.taking(seconds):
-                    return work(*arguments, **options)
+    def scheduling(self, new_step: bool = False) -> contextlib.AbstractContextManager[None]:
+        """Allow for a call into the scheduler, which takes seconds with many or long requests.
 
-            return call
-
-        scheduler.schedule = announced(scheduler.schedule, anew=True)
-        scheduler.update_from_output = announced(scheduler.update_from_output)
-        scheduler.finish_requests = announced(scheduler.finish_requests)
+        The allowance lasts only for the call, so it does not delay the detection of a hung device.
+        """
+        if new_step:  # estimate once per step: aborts can arrive by the thousand
+            tokens = self.held_tokens.in_step()
+            self._scheduling_s = self._cost.scheduling_s(len(self._requests), tokens)
+            self._hold(tokens)
+        return contextlib.nullcontext() if self._scheduling_s < SLIGHT_S else self.taking(self._scheduling_s)
 
     def _hold(self, tokens: int) -> None:
         """Any thread may look for garbage at any time, and keeps the GIL meanwhile: so this time stays asked for."""

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from vllm.v1.core.sched.scheduler import Scheduler
+from collections.abc import Mapping
+
 from vllm.v1.request import Request
 
 REQUESTS_A_STEP = 8
@@ -12,16 +13,12 @@ REQUESTS_A_STEP = 8
 class HeldTokens:
     """A new request counts at once. What has been said or has ended since shows at the next count."""
 
-    def __init__(self, scheduler: Scheduler) -> None:
-        self._requests = scheduler.requests
+    def __init__(self, requests: Mapping[str, Request]) -> None:
+        self._requests = requests
         self._tokens = self._steps = 0
-        add = scheduler.add_request
 
-        def add_request(request: Request) -> None:
-            add(request)
-            self._tokens += request.num_tokens
-
-        scheduler.add_request = add_request
+    def add(self, request: Request) -> None:
+        self._tokens += request.num_tokens
 
     def in_step(self) -> int:
         """To be asked once in each."""

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from vllm.compilation.breakable_cudagraph import BreakableCUDAGraphCapture
 
-from elastic_daemon.vllm_compat.changed import changed
+from elastic_daemon import patches
 
 OTHER_THREADS_GO_ON = "thread_local"
 """What they do on the device would end a capture of another mode."""
@@ -45,7 +45,9 @@ def _capturing(graph: torch.cuda.CUDAGraph, pool: Any = None, stream: Any = None
 def as_pieces() -> contextlib.AbstractContextManager[None]:
     """Around a step that is captured, on the stream for that. This thread must have used cuBLAS on another one: no
     handle can be made in a capture."""
-    return changed(torch.cuda, CUDAGraph=_Piece, graph=_capturing, empty_cache=lambda: None)
+    return patches.applied(
+        "cuda_graphs.capture_while_serving", torch.cuda, CUDAGraph=_Piece, graph=_capturing, empty_cache=lambda: None
+    )
 
 
 def graphs_of(entry: Any) -> list[torch.cuda.CUDAGraph]:

@@ -15,6 +15,7 @@ import torch
 from vllm.config import VllmConfig
 from vllm.v1.engine.utils import EngineZmqAddresses
 
+from elastic_daemon import patches
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError
 from elastic_daemon.host.fence_word import FenceWord
@@ -128,6 +129,7 @@ class StartingCore(ElasticEngineCore):
         """What comes last before it is ready."""
         super().prove_model()
         self._compilers.watch(serves=True)
+        patches.check_targets(self.vllm_config.device_config.device_type)  # the rank has imported more than the zygote
 
 
 def _make_core(

@@ -11,7 +11,7 @@ from vllm.v1.sample.ops.topk_topp_sampler import register_top_k_top_p_warmups
 from vllm.v1.worker.gpu.model_runner import GPUModelRunner
 from vllm.v1.worker.gpu.spec_decode.speculator import DraftModelSpeculator
 
-from elastic_daemon.rank.speculator import make_elastic
+from elastic_daemon.patches.spec_decode import patch_speculator
 from elastic_daemon.rank.step_graphs import StepGraphs
 from elastic_daemon.rank.worker import ElasticModelRunner
 from elastic_daemon.vllm_compat.changed import changed
@@ -35,7 +35,7 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
             if self.parallel_config.enable_eplb and self.device.type == "cuda":
                 register_top_k_top_p_warmups()  # they are compiled by the size of the batch, which a loss changes
         if self._drafts_by_model:
-            make_elastic(self.speculator, self.vllm_config, self._load_drafting)
+            patch_speculator(self.speculator, self.vllm_config, self._load_drafting)
         with changed(self.parallel_config, enable_eplb=False):  # ours takes the place of vLLM's
             super().load_model(model=model)
         self.balance()

@@ -6,7 +6,7 @@ import contextlib
 import math
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any
 
@@ -14,7 +14,7 @@ from vllm.config import VllmConfig
 from vllm.v1.core.kv_cache_utils import KVCacheBlock
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.core.sched.interface import PauseState
-from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.core.sched.output import GrammarOutput, SchedulerOutput
 from vllm.v1.core.sched.request_queue import SchedulingPolicy
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.core.single_type_kv_cache_manager import (
@@ -25,13 +25,11 @@ from vllm.v1.core.single_type_kv_cache_manager import (
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request, RequestStatus
 
-from elastic_daemon.rank.adapter_slots import adapter_in_the_way, keep_slots_of_all_that_run
-from elastic_daemon.rank.encoded_pictures import encode_what_is_planned, finish_pictures_before_waiting
+from elastic_daemon import patches
+from elastic_daemon.patches.scheduler import Scheduler032, blocking_adapter, during_construction, guard_allocation
 from elastic_daemon.rank.grammars import GrammarLibraries, lead_grammar, outlast_lack_of_threads
-from elastic_daemon.rank.kv_events import publishing_by_number
-from elastic_daemon.rank.partial_hits import finish_blocks_of_hits, only_with_room, wait_for_blocks_to_copy
+from elastic_daemon.rank.heartbeat import NoPage, Steps
 from elastic_daemon.rank.vocabulary import grammar_libraries
-from elastic_daemon.rank.whole_pictures import keep_pictures_whole
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.changed import changed
 from elastic_daemon.vllm_compat.resume import are_scored, remember_output, restore_output, resumed_output
@@ -42,13 +40,15 @@ KEEP_THEIR_PAST = (FullAttentionManager, SlidingWindowManager, ChunkedLocalAtten
 
 _ID = attrgetter("block_id")
 
+_Base: Any = Scheduler032 if VLLM.needs_scheduler_fixes else Scheduler
+
 
 def _has_begun(request: Request) -> bool:
     """One that waits for its grammar has not got its output back yet."""
     return bool(request.num_output_tokens or resumed_output(request.sampling_params))
 
 
-class ElasticScheduler(Scheduler):
+class ElasticScheduler(_Base):
     """Knows what the steps in flight are to compute: nothing of that is there if their group ends before them.
 
     Some of it belongs to no request. A request may give up its blocks while a step that fills them is in flight: it was
@@ -59,7 +59,7 @@ class ElasticScheduler(Scheduler):
     def __init__(
         self, vllm_config: VllmConfig, kv_cache_config: KVCacheConfig, *arguments: Any, **options: Any
     ) -> None:
-        with publishing_by_number(vllm_config), only_with_room(vllm_config, kv_cache_config):
+        with during_construction(vllm_config, kv_cache_config):
             super().__init__(vllm_config, kv_cache_config, *arguments, **options)
         self._met: set[str] = set()
         """Requests that the worker knows."""
@@ -77,25 +77,36 @@ class ElasticScheduler(Scheduler):
         """The adapter that is to give up its slot, as far as the step that is being planned has got in the queue."""
         self._rubbish: set[int] = set()
         """Blocks where void steps may have left what is no number: to be cleaned until a step is complete."""
-        if VLLM.copies_unwritten_blocks:
-            wait_for_blocks_to_copy(self)
-        if VLLM.mistakes_states_of_hits:
-            finish_blocks_of_hits(self)
-        if VLLM.splits_whole_pictures:
-            keep_pictures_whole(self)
-        if VLLM.mistakes_encoded_pictures:
-            encode_what_is_planned(self)
-            finish_pictures_before_waiting(self)
-        if VLLM.overbooks_adapters:
-            keep_slots_of_all_that_run(self)
+        self.steps = Steps(NoPage())
+        """Reports slow scheduler work to the watchdog. The engine core replaces it when the rank starts to serve."""
+        self.is_fenced: Callable[[], bool] = bool
+        guard_allocation(self)
         manager = self.structured_output_manager
         outlast_lack_of_threads(manager)
         if VLLM.compiles_each_grammar_by_its_own_library:
             manager.backends.update(grammar_libraries(vllm_config))
         else:
-            manager.grammar_init = GrammarLibraries(manager, grammar_libraries(vllm_config))
+            libraries = GrammarLibraries(manager, grammar_libraries(vllm_config))
+            patches.apply("grammar.backend_per_request", manager, grammar_init=libraries)
 
     def schedule(self, *arguments: Any, **options: Any) -> SchedulerOutput:
+        with self.steps.scheduling(new_step=True):
+            return self._schedule_step(*arguments, **options)
+
+    def finish_requests(self, *arguments: Any, **options: Any) -> Any:
+        with self.steps.scheduling():
+            return super().finish_requests(*arguments, **options)
+
+    def get_grammar_bitmask(self, step: SchedulerOutput) -> GrammarOutput | None:
+        """Building the bitmask can take seconds while all ranks wait."""
+        if not step.has_structured_output_requests:
+            return None
+        with self.steps.making_masks():  # before the check: a fence that arrives from here on finds the rank busy
+            if self.is_fenced():
+                return None  # the step is aborted, so its tokens are discarded
+            return super().get_grammar_bitmask(step)
+
+    def _schedule_step(self, *arguments: Any, **options: Any) -> SchedulerOutput:
         self._in_flight.append(set())
         self._yielding = None
         if self._out_of_turn:
@@ -173,7 +184,8 @@ class ElasticScheduler(Scheduler):
     def update_from_output(self, *arguments: Any, **options: Any) -> Any:
         self._in_flight.popleft()
         self._rubbish.clear()
-        return super().update_from_output(*arguments, **options)
+        with self.steps.scheduling():
+            return super().update_from_output(*arguments, **options)
 
     def _free_request_blocks(self, request: Request) -> None:
         if request.num_in_flight_tokens > 0 and self._in_flight:
@@ -351,6 +363,7 @@ class ElasticScheduler(Scheduler):
         if is_later_attempt(request.request_id):
             self._moved.add(request.request_id)
             self._out_of_turn = True
+        self.steps.held_tokens.add(request)
 
     def _handle_blocked_waiting_request(self, request: Request) -> bool:
         """A request that came with output gets it as soon as its grammar has followed that, and never again.
@@ -373,7 +386,7 @@ class ElasticScheduler(Scheduler):
         if not _has_begun(request):
             return bool(request.lora_request.lora_int_id == self._yielding)
         if self._yielding is None and request.request_id in self._moved:
-            self._yielding = adapter_in_the_way(self, request)
+            self._yielding = blocking_adapter(self, request)
         return False
 
 

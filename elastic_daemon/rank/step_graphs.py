@@ -28,6 +28,7 @@ from vllm.model_executor.offloader.base import get_offloader
 from vllm.v1.worker.gpu import model_runner
 from vllm.v1.worker.gpu.cudagraph_utils import BatchExecutionDescriptor, CudaGraphManager, ModelCudaGraphManager
 
+from elastic_daemon import patches
 from elastic_daemon.rank.device_errors import one_line
 from elastic_daemon.rank.graph_disposal import GraphDisposal
 from elastic_daemon.rank.groups.capturable import Capturable, CapturedTogether
@@ -316,5 +317,6 @@ def _agree_and_settle(
 
 def install() -> None:
     """Have vLLM's model runner make and use these graphs in this process."""
-    model_runner.ModelCudaGraphManager = StepGraphs
-    model_runner.dispatch_cg_and_sync_dp = _agree_and_settle
+    patches.apply(
+        "cuda_graphs.manager", model_runner, ModelCudaGraphManager=StepGraphs, dispatch_cg_and_sync_dp=_agree_and_settle
+    )

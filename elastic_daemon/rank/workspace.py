@@ -22,9 +22,9 @@ from vllm.model_executor.layers.fused_moe.moe_permute_unpermute import MoEPermut
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.v1.worker.workspace import WorkspaceManager
 
+from elastic_daemon import patches
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.device_errors import one_line, speaks_against_device
-from elastic_daemon.vllm_compat.changed import changed
 
 log = structlog.get_logger(__name__)
 
@@ -56,7 +56,8 @@ class StepPeak:
 
         with contextlib.ExitStack() as stack:
             for layer in layers:
-                stack.enter_context(changed(layer, forward_modular=partial(measured, layer.forward_modular)))
+                forward = partial(measured, layer.forward_modular)
+                stack.enter_context(patches.applied("cuda.measure_moe_memory", layer, forward_modular=forward))
             step()
         return peak
 

@@ -17,6 +17,7 @@ from weakref import WeakSet
 
 import structlog
 
+from elastic_daemon import patches
 from watchdog.logs import loss_line
 from watchdog.output import PATIENCE_S, Outlet
 
@@ -70,13 +71,12 @@ def bound_handlers() -> None:
         # Only a configuration gives names. It has two streams to choose from, and both are shielded.
         if handler.name is not None and type(handler) is not logging.StreamHandler:
             with contextlib.suppress(RuntimeError):
-                handler.handle = _Aside(handler).handle
+                patches.apply("logging.bounded_wait", handler, handle=_Aside(handler).handle)
 
 
 def guard_files() -> None:
     """For all handlers of files, also those that are made later."""
-    logging.FileHandler.handle = _to_file_if_possible  # type: ignore[method-assign,assignment]
-    logging.FileHandler._open = _open_file  # type: ignore[method-assign,assignment]
+    patches.apply("logging.file_errors", logging.FileHandler, handle=_to_file_if_possible, _open=_open_file)
 
 
 def _to_file_if_possible(handler: logging.FileHandler, record: logging.LogRecord) -> bool:

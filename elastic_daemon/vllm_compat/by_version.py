@@ -22,6 +22,7 @@ from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, EngineCoreRequest
 from vllm.v1.request import Request
 
+from elastic_daemon import patches
 from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36, release
 
 MEASURED_SHARE = 0.92
@@ -38,28 +39,12 @@ class Vllm032:
     """Else by the one that the first request of all asked for."""
     whole_step_mode = CUDAGraphMode.NONE
     """What a model is told while a whole step is captured. Sparse attention takes shortcuts in other steps."""
-    promises_states = "get_kv_cache_spec"
-    """The method by which a recurrent layer says that it can hand out a state from within a step."""
     counts_preemptions = "log_stats"
     """The attribute of the scheduler that says whether it does."""
-    converts_errors_of_streams = False
-    """Whether an error in the stream of a chat reaches a client of /v1/messages."""
-    mistakes_single_tokens = True
-    """Whether some layers take their part of a step of one token for the whole."""
     varying_layers = "routers and quantized layers"
     """Whose kernels on a GPU go by the size of a step, also where batches are to be invariant."""
-    masks_by_the_size_of_a_step = True
-    """Whether the number of requests chooses the kernel for `top_p`."""
-    copies_unwritten_blocks = True
-    """Whether a hit within a block may be one on what the same step is yet to write."""
-    mistakes_states_of_hits = True
-    """Whether the cache may offer the state of a hit within a block as that of the whole block."""
-    splits_whole_pictures = True
-    """Whether a step may end within a picture in spite of `--disable-chunked-mm-input`."""
-    mistakes_encoded_pictures = True
-    """Whether their cache may name one that the worker lacks, or be full of those that wait for each other."""
-    overbooks_adapters = True
-    """Whether a request that sits a step out loses the slot of its adapter, and yet comes back."""
+    needs_scheduler_fixes = True
+    """True if the scheduler has the bugs that `patches.scheduler.Scheduler032` fixes."""
     uncalled_layers: tuple[str, ...] = ("wo_a", "fused_wkv_wgate")
     """Whose weights DeepSeek-V4 hands to kernels itself, which know no adapters."""
     twins_drilled = False
@@ -163,14 +148,9 @@ class Vllm035(Vllm032):
     has_runner_v1 = False
     compiles_each_grammar_by_its_own_library = True
     whole_step_mode = CUDAGraphMode.FULL
-    promises_states = "get_cache_checkpoint_alignment"
     counts_preemptions = "collect_stats"
-    converts_errors_of_streams = True
     varying_layers = ""
-    mistakes_states_of_hits = False
-    splits_whole_pictures = False
-    mistakes_encoded_pictures = False
-    overbooks_adapters = False
+    needs_scheduler_fixes = False
     uncalled_layers = ()
     twins_drilled = True
 
@@ -194,8 +174,7 @@ class Vllm035(Vllm032):
 
     def adapt_embeddings(self, adapters: LoRAConfig) -> None:
         adapters.enable_embedding_modules = True  # or it serves an adapter without these parts
-        # It would then score no prompt of any client, since its head cannot. Ours can (`rank/adapted_prompts.py`).
-        LoRAConfig.validate_prompt_logprobs = lambda *_: None
+        patches.apply("lora.allow_prompt_logprobs", LoRAConfig, validate_prompt_logprobs=lambda *_: None)
 
     def copy_whole_blocks(self, _: list[torch.Tensor]) -> None:
         pass
@@ -242,9 +221,6 @@ class Vllm035(Vllm032):
 class Vllm036(Vllm035):
     """For GPUs only."""
 
-    mistakes_single_tokens = False
-    masks_by_the_size_of_a_step = False
-    copies_unwritten_blocks = False
     twins_drilled = False
 
     def graph_mode_given(self, compilation: CompilationConfig) -> CUDAGraphMode | None:
@@ -252,8 +228,11 @@ class Vllm036(Vllm035):
         return mode if isinstance(mode, CUDAGraphMode) else None
 
     def let_ranks_choose_adapters(self) -> None:
-        # vLLM would have all ranks hold the same ones for good, and refuse more of them than `--max-loras`.
-        importlib.import_module("vllm.lora.dp_manager").resolve_dp_lora_mode = lambda lora_config, parallel_config: None  # type: ignore[attr-defined]
+        from vllm.lora import dp_manager
+
+        patches.apply(
+            "lora.adapters_per_rank", dp_manager, resolve_dp_lora_mode=lambda lora_config, parallel_config: None
+        )
 
     def belonging_to(self, some: Sequence[EngineCoreOutput], step: EngineCoreOutputs) -> dict[str, Any]:
         # The logprobs of all outputs lie in one table, and an output finds its rows by its place in the message.

@@ -9,7 +9,7 @@ from typing import Any
 
 @contextlib.contextmanager
 def changed(config: object, **values: Any) -> Iterator[None]:
-    """`config` has these values meanwhile, and its own ones again afterwards."""
+    """`config` has these values meanwhile, and its own ones again afterwards. For code, use `patches.applied`."""
     own = {name: getattr(config, name) for name in values}
     _set(config, values)
     try:

@@ -22,6 +22,7 @@ from vllm.platforms import current_platform
 from vllm.usage.usage_lib import UsageContext
 from vllm.utils.argparse_utils import FlexibleArgumentParser
 
+from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError, StartError
 from elastic_daemon.model_size.splitting import widths
 from elastic_daemon.placement import PlacementError, evenly_shared, slots_per_rank
@@ -284,7 +285,7 @@ def _keep_cuda_untouched() -> None:
         found = current_platform.get_device_capability(index or 0)
         return (found.major, found.minor) if found is not None else (0, 0)
 
-    torch.cuda.get_device_capability = capability
+    patches.apply("cuda.device_capability", torch.cuda, get_device_capability=capability)
     major, minor = capability()
     if major:  # CuTe DSL asks the driver itself, unless it is told. From Hopper on it takes all that a chip has.
         os.environ.setdefault("CUTE_DSL_ARCH", f"sm_{major}{minor}{'a' if major >= 9 else ''}")

@@ -17,6 +17,7 @@ from huggingface_hub.errors import CachedRepoTreeNotFoundError, HfHubHTTPError, 
 from vllm import envs
 from vllm.transformers_utils import repo_utils
 
+from elastic_daemon import patches
 from elastic_daemon.errors import StartError
 from elastic_daemon.vllm_compat.complaints import complaint_of
 
@@ -49,8 +50,8 @@ def do_without_hub_if_down(args: Namespace) -> None:
             f"{constants.HF_HUB_CACHE} does not have it"
         )
     log.warning("model_hub_down", repository=args.model, reason=reason, hint="the model comes from the cache")
-    constants.HF_HUB_OFFLINE = True
-    repo_utils._hf_api = cache
+    patches.apply("config.hub_outage", constants, HF_HUB_OFFLINE=True)
+    patches.apply("config.hub_outage", repo_utils, _hf_api=cache)
 
 
 def _outage(args: Namespace) -> str:

@@ -6,8 +6,8 @@ import structlog
 from vllm.config import CompilationConfig, EngramConfig, EPLBConfig, ModelConfig, VllmConfig
 from vllm.platforms import current_platform
 
+from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.vllm_compat.by_version import VLLM
 
 log = structlog.get_logger(__name__)
 
@@ -112,7 +112,7 @@ def keep_windows_of_convolutions(config: VllmConfig) -> None:
     hit on them has to wait until they are written, and this flag would make full attention of it."""
     scheduler = config.scheduler_config
     convolves = getattr(config.model_config.hf_text_config, "sconv_kernel_size", None)
-    has_early_hits = config.cache_config.enable_prefix_caching and VLLM.copies_unwritten_blocks
+    has_early_hits = config.cache_config.enable_prefix_caching and patches.is_needed("scheduler.unwritten_blocks")
     if convolves and has_early_hits and scheduler.disable_hybrid_kv_cache_manager:
         scheduler.disable_hybrid_kv_cache_manager = False
         log.warning(

@@ -1,8 +1,4 @@
-"""vLLM looks at the class of a model in a process of its own, since a look may start the GPU. Here it is a fork.
-
-vLLM would start one that imports it once more, for ten seconds and longer, with each model that it has not seen on this
-machine.
-"""
+"""vLLM looks at the class of a model in a process of its own, since a look may start the GPU. Here it is a fork."""
 
 from __future__ import annotations
 
@@ -14,8 +10,8 @@ from typing import TypeVar
 
 from vllm.model_executor.models import registry
 
+from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError, StartError
-from elastic_daemon.vllm_compat.changed import changed
 from elastic_daemon.vllm_compat.complaints import complaint_of
 from elastic_daemon.vllm_compat.forks import in_fork
 from elastic_daemon.vllm_compat.shortages import may_pass
@@ -40,7 +36,7 @@ def by_forks() -> Iterator[None]:
             raise
 
     try:
-        with changed(registry, _run_in_subprocess=look):
+        with patches.applied("config.inspect_in_fork", registry, _run_in_subprocess=look):
             yield
     finally:
         if mishaps:

@@ -17,9 +17,9 @@ from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import Of
 from vllm.v1.kv_offload.config import OffloadingConfig
 from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
 
+from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.changed import changed
 
 log = structlog.get_logger(__name__)
 
@@ -73,8 +73,8 @@ class ElasticOffloadingConnector(OffloadingConnector):
             else:
                 manager.complete_load(job.keys, context)
         jobs.clear()  # no worker will speak of them
-        with changed(manager, reset_cache=lambda: None):  # the rest of what vLLM does when it forgets all
-            books.reset_cache()
+        with patches.applied("kv_transfer.keep_offloaded_blocks", manager, reset_cache=lambda: None):
+            books.reset_cache()  # the rest of what vLLM does when it forgets all
         books._current_batch_jobs_to_flush.clear()
 
 
@@ -97,8 +97,9 @@ def install(transfer: KVTransferConfig, device: str) -> None:
     for option, reason in LEFT_OUT.items():
         if extra.pop(option, None):
             log.warning("flag_without_effect", flag=f"--kv-transfer-config {option}", reason=reason)
-    # It names the memory, and each process has its own.
-    kv_transfer_state._sync_engine_id_across_tp = lambda vllm_config: None
+    patches.apply(
+        "kv_transfer.engine_id_per_process", kv_transfer_state, _sync_engine_id_across_tp=lambda vllm_config: None
+    )
     if device == "cpu":
         extra.update(COPIES_ON_CPU)
     else:

@@ -17,9 +17,9 @@ from vllm.multimodal.cache import processor_only_cache_from_config
 from vllm.renderers import base as renderers
 from vllm.v1.core.sched import output as planned
 
+from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.changed import changed
 
 log = structlog.get_logger(__name__)
 
@@ -72,7 +72,9 @@ def hint(complaint: str) -> str:
 
 def sent_whole() -> AbstractContextManager[None]:
     """While vLLM makes what turns messages into requests."""
-    return changed(renderers, processor_cache_from_config=processor_only_cache_from_config)
+    return patches.applied(
+        "frontend.processor_only_cache", renderers, processor_cache_from_config=processor_only_cache_from_config
+    )
 
 
 def keep_none(config: VllmConfig) -> None:
@@ -82,9 +84,6 @@ def keep_none(config: VllmConfig) -> None:
 
 
 def give_worker_all(config: VllmConfig) -> None:
-    """vLLM withholds from a worker the pictures whose tokens are computed, as most are after a change of the group.
-
-    Runner V1 is told of a request only once. If that loses its blocks later, to encode them again would end the rank.
-    """
+    """Send model runner V1 all images of a request, including those whose tokens are already computed."""
     if VLLM.uses_runner_v1(config):
-        planned.strip_covered_mm_data = lambda features, *_, **__: features
+        patches.apply("runner_v1.keep_mm_data", planned, strip_covered_mm_data=lambda features, *_, **__: features)

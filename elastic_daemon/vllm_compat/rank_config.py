@@ -8,6 +8,7 @@ from typing import Any
 
 from vllm.config import ParallelConfig, VllmConfig
 
+from elastic_daemon import patches
 from elastic_daemon.vllm_compat import kv_connectors, pictures
 from elastic_daemon.vllm_compat.changed import changed
 from elastic_daemon.vllm_compat.rank_plan import RankPlan, give_plan
@@ -49,7 +50,8 @@ class RankParallelConfig(ParallelConfig):
 def for_rank(config: VllmConfig, plan: RankPlan) -> VllmConfig:
     """Independent of that of all others."""
     own = copy.deepcopy(config)
-    own.__class__, own.parallel_config.__class__ = RankConfig, RankParallelConfig
+    patches.apply("config.rank_classes", own, __class__=RankConfig)
+    patches.apply("config.rank_classes", own.parallel_config, __class__=RankParallelConfig)
     give_plan(own, plan)
     kv_connectors.for_one_rank(own)
     pictures.keep_none(own)

@@ -41,8 +41,8 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
+from elastic_daemon import patches
 from elastic_daemon.errors import StartError
-from elastic_daemon.vllm_compat.changed import changed
 from elastic_daemon.vllm_compat.kv_connectors import silence_s
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
 
@@ -177,7 +177,7 @@ class ReadingWorker(NixlPullConnectorWorker):
             # computes, to the last one. What NIXL is to do happens when a step asks for it.
             processors = os.sched_getaffinity(0)
             quiet = functools.partial(base_worker.nixl_agent_config, enable_prog_thread=False)
-            with changed(base_worker, nixl_agent_config=quiet):
+            with patches.applied("kv_transfer.no_nixl_progress_thread", base_worker, nixl_agent_config=quiet):
                 super().__init__(vllm_config, engine_id, kv_cache_config)
             os.sched_setaffinity(0, processors)
         else:

@@ -7,6 +7,7 @@ from argparse import Namespace
 import structlog
 from vllm.config import ModelConfig, PassConfig, VllmConfig
 
+from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.speculation import step_by_step
@@ -77,7 +78,8 @@ def settle(args: Namespace, device: str) -> None:
 def _exchange_by_collectives(args: Namespace) -> None:
     """Kernels of some models read the memory of the other processes, and wait for them there. No abort ends these, and
     a process is alone while its model is built. vLLM has plain collectives for where it cannot use them."""
-    PassConfig.default_fi_allreduce_fusion_max_size_mb = staticmethod(dict)  # FlashInfer's, for no size of a group
+    no_sizes: object = staticmethod(dict)  # FlashInfer's, for no size of a group
+    patches.apply("tensor_parallel.no_fused_allreduce", PassConfig, default_fi_allreduce_fusion_max_size_mb=no_sizes)
     VLLM.shard_attention_by_heads(args)
     if args.enable_batch_sharded_sampling:
         args.enable_batch_sharded_sampling = False

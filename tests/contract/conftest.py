@@ -9,19 +9,33 @@ from types import SimpleNamespace
 
 import pytest
 
+from elastic_daemon.patches import registry
 from tests.contract.nvml_child import FABRIC, LISTEN, NvmlChild
 from watchdog.simulator import Simulator, build_libraries, create, driver_environment
 
 VLLM = importlib.util.find_spec("vllm")  # does not import it
 if VLLM is not None and not Path(str(VLLM.origin)).with_name("v1").joinpath("worker", "gpu_model_runner.py").exists():
     # Model runner V1, which vLLM 0.35 no longer has.
-    collect_ignore = ["test_runner_v1.py", "test_sampling.py", "test_seeds.py"]
+    collect_ignore = ["test_cpu_drafts.py", "test_runner_v1.py", "test_sampling.py", "test_seeds.py"]
 
 
 @pytest.fixture
 def empty_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     """Copies of experts are refused on a file system that is nine tenths full, as that of the tests may be."""
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1 << 40, used=0))
+
+
+@pytest.fixture
+def undo_patches(monkeypatch):
+    """Undo the permanent patches that a test applies."""
+    install = registry._install
+
+    def install_temporarily(patch_id, owner, name, replacement):
+        monkeypatch.setattr(owner, name, registry._stored(owner, name))
+        install(patch_id, owner, name, replacement)
+
+    monkeypatch.setattr(registry, "_installed", dict(registry._installed))
+    monkeypatch.setattr(registry, "_install", install_temporarily)
 
 
 @pytest.fixture(scope="session")

@@ -20,8 +20,8 @@ from vllm.platforms import current_platform
 from vllm.v1.engine.core import EngineCore
 
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.patches import cpu
 from elastic_daemon.placement import initial
-from elastic_daemon.rank import cpu
 from elastic_daemon.rank.experts import kernel_view
 from elastic_daemon.rank.experts.proof import Held, _output, _same, prove
 from elastic_daemon.rank.worker import executor_worker
@@ -49,44 +49,57 @@ def pass_over_map(experts, slot_of):
     experts.apply = lambda **given: apply(**{**given, "expert_map": own_map})
 
 
+def before_kernel(check):
+    """Call `check` with the kernel and its arguments whenever experts are computed."""
+    local_experts = cpu.local_experts
+
+    def checking(original):
+        apply = local_experts(original)
+
+        def checked(experts, **given):
+            check(experts, given)
+            apply(experts, **given)
+
+        return checked
+
+    cpu.local_experts = checking
+
+
 def bound(most):
     """As vLLM's kernels on a GPU, with a smaller number."""
-    kernel_view.MOST_IDS, apply = most, cpu.apply_local_experts
+    kernel_view.MOST_IDS = most
 
-    def bounded(experts, **given):
+    def check(_, given):
         assert max(given["global_num_experts"], given["topk_ids"].max() + 1) <= most
-        apply(experts, **given)
 
-    cpu.apply_local_experts = bounded
+    before_kernel(check)
 
 
 def want_multiples(of):
     """As FlashInfer's TRTLLM kernel for FP8, with another number, and from the first step on."""
     kernel_view.TrtLlmFp8ExpertsModular, kernel_view.TRTLLM_FP8_MULTIPLE = CPUUnquantizedExperts, of
-    apply = cpu.apply_local_experts
 
-    def checked(experts, **given):
+    def check(_, given):
         assert given["global_num_experts"] % of == 0
-        apply(experts, **given)
 
-    cpu.apply_local_experts = checked
+    before_kernel(check)
 
 
 def trust_ids():
     """As FlashInfer's CUTLASS kernel: it knows the ids of as many ranks as it is told of, and is tuned for these."""
     kernel_view.FlashInferExperts = CPUUnquantizedExperts
-    make, apply, tuned_for = CPUUnquantizedExperts.__init__, cpu.apply_local_experts, set()
+    make, tuned_for = CPUUnquantizedExperts.__init__, set()
 
     def made(experts, moe_config, *rest, **options):
         make(experts, moe_config, *rest, **options)
         experts.ep_size = moe_config.ep_size
 
-    def checked(experts, **given):
+    def check(experts, given):
         tuned_for.add(experts.ep_size)
         assert given["topk_ids"].max() < experts.ep_size * len(given["w1"]) and len(tuned_for) == 1
-        apply(experts, **given)
 
-    CPUUnquantizedExperts.__init__, cpu.apply_local_experts = made, checked
+    CPUUnquantizedExperts.__init__ = made
+    before_kernel(check)
 
 
 def choose_by_group():

@@ -6,10 +6,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 from vllm.config import AttentionConfig
+from vllm.model_executor.layers import utils
 from vllm.model_executor.layers.utils import dispatch_cpu_unquantized_gemm
 
+from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.rank.cpu_invariance import ROWS, multiply_heads_in_blocks, multiply_in_blocks, sigmoid
+from elastic_daemon.patches.batch_invariance import BLOCK_ROWS, blocked_bmm, blocked_gemm, sigmoid
 from elastic_daemon.vllm_compat.batch_invariance import VARIABLE, settle
 from tests.contract.families import FAMILIES
 from tests.contract.invariant_ranks import TAKEN_OVER_AT
@@ -65,22 +67,23 @@ def test_so_are_adapters_and_latent_attention_with_amx(monkeypatch, adapters, ba
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
-def test_a_wide_linear_layer_computes_a_row_alike_among_any_others(dtype):
+def test_a_wide_linear_layer_computes_a_row_alike_among_any_others(dtype, undo_patches):
     """Layers of the families above are too narrow for oneDNN to split their sums."""
     torch.manual_seed(0)
     layer, rows = (
         torch.nn.Linear(4096, 1024, dtype=dtype).requires_grad_(False),
-        torch.randn(3 * ROWS + 1, 4096).to(dtype),
+        torch.randn(3 * BLOCK_ROWS + 1, 4096).to(dtype),
     )
     expected = layer(rows)
     dispatch_cpu_unquantized_gemm(layer, remove_weight=False)
+    patches.wrap("invariance.cpu_gemm", utils, cpu_unquantized_gemm=blocked_gemm)
 
     def multiply(some):
-        return multiply_in_blocks(layer, some, layer.weight, layer.bias)
+        return utils.cpu_unquantized_gemm(layer, some, layer.weight, layer.bias)
 
     together = multiply(rows)
     torch.testing.assert_close(together, expected, atol=0.02, rtol=0.02)
-    for size in (1, 3, ROWS + 1):
+    for size in (1, 3, BLOCK_ROWS + 1):
         assert torch.equal(torch.cat([multiply(some) for some in rows.split(size)]), together)
     assert torch.equal(multiply(rows.view(7, 7, -1)), together.view(7, 7, -1))
     assert multiply(rows[:0]).shape == (0, 1024)
@@ -89,18 +92,18 @@ def test_a_wide_linear_layer_computes_a_row_alike_among_any_others(dtype):
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
 def test_heads_compute_a_token_alike_among_any_others(dtype):
     torch.manual_seed(0)
-    tokens, weights = torch.randn(3 * ROWS + 1, 4, 512).to(dtype), torch.randn(4, 512, 128).to(dtype)
+    tokens, weights = torch.randn(3 * BLOCK_ROWS + 1, 4, 512).to(dtype), torch.randn(4, 512, 128).to(dtype)
 
     def multiply(some):
         out = some.new_empty(len(some), 4, 128)
-        multiply_heads_in_blocks(some.transpose(0, 1), weights, out=out.transpose(0, 1))
+        blocked_bmm(some.transpose(0, 1), weights, out=out.transpose(0, 1))
         return out
 
     together = multiply(tokens)
     torch.testing.assert_close(together, torch.einsum("thi,hio->tho", tokens, weights), atol=0.02, rtol=0.02)
-    for size in (1, 3, ROWS + 1):
+    for size in (1, 3, BLOCK_ROWS + 1):
         assert torch.equal(torch.cat([multiply(some) for some in tokens.split(size)]), together)
-    unsized = multiply_heads_in_blocks(tokens.transpose(0, 1), weights, out=tokens.new_empty(0))
+    unsized = blocked_bmm(tokens.transpose(0, 1), weights, out=tokens.new_empty(0))
     assert torch.equal(unsized.transpose(0, 1), together)
 
 

@@ -9,6 +9,7 @@ from importlib.util import find_spec
 from types import SimpleNamespace
 
 import pytest
+from structlog.testing import capture_logs
 
 from elastic_daemon.rank import compilers
 from elastic_daemon.rank.heartbeat import NoPage
@@ -41,12 +42,21 @@ def test_a_static_method_stays_one(monkeypatch):
         compile_many = staticmethod(list)
 
     monkeypatch.setitem(sys.modules, "library", SimpleNamespace(Runtime=Runtime))
-    monkeypatch.setattr(compilers, "ENTRIES", (("library:Runtime", "compile_many"),))
+    monkeypatch.setattr(compilers, "ENTRIES", ("library:Runtime.compile_many",))
     monkeypatch.setattr(compilers, "show_stacks", lambda: None)
     told = threading.Event()
     compilers.Compilers(NoPage(), told.set).watch(serves=False)
     assert Runtime().compile_many("ab") == ["a", "b"]
     assert told.is_set()
+
+
+def test_a_compiler_of_another_version_is_only_logged(monkeypatch):
+    monkeypatch.setitem(sys.modules, "library", SimpleNamespace(Runtime=object))
+    monkeypatch.setattr(compilers, "ENTRIES", ("library:Runtime.compile_many", "library:Renamed.prepare"))
+    monkeypatch.setattr(compilers, "show_stacks", lambda: None)
+    with capture_logs() as logs:
+        compilers.Compilers(NoPage(), int).watch(serves=False)
+    assert [(line["event"], line["compiler"]) for line in logs] == [("compiler_not_watched", "library")] * 2
 
 
 @pytest.mark.parametrize(("longest_s", "told"), [(60, True), (0, False)])

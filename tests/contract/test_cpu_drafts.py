@@ -7,7 +7,7 @@ import torch
 from vllm.platforms import current_platform
 from vllm.v1.sample import rejection_sampler
 
-from elastic_daemon.rank.runner_v1.cpu_drafts import enable_drawn_drafts
+from elastic_daemon.patches.runner_v1 import fix_cpu_rejection_sampler
 
 pytestmark = [pytest.mark.contract, pytest.mark.filterwarnings("ignore:.*reduce_op. is deprecated")]
 
@@ -42,12 +42,10 @@ def first_tokens(drafter_draws):
 
 
 @pytest.fixture(autouse=True)
-def as_in_a_rank(monkeypatch):
+def as_in_a_rank(undo_patches):
     current_platform.import_kernels()
     current_platform.register_triton_kernel_overrides()
-    for name in ("apply_top_k_top_p", "expand_batch_to_tokens", "rejection_sample"):
-        monkeypatch.setattr(rejection_sampler, name, getattr(rejection_sampler, name))
-    enable_drawn_drafts()
+    fix_cpu_rejection_sampler()
 
 
 def test_a_step_may_have_no_drafts_left():

@@ -16,8 +16,9 @@ from vllm.model_executor.layers.fused_moe.expert_map_manager import determine_ex
 from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedExperts
 from vllm.model_executor.layers.fused_moe.router import base_router
 
-from elastic_daemon.rank.cpu import apply_local_experts, enable_expert_parallelism, map_to_physical_and_record
-from elastic_daemon.rank.groups.partial_sums import partial_sums
+from elastic_daemon.patches import cpu
+from elastic_daemon.patches.cpu import local_experts, map_to_physical_and_record
+from elastic_daemon.patches.exact_sums import partial_sums
 
 pytestmark = pytest.mark.contract
 
@@ -109,6 +110,7 @@ def test_ids_of_no_expert_stay_none_and_are_not_counted(case: dict[str, Any], da
 
 
 HIDDEN, INTERMEDIATE = 64, 32
+apply_local_experts = local_experts(CPUUnquantizedExperts.apply)
 
 
 def moe_reference(x: torch.Tensor, w13: torch.Tensor, w2: torch.Tensor, weights: Any, ids: Any) -> torch.Tensor:
@@ -194,7 +196,7 @@ def test_partial_sums_make_the_whole_where_tokens_are_weighted_before_their_expe
 
 
 def test_exact_sums_are_the_same_however_many_ranks_share_the_experts(monkeypatch):
-    monkeypatch.setattr(partial_sums, "wanted", True)
+    monkeypatch.setattr(partial_sums, "exact", True)
     torch.manual_seed(0)
     experts, tokens = 8, 9
     w13, w2 = torch.randn((experts, 2 * INTERMEDIATE, HIDDEN)), torch.randn((experts, HIDDEN, INTERMEDIATE))
@@ -243,11 +245,12 @@ def test_a_token_without_expert_adds_zero() -> None:
     assert torch.equal(output, torch.zeros_like(output))
 
 
-def test_installing_twice_is_installing_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(base_router, "eplb_map_to_physical_and_record", None)
-    monkeypatch.setattr(CPUUnquantizedExperts, "apply", CPUUnquantizedExperts.apply)
-    enable_expert_parallelism()
-    enable_expert_parallelism()
+def test_installing_twice_is_installing_once(undo_patches: None) -> None:
+    original = CPUUnquantizedExperts.apply
+    cpu.install()
+    installed = CPUUnquantizedExperts.apply
+    cpu.install()
     assert base_router.eplb_map_to_physical_and_record is map_to_physical_and_record
-    assert CPUUnquantizedExperts.apply is apply_local_experts
+    assert CPUUnquantizedExperts.apply is installed is not original
+    assert installed.__code__ is apply_local_experts.__code__
     test_a_rank_without_a_token_for_it_adds_zero()

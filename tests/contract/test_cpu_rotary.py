@@ -8,7 +8,7 @@ from vllm.config import CompilationConfig, VllmConfig, set_current_vllm_config
 from vllm.model_executor.layers.rotary_embedding.base import RotaryEmbedding
 from vllm.platforms import current_platform
 
-from elastic_daemon.rank.cpu_rotary import rotate_all_heads
+from elastic_daemon.patches import cpu
 
 pytestmark = pytest.mark.contract
 
@@ -17,11 +17,10 @@ TOKENS = 7
 
 
 @pytest.fixture
-def embedding(monkeypatch: pytest.MonkeyPatch) -> RotaryEmbedding:
+def embedding(undo_patches: None) -> RotaryEmbedding:
     """Of a model that is not compiled, as those of ranks on CPU."""
     current_platform.import_kernels()
-    monkeypatch.setattr(RotaryEmbedding, "forward_cpu", RotaryEmbedding.forward_cpu)
-    rotate_all_heads()
+    cpu.install()
     with set_current_vllm_config(VllmConfig(compilation_config=CompilationConfig(mode=0, custom_ops=["all"]))):
         return RotaryEmbedding(SIZE, SIZE, 128, 10000.0, is_neox_style=False, dtype=torch.float32)
 

@@ -16,12 +16,10 @@ import pytest
 from vllm.v1.engine.core import DPEngineCoreProc
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.policy import PATIENCE_S
 from elastic_daemon.errors import ElasticError, Fenced, PeerLost
 from elastic_daemon.host.fence_word import FenceWord
 from elastic_daemon.placement import Placement
 from elastic_daemon.rank.core import ElasticEngineCore, Parking
-from elastic_daemon.rank.heartbeat import NoPage, Steps
 from elastic_daemon.rank.idle_steps import IdleSteps
 from elastic_daemon.wire.rank_messages import Call
 
@@ -76,18 +74,6 @@ def test_a_busy_rank_says_so_when_it_is_fenced(core):
     core.worker, core._control, core._steps.busy_s = SimpleNamespace(abort=int), SimpleNamespace(send=sent.append), 9.0
     core._break_free(5)
     assert sent == [p.RankBusy(1, 2, 5, 9.0)]
-
-
-def test_masks_are_announced_and_none_is_made_for_a_void_step(core, word):
-    class Scheduler:
-        def get_grammar_bitmask(self, step):
-            return core._steps.busy_s
-
-    core.scheduler, core._steps = Scheduler(), Steps(NoPage())
-    step = SimpleNamespace(has_structured_output_requests=True)
-    assert core._masks(step) == PATIENCE_S
-    word.fence(5)
-    assert (core._masks(step), core._steps.busy_s) == (None, 0)
 
 
 def test_who_loses_a_peer_keeps_its_connections_until_the_epoch_is_void(core: Any, word: FenceWord) -> None:

@@ -6,7 +6,8 @@ import pytest
 import torch
 from vllm.model_executor.layers.fused_moe.config import FusedMoEQuantConfig
 
-from elastic_daemon.rank.experts import exact_sums, exchange
+from elastic_daemon.patches import exact_sums
+from elastic_daemon.rank.experts import exchange
 from tests import nursery
 
 pytestmark = pytest.mark.contract
@@ -52,7 +53,7 @@ def words(*, defers=False, width=256, kernel=SimpleNamespace, method=(), **quant
 
 def test_each_form_has_its_own_words(monkeypatch):
     class Exact(SimpleNamespace):
-        moe_sum = exact_sums._moe_sum
+        moe_sum = exact_sums.exact_moe_sum
 
     forms = [
         words(),

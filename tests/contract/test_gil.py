@@ -12,7 +12,7 @@ from torch._inductor.runtime.triton_heuristics import StaticTritonCompileResult
 from torch._inductor.triton_bundler import TritonBundle, TritonBundler
 from vllm.v1.worker.workspace import WorkspaceManager
 
-from elastic_daemon.rank import gil
+from elastic_daemon.patches import gil
 from tests.contract.gpu_workers import copy_of_gpu_worker
 
 pytestmark = pytest.mark.contract
@@ -24,14 +24,14 @@ def freed(monkeypatch):
     calls = []
     monkeypatch.setattr(torch.accelerator, "empty_cache", lambda: calls.append("with the GIL"))
     monkeypatch.setattr(torch.cuda, "empty_cache", lambda: calls.append("without"))
-    monkeypatch.delenv(gil.STATIC_VARIABLE, raising=False)
+    monkeypatch.delenv(gil.STATIC_LAUNCHER_VARIABLE, raising=False)
     with inductor.patch(use_static_cuda_launcher=True):
         yield calls
 
 
 def worker_of(monkeypatch, peers):
     module = copy_of_gpu_worker(monkeypatch)
-    module.exact_sums, module.gpu_invariance, module.alone = MagicMock(), MagicMock(), contextlib.nullcontext
+    module.exact_sums, module.batch_invariance, module.alone = MagicMock(), MagicMock(), contextlib.nullcontext
     module.rank_plan, module.VLLM = MagicMock(), SimpleNamespace(uses_runner_v1=lambda _: False)
     monkeypatch.setattr(module.Worker, "init_device", lambda _: None)
     worker = object.__new__(module.ElasticGPUWorker)
@@ -53,7 +53,7 @@ def test_no_kernel_is_compiled_for_the_static_launcher():
     with inductor.patch(strict_static_cuda_launcher=True):  # it then says why it cannot take a kernel
         with pytest.raises(Exception, match="device"):
             StaticTritonCompileResult.can_statically_launch(*kernel)
-        gil.release_in_waits({})
+        gil.install({})
         assert StaticTritonCompileResult.can_statically_launch(*kernel) is None
 
 
@@ -62,27 +62,27 @@ def test_none_is_taken_from_a_cache(monkeypatch):
     monkeypatch.setattr(TritonBundler, "load_autotuners", lambda kept: kept)
     bundle, key = TritonBundle([], ["static"]), inductor.save_config_portable()
     assert TritonBundler.read_and_emit(bundle).statically_launched_kernel_names == ["static"]
-    gil.release_in_waits({})
+    gil.install({})
     assert TritonBundler.read_and_emit(bundle).statically_launched_kernel_names == []
     assert inductor.save_config_portable() != key
 
 
-@pytest.mark.parametrize("name", [*gil.STATIC_OPTIONS, gil.STATIC_VARIABLE, None])
+@pytest.mark.parametrize("name", [*gil.STATIC_LAUNCHER_OPTIONS, gil.STATIC_LAUNCHER_VARIABLE, None])
 def test_who_asks_for_it_is_told(monkeypatch, name):
     options = {"combo_kernels": True}
-    if name == gil.STATIC_VARIABLE:
+    if name == gil.STATIC_LAUNCHER_VARIABLE:
         monkeypatch.setenv(name, "1")
     elif name:
         options[name] = True
     with capture_logs() as logs:
-        gil.release_in_waits(options)
+        gil.install(options)
     assert [(line["event"], name in line["flag"]) for line in logs] == [("flag_without_effect", True)] * bool(name)
     with inductor.patch(options):  # as vLLM does
         assert inductor.combo_kernels and not inductor.use_static_triton_launcher
 
 
 def test_scratch_memory_grows_without_the_gil(freed):
-    gil.release_in_waits({})
+    gil.install({})
     manager = WorkspaceManager(torch.device("cpu"))
     for size in (1 << 10, 1 << 20):
         manager.get_simultaneous(((size,), torch.uint8))

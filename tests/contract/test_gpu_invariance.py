@@ -17,9 +17,10 @@ from vllm.v1.attention.backends.mla.cpu_mla import CPUMLABackend
 from vllm.v1.attention.backends.utils import split_decodes_and_prefills
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.rank.gpu_invariance import VARIABLE, nccl_unpinned, settle
+from elastic_daemon.patches.batch_invariance import nccl_channels_unpinned, prepare_gpu_model
 from elastic_daemon.rank.step_cost import StepCost
 from elastic_daemon.vllm_compat import batch_invariance
+from elastic_daemon.vllm_compat.batch_invariance import VARIABLE
 from elastic_daemon.vllm_compat.by_version import VLLM
 
 pytestmark = pytest.mark.contract
@@ -59,7 +60,7 @@ def test_latent_attention_computes_all_tokens_in_one_way(monkeypatch, variable, 
     monkeypatch.setenv(VARIABLE, variable)
     backend, projection = backend_like_flash_attention(), bare(torch.nn.Linear, _use_min_latency_gemm=True)
     with capture_logs() as logs:
-        settle(CONFIG, torch.nn.Sequential(projection, bare(MLAAttention, attn_backend=backend)))
+        prepare_gpu_model(CONFIG, torch.nn.Sequential(projection, bare(MLAAttention, attn_backend=backend)))
     assert (prefills(backend) == 1) is projection._use_min_latency_gemm is as_in_stock
     assert not logs
 
@@ -81,7 +82,9 @@ def test_a_rank_is_given_the_time_for_that(monkeypatch):
 
 def test_a_kernel_that_cannot_do_that_is_named_once():
     with capture_logs() as logs:
-        settle(CONFIG, torch.nn.Sequential(*(bare(MLAAttention, attn_backend=CPUMLABackend) for _ in range(2))))
+        prepare_gpu_model(
+            CONFIG, torch.nn.Sequential(*(bare(MLAAttention, attn_backend=CPUMLABackend) for _ in range(2)))
+        )
     assert [(line["event"], line["reason"].split()[0]) for line in logs] == [("tokens_may_differ", "CPU_MLA")]
     assert prefills(CPUMLABackend) == 1
 
@@ -152,7 +155,7 @@ def test_layers_that_have_other_tiles_all_the_same_are_named_once(version, windo
     kernel = SimpleNamespace(vllm_flash_attn_version=version) if version else object()
     layer = {"impl": kernel, "head_size": 128, "sliding_window": window, "kv_cache_dtype": "auto"}
     with capture_logs() as logs:
-        settle(CONFIG, torch.nn.Sequential(bare(Attention, **layer), bare(Attention, **layer)))
+        prepare_gpu_model(CONFIG, torch.nn.Sequential(bare(Attention, **layer), bare(Attention, **layer)))
     assert [line["event"] for line in logs if "a sliding window" in line["reason"]] == ["tokens_may_differ"] * named
 
 
@@ -165,10 +168,10 @@ def test_nccl_keeps_its_channels(monkeypatch):
 
     monkeypatch.setattr(nccl, "_unpinned_env", None)
     assert "NCCL_MAX_NCHANNELS" in entered()
-    with nccl_unpinned():
+    with nccl_channels_unpinned():
         assert entered() == {"NCCL_LAUNCH_MODE"}
 
 
 def test_recurrent_layers_are_refused():
-    with pytest.raises(ConfigError, match=r"no kernels for these recurrent layers \(MAMBA2_ATTN\).*unset it"):
-        settle(CONFIG, bare(MambaMixer2))
+    with pytest.raises(ConfigError, match=f"{VARIABLE}.*MAMBA2_ATTN"):
+        prepare_gpu_model(CONFIG, bare(MambaMixer2))

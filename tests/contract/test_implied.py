@@ -11,6 +11,7 @@ from vllm.config import EngramConfig
 from vllm.config.attention import HiSparseConfig
 from vllm.config.watermarking import WatermarkConfig
 
+from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from elastic_daemon.vllm_compat import implied
@@ -124,7 +125,7 @@ def test_inputs_of_convolutions_stay_in_a_window(options, hits, at_risk):
     flags = ("--hf-overrides", json.dumps(options), f"--{'' if hits else 'no-'}enable-prefix-caching")
     with structlog.testing.capture_logs() as logs:
         config = configured("--disable-hybrid-kv-cache-manager", *flags)
-    replaced = at_risk and VLLM.copies_unwritten_blocks
+    replaced = at_risk and patches.is_needed("scheduler.unwritten_blocks")
     assert config.scheduler_config.disable_hybrid_kv_cache_manager is not replaced
     assert sum(line.get("flag") == "--disable-hybrid-kv-cache-manager" for line in logs) == replaced
 

@@ -29,7 +29,7 @@ def test_only_the_engine_and_the_front_end_import_vllm() -> None:
     package = ROOT / "elastic_daemon"
     importers = {path.relative_to(package) for path in package.rglob("*.py") if "vllm" in imported(path)}
     assert importers, "the scan finds nothing: it is broken"
-    others = {str(path) for path in importers if path.parts[0] not in ("frontend", "rank", "vllm_compat")}
+    others = {str(path) for path in importers if path.parts[0] not in ("frontend", "patches", "rank", "vllm_compat")}
     assert others == set()
 
 
@@ -39,7 +39,9 @@ def test_the_watchdog_knows_nothing_of_the_daemon() -> None:
     assert {path.name for path in files if {"elastic_daemon", "vllm"} & imported(path)} == set()
 
 
-@pytest.mark.parametrize("module", ["elastic_daemon.supervisor.supervisor", "elastic_daemon.cli", "watchdog"])
+@pytest.mark.parametrize(
+    "module", ["elastic_daemon.supervisor.supervisor", "elastic_daemon.patches", "elastic_daemon.cli", "watchdog"]
+)
 def test_importing_the_supervisor_does_not_import_vllm(module: str) -> None:
     script = f"import sys, {module}; print(sorted({{'vllm', 'torch'}} & sys.modules.keys()))"
     ended = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)

@@ -7,7 +7,7 @@ import torch
 from vllm.multimodal.inputs import MultiModalBatchedField, MultiModalFieldElem, MultiModalKwargsItem
 from vllm.v1.worker.gpu.mm.encoder_runner import EncoderRunner
 
-from elastic_daemon.rank.invariant_encoders import one_by_one
+from elastic_daemon.patches.batch_invariance import encode_items_separately
 
 pytestmark = pytest.mark.contract
 
@@ -28,6 +28,8 @@ def batches_of(encode):
     return batches
 
 
-def test_pictures_of_a_step_are_encoded_one_by_one():
-    assert batches_of(one_by_one(EncoderRunner.execute_mm_encoder)) == [1, 1, 1]
-    assert batches_of(EncoderRunner.execute_mm_encoder) == [3]
+def test_pictures_of_a_step_are_encoded_one_by_one(undo_patches):
+    original = EncoderRunner.execute_mm_encoder
+    encode_items_separately()
+    assert batches_of(EncoderRunner.execute_mm_encoder) == [1, 1, 1]
+    assert batches_of(original) == [3]

@@ -7,12 +7,13 @@ import torch
 from vllm.v1.sample.ops import topk_topp_sampler as sampler
 from vllm.v1.sample.ops import topk_topp_triton as kernels
 
-from elastic_daemon.rank import invariant_sampling
+from elastic_daemon import patches
+from elastic_daemon.patches.batch_invariance import mask_top_p_per_row
 from elastic_daemon.vllm_compat.by_version import VLLM
 
 pytestmark = [
     pytest.mark.contract,
-    pytest.mark.skipif(not VLLM.masks_by_the_size_of_a_step, reason="it has one kernel for all steps"),
+    pytest.mark.skipif(not patches.is_needed("invariance.top_p"), reason="it has one kernel for all steps"),
 ]
 
 WORDS, MULTIPROCESSORS = 256, 132
@@ -63,7 +64,7 @@ def test_vllm_chooses_by_the_size_of_the_step(ways):
 @pytest.mark.parametrize("with_k", [False, True])
 def test_each_row_is_masked_as_if_it_were_alone(ways, with_k):
     alone = [way for way, *_ in ways(1, with_k)[0]]
-    invariant_sampling.install()
+    mask_top_p_per_row()
     for rows in SIZES:
         for number, row in enumerate(ways(rows, with_k)):
             assert row == [(way, number + 1 if with_k else None, pytest.approx(1 / (number + 2))) for way in alone]

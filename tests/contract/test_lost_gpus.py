@@ -53,7 +53,7 @@ def prepared(ask, *arguments):
 ZYGOTE = """
 import torch
 from vllm.third_party import pynvml as theirs
-from elastic_daemon.vllm_compat.lost_gpus import pass_over_lost_gpus
+from elastic_daemon.patches import nvml
 def minor(find, *names):
     theirs.nvmlInit()
     try:
@@ -152,7 +152,7 @@ def test_vllm_and_torch_hear_of_gpus_that_answer(simulator, tmp_path):
     with NvmlChild({**driver_environment(tmp_path), "CUDA_VISIBLE_DEVICES": ",".join(uuids)}, start=False) as zygote:
         zygote(ZYGOTE, wait_s=150)
         assert zygote("torch.cuda._device_count_nvml()") == -1, "it would ask CUDA"
-        zygote("pass_over_lost_gpus()")
+        zygote("nvml.install()")
         assert zygote("torch.cuda._device_count_nvml()") == 3
         assert zygote("torch.cuda._raw_device_count_nvml()") == 4
         assert zygote(by_index) == [1, 1, 2, 3]

@@ -11,9 +11,9 @@ import structlog
 import torch
 from vllm.distributed import parallel_state
 
+from elastic_daemon.patches.exact_sums import partial_sums
 from elastic_daemon.rank.groups import epoch_groups
 from elastic_daemon.rank.groups.epoch_groups import Done, EpochCommunicator, EpochGroup
-from elastic_daemon.rank.groups.partial_sums import partial_sums
 from elastic_daemon.rank.groups.sharded import ExactCommunicator, Shard, ShardedGroups
 
 TOKENS, CHOSEN, WIDTH = 5, 8, 400
@@ -23,7 +23,7 @@ TOKENS, CHOSEN, WIDTH = 5, 8, 400
 def as_it_was(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(epoch_groups, "get_forward_context", lambda: SimpleNamespace(dp_metadata=None))
     yield
-    partial_sums.wanted = False
+    partial_sums.exact = False
 
 
 class Others:
@@ -46,7 +46,7 @@ def home(parts: list[torch.Tensor], exact: bool) -> torch.Tensor:
     )
     own = rounded[0].repeat(len(parts), 1)  # it has something to say of the tokens of all ranks
     if exact:
-        partial_sums.leave(own, sums[0].repeat(len(parts), 1))
+        partial_sums.put(own, sums[0].repeat(len(parts), 1))
     return EpochCommunicator(cast(EpochGroup, group)).combine(own)
 
 
@@ -93,24 +93,24 @@ def test_four_shards_have_one_sum_in_any_order(kind, alike):
 )
 def test_only_who_needs_it_adds_exactly(monkeypatch, invariant, wanted, shards, exact):
     """A rank on CPU that wants exact sums has switched the variable off by then."""
-    monkeypatch.setattr(partial_sums, "wanted", wanted)
+    monkeypatch.setattr(partial_sums, "exact", wanted)
     monkeypatch.setenv("VLLM_BATCH_INVARIANT", invariant)
     monkeypatch.setattr(ShardedGroups, "take_over", lambda _: None)
     monkeypatch.setattr(parallel_state, "_TP", SimpleNamespace(destroy=lambda: None))
-    monkeypatch.setattr(partial_sums, "shards", partial_sums.shards)
+    monkeypatch.setattr(partial_sums, "tp_group", partial_sums.tp_group)
     ShardedGroups.install_shard(0, 2, Shard(0, shards), torch.device("cpu"))
     assert isinstance(parallel_state.get_tp_group().device_communicator, ExactCommunicator) is exact
 
 
 def test_what_another_layer_has_left_is_not_taken() -> None:
     rounded, other = torch.ones(2, TOKENS, WIDTH)
-    partial_sums.leave(other, other.double())
+    partial_sums.put(other, other.double())
     assert partial_sums.take(rounded) is rounded
     assert partial_sums.take(other) is other
 
 
 def test_kernels_that_round_are_named_once() -> None:
-    partial_sums.wanted = True
+    partial_sums.exact = True
     with structlog.testing.capture_logs() as logs:
         for _ in range(3):
             partial_sums.take(torch.ones(1))

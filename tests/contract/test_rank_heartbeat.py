@@ -408,7 +408,7 @@ def test_so_are_the_tokens_that_new_requests_list(listed):
 def test_so_are_adapters_that_may_have_to_be_loaded():
     adapters = {"a": SimpleNamespace(lora_name="a"), "b": SimpleNamespace(lora_name="b"), "-": None}
     steps = Steps(NoPage(), cost=StepCost(adapter_s={"a": 2.0, "b": 3.0}))
-    steps.announce_work_of(Mock(requests={name: SimpleNamespace(lora_request=one) for name, one in adapters.items()}))
+    steps.track_requests({name: SimpleNamespace(lora_request=one) for name, one in adapters.items()})
 
     def asked(names):
         steps.launch(scheduled(dict.fromkeys(names, 1)))
@@ -421,16 +421,16 @@ def test_so_are_adapters_that_may_have_to_be_loaded():
     assert asked("a") == 2, "its step may have been cut before it was loaded"
 
 
-def arrive(scheduler, requests, tokens):
+def arrive(held, queue, requests, tokens):
     for number in range(requests):
-        scheduler.requests[number] = SimpleNamespace(num_tokens=tokens)
-        scheduler.add_request(scheduler.requests[number])
+        queue[number] = SimpleNamespace(num_tokens=tokens)
+        held.add(queue[number])
 
 
 def test_a_long_queue_is_counted_anew_only_now_and_then():
-    held = HeldTokens(scheduler := Mock(requests={}))
-    arrive(scheduler, 4 * REQUESTS_A_STEP, 10)
-    scheduler.requests[0].num_tokens += 5
+    held = HeldTokens(queue := {})
+    arrive(held, queue, 4 * REQUESTS_A_STEP, 10)
+    queue[0].num_tokens += 5
     assert [held.in_step() - 40 * REQUESTS_A_STEP for _ in range(5)] == [0, 0, 0, 5, 5]
 
 
@@ -444,30 +444,29 @@ def test_so_is_the_work_of_the_scheduler_but_only_while_it_lasts(tmp_path, reque
     steps = Steps(page)
     with PageReader(page.path) as reader:
 
-        def asked(*_):
+        def asked():
             return reader.read().allowance_ns / 1e9, steps.busy_s
 
-        def update(*_):
-            scheduler.finish_requests("0")  # as vLLM does with one that has failed
-            return asked()
-
-        scheduler = Mock(requests={}, schedule=asked, update_from_output=update, finish_requests=asked)
-        steps.announce_work_of(scheduler)
-        arrive(scheduler, requests, tokens)
-        for work in (scheduler.schedule, scheduler.update_from_output, scheduler.finish_requests):
-            assert work() == pytest.approx((expected_s, expected_s))
+        steps.track_requests(queue := {})
+        arrive(steps.held_tokens, queue, requests, tokens)
+        for new_step in (True, False):
+            with steps.scheduling(new_step):
+                with steps.scheduling():  # as when vLLM finishes a failed request during its update
+                    pass
+                assert asked() == pytest.approx((expected_s, expected_s))
             assert asked() == (0, 0)
 
 
 def test_a_look_for_garbage_is_allowed_for_as_long_as_many_tokens_wait(tmp_path):
     page = HeartbeatWriter(tmp_path, 0, 1)
-    steps, scheduler = Steps(page), Mock(requests={})
-    steps.announce_work_of(scheduler)
+    steps = Steps(page)
+    steps.track_requests(queue := {})
     with PageReader(page.path) as reader:
         for requests, expected_s in ((2020, 3.0), (0, 0.0), (700, 1.0)):
-            scheduler.requests.clear()
-            arrive(scheduler, requests, 30_000)
-            scheduler.schedule()
+            queue.clear()
+            arrive(steps.held_tokens, queue, requests, 30_000)
+            with steps.scheduling(new_step=True):
+                pass
             assert (reader.read().allowance_ns / 1e9, steps.busy_s) == pytest.approx((expected_s, expected_s))
         steps.forget()
         assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)

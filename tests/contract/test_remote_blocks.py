@@ -392,6 +392,16 @@ def test_a_rank_can_be_met_after_a_wrong_question(wrong, answer, monkeypatch):
         stop.set()
 
 
+def test_nixl_runs_no_progress_thread_on_cpu(monkeypatch):
+    world, configs = ConnectedWorld(ElasticScheduler, monkeypatch, 0, "kv_consumer"), []
+    monkeypatch.setattr(
+        base_worker, "NixlWrapper", lambda name, config: configs.append(config) or Nixl(world.network, name)
+    )
+    config, kv_cache = world.settings
+    remote_blocks.ReadingWorker(config, "engine", kv_cache).shutdown()
+    assert {config.enable_prog_thread for config in configs} == {False}
+
+
 def test_a_rank_needs_no_new_thread_to_meet_a_server(monkeypatch):
     worker = ConnectedWorld(ElasticScheduler, monkeypatch, 0, "kv_consumer").worker.connector_worker
     monkeypatch.setattr(threading.Thread, "start", lambda _: pytest.fail("a thread was started"))

@@ -13,11 +13,14 @@ pytestmark = [pytest.mark.contract, pytest.mark.skipif(not VLLM.has_runner_v1, r
 WORDS, FILLER, TOKENS = 10, 9, 24
 
 
-@pytest.fixture(scope="module")
-def kinds():
-    from elastic_daemon.rank.runner_v1.thinking import ResumableThinking
+@pytest.fixture
+def kinds(undo_patches):
+    from vllm.v1.sample import thinking_budget_state
 
-    return ResumableThinking.__base__, ResumableThinking
+    from elastic_daemon.patches import runner_v1
+
+    runner_v1.install()
+    return runner_v1.ResumableThinkingBudget.__base__, thinking_budget_state.ThinkingBudgetStateHolder
 
 
 def batch_of(kind, marks, prompt, budgets):
@@ -75,6 +78,6 @@ def test_a_budget_stays_with_its_request_when_rows_move(kinds, budgets, move):
 
 
 def test_long_thought_is_not_gone_through_token_by_token():
-    from elastic_daemon.rank.runner_v1.thinking import turning_points
+    from elastic_daemon.patches.runner_v1 import turning_points
 
     assert turning_points([1, *[FILLER] * 30000, 4], [1], [4, 3]) == [0, 1, 30000, 30001]

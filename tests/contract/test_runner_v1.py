@@ -11,7 +11,7 @@ from vllm.v1.worker import gpu_model_runner
 from vllm.v1.worker.cpu_model_runner import CPUModelRunner
 from vllm.v1.worker.gpu_model_runner import GPUModelRunner
 
-from elastic_daemon.rank.runner_v1.request_state import ResumableRequestState
+from elastic_daemon.patches import runner_v1
 from elastic_daemon.vllm_compat.resume import resuming_params
 from tests.contract.test_vllm_symbols import calls
 
@@ -24,7 +24,8 @@ def test_model_runner_builds_request_states_by_their_global_name() -> None:
     assert CPUModelRunner._update_states is GPUModelRunner._update_states
 
 
-def test_request_states_start_with_the_output_of_a_resumed_request() -> None:
+def test_request_states_start_with_the_output_of_a_resumed_request(undo_patches: None) -> None:
+    runner_v1.install()
     (made,) = calls(GPUModelRunner._update_states, "CachedRequestState")
     keywords = {str(keyword.arg): None for keyword in made.keywords}
     assert {"sampling_params", "output_token_ids", "prompt_token_ids"} <= keywords.keys()
@@ -37,7 +38,9 @@ def test_request_states_start_with_the_output_of_a_resumed_request() -> None:
         "num_computed_tokens": 0,
         "output_token_ids": [],
     }
-    resumed = ResumableRequestState(**{**fields, "sampling_params": resuming_params(SamplingParams(), [7, 8])})
+    resumed = gpu_model_runner.CachedRequestState(
+        **{**fields, "sampling_params": resuming_params(SamplingParams(), [7, 8])}
+    )
     assert [resumed.get_token_id(index) for index in range(resumed.num_tokens)] == [1, 2, 7, 8]
-    fresh = ResumableRequestState(**{**fields, "sampling_params": SamplingParams()})
+    fresh = gpu_model_runner.CachedRequestState(**{**fields, "sampling_params": SamplingParams()})
     assert (fresh.num_tokens, fresh.output_token_ids) == (2, [])

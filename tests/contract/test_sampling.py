@@ -11,7 +11,7 @@ import torch
 from torch._dynamo.utils import counters
 from vllm.v1.sample import sampler
 
-from elastic_daemon.rank.runner_v1.sampling import enable_sampling_without_compilation
+from elastic_daemon.patches import runner_v1
 
 pytestmark = pytest.mark.contract
 
@@ -24,9 +24,9 @@ def test_vllm_calls_it_by_its_global_name() -> None:
     assert "batched_count_greater_than" in names(inspect.unwrap(sampler.Sampler.gather_logprobs).__code__)
 
 
-def test_it_gives_what_it_should_and_compiles_nothing() -> None:
-    enable_sampling_without_compilation()
-    enable_sampling_without_compilation()
+def test_it_gives_what_it_should_and_compiles_nothing(undo_patches: None) -> None:
+    runner_v1.install()
+    runner_v1.install()
     counters.clear()
     logprobs = torch.tensor([[-1.0, -2.0, -3.0], [-3.0, -1.0, -2.0]])
     ranks = sampler.batched_count_greater_than(logprobs, torch.tensor([[-2.0], [-1.0]]))

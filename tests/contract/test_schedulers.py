@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import zip_longest
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,12 +18,17 @@ from vllm.utils.hashing import sha256
 from vllm.v1.core.encoder_cache_manager import EncoderCacheManager
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.engine import EngineCoreEventType
 from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
 
+from elastic_daemon.controller.policy import PATIENCE_S
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.rank import held_tokens
+from elastic_daemon.rank.heartbeat import NoPage, Steps
 from elastic_daemon.rank.scheduler import ElasticAsyncScheduler, ElasticScheduler
+from elastic_daemon.rank.step_cost import StepCost
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.changed import changed
 from elastic_daemon.vllm_compat.configure import configure
@@ -95,6 +101,33 @@ def test_requests_keep_what_came_back_and_nothing_else(
     assert again.num_scheduled_tokens == {"kept": 1}
     complete(scheduler, again, 3)
     assert list(kept.output_token_ids) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
+def test_slow_scheduler_work_is_announced_while_it_runs(kind, config, monkeypatch):
+    scheduler, steps, busy = make(kind, config), Steps(NoPage()), []
+    steps.track_requests(scheduler.requests)
+    scheduler.steps = steps
+    monkeypatch.setattr(StepCost, "scheduling_s", lambda _, requests, tokens: tokens / 10)
+    monkeypatch.setattr(held_tokens, "REQUESTS_A_STEP", 0)  # never recount: only `add_request` adds tokens
+
+    def observed(original):
+        return lambda *args: busy.append(steps.busy_s) or original(*args)
+
+    for name in ("schedule", "update_from_output", "finish_requests"):
+        monkeypatch.setattr(Scheduler, name, observed(getattr(Scheduler, name)))
+    scheduler.add_request(request("r"))
+    complete(scheduler, scheduler.schedule(), 1)
+    scheduler.finish_requests("r", RequestStatus.FINISHED_ABORTED)
+    assert (busy, steps.busy_s) == ([len(PROMPT) / 10] * 3, 0)
+
+
+def test_bitmasks_are_announced_and_skipped_after_a_fence(config, monkeypatch):
+    scheduler, step = make(ElasticScheduler, config), SimpleNamespace(has_structured_output_requests=True)
+    monkeypatch.setattr(Scheduler, "get_grammar_bitmask", lambda self, _: self.steps.busy_s)
+    assert scheduler.get_grammar_bitmask(step) == PATIENCE_S
+    scheduler.is_fenced = lambda: True
+    assert (scheduler.get_grammar_bitmask(step), scheduler.steps.busy_s) == (None, 0)
 
 
 def order_of_admission(policy, *arrivals):
@@ -474,7 +507,7 @@ def test_pictures_that_come_at_once_are_each_read_in_one_step():
     assert steps_of_pictures(40, 40, 40, disable_chunked_mm_input=True) == [[48], [4, 48], [4, 48]]
 
 
-@pytest.mark.skipif(not VLLM.splits_whole_pictures, reason="later versions wait for good")
+@pytest.mark.skipif(not VLLM.needs_scheduler_fixes, reason="later versions wait for good")
 def test_a_picture_that_no_step_has_room_for_is_read_in_parts():
     assert steps_of_pictures(70, disable_chunked_mm_input=True) == [[4, 68, 78]]
     parts = steps_of_pictures(40, 40, disable_chunked_mm_input=True, long_prefill_token_threshold=30)

@@ -12,8 +12,8 @@ from vllm.sampling_params import SamplingParams
 from vllm.v1.sample.ops.topk_topp_sampler import TopKTopPSampler
 from vllm.v1.worker.gpu_input_batch import InputBatch
 
+from elastic_daemon.patches.runner_v1 import ResumableRequestState
 from elastic_daemon.rank.runner_v1 import seeds
-from elastic_daemon.rank.runner_v1.request_state import ResumableRequestState
 from elastic_daemon.rank.runner_v1.runner import ElasticRunnerV1
 from elastic_daemon.vllm_compat.resume import resuming_params
 

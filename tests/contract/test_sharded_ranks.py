@@ -105,7 +105,7 @@ def test_so_is_a_shared_expert_of_which_each_token_would_get_a_part(tmp_path):
     flags += ("--runtime-dir", str(tmp_path / "run"))
     status, said = nursery.run("elastic_daemon.cli", "serve", str(model), *flags, timeout_s=120)
     assert status == 2
-    assert "model.layers.0.mlp.experts vLLM shares out the tokens" in said
+    assert "--tensor-parallel-size 2: in model.layers.0.mlp.experts" in said
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from structlog.testing import capture_logs
 from torch.distributed import HashStore
 from vllm.compilation.cuda_graph import CUDAGraphWrapper
 from vllm.config import CUDAGraphMode
-from vllm.v1.worker.gpu import cudagraph_utils
+from vllm.v1.worker.gpu import cudagraph_utils, model_runner
 from vllm.v1.worker.gpu.cudagraph_utils import BatchExecutionDescriptor
 from vllm.v1.worker.gpu.dp_utils import DPSyncState, dispatch_cg_and_sync_dp
 
@@ -159,6 +159,14 @@ def agree_on(wanted, uniform, monkeypatch):
     known = {"num_tokens_across_dp": torch.tensor([wanted.num_tokens] * 2), "uniform_token_count": uniform}
     agreed = DPSyncState(**{field.name: known.get(field.name) for field in dataclasses.fields(DPSyncState)})
     monkeypatch.setattr(step_graphs, "_agree", lambda *_, **__: (wanted, agreed))
+
+
+def test_vllm_uses_these_graphs_once_they_are_installed(undo_patches) -> None:
+    step_graphs.install()
+    assert model_runner.ModelCudaGraphManager is StepGraphs
+    assert model_runner.dispatch_cg_and_sync_dp is step_graphs._agree_and_settle
+    source = inspect.getsource(model_runner.GPUModelRunner)
+    assert "ModelCudaGraphManager(" in source and "dispatch_cg_and_sync_dp(" in source
 
 
 def test_a_rank_tries_a_whole_step_as_it_starts_and_keeps_none(graphs: StepGraphs) -> None:

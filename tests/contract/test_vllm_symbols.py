@@ -31,8 +31,8 @@ from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.frontend.holding_client import HoldingClient
 from elastic_daemon.frontend.wired_client import WiredClient
+from elastic_daemon.patches.cpu import map_to_physical_and_record
 from elastic_daemon.rank.core import ElasticEngineCore, Parking
-from elastic_daemon.rank.cpu import map_to_physical_and_record
 from elastic_daemon.rank.groups.epoch_groups import EpochCommunicator, EpochGroup
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.resume import resumed_output, resuming_params

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from elastic_daemon.rank.groups.partial_sums import partial_sums
+from elastic_daemon.patches.exact_sums import partial_sums
 
 pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")]
 
@@ -15,7 +15,7 @@ TOKENS, CHOSEN, WIDTH, EXPERTS = 37, 8, 2000, 128
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_any_ranks_make_the_same_sum(ranks: int, dtype: torch.dtype) -> None:
-    from elastic_daemon.rank.experts.exact_sums import _moe_sum
+    from elastic_daemon.patches.exact_sums import exact_moe_sum
 
     torch.manual_seed(0)
     outputs = torch.randn(TOKENS, CHOSEN, WIDTH, device="cuda").to(dtype)
@@ -26,7 +26,7 @@ def test_any_ranks_make_the_same_sum(ranks: int, dtype: torch.dtype) -> None:
         held[rank::ranks] = torch.arange(len(held[rank::ranks]), device="cuda").int()
         of_rank, rounded = outputs.clone(), torch.empty(TOKENS, WIDTH, dtype=dtype, device="cuda")
         of_rank[held[chosen.long()] < 0] = float("nan")  # nobody has written there
-        _moe_sum(None, of_rank, rounded, chosen, held)  # type: ignore[arg-type]
+        exact_moe_sum(None, of_rank, rounded, chosen, held)  # type: ignore[arg-type]
         exact = partial_sums.take(rounded)
         assert torch.equal(exact.to(dtype), rounded)
         total += exact

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -14,9 +14,11 @@ PACKAGE = Path(__file__).parents[2] / "elastic_daemon"
 LAYERS = (
     {"cli", "zygote"},
     {"supervisor", "frontend", "rank", "on_ray"},
-    {"api", "host", "vllm_compat"},
+    {"patches/*"},
+    {"host", "vllm_compat"},
+    {"api"},
     {"telemetry", "wire"},
-    {"controller", "model_size", "settings"},
+    {"controller", "model_size", "settings", "patches"},
     {"placement", "errors", "loose_threads", "tasks"},
 )
 """From the top. Each folder (or file) imports from layers below its own, and from none beside it."""
@@ -24,9 +26,18 @@ LAYERS = (
 DEPTHS = {name: depth for depth, layer in enumerate(LAYERS) for name in layer}
 
 
+REGISTRY = ("__init__", "catalog", "registry")
+"""These modules are the layer `patches`, which any code above may use. Its other modules are the layer `patches/*`."""
+
+
+def place(parts: Sequence[str]) -> str:
+    """Return the layer of a module, given the parts of its name below the package."""
+    is_topic = parts[0] == "patches" and len(parts) > 1 and parts[1] not in REGISTRY
+    return "patches/*" if is_topic else parts[0]
+
+
 def place_of(path: Path) -> str:
-    """The folder, or the file, at the top of the package that has `path`."""
-    return path.relative_to(PACKAGE).parts[0].removesuffix(".py")
+    return place(path.relative_to(PACKAGE).with_suffix("").parts)
 
 
 def imported(path: Path) -> Iterator[str]:
@@ -39,7 +50,7 @@ def imported(path: Path) -> Iterator[str]:
             names = [f"{node.module}.{alias.name}" for alias in node.names]
         else:
             continue
-        yield from (name.split(".")[1] for name in names if name.startswith("elastic_daemon."))
+        yield from (place(name.split(".")[1:]) for name in names if name.startswith("elastic_daemon."))
 
 
 def test_each_folder_has_its_place() -> None:
@@ -72,14 +83,18 @@ def test_only_who_runs_the_first_model_runner_imports_it() -> None:
     first = {
         str(path.relative_to(PACKAGE))
         for path in PACKAGE.rglob("*.py")
-        if any(name.startswith((*GONE, "elastic_daemon.rank.runner_v1")) for name in top_imports(path))
+        if any(
+            name.startswith((*GONE, "elastic_daemon.rank.runner_v1", "elastic_daemon.patches.runner_v1"))
+            for name in top_imports(path)
+        )
     }
-    assert {name for name in first if not name.startswith("rank/runner_v1/")} == {"rank/cpu_worker.py"}
+    others = {name for name in first if not name.startswith("rank/runner_v1/")}
+    assert others == {"rank/cpu_worker.py", "patches/runner_v1.py"}
 
 
 def test_one_place_knows_what_differs_between_versions_of_vllm() -> None:
     asking = {str(path.relative_to(PACKAGE)) for path in PACKAGE.rglob("*.py") if asks_for_version(path)}
-    assert asking == {"vllm_compat/by_version.py", "vllm_compat/versions.py"}
+    assert asking == {"patches/registry.py", "vllm_compat/by_version.py", "vllm_compat/versions.py"}
 
 
 def asks_for_version(path: Path) -> bool:

@@ -13,6 +13,8 @@ from typing import Any
 from fastapi.routing import APIRoute
 from starlette.routing import BaseRoute
 
+from elastic_daemon import patches
+
 
 class DisklessRoute(APIRoute):
     """The `route_class` of a router."""
@@ -25,7 +27,7 @@ def make_diskless(routes: Iterable[BaseRoute]) -> None:
     """For routes that others have made."""
     for route in routes:
         if isinstance(route, APIRoute):
-            route.dependant.call = _without_source(route.endpoint)
+            patches.apply("http.no_source_lookup", route.dependant, call=_without_source(route.endpoint))
 
 
 def _without_source(endpoint: Callable[..., Any]) -> Callable[..., Any]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import secrets
 import socket
@@ -13,6 +12,7 @@ from typing import Any
 import uvicorn
 from fastapi import FastAPI
 
+from elastic_daemon.api.server import EmbeddedServer
 from elastic_daemon.host.watchdog.desk import Bound, GpusBody, HostDesk, Refused, StandstillBody, VerdictBody
 from elastic_daemon.host.watchdog.gpus import AllowList
 from elastic_daemon.host.watchdog.routes import with_watchdog_routes
@@ -59,8 +59,7 @@ class AgentDesk(HostDesk):
         listener.bind(path)
         os.chmod(path, 0o600)
         app = with_watchdog_routes(FastAPI(openapi_url=None), self)
-        server = uvicorn.Server(
+        server = EmbeddedServer(
             uvicorn.Config(app, lifespan="off", log_level="warning", access_log=False, workers=1, ws="none")
         )
-        server.capture_signals = contextlib.nullcontext  # type: ignore[method-assign, assignment]  # they are the agent's
         await server.serve(sockets=[listener])

@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
+from elastic_daemon import patches
 from elastic_daemon.vllm_compat.changed import changed
 
 Scales = Mapping[str, float]
@@ -49,19 +50,14 @@ def noting(layers: Sequence[RoutedExperts]) -> Iterator[list[Scales]]:
     ]
 
 
-@contextlib.contextmanager
-def _noted(parameter: Any, values: list[torch.Tensor]) -> Iterator[None]:
+def _noted(parameter: Any, values: list[torch.Tensor]) -> contextlib.AbstractContextManager[None]:
     loader = parameter.weight_loader
 
     def load(param: torch.nn.Parameter, loaded_weight: torch.Tensor, *names: Any, **rest: Any) -> Any:
         values.append(loaded_weight)
         return loader(param, loaded_weight, *names, **rest)
 
-    parameter.weight_loader = load
-    try:
-        yield
-    finally:
-        parameter.weight_loader = loader
+    return patches.applied("loading.observe_experts", parameter, weight_loader=load)
 
 
 @contextlib.contextmanager

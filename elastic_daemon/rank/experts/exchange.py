@@ -12,8 +12,7 @@ from vllm.model_executor.layers.fused_moe.experts.fallback import FallbackExpert
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.utils.deep_gemm import is_deep_gemm_e8m0_used
 
-from elastic_daemon.rank.experts import exact_sums
-from elastic_daemon.rank.groups.partial_sums import partial_sums
+from elastic_daemon.patches import exact_sums
 
 
 def exchange_of(layer: RoutedExperts) -> str:
@@ -48,9 +47,9 @@ def _sums(experts: Any, layer: RoutedExperts) -> str:
     if isinstance(experts, FallbackExperts):  # it chooses by the size of a step, which is the same on all ranks
         return " or ".join(dict.fromkeys(_sums(one, layer) for one in (experts.experts, experts.fallback_experts)))
     if next(layer.parameters()).is_cpu:
-        exact = partial_sums.wanted and experts.quant_config.weight_quant_dtype is None
+        exact = exact_sums.partial_sums.exact and experts.quant_config.weight_quant_dtype is None
     else:
-        exact = exact_sums.are_added_by(experts)
+        exact = exact_sums.is_used_by(experts)
     return _name(torch.float64 if exact else layer.moe_config.in_dtype)
 
 

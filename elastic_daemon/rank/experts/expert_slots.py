@@ -24,6 +24,7 @@ from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.fused_moe.runner.moe_runner import MoERunner
 from vllm.utils.torch_utils import set_default_torch_dtype
 
+from elastic_daemon import patches
 from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.host.expert_copies import HostCopies
@@ -89,17 +90,17 @@ def _answering(layer: RoutedExperts, slots: Mapping[int, int], met: Callable[[in
     # Code that asks for vLLM's own map wants to pick experts by it, from a tensor with all of them.
     own_map = layer._buffers["_expert_map"]
     layer._buffers["_expert_map"] = None
-    loaders = {p: p.weight_loader for p in layer.parameters() if "weight_loader" in vars(p)}
-    layer._map_global_expert_id_to_local_expert_id = slot_of
-    for parameter, loader in loaders.items():  # some code asks a loader what it can do, by its attributes
-        one_by_one = functools.partial(_load_one_by_one, loader, experts)
-        parameter.weight_loader = functools.update_wrapper(one_by_one, loader)
     try:
-        yield
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(
+                patches.applied("loading.expert_slots", layer, _map_global_expert_id_to_local_expert_id=slot_of)
+            )
+            for parameter in (p for p in layer.parameters() if "weight_loader" in vars(p)):
+                loader = parameter.weight_loader  # some code asks a loader what it can do, by its attributes
+                load = functools.update_wrapper(functools.partial(_load_one_by_one, loader, experts), loader)
+                stack.enter_context(patches.applied("loading.expert_slots", parameter, weight_loader=load))
+            yield
     finally:
-        for parameter, loader in loaders.items():
-            parameter.weight_loader = loader
-        del layer._map_global_expert_id_to_local_expert_id
         layer._buffers["_expert_map"] = own_map
 
 

@@ -24,6 +24,7 @@ from vllm.model_executor.layers.fused_moe.experts.flashinfer_cutlass_moe import 
 from vllm.model_executor.layers.fused_moe.experts.trtllm_fp8_moe import TrtLlmFp8ExpertsModular
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
+from elastic_daemon import patches
 from elastic_daemon.placement import minimum_ranks
 from elastic_daemon.rank.groups.epoch_groups import NO_EXPERT
 from elastic_daemon.vllm_compat.changed import changed
@@ -152,7 +153,7 @@ class KernelView:
         """The first call has to find the layer in the group that it was made for, under vLLM's configuration."""
         kernel = layer.quant_method.moe_kernel.impl
         if not isinstance(kernel._fused_experts, cls):
-            kernel._fused_experts = cls(layer)
+            patches.apply("moe.kernel_view", kernel, _fused_experts=cls(layer))
         return kernel._fused_experts
 
     def follow(self, place: Place) -> None:

@@ -18,9 +18,9 @@ import structlog
 import torch
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
+from elastic_daemon import patches
 from elastic_daemon.rank.experts.checkpoint import Role, Stored
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, SlotContent, loading_into
-from elastic_daemon.vllm_compat.changed import changed
 
 log = structlog.get_logger(__name__)
 
@@ -132,7 +132,9 @@ def _note(slots: ExpertSlots, content: SlotContent) -> LoaderCalls | None:
         with contextlib.ExitStack() as stack:
             for name, parameter in scratch.named_parameters():
                 if (loader := getattr(parameter, "weight_loader", None)) is not None:
-                    stack.enter_context(changed(parameter, weight_loader=noting(name, loader)))
+                    stack.enter_context(
+                        patches.applied("loading.observe_experts", parameter, weight_loader=noting(name, loader))
+                    )
             slots.load_by_model(content.layer, tensors.items(), scratch, rows)
 
     slots.loaded_by(load, [content])

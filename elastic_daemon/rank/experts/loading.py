@@ -20,22 +20,20 @@ from vllm.model_executor.model_loader.utils import get_draft_load_config
 from vllm.model_executor.models.interfaces import MixtureOfExperts
 
 from elastic_daemon.errors import ConfigError, ElasticError
+from elastic_daemon.patches import batch_invariance, moe
 from elastic_daemon.placement import IntArray, Placement, initial
-from elastic_daemon.rank import gpu_invariance, single_token
 from elastic_daemon.rank.adapters import require_fit, require_unaltered
 from elastic_daemon.rank.experts import activation_scales
 from elastic_daemon.rank.experts.checkpoint import CheckpointExperts, ExpertSources, Weights, one_by_one
 from elastic_daemon.rank.experts.expert_slots import ExpertSlots, column_slots, loading_into
 from elastic_daemon.rank.experts.moe_layers import (
     FoundExperts,
-    balance_all_layers,
     expert_layers,
     moe_model,
     routed_layers,
 )
 from elastic_daemon.vllm_compat import pictures
 from elastic_daemon.vllm_compat.batch_invariance import VARIABLE
-from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.changed import changed
 from elastic_daemon.vllm_compat.complaints import complaint
 from elastic_daemon.vllm_compat.rank_plan import rank_plan
@@ -116,12 +114,11 @@ def _load(
     Only a model that comes after another one may have no experts. `prefix`: of the names of its layers.
     """
     plan = rank_plan(config)
-    loader = get_model_loader(load_config)
-    if not isinstance(loader, DefaultModelLoader):
+    loader_class: Any = type(get_model_loader(load_config))
+    if not issubclass(loader_class, DefaultModelLoader):
         raise ConfigError(
             f"--load-format {load_config.load_format}: a lost expert could not be loaded again; use auto, the default"
         )
-    stock_weights, stock_load = loader.get_all_weights, loader.load_weights
     sources = ExpertSources(plan.on_read)
     found: list[tuple[MixtureOfExperts | None, Placement]] = []
     shared_scales: list[activation_scales.Scales] = []
@@ -131,34 +128,35 @@ def _load(
         first = plan.shard * plan.own_slots
         return placed.columns[plan.rank][len(before) :, first : first + plan.own_slots]
 
-    def load_weights(model: torch.nn.Module, model_config: Any) -> None:
-        if not before:  # a model that drafts gets no adapters
-            require_fit(config, model)
-        gpu_invariance.settle(config, model)
-        experts = moe_model(model) if expert_layers(model) or not before else None
-        layers = routed_layers(experts) if experts is not None else []
-        number = _number_of_experts(experts, before)
-        placed = initial(number, len(before) + len(layers), plan.members, plan.slots)
-        found.append((experts, placed))
-        column = own_column(placed)
-        with activation_scales.noting(layers) as scales, loading_into(layers, column_slots(column), sources.met):
-            stock_load(model, model_config)
-        sources.require_all([layer.layer_name for layer in layers], number)
-        shared_scales.extend(scales)
-        for layer, own in zip(layers, scales, strict=True):
-            in_layout.enter_context(activation_scales.shared(layer, own))
+    class Loader(loader_class):
+        def load_weights(self, model: torch.nn.Module, model_config: Any) -> None:
+            if not before:  # a model that drafts gets no adapters
+                require_fit(config, model)
+            batch_invariance.prepare_gpu_model(config, model)
+            experts = moe_model(model) if expert_layers(model) or not before else None
+            layers = routed_layers(experts) if experts is not None else []
+            number = _number_of_experts(experts, before)
+            placed = initial(number, len(before) + len(layers), plan.members, plan.slots)
+            found.append((experts, placed))
+            column = own_column(placed)
+            with activation_scales.noting(layers) as scales, loading_into(layers, column_slots(column), sources.met):
+                super().load_weights(model, model_config)
+            sources.require_all([layer.layer_name for layer in layers], number)
+            shared_scales.extend(scales)
+            for layer, own in zip(layers, scales, strict=True):
+                in_layout.enter_context(activation_scales.shared(layer, own))
 
-    def get_all_weights(model_config: ModelConfig, model: torch.nn.Module) -> Weights:
-        weights = sources.watch(stock_weights(model_config, model))
-        return one_by_one(model, weights if before else require_unaltered(config, model, weights))
+        def get_all_weights(self, model_config: ModelConfig, model: torch.nn.Module) -> Weights:
+            weights = sources.watch(super().get_all_weights(model_config, model))
+            return one_by_one(model, weights if before else require_unaltered(config, model, weights))
 
-    loader.get_all_weights = get_all_weights
-    loader.load_weights = load_weights
-    balance_all_layers()
+    moe.install()
     with _naming_the_model(), _splitting_sequences(config.parallel_config), in_layout:
-        model: torch.nn.Module = loader.load_model(vllm_config=config, model_config=model_config, prefix=prefix)
-    if plan.shards > 1 and VLLM.mistakes_single_tokens:
-        single_token.keep_whole(model)
+        model: torch.nn.Module = Loader(load_config).load_model(
+            vllm_config=config, model_config=model_config, prefix=prefix
+        )
+    if plan.shards > 1:
+        moe.gather_single_tokens(model)
     ((experts, placed),) = found
     if experts is not None:
         checkpoint = CheckpointExperts(model_config, load_config, sources)

@@ -7,24 +7,16 @@ So layers are made with both, whatever the model says, and models that offer no 
 
 from __future__ import annotations
 
-import functools
 import re
-import sys
 from collections.abc import Sequence
-from typing import Any
 
 import torch
 from vllm.config import get_current_vllm_config
-from vllm.model_executor.layers import fused_moe
-from vllm.model_executor.layers.fused_moe import FusedMoEFactory
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.fused_moe.runner.moe_runner import MoERunner
-from vllm.model_executor.layers.linear import RowParallelLinear
 from vllm.model_executor.models.interfaces import MixtureOfExperts, get_mixture_of_experts_model
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.rank.experts import quantized
-from elastic_daemon.vllm_compat.changed import changed
 
 
 class FoundExperts(MixtureOfExperts):
@@ -52,58 +44,6 @@ def resize(model: MixtureOfExperts, physical: int, local: int) -> None:
     model.num_redundant_experts = physical - model.num_logical_experts
     for layer in model.moe_layers:
         layer.update_expert_map()
-
-
-_stock_factory = FusedMoEFactory
-
-
-@functools.wraps(_stock_factory)
-def _balanced_factory(*arguments: Any, **options: Any) -> MoERunner:
-    """vLLM's, for a layer that can be balanced and has the redundant slots of the configuration, whoever asks."""
-    config = get_current_vllm_config()
-    parallel = config.parallel_config
-    if parallel.enable_eplb:
-        options |= {"enable_eplb": True, "num_redundant_experts": parallel.eplb_config.num_redundant_experts}
-    if _are_split_later(options.get("shared_experts")):
-        options["is_sequence_parallel"] = False
-    if options.get("is_sequence_parallel") and _are_split(options.get("shared_experts")):
-        raise ConfigError(
-            f"--tensor-parallel-size {parallel.tensor_parallel_size}: in {options.get('prefix')} vLLM shares out the "
-            "tokens among the processes of a rank and splits the shared experts too, so that each token would get a "
-            "part of their sum; serve this model with one process a rank"
-        )
-    # Adapters change no experts here, and vLLM would take other kernels for those that they do: on CPU it has none.
-    with changed(config, lora_config=None):
-        return _stock_factory(*arguments, **options)
-
-
-def _are_split_later(shared: torch.nn.Module | None) -> bool:
-    """Whether vLLM still has to replace the linear layers of shared experts, as for models of transformers.
-
-    It splits them over the shards of a rank then, also where these share out the tokens before the layer: each token
-    would get one shard's part of its sum. So all shards keep all tokens, and the layer adds the parts.
-    """
-    return shared is not None and any(isinstance(module, torch.nn.Linear) for module in shared.modules())
-
-
-def _are_split(shared: torch.nn.Module | None) -> bool:
-    """Whether each shard has a part of these experts. Some gather the tokens of all shards for that themselves."""
-    if shared is None or getattr(shared, "shard_sequence_parallel", False):
-        return False
-    return any(isinstance(module, RowParallelLinear) and module.tp_size > 1 for module in shared.modules())
-
-
-def balance_all_layers() -> None:
-    """Make all expert layers of this process so, and of its forks: a look at each module there would copy its memory.
-
-    Code of models imports the factory by name: what is imported already is told, the rest finds it in its place.
-    """
-    if fused_moe.FusedMoEFactory is _balanced_factory:
-        return
-    quantized.install()
-    for module in list(sys.modules.values()):
-        if getattr(module, "__dict__", {}).get("FusedMoEFactory") is _stock_factory and module.__name__ != __name__:
-            module.FusedMoEFactory = _balanced_factory  # type: ignore[attr-defined]
 
 
 def expert_layers(model: torch.nn.Module) -> list[MoERunner]:

@@ -20,9 +20,9 @@ from vllm.distributed.parallel_state import GraphCaptureContext, GroupCoordinato
 from vllm.forward_context import get_forward_context
 from vllm.v1.worker.dp_utils import skip_dp_coordination
 
+from elastic_daemon.patches.exact_sums import partial_sums
 from elastic_daemon.rank.groups.by_host import ByHost
 from elastic_daemon.rank.groups.host_group import Done, HostProcessGroup
-from elastic_daemon.rank.groups.partial_sums import partial_sums
 
 
 class EpochConnections(Protocol):

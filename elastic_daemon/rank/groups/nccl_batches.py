@@ -1,8 +1,8 @@
 """Several collectives in one kernel, which NCCL calls a group of calls.
 
 The kernel is launched when the batch ends. torch's `_group_end` keeps the GIL for that, and ctypes does not: see
-`elastic_daemon/rank/gil.py`. Besides, torch only counts open batches, for when it makes a communicator or sends to one
-peer. Neither happens in these.
+`elastic_daemon/patches/gil.py`. Besides, torch only counts open batches, for when it makes a communicator or sends to
+one peer. Neither happens in these.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ from typing import Any
 import pynvml as nv
 import structlog
 
-from elastic_daemon.rank.groups.exports import exported
+from elastic_daemon.patches import elf
 from elastic_daemon.vllm_compat.gpu_survey import Gpu, first_slots, surveyed
 
 log = structlog.get_logger(__name__)
@@ -97,10 +97,12 @@ def _shown(table: Sequence[Gpu | None], usual: int) -> Iterator[None]:
     library = ctypes.CDLL(LIBRARY)
     # pynvml keeps what it has looked up: before, or `p2p` would call itself.
     nv._nvmlGetFunctionPointer("nvmlDeviceGetP2PStatus")
-    with (
-        exported(library, "nvmlDeviceGetCount_v2", count),
-        exported(library, "nvmlDeviceGetHandleByIndex", handle),
-        exported(library, "nvmlDeviceGetCudaComputeCapability", capability),
-        exported(library, "nvmlDeviceGetP2PStatus", p2p),
+    with elf.redirected(
+        "nvml.nccl_gpu_table",
+        library,
+        nvmlDeviceGetCount_v2=count,
+        nvmlDeviceGetHandleByIndex=handle,
+        nvmlDeviceGetCudaComputeCapability=capability,
+        nvmlDeviceGetP2PStatus=p2p,
     ):
         yield

@@ -18,7 +18,9 @@ from torch.distributed import Store
 from vllm import envs
 from vllm.distributed import parallel_state
 
+from elastic_daemon import patches
 from elastic_daemon.errors import PeerLost
+from elastic_daemon.patches.exact_sums import partial_sums
 from elastic_daemon.rank.groups.epoch_groups import (
     EpochCommunicator,
     EpochConnections,
@@ -28,7 +30,6 @@ from elastic_daemon.rank.groups.epoch_groups import (
 )
 from elastic_daemon.rank.groups.host_group import HostGroup, HostProcessGroup
 from elastic_daemon.rank.groups.leavable import never
-from elastic_daemon.rank.groups.partial_sums import partial_sums
 from elastic_daemon.rank.heartbeat import NoPage, Page
 
 
@@ -171,13 +172,14 @@ class ShardedGroups(EpochGroups):
             shard=shard,
         )
         groups.ep.device_communicator = ShardedCommunicator(groups.ep, groups.dp)
-        invariant = envs.VLLM_BATCH_INVARIANT or partial_sums.wanted  # a rank on CPU has switched the variable off
+        invariant = envs.VLLM_BATCH_INVARIANT or partial_sums.exact  # a rank on CPU has switched the variable off
         if invariant and shard.count > 2:  # two numbers have one sum in any order
             groups.tp.device_communicator = ExactCommunicator(groups.tp)
         groups.take_over()
-        before, parallel_state._TP = parallel_state.get_tp_group(), groups.tp
+        before = parallel_state.get_tp_group()
+        patches.apply("tensor_parallel.group", parallel_state, _TP=groups.tp)
         before.destroy()
-        partial_sums.shards = groups.tp
+        partial_sums.tp_group = groups.tp
         return groups
 
     def bind(self, connections: EpochConnections) -> None:

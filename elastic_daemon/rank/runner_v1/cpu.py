@@ -6,7 +6,7 @@ import torch
 from vllm.config import VllmConfig
 from vllm.v1.worker.cpu_model_runner import CPUModelRunner
 
-from elastic_daemon.rank.runner_v1.cpu_drafts import enable_drawn_drafts
+from elastic_daemon.patches.runner_v1 import fix_cpu_rejection_sampler
 from elastic_daemon.rank.runner_v1.runner import ElasticRunnerV1
 
 
@@ -14,7 +14,7 @@ class ElasticCPUModelRunner(ElasticRunnerV1, CPUModelRunner):
     """vLLM's CPU model runner, with experts and groups that change."""
 
     def __init__(self, config: VllmConfig, device: torch.device) -> None:
-        enable_drawn_drafts()
+        fix_cpu_rejection_sampler()
         super().__init__(config, device)
 
     def load_model(self, load_dummy_weights: bool = False) -> None:

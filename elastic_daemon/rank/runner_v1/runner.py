@@ -8,12 +8,8 @@ import torch
 from vllm.config import VllmConfig
 from vllm.v1.core.sched.output import GrammarOutput, SchedulerOutput
 
+from elastic_daemon.patches import runner_v1
 from elastic_daemon.rank.runner_v1 import seeds
-from elastic_daemon.rank.runner_v1.drafting import load_by
-from elastic_daemon.rank.runner_v1.named_logprobs import named_logprobs
-from elastic_daemon.rank.runner_v1.request_state import enable_resume
-from elastic_daemon.rank.runner_v1.sampling import enable_sampling_without_compilation
-from elastic_daemon.rank.runner_v1.thinking import enable_resumed_thinking
 from elastic_daemon.rank.worker import ElasticModelRunner
 
 
@@ -31,15 +27,13 @@ class ElasticRunnerV1(ElasticModelRunner):
     """By request: in which of its blocks the running state of recurrent layers is."""
 
     def __init__(self, config: VllmConfig, device: torch.device) -> None:
-        enable_resume()
-        enable_resumed_thinking()
-        enable_sampling_without_compilation()
+        runner_v1.install()
         super().__init__(config, device)  # type: ignore[call-arg]  # of vLLM's GPUModelRunner
 
     def load_elastic_model(self) -> torch.nn.Module:
         model = super().load_elastic_model()
         if hasattr(self, "drafter"):
-            load_by(self.drafter, self.vllm_config, self._load_drafting)
+            runner_v1.patch_drafter(self.drafter, self.vllm_config, self._load_drafting)
         return model
 
     def balance(self) -> None:
@@ -84,7 +78,7 @@ class ElasticRunnerV1(ElasticModelRunner):
             return super().sample_tokens(grammar_output)
 
     def _sample(self, logits: torch.Tensor | None, spec_decode_metadata: Any) -> Any:
-        with named_logprobs(self.sampler, self.input_batch):
+        with runner_v1.requested_logprobs(self.sampler, self.input_batch):
             return super()._sample(logits, spec_decode_metadata)  # type: ignore[misc]  # of vLLM's GPUModelRunner
 
     def _forget_requests(self) -> None:

@@ -5,6 +5,9 @@ docs/contributing.md says how a new version is taken in.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
+from elastic_daemon.patches import CATALOG
 from tests.contract.vllm_symbols.adapters import ADAPTERS
 from tests.contract.vllm_symbols.communication import COMMUNICATION
 from tests.contract.vllm_symbols.drafting import DRAFTING
@@ -42,4 +45,18 @@ RELIED_ON: tuple[ReliedOn, ...] = (
 """Of all versions. tests/contract/test_vllm_symbols.py checks those of the version that is installed, and
 scripts/vllm_symbols.py those of any other."""
 
-__all__ = ["RELIED_ON", "ReliedOn"]
+
+def _patch_targets() -> Iterator[ReliedOn]:
+    for patch in CATALOG.values():
+        since, until = (version and f"{version}.0" for version in (patch.since, patch.until))
+        for target in patch.targets:
+            symbol, _, instance_attribute = target.replace(":", ".").partition("().")
+            symbol = symbol.removesuffix(".__class__").removesuffix(".__getattribute__")  # every class has these
+            attributes = (instance_attribute,) if instance_attribute else ()
+            yield ReliedOn(symbol, f"patch {patch.id}", attributes=attributes, since=since, until=until)
+
+
+PATCH_TARGETS = tuple(_patch_targets())
+"""The targets in the patch catalog. scripts/vllm_symbols.py checks them together with `RELIED_ON`."""
+
+__all__ = ["PATCH_TARGETS", "RELIED_ON", "ReliedOn"]

@@ -1,0 +1,16 @@
+"""The uvicorn server for processes that handle signals themselves."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Generator
+
+import uvicorn
+
+
+class EmbeddedServer(uvicorn.Server):
+    """A server that leaves the signal handlers of its process in place."""
+
+    @contextlib.contextmanager
+    def capture_signals(self) -> Generator[None, None, None]:
+        yield

@@ -1,0 +1,207 @@
+"""Completes `VLLM_BATCH_INVARIANT=1`, so that a replayed request produces the same tokens.
+
+A replayed request shares its batch with other requests, and its earlier output is recomputed as a prefill. Several
+kernels round differently in those cases. vLLM has no batch-invariant mode on CPU, and leaves gaps on GPUs.
+
+The zygote imports this module, so vLLM modules that only workers need are imported inside the functions.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import os
+import warnings
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
+from typing import Any
+
+import structlog
+import torch
+from vllm import envs
+from vllm.config import VllmConfig
+from vllm.model_executor.determinism import batch_invariant
+from vllm.model_executor.layers import utils
+from vllm.model_executor.layers.attention.attention import Attention
+from vllm.model_executor.layers.attention.mla_attention import MLAAttention, MLACommonMetadataBuilder, QueryLenSupport
+from vllm.model_executor.layers.mamba.abstract import MambaBase
+from vllm.multimodal import utils as multimodal_utils
+from vllm.v1.attention.backend import CommonAttentionMetadata
+
+from elastic_daemon import patches
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.patches.exact_sums import partial_sums
+from elastic_daemon.vllm_compat.batch_invariance import VARIABLE, flash_attention_varies
+
+log = structlog.get_logger(__name__)
+
+BLOCK_ROWS = 16
+"""Rows per CPU matrix product. Fewer would read the weights more often in a prefill; more would slow small batches."""
+
+HOPPER_FLASH_ATTENTION_VERSION = 3
+
+_libraries: list[torch.library.Library] = []
+"""Keeps the operator overrides alive: torch removes them when their library is collected."""
+
+
+def install_on_cpu(config: VllmConfig) -> None:
+    """Call it after `cpu.install` and before the model is built."""
+    from vllm.v1.attention.backends.cpu_attn import CPUAttentionMetadataBuilder
+
+    os.environ[VARIABLE] = "0"  # otherwise vLLM rejects its CPU kernels and selects some GPU ones
+    # The split of work among threads and the code that torch compiles also depend on the batch size.
+    os.environ["VLLM_CPU_ATTN_SPLIT_KV"] = "0"
+    torch.set_num_threads(1)
+    torch.compiler.set_stance("force_eager")
+    patches.wrap("invariance.cpu_gemm", utils, cpu_unquantized_gemm=blocked_gemm)
+    patches.wrap("invariance.cpu_attention", CPUAttentionMetadataBuilder, build=_token_by_token)
+    patches.wrap("invariance.cpu_attention", MLACommonMetadataBuilder, build=_token_by_token)
+    if patches.claim("invariance.cpu_operators"):
+        _libraries.append(aten := torch.library.Library("aten", "IMPL"))
+        with warnings.catch_warnings(action="ignore"):  # torch warns that a kernel is overridden
+            aten.impl("sigmoid", sigmoid, "CPU")
+            aten.impl("bmm.out", blocked_bmm, "CPU")
+    partial_sums.exact = config.parallel_config.enable_eplb  # without EPLB, experts never move
+    encode_items_separately()
+
+
+def blocked_gemm(original: Callable[..., torch.Tensor]) -> Callable[..., torch.Tensor]:
+    def gemm(
+        layer: torch.nn.Module, x: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None = None
+    ) -> torch.Tensor:
+        rows = x.reshape(-1, x.shape[-1])
+        padded = torch.nn.functional.pad(rows, (0, 0, 0, -len(rows) % BLOCK_ROWS))
+        products = torch.cat([original(layer, block, weight, bias) for block in padded.split(BLOCK_ROWS)])
+        return products[: len(rows)].view(*x.shape[:-1], products.shape[1])
+
+    return gemm
+
+
+def blocked_bmm(x: torch.Tensor, weights: torch.Tensor, *, out: torch.Tensor) -> torch.Tensor:
+    """Multiply `x` [heads, tokens, width] in blocks of `BLOCK_ROWS` tokens."""
+    tokens = x.shape[1]
+    blocks = torch.nn.functional.pad(x, (0, 0, 0, -tokens % BLOCK_ROWS)).split(BLOCK_ROWS, dim=1)
+    products = torch.cat([torch.bmm(block.contiguous(), weights) for block in blocks], dim=1)[:, :tokens]
+    return (out if out.shape == products.shape else out.resize_as_(products)).copy_(products)
+
+
+def sigmoid(x: torch.Tensor) -> torch.Tensor:
+    wide = x.to(torch.promote_types(x.dtype, torch.float32))
+    return wide.neg().exp().add(1).reciprocal().to(torch.result_type(x, 1.0))
+
+
+def _token_by_token(original: Callable[..., Any]) -> Callable[..., Any]:
+    def build(
+        self: Any, common_prefix_len: int, common_attn_metadata: CommonAttentionMetadata, fast_build: bool = False
+    ) -> Any:
+        return original(self, common_prefix_len, _as_decodes(common_attn_metadata), fast_build)
+
+    return build
+
+
+def _as_decodes(batch: CommonAttentionMetadata) -> CommonAttentionMetadata:
+    """Describe each token of the batch as a decode request of its own."""
+    if batch.causal is not True or batch.max_query_len == 1:
+        return batch
+    starts = batch.query_start_loc
+    request = torch.repeat_interleave(starts.diff())
+    tokens = torch.arange(len(request) + 1, dtype=starts.dtype)
+    later = starts[request + 1] - tokens[1:]  # later tokens of the same request, which a token must not attend to
+    return batch.replace(
+        num_reqs=len(request),
+        max_query_len=1,
+        query_start_loc=tokens,
+        query_start_loc_cpu=tokens,
+        seq_lens=batch.seq_lens[request] - later,
+        block_table_tensor=batch.block_table_tensor[request],
+    )
+
+
+def encode_items_separately() -> None:
+    """Run the multimodal encoder once per image or audio clip."""
+    from vllm.v1.worker.gpu.mm.encoder_runner import EncoderRunner
+
+    patches.wrap("invariance.encoder", EncoderRunner, execute_mm_encoder=_unbatched)
+    if patches.is_needed("invariance.encoder_v1"):
+        from vllm.v1.worker.gpu_model_runner import GPUModelRunner
+
+        patches.wrap("invariance.encoder_v1", GPUModelRunner, _execute_mm_encoder=_unbatched)
+
+
+def _unbatched(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def encode(*args: Any, **kwargs: Any) -> Any:
+        # Only during this call: memory profiling in model runner V1 requires a single batch.
+        with patches.applied("invariance.encoder", multimodal_utils, _can_batch_mm_items=lambda *_: False):
+            return original(*args, **kwargs)
+
+    return encode
+
+
+def mask_top_p_per_row() -> None:
+    """Mask each row of logits as if it were alone in its batch. Call it before the sampling kernels are warmed up."""
+    if not patches.is_needed("invariance.top_p"):
+        return
+    from vllm.v1.sample.ops import topk_topp_sampler, topk_topp_triton
+
+    patches.wrap("invariance.top_p", topk_topp_triton, _topp_split_count=_for_one_row)
+    chunked = _in_chunks(topk_topp_triton.apply_top_k_top_p_triton, topk_topp_triton._SPLIT_MAX_BATCH)
+    patches.apply("invariance.top_p", topk_topp_sampler, apply_top_k_top_p_triton=chunked)
+
+
+def _for_one_row(split_count: Callable[..., int]) -> Callable[..., int]:
+    return lambda _rows, *sizes: split_count(1, *sizes)
+
+
+def _in_chunks(mask: Callable[..., torch.Tensor], rows: int) -> Callable[..., torch.Tensor]:
+    """Call `mask`, which changes contiguous logits in place, on at most `rows` rows at a time."""
+
+    @functools.wraps(mask)
+    def chunked(logits: torch.Tensor, k: torch.Tensor | None, p: torch.Tensor | None, **kwargs: Any) -> torch.Tensor:
+        if p is None:
+            return mask(logits, k, p, **kwargs)
+        logits = logits.contiguous()
+        ks: Iterable[torch.Tensor | None] = itertools.repeat(None) if k is None else k.split(rows)
+        for chunk in zip(logits.split(rows), ks, p.split(rows), strict=False):
+            mask(*chunk, **kwargs)
+        return logits
+
+    return chunked
+
+
+def nccl_channels_unpinned() -> AbstractContextManager[None]:
+    """Keep NCCL's default channels while vLLM enters batch-invariant mode."""
+    return patches.applied("invariance.nccl_channels", batch_invariant, pin_nccl_env=lambda _: None)
+
+
+def prepare_gpu_model(config: VllmConfig, model: torch.nn.Module) -> None:
+    """Select invariant code paths before the weights are loaded. Raise ConfigError for layers that have none."""
+    if not envs.VLLM_BATCH_INVARIANT:  # a CPU rank has turned it off by now
+        return
+    layers = list(model.modules())
+    for backend in {layer.mamba_type.get_class() for layer in layers if isinstance(layer, MambaBase)}:
+        if not backend.supports_batch_invariance():
+            raise ConfigError(
+                f"{VARIABLE}=1: vLLM has no batch-invariant kernels for these recurrent layers ({backend.get_name()}). "
+                "Unset the variable; a fault may then change tokens at near-ties."
+            )
+    for backend in {layer.attn_backend for layer in layers if isinstance(layer, MLAAttention)}:
+        builder = backend.get_builder_cls()
+        if builder.query_len_support is QueryLenSupport.VARLEN:
+            max_tokens = config.scheduler_config.max_num_batched_tokens
+            patches.apply("invariance.mla_prefill", builder, reorder_batch_threshold=max_tokens)
+        else:
+            log.warning("tokens_may_differ", reason=f"{backend.get_name()} rounds differently in prefill and decode")
+    for cause in {_flash_attention_variance(layer) for layer in layers if isinstance(layer, Attention)} - {""}:
+        reason = f"with {cause}, FlashAttention may round differently in prefill and decode; TRITON_ATTN does not"
+        log.warning("tokens_may_differ", reason=reason)
+    for layer in layers:
+        if getattr(layer, "_use_min_latency_gemm", False):
+            patches.apply("invariance.min_latency_gemm", layer, _use_min_latency_gemm=False)
+
+
+def _flash_attention_variance(layer: Attention) -> str:
+    """Name the trait that makes this layer's tiling depend on the batch, or return an empty string."""
+    if getattr(layer.impl, "vllm_flash_attn_version", None) != HOPPER_FLASH_ATTENTION_VERSION:
+        return ""
+    return flash_attention_varies(layer.head_size, layer.sliding_window, layer.kv_cache_dtype)
