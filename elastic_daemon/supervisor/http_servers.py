@@ -22,6 +22,7 @@ from elastic_daemon.api.cors import CorsForRefusals, allowed_by
 from elastic_daemon.api.limits import BoundedHttp, SizeLimits, keep_alive_s
 from elastic_daemon.api.listening import BACKLOG, Listener, let_listeners_speak
 from elastic_daemon.api.probe_paths import ProbePaths
+from elastic_daemon.api.server import EmbeddedServer
 from elastic_daemon.api.ssl_refresh import renew
 from elastic_daemon.settings.early_flags import early_value
 from elastic_daemon.settings.settings import Settings
@@ -126,8 +127,7 @@ class Answering:
             ws="none",  # no route has any
             **(tls.uvicorn_options if tls is not None else {}),
         )
-        server = uvicorn.Server(config)
-        server.capture_signals = contextlib.nullcontext  # type: ignore[method-assign, assignment]
+        server = EmbeddedServer(config)
         let_listeners_speak(asyncio.get_running_loop())
         self._tasks.spawn(server.serve(sockets=listeners))
         return server

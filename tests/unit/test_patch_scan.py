@@ -29,9 +29,6 @@ OTHER_MECHANISMS = re.compile(r"\.impl$|\.Library$|\.register_\w*hook$|^sys\.mod
 WRAPPERS = ("partial", "update_wrapper", "staticmethod", "classmethod", "property", "MethodType")
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
-KNOWN = {"elastic_daemon/supervisor/http_servers.py: server.capture_signals"}
-"""To be replaced by `EmbeddedServer`."""
-
 
 class Module:
     def __init__(self, text):
@@ -157,7 +154,7 @@ def library_methods():
 @pytest.mark.long
 def test_no_patch_bypasses_the_registry():
     found = {f"{path}: {what}" for path, module in sources().items() for what in module.unregistered()}
-    assert found - KNOWN == set(), "declare it in patches/catalog.py, or use a subclass"
+    assert not found, "declare it in patches/catalog.py, or use a subclass"
 
 
 @pytest.mark.long
