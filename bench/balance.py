@@ -1,4 +1,4 @@
-"""How even balancing makes the load of ranks, and how much it moves for that: the tables of `docs/measured.md`.
+"""How even balancing makes the load of ranks, and how much it moves for that: the tables of `docs/performance.md`.
 
 It counts tokens, so that its figures are the same on each machine. The first table has loads that stay as they are,
 beside vLLM's policy. In the second one a trained model serves, and each window has other answers.

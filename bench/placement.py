@@ -1,6 +1,6 @@
 """CPU time of one plan at the largest sizes: 58 layers, of 256 experts on 72 ranks and of 384 on eight.
 
-The table of `docs/measured.md`. Process time, best of five, so that other processes on the machine count little.
+The table of `docs/performance.md`. Process time, best of five, so that other processes on the machine count little.
 Machines differ, so the bar is a multiple of what vLLM's own policy takes to balance as many slots.
 """
 

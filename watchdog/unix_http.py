@@ -1,6 +1,6 @@
 """One HTTP request to a server on a Unix socket, with the standard library only.
 
-A client library would double the watchdog's memory (`docs/watchdog.md`) for two kinds of small requests a second to a
+A client library would double the watchdog's memory (`docs/performance.md`) for two kinds of small requests a second to a
 server of our own. The request is HTTP/1.0: its answer ends with the connection, so nothing has to be taken apart.
 """
 

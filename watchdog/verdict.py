@@ -160,7 +160,7 @@ SPREAD_S = 5.0
 """A trouble of the host reaches its GPUs within so long, and leaves them so. They are read in turn, too."""
 
 REBOOTS = frozenset({"recovery_action:2", "recovery_action:7"})
-"""The driver has all GPUs say so when one has fallen off the bus (docs/gpu.md#a-host-that-has-lost-a-gpu)."""
+"""The driver has all GPUs say so when one has fallen off the bus (docs/gpu.md#a-gpu-that-falls-off-the-bus)."""
 
 DRAIN_PEERS = "recovery_action:3"
 """A step of the driver's recovery, also for GPUs that only talked to a bad one. It names another action, or none, when

@@ -17,4 +17,4 @@ RECOVERY_S: Final = 1.0
 
 START_BYTES_PER_S: Final = 1.8e9
 """Weights that a GPU gets in each second of a start, with the checkpoint in the page cache: a rank with 31 GB served
-again 17 s after its SIGKILL (docs/measured.md)."""
+again 17 s after its SIGKILL (docs/performance.md)."""

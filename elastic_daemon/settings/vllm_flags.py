@@ -224,7 +224,7 @@ REFUSED_ON = {
 
 REFUSED_LOAD_FORMATS = {"dummy": "replicas of one expert would get different random weights"}
 
-OFFLOADING = "docs/limits.md#kv-cache-in-host-memory"
+OFFLOADING = "docs/features/kv-offloading.md"
 
 REFUSED_IN_PART = {
     "kv_transfer_config": "a connector whose blocks cannot be taken back after a fault, or that other servers use: "

@@ -66,7 +66,7 @@ def placeholders(config: PretrainedConfig) -> frozenset[int]:
 def hint(complaint: str) -> str:
     """To be added to one about a model."""
     if any(part in complaint for part in NOT_IMPORTED) and find_spec("torchvision") is None:
-        return "; a model that reads pictures needs the package torchvision: see docs/limits.md#pictures-and-videos"
+        return "; a model that reads pictures needs the package torchvision: see docs/features/multimodal.md"
     return ""
 
 

@@ -40,6 +40,8 @@ def answers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("asked", COMPARED)
+@pytest.mark.slow
+@pytest.mark.ci
 def test_adapted_ranks_say_what_one_process_says(answers: dict[str, Any], asked: str) -> None:
     found = answers[asked]
     assert "error" not in found, found["error"]

@@ -198,6 +198,7 @@ async def test_each_process_is_told_the_load_of_the_whole_group(world):
     assert await second.told(Load) == Load(waiting=3, usage=0.0), "the rank is lost, and its request is not"
 
 
+@pytest.mark.newer_vllm
 async def test_each_client_gets_its_own_logprobs(world):
     """Of a step that also has tokens for nobody. vLLM 0.36 finds them by the place of an output in its message."""
     await world.serve()

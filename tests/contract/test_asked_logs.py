@@ -7,7 +7,7 @@ from vllm.config import VllmConfig
 
 from elastic_daemon.vllm_compat import asked_logs
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from elastic_daemon.placement import balancedness, initial, missing
 from elastic_daemon.placement.model import placed
 from elastic_daemon.rank.experts import eplb
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 LAYERS, EXPERTS, RANKS, SLOTS = 6, 16, 6, 6
 HOSTS = [0, 0, 0, 1, 1, 1]

@@ -38,6 +38,8 @@ def answers(tmp_path_factory):
 
 
 @pytest.mark.parametrize("asked", COMPARED)
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_survivor_goes_on_with_the_same_bits(answers, asked):
     survivor = answers[asked]["processes"][0]
     assert "error" not in survivor, survivor

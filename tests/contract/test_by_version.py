@@ -24,7 +24,7 @@ from elastic_daemon.vllm_compat.by_version import MEASURED_SHARE, VLLM, Vllm032,
 from elastic_daemon.vllm_compat.rank_plan import AdditionalConfig, RankPlan
 from tests.contract.engine_ends import request
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 LATER: Vllm035 = object.__new__(Vllm035)
 """Without the modules that only that version has."""

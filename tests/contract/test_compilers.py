@@ -17,7 +17,19 @@ from elastic_daemon.rank.heartbeat import NoPage
 pytestmark = pytest.mark.contract
 
 
-@pytest.mark.parametrize("compiler", ["torch", "triton", "cutlass", "flashinfer", "flashinfer_download", "humming"])
+@pytest.mark.parametrize(
+    "compiler",
+    [
+        "torch",
+        pytest.param("triton", marks=pytest.mark.newer_vllm),
+        "cutlass",
+        "flashinfer",
+        "flashinfer_download",
+        "humming",
+    ],
+)
+@pytest.mark.slow
+@pytest.mark.ci
 def test_it_is_announced_and_stacks_are_still_shown(tmp_path, compiler):
     if find_spec(compiler.partition("_")[0]) is None:
         pytest.skip(f"{compiler} comes with vLLM's build for CUDA")

@@ -61,6 +61,8 @@ def test_every_parameter_is_tried_or_has_a_reason() -> None:
     assert tried - {"prompt"} | UNTRIED.keys() == set(SamplingParams.__struct_fields__)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_features_show(seen: dict[str, Any]) -> None:
     texts = {feature: "".join(chunk[0] for chunk in chunks["0"]) for feature, chunks in seen["undisturbed"].items()}
     scored = ("logprob_token_ids", "logprobs_flat", "logprobs_of_many")

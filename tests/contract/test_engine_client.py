@@ -42,6 +42,8 @@ from elastic_daemon.wire.frontend_messages import Membership
 from tests.contract.engine_ends import TIMEOUT_S, EngineEnd, input_address, output_address, request
 from tests.contract.installed import needs
 
+pytestmark = pytest.mark.newer_vllm
+
 A, B, C = 11, 12, 13
 RANKS = {A: 0, B: 1}
 

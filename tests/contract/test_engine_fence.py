@@ -23,7 +23,7 @@ from elastic_daemon.rank.core import ElasticEngineCore, Parking
 from elastic_daemon.rank.idle_steps import IdleSteps
 from elastic_daemon.wire.rank_messages import Call
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 
 @pytest.fixture

@@ -130,6 +130,8 @@ def step(name: str, waits: bool = False) -> Run:
     return Run("execute_model", (name, waits), {})
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_steps_that_were_ordered_before_a_fence_are_void(follower: Connection) -> None:
     tell(follower, step("first"), step("second", waits=True), step("third"), Do("compare", ([[1]],)))
     assert isinstance(hear(follower), Pong)

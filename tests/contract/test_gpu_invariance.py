@@ -23,7 +23,7 @@ from elastic_daemon.vllm_compat import batch_invariance
 from elastic_daemon.vllm_compat.batch_invariance import VARIABLE
 from elastic_daemon.vllm_compat.by_version import VLLM
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 CONFIG = SimpleNamespace(scheduler_config=SimpleNamespace(max_num_batched_tokens=2048))
 

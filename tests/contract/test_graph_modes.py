@@ -21,7 +21,7 @@ from elastic_daemon.vllm_compat.graph_modes import (
     split_at_experts,
 )
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 
 def of_ranks(processes: int, compilation: Any, adapters: Any = None) -> Any:

@@ -1,4 +1,4 @@
-"""Why steps run without graphs after a regroup (docs/gpu.md): vLLM cuts a compiled model in one way only."""
+"""Why steps run without graphs after a regroup (docs/gpu-recovery.md): vLLM cuts a compiled model in one way only."""
 
 import pytest
 import torch
@@ -7,7 +7,7 @@ from vllm.compilation.decorators import support_torch_compile
 from vllm.config import CompilationMode, CUDAGraphMode, VllmConfig, set_current_vllm_config
 from vllm.forward_context import set_forward_context
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 ATTENTION, EXPERTS = "aten::sin", "aten::cos"
 

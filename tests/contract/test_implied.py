@@ -22,7 +22,7 @@ from elastic_daemon.vllm_compat.versions import V0_35, V0_36
 from tests.contract.families import with_tokenizer
 from tests.contract.installed import needs
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 on_runner_v2 = pytest.mark.skipif(VLLM.has_runner_v1, reason="on CPU this vLLM refuses it itself")
 
 

@@ -9,7 +9,7 @@ from vllm.v1.worker.gpu.mm.encoder_runner import EncoderRunner
 
 from elastic_daemon.patches.batch_invariance import encode_items_separately
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 
 def batches_of(encode):

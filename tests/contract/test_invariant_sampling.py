@@ -14,6 +14,7 @@ from elastic_daemon.vllm_compat.by_version import VLLM
 pytestmark = [
     pytest.mark.contract,
     pytest.mark.skipif(not patches.is_needed("invariance.top_p"), reason="it has one kernel for all steps"),
+    pytest.mark.newer_vllm,
 ]
 
 WORDS, MULTIPROCESSORS = 256, 132

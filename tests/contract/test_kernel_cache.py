@@ -7,7 +7,7 @@ from torch._inductor.runtime.cache_dir_utils import triton_cache_dir
 
 from elastic_daemon.vllm_compat.kernel_cache import VARIABLE, keep_kernels_in_one_place
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 
 def test_torch_and_triton_agree_on_the_place(monkeypatch, tmp_path):

@@ -11,8 +11,10 @@ def moved(scratch, members, kernel):
     return nursery.answer("tests.contract.moved_rank", str(scratch), str(members), kernel, timeout_s=180)
 
 
-@pytest.mark.parametrize("kernel", ["vllm", "noting"])
-@pytest.mark.parametrize("members", [1, 2])
+@pytest.mark.parametrize(
+    ("members", "kernel"),
+    [(1, "vllm"), (1, "noting"), (2, "vllm"), pytest.param(2, "noting", marks=pytest.mark.newer_vllm)],
+)
 def test_a_kernel_is_right_in_each_place_of_smaller_and_larger_groups(tmp_path, members, kernel):
     found = moved(tmp_path, members, kernel)
     assert (found["refused"], found["wrong"]) == (None, [])

@@ -37,6 +37,8 @@ def answers(tmp_path_factory):
 
 
 @pytest.mark.parametrize("asked", COMPARED, ids=COMPARED.values())
+@pytest.mark.slow
+@pytest.mark.ci
 def test_an_adapter_follows_the_weights_that_it_was_made_for(answers, asked):
     found = answers[asked]
     assert isinstance(found["adapted"], list) and isinstance(found["merged"], list), found

@@ -33,7 +33,7 @@ from tests.contract.installed import has, needs
 from tests.contract.moving_blocks import World
 from tests.contract.scheduler_parts import attention, cache, page_bytes, sliding
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 BLOCK, BLOCKS, KEPT = 16, 17, 30
 """Tokens of a block; blocks of the cache, and of host memory."""
@@ -67,6 +67,8 @@ class OffloadingWorld(World):
 @pytest.mark.parametrize(("kind", "in_flight"), [(ElasticScheduler, 1), (ElasticAsyncScheduler, 2)])
 @pytest.mark.parametrize("window", [None, 40])
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.slow
+@pytest.mark.ci
 def test_what_a_request_reads_is_right_whatever_was_cut(
     kind: type[ElasticScheduler], in_flight: int, seed: int, window: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,7 +25,7 @@ from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan, give_p
 from elastic_daemon.vllm_compat.versions import V0_36
 from tests.contract.installed import needs
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 
 def shared_parts(config):

@@ -21,7 +21,7 @@ from tests.contract.installed import has
 from tests.contract.moving_blocks import World, continued
 from tests.contract.scheduler_parts import attention, cache, page_bytes, recurrent, sliding
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 BLOCK, BLOCKS = 16, 90
 RUBBISH = -1
@@ -109,6 +109,8 @@ class RecurrentWorld(World):
 @pytest.mark.parametrize(("kind", "in_flight"), [(ElasticScheduler, 1), (ElasticAsyncScheduler, 2)])
 @pytest.mark.parametrize("within_steps", [False, True])
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_request_starts_from_the_right_state_whatever_was_cut(kind, in_flight, within_steps, seed):
     RecurrentWorld(kind, seed, within_steps).live(in_flight)
 

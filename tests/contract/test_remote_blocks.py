@@ -35,7 +35,7 @@ from tests.contract.moving_blocks import World, held
 from tests.contract.scheduler_parts import attention, cache
 from tests.contract.stand_in_nixl import Gone, Network, Nixl
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 BLOCK, BLOCKS = 32, 24
 

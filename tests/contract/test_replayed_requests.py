@@ -22,7 +22,7 @@ from elastic_daemon.vllm_compat.resume import RESUME_KEY, drop_repeated, resumin
 from elastic_daemon.vllm_compat.versions import V0_36
 from tests.contract.installed import has
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 WITH_THE_FIRST_TOKEN = {"new_prompt_logprobs_tensors", "prompt_token_id_logprobs", "prefill_stats"}
 WITH_EACH_TOKEN = {"request_id", "new_token_ids", "new_logprobs", "new_sampling_mask", "num_nans_in_logits", "events"}

@@ -80,6 +80,8 @@ def assert_all_hold(group: list[RankProcess], placement: Placement) -> None:
         assert not found["postponed"]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_nothing_moves_before_the_last_rank_holds_the_plan_then_all_move_together(group: list[RankProcess]) -> None:
     for rank in group:
         rank.start("serve")

@@ -14,7 +14,7 @@ from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import configure, parse_flags
 from elastic_daemon.vllm_compat.retired_options import RETIRED_PASSES
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 
 def test_vllm_does_not_have_them() -> None:

@@ -8,7 +8,7 @@ from vllm.v1.worker.gpu.sample import logit_bias as tables
 
 from elastic_daemon.frontend.runner_limits import require_room, wrap_seed
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 
 def with_stops(tokens, min_tokens=1):

@@ -38,7 +38,7 @@ from elastic_daemon.wire.attempt_ids import later_attempt
 from tests.contract.installed import has, needs
 from tests.contract.scheduler_parts import attention, cache, page_bytes, recurrent, sampled
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 MODEL = Path(__file__).parents[2] / "elastic_daemon" / "models" / "tiny_moe"
 BLOCK = 16

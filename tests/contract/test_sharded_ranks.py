@@ -57,6 +57,8 @@ def test_all_that_is_served_can_be_compared() -> None:
 
 
 @pytest.mark.parametrize("family", COMPARED)
+@pytest.mark.slow
+@pytest.mark.ci
 def test_two_ranks_say_what_one_process_says(answers: dict[str, Any], family: str) -> None:
     found = answers[f"{family}:{SHARDS}"]
     assert "failed" not in found, found

@@ -18,7 +18,7 @@ from elastic_daemon.rank.experts.kernel_view import KernelView, Place
 from elastic_daemon.rank.workspace import Workspace
 from tests.contract.moe_configs import made_for
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 WIDTH, MOST_TOKENS = 16, 32
 FP8 = torch.float8_e4m3fn

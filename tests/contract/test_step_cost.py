@@ -7,7 +7,7 @@ from elastic_daemon.settings.settings import BUNDLED_MODEL
 from elastic_daemon.vllm_compat.configure import configure
 from tests.contract.drafting_models import drafting_flags
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,7 @@ from elastic_daemon.rank.step_graphs import StepGraphs
 from elastic_daemon.rank.step_schedule import BACK_OFF, SEEN
 from elastic_daemon.vllm_compat.by_version import VLLM
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 FULL, PIECEWISE, NONE = CUDAGraphMode.FULL, CUDAGraphMode.PIECEWISE, CUDAGraphMode.NONE
 FIRST_CAPTURE = SEEN + 2

@@ -19,7 +19,7 @@ from elastic_daemon.vllm_compat.versions import V0_36
 from tests.contract.installed import has
 from tests.contract.step_writes import held, written_in_steps
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 HOLDS_NOTHING = {
     "computed from the configuration or the weights alone": {

@@ -16,7 +16,7 @@ from elastic_daemon.rank.experts.kernel_view import KernelView, Place, view_earl
 from elastic_daemon.rank.experts.proof import _output
 from tests.contract.moe_configs import made_for
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 BLOCK = 128
 

@@ -22,7 +22,7 @@ from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.configure import parse_flags
 from tests.contract.installed import LATER_FLAGS
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 TAKEN = {None: (1, 1), 0: (0, 0), "?": (0, 1), "+": (1, sys.maxsize)}
 

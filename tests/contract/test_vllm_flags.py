@@ -37,7 +37,7 @@ from elastic_daemon.vllm_compat.configure import (
 )
 from tests.contract.installed import LATER_FLAGS
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 TABLE = tuple(refusal for refusal in (*REFUSED, *REFUSED_ON["cpu"]) if refusal.flag not in LATER_FLAGS)
 

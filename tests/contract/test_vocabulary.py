@@ -13,7 +13,7 @@ from elastic_daemon.rank.scheduler import ElasticScheduler
 from elastic_daemon.settings.settings import BUNDLED_MODEL
 from tests.contract.test_resumed_grammars import BLOCK, GRAMMAR, Bench
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 
 @pytest.fixture

@@ -67,7 +67,9 @@ def test_a_void_step_samples_tokens_of_the_vocabulary(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.skipif(VLLM.has_runner_v1, reason="on a CPU, this vLLM has one step under way, which is computed anew")
-@pytest.mark.parametrize("method", [None, "ngram", "draft_model", "eagle3", "mtp"])
+@pytest.mark.parametrize(
+    "method", [None, "ngram", "draft_model", "eagle3", pytest.param("mtp", marks=pytest.mark.newer_vllm)]
+)
 def test_requests_go_on_behind_what_is_no_number(method: str | None, tmp_path: Path) -> None:
     flags = drafting_flags(method, tmp_path / "model") if method else ()
     said = nursery.answer("tests.contract.void_steps", str(tmp_path), *flags, timeout_s=280)

@@ -137,6 +137,8 @@ def test_quarantine_is_left_by_release_only(tmp_path: Path) -> None:
         assert its.verdicts(gpu)[-1] is p.VerdictKind.EXCLUDE
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_only_gpus_that_the_start_named_are_ours_a_wedged_one_included(tmp_path: Path) -> None:
     with create(tmp_path, 4) as sim:
         gpus = [gpu.uuid for gpu in sim.list()]
@@ -158,6 +160,8 @@ def test_only_gpus_that_the_start_named_are_ours_a_wedged_one_included(tmp_path:
         assert its.seen().keys() == {new, gpus[1]}
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_gpu_that_somebody_else_uses_is_not_fit_and_those_of_ranks_are(tmp_path: Path) -> None:
     with setting(tmp_path) as its:
         gpus, sim = its.watchdog.gpus, its.watchdog.sim

@@ -81,6 +81,8 @@ def test_lost_gpu_excludes_within_a_second_and_comes_back(watchdog: Watchdog, gp
     watchdog.verdict(15, gpu=gpu, verdict="ok")
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_lost_gpu_that_is_still_listed_stays_out(watchdog: Watchdog, gpu: str) -> None:
     """Opened anew it says "Unknown Error", which alone is only suspect at first."""
     watchdog.sim.lose(gpu, listed=True)
@@ -117,6 +119,8 @@ def test_wedged_driver_excludes_within_two_seconds_and_others_are_still_read(wat
     until(lambda: gpu not in watchdog.status()["driver"]["isolated"], "the GPU among the others again", 60)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_slow_driver_is_suspect_only(watchdog: Watchdog, gpu: str) -> None:
     until(lambda: watchdog.gpu(gpu)["verdict"] == "ok", "a GPU on which a doubt would be news", 30)
     watchdog.sim.latency(gpu, timedelta(seconds=0.2))
@@ -129,6 +133,8 @@ def test_slow_driver_is_suspect_only(watchdog: Watchdog, gpu: str) -> None:
 
 
 @pytest.mark.parametrize("fault", ["hangs", "is slow, and the listener new"])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_an_xid_of_a_gpu_that_is_kept_apart_is_heard(
     tmp_path: Path, simulated: tuple[Simulator, DaemonRoutes], fault: str
 ) -> None:

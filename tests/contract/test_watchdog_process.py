@@ -118,6 +118,8 @@ async def test_it_is_replaced_after_a_signal_that_has_no_name(home: Path) -> Non
         assert f"was killed by signal {signal.SIGRTMIN + 1}" in said["reason"]
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 async def test_a_driver_that_tells_it_nothing_is_told_of(home: Path) -> None:
     """As after an update of the driver without a reboot: who has it open goes on, who opens it anew is refused."""
     async with tended(WatchMode.SPAWN, home) as (process, events):

@@ -84,6 +84,8 @@ def test_short_stall_accuses_nobody(tmp_path: Path) -> None:
         assert not watchdog.daemon.of(act=True)
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_straggler_is_named_and_kept(tmp_path: Path) -> None:
     with group(tmp_path, "decode", {1: 0.03}) as (watchdog, _):
         _, verdict = watchdog.verdict(20, signal="straggler")
@@ -94,6 +96,8 @@ def test_straggler_is_named_and_kept(tmp_path: Path) -> None:
         assert {body["rank"] for _, body in watchdog.daemon.verdicts if "rank" in body} == {1}
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_new_epoch_is_followed_at_once(tmp_path: Path) -> None:
     """Ranks say it first; bindings are otherwise read once a second. Before the first group there is no epoch."""
     sim = create(tmp_path, 1)
@@ -143,6 +147,8 @@ def silent_group(directory: Path, *options: str) -> Iterator[Watchdog]:
         yield stack.enter_context(watching(directory, sim, daemon, *options))
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_only_a_watchdog_that_may_act_tells_of_a_standstill_and_again_while_it_lasts(tmp_path: Path) -> None:
     with (
         silent_group(tmp_path / "observes", "--standstill", "0.1", "--mode", "observe") as observes,

@@ -112,6 +112,8 @@ def in_table(signal: str) -> str:
 
 
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.slow
+@pytest.mark.ci
 def test_what_the_driver_says_is_seen_and_judged(watchdog: Watchdog, name: str) -> None:
     wanted = CASES[name]
     uuid = watchdog.gpus[list(CASES).index(name)]

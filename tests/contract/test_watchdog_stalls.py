@@ -21,6 +21,8 @@ def watchdog(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watchdog]:
         yield watchdog
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_driver_that_stalls_for_all_gpus_costs_none(watchdog: Watchdog) -> None:
     """Nor do they go missing later, when they are all read together again."""
     sim, daemon = watchdog.sim, watchdog.daemon
@@ -40,6 +42,8 @@ def test_a_driver_that_stalls_for_all_gpus_costs_none(watchdog: Watchdog) -> Non
     assert all(len(gpus) == GPUS for gpus in daemon.gpus[listed:]), "one was taken for gone"
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_gpu_is_opened_without_touching_one_that_hangs(watchdog: Watchdog) -> None:
     """NVML goes over all GPUs to find a UUID."""
     watchdog.until_listening()

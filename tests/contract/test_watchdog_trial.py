@@ -10,6 +10,8 @@ from watchdog.simulator.simulator import state_path
 pytestmark = pytest.mark.contract
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_driver_that_no_new_process_can_open_is_a_trouble_and_no_verdict(tmp_path):
     with watching_quickly(tmp_path, 2) as watchdog:
         driver = state_path(watchdog.runtime_dir)

@@ -13,7 +13,7 @@ from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.workspace import StepPeak, Workspace
 from tests.contract.gpu_workers import copy_of_gpu_worker
 
-pytestmark = pytest.mark.contract
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 OF_A_RANK = 4 << 20
 

@@ -24,7 +24,7 @@ from tests.tools import have, require
 from watchdog.simulator import create
 from watchdog.status import FILE_NAME as STATUS_NAME
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
 
 URL = "http://127.0.0.1:8000"
 SMALL_DRILL = "--streams 2 --tokens 40"

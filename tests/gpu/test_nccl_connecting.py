@@ -120,7 +120,7 @@ def _wait_until_stopped(victim: Member) -> None:
 
 
 def test_nothing_is_left_but_threads_without_a_communicator(members: list[Member]) -> None:
-    """After all others. A thread that was left before there was a communicator goes on, as docs/gpu.md says."""
+    """After all others. A thread that was left before there was a communicator goes on, as docs/gpu-recovery.md says."""
     for survivor in members[:SURVIVORS]:
         survivor.orders.send(None)
         names = survivor.said(20.0)

@@ -67,7 +67,7 @@ TOP_LEVEL_DIRS = (
     "training",
     "watchdog",
 )
-DIRS_WITH_DOC_LINKS = ("deploy", "systemd")
+DIRS_WITH_DOC_LINKS = ("elastic_daemon", "watchdog", "bench", "deploy", "systemd")
 
 VLLM_FLAGS_IN_PROSE = {
     "--attention-backend", "--attention-config", "--aux-output-config", "--code-revision", "--compilation-config",

@@ -54,6 +54,8 @@ def accusations(findings: list[Finding]) -> list[Finding]:
     look_up=st.booleans(),
     first=FIRST,
 )
+@pytest.mark.slow
+@pytest.mark.ci
 def test_no_healthy_rank_is_ever_accused(
     seed: int, ranks: int, work_s: float, slowdown: float, look_up: bool, first: int
 ) -> None:

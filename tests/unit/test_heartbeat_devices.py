@@ -71,6 +71,8 @@ def judged(pages):
 @pytest.mark.parametrize("graphs", [False, True], ids=["eager", "graphs"])
 @pytest.mark.parametrize("shards", [1, 2])
 @pytest.mark.parametrize("ahead", [(0, 0), (0, 1), (1, 1), (0, 1, 1), (0, 0, 1)], ids=str)
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_hang_is_found_and_blamed_on_its_rank_or_on_none(ahead, shards, graphs, granularity):
     group = Group(ahead, shards, graphs, granularity)
     places = [{"host_at": 1}, *({"device_at": len(STEP) + at} for at in range(len(STEP)))]

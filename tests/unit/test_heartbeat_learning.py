@@ -102,6 +102,8 @@ def hangs(group: Group, stopped: bool, regroup: bool) -> Iterator[float]:
 @pytest.mark.parametrize("granularity", list(Granularity))
 @pytest.mark.parametrize("stopped", [False, True])
 @pytest.mark.parametrize("regroup", [False, True])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_hangs_do_not_blunt_the_judge(granularity: Granularity, stopped: bool, regroup: bool) -> None:
     group = Group(granularity)
     group.work(60.0)

@@ -136,6 +136,8 @@ print("keeper", held_by(os.getppid()), "supervisor", held_by(os.getpid()))
     assert "keeper ['input.sock'] supervisor []" in said
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_one_that_is_silent_is_replaced_and_one_that_ends_is_not(socket_dir: Path) -> None:
     supervisor = """
 kept.record.write(b"will")

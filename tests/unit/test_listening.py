@@ -124,6 +124,8 @@ async def scarce(loop: str) -> AsyncIterator[tuple[int, list[str]]]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
+@pytest.mark.slow
+@pytest.mark.ci
 async def test_idle_connections_make_room_when_descriptors_are_scarce(loop: str) -> None:
     async with scarce(loop) as (port, said):
         idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(200)]

@@ -77,6 +77,8 @@ def test_fuzzing_takes_a_dropped_connection_for_a_fault_and_a_long_answer_for_no
 
 @pytest.mark.long
 @pytest.mark.parametrize("guarded", [False, True])
+@pytest.mark.slow
+@pytest.mark.ci
 def test_fuzzing_finds_no_500(guarded: bool) -> None:
     plane = OperatorPlane()
     app: Any = make_control_app(plane)

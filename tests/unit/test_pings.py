@@ -163,6 +163,8 @@ def in_a_callback(turn: Turn) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("program", [supervisor, watchdog])
 @pytest.mark.parametrize("block", [in_the_turn, in_a_callback])
+@pytest.mark.slow
+@pytest.mark.ci
 async def test_no_ping_while_the_loop_is_blocked_and_other_threads_run(
     program: Callable[..., Any], block: Callable[[Turn], None], manager: Manager, tmp_path: Path
 ) -> None:

@@ -240,6 +240,8 @@ def test_balancedness_by_hand() -> None:
     assert balancedness(placement, np.zeros((2, 3))) == 1.0
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_balance_is_near_that_of_vllms_policy_with_fewer_moves_and_more_safety() -> None:
     gained = []
     for case in CASES:

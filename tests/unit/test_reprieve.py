@@ -43,6 +43,8 @@ assert os.waitpid(fork, 0)[1] == signal.SIGTERM
     ],
     ids=["alone", "before the zygote", "after it", "long after it", "its children"],
 )
+@pytest.mark.slow
+@pytest.mark.ci
 def test_a_rank_ends_unless_the_zygote_gets_the_signal_too(deeds: str, status: int) -> None:
     said = subprocess.check_output([sys.executable, "-c", PROGRAM.format(deeds)], timeout=60)
     assert int(said) == status

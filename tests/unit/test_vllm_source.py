@@ -105,6 +105,8 @@ def later():
     assert len(list(moved(folder, "0.32.0+cpu", package))) == 3, "what is for that version alone is looked at, too"
 
 
+@pytest.mark.slow
+@pytest.mark.ci
 def test_the_installed_version_has_all_that_is_relied_on(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([str(installed())]) == 0, capsys.readouterr().out
 
