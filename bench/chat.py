@@ -22,11 +22,11 @@ from typing import Any
 import httpx
 from rich.table import Table
 
-from bench.command import make_parser, positive, say
-from bench.deployment import live, until_serving
-from bench.report import Report, conduct, figures_table
-from bench.servers import client
-from elastic_daemon.cli.drill.daemon import Daemon, victims_of
+from bench.lib.cli import log_progress, make_base_parser, positive_int
+from bench.lib.deployment import run_with_daemon, wait_until_serving
+from bench.lib.report import Report, make_table, run_benchmark
+from bench.lib.servers import http_client
+from elastic_daemon.cli.drill.daemon import DaemonHandle, open_rank_processes
 from elastic_daemon.errors import ElasticError
 
 PROMPTS = (
@@ -72,7 +72,7 @@ class ChatReport(Report):
     recoveries: Any = None
 
     def tables(self) -> list[Table | str]:
-        table = figures_table("phase", "streams", "lost", "changed", "max ITL, ms")
+        table = make_table("phase", "streams", "lost", "changed", "max ITL, ms")
         for phase in self.phases:
             table.add_row(
                 phase.name, str(phase.streams), str(phase.lost), str(phase.changed), f"{phase.max_itl_s * 1000:.0f}"
@@ -115,7 +115,7 @@ async def under_load(url: str, options: argparse.Namespace, action: Awaitable[ob
     warm, done = asyncio.Barrier(options.clients + 1), asyncio.Event()
 
     async def repeat(prompt: str) -> None:
-        async with client(url, TIMEOUT_S) as http:
+        async with http_client(url, TIMEOUT_S) as http:
             streams.append(await chat(http, prompt, options.tokens))
             await warm.wait()
             while not done.is_set():
@@ -135,25 +135,25 @@ async def under_load(url: str, options: argparse.Namespace, action: Awaitable[ob
     return streams
 
 
-async def run_cycle(report: ChatReport, daemon: Daemon, options: argparse.Namespace) -> None:
+async def run_cycle(report: ChatReport, daemon: DaemonHandle, options: argparse.Namespace) -> None:
     ranks = options.ranks
-    await until_serving(daemon, ranks)
-    async with client(daemon.url, TIMEOUT_S) as http:
+    await wait_until_serving(daemon, ranks)
+    async with http_client(daemon.url, TIMEOUT_S) as http:
         reference = {prompt: await chat(http, prompt, options.tokens) for prompt in PROMPTS[: options.clients]}
 
     async def request(path: str, body: dict[str, Any], active: int) -> None:
         response = await daemon.post(path, body, TIMEOUT_S)
         if response.is_error:
             raise ElasticError(f"POST {path} returned {response.status_code}: {response.text}")
-        await until_serving(daemon, active)
+        await wait_until_serving(daemon, active)
 
     async def kill() -> None:
-        with victims_of(await daemon.health(), [0]) as victims:
-            victims[0].send(signal.SIGKILL)
-        await until_serving(daemon, ranks - 1)
+        with open_rank_processes(await daemon.health(), [0]) as victims:
+            victims[0].send_signal(signal.SIGKILL)
+        await wait_until_serving(daemon, ranks - 1)
 
     async def phase(name: str, action: Awaitable[object]) -> None:
-        say(f"  {name}")
+        log_progress(f"  {name}")
         streams = await under_load(daemon.url, options, action)
         errors = [stream.error for stream in streams if stream.error]
         changed = [s for s in streams if not s.error and s.token_ids != reference[s.prompt].token_ids]
@@ -178,13 +178,15 @@ async def run_cycle(report: ChatReport, daemon: Daemon, options: argparse.Namesp
 
 
 def parser() -> argparse.ArgumentParser:
-    parser = make_parser("chat", __doc__)
+    parser = make_base_parser("chat", __doc__)
     parser.add_argument("--model", required=True, help="directory or Hugging Face id of a chat model")
     parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu", help="default: %(default)s")
-    parser.add_argument("--ranks", type=positive, default=4, metavar="N", help="default: %(default)s")
-    parser.add_argument("--ranks-per-gpu", type=positive, default=1, metavar="R", help="default: %(default)s")
-    parser.add_argument("--clients", type=positive, default=16, metavar="N", help="default: %(default)s")
-    parser.add_argument("--tokens", type=positive, default=128, metavar="N", help="per response (default: %(default)s)")
+    parser.add_argument("--ranks", type=positive_int, default=4, metavar="N", help="default: %(default)s")
+    parser.add_argument("--ranks-per-gpu", type=positive_int, default=1, metavar="R", help="default: %(default)s")
+    parser.add_argument("--clients", type=positive_int, default=16, metavar="N", help="default: %(default)s")
+    parser.add_argument(
+        "--tokens", type=positive_int, default=128, metavar="N", help="per response (default: %(default)s)"
+    )
     parser.add_argument("--serve-args", default="", metavar="FLAGS", help="more flags for `elastic-daemon serve`")
     return parser
 
@@ -197,8 +199,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         flags += ["--ranks-per-gpu", str(options.ranks_per_gpu)]
     flags += shlex.split(options.serve_args)
     report = ChatReport()
-    work = live(report, options.model, options.ranks, lambda daemon: run_cycle(report, daemon, options), flags)
-    return conduct(report, work, options.json)
+    work = run_with_daemon(
+        report, options.model, options.ranks, lambda daemon: run_cycle(report, daemon, options), flags
+    )
+    return run_benchmark(report, work, options.json)
 
 
 if __name__ == "__main__":

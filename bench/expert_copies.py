@@ -1,8 +1,8 @@
 """How fast a rank reads copies of experts from host memory, beside what this machine can do.
 
 In turns, in one run: copies from memory to memory, files read into memory, and copies of experts read and checked as in
-a recovery on CPU (elastic_daemon/host/expert_copies.py). The best pass of each counts, so that others on the machine
-hardly matter. Bar: 70 % of what files alone are read with.
+a recovery on CPU (elastic_daemon/checkpoint/expert_copies.py). The best pass of each counts, so that others on the
+machine hardly matter. Bar: 70 % of what files alone are read with.
 """
 
 from __future__ import annotations
@@ -17,21 +17,23 @@ from time import perf_counter
 
 import torch
 
-from bench.command import make_parser, positive, write_json
-from elastic_daemon.host.expert_copies import HostCopies, new_digest
+from bench.lib.cli import make_base_parser, positive_int, write_json
+from elastic_daemon.checkpoint.expert_copies import HostCopies, new_hasher
 
-BAR = 0.7
-MOST_THREADS = 12
+MIN_SPEED_RATIO = 0.7
+MAX_THREADS = 12
 """As many copies a rank on a GPU reads at once."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = make_parser("expert_copies", __doc__)
-    parser.add_argument("--mib", type=positive, default=9, metavar="N", help="size of an expert (default 9)")
-    parser.add_argument("--experts", type=positive, default=48, metavar="N", help="how many (default 48)")
-    cores = min(MOST_THREADS, len(os.sched_getaffinity(0)))
-    parser.add_argument("--threads", type=positive, default=cores, metavar="N", help=f"at once (default {cores}, here)")
-    parser.add_argument("--passes", type=positive, default=10, metavar="N", help="over all experts (default 10)")
+    parser = make_base_parser("expert_copies", __doc__)
+    parser.add_argument("--mib", type=positive_int, default=9, metavar="N", help="size of an expert (default 9)")
+    parser.add_argument("--experts", type=positive_int, default=48, metavar="N", help="how many (default 48)")
+    cores = min(MAX_THREADS, len(os.sched_getaffinity(0)))
+    parser.add_argument(
+        "--threads", type=positive_int, default=cores, metavar="N", help=f"at once (default {cores}, here)"
+    )
+    parser.add_argument("--passes", type=positive_int, default=10, metavar="N", help="over all experts (default 10)")
     parser.add_argument("--directory", type=Path, default=Path("/dev/shm"), help="where copies lie (default /dev/shm)")
     options = parser.parse_args(arguments)
     torch.set_num_threads(1)
@@ -40,8 +42,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     memory, files, copies = speeds.values()
     for what, speed in speeds.items():
         print(f"{what:28} {speed:6.2f} GB/s  {speed / memory:4.0%} of memory to memory")
-    print(f"checked by {new_digest.__name__}, {copies / files:.0%} of files alone (bar {BAR:.0%})")
-    write_json(options.json, {"gb_per_s": speeds, "digest": new_digest.__name__, "share": copies / files})
+    print(f"checked by {new_hasher.__name__}, {copies / files:.0%} of files alone (bar {MIN_SPEED_RATIO:.0%})")
+    write_json(options.json, {"gb_per_s": speeds, "digest": new_hasher.__name__, "share": copies / files})
     return 0
 
 

@@ -12,13 +12,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from time import perf_counter, perf_counter_ns
 
-from bench.command import make_parser, write_json
+from bench.lib.cli import make_base_parser, write_json
 from watchdog.heartbeat.layout import Collective, Phase
-from watchdog.heartbeat.page import HeartbeatWriter
+from watchdog.heartbeat.writer import HeartbeatWriter
 
-BAR = 0.005
+MAX_STEP_FRACTION = 0.005
 STEP_MS, COLLECTIVES = 5, 20
-KINDS = (Collective.DISPATCH, Collective.COMBINE)
+COLLECTIVE_KINDS = (Collective.DISPATCH, Collective.COMBINE)
 
 
 def median_ns(work: Callable[[], object], seconds: float) -> float:
@@ -33,10 +33,10 @@ def median_ns(work: Callable[[], object], seconds: float) -> float:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = make_parser("heartbeat_cost", __doc__)
+    parser = make_base_parser("heartbeat_cost", __doc__)
     parser.add_argument("--seconds", type=float, default=2.0, metavar="S", help="how long to measure (default 2)")
     options = parser.parse_args(arguments)
-    kinds = [KINDS[index % 2] for index in range(COLLECTIVES)]
+    kinds = [COLLECTIVE_KINDS[index % 2] for index in range(COLLECTIVES)]
     with tempfile.TemporaryDirectory() as directory:
         writer = HeartbeatWriter(Path(directory), rank=0, incarnation=1)
         writer.begin_epoch(1)
@@ -55,8 +55,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
         writer.close()
     share, update_ns = cost / (STEP_MS * 1e6), cost / (2 * COLLECTIVES + 1)
     print(f"an update of the page: {update_ns:.0f} ns")
-    verdict = "met" if share <= BAR else "NOT met"
-    print(f"{share * 100:.2f} % of a step of {STEP_MS} ms with {COLLECTIVES} collectives, bar {BAR * 100} % {verdict}")
+    verdict = "met" if share <= MAX_STEP_FRACTION else "NOT met"
+    print(
+        f"{share * 100:.2f} % of a step of {STEP_MS} ms with {COLLECTIVES} collectives, bar "
+        f"{MAX_STEP_FRACTION * 100} % {verdict}"
+    )
     write_json(options.json, {"update_ns": update_ns, "share": share})
     return 0
 

@@ -14,19 +14,19 @@ from functools import partial
 
 import numpy as np
 
-from bench.command import positive
+from bench.lib.cli import positive_int
 from elastic_daemon.placement import IntArray, Placement, RepairPlan, evacuate, initial, repair, respread
 
-BAR = 3.0
+MAX_TIME_RATIO = 3.0
 TRIALS = 5
 LAYERS = 58
-RANKS_OF_A_HOST = 8
+RANKS_PER_NODE = 8
 
-Work = Callable[[], object]
+Workload = Callable[[], object]
 
 
 @dataclass(frozen=True)
-class Size:
+class GroupSize:
     """`slots`: of a rank in a layer. `lost`: as many ranks as the copies allow, at most a whole host."""
 
     experts: int
@@ -36,13 +36,13 @@ class Size:
 
     @property
     def hosts(self) -> dict[int, str]:
-        return {rank: f"host{rank // RANKS_OF_A_HOST}" for rank in range(self.ranks)}
+        return {rank: f"host{rank // RANKS_PER_NODE}" for rank in range(self.ranks)}
 
-    def first(self) -> Placement:
+    def initial_placement(self) -> Placement:
         return initial(self.experts, LAYERS, range(self.ranks), self.slots, self.hosts)
 
 
-SIZES = (Size(256, 72, 4, 1), Size(256, 72, 5, 8), Size(256, 72, 8, 8), Size(384, 8, 55, 1))
+SIZES = (GroupSize(256, 72, 4, 1), GroupSize(256, 72, 5, 8), GroupSize(256, 72, 8, 8), GroupSize(384, 8, 55, 1))
 
 
 def zipf_load(generator: np.random.Generator, experts: int) -> IntArray:
@@ -61,24 +61,24 @@ def stock_plan(load: IntArray, table: IntArray, ranks: int) -> IntArray:
     )
 
 
-def stock(size: Size) -> Work:
+def stock_workload(size: GroupSize) -> Workload:
     """vLLM's plan for the load of `works`, from the same placement."""
     load = zipf_load(np.random.default_rng(0), size.experts)
-    work = partial(stock_plan, load, size.first().physical_to_logical(), size.ranks)
+    work = partial(stock_plan, load, size.initial_placement().physical_to_logical(), size.ranks)
     work()  # imports
     return work
 
 
-def works(size: Size) -> dict[str, Work]:
+def daemon_workloads(size: GroupSize) -> dict[str, Workload]:
     """What a daemon plans, by name."""
     generator = np.random.default_rng(0)
-    load, placement = zipf_load(generator, size.experts), size.first()
+    load, placement = zipf_load(generator, size.experts), size.initial_placement()
     ranks, lost, hosts = range(size.ranks), range(size.lost), size.hosts
     balanced = respread(placement, ranks, load=load, hosts=hosts).placement
     drifted = (load * generator.normal(1.0, 0.1, load.shape).clip(min=0.5)).astype(np.int64)
     shrunk = repair(placement, set(ranks) - set(lost)).placement
     return {
-        "initial": size.first,
+        "initial": size.initial_placement,
         "repair": lambda: repair(placement, set(ranks) - set(lost)),
         "evacuate": lambda: evacuate(placement, lost),
         "respread, ranks are back": lambda: respread(shrunk, ranks, hosts=hosts),
@@ -88,7 +88,7 @@ def works(size: Size) -> dict[str, Work]:
     }
 
 
-def cpu_s(work: Work, trials: int) -> float:
+def min_cpu_time_s(work: Workload, trials: int) -> float:
     """The least of `trials`, in seconds."""
 
     def once() -> float:
@@ -99,25 +99,28 @@ def cpu_s(work: Work, trials: int) -> float:
     return min(once() for _ in range(trials))
 
 
-def loads_of(plan: object) -> str:
+def format_load_count(plan: object) -> str:
     return f", {len(plan.loads):,} loads" if isinstance(plan, RepairPlan) else ""
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.placement", description=__doc__.splitlines()[0])
-    parser.add_argument("--trials", type=positive, default=TRIALS, metavar="N", help=f"of each plan ({TRIALS})")
+    parser.add_argument("--trials", type=positive_int, default=TRIALS, metavar="N", help=f"of each plan ({TRIALS})")
     return parser
 
 
 def main() -> None:
     trials = make_parser().parse_args().trials
     for size in SIZES:
-        stock_s = cpu_s(stock(size), trials)
+        stock_s = min_cpu_time_s(stock_workload(size), trials)
         print(f"\n{size.ranks} x {size.slots} slots, {size.lost} lost; vLLM's policy takes {stock_s * 1e3:.0f} ms")
-        for name, work in works(size).items():
-            seconds = cpu_s(work, trials)
-            verdict = f"{seconds / stock_s:.2f} of that, bar {BAR:g} {'met' if seconds <= BAR * stock_s else 'NOT met'}"
-            print(f"  {name:42} {seconds * 1e3:6.0f} ms, {verdict}{loads_of(work())}")
+        for name, work in daemon_workloads(size).items():
+            seconds = min_cpu_time_s(work, trials)
+            verdict = (
+                f"{seconds / stock_s:.2f} of that, bar {MAX_TIME_RATIO:g} "
+                f"{'met' if seconds <= MAX_TIME_RATIO * stock_s else 'NOT met'}"
+            )
+            print(f"  {name:42} {seconds * 1e3:6.0f} ms, {verdict}{format_load_count(work())}")
 
 
 if __name__ == "__main__":

@@ -16,14 +16,13 @@ from pathlib import Path
 from statistics import median
 from xml.sax.saxutils import escape
 
-from bench.changes import Kind, rejoined
-from bench.command import make_parser
-from bench.deployment import RUN_TIMEOUT_S, live, under_load, undisturbed
-from bench.load import Strike
-from bench.machine import Machine, load_average
-from bench.plan import RANKS
-from bench.report import Report, conduct
-from elastic_daemon.cli.drill.daemon import Daemon, victims_of
+from bench.lib.cli import make_base_parser
+from bench.lib.deployment import RUN_TIMEOUT_S, run_reference, run_with_daemon, under_load
+from bench.lib.group_changes import ChangeKind, rank_rejoined
+from bench.lib.load_generator import FaultTrigger
+from bench.lib.report import Machine, Report, load_average, run_benchmark
+from bench.recovery.kill_plan import RANKS
+from elastic_daemon.cli.drill.daemon import DaemonHandle, open_rank_processes
 from elastic_daemon.cli.drill.load import run_streams
 from elastic_daemon.cli.drill.report import StreamResult
 
@@ -112,39 +111,43 @@ def render_svg(points: Sequence[Point], markers: Mapping[str, float], captions: 
     return "\n".join((f'<svg xmlns="http://www.w3.org/2000/svg" {attributes}>', *elements(), "</svg>\n"))
 
 
-async def measure(report: Timeline, daemon: Daemon) -> None:
-    reference = await undisturbed(daemon, STREAMS, TOKENS)
+async def measure(report: Timeline, daemon: DaemonHandle) -> None:
+    reference = await run_reference(daemon, STREAMS, TOKENS)
     prompts = [stream.prompt for stream in reference]
     streams: list[StreamResult] = []
 
     async def stream_through_kill() -> float:
-        with victims_of(await daemon.health(), [VICTIM]) as (victim,):
-            kill = Strike(victim.kill, KILL_AT * STREAMS * TOKENS)
+        with open_rank_processes(await daemon.health(), [VICTIM]) as (victim,):
+            kill = FaultTrigger(victim.kill, KILL_AT * STREAMS * TOKENS)
             async with asyncio.timeout(RUN_TIMEOUT_S):
-                streams.extend(await run_streams(daemon.url, prompts, TOKENS, kill.token))
-        return kill.at
+                streams.extend(await run_streams(daemon.url, prompts, TOKENS, kill.on_tokens))
+        return kill.fired_at
 
     async with under_load(daemon, (), RANKS) as deployment:
-        change = await deployment.change(Kind.REJOIN, stream_through_kill, f"kill of rank {VICTIM}", rejoined(VICTIM))
+        change = await deployment.measure_change(
+            ChangeKind.REJOIN, stream_through_kill, f"kill of rank {VICTIM}", rank_rejoined(VICTIM)
+        )
     for expected, actual in zip(reference, streams, strict=True):
-        report.outcome.count(expected, actual)
-    rejoin_s = change.full_at - change.at
-    points = token_latencies(streams, change.at)
+        report.outcome.record(expected, actual)
+    rejoin_s = change.completed_at - change.started_at
+    points = token_latencies(streams, change.started_at)
     report.points = [point for point in points if -MARGIN_S <= point[0] <= rejoin_s + MARGIN_S]
     report.markers = {"SIGKILL": 0.0, "rank rejoins": rejoin_s}
 
 
 def parser() -> argparse.ArgumentParser:
-    parser = make_parser("recovery_plot", __doc__)
+    parser = make_base_parser("recovery_plot", __doc__)
     parser.add_argument("output", type=Path, metavar="FILE", help="the SVG file to write")
     return parser
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     options = parser().parse_args(arguments)
-    report, machine, load = Timeline(), Machine.here(), load_average()
-    work = live(report, "kill and rejoin", RANKS, lambda daemon: measure(report, daemon), ("--restore", "auto"))
-    if status := conduct(report, work, options.json):
+    report, machine, load = Timeline(), Machine.detect(), load_average()
+    work = run_with_daemon(
+        report, "kill and rejoin", RANKS, lambda daemon: measure(report, daemon), ("--restore", "auto")
+    )
+    if status := run_benchmark(report, work, options.json):
         return status
     versions = ", ".join(f"{name} {version}" for name, version in machine.versions.items())
     captions = (

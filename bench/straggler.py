@@ -23,10 +23,10 @@ from pathlib import Path
 
 from rich.table import Table
 
-from bench.command import make_parser, positive, say
-from bench.deployment import POLL_S, live, under_load, undisturbed
-from bench.report import Report, conduct, spreads
-from elastic_daemon.cli.drill.daemon import Daemon
+from bench.lib.cli import log_progress, make_base_parser, positive_int
+from bench.lib.deployment import POLL_INTERVAL_S, run_reference, run_with_daemon, under_load
+from bench.lib.report import Report, percentile_table, run_benchmark
+from elastic_daemon.cli.drill.daemon import DaemonHandle
 from watchdog.errors import NotRunning
 from watchdog.status import read_status
 
@@ -34,7 +34,7 @@ RANKS = max(2, min(4, os.cpu_count() or 2))
 STREAMS, TOKENS = 8, 120
 SLOWDOWN = 3
 PERIOD_S = 0.01
-WITHIN_S = 40.0
+DETECTION_TIMEOUT_S = 40.0
 """How long it may take to name a rank, and to take that back."""
 
 
@@ -51,24 +51,24 @@ class Trial:
 
 
 @dataclass
-class Stragglers(Report):
+class StragglerReport(Report):
     trials: list[Trial] = field(default_factory=list)
     excluded: list[int] = field(default_factory=list)
 
-    def wrong(self) -> list[str]:
+    def failures(self) -> list[str]:
         found = [
             f"rank {one.rank} was slow, and {one.named} were named" for one in self.trials if one.named != (one.rank,)
         ]
-        return [*super().wrong(), *found, *(f"rank {rank} was excluded" for rank in self.excluded)]
+        return [*super().failures(), *found, *(f"rank {rank} was excluded" for rank in self.excluded)]
 
     def tables(self) -> list[Table | str]:
         times = [one.named_s for one in self.trials if one.named_s is not None]
         said = f"{len(times)} of {len(self.trials)} slow ranks named, {len(self.excluded)} excluded"
-        return [spreads(f"{RANKS} ranks, one slower by {SLOWDOWN}", {"until it is named": times}, "s"), said]
+        return [percentile_table(f"{RANKS} ranks, one slower by {SLOWDOWN}", {"until it is named": times}, "s"), said]
 
 
 @contextlib.asynccontextmanager
-async def slowed(pid: int) -> AsyncIterator[None]:
+async def throttle_process(pid: int) -> AsyncIterator[None]:
     """Meanwhile the process runs for one part of SLOWDOWN of the time."""
     over = threading.Event()
 
@@ -89,32 +89,32 @@ async def slowed(pid: int) -> AsyncIterator[None]:
         thread.join()
 
 
-async def trial(
-    runtime_dir: Path, rank: int, slow: AbstractAsyncContextManager[object], within_s: float = WITHIN_S
+async def run_straggler_trial(
+    runtime_dir: Path, rank: int, slowdown: AbstractAsyncContextManager[object], timeout_s: float = DETECTION_TIMEOUT_S
 ) -> Trial:
-    """`slow`: makes the rank slow as long as it is entered, or until `within_s` is over."""
+    """`slow`: makes the rank slow as long as it is entered, or until `timeout_s` is over."""
     named: dict[int, float | None] = {}
-    async with slow:
-        named_s = await _until(runtime_dir, within_s, named, lambda now: rank in now)
-    cleared_s = await _until(runtime_dir, within_s, named, lambda now: not now)
+    async with slowdown:
+        named_s = await _wait_for_stragglers(runtime_dir, timeout_s, named, lambda now: rank in now)
+    cleared_s = await _wait_for_stragglers(runtime_dir, timeout_s, named, lambda now: not now)
     return Trial(rank, tuple(sorted(named)), named_s, cleared_s, named.get(rank))
 
 
-async def _until(
-    runtime_dir: Path, within_s: float, named: dict[int, float | None], true: Callable[[Collection[int]], bool]
+async def _wait_for_stragglers(
+    runtime_dir: Path, timeout_s: float, named: dict[int, float | None], predicate: Callable[[Collection[int]], bool]
 ) -> float | None:
     """Time until `true` of the ranks that are called slow; None: not in time. All go to `named`."""
     started = time.monotonic()
-    while (spent := time.monotonic() - started) < within_s:
-        slow = stragglers(runtime_dir)
+    while (spent := time.monotonic() - started) < timeout_s:
+        slow = read_stragglers(runtime_dir)
         named.update(slow)
-        if true(slow):
+        if predicate(slow):
             return spent
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
     return None
 
 
-def stragglers(runtime_dir: Path) -> dict[int, float | None]:
+def read_stragglers(runtime_dir: Path) -> dict[int, float | None]:
     """Ranks that the watchdog calls slow, with their slowdown."""
     found: dict[int, float | None] = {}
     with contextlib.suppress(NotRunning):
@@ -125,28 +125,30 @@ def stragglers(runtime_dir: Path) -> dict[int, float | None]:
     return found
 
 
-async def slow_down(report: Stragglers, trials: int, daemon: Daemon) -> None:
-    reference = await undisturbed(daemon, STREAMS, TOKENS)
+async def run_trials(report: StragglerReport, trials: int, daemon: DaemonHandle) -> None:
+    reference = await run_reference(daemon, STREAMS, TOKENS)
     async with under_load(daemon, reference, RANKS, report.outcome) as deployment:
         for rank in (number % RANKS for number in range(trials)):
-            rows = (await deployment.until_watched(all_well=True))["ranks"]
+            rows = (await deployment.wait_for_watchdog(all_healthy=True))["ranks"]
             (pid,) = (row["pids"][0] for row in rows if row["rank"] == rank)
-            report.trials.append(await trial(daemon.control.runtime_dir, rank, slowed(pid)))
-            say(f"  {report.trials[-1]}")
+            report.trials.append(await run_straggler_trial(daemon.control.runtime_dir, rank, throttle_process(pid)))
+            log_progress(f"  {report.trials[-1]}")
         report.excluded = [one["rank"] for one in deployment.feed.since(0) if one["event"] == "rank_excluded"]
 
 
-def parser() -> argparse.ArgumentParser:
-    parser = make_parser("straggler", __doc__)
-    parser.add_argument("--trials", type=positive, default=20, metavar="N", help="slow ranks (default: 20)")
+def make_parser() -> argparse.ArgumentParser:
+    parser = make_base_parser("straggler", __doc__)
+    parser.add_argument("--trials", type=positive_int, default=20, metavar="N", help="slow ranks (default: 20)")
     return parser
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    options = parser().parse_args(arguments)
-    report = Stragglers()
-    work = live(report, "one rank after the other is slow", RANKS, partial(slow_down, report, options.trials))
-    return conduct(report, work, options.json)
+    options = make_parser().parse_args(arguments)
+    report = StragglerReport()
+    work = run_with_daemon(
+        report, "one rank after the other is slow", RANKS, partial(run_trials, report, options.trials)
+    )
+    return run_benchmark(report, work, options.json)
 
 
 if __name__ == "__main__":

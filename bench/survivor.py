@@ -18,25 +18,38 @@ from pathlib import Path
 from time import perf_counter
 from typing import Any
 
-from bench import command
-from bench.command import positive, say, write_json
+from bench.lib import cli
+from bench.lib.cli import log_progress, positive_int, write_json
 from elastic_daemon.errors import ElasticError
-from elastic_daemon.model_size.extents import Extent
+from elastic_daemon.model_size.safetensors_io import Extent
 from elastic_daemon.placement import Source, repair
-from elastic_daemon.settings.settings import BUNDLED_FLAGS, BUNDLED_MODEL
+from elastic_daemon.settings.schema import BUNDLED_FLAGS, BUNDLED_MODEL
 
-BAR = 0.7
-BYTES, RECOVERY, MODEL, GROUP = "the bytes alone", "as in a recovery", "by the model's code", "the smaller group"
-BYTES_OF_COPIES, FROM_COPIES = "the bytes of copies", "from copies"
-MEMORY = Path("/dev/shm")
-SMALL = ("--enforce-eager", "--max-model-len", "128", "--max-num-seqs", "4", "--kv-cache-memory-bytes", str(256 << 20))
+MIN_SPEED_RATIO = 0.7
+RAW_READ, RECOVERY_LOAD, MODEL_LOADER, REGROUP = (
+    "the bytes alone",
+    "as in a recovery",
+    "by the model's code",
+    "the smaller group",
+)
+RAW_COPY_READ, HOST_COPY_LOAD = "the bytes of copies", "from copies"
+SHM_DIR = Path("/dev/shm")
+SMALL_ENGINE_FLAGS = (
+    "--enforce-eager",
+    "--max-model-len",
+    "128",
+    "--max-num-seqs",
+    "4",
+    "--kv-cache-memory-bytes",
+    str(256 << 20),
+)
 
 
 def make_parser() -> argparse.ArgumentParser:
-    parser = command.make_parser("survivor", __doc__)
+    parser = cli.make_base_parser("survivor", __doc__)
     parser.add_argument("--model", metavar="DIR", help="a checkpoint (default: the bundled one)")
-    parser.add_argument("--ranks", type=positive, default=4, metavar="N", help="before the loss (default 4)")
-    parser.add_argument("--passes", type=positive, default=5, metavar="N", help="of each (default 5)")
+    parser.add_argument("--ranks", type=positive_int, default=4, metavar="N", help="before the loss (default 4)")
+    parser.add_argument("--passes", type=positive_int, default=5, metavar="N", help="of each (default 5)")
     parser.add_argument("--serve-args", default="", metavar="FLAGS", help="further flags of vLLM")
     return parser
 
@@ -47,38 +60,41 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.ranks < 2:
         parser.error("--ranks: a rank alone survives no loss")
     model = ("--model", options.model) if options.model else ("--model", str(BUNDLED_MODEL), *BUNDLED_FLAGS)
-    with tempfile.TemporaryDirectory() as scratch, tempfile.TemporaryDirectory(dir=MEMORY) as copies:
-        worker = _first_rank([*SMALL, *model, *shlex.split(options.serve_args)], options.ranks, scratch)
+    with tempfile.TemporaryDirectory() as scratch, tempfile.TemporaryDirectory(dir=SHM_DIR) as copies:
+        worker = _start_worker([*SMALL_ENGINE_FLAGS, *model, *shlex.split(options.serve_args)], options.ranks, scratch)
         found = measure(worker, options.passes, Path(copies))
     seconds = found["seconds"]
     print(f"{found['experts']} experts of {found['layers']} layers, {found['bytes'] / 1e6:.1f} MB")
     for what, spent in seconds.items():
-        speed = "" if what == GROUP else f" {found['bytes'] / spent / 1e9:6.1f} GB/s"
+        speed = "" if what == REGROUP else f" {found['bytes'] / spent / 1e9:6.1f} GB/s"
         print(f"{what:20} {1e3 * spent:8.1f} ms{speed}")
     if found["experts"]:
-        share, gain = (seconds[what] / seconds[RECOVERY] for what in (BYTES, MODEL))
-        print(f"{share:.0%} of the speed of the bytes alone (bar {BAR:.0%}), {gain:.1f} times that of the model's code")
-    if FROM_COPIES in seconds:
-        print(f"from copies, {seconds[BYTES_OF_COPIES] / seconds[FROM_COPIES]:.0%} of the speed of their bytes alone")
+        share, gain = (seconds[what] / seconds[RECOVERY_LOAD] for what in (RAW_READ, MODEL_LOADER))
+        print(
+            f"{share:.0%} of the speed of the bytes alone (bar {MIN_SPEED_RATIO:.0%}), {gain:.1f} times that of "
+            "the model's code"
+        )
+    if HOST_COPY_LOAD in seconds:
+        print(f"from copies, {seconds[RAW_COPY_READ] / seconds[HOST_COPY_LOAD]:.0%} of the speed of their bytes alone")
     print(f"wrong slots: {found['wrong']}")
     write_json(options.json, found)
     return int(found["wrong"] > 0)
 
 
-def _first_rank(flags: Sequence[str], ranks: int, scratch: str) -> Any:
+def _start_worker(flags: Sequence[str], ranks: int, scratch: str) -> Any:
     """Its worker. vLLM is imported late: that takes seconds."""
     from vllm.platforms import current_platform
     from vllm.v1.engine.core import EngineCore
 
-    from elastic_daemon.rank.worker import executor_worker
-    from elastic_daemon.vllm_compat.configure import configure
-    from elastic_daemon.vllm_compat.rank_config import for_rank
+    from elastic_daemon.rank.worker.base import get_driver_worker
+    from elastic_daemon.vllm_compat.config.build import build_deployment
+    from elastic_daemon.vllm_compat.config.rank import build_rank_config
     from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 
-    deployment = configure(flags, ranks, 1, current_platform.device_type, experimental=True)
-    config = for_rank(deployment.config, RankPlan(0, tuple(range(ranks)), deployment.slots, scratch))
-    worker = executor_worker(EngineCore(config, LocalExecutor, False).model_executor)
-    worker.prepare_loads()
+    deployment = build_deployment(flags, ranks, 1, current_platform.device_type, experimental=True)
+    config = build_rank_config(deployment.config, RankPlan(0, tuple(range(ranks)), deployment.slots, scratch))
+    worker = get_driver_worker(EngineCore(config, LocalExecutor, False).model_executor)
+    worker.prepare_expert_loads()
     return worker
 
 
@@ -87,46 +103,48 @@ def measure(worker: Any, passes: int, directory: Path) -> dict[str, Any]:
     import torch
     from vllm.config import set_current_vllm_config
 
-    from elastic_daemon.host.expert_copies import HostCopies
-    from elastic_daemon.rank.experts.expert_slots import SlotContent
-    from elastic_daemon.rank.experts.staging import Staging
+    from elastic_daemon.checkpoint.expert_copies import HostCopies
+    from elastic_daemon.rank.experts.direct_load import StagingReader
+    from elastic_daemon.rank.experts.slots import SlotAssignment
 
-    slots, before = worker.model_runner.expert_slots, worker.model_runner._loaded.placed
+    slots, before = worker.model_runner.expert_slots, worker.model_runner._loaded_models.placement
     plan = repair(before, before.ranks[:-1])
     loads = [load for load in plan.loads if load.rank == 0]
-    contents = [SlotContent(load.layer, load.slot, load.expert) for load in loads]
-    extents = [list(slots.where(content).values()) for content in contents]
-    staging = Staging(slots.expert_bytes, slots.device, len(plan.placement.ranks))
+    contents = [SlotAssignment(load.layer, load.slot, load.expert) for load in loads]
+    extents = [list(slots.locate(content).values()) for content in contents]
+    staging = StagingReader(slots.expert_bytes, slots.device, len(plan.placement.ranks))
     copies = HostCopies(directory, "measured", "survivor")
     with set_current_vllm_config(worker.vllm_config):
         slots.load(contents)
-    copied = _copied(slots, contents, copies)
+    copied = _write_host_copies(slots, contents, copies)
 
     def read(experts: Sequence[Sequence[Extent]]) -> None:
-        for _ in staging.bring(experts):
+        for _ in staging.read_batches(experts):
             pass
 
     def from_copies() -> None:
-        if unusable := worker.load([load._replace(source=Source.HOST) for load in loads], copies).unusable:
+        if unusable := worker.load_experts(
+            [load._replace(source=Source.HOST) for load in loads], copies
+        ).unusable_copies:
             raise ElasticError(f"{len(unusable)} copies in {directory} were not usable")
 
     def adopt(placement: Any) -> None:
-        with worker.groups.rehearsal(0, len(placement.ranks)):
-            worker.adopt_group(placement)
+        with worker.groups.warmup_mode(0, len(placement.ranks)):
+            worker.apply_placement(placement)
 
     ways: dict[str, Callable[[], object]] = {
-        BYTES: partial(read, extents),
-        MODEL: lambda: slots.load(contents),
-        RECOVERY: lambda: worker.load(loads, None),
-        **({BYTES_OF_COPIES: partial(read, copied), FROM_COPIES: from_copies} if copied else {}),
-        GROUP: lambda: adopt(plan.placement),
+        RAW_READ: partial(read, extents),
+        MODEL_LOADER: lambda: slots.load(contents),
+        RECOVERY_LOAD: lambda: worker.load_experts(loads, None),
+        **({RAW_COPY_READ: partial(read, copied), HOST_COPY_LOAD: from_copies} if copied else {}),
+        REGROUP: lambda: adopt(plan.placement),
     }
     best, wrong = dict.fromkeys(ways, float("inf")), 0
     with set_current_vllm_config(worker.vllm_config):
         for left in reversed(range(passes)):
             adopt(before)
             for what, way in ways.items():
-                recovers = what in (RECOVERY, FROM_COPIES)
+                recovers = what in (RECOVERY_LOAD, HOST_COPY_LOAD)
                 for content in contents if recovers else ():
                     slots.clear(content)
                 started = perf_counter()
@@ -135,21 +153,21 @@ def measure(worker: Any, passes: int, directory: Path) -> dict[str, Any]:
                     torch.cuda.synchronize()
                 best[what] = min(best[what], perf_counter() - started)
                 if recovers and not left:
-                    wrong += len(slots.wrong_slots(plan.placement.columns[0]))
+                    wrong += len(slots.find_wrong_slots(plan.placement.columns[0]))
     size = sum(extent.size for some in extents for extent in some)
     layers = len({content.layer for content in contents})
     return {"experts": len(contents), "layers": layers, "bytes": size, "seconds": best, "wrong": wrong}
 
 
-def _copied(slots: Any, contents: Sequence[Any], copies: Any) -> list[list[Extent]]:
+def _write_host_copies(slots: Any, contents: Sequence[Any], copies: Any) -> list[list[Extent]]:
     """Where the copies of these slots lie. None of them if there is no room for all."""
     extents = []
     for content in contents:
-        weights = slots.snapshot(content.layer, content.slot)
+        weights = slots.copy_to_host(content.layer, content.slot)
         try:
             copies.write(content.layer, content.expert, weights)
         except OSError as error:
-            say(f"copies are left out, since {MEMORY} does not take them: {error.strerror}")
+            log_progress(f"copies are left out, since {SHM_DIR} does not take them: {error.strerror}")
             return []
         extents.append([copies.locate(content.layer, content.expert, weights)[0]])
     return extents

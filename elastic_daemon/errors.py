@@ -19,17 +19,17 @@ import errno
 from collections.abc import Iterator
 from typing import Final
 
-NO_ROUTE: Final = frozenset({errno.EADDRNOTAVAIL, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH})
+NETWORK_DOWN_ERRNOS: Final = frozenset({errno.EADDRNOTAVAIL, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH})
 """What a socket says while the network is not up yet."""
 
 
-def chain(error: BaseException | None, *, suppressed: bool = False) -> Iterator[BaseException]:
+def iter_error_chain(error: BaseException | None, *, include_suppressed: bool = False) -> Iterator[BaseException]:
     """The error, what it was raised from, and so on; each once. `suppressed`: also what `from None` hides."""
     seen: set[int] = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
         yield error
-        error = error.__cause__ or (error.__context__ if suppressed or not error.__suppress_context__ else None)
+        error = error.__cause__ or (error.__context__ if include_suppressed or not error.__suppress_context__ else None)
 
 
 class ElasticError(Exception):
@@ -44,7 +44,7 @@ class ConfigError(ElasticError):
     exit_code = 2
 
 
-def engine_missing(error: ImportError) -> ConfigError:
+def missing_engine_error(error: ImportError) -> ConfigError:
     """What to tell the operator when vLLM or torch, which come with an extra, cannot be imported."""
     return ConfigError(
         f"the engine cannot be imported ({error}); install it with an extra: "
@@ -56,7 +56,7 @@ class StartError(ElasticError):
     exit_code = 3
 
 
-def wrong_watchdog(error: ImportError) -> StartError:
+def watchdog_conflict_error(error: ImportError) -> StartError:
     """What to tell when another package `watchdog` is found: a library that watches files has that name too."""
     return StartError(
         f"the package `watchdog` that is found here is not the daemon's ({error}): a file-watching library of the same "
@@ -68,11 +68,11 @@ class DaemonUnreachable(ElasticError):
     exit_code = 3
 
 
-class AnswerRefused(ElasticError):
+class DaemonRefused(ElasticError):
     pass
 
 
-class OrderUnanswered(ElasticError):
+class OperationUnavailable(ElasticError):
     pass
 
 

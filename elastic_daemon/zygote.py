@@ -24,48 +24,51 @@ from contextlib import contextmanager
 from typing import Any, NoReturn, assert_never
 
 from elastic_daemon import patches
-from elastic_daemon.errors import ConfigError, ElasticError, StartError, engine_missing
-from elastic_daemon.host.kept_sources import digest_of, keep_sources
-from elastic_daemon.host.links.fabrics import warn_of_multicast, warn_of_unused_fabrics
-from elastic_daemon.host.packages import NCCL, installed, require_installed
-from elastic_daemon.host.rank_files import remove_files_of
-from elastic_daemon.host.reaper import Reaper
-from elastic_daemon.host.reprieve import Reprieve
-from elastic_daemon.host.stacks import dump_no_core
-from elastic_daemon.host.titles import set_title
-from elastic_daemon.settings import umask
-from elastic_daemon.settings.model_place import token_variables, with_access_hint
-from elastic_daemon.telemetry.log_handlers import bound_handlers
+from elastic_daemon.errors import ConfigError, ElasticError, StartError, missing_engine_error
+from elastic_daemon.multinode.network import warn_if_fabrics_unused, warn_if_nvls_enabled
+from elastic_daemon.process.exit_status import Reaper
+from elastic_daemon.process.installed_code import (
+    NCCL_PACKAGES,
+    installed_versions,
+    pin_sources,
+    require_unchanged_versions,
+    source_digest,
+)
+from elastic_daemon.process.rank_files import remove_rank_files
+from elastic_daemon.process.startup import SigtermGrace, disable_core_dumps, set_process_title
+from elastic_daemon.settings import environment as umask
+from elastic_daemon.settings.model_location import hf_token_env, with_access_hint
+from elastic_daemon.telemetry.log_handlers import limit_handler_blocking
 from elastic_daemon.telemetry.logs import configure_logging
-from elastic_daemon.vllm_compat import gpu_survey
-from elastic_daemon.vllm_compat.checkpoint_identity import Checkpoint
-from elastic_daemon.vllm_compat.complaints import complaint_of
-from elastic_daemon.vllm_compat.devices import VISIBLE, choose_device, share_of_channels
-from elastic_daemon.vllm_compat.graph_breaks import breakable_imports
-from elastic_daemon.vllm_compat.side_files import SideFiles, when_readable
+from elastic_daemon.vllm_compat import devices
+from elastic_daemon.vllm_compat.breakable_graphs import breakable_cudagraph_imports
+from elastic_daemon.vllm_compat.checkpoint.auxiliary_files import AuxiliaryFiles, retry_until_readable
+from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointIdentity
+from elastic_daemon.vllm_compat.devices import VISIBLE_DEVICES_ENV, choose_device, nccl_channel_env
+from elastic_daemon.vllm_compat.error_messages import summarize_error
 from elastic_daemon.vllm_compat.versions import check_version
-from elastic_daemon.wire.codec import BadMessage, Decoder, encode
+from elastic_daemon.wire.codec import Decoder, InvalidMessage, encode
 from elastic_daemon.wire.zygote_messages import (
+    AccessResult,
+    CheckAccess,
+    ChildInfo,
+    ChildList,
     Configure,
-    Fork,
     Forked,
     ForkFrontend,
     ForkRank,
+    ForkRequest,
     FromZygote,
-    Judged,
-    Living,
-    LivingChild,
-    ModelFiles,
-    Reach,
-    Reached,
+    GetModelDigest,
+    ListChildren,
+    ModelDigest,
+    ModelInfo,
     Reap,
     Reaped,
-    Refused,
-    TakeOver,
-    TellFiles,
     ToZygote,
+    ZygoteError,
 )
-from watchdog.parent import die_with_parent
+from watchdog.system.linux import die_with_parent
 
 
 class Zygote:
@@ -75,22 +78,25 @@ class Zygote:
     """
 
     def __init__(
-        self, connection: socket.socket, broken: ElasticError | None = None, reprieve: Reprieve | None = None
+        self,
+        connection: socket.socket,
+        import_error: ElasticError | None = None,
+        sigterm_grace: SigtermGrace | None = None,
     ) -> None:
         self._connection = connection
-        self._reprieve = reprieve
-        self._broken = broken
+        self._sigterm_grace = sigterm_grace
+        self._import_error = import_error
         self._deployment: Any = None
-        self._checkpoint: Checkpoint | None = None
-        self._side_files = SideFiles({}, {})
+        self._checkpoint: CheckpointIdentity | None = None
+        self._side_files = AuxiliaryFiles({}, {})
         self._snapshots: Any = None
-        self._judged: Judged | None = None
-        self._content: str | None = None
+        self._model_info: ModelInfo | None = None
+        self._checkpoint_digest: str | None = None
         """Of the checkpoint as it was at first: a supervisor that takes over asks again, whatever is there by then."""
-        self._children: dict[int, Fork] = {}
-        self._followers: dict[int, tuple[int, ...]] = {}
+        self._children: dict[int, ForkRequest] = {}
+        self._worker_pids: dict[int, tuple[int, ...]] = {}
         self._reaper = Reaper()
-        self._packages = installed()
+        self._packages = installed_versions()
 
     def run(self) -> None:
         questions = Decoder[ToZygote](ToZygote)
@@ -98,240 +104,251 @@ class Zygote:
             for line in filter(bytes.strip, lines):
                 try:
                     question = questions.decode(line)
-                except BadMessage:  # a supervisor has died in the middle of it
+                except InvalidMessage:  # a supervisor has died in the middle of it
                     continue
                 assert question is not None, "supervisor and zygote have the same messages"
-                self._reaper.sweep()
+                self._reaper.reap_stuck()
                 try:
-                    if self._broken is not None:
-                        raise self._broken
-                    answer = self._answer(question)
+                    if self._import_error is not None:
+                        raise self._import_error
+                    answer = self._handle_request(question)
                 except ElasticError as error:
-                    answer = Refused(with_access_hint(str(error)), error.exit_code)
+                    answer = ZygoteError(with_access_hint(str(error)), error.exit_code)
                 except (OSError, MemoryError) as error:  # it may pass, and all ranks would end with this process
-                    answer = Refused(f"{type(error).__name__}: {error}", StartError.exit_code)
+                    answer = ZygoteError(f"{type(error).__name__}: {error}", StartError.exit_code)
                 self._connection.sendall(encode(answer))
 
-    def _answer(self, question: ToZygote) -> FromZygote:
-        match question:
+    def _handle_request(self, request: ToZygote) -> FromZygote:
+        match request:
             case Configure():
-                os.environ.update(token_variables(question.arguments))
-                with umask.as_at_first():
-                    return self._configure(question)
-            case Reach(path):
-                return Reached(os.access(path, os.R_OK | os.W_OK | os.X_OK))
+                os.environ.update(hf_token_env(request.arguments))
+                with umask.original_umask():
+                    return self._configure(request)
+            case CheckAccess(path):
+                return AccessResult(os.access(path, os.R_OK | os.W_OK | os.X_OK))
             case ForkRank() | ForkFrontend():
-                return self._fork(question)
+                return self._fork(request)
             case Reap(pid):
                 return self._reap(pid)
-            case TakeOver(token):
-                living = (_living(pid, order, self._followers.get(pid, ())) for pid, order in self._children.items())
-                return Living(token, self._judged, tuple(living))
-            case TellFiles():
-                return ModelFiles(self._files())
+            case ListChildren(token):
+                living = (
+                    _child_info(pid, order, self._worker_pids.get(pid, ())) for pid, order in self._children.items()
+                )
+                return ChildList(token, self._model_info, tuple(living))
+            case GetModelDigest():
+                return ModelDigest(self._model_digest())
             case _:
-                assert_never(question)
+                assert_never(request)
 
     def _reap(self, pid: int) -> Reaped:
-        order, followers = self._children.pop(pid, None), self._followers.pop(pid, ())
+        order, followers = self._children.pop(pid, None), self._worker_pids.pop(pid, ())
         status = self._reaper.reap(pid, followers)
         if isinstance(order, ForkRank):
-            remove_files_of(order, (pid, *followers))
+            remove_rank_files(order, (pid, *followers))
         return Reaped(status)
 
-    def _configure(self, wanted: Configure) -> Judged:
-        from elastic_daemon.frontend.app_rehearsal import rehearse
-        from elastic_daemon.rank.forkable import prepare_forks
-        from elastic_daemon.rank.vocabulary import read_for_forks
-        from elastic_daemon.vllm_compat.changed import changed
-        from elastic_daemon.vllm_compat.checkpoint_pinning import named_checkpoint, pin, pin_drafting
-        from elastic_daemon.vllm_compat.configure import configure
-        from elastic_daemon.vllm_compat.lockstep import premises
-        from elastic_daemon.vllm_compat.snapshots import Snapshots
+    def _configure(self, request: Configure) -> ModelInfo:
+        from elastic_daemon.frontend.dry_run import dry_run_app
+        from elastic_daemon.rank.engine.structured_output import preload_grammar_backends
+        from elastic_daemon.rank.preload import preload_for_ranks
+        from elastic_daemon.vllm_compat.checkpoint.download import HubSnapshots
+        from elastic_daemon.vllm_compat.checkpoint.identity import identify_from_args, pin_draft_model, pin_model
+        from elastic_daemon.vllm_compat.config.build import build_deployment
+        from elastic_daemon.vllm_compat.config.rank import get_required_config
+        from elastic_daemon.vllm_compat.overrides import override_attrs
 
-        named = named_checkpoint(wanted.arguments)
-        deployment = configure(
-            wanted.arguments,
-            wanted.ranks,
-            wanted.survive_losses,
-            wanted.device,
-            wanted.ranks_per_gpu,
-            wanted.max_ranks,
-            experimental=wanted.experimental,
-            one_host=wanted.one_host,
-            commit=wanted.commit,
+        named = identify_from_args(request.arguments)
+        deployment = build_deployment(
+            request.arguments,
+            request.ranks,
+            request.survive_losses,
+            request.device,
+            request.ranks_per_gpu,
+            request.max_ranks,
+            experimental=request.experimental,
+            single_node=request.single_node,
+            commit=request.commit,
         )
-        rehearse(deployment)
-        prepare_forks(deployment.config)
-        patches.check_targets(wanted.device)
+        dry_run_app(deployment)
+        preload_for_ranks(deployment.config)
+        patches.check_targets(request.device)
         self._deployment = deployment
         model, load_config = deployment.config.model_config, deployment.config.load_config
-        self._checkpoint = pin(model, named)
-        self._side_files = SideFiles.of(deployment.args)
-        self._snapshots = Snapshots(wanted.stall_s, lambda news: self._connection.sendall(encode(news)))
+        self._checkpoint = pin_model(model, named)
+        self._side_files = AuxiliaryFiles.from_args(deployment.args)
+        self._snapshots = HubSnapshots(request.stall_timeout_s, lambda news: self._connection.sendall(encode(news)))
         directory = self._snapshots.add_model(model, load_config)
         if tokenizer := self._snapshots.add_tokenizer(model, load_config):
-            with changed(model, tokenizer=tokenizer):
-                read_for_forks(deployment.config)
+            with override_attrs(model, tokenizer=tokenizer):
+                preload_grammar_backends(deployment.config)
         speculative = deployment.config.speculative_config
         if speculative is not None and (drafting := speculative.draft_model_config) and drafting is not model:
-            pin_drafting(drafting, None if speculative.revision else model)
+            pin_draft_model(drafting, None if speculative.revision else model)
             self._snapshots.add_model(drafting, speculative.draft_load_config or load_config)
-        refuse_forks_with_cuda()
+        require_cuda_uninitialized()
         if has_cuda():
-            gpu_survey.let_go()
-            if wanted.max_ranks != 1:
-                warn_of_multicast()
-            if not wanted.one_host:
-                warn_of_unused_fabrics()
+            devices.shutdown_nvml()
+            if request.max_ranks != 1:
+                warn_if_nvls_enabled()
+            if not request.single_node:
+                warn_if_fabrics_unused()
         # Children share the heap as it is now; collecting it there would only copy its pages.
         gc.collect()
         gc.freeze()
         gc.enable()
-        self._judged = Judged(
+        self._model_info = ModelInfo(
             deployment.model,
             deployment.experts,
             deployment.slots,
-            deployment.shards,
-            deployment.unproven_weights,
-            deployment.widths,
+            deployment.tp_size,
+            deployment.untested_quantization,
+            deployment.valid_tp_sizes,
             directory,
             str(model.revision or "") if self._checkpoint is None else "",
-            (*premises(deployment.config), *self._own_premises()),
+            (*get_required_config(deployment.config), *self._daemon_required_config()),
             {} if self._checkpoint is None else self._checkpoint.files,
         )
-        return self._judged
+        return self._model_info
 
-    def _own_premises(self) -> Iterator[tuple[str, str]]:
+    def _daemon_required_config(self) -> Iterator[tuple[str, str]]:
         """Those that are not vLLM's. After an upgrade the first host's ranks have older code than a host that comes."""
-        code = digest_of("elastic_daemon.rank") + digest_of("elastic_daemon.patches")
+        code = source_digest("elastic_daemon.rank") + source_digest("elastic_daemon.patches")
         yield "the code of the daemon's ranks, as of the last full start,", code
-        yield from ((f"the version of {name}", it) for name, it in self._packages.items() if name in NCCL)
+        yield from ((f"the version of {name}", it) for name, it in self._packages.items() if name in NCCL_PACKAGES)
         yield from ((f"the digest of {flag}", digest) for flag, digest in self._side_files.digests.items())
 
-    def _files(self) -> str:
-        from elastic_daemon.vllm_compat.checkpoint_content import content_of
+    def _model_digest(self) -> str:
+        from elastic_daemon.vllm_compat.checkpoint.identity import compute_content_digest
 
         config = self._deployment.config
         if config.lora_config is not None:
             raise ConfigError("--enable-lora: adapters are not compared between hosts yet: serve them from one host")
         if self._checkpoint is not None:
-            self._content = self._content or content_of(self._checkpoint.directory)
-            return self._content
+            self._checkpoint_digest = self._checkpoint_digest or compute_content_digest(self._checkpoint.directory)
+            return self._checkpoint_digest
         return f"{config.model_config.model} {config.model_config.revision}"
 
-    def _fork(self, order: Fork) -> Forked:
+    def _fork(self, request: ForkRequest) -> Forked:
         if self._deployment is None:
             raise ConfigError("fork before configure")
-        if isinstance(order, ForkRank):
-            if order.incarnation == 1 and order.host_copies_dir is not None:  # once for each start
-                from elastic_daemon.vllm_compat.offloading import warn_of_shared_room
+        if isinstance(request, ForkRank):
+            if request.incarnation == 1 and request.host_copies_dir is not None:  # once for each start
+                from elastic_daemon.vllm_compat.kv_transfer.offloading import warn_if_shm_shared
 
-                warn_of_shared_room(self._deployment.config, order.scratch_dir)
-            require_installed(self._packages)
-            self._side_files.require()
-            if (shards := order.shards or self._deployment.shards) > 1:
-                return self._fork_shards(order, shards)
-        if isinstance(order, ForkFrontend) and self._deployment.api_servers > 1:
-            return self._fork_api_servers(order, self._deployment.api_servers)
-        pid = self._child(order, lambda: self._rank(order) if isinstance(order, ForkRank) else self._frontend(order))
-        self._children[pid] = order
+                warn_if_shm_shared(self._deployment.config, request.scratch_dir)
+            require_unchanged_versions(self._packages)
+            self._side_files.verify()
+            if (shards := request.tp_size or self._deployment.tp_size) > 1:
+                return self._fork_tp_rank(request, shards)
+        if isinstance(request, ForkFrontend) and self._deployment.api_server_count > 1:
+            return self._fork_api_servers(request, self._deployment.api_server_count)
+        pid = self._fork_child(
+            request, lambda: self._run_rank(request) if isinstance(request, ForkRank) else self._run_frontend(request)
+        )
+        self._children[pid] = request
         return Forked(pid)
 
-    def _fork_shards(self, order: ForkRank, shards: int) -> Forked:
+    def _fork_tp_rank(self, request: ForkRank, shards: int) -> Forked:
         """The engine core of a rank, and its followers, each with a socket between them."""
         pairs = [socket.socketpair() for _ in range(1, shards)]
         ours, theirs = zip(*pairs, strict=True)
 
         def follow(shard: int) -> None:
-            _close(*ours, *theirs[: shard - 1], *theirs[shard:])  # or it would not see the end of the core
-            self._follow(order, shard, theirs[shard - 1].detach())
+            _close_all(*ours, *theirs[: shard - 1], *theirs[shard:])  # or it would not see the end of the core
+            self._run_tp_worker(request, shard, theirs[shard - 1].detach())
 
         def lead() -> None:
-            _close(*theirs)
-            self._rank(order, tuple(end.detach() for end in ours))
+            _close_all(*theirs)
+            self._run_rank(request, tuple(end.detach() for end in ours))
 
         try:
-            return self._fork_together(order, lead, [functools.partial(follow, shard) for shard in range(1, shards)])
+            return self._fork_group(request, lead, [functools.partial(follow, shard) for shard in range(1, shards)])
         finally:
-            _close(*ours, *theirs)
+            _close_all(*ours, *theirs)
 
-    def _fork_together(self, order: Fork, lead: Callable[[], None], followers: Sequence[Callable[[], None]]) -> Forked:
+    def _fork_group(
+        self, request: ForkRequest, run_leader: Callable[[], None], workers: Sequence[Callable[[], None]]
+    ) -> Forked:
         """A child that does what `lead` does, and others that end with it. Raises StartError."""
         pids: list[int] = []
         try:
-            for follow in followers:
-                pids.append(self._child(order, follow))
-            pid = self._child(order, lead)
+            for follow in workers:
+                pids.append(self._fork_child(request, follow))
+            pid = self._fork_child(request, run_leader)
         except StartError:
-            self._reaper.end(pids)
-            if isinstance(order, ForkRank):
-                remove_files_of(order, pids)
+            self._reaper.kill_and_reap(pids)
+            if isinstance(request, ForkRank):
+                remove_rank_files(request, pids)
             raise
-        self._children[pid], self._followers[pid] = order, tuple(pids)
+        self._children[pid], self._worker_pids[pid] = request, tuple(pids)
         return Forked(pid, tuple(pids))
 
-    def _fork_api_servers(self, order: ForkFrontend, count: int) -> Forked:
+    def _fork_api_servers(self, request: ForkFrontend, count: int) -> Forked:
         """The front end, processes that speak with its clients, and one that replaces them."""
-        from elastic_daemon.frontend.admission import Waiting
-        from elastic_daemon.frontend.api_process import run_api_process
-        from elastic_daemon.frontend.api_zygote import ApiPool, Ends, ends, run_api_zygote
+        from elastic_daemon.frontend.api_servers.process import run_api_server
+        from elastic_daemon.frontend.api_servers.zygote import (
+            ApiServerLauncher,
+            ApiServerSockets,
+            create_socket_pairs,
+            run_api_zygote,
+        )
+        from elastic_daemon.frontend.requests.admission import SharedRequestCounts
 
-        ours, theirs = zip(*(ends() for _ in range(count)), strict=True)
+        ours, theirs = zip(*(create_socket_pairs() for _ in range(count)), strict=True)
         asking, asked = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        waiting = Waiting(count)
+        waiting = SharedRequestCounts(count)
 
         def close_all_but(*own: socket.socket) -> None:
             """Or no process would see the end of another."""
-            _close(*{asking, asked, *itertools.chain(*ours, *theirs)}.difference(own))
+            _close_all(*{asking, asked, *itertools.chain(*ours, *theirs)}.difference(own))
 
-        def speak(number: int, own: Ends) -> None:
+        def speak(number: int, own: ApiServerSockets) -> None:
             close_all_but(*own)
-            set_title(f"API server {number}")
-            waiting.use(number)
-            self._require_texts()
-            bound_handlers()
-            run_api_process(self._deployment, order, own, waiting)
+            set_process_title(f"API server {number}")
+            waiting.set_process_index(number)
+            self._require_tokenizer_files()
+            limit_handler_blocking()
+            run_api_server(self._deployment, request, own, waiting)
 
         def replace() -> None:
             close_all_but(asked)
-            set_title("API zygote")
-            run_api_zygote(asked, lambda number, own: self._child(order, lambda: speak(number, own)))
+            set_process_title("API zygote")
+            run_api_zygote(asked, lambda number, own: self._fork_child(request, lambda: speak(number, own)))
 
         def lead() -> None:
             close_all_but(asking, *itertools.chain(*ours))
-            self._frontend(order, ApiPool(ours, waiting, asking))
+            self._run_frontend(request, ApiServerLauncher(ours, waiting, asking))
 
         try:
             first = (functools.partial(speak, number, own) for number, own in enumerate(theirs))
-            return self._fork_together(order, lead, [*first, replace])
+            return self._fork_group(request, lead, [*first, replace])
         finally:
             close_all_but()
 
-    def _child(self, order: Fork, body: Callable[[], None]) -> int:
+    def _fork_child(self, request: ForkRequest, body: Callable[[], None]) -> int:
         """The pid of a fork that does this and ends. Raises StartError."""
         parent = os.getpid()
         try:
             pid = os.fork()
         except OSError as error:  # no memory, or too many processes: it will pass
-            raise StartError(f"the {order.title} cannot be forked: {error.strerror}") from error
+            raise StartError(f"the {request.title} cannot be forked: {error.strerror}") from error
         if pid == 0:
-            self._become(parent, order, body)
+            self._run_child(parent, request, body)
         return pid
 
-    def _become(self, parent: int, order: Fork, body: Callable[[], None]) -> NoReturn:
+    def _run_child(self, parent: int, request: ForkRequest, body: Callable[[], None]) -> NoReturn:
         code = 1
         try:
             die_with_parent(parent)
             self._connection.close()
-            set_title(order.title)
-            if self._reprieve is not None and isinstance(order, ForkRank):
-                self._reprieve.claim()
-            self._snapshots.use()
+            set_process_title(request.title)
+            if self._sigterm_grace is not None and isinstance(request, ForkRank):
+                self._sigterm_grace.install_in_rank()
+            self._snapshots.use_local_paths()
             body()
             code = 0
         except ElasticError as error:
-            print(f"elastic-daemon {order.title}: {error}", file=sys.stderr, flush=True)
+            print(f"elastic-daemon {request.title}: {error}", file=sys.stderr, flush=True)
             code = error.exit_code
         except SystemExit as error:
             code = error.code if isinstance(error.code, int) else 1
@@ -341,73 +358,77 @@ class Zygote:
             sys.stderr.flush()
             os._exit(code)
 
-    def _rank(self, order: ForkRank, followers: tuple[int, ...] = ()) -> None:
+    def _run_rank(self, request: ForkRank, worker_fds: tuple[int, ...] = ()) -> None:
         from elastic_daemon.rank.process import run_rank
-        from elastic_daemon.vllm_compat.rank_config import for_rank
+        from elastic_daemon.vllm_compat.config.rank import build_rank_config
 
-        bound_handlers()
-        run_rank(for_rank(self._deployment.config, self._plan(order, followers=followers)), order)
+        limit_handler_blocking()
+        run_rank(
+            build_rank_config(self._deployment.config, self._make_rank_plan(request, tp_worker_fds=worker_fds)), request
+        )
 
-    def _follow(self, order: ForkRank, shard: int, descriptor: int) -> None:
-        from elastic_daemon.rank.following import run_follower
-        from elastic_daemon.vllm_compat.rank_config import for_rank
+    def _run_tp_worker(self, request: ForkRank, shard: int, fd: int) -> None:
+        from elastic_daemon.rank.tensor_parallel.worker_process import run_tp_worker
+        from elastic_daemon.vllm_compat.config.rank import build_rank_config
 
-        bound_handlers()
-        run_follower(for_rank(self._deployment.config, self._plan(order, shard=shard)), order, descriptor)
+        limit_handler_blocking()
+        run_tp_worker(
+            build_rank_config(self._deployment.config, self._make_rank_plan(request, shard=shard)), request, fd
+        )
 
-    def _plan(self, order: ForkRank, **of_shard: Any) -> Any:
+    def _make_rank_plan(self, request: ForkRank, **shard_fields: Any) -> Any:
         from elastic_daemon.vllm_compat.rank_plan import RankPlan
 
-        gpu, shard = 0, of_shard.get("shard", 0)
+        gpu, shard = 0, shard_fields.get("shard", 0)
         if self._deployment.ranks_per_gpu:
-            uuid = order.gpus[shard] if order.gpus else None
-            gpu = use_gpu(uuid, self._deployment.gpu(order.rank, shard), self._deployment.ranks_per_gpu)
+            uuid = request.gpus[shard] if request.gpus else None
+            gpu = select_gpu(uuid, self._deployment.device_index(request.rank, shard), self._deployment.ranks_per_gpu)
         return RankPlan(
-            order.rank,
-            order.members,
-            order.slots,
-            order.scratch_dir,
+            request.rank,
+            request.members,
+            request.slots,
+            request.scratch_dir,
             gpu,
             self._checkpoint,
             adapters=self._deployment.adapters,
-            shards=order.shards or self._deployment.shards,
-            incarnation=order.incarnation,
-            **of_shard,
+            shards=request.tp_size or self._deployment.tp_size,
+            incarnation=request.incarnation,
+            **shard_fields,
         )
 
-    def _frontend(self, order: ForkFrontend, servers: Any = None) -> None:
-        from elastic_daemon.frontend.frontend import run_frontend
+    def _run_frontend(self, request: ForkFrontend, servers: Any = None) -> None:
+        from elastic_daemon.frontend.process import run_frontend
 
-        self._require_texts()
-        bound_handlers()
-        run_frontend(self._deployment, order, servers)
+        self._require_tokenizer_files()
+        limit_handler_blocking()
+        run_frontend(self._deployment, request, servers)
 
-    def _require_texts(self) -> None:
+    def _require_tokenizer_files(self) -> None:
         """A front end reads the tokenizer, long after the model was judged. Raises StartError for another one.
 
         It waits for files that cannot be read: to end again and again would end the daemon, which could not start.
         """
-        when_readable(self._side_files.require)
+        retry_until_readable(self._side_files.verify)
         if self._checkpoint is not None:
-            when_readable(self._checkpoint.require_texts)
+            retry_until_readable(self._checkpoint.verify_metadata)
 
 
-def _living(pid: int, order: Fork, followers: tuple[int, ...]) -> LivingChild:
-    if isinstance(order, ForkRank):
-        return LivingChild(pid, order.rank, order.incarnation, followers)
-    return LivingChild(pid, followers=followers)
+def _child_info(pid: int, request: ForkRequest, worker_pids: tuple[int, ...]) -> ChildInfo:
+    if isinstance(request, ForkRank):
+        return ChildInfo(pid, request.rank, request.incarnation, worker_pids)
+    return ChildInfo(pid, worker_pids=worker_pids)
 
 
-def _close(*ends: socket.socket) -> None:
-    for end in ends:
+def _close_all(*sockets: socket.socket) -> None:
+    for end in sockets:
         end.close()
 
 
-def use_gpu(uuid: str | None, index: int, sharing: int = 1) -> int:
+def select_gpu(uuid: str | None, index: int, ranks_per_gpu: int = 1) -> int:
     """Have this process see its GPU, on which so many are `sharing`. Returns the index of its device."""
-    device, environment = choose_device(uuid, index, os.environ.get(VISIBLE))
+    device, environment = choose_device(uuid, index, os.environ.get(VISIBLE_DEVICES_ENV))
     os.environ.update(environment)
-    for name, value in share_of_channels(sharing).items():
+    for name, value in nccl_channel_env(ranks_per_gpu).items():
         os.environ.setdefault(name, value)
     return device
 
@@ -419,7 +440,7 @@ def has_cuda() -> bool:
     return torch.version.cuda is not None
 
 
-def refuse_forks_with_cuda() -> None:
+def require_cuda_uninitialized() -> None:
     """Raises StartError when this process has touched a GPU: its forks could not."""
     import torch
 
@@ -428,7 +449,7 @@ def refuse_forks_with_cuda() -> None:
 
 
 @contextmanager
-def naming_variables() -> Iterator[None]:
+def explain_env_errors() -> Iterator[None]:
     """vLLM and its libraries read variables when they are imported, and say only what value they cannot read."""
     try:
         yield
@@ -436,10 +457,10 @@ def naming_variables() -> Iterator[None]:
         theirs = sorted(name for name in os.environ if name.startswith(("VLLM_", "HF_", "TORCH_")))
         if not (names := [name for name in theirs if repr(os.environ[name]) in str(error)]):
             raise
-        raise ConfigError(f"{' or '.join(names)}: vLLM cannot read its value ({complaint_of(error)})") from error
+        raise ConfigError(f"{' or '.join(names)}: vLLM cannot read its value ({summarize_error(error)})") from error
 
 
-@naming_variables()
+@explain_env_errors()
 def import_engine() -> None:
     """Import what ranks and front end need, so that their forks find it in memory.
 
@@ -456,32 +477,32 @@ def import_engine() -> None:
             from elastic_daemon.patches import nvml
 
             nvml.install()
-            gpu_survey.first_slots()
-        with breakable_imports():
-            import elastic_daemon.frontend.api_process
-            import elastic_daemon.frontend.forkable
-            import elastic_daemon.frontend.frontend
-            import elastic_daemon.rank.core
-            import elastic_daemon.rank.following
+            devices.initial_pci_addresses()
+        with breakable_cudagraph_imports():
+            import elastic_daemon.frontend.api_servers.process
+            import elastic_daemon.frontend.preload
+            import elastic_daemon.frontend.process
+            import elastic_daemon.rank.engine.core
             import elastic_daemon.rank.process
-            import elastic_daemon.vllm_compat.configure
-            import elastic_daemon.vllm_compat.rank_config
+            import elastic_daemon.rank.tensor_parallel.worker_process
+            import elastic_daemon.vllm_compat.config.build
+            import elastic_daemon.vllm_compat.config.rank
 
-            elastic_daemon.frontend.forkable.import_needed()
+            elastic_daemon.frontend.preload.preload_frontend_modules()
     except ImportError as error:
-        raise engine_missing(error) from error
+        raise missing_engine_error(error) from error
 
 
 def main() -> None:
     """Entry point: `python -m elastic_daemon.zygote FD KEEPER_PID`."""
     descriptor, keeper = int(sys.argv[1]), int(sys.argv[2])
     die_with_parent(keeper)
-    set_title("zygote")
+    set_process_title("zygote")
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload, sent to all processes; forks and compilers inherit this
-    reprieve = Reprieve()
-    dump_no_core()
-    keep_sources("elastic_daemon", "watchdog")  # forks import much of it by themselves, maybe after an upgrade
+    reprieve = SigtermGrace()
+    disable_core_dumps()
+    pin_sources("elastic_daemon", "watchdog")  # forks import much of it by themselves, maybe after an upgrade
     configure_logging()
     gc.disable()  # until all is imported and configured: a tenth of the time goes into looking for garbage there
     broken: ElasticError | None = None

@@ -1,4 +1,4 @@
-"""Generate docs/compatibility.md, with the commands in tests/contract/published_commands.py."""
+"""Generate docs/compatibility.md, with the commands in tests/contract/models/published_commands.py."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 
 from scripts.generated_page import write_or_check  # noqa: E402
-from tests.contract.published_commands import PUBLISHED  # noqa: E402
-from tests.contract.published_sizes import in_words  # noqa: E402
+from tests.contract.models.published_commands import PUBLISHED  # noqa: E402
+from tests.contract.models.published_sizes import in_words  # noqa: E402
 
 TARGET = ROOT / "docs" / "compatibility.md"
 

@@ -32,7 +32,7 @@ from watchdog.simulator import build_libraries, create, driver_environment  # no
 from watchdog.simulator.library import find_compiler  # noqa: E402
 
 if TYPE_CHECKING:
-    from tests.contract.published_commands import Published
+    from tests.contract.models.published_commands import Published
 
 GPUS: Final = 8
 NAME, MEMORY_BYTES, CAPABILITY, PROCESSORS = "NVIDIA H200", 143771 << 20, (9, 0), 132
@@ -75,14 +75,14 @@ def driver_functions() -> Iterator[str]:
 
 
 def try_all(attempt: Callable[[Published, Path], int], scratch: Path, wanted: list[str]) -> int:
-    from elastic_daemon.settings.settings import BUNDLED_MODEL
+    from elastic_daemon.settings.schema import BUNDLED_MODEL
     from elastic_daemon.telemetry.logs import configure_logging
     from elastic_daemon.zygote import import_engine
 
     configure_logging()
     import_engine()  # before anything else imports vLLM, as in the zygote
-    from tests.contract.published_commands import PUBLISHED
-    from tests.contract.published_models import DRAFTING, MODELS
+    from tests.contract.models.published_commands import PUBLISHED
+    from tests.contract.models.published_models import DRAFTING, MODELS
 
     tell_device()
     texts = [*BUNDLED_MODEL.glob("*token*"), *BUNDLED_MODEL.glob("*.jinja")]
@@ -135,30 +135,30 @@ def in_fork(attempt: Callable[[Published, Path], int], published: Published, scr
 def configure_one(published: Published, scratch: Path) -> int:
     """As the zygote does it (`elastic_daemon/zygote.py`)."""
     from elastic_daemon.errors import ElasticError
-    from elastic_daemon.frontend.app_rehearsal import rehearse
-    from elastic_daemon.supervisor.start_policy import question_of
+    from elastic_daemon.frontend.dry_run import dry_run_app
+    from elastic_daemon.supervisor.start_policy import make_configure_request
     from elastic_daemon.vllm_compat.by_version import VLLM
-    from elastic_daemon.vllm_compat.configure import configure
-    from elastic_daemon.zygote import refuse_forks_with_cuda
+    from elastic_daemon.vllm_compat.config.build import build_deployment
+    from elastic_daemon.zygote import require_cuda_uninitialized
 
     outcome = published.outcome()
     print(f"\n{published.model} (GPUs: {published.gpus}): {outcome}", flush=True)
     passes = outcome.startswith("passes")
     try:
-        asked = question_of(published.settings(scratch))
-        deployment = configure(
+        asked = make_configure_request(published.settings(scratch))
+        deployment = build_deployment(
             *(asked.arguments, asked.ranks, asked.survive_losses, asked.device, asked.ranks_per_gpu, asked.max_ranks),
-            experimental=not VLLM.twins_drilled,
-            one_host=asked.one_host,
+            experimental=not VLLM.scaled_down_models_tested,
+            single_node=asked.single_node,
         )
-        rehearse(deployment)
-        refuse_forks_with_cuda()
+        dry_run_app(deployment)
+        require_cuda_uninitialized()
     except ElasticError as error:
         print(f"  refused: {error}")
         return int(passes)
     config = deployment.config
     print(
-        f"  ranks: {asked.ranks}; GPUs of each: {deployment.shards}; slots: {deployment.slots} of "
+        f"  ranks: {asked.ranks}; GPUs of each: {deployment.tp_size}; slots: {deployment.slots} of "
         f"{deployment.experts} experts; graphs: {config.compilation_config.cudagraph_mode.name}; "
         f"weights: {config.model_config.quantization}; tokens: {config.model_config.max_model_len}"
     )

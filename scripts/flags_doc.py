@@ -11,37 +11,38 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
+# ruff: noqa: E402
 
-from bench.chaos import parser as chaos_parser  # noqa: E402
-from bench.gpu_drill import make_parser as gpu_drill_parser  # noqa: E402
-from bench.recovery import parser as bench_parser  # noqa: E402
-from elastic_daemon.cli import make_parser  # noqa: E402
-from elastic_daemon.settings.settings import BUNDLED_FLAGS  # noqa: E402
-from elastic_daemon.settings.vllm_flags import (  # noqa: E402
-    GUARDING,
-    HONOURED,
-    MOOT,
-    NEEDS,
-    OURS,
-    REFUSED,
-    REFUSED_IN_PART,
-    REFUSED_LOAD_FORMATS,
-    REFUSED_ON,
+from bench.chaos.benchmark import make_parser as chaos_parser
+from bench.gpu_drill.benchmark import make_parser as gpu_drill_parser
+from bench.recovery.benchmark import make_parser as bench_parser
+from elastic_daemon.cli import make_parser
+from elastic_daemon.settings.schema import BUNDLED_FLAGS
+from elastic_daemon.settings.vllm_flags import (
+    DAEMON_FLAGS,
+    FLAG_PREREQUISITES,
+    IGNORED_FLAGS,
+    PARTLY_SUPPORTED_FLAGS,
+    SECURITY_FLAGS,
     SINCE_0_35,
     SINCE_0_36,
-    Refusal,
+    SUPPORTED_SERVER_FLAGS,
+    UNSUPPORTED_BY_DEVICE,
+    UNSUPPORTED_FLAGS,
+    UNSUPPORTED_LOAD_FORMATS,
+    UnsupportedFlag,
 )
-from scripts.generated_page import page, paragraph, table, write_or_check  # noqa: E402
-from watchdog.cli import make_parser as watchdog_parser  # noqa: E402
+from scripts.generated_page import page, paragraph, table, write_or_check
+from watchdog.cli import make_parser as watchdog_parser
 
 TARGET = ROOT / "docs" / "flags.md"
 
 DAEMON_TEST_DIRS = ("tests/e2e", "tests/chaos")
 EXCLUDED_TESTS = {
-    "tests/e2e/test_bad_input.py",  # Its flags are meant to be refused.
-    "tests/e2e/booted.py",  # These three pass flags to systemctl or stock vLLM.
-    "tests/e2e/test_units.py",
-    "tests/e2e/two_servers.py",
+    "tests/e2e/cli/test_startup_errors.py",  # Its flags are meant to be refused.
+    "tests/e2e/systemd_container.py",  # These three pass flags to systemctl or stock vLLM.
+    "tests/e2e/systemd/test_units.py",
+    "tests/e2e/disaggregated.py",
 }
 
 INTRO = """
@@ -94,11 +95,11 @@ def render() -> str:
 
 
 def _refused() -> Iterator[str]:
-    rows = [(refusal.option, _condition(refusal), refusal.reason) for refusal in REFUSED]
-    for device, refusals in REFUSED_ON.items():
+    rows = [(refusal.option, _condition(refusal), refusal.reason) for refusal in UNSUPPORTED_FLAGS]
+    for device, refusals in UNSUPPORTED_BY_DEVICE.items():
         rows += [(one.option, f"{_condition(one)} with `--device {device}`", one.reason) for one in refusals]
-    rows += [("--load-format", f"`{value}`", reason) for value, reason in REFUSED_LOAD_FORMATS.items()]
-    rows += [(f"--{_dashed(flag)}", "some values", reason) for flag, reason in REFUSED_IN_PART.items()]
+    rows += [("--load-format", f"`{value}`", reason) for value, reason in UNSUPPORTED_LOAD_FORMATS.items()]
+    rows += [(f"--{_dashed(flag)}", "some values", reason) for flag, reason in PARTLY_SUPPORTED_FLAGS.items()]
     flags: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
     for flag, condition, reason in rows:
         flags[condition, reason].append(f"`{flag}`")
@@ -106,16 +107,16 @@ def _refused() -> Iterator[str]:
     yield table(("flag", "refused for", "reason"), ((", ".join(names), *key) for key, names in flags.items()))
 
 
-def _condition(refusal: Refusal) -> str:
+def _condition(refusal: UnsupportedFlag) -> str:
     values = [value for value in refusal.allowed if value is not None and value is not False and value not in ([], {})]
     return f"all but {' or '.join(f'`{value}`' for value in values)}" if values else "any value"
 
 
 def _ignored() -> Iterator[str]:
     flags: defaultdict[str, list[str]] = defaultdict(list)
-    for flag, reason in MOOT.items():
+    for flag, reason in IGNORED_FLAGS.items():
         flags[reason].append(flag)
-    for flag, required in NEEDS.items():
+    for flag, required in FLAG_PREREQUISITES.items():
         flags[f"ignored unless `{_dashed(required)}` is set"].append(flag)
     yield "## Ignored flags"
     yield "These flags have no effect, and are logged as `flag_without_effect`."
@@ -124,14 +125,15 @@ def _ignored() -> Iterator[str]:
 
 def _passed() -> Iterator[str]:
     own = serve_flags()
-    listed = {*HONOURED, *MOOT, *(refusal.flag for refusal in REFUSED)}
+    listed = {*SUPPORTED_SERVER_FLAGS, *IGNORED_FLAGS, *(refusal.flag for refusal in UNSUPPORTED_FLAGS)}
     tested = {*tested_flags(), *(flag for flag in BUNDLED_FLAGS if flag.startswith("--"))} - own
     yield "## Server flags"
-    yield paragraph(f"The daemon's own server handles these as vLLM's does: {_spans(HONOURED)}.")
+    yield paragraph(f"The daemon's own server handles these as vLLM's does: {_spans(SUPPORTED_SERVER_FLAGS)}.")
     yield paragraph(
         f"""These are [daemon settings](configuration.md#settings) of the same name, and are refused under `[vllm]`:
-        {_spans(flag for flag in OURS if f"--{_dashed(flag)}" in own)}. If abbreviated or in `engine_flags`, they are
-        ignored with a warning, except for the security flags {_spans(GUARDING)}. Those are refused if abbreviated, and
+        {_spans(flag for flag in DAEMON_FLAGS if f"--{_dashed(flag)}" in own)}. If abbreviated or in `engine_flags`,
+        they are ignored with a warning, except for the security flags {_spans(SECURITY_FLAGS)}. Those are
+        refused if abbreviated, and
         in `engine_flags` act as the setting unless it (or, for keys, `api_key_file`) is also given."""
     )
     yield "## Version differences"

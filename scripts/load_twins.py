@@ -20,7 +20,7 @@ from unittest import mock
 import configure_published
 
 if TYPE_CHECKING:
-    from tests.contract.published_commands import Published
+    from tests.contract.models.published_commands import Published
 
 
 def in_host_memory(config: Any, ranks: int, shards: int) -> Any:
@@ -30,7 +30,7 @@ def in_host_memory(config: Any, ranks: int, shards: int) -> Any:
     from vllm.model_executor.model_loader import base_loader
     from vllm.v1.worker.workspace import init_workspace_manager
 
-    from elastic_daemon.rank.groups.epoch_groups import EpochGroup
+    from elastic_daemon.rank.distributed.epoch_groups import EpochGroup
 
     class Nothing:
         def __init__(self, *_: Any, **__: Any) -> None:
@@ -61,44 +61,48 @@ def load_one(published: Published, scratch: Path) -> int:
     import numpy as np
     from vllm.config import set_current_vllm_config
 
-    from elastic_daemon.rank.experts import direct as direct_loads
-    from elastic_daemon.rank.experts.expert_slots import SlotContent
-    from elastic_daemon.rank.experts.loading import load_drafting, load_elastic
-    from elastic_daemon.supervisor.start_policy import question_of
-    from elastic_daemon.vllm_compat.configure import configure
-    from elastic_daemon.vllm_compat.rank_config import for_rank
+    from elastic_daemon.rank.experts import direct_load as direct_loads
+    from elastic_daemon.rank.experts.initial_load import load_draft_model, load_target_model
+    from elastic_daemon.rank.experts.slots import SlotAssignment
+    from elastic_daemon.supervisor.start_policy import make_configure_request
+    from elastic_daemon.vllm_compat.config.build import build_deployment
+    from elastic_daemon.vllm_compat.config.rank import build_rank_config
+    from elastic_daemon.vllm_compat.config.speculative import build_draft_config
     from elastic_daemon.vllm_compat.rank_plan import RankPlan
-    from elastic_daemon.vllm_compat.speculation import drafting_config
-    from tests import twin_drill
-    from tests.contract import twins
+    from tests.contract.models import scaled_down
+    from tests.support import scaled_down_drill
 
     if "AMD" in published.model:
         return 0
     print(f"\n{published.model} (GPUs: {published.gpus})", flush=True)
     # Humming, vLLM's own choice, asks the device while a layer is built.
     kernels = ("--moe-backend", "marlin", "--linear-backend", "marlin") * (published.weights == "NVFP4")
-    command = twin_drill.scaled(published.flags, twins.write_for(published.flags, scratch / "twins"), kernels)
+    command = scaled_down_drill.scale_down(
+        published.flags, scaled_down.write_for(published.flags, scratch / "twins"), kernels
+    )
     flags = shlex.join([command.model, *command.flags, "-dp", str(command.ranks), "-tp", str(command.shards)])
-    asked = question_of(replace(published, gpus="8", flags=flags).settings())
-    deployment = configure(asked.arguments, asked.ranks, asked.survive_losses, "cuda", experimental=True)
+    asked = make_configure_request(replace(published, gpus="8", flags=flags).settings())
+    deployment = build_deployment(asked.arguments, asked.ranks, asked.survive_losses, "cuda", experimental=True)
     plan = RankPlan(0, tuple(range(asked.ranks)), deployment.slots, str(scratch), shards=command.shards)
-    config = for_rank(deployment.config, plan)
+    config = build_rank_config(deployment.config, plan)
     with in_host_memory(config, asked.ranks, plan.shards), set_current_vllm_config(config):
-        loaded = load_elastic(config)
+        loaded = load_target_model(config)
         if (speculative := config.speculative_config) is not None:
-            loaded = load_drafting(drafting_config(config, None), speculative.draft_model_config, "", loaded)
+            loaded = load_draft_model(build_draft_config(config, None), speculative.draft_model_config, "", loaded)
         for layer in loaded.experts.moe_layers:
             type(layer.routed_experts.quant_method).process_weights_after_loading = lambda *_: None
-        column = loaded.placed.columns[0][:, : plan.own_slots]
-        with mock.patch.object(direct_loads, "proven_recipes", return_value={}):  # most kernels would leave none
-            direct = direct_loads.DirectLoads.prepared(loaded.slots, column, 1)
-        lost = [SlotContent(*place, int(expert)) for place, expert in np.ndenumerate(column)]
-        wrong = loaded.slots.wrong_slots(column)
-        quick = [content for content in lost if content.layer in direct.ways]
+        column = loaded.placement.columns[0][:, : plan.slots_per_shard]
+        with mock.patch.object(
+            direct_loads, "build_permutation_plans", return_value={}
+        ):  # most kernels would leave none
+            direct = direct_loads.DirectLoader.create(loaded.slots, column, 1)
+        lost = [SlotAssignment(*place, int(expert)) for place, expert in np.ndenumerate(column)]
+        wrong = loaded.slots.find_wrong_slots(column)
+        quick = [content for content in lost if content.layer in direct.plans]
         for content in quick:
             loaded.slots.clear(content)
-        direct.from_checkpoint(quick)
-        wrong += loaded.slots.wrong_slots(column)
+        direct.load_from_checkpoint(quick)
+        wrong += loaded.slots.find_wrong_slots(column)
     print(
         f"  models: {len(loaded.models)}; slots: {len(lost)}; loaded without the model's code: {len(quick)}", end="; "
     )

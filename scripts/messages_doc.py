@@ -11,14 +11,25 @@ from typing import Any, get_args
 
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
+# ruff: noqa: E402
 
-from elastic_daemon.wire.frontend_messages import FromFrontend, ToFrontend  # noqa: E402
-from elastic_daemon.wire.host_messages import FromAgent, Open, ToAgent  # noqa: E402
-from elastic_daemon.wire.keeper_messages import FromKeeper, FromSupervisor  # noqa: E402
-from elastic_daemon.wire.rank_messages import FromRank, ToRank  # noqa: E402
-from elastic_daemon.wire.service_messages import FromShim, ToShim  # noqa: E402
-from elastic_daemon.wire.zygote_messages import FromZygote, ToZygote  # noqa: E402
-from scripts.generated_page import page, table, write_or_check  # noqa: E402
+from elastic_daemon.wire.frontend_messages import FromFrontend, ToFrontend
+from elastic_daemon.wire.master_messages import (
+    FromMaster,
+    FromSupervisor,
+)
+from elastic_daemon.wire.node_messages import (
+    FromAgent,
+    OpenConnection,
+    ToAgent,
+)
+from elastic_daemon.wire.rank_messages import FromRank, ToRank
+from elastic_daemon.wire.shim_messages import (
+    FromShim,
+    ToShim,
+)
+from elastic_daemon.wire.zygote_messages import FromZygote, ToZygote
+from scripts.generated_page import page, table, write_or_check
 
 TARGET = ROOT / "docs" / "messages.md"
 
@@ -37,8 +48,8 @@ CHANNELS: dict[str, dict[str, Any]] = {
     "Rank and supervisor": {"rank": FromRank, "supervisor": ToRank},
     "Front end and supervisor": {"front end": FromFrontend, "supervisor": ToFrontend},
     "Zygote and supervisor": {"supervisor": ToZygote, "zygote": FromZygote},
-    "Agent and head node": {"agent": FromAgent, "supervisor": ToAgent, "agent, to the hub": Open},
-    "Master process and supervisor": {"supervisor": FromSupervisor, "master": FromKeeper},
+    "Agent and head node": {"agent": FromAgent, "supervisor": ToAgent, "agent, to the hub": OpenConnection},
+    "Master process and supervisor": {"supervisor": FromSupervisor, "master": FromMaster},
     "Master process and systemd shim": {"shim": FromShim, "master": ToShim},
 }
 """The union of message types that each sender can use, by section title."""
@@ -55,7 +66,7 @@ def _rows(senders: dict[str, Any]) -> Iterator[tuple[str, ...]]:
     for sender, union in senders.items():
         for message in get_args(union) or (union,):
             names = ", ".join(f"`{field.name}`" for field in fields(message))
-            yield f"`{message.__name__}`", sender, names, " ".join((inspect.getdoc(message) or "").split())
+            yield f"`{message.wire_tag}`", sender, names, " ".join((inspect.getdoc(message) or "").split())
 
 
 if __name__ == "__main__":

@@ -96,7 +96,7 @@ trap 'if [[ -n "$fork_server" ]]; then kill "$fork_server" 2>/dev/null || true; 
 # Importing vLLM takes 11 s, so all pytest workers fork their programs from one process that has already imported it.
 if [[ " ${stages[*]} " =~ \ (contract|e2e|chaos)\  ]]; then
   export TESTS_FORK_SERVER=$scratch/socket
-  .venv/bin/python -m tests.nursery "$TESTS_FORK_SERVER" "$$" &
+  .venv/bin/python -m tests.support.fork_server "$TESTS_FORK_SERVER" "$$" &
   fork_server=$!
 fi
 
@@ -123,7 +123,7 @@ for stage in "${stages[@]}"; do
   printf '[test] %s %s: pytest -m "%s" %s\n' "$suite" "$stage" "$markers" "${pytest_args[*]}"
   read -ra parallelism <<<"${PARALLELISM[$stage]}"
   pytest=pytest
-  if [[ "$stage" == contract ]]; then pytest=tests.warm_pytest; fi # these tests import vLLM themselves
+  if [[ "$stage" == contract ]]; then pytest=tests.support.forked_pytest; fi # these tests import vLLM themselves
   status=0
   .venv/bin/python -m "$pytest" --junit-xml="$reports/$stage.xml" "${parallelism[@]}" -m "$markers" "${paths[@]}" \
     "${pytest_args[@]}" || status=$?

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Installs the external programs that tests use (tests/tools.py). Needs root on Debian or Ubuntu, unless all are present.
+# Installs the external programs that tests use (tests/support/tools.py). Needs root on Debian or Ubuntu, unless all are present.
 # Exits with status 1 if any of them is still missing.
 set -uo pipefail
 

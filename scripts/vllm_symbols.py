@@ -16,13 +16,13 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 
-from elastic_daemon.vllm_compat.versions import V0_32, release  # noqa: E402
+from elastic_daemon.vllm_compat.versions import V0_32, base_version  # noqa: E402
 from scripts.vllm_source import SourceTree, parameters  # noqa: E402
 from tests.contract.vllm_symbols import PATCH_TARGETS, RELIED_ON, ReliedOn  # noqa: E402
 
 SYMBOLS = (*RELIED_ON, *PATCH_TARGETS)
 
-WITH_0_32 = ("rank/runner_v1/", "patches/runner_v1.py")
+WITH_0_32 = ("rank/worker/runner_v1/", "patches/runner_v1.py")
 """What only deployments on that version import."""
 
 VERSION = re.compile(r"^__version__ = .*'(.+)'", re.MULTILINE)
@@ -58,7 +58,7 @@ def moved(folder: Path, version: str, package: Path = ROOT / "elastic_daemon") -
     tree = SourceTree(folder)
     for path in sorted(package.rglob("*.py")):
         place = path.relative_to(package).as_posix()
-        if release(version) != V0_32 and place.startswith(WITH_0_32):
+        if base_version(version) != V0_32 and place.startswith(WITH_0_32):
             continue
         for statement in ast.parse(path.read_text(encoding="utf-8")).body:
             if isinstance(statement, ast.ImportFrom) and (statement.module or "").split(".")[0] == "vllm":

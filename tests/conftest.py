@@ -10,7 +10,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from tests.environment import SETTINGS
+from tests.support.environment import SETTINGS
 
 os.environ.update(SETTINGS)
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from watchdog.errors import DaemonError
-from watchdog.places import as_slot
+from watchdog.nvml.enumeration import parse_slot
 
 
 @dataclass(frozen=True)
@@ -31,13 +31,13 @@ class Binding:
     pids: tuple[int, ...] = ()
     heartbeat: Path | None = None
     slot: str | None = None
-    others: tuple[tuple[str, str | None], ...] = ()
+    other_gpus: tuple[tuple[str, str | None], ...] = ()
     """GPUs of its further processes, and their slots."""
 
     @property
-    def places(self) -> dict[str, str | None]:
+    def gpu_slots(self) -> dict[str, str | None]:
         """All its GPUs, none where they are not known, and their slots."""
-        return {} if self.gpu is None else {self.gpu: self.slot, **dict(self.others)}
+        return {} if self.gpu is None else {self.gpu: self.slot, **dict(self.other_gpus)}
 
 
 @dataclass(frozen=True)
@@ -50,16 +50,16 @@ class Bindings:
     doubted: frozenset[str | tuple[int, int]] = frozenset()
 
     @property
-    def shared(self) -> bool:
+    def has_shared_gpu(self) -> bool:
         """Whether two ranks are on one GPU."""
-        gpus = [gpu for binding in self.ranks for gpu in binding.places]
+        gpus = [gpu for binding in self.ranks for gpu in binding.gpu_slots]
         return len(set(gpus)) < len(gpus)
 
-    def on_gpu(self, gpu: str) -> tuple[Binding, ...]:
-        return tuple(binding for binding in self.ranks if gpu in binding.places)
+    def ranks_on_gpu(self, gpu: str) -> tuple[Binding, ...]:
+        return tuple(binding for binding in self.ranks if gpu in binding.gpu_slots)
 
 
-def _as_rank(rank: Any, incarnation: Any) -> tuple[int, int]:
+def _parse_rank_id(rank: Any, incarnation: Any) -> tuple[int, int]:
     return int(rank), int(incarnation)
 
 
@@ -73,9 +73,9 @@ def parse_bindings(body: Any) -> Bindings:
                 one.get("gpu"),
                 tuple(int(pid) for pid in one.get("pids") or ()),
                 Path(one["heartbeat"]) if one.get("heartbeat") else None,
-                as_slot(one.get("slot")),
+                parse_slot(one.get("slot")),
                 tuple(
-                    (str(other["gpu"]), as_slot(other.get("slot")))
+                    (str(other["gpu"]), parse_slot(other.get("slot")))
                     for other in one.get("gpus") or ()
                     if other["gpu"] != one.get("gpu")
                 ),
@@ -84,7 +84,7 @@ def parse_bindings(body: Any) -> Bindings:
         )
         least = body.get("min_ranks")
         released = {str(gpu): float(time) for gpu, time in (body.get("released") or {}).items()}
-        doubted = frozenset(one if isinstance(one, str) else _as_rank(*one) for one in body.get("doubted") or ())
+        doubted = frozenset(one if isinstance(one, str) else _parse_rank_id(*one) for one in body.get("doubted") or ())
         return Bindings(
             int(body["epoch"]), ranks, None if least is None else int(least), released, body.get("instance"), doubted
         )

@@ -13,21 +13,20 @@ from collections.abc import Sequence
 from dataclasses import fields, replace
 from pathlib import Path
 
-from watchdog.completion import add_completion_command, completion
-from watchdog.docket import Mode
 from watchdog.errors import OptionError, StartError, WatchdogError
-from watchdog.logs import configure_logging, log
-from watchdog.parent import die_with_parent
-from watchdog.probe import ProbePolicy
-from watchdog.runtime_dir import default_runtime_dir
-from watchdog.signals import load_table
+from watchdog.nvml.monitor import NvmlPolicy
+from watchdog.policy.signals import load_signal_table
+from watchdog.policy.state import default_state_dir
+from watchdog.policy.tracker import Mode
+from watchdog.policy.verdict import VerdictPolicy
 from watchdog.simulate import add_simulate_parser, run_simulate
 from watchdog.simulator import Simulator, SimulatorError, driver_environment
-from watchdog.state import default_state_dir
-from watchdog.status import STALE_S, read_status, render, status_age_s
-from watchdog.terminal import has_terminal
-from watchdog.text_files import user_path
-from watchdog.verdict import Policy
+from watchdog.status import STATUS_STALE_S, read_status, render_status, status_age_s
+from watchdog.system.completion import add_completion_command, generate_completion
+from watchdog.system.linux import die_with_parent, has_controlling_terminal
+from watchdog.system.logs import configure_logging, log
+from watchdog.system.runtime_dir import default_runtime_dir
+from watchdog.system.text_files import expand_user_path
 
 RUN_EXAMPLES = """\
 examples:
@@ -71,7 +70,7 @@ def make_parser() -> argparse.ArgumentParser:
         prog="elastic-watchdog", description="Watches GPUs and ranks from outside and tells the daemon which are bad."
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
-    _add_run(commands)
+    _add_run_parser(commands)
     status = commands.add_parser(
         "status",
         help="show each GPU and rank with evidence and verdict",
@@ -80,7 +79,7 @@ def make_parser() -> argparse.ArgumentParser:
     )
     status.add_argument(
         "--runtime-dir",
-        type=user_path,
+        type=expand_user_path,
         metavar="DIR",
         help="runtime directory of the daemon (default: that of your own, else of the system's service)",
     )
@@ -90,7 +89,7 @@ def make_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def _add_run(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+def _add_run_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     run = commands.add_parser(
         "run",
         help="watch",
@@ -99,10 +98,10 @@ def _add_run(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    _add_runtime_dir(run)
+    _add_runtime_dir_argument(run)
     run.add_argument(
         "--state-dir",
-        type=user_path,
+        type=expand_user_path,
         metavar="DIR",
         help="what outlives a restart (default: $STATE_DIRECTORY, else in ~/.local/state)",
     )
@@ -112,14 +111,14 @@ def _add_run(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
         default="act",
         help="observe: nothing is acted on (default: act)",
     )
-    run.add_argument("--signals", type=user_path, metavar="FILE", help="changes to the table of signals (TOML)")
+    run.add_argument("--signals", type=expand_user_path, metavar="FILE", help="changes to the table of signals (TOML)")
     run.add_argument(
-        "--poll-interval", type=float, default=ProbePolicy.interval, metavar="S", help="default: %(default)s"
+        "--poll-interval", type=float, default=NvmlPolicy.interval, metavar="S", help="default: %(default)s"
     )
     run.add_argument("--simulated", action="store_true", help="ask the simulated driver of the runtime directory")
     run.add_argument("--parent", type=int, metavar="PID", help="end with this process, which must be the parent")
     for name, text in POLICY_HELP.items():
-        default = getattr(Policy(), name)
+        default = getattr(VerdictPolicy(), name)
         unit = "S" if isinstance(default, float) else "N"
         run.add_argument(
             f"--{name.removesuffix('_s').replace('_', '-')}",
@@ -131,57 +130,57 @@ def _add_run(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> N
         )
 
 
-def _add_runtime_dir(parser: argparse.ArgumentParser) -> None:
+def _add_runtime_dir_argument(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--runtime-dir",
-        type=user_path,
+        type=expand_user_path,
         default=default_runtime_dir(),
         metavar="DIR",
         help="runtime directory of the daemon (default: %(default)s)",
     )
 
 
-def run(arguments: argparse.Namespace) -> int:
-    _outlive_reloads()
-    from watchdog.service import Service, Settings
+def run_command(arguments: argparse.Namespace) -> int:
+    _ignore_sighup_if_detached()
+    from watchdog.service import WatchdogService, WatchdogSettings
 
     if arguments.parent is not None:
         die_with_parent(arguments.parent)
-    policy = Policy(**{name: getattr(arguments, name) for name in POLICY_HELP})
+    policy = VerdictPolicy(**{name: getattr(arguments, name) for name in POLICY_HELP})
     for one in fields(policy):
         if not 0 <= getattr(policy, one.name) < math.inf:
             raise OptionError(f"--{one.name.removesuffix('_s').replace('_', '-')}: must be finite and not negative")
     if not 0.02 <= arguments.poll_interval <= 60:
         raise OptionError(f"--poll-interval: from 0.02 to 60 seconds, not {arguments.poll_interval:g}")
-    settings = Settings(
+    settings = WatchdogSettings(
         arguments.runtime_dir,
         arguments.state_dir or default_state_dir(arguments.runtime_dir),
-        table := load_table(arguments.signals),
+        table := load_signal_table(arguments.signals),
         Mode(arguments.mode),
         policy,
-        replace(ProbePolicy(), interval=arguments.poll_interval),
-        _simulated_driver(arguments.runtime_dir) if arguments.simulated else {},
+        replace(NvmlPolicy(), interval=arguments.poll_interval),
+        _simulated_driver_env(arguments.runtime_dir) if arguments.simulated else {},
     )
     configure_logging()
-    for reason in table.idle:
+    for reason in table.warnings:
         log.warning("signal_field_without_effect", reason=reason)
     if arguments.state_dir is None and arguments.runtime_dir.absolute() in settings.state_dir.absolute().parents:
         log.warning("state_in_runtime_dir", directory=str(settings.state_dir), reason="there is no home to write to")
 
     async def serve() -> None:
-        await Service(settings).run()
+        await WatchdogService(settings).run()
 
     asyncio.run(serve())
     return 0
 
 
-def _outlive_reloads() -> None:
+def _ignore_sighup_if_detached() -> None:
     """Without a terminal that could close, SIGHUP is the daemon's reload, sent to all. Children inherit this."""
-    if not has_terminal():
+    if not has_controlling_terminal():
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
 
-def _simulated_driver(runtime_dir: Path) -> dict[str, str]:
+def _simulated_driver_env(runtime_dir: Path) -> dict[str, str]:
     try:
         Simulator.open(runtime_dir).close()
         return driver_environment(runtime_dir)
@@ -195,23 +194,28 @@ def find_runtime_dir() -> Path:
     One that has ended leaves its file, which counts only where the service has none.
     """
     places = default_runtime_dir(), SERVICE_RUNTIME_DIR, AGENT_RUNTIME_DIR
-    return min(places, key=lambda place: max(status_age_s(place), STALE_S))  # the first one that lives
+    return min(places, key=lambda place: max(status_age_s(place), STATUS_STALE_S))  # the first one that lives
 
 
-def status(arguments: argparse.Namespace) -> int:
+def status_command(arguments: argparse.Namespace) -> int:
     found = read_status(arguments.runtime_dir or find_runtime_dir())
-    print(json.dumps(found, indent=1) if arguments.json else render(found))
-    return 1 if found["age_s"] > STALE_S else 0
+    print(json.dumps(found, indent=1) if arguments.json else render_status(found))
+    return 1 if found["age_s"] > STATUS_STALE_S else 0
 
 
-def show_completion(arguments: argparse.Namespace) -> int:
-    sys.stdout.write(completion(make_parser(), arguments.shell))
+def completion_command(arguments: argparse.Namespace) -> int:
+    sys.stdout.write(generate_completion(make_parser(), arguments.shell))
     return 0
 
 
 def main(argv: Sequence[str] | None = None) -> None:
     arguments = make_parser().parse_args(argv)
-    commands = {"run": run, "status": status, "simulate": run_simulate, "completion": show_completion}
+    commands = {
+        "run": run_command,
+        "status": status_command,
+        "simulate": run_simulate,
+        "completion": completion_command,
+    }
     try:
         code = commands[arguments.command](arguments)
         sys.stdout.flush()

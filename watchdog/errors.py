@@ -22,7 +22,7 @@ class WatchdogError(Exception):
     exit_code = 1
 
 
-class SignalsError(WatchdogError):
+class SignalTableError(WatchdogError):
     exit_code = 2
 
 

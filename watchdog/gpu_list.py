@@ -20,20 +20,20 @@ from typing import Any
 
 import pynvml as nv
 
-from watchdog.nvml import slot_of, text
+from watchdog.nvml.driver import get_pci_bus_id, to_str
 
 
-def say(**fields: Any) -> None:
+def print_record(**fields: Any) -> None:
     os.write(1, json.dumps(fields).encode() + b"\n")  # in one piece: threads share the pipe
 
 
-def tell(index: int) -> None:
+def report_gpu(index: int) -> None:
     try:
         handle = nv.nvmlDeviceGetHandleByIndex(index)
-        uuid = text(nv.nvmlDeviceGetUUID(handle))
+        uuid = to_str(nv.nvmlDeviceGetUUID(handle))
     except nv.NVMLError as error:
-        return say(index=index, error=str(error))
-    say(index=index, uuid=uuid, slot=slot_of(handle))
+        return print_record(index=index, error=str(error))
+    print_record(index=index, uuid=uuid, slot=get_pci_bus_id(handle))
 
 
 def main() -> int:
@@ -44,9 +44,9 @@ def main() -> int:
     except nv.NVMLError as error:
         print(f"NVML: {error}", file=sys.stderr)
         return 3
-    say(count=count)
+    print_record(count=count)
     # NVML may be called by many threads at once; one that hangs does not keep this process when it is killed.
-    threads = [threading.Thread(target=tell, args=(index,), daemon=True) for index in range(count)]
+    threads = [threading.Thread(target=report_gpu, args=(index,), daemon=True) for index in range(count)]
     for thread in threads:
         thread.start()
     for thread in threads:

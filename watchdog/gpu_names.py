@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-SHORTEST = len("GPU-1")
+MIN_PREFIX_LEN = len("GPU-1")
 
 
-def find_gpu(name: str, known: Iterable[str]) -> str:
+def resolve_gpu_uuid(name: str, known: Iterable[str]) -> str:
     """The UUID that is meant. Raises LookupError, which says what there is to choose from."""
     uuids = sorted(known)
     if name in uuids:
         return name
-    found = [uuid for uuid in uuids if len(name) >= SHORTEST and uuid.startswith(name)]
+    found = [uuid for uuid in uuids if len(name) >= MIN_PREFIX_LEN and uuid.startswith(name)]
     if len(found) == 1:
         return found[0]
     if found:

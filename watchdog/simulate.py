@@ -11,10 +11,10 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
-from watchdog.runtime_dir import default_runtime_dir
 from watchdog.simulator import UNKNOWN_ERROR, GpuState, Simulator, SimulatorError, Throttle
+from watchdog.system.runtime_dir import default_runtime_dir
 
-Act = Callable[[Simulator, argparse.Namespace], object]
+Action = Callable[[Simulator, argparse.Namespace], object]
 
 DESCRIPTION = """\
 Show or break the simulated GPUs of a daemon that runs with --device cpu. They are seen by the watchdog only, through
@@ -72,20 +72,20 @@ def add_simulate_parser(subparsers: argparse._SubParsersAction[argparse.Argument
     actions = parser.add_subparsers(metavar="ACTION", required=True)
     listing = actions.add_parser("list", help="show the simulated GPUs and their faults")
     listing.add_argument("--json", action="store_true", help="as JSON")
-    listing.set_defaults(act=show)
-    _add_faults(actions)
+    listing.set_defaults(act=list_gpus)
+    _add_fault_parsers(actions)
     for name, action in actions.choices.items():
         action.epilog = f"example: elastic-watchdog simulate {name} {EXAMPLES[name]}"
     return parser
 
 
-def _add_faults(actions: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+def _add_fault_parsers(actions: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     def fault(
         name: str, text: str, act: Callable[[Simulator, str, argparse.Namespace], Any]
     ) -> argparse.ArgumentParser:
         parser = actions.add_parser(name, help=text, description=text[0].upper() + text[1:] + ".")
         parser.add_argument("--gpu", required=True, metavar="INDEX_OR_UUID", help="as `list` shows it, or: all")
-        parser.set_defaults(act=on_each_gpu(act))
+        parser.set_defaults(act=for_each_gpu(act))
         return parser
 
     lose = fault(
@@ -104,11 +104,11 @@ def _add_faults(actions: argparse._SubParsersAction[argparse.ArgumentParser]) ->
     xid = fault("xid", "an Xid error, as an event", lambda s, g, a: s.xid(g, a.code))
     xid.add_argument("--code", type=int, required=True, metavar="N", help="the Xid, for example 79")
 
-    ecc = fault("ecc", "memory errors, uncorrectable ones by default, and an event", ecc_errors)
+    ecc = fault("ecc", "memory errors, uncorrectable ones by default, and an event", inject_ecc_errors)
     ecc.add_argument("--count", type=int, default=1, metavar="N", help="how many (default: 1)")
     ecc.add_argument("--corrected", action="store_true", help="errors that ECC has corrected")
 
-    remap = fault("remap-failure", "a bad row of memory that cannot be remapped", remap_rows)
+    remap = fault("remap-failure", "a bad row of memory that cannot be remapped", inject_row_remap)
     remap.add_argument("--pending", action="store_true", help="it will be remapped at the next reset")
 
     action = fault(
@@ -145,7 +145,7 @@ def _add_faults(actions: argparse._SubParsersAction[argparse.ArgumentParser]) ->
     latency.add_argument("--milliseconds", "--ms", type=int, required=True, metavar="N", help="0 ends it")
 
     flap = fault("flap", "lost and back, in turn", lambda s, g, a: s.flap(g, timedelta(seconds=a.period)))
-    flap.add_argument("--period", type=seconds, default=2.0, metavar="SECONDS", help="of one turn (default: 2)")
+    flap.add_argument("--period", type=parse_seconds, default=2.0, metavar="SECONDS", help="of one turn (default: 2)")
 
     down = fault("nvlink-down", "an NVLink that is down", lambda s, g, a: s.nvlink_down(g, a.link))
     errors = fault("nvlink-errors", "errors on an NVLink", lambda s, g, a: s.nvlink_errors(g, a.link, a.count))
@@ -174,7 +174,7 @@ def run_simulate(arguments: argparse.Namespace, out: Callable[[str], object] = p
     return 0
 
 
-def on_each_gpu(act: Callable[[Simulator, str, argparse.Namespace], Any]) -> Act:
+def for_each_gpu(inject: Callable[[Simulator, str, argparse.Namespace], Any]) -> Action:
     """Does `act` to the GPUs that were named, and gives each one's state after it."""
 
     def do(simulator: Simulator, arguments: argparse.Namespace) -> list[str]:
@@ -182,39 +182,41 @@ def on_each_gpu(act: Callable[[Simulator, str, argparse.Namespace], Any]) -> Act
         named = [str(gpu.index) for gpu in gpus] if arguments.gpu == "all" else [arguments.gpu]
         lines = []
         for name in named:
-            replacement = act(simulator, name, arguments)
-            lines.append(line(state_of(simulator.list(), replacement or name)))
+            replacement = inject(simulator, name, arguments)
+            lines.append(format_gpu(find_gpu_state(simulator.list(), replacement or name)))
         return lines
 
     return do
 
 
-def state_of(gpus: Sequence[GpuState], name: str) -> GpuState:
+def find_gpu_state(gpus: Sequence[GpuState], name: str) -> GpuState:
     """Of one that was found by this name: its index, its UUID or the beginning of it."""
     return next(gpu for gpu in gpus if name == str(gpu.index) or gpu.uuid.startswith(name))
 
 
-def ecc_errors(simulator: Simulator, gpu: str, arguments: argparse.Namespace) -> None:
+def inject_ecc_errors(simulator: Simulator, gpu: str, arguments: argparse.Namespace) -> None:
     simulator.ecc(gpu, arguments.count, corrected=arguments.corrected)
 
 
-def remap_rows(simulator: Simulator, gpu: str, arguments: argparse.Namespace) -> None:
+def inject_row_remap(simulator: Simulator, gpu: str, arguments: argparse.Namespace) -> None:
     (simulator.remap_pending if arguments.pending else simulator.remap_failure)(gpu)
 
 
-def show(simulator: Simulator, arguments: argparse.Namespace) -> list[str]:
+def list_gpus(simulator: Simulator, arguments: argparse.Namespace) -> list[str]:
     gpus = simulator.list()
-    return [json.dumps([asdict(gpu) for gpu in gpus], indent=2)] if arguments.json else [line(gpu) for gpu in gpus]
+    return (
+        [json.dumps([asdict(gpu) for gpu in gpus], indent=2)] if arguments.json else [format_gpu(gpu) for gpu in gpus]
+    )
 
 
-def line(gpu: GpuState) -> str:
+def format_gpu(gpu: GpuState) -> str:
     """One GPU as `list` prints it."""
     state = "lost" if gpu.lost else "faulty" if gpu.faults else "healthy"
     notes = [*(["spare"] if gpu.spare else []), *gpu.faults]
     return f"{gpu.index:>2}  {gpu.uuid}  {gpu.temperature_c:>3} C  {state:<7}  {', '.join(notes)}".rstrip()
 
 
-def seconds(text: str) -> float:
+def parse_seconds(text: str) -> float:
     """An argparse type. Raises ValueError for what is no duration of at most a day."""
     value = float(text)
     if not 0 < value <= 86_400:

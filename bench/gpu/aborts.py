@@ -32,23 +32,23 @@ import torch
 from rich.console import Console
 from torch.distributed import PrefixStore, Store, TCPStore
 
-from bench.command import make_parser, positive, say, write_json
-from bench.members import Member, start
-from bench.report import spreads
+from bench.lib.child_process import ChildProcess, spawn_child
+from bench.lib.cli import log_progress, make_base_parser, positive_int, write_json
+from bench.lib.report import percentile_table
 from elastic_daemon.errors import PeerLost
-from elastic_daemon.host.launcher import CHILD_ENVIRONMENT
-from elastic_daemon.rank.groups.host_group import HostGroup
-from elastic_daemon.rank.groups.leavable import never
+from elastic_daemon.process.launcher import CHILD_ENV_DEFAULTS
+from elastic_daemon.rank.distributed.host_group import HostConnections
+from elastic_daemon.rank.distributed.interruptible import always_false
 
 POLICIES = ("beside", "after")
 LAYERS, ROWS, WIDTH = 8, 8, 256
 STEPS = 40
 """After the new group has met. Four processes that share a GPU take 0.1 s for each; an abort has ended long before."""
-WARM_S = 1.0
-PATIENCE_S, ANSWER_S = 5.0, 60.0
+WARMUP_S = 1.0
+ABORT_TIMEOUT_S, REPLY_TIMEOUT_S = 5.0, 60.0
 
 
-class Group:
+class StepGroup:
     """Members who compute the layers of a step together. `connections`: theirs; `ended`: whether the abort of these is
     over within so many seconds."""
 
@@ -59,11 +59,11 @@ class Group:
         members: int,
         device: torch.device,
         synchronize: Callable[[], None],
-        ended: Callable[[float], bool],
+        wait_aborted: Callable[[float], bool],
     ) -> None:
         self.abort: Callable[[], object] = connections.abort
         self.close: Callable[[], None] = connections.close
-        self.ended = ended
+        self.wait_aborted = wait_aborted
         self._collectives, self._members, self._synchronize = collectives, members, synchronize
         self._weights = torch.rand(WIDTH, WIDTH, device=device) / WIDTH
         self._tokens = torch.rand(ROWS, WIDTH, device=device)
@@ -81,21 +81,25 @@ class Group:
         self._synchronize()
 
 
-def nccl_group(store: Store, prefix: str, position: int, members: int, is_void: Callable[[], bool]) -> Group:
-    from elastic_daemon.rank.groups.nccl import NcclProcessGroup  # torch for CPUs has none
+def make_nccl_group(
+    store: Store, prefix: str, position: int, members: int, is_aborted: Callable[[], bool]
+) -> StepGroup:
+    from elastic_daemon.rank.distributed.nccl import NcclProcessGroup  # torch for CPUs has none
 
     device = torch.device("cuda", 0)
-    group = NcclProcessGroup(PrefixStore(prefix, store), position, members, device, is_void)
-    return Group(group, group, members, device, group.synchronize, group.ended.wait)
+    group = NcclProcessGroup(PrefixStore(prefix, store), position, members, device, is_aborted)
+    return StepGroup(group, group, members, device, group.synchronize, group.abort_handle.wait)
 
 
-def host_group(store: Store, prefix: str, position: int, members: int, is_void: Callable[[], bool]) -> Group:
-    group = HostGroup(store, prefix, position, members, is_void)
-    return Group(group, group.host, members, torch.device("cpu"), lambda: None, lambda _: True)
+def make_host_group(
+    store: Store, prefix: str, position: int, members: int, is_aborted: Callable[[], bool]
+) -> StepGroup:
+    group = HostConnections(store, prefix, position, members, is_aborted)
+    return StepGroup(group, group.host, members, torch.device("cpu"), lambda: None, lambda _: True)
 
 
 @dataclass(frozen=True)
-class Survived:
+class SurvivorTimes:
     """Of one survivor, in seconds since it was told: until its kernels had ended, and its abort was over. `wait`: the
     longest time without a step."""
 
@@ -104,35 +108,37 @@ class Survived:
     wait: float
 
 
-def member(orders: Connection, void: Any, port: int, device: str) -> None:
+def run_member(pipe: Connection, abort_event: Any, port: int, device: str) -> None:
     """A process of the group. Says when it is ready, has met, and has survived."""
-    make = nccl_group if device == "cuda" else host_group
+    make = make_nccl_group if device == "cuda" else make_host_group
     if device == "cuda":
-        from elastic_daemon.rank.groups.nccl import RANK_ENVIRONMENT
+        from elastic_daemon.rank.distributed.nccl import REQUIRED_NCCL_ENV
 
-        os.environ.update(RANK_ENVIRONMENT)
+        os.environ.update(REQUIRED_NCCL_ENV)
         torch.ones(1, device="cuda")
     store = TCPStore("127.0.0.1", port, is_master=False, timeout=timedelta(seconds=30))
-    orders.send("ready")
-    while (order := orders.recv()) is not None:
+    pipe.send("ready")
+    while (order := pipe.recv()) is not None:
         prefix, position, members, after, policy = order
-        group = make(store, prefix, position, members, void.is_set)
-        orders.send("met")
-        orders.send(survive(group, void, policy, partial(make, store, after), orders))
+        group = make(store, prefix, position, members, abort_event.is_set)
+        pipe.send("met")
+        pipe.send(run_through_abort(group, abort_event, policy, partial(make, store, after), pipe))
 
 
-def survive(group: Group, void: Any, policy: str, connect: Callable[..., Group], orders: Connection) -> Survived:
+def run_through_abort(
+    group: StepGroup, abort_event: Any, policy: str, connect: Callable[..., StepGroup], pipe: Connection
+) -> SurvivorTimes:
     """Steps until the group is void, and then those of the next one. Other threads abort and watch. `orders`: tells the
     place in the next group, and how many it has."""
     at = {"step": time.monotonic()}
 
     def abort() -> None:
-        void.wait()
+        abort_event.wait()
         at["told"] = time.monotonic()
         group.abort()
 
     def watch() -> None:
-        group.ended(PATIENCE_S)
+        group.wait_aborted(ABORT_TIMEOUT_S)
         at["ended"] = time.monotonic()
 
     aborter, watcher = (threading.Thread(target=work, daemon=True) for work in (abort, watch))
@@ -147,59 +153,59 @@ def survive(group: Group, void: Any, policy: str, connect: Callable[..., Group],
     if policy == "after":
         watcher.join()
     group.close()
-    following, times = connect(*orders.recv(), never), [at["step"]]
+    following, times = connect(*pipe.recv(), always_false), [at["step"]]
     for _ in range(STEPS):
         following.step()
         times.append(time.monotonic())
     watcher.join()
     following.abort()
     following.close()
-    following.ended(PATIENCE_S)
+    following.wait_aborted(ABORT_TIMEOUT_S)
     wait = max(later - earlier for earlier, later in itertools.pairwise(times))
-    return Survived(at["freed"] - at["told"], at["ended"] - at["told"], wait)
+    return SurvivorTimes(at["freed"] - at["told"], at["ended"] - at["told"], wait)
 
 
-def start_on(gpu: int, port: int, options: argparse.Namespace) -> Member:
+def start_member(gpu: int, port: int, options: argparse.Namespace) -> ChildProcess:
     os.environ["CUDA_VISIBLE_DEVICES"] = str(gpu)  # for the one that is spawned now
-    return start(member, port, options.device)
+    return spawn_child(run_member, port, options.device)
 
 
-def trial(number: int, policy: str, survivors: list[Member], victim: Member) -> list[Survived]:
+def run_trial(number: int, policy: str, survivors: list[ChildProcess], victim: ChildProcess) -> list[SurvivorTimes]:
     """The victim is the last but one of the group, so that a survivor changes its position."""
     group = [*survivors[:-1], victim, survivors[-1]]
     for position, one in enumerate(group):
-        one.orders.send((f"{number}", position, len(group), f"{number}/after", policy))
+        one.pipe.send((f"{number}", position, len(group), f"{number}/after", policy))
     for one in group:
-        assert one.said(ANSWER_S) == "met"
-    time.sleep(WARM_S)
+        assert one.receive(REPLY_TIMEOUT_S) == "met"
+    time.sleep(WARMUP_S)
     victim.kill()
     for one in survivors:
-        one.void.set()
+        one.stop_event.set()
     for position, one in enumerate(survivors):
-        one.orders.send((position, len(survivors)))
-    survived = [one.said(ANSWER_S) for one in survivors]
+        one.pipe.send((position, len(survivors)))
+    survived = [one.receive(REPLY_TIMEOUT_S) for one in survivors]
     for one in survivors:
-        one.void.clear()
+        one.stop_event.clear()
     return survived
 
 
-def measure(options: argparse.Namespace) -> dict[str, list[Survived]]:
-    os.environ.update({**CHILD_ENVIRONMENT, "NCCL_MULTI_RANK_GPU_ENABLE": "1"})
+def measure(options: argparse.Namespace) -> dict[str, list[SurvivorTimes]]:
+    os.environ.update({**CHILD_ENV_DEFAULTS, "NCCL_MULTI_RANK_GPU_ENABLE": "1"})
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     gpus = [number // options.per_gpu for number in range(options.members)]
-    processes = [start_on(gpu, store.port, options) for gpu in gpus]
+    processes = [start_member(gpu, store.port, options) for gpu in gpus]
     victim_gpu = gpus[-2]
-    found: dict[str, list[Survived]] = {policy: [] for policy in POLICIES}
+    found: dict[str, list[SurvivorTimes]] = {policy: [] for policy in POLICIES}
     try:
         for one in processes:
-            one.said(ANSWER_S)
+            one.receive(REPLY_TIMEOUT_S)
         survivors, victim = [*processes[:-2], processes[-1]], processes[-2]
         for number, policy in enumerate(POLICIES * options.trials):
-            processes.append(start_on(victim_gpu, store.port, options))
-            processes[-1].said(ANSWER_S)  # the next victim, before this one: a start would disturb the others
-            of_trial = trial(number, policy, survivors, victim)
+            processes.append(start_member(victim_gpu, store.port, options))
+            processes[-1].receive(REPLY_TIMEOUT_S)  # the next victim, before this one: a start would disturb the others
+            of_trial = run_trial(number, policy, survivors, victim)
             found[policy] += of_trial
-            say(f"{policy}: {max(one.wait for one in of_trial):.3f} s without a step")
+            log_progress(f"{policy}: {max(one.wait for one in of_trial):.3f} s without a step")
             victim = processes[-1]
     finally:
         for one in processes:
@@ -208,10 +214,10 @@ def measure(options: argparse.Namespace) -> dict[str, list[Survived]]:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = make_parser("gpu.aborts", __doc__)
-    parser.add_argument("--members", type=positive, default=4, help="3 at least (default: 4)")
-    parser.add_argument("--per-gpu", type=positive, default=4, help="that share a GPU (default: 4)")
-    parser.add_argument("--trials", type=positive, default=5, help="of each policy (default: 5)")
+    parser = make_base_parser("gpu.aborts", __doc__)
+    parser.add_argument("--members", type=positive_int, default=4, help="3 at least (default: 4)")
+    parser.add_argument("--per-gpu", type=positive_int, default=4, help="that share a GPU (default: 4)")
+    parser.add_argument("--trials", type=positive_int, default=5, help="of each policy (default: 5)")
     parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
     options = parser.parse_args(arguments)
     if options.members < 3:
@@ -220,8 +226,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error("no CUDA device; --device cpu tries the script itself")
     found = measure(options)
     for policy, survived in found.items():
-        rows = {name: [getattr(one, name) for one in survived] for name in Survived.__dataclass_fields__}
-        Console().print(spreads(f"{policy}: since a survivor was told", rows))
+        rows = {name: [getattr(one, name) for one in survived] for name in SurvivorTimes.__dataclass_fields__}
+        Console().print(percentile_table(f"{policy}: since a survivor was told", rows))
     write_json(options.json, {policy: [asdict(one) for one in survived] for policy, survived in found.items()})
     return 0
 

@@ -21,11 +21,11 @@ from typing import Any
 BUNDLED_MODEL = Path(__file__).parents[2] / "elastic_daemon" / "models" / "tiny_moe"
 """Whose tokenizer it gets, with a word for each further token."""
 
-WRITERS = 4
+WRITER_THREADS = 4
 
 
 @dataclass(frozen=True)
-class Shape:
+class ModelShape:
     """Sizes of a Qwen3 model with experts. `expert`: width of one."""
 
     layers: int = 48
@@ -38,7 +38,7 @@ class Shape:
     head: int = 128
     vocabulary: int = 151936
 
-    def config(self, dtype: str) -> dict[str, Any]:
+    def hf_config(self, dtype: str) -> dict[str, Any]:
         return {
             "dtype": dtype,
             "hidden_size": self.hidden,
@@ -55,7 +55,7 @@ class Shape:
         }
 
 
-def files(shape: Shape, dtype: str, seed: int) -> Iterator[tuple[str, dict[str, Any]]]:
+def generate_weight_files(shape: ModelShape, dtype: str, seed: int) -> Iterator[tuple[str, dict[str, Any]]]:
     """Name and tensors of each file, one after the other: the next one is made when it is asked for."""
     import torch
 
@@ -100,59 +100,59 @@ def files(shape: Shape, dtype: str, seed: int) -> Iterator[tuple[str, dict[str, 
         yield f"layer-{number:03d}.safetensors", layer
 
 
-def tokenizer(own: Mapping[str, Any], vocabulary: int) -> dict[str, Any]:
+def extend_tokenizer(base: Mapping[str, Any], vocab_size: int) -> dict[str, Any]:
     """The same, with a word of its own for each token that it has none for."""
-    words = dict(own["model"]["vocab"])
+    words = dict(base["model"]["vocab"])
     known = set(words.values())
-    words |= {f" t{number}": number for number in range(vocabulary) if number not in known}
-    return {**own, "model": {**own["model"], "vocab": words}}
+    words |= {f" t{number}": number for number in range(vocab_size) if number not in known}
+    return {**base, "model": {**base["model"], "vocab": words}}
 
 
-def make(target: Path, shape: Shape, dtype: str = "bfloat16", seed: int = 5) -> int:
+def write_checkpoint(target: Path, shape: ModelShape, dtype: str = "bfloat16", seed: int = 5) -> int:
     """Write the checkpoint. Returns its bytes. Raises OSError."""
     from safetensors.torch import save_file
 
     target.mkdir(parents=True, exist_ok=True)
     where: dict[str, str] = {}
     total = 0
-    with ThreadPoolExecutor(WRITERS) as writers:
+    with ThreadPoolExecutor(WRITER_THREADS) as writers:
         writing = []
-        for name, tensors in files(shape, dtype, seed):
+        for name, tensors in generate_weight_files(shape, dtype, seed):
             where |= dict.fromkeys(tensors, name)
             total += sum(tensor.nbytes for tensor in tensors.values())
             writing.append(writers.submit(save_file, tensors, target / name, {"format": "pt"}))
-            if len(writing) > WRITERS:  # or all layers would be in memory
+            if len(writing) > WRITER_THREADS:  # or all layers would be in memory
                 writing.pop(0).result()
         for one in writing:
             one.result()
     for file in BUNDLED_MODEL.iterdir():
         if file.name not in ("config.json", "model.safetensors", "README.md", "tokenizer.json"):
             shutil.copyfile(file, target / file.name)
-    words = tokenizer(json.loads((BUNDLED_MODEL / "tokenizer.json").read_text()), shape.vocabulary)
+    words = extend_tokenizer(json.loads((BUNDLED_MODEL / "tokenizer.json").read_text()), shape.vocabulary)
     (target / "tokenizer.json").write_text(json.dumps(words))
-    config = json.loads((BUNDLED_MODEL / "config.json").read_text()) | shape.config(dtype)
+    config = json.loads((BUNDLED_MODEL / "config.json").read_text()) | shape.hf_config(dtype)
     (target / "config.json").write_text(json.dumps(config, indent=2) + "\n")
     index = {"metadata": {"total_size": total}, "weight_map": where}
     (target / "model.safetensors.index.json").write_text(json.dumps(index))
     return total
 
 
-def parser() -> argparse.ArgumentParser:
+def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.gpu.checkpoint", description=__doc__)
     parser.add_argument("target", type=Path, metavar="DIR", help="where to")
-    for name, default in vars(Shape()).items():
+    for name, default in vars(ModelShape()).items():
         parser.add_argument(f"--{name.replace('_', '-')}", type=int, default=default, metavar="N", help="(%(default)s)")
     parser.add_argument("--dtype", default="bfloat16", help="default: %(default)s")
     return parser
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    chosen = vars(parser().parse_args(arguments))
+    chosen = vars(make_parser().parse_args(arguments))
     began, target, dtype = time.monotonic(), chosen.pop("target"), chosen.pop("dtype")
     try:
-        size = make(target, Shape(**chosen), dtype)
+        size = write_checkpoint(target, ModelShape(**chosen), dtype)
     except OSError as error:
-        parser().error(str(error))
+        make_parser().error(str(error))
     print(f"{target}: {size / 1e9:.1f} GB in {time.monotonic() - began:.0f} s")
     return 0
 

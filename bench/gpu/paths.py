@@ -18,41 +18,43 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
-from bench.command import make_parser, write_json
-from bench.gpu.pair import pair
+from bench.gpu.nccl_pair import start_nccl_pair
+from bench.lib.cli import make_base_parser, write_json
 
-PIECE, PIECES = 8 << 20, 256
-EXCHANGED = 256 << 20
+CHUNK_BYTES, NUM_CHUNKS = 8 << 20, 256
+TRANSFER_BYTES = 256 << 20
 PASSES = 3
-PEERS_S = 120.0
+PEER_TIMEOUT_S = 120.0
 
 
-def gb_per_s(size: int, move: Callable[[], object]) -> float:
+def measure_gb_per_s(size: int, transfer: Callable[[], object]) -> float:
     import torch
 
     taken = []
     for _ in range(PASSES):
         torch.cuda.synchronize()
         started = time.perf_counter()
-        move()
+        transfer()
         torch.cuda.synchronize()
         taken.append(time.perf_counter() - started)
     return round(size / min(taken) / 1e9, 1)
 
 
-def from_pinned() -> float:
+def pinned_bandwidth() -> float:
     import torch
 
-    pinned = torch.zeros(EXCHANGED, dtype=torch.uint8, pin_memory=True)
-    return gb_per_s(EXCHANGED, lambda: pinned.cuda(non_blocking=True))
+    pinned = torch.zeros(TRANSFER_BYTES, dtype=torch.uint8, pin_memory=True)
+    return measure_gb_per_s(TRANSFER_BYTES, lambda: pinned.cuda(non_blocking=True))
 
 
-def from_files(paths: Sequence[Path]) -> float:
+def file_bandwidth(paths: Sequence[Path]) -> float:
     import torch
 
-    pieces = [(path, number * PIECE) for path in paths for number in range(path.stat().st_size // PIECE)][:PIECES]
+    pieces = [(path, number * CHUNK_BYTES) for path in paths for number in range(path.stat().st_size // CHUNK_BYTES)][
+        :NUM_CHUNKS
+    ]
     lanes = len(os.sched_getaffinity(0))
-    pinned = torch.zeros((lanes, PIECE), dtype=torch.uint8, pin_memory=True)
+    pinned = torch.zeros((lanes, CHUNK_BYTES), dtype=torch.uint8, pin_memory=True)
     there, streams = pinned.cuda(), [torch.cuda.Stream() for _ in range(lanes)]
 
     def bring(lane: int) -> None:
@@ -63,56 +65,56 @@ def from_files(paths: Sequence[Path]) -> float:
                 there[lane].copy_(pinned[lane], non_blocking=True)
 
     with ThreadPoolExecutor(lanes) as threads:
-        return gb_per_s(len(pieces) * PIECE, lambda: list(threads.map(bring, range(lanes))))
+        return measure_gb_per_s(len(pieces) * CHUNK_BYTES, lambda: list(threads.map(bring, range(lanes))))
 
 
-def be_peer(orders: Connection, _: Any, store: str, position: int) -> None:
+def run_peer(pipe: Connection, _: Any, store: str, position: int) -> None:
     import torch
 
-    from elastic_daemon.rank.groups.nccl import NcclProcessGroup  # builds of torch for CPUs have no NCCL
+    from elastic_daemon.rank.distributed.nccl import NcclProcessGroup  # builds of torch for CPUs have no NCCL
 
     os.environ.pop("NCCL_MAX_P2P_NCHANNELS", None)  # what the path can do, not what ranks take of it
     device = torch.device("cuda", position % torch.cuda.device_count())
     torch.cuda.set_device(device)
     group = NcclProcessGroup(torch.distributed.FileStore(store), position, 2, device)
-    sent, received = torch.zeros((2, EXCHANGED), dtype=torch.uint8, device=device)
-    splits = [EXCHANGED * (member != position) for member in range(2)]
-    orders.send(gb_per_s(EXCHANGED, lambda: group.alltoall_base(received, sent, splits, splits).wait()))
-    orders.recv()  # the other one may still need this one
+    sent, received = torch.zeros((2, TRANSFER_BYTES), dtype=torch.uint8, device=device)
+    splits = [TRANSFER_BYTES * (member != position) for member in range(2)]
+    pipe.send(measure_gb_per_s(TRANSFER_BYTES, lambda: group.alltoall_base(received, sent, splits, splits).wait()))
+    pipe.recv()  # the other one may still need this one
 
 
-def from_peer() -> float:
+def peer_bandwidth() -> float:
     """Of a GPU: one that has both peers takes in the bytes of both."""
     import torch
 
-    with pair(be_peer) as peers:
-        each = min(float(peer.said(PEERS_S)) for peer in peers)
+    with start_nccl_pair(run_peer) as peers:
+        each = min(float(peer.receive(PEER_TIMEOUT_S)) for peer in peers)
     return each if torch.cuda.device_count() > 1 else 2 * each
 
 
-def parser() -> argparse.ArgumentParser:
-    parser = make_parser("gpu.paths", __doc__)
+def make_parser() -> argparse.ArgumentParser:
+    parser = make_base_parser("gpu.paths", __doc__)
     parser.add_argument("model", type=Path, metavar="DIR", help="a checkpoint of some gigabytes")
     return parser
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    chosen = parser().parse_args(arguments)
-    if not (checkpoint := [path for path in chosen.model.glob("*.safetensors") if path.stat().st_size >= PIECE]):
-        parser().error(f"{chosen.model} has no safetensors file of {PIECE >> 20} MiB or more")
+    chosen = make_parser().parse_args(arguments)
+    if not (checkpoint := [path for path in chosen.model.glob("*.safetensors") if path.stat().st_size >= CHUNK_BYTES]):
+        make_parser().error(f"{chosen.model} has no safetensors file of {CHUNK_BYTES >> 20} MiB or more")
     import torch  # it takes seconds, which a wrong argument does not wait for
 
     if not torch.cuda.is_available():
-        parser().error("torch finds no GPU")
+        make_parser().error("torch finds no GPU")
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
-        copies = [Path(directory, str(number)) for number in range(PIECES)]
+        copies = [Path(directory, str(number)) for number in range(NUM_CHUNKS)]
         for path in copies:
-            path.write_bytes(bytes(PIECE))
+            path.write_bytes(bytes(CHUNK_BYTES))
         speeds = {
-            "pinned memory": from_pinned(),
-            "host": from_files(copies),
-            "checkpoint": from_files(checkpoint),
-            "peer": from_peer(),
+            "pinned memory": pinned_bandwidth(),
+            "host": file_bandwidth(copies),
+            "checkpoint": file_bandwidth(checkpoint),
+            "peer": peer_bandwidth(),
         }
     for source, speed in speeds.items():
         print(f"{source:14} {speed:7.1f} GB/s")

@@ -16,30 +16,30 @@ from multiprocessing.connection import Connection
 from statistics import median
 from typing import Any
 
-from bench.command import make_parser, positive, write_json
-from bench.gpu.pair import pair
+from bench.gpu.nccl_pair import start_nccl_pair
+from bench.lib.cli import make_base_parser, positive_int, write_json
 
-ROUNDS, QUEUED, SENT_BYTES = 3, 2, 32 << 10
-ABORT_AFTER_S, LIMIT_S = 0.05, 120.0
-WAYS = {"one after the other": False, "passed over": True}
+ROUNDS, QUEUED_STEPS, SENT_BYTES = 3, 2, 32 << 10
+ABORT_AFTER_S, TIMEOUT_S = 0.05, 120.0
+MODES = {"one after the other": False, "passed over": True}
 
 
-def drained_s(store: Any, position: int, layers: int, *, passes_over: bool) -> float:
+def measure_drain_s(store: Any, position: int, layers: int, *, skip_collectives: bool) -> float:
     """From the abort until the device is idle. It means something for the first of the two."""
     import torch
 
-    from elastic_daemon.rank.groups import nccl  # builds of torch for CPUs have no NCCL
+    from elastic_daemon.rank.distributed import nccl  # builds of torch for CPUs have no NCCL
 
-    os.environ.update(nccl.RANK_ENVIRONMENT)
+    os.environ.update(nccl.REQUIRED_NCCL_ENV)
     torch.cuda.set_device(device := torch.device("cuda", position % torch.cuda.device_count()))
     group, graph = nccl.NcclProcessGroup(store, position, 2, device), torch.cuda.CUDAGraph()
-    if not passes_over:
-        group._switch = None
+    if not skip_collectives:
+        group._node_disabler = None
     own = torch.zeros(SENT_BYTES, dtype=torch.uint8, device=device)
     gathered = own.repeat(2)
     with group.capturing() as collectives, torch.cuda.graph(graph, capture_error_mode="thread_local"):
         for _ in range(layers):
-            group.allgather_each([gathered], [own])
+            group.allgather_batch([gathered], [own])
             gathered.add_(1)  # as in a model. With no kernel between them, only half of the time was saved
             group._reduce_scatter_base(own, gathered)
             own.add_(1)
@@ -54,40 +54,40 @@ def drained_s(store: Any, position: int, layers: int, *, passes_over: bool) -> f
     aborted = time.monotonic() + ABORT_AFTER_S
     if position == 0:
         threading.Timer(ABORT_AFTER_S, group.abort).start()
-        run(QUEUED)
+        run(QUEUED_STEPS)
     taken_s = time.monotonic() - aborted
     store.set(f"through-{position}", "")
     store.get("through-0")
     group.close()
     graph.reset()
-    group.ended.wait(LIMIT_S)
+    group.abort_handle.wait(TIMEOUT_S)
     return taken_s
 
 
-def be_peer(orders: Connection, _: Any, path: str, position: int, layers: int) -> None:
+def run_peer(pipe: Connection, _: Any, path: str, position: int, layers: int) -> None:
     from torch.distributed import FileStore, PrefixStore
 
     store = FileStore(path)
-    found: dict[str, list[float]] = {way: [] for way in WAYS}
-    for turn, way in enumerate([*WAYS] * ROUNDS):
-        found[way].append(drained_s(PrefixStore(str(turn), store), position, layers, passes_over=WAYS[way]))
-    orders.send({way: median(seconds) for way, seconds in found.items()})
+    found: dict[str, list[float]] = {way: [] for way in MODES}
+    for turn, way in enumerate([*MODES] * ROUNDS):
+        found[way].append(measure_drain_s(PrefixStore(str(turn), store), position, layers, skip_collectives=MODES[way]))
+    pipe.send({way: median(seconds) for way, seconds in found.items()})
 
 
-def parser() -> argparse.ArgumentParser:
-    parser = make_parser("gpu.queued", __doc__)
-    parser.add_argument("--layers", type=positive, default=24, metavar="N", help="with experts (%(default)s)")
+def make_parser() -> argparse.ArgumentParser:
+    parser = make_base_parser("gpu.queued", __doc__)
+    parser.add_argument("--layers", type=positive_int, default=24, metavar="N", help="with experts (%(default)s)")
     return parser
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    chosen = parser().parse_args(arguments)
+    chosen = make_parser().parse_args(arguments)
     import torch  # it takes seconds, which a wrong argument does not wait for
 
     if not torch.cuda.is_available():
-        parser().error("torch finds no GPU")
-    with pair(be_peer, chosen.layers) as peers:
-        found = peers[0].said(LIMIT_S)
+        make_parser().error("torch finds no GPU")
+    with start_nccl_pair(run_peer, chosen.layers) as peers:
+        found = peers[0].receive(TIMEOUT_S)
     for way, seconds in found.items():
         print(f"{way:20} {seconds * 1000:7.1f} ms")
     write_json(chosen.json, {"drained_s": found})

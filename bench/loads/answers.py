@@ -16,10 +16,10 @@ from elastic_daemon.placement import IntArray
 
 PATH = Path(__file__).with_suffix(".npz")
 MODEL = "ibm-granite/granite-3.1-1b-a400m-instruct"
-TIMES, TOKENS = 12, 250
+REPEATS, TOKENS = 12, 250
 
 
-def recorded() -> IntArray:
+def load_recorded() -> IntArray:
     """The tokens that the router sent to each expert, [answers, layers, E]."""
     return np.load(PATH)["tokens"].astype(np.int64)
 
@@ -28,11 +28,11 @@ def main() -> None:
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
-    from bench.accuracy import BEGINNINGS
+    from bench.accuracy import PROMPTS
 
     model = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
     prompts = AutoTokenizer.from_pretrained(MODEL, padding_side="left")(
-        list(BEGINNINGS) * TIMES, padding=True, return_tensors="pt"
+        list(PROMPTS) * REPEATS, padding=True, return_tensors="pt"
     )
     answers = len(prompts.input_ids)
     tokens = np.zeros((answers, len(model.model.layers), model.config.num_local_experts), dtype=np.uint8)

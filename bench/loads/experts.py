@@ -18,29 +18,29 @@ MODEL = Path(__file__).parents[2] / "elastic_daemon" / "models" / "tiny_moe"
 TOKENS = 10_000_000
 
 
-def recorded() -> dict[str, npt.NDArray[np.int32]]:
+def load_recorded() -> dict[str, npt.NDArray[np.int32]]:
     return dict(np.load(PATH))
 
 
-def drawn(popularity: npt.NDArray[np.float64], random: np.random.Generator) -> npt.NDArray[np.int32]:
+def sample_load(popularity: npt.NDArray[np.float64], rng: np.random.Generator) -> npt.NDArray[np.int32]:
     """Tokens per expert, [layers, E], by popularity [layers, E]."""
     shares = popularity / popularity.sum(axis=1, keepdims=True)
-    return np.stack([random.multinomial(TOKENS, row) for row in shares]).astype(np.int32)
+    return np.stack([rng.multinomial(TOKENS, row) for row in shares]).astype(np.int32)
 
 
-def zipf(layers: int, experts: int, exponent: float, random: np.random.Generator) -> npt.NDArray[np.int32]:
+def zipf_load(layers: int, experts: int, exponent: float, rng: np.random.Generator) -> npt.NDArray[np.int32]:
     popularity = np.arange(1, experts + 1) ** -exponent
-    return drawn(np.stack([random.permutation(popularity) for _ in range(layers)]), random)
+    return sample_load(np.stack([rng.permutation(popularity) for _ in range(layers)]), rng)
 
 
-def hot(layers: int, experts: int, number: int, random: np.random.Generator) -> npt.NDArray[np.int32]:
-    popularity = random.gamma(4, 1, (layers, experts))
+def hot_expert_load(layers: int, experts: int, num_hot: int, rng: np.random.Generator) -> npt.NDArray[np.int32]:
+    popularity = rng.gamma(4, 1, (layers, experts))
     for row in popularity:
-        row[random.choice(experts, number, replace=False)] *= 20
-    return drawn(popularity, random)
+        row[rng.choice(experts, num_hot, replace=False)] *= 20
+    return sample_load(popularity, rng)
 
 
-def counted(tasks: tuple[str, ...], examples: int) -> npt.NDArray[np.int32]:
+def measure_bundled_load(tasks: tuple[str, ...], examples: int) -> npt.NDArray[np.int32]:
     """Tokens per expert of the bundled model over that many held-out examples of each task."""
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
@@ -66,16 +66,16 @@ def main() -> None:
 
     np.savez_compressed(
         PATH,
-        zipf_mild=zipf(58, 256, 0.5, random),
-        zipf_strong=zipf(58, 256, 1.0, random),
-        hot_few=hot(58, 256, 5, random),
-        lognormal=drawn(random.lognormal(0, 1, (58, 256)), random),
-        zipf_64=zipf(26, 64, 0.8, random),
-        hot_64=hot(26, 64, 2, random),
-        lognormal_128=drawn(random.lognormal(0, 1, (48, 128)), random),
-        tiny_moe_all_tasks=counted(TASKS, 20),
-        tiny_moe_add=counted(("add",), 100),
-        tiny_moe_count=counted(("count",), 50),
+        zipf_mild=zipf_load(58, 256, 0.5, random),
+        zipf_strong=zipf_load(58, 256, 1.0, random),
+        hot_few=hot_expert_load(58, 256, 5, random),
+        lognormal=sample_load(random.lognormal(0, 1, (58, 256)), random),
+        zipf_64=zipf_load(26, 64, 0.8, random),
+        hot_64=hot_expert_load(26, 64, 2, random),
+        lognormal_128=sample_load(random.lognormal(0, 1, (48, 128)), random),
+        tiny_moe_all_tasks=measure_bundled_load(TASKS, 20),
+        tiny_moe_add=measure_bundled_load(("add",), 100),
+        tiny_moe_count=measure_bundled_load(("count",), 50),
     )
 
 

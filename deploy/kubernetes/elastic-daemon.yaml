@@ -35,7 +35,7 @@ spec:
                     leaderworkerset.sigs.k8s.io/name: elastic
         containers:
           - name: daemon
-            image: elastic-daemon:0.1.0
+            image: elastic-daemon:0.2.0.dev0
             command: ["elastic-daemon", "serve"]
             # To serve a model, add it as the first argument: a Hugging Face id, or a directory on a volume that all
             # pods mount.
@@ -116,7 +116,7 @@ spec:
         affinity: *apart
         containers:
           - name: agent
-            image: elastic-daemon:0.1.0
+            image: elastic-daemon:0.2.0.dev0
             command: ["elastic-daemon", "agent"]
             # The LeaderWorkerSet sets this variable to the leader pod's name.
             args:

@@ -15,10 +15,10 @@ from starlette.datastructures import Headers
 from starlette.middleware.cors import CORSMiddleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from elastic_daemon.api.control_paths import is_control_path
-from elastic_daemon.settings.early_flags import read_early
+from elastic_daemon.api.paths import is_control_path
+from elastic_daemon.settings.early_flags import preparse_flags
 
-DEFAULTS: Mapping[str, Any] = {
+CORS_DEFAULTS: Mapping[str, Any] = {
     "allowed_origins": [],
     "allow_credentials": False,
     "allowed_methods": ["*"],
@@ -27,17 +27,17 @@ DEFAULTS: Mapping[str, Any] = {
 """vLLM's."""
 
 
-class CorsForRefusals(CORSMiddleware):
+class ErrorCorsMiddleware(CORSMiddleware):
     """Outermost ASGI middleware. Answers that name an origin already stay as they are; control routes allow none."""
 
-    def __init__(self, app: ASGIApp, allowed: Mapping[str, Any]) -> None:
+    def __init__(self, app: ASGIApp, options: Mapping[str, Any]) -> None:
         """`allowed`: vLLM's flags, by name."""
         super().__init__(
             app,
-            allow_origins=allowed["allowed_origins"],
-            allow_credentials=allowed["allow_credentials"],
-            allow_methods=allowed["allowed_methods"],
-            allow_headers=allowed["allowed_headers"],
+            allow_origins=options["allowed_origins"],
+            allow_credentials=options["allow_credentials"],
+            allow_methods=options["allowed_methods"],
+            allow_headers=options["allowed_headers"],
         )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -46,22 +46,22 @@ class CorsForRefusals(CORSMiddleware):
         await self.app(scope, receive, send)
 
     async def send(self, message: Message, send: Send, request_headers: Headers) -> None:
-        if message["type"] == "http.response.start" and not _is_done(Headers(scope=message)):
+        if message["type"] == "http.response.start" and not _has_cors_headers(Headers(scope=message)):
             return await super().send(message, send, request_headers)
         await send(message)
 
 
-def _is_done(headers: Headers) -> bool:
+def _has_cors_headers(headers: Headers) -> bool:
     return "access-control-allow-origin" in headers or "origin" in headers.get("vary", "").lower()
 
 
-def allowed_by(flags: Sequence[str]) -> Mapping[str, Any]:
+def parse_cors_flags(flags: Sequence[str]) -> Mapping[str, Any]:
     """The same of a command line that vLLM has not parsed yet, or will refuse."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     for name in ("allowed-origins", "allowed-methods", "allowed-headers"):
         parser.add_argument(f"--{name}", type=json.loads)
     parser.add_argument("--allow-credentials", action=argparse.BooleanOptionalAction)
     with contextlib.suppress(argparse.ArgumentError):
-        given = vars(read_early(parser, flags)[0])
-        return {**DEFAULTS, **{name: value for name, value in given.items() if value is not None}}
-    return DEFAULTS
+        given = vars(preparse_flags(parser, flags)[0])
+        return {**CORS_DEFAULTS, **{name: value for name, value in given.items() if value is not None}}
+    return CORS_DEFAULTS

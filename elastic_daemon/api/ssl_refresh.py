@@ -12,45 +12,45 @@ from pathlib import Path
 
 import uvicorn
 
-from elastic_daemon.loose_threads import in_loose_thread
-from elastic_daemon.settings.tls import Tls
-from watchdog import linux
+from elastic_daemon.concurrency import run_in_daemon_thread
+from elastic_daemon.settings.tls import TlsConfig
+from watchdog.system import linux
 
-INTERVAL_S = 2.0
+POLL_INTERVAL_S = 2.0
 
-Stamp = tuple[int, int, int] | None
+FileStamp = tuple[int, int, int] | None
 """Inode, size and time of the last write: what changes when a file is written or replaced. None: it is not there."""
 
 
-class Settled:
+class ChangeDebouncer:
     """Says when something that is looked at now and then has changed and stands still again.
 
     A certificate and its key are two files, which are not replaced at once.
     """
 
-    def __init__(self, used: object) -> None:
-        self._used = self._seen = used
+    def __init__(self, initial: object) -> None:
+        self._applied = self._last_seen = initial
 
-    def look(self, now: object) -> bool:
+    def update(self, current: object) -> bool:
         """Whether it is not what was used before, and as it was at the last look; then it is what is used."""
-        changed = now == self._seen and now != self._used
+        changed = current == self._last_seen and current != self._applied
         if changed:
-            self._used = now
-        self._seen = now
+            self._applied = current
+        self._last_seen = current
         return changed
 
 
-async def watch_files(paths: Iterable[str], changed: Callable[[], None], interval_s: float = INTERVAL_S) -> None:
+async def watch_files(paths: Iterable[str], on_change: Callable[[], None], interval_s: float = POLL_INTERVAL_S) -> None:
     """Call `changed` when files are not as they were, and have stood still since the last look. Until cancelled."""
     watched = tuple(paths)
-    settled = Settled(stamps(watched))
+    settled = ChangeDebouncer(read_stamps(watched))
     while True:
         await asyncio.sleep(interval_s)
-        if settled.look(await in_loose_thread(partial(stamps, watched))):
-            changed()
+        if settled.update(await run_in_daemon_thread(partial(read_stamps, watched))):
+            on_change()
 
 
-def renew(tls: Tls | None, config: uvicorn.Config) -> None:
+def reload_certificate(tls: TlsConfig | None, config: uvicorn.Config) -> None:
     """Have a server use its certificate as the files have it now. One that has read none yet will read these.
 
     Raises ConfigError.
@@ -59,18 +59,18 @@ def renew(tls: Tls | None, config: uvicorn.Config) -> None:
         tls.load_into(config.ssl)
 
 
-async def renew_aside(tls: Tls, config: uvicorn.Config) -> None:
+async def reload_certificate_async(tls: TlsConfig, config: uvicorn.Config) -> None:
     """As `renew`, but the loop waits for no storage, and files that do not work leave the server as it is.
 
     A thread only reads them: OpenSSL does not guard a context that changes while connections are made of it.
     Raises ConfigError or OSError.
     """
-    copy, files = await in_loose_thread(partial(_in_memory, tls))
+    copy, files = await run_in_daemon_thread(partial(_copy_to_memory, tls))
     with files:
-        renew(copy, config)
+        reload_certificate(copy, config)
 
 
-def _in_memory(tls: Tls) -> tuple[Tls, ExitStack]:
+def _copy_to_memory(tls: TlsConfig) -> tuple[TlsConfig, ExitStack]:
     """With copies of its files, which work, and what closes these."""
     tls.check()  # its errors name the real files
     with ExitStack() as files:
@@ -86,11 +86,11 @@ def _in_memory(tls: Tls) -> tuple[Tls, ExitStack]:
         return copy, files.pop_all()
 
 
-def stamps(paths: Iterable[str]) -> tuple[Stamp, ...]:
-    return tuple(_stamp(path) for path in paths)
+def read_stamps(paths: Iterable[str]) -> tuple[FileStamp, ...]:
+    return tuple(_read_stamp(path) for path in paths)
 
 
-def _stamp(path: str) -> Stamp:
+def _read_stamp(path: str) -> FileStamp:
     try:
         status = os.stat(path)
     except OSError:

@@ -1,5 +1,5 @@
 """What an operator types: the commands of `elastic-daemon`."""
 
-from elastic_daemon.cli.command_line import main, make_parser
+from elastic_daemon.cli.entrypoint import main, make_parser
 
 __all__ = ["main", "make_parser"]

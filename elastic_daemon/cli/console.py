@@ -18,7 +18,7 @@ def make_console(*, stderr: bool = False) -> Console:
     return console
 
 
-def age(seconds: float) -> str:
+def format_duration(seconds: float) -> str:
     """A duration in its two largest units: `7 s`, `3 m 12 s`, `2 h 5 m`, `4 d 1 h`."""
     left = max(0, int(seconds))
     parts: list[str] = []
@@ -29,7 +29,7 @@ def age(seconds: float) -> str:
     return " ".join(parts[:2])
 
 
-def describe_recovery(report: Mapping[str, Any]) -> str:
+def format_recovery(report: Mapping[str, Any]) -> str:
     """One recovery of `/health` in one line."""
     how = "with" if report["kind"] == "grow" else "lost"
     ranks = f", {how} rank {', '.join(map(str, report['ranks']))}" if report["ranks"] else ""

@@ -46,9 +46,9 @@ TRANSITIONS: Final[dict[RankState, frozenset[RankState]]] = {
     RankState.RETIRED: frozenset({RankState.STARTING}),
 }
 
-IN_GROUP: Final = frozenset({RankState.ACTIVE, RankState.SUSPECT, RankState.DRAINING})
-MEMBERS: Final = IN_GROUP | {RankState.JOINING}  # must take part in fencing and regrouping
-ALIVE: Final = MEMBERS | {RankState.STARTING, RankState.STANDBY}
+SERVING_STATES: Final = frozenset({RankState.ACTIVE, RankState.SUSPECT, RankState.DRAINING})
+MEMBER_STATES: Final = SERVING_STATES | {RankState.JOINING}  # must take part in fencing and regrouping
+ALIVE_STATES: Final = MEMBER_STATES | {RankState.STARTING, RankState.STANDBY}
 
 
 class IllegalTransition(Exception):
@@ -56,7 +56,7 @@ class IllegalTransition(Exception):
 
 
 @dataclass(frozen=True)
-class Rank:
+class RankRecord:
     """One row of the table. `since` is when it entered `state`, `reason` why (None where nothing is wrong)."""
 
     rank: int
@@ -75,10 +75,10 @@ class Membership:
     """The table of ranks, and the epoch. The only place where states, incarnations and the epoch change."""
 
     def __init__(self) -> None:
-        self._rows: dict[int, Rank] = {}  # ascending by rank
+        self._rows: dict[int, RankRecord] = {}  # ascending by rank
         self._incarnation = 0
         self._epoch = 0
-        self.changes = 0  # so far, of anything in it
+        self.revision = 0  # so far, of anything in it
 
     @property
     def epoch(self) -> int:
@@ -89,69 +89,69 @@ class Membership:
         return self._incarnation
 
     def next_epoch(self) -> int:
-        self.changes += 1
+        self.revision += 1
         self._epoch += 1
         return self._epoch
 
-    def start(self, rank: int, now: float) -> Rank:
+    def start(self, rank: int, now: float) -> RankRecord:
         """A new process of `rank`: unknown so far, excluded or retired. Returns its row, with a fresh incarnation."""
         old = self._rows.get(rank)
         if old is not None and RankState.STARTING not in TRANSITIONS[old.state]:
             raise IllegalTransition(f"rank {rank}: {old.state} -> {RankState.STARTING}")
         self._incarnation += 1
         starts = 1 if old is None else old.starts + 1
-        self._put(Rank(rank, self._incarnation, RankState.STARTING, now, starts=starts))
+        self._put(RankRecord(rank, self._incarnation, RankState.STARTING, now, starts=starts))
         return self._rows[rank]
 
-    def enrol(self, rank: int, now: float, reason: str) -> None:
+    def add_unstarted(self, rank: int, now: float, reason: str) -> None:
         """A rank that cannot be started yet. One that is known stays as it is."""
         if rank not in self._rows:
-            self._put(Rank(rank, 0, RankState.EXCLUDED, now, reason, starts=0))
+            self._put(RankRecord(rank, 0, RankState.EXCLUDED, now, reason, starts=0))
 
-    def inherit(self, epoch: int, incarnation: int) -> None:
+    def restore_counters(self, epoch: int, incarnation: int) -> None:
         """Begin after the last epoch and the last incarnation of an earlier table."""
         self._epoch, self._incarnation = epoch, incarnation
 
-    def adopt(self, rank: int, incarnation: int, starts: int, since: float) -> None:
+    def restore_rank(self, rank: int, incarnation: int, starts: int, since: float) -> None:
         """A process that an earlier table knew: it counts as starting."""
-        self._put(Rank(rank, incarnation, RankState.STARTING, since, starts=starts))
+        self._put(RankRecord(rank, incarnation, RankState.STARTING, since, starts=starts))
 
-    def _put(self, row: Rank) -> None:
-        self.changes += 1
+    def _put(self, row: RankRecord) -> None:
+        self.revision += 1
         is_new = row.rank not in self._rows
         self._rows[row.rank] = row
         if is_new:
             self._rows = {rank: self._rows[rank] for rank in sorted(self._rows)}
 
-    def move(self, rank: int, state: RankState, now: float, reason: str | None = None) -> Rank:
+    def transition(self, rank: int, state: RankState, now: float, reason: str | None = None) -> RankRecord:
         """Raises IllegalTransition unless TRANSITIONS allows it, KeyError for a rank never started."""
         row = self._rows[rank]
         if state not in TRANSITIONS[row.state] or state is RankState.STARTING:  # a start needs a new incarnation
             raise IllegalTransition(f"rank {rank}: {row.state} -> {state}")
-        self.changes += 1
+        self.revision += 1
         self._rows[rank] = replace(row, state=state, since=now, reason=reason)
         return self._rows[rank]
 
-    def current(self, rank: int, incarnation: int) -> Rank | None:
+    def current(self, rank: int, incarnation: int) -> RankRecord | None:
         """The row, if this incarnation is the one that counts and has not been given up; else None."""
         row = self._rows.get(rank)
-        return row if row and row.incarnation == incarnation and row.state in ALIVE else None
+        return row if row and row.incarnation == incarnation and row.state in ALIVE_STATES else None
 
-    def state_of(self, rank: int) -> RankState | None:
+    def get_state(self, rank: int) -> RankState | None:
         """None: it was never started, nor enrolled."""
         row = self._rows.get(rank)
         return None if row is None else row.state
 
-    def where(self, *states: RankState) -> tuple[Rank, ...]:
+    def in_states(self, *states: RankState) -> tuple[RankRecord, ...]:
         """Rows in one of these states, ascending by rank."""
         return tuple(row for row in self._rows.values() if row.state in states)
 
     @property
-    def members(self) -> tuple[Rank, ...]:
-        return self.where(*MEMBERS)
+    def members(self) -> tuple[RankRecord, ...]:
+        return self.in_states(*MEMBER_STATES)
 
-    def __getitem__(self, rank: int) -> Rank:
+    def __getitem__(self, rank: int) -> RankRecord:
         return self._rows[rank]
 
-    def __iter__(self) -> Iterator[Rank]:
+    def __iter__(self) -> Iterator[RankRecord]:
         return iter(tuple(self._rows.values()))

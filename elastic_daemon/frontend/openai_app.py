@@ -33,17 +33,20 @@ from vllm.v1.engine.core_client import EngineCoreClient
 
 from elastic_daemon import patches
 from elastic_daemon.api.routes.app import ControlPlane, make_control_app
-from elastic_daemon.api.routes.diskless import make_diskless
-from elastic_daemon.api.routes.openapi import control_document, merged
-from elastic_daemon.frontend.given_up import tell_on_all_routes
-from elastic_daemon.frontend.holding_client import HoldingClient
-from elastic_daemon.frontend.load_gauges import CACHES
-from elastic_daemon.frontend.request_checks import check_requests, require_objects
-from elastic_daemon.frontend.runner_limits import require_room
-from elastic_daemon.frontend.service import NotServed
-from elastic_daemon.vllm_compat import asked_logs, pictures
+from elastic_daemon.api.routes.diskless import disable_source_lookup
+from elastic_daemon.api.routes.openapi import build_control_openapi, merge_openapi
+from elastic_daemon.frontend.engine.base_client import BaseEngineClient
+from elastic_daemon.frontend.load_metrics import CACHE_INFO_GAUGE
+from elastic_daemon.frontend.request_errors import install_error_reporting
+from elastic_daemon.frontend.requests.availability import NotServedError
+from elastic_daemon.frontend.requests.validation import (
+    install_request_checks,
+    validate_runner_limits,
+    validate_transfer_params,
+)
+from elastic_daemon.vllm_compat import multimodal, request_logging
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.configure import Deployment
+from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor
 
 SERVED_ROUTES = frozenset(
@@ -68,19 +71,21 @@ SERVED_ROUTES = frozenset(
 ROUTES_BY_FLAG = {"enable_tokenizer_info_endpoint": "/tokenizer_info", "enable_server_load_tracking": "/load"}
 """Mounted too where the flag is given."""
 
-DOCUMENTS = frozenset({"/openapi.json", "/docs", "/docs/oauth2-redirect"})
-OFFLINE_FILES = "/static"
+DOCS_ROUTES = frozenset({"/openapi.json", "/docs", "/docs/oauth2-redirect"})
+OFFLINE_DOCS_PATH = "/static"
 """Of /docs with `--enable-offline-docs`."""
 
-TASKS = ("generate",)
+SUPPORTED_TASKS = ("generate",)
 
 
-def make_llm(deployment: Deployment, client: HoldingClient) -> AsyncLLM:
-    asked_logs.let_through(asked_logs.asked_of(deployment.config))  # vLLM makes no logger of statistics otherwise
+def make_llm(deployment: Deployment, client: BaseEngineClient) -> AsyncLLM:
+    request_logging.enable_info_logging(
+        request_logging.get_requested_loggers(deployment.config)
+    )  # vLLM makes no logger of statistics otherwise
     make_client = staticmethod(lambda **_: client)
     with (
         patches.applied("frontend.engine_client", EngineCoreClient, make_async_mp_client=make_client),
-        pictures.sent_whole(),
+        multimodal.processor_only_mm_cache(),
     ):
         llm = AsyncLLM(
             vllm_config=deployment.config,
@@ -92,14 +97,16 @@ def make_llm(deployment: Deployment, client: HoldingClient) -> AsyncLLM:
     # Without its caches vLLM names a picture by this and a count. Ranks keep what they have encoded by name, also for
     # other API servers, and for those that have ended: they would answer about the picture of another client.
     llm.renderer.api_process_rank = secrets.randbits(64)
-    llm.input_processor.vllm_config = _with_all_ranks(deployment.config)
-    of_runner = () if VLLM.uses_runner_v1(deployment.config) else (require_room,)
-    check_requests(llm.input_processor, (require_objects, *of_runner))
-    if (everywhere := client.everywhere) is not None:  # --max-num-queued-reqs is for all API servers together
-        counts = SimpleNamespace(set_num_requests=everywhere.say_unfinished, get_num_requests=everywhere.unfinished)
+    llm.input_processor.vllm_config = _config_with_max_ranks(deployment.config)
+    of_runner = () if VLLM.uses_runner_v1(deployment.config) else (validate_runner_limits,)
+    install_request_checks(llm.input_processor, (validate_transfer_params, *of_runner))
+    if (everywhere := client.shared_counts) is not None:  # --max-num-queued-reqs is for all API servers together
+        counts = SimpleNamespace(
+            set_num_requests=everywhere.set_unfinished, get_num_requests=everywhere.total_unfinished
+        )
         for owner in (llm, llm.output_processor):
             patches.apply("frontend.shared_admission", owner, admission_stats=counts)
-    client.on_add_failed = lambda request_id: client.give_up(
+    client.on_add_failed = lambda request_id: client.abort_nowait(
         llm.output_processor.abort_requests([request_id], internal=True)
     )
     patches.wrap("frontend.tracing_without_stats", llm.output_processor, do_tracing=_trace_only_with_stats)
@@ -114,7 +121,7 @@ def _trace_only_with_stats(trace: Callable[..., None]) -> Callable[..., None]:
     return do_tracing
 
 
-def _with_all_ranks(config: VllmConfig) -> VllmConfig:
+def _config_with_max_ranks(config: VllmConfig) -> VllmConfig:
     """vLLM refuses a request that names a rank beyond those of its configuration, and the group may grow."""
     grown = copy.copy(config)
     parallel = grown.parallel_config = copy.copy(config.parallel_config)
@@ -122,12 +129,12 @@ def _with_all_ranks(config: VllmConfig) -> VllmConfig:
     return grown
 
 
-def describe_cache(llm: AsyncLLM) -> None:
+def refresh_cache_info(llm: AsyncLLM) -> None:
     """Again, once there are ranks: vLLM's loggers, also of plugins, were told of a KV cache before it was there."""
     if llm.logger_manager is None:
         return
     for metric in tuple(REGISTRY._collector_to_names):
-        if getattr(metric, "_name", None) == CACHES:
+        if getattr(metric, "_name", None) == CACHE_INFO_GAUGE:
             REGISTRY.unregister(metric)
     llm.logger_manager.log_engine_initialized()
 
@@ -135,7 +142,7 @@ def describe_cache(llm: AsyncLLM) -> None:
 async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
     """vLLM's application with `SERVED_ROUTES`, and those that flags add, ready to serve."""
     args = deployment.args
-    app = _App(title="elastic-daemon", lifespan=lifespan, **_documents(args))
+    app = _App(title="elastic-daemon", lifespan=lifespan, **_docs_options(args))
     app.state.args = args
     app.state.server = SimpleNamespace()  # vLLM looks it up after each unexpected error, to end it if engines are dead
     app.root_path = args.root_path
@@ -145,8 +152,10 @@ async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
     app.include_router(load_router)
     attach_offline_docs(app)
     served = SERVED_ROUTES | {path for flag, path in ROUTES_BY_FLAG.items() if getattr(args, flag)}
-    app.router.routes[:] = [_described_aside(app, route) for route in app.router.routes if _is_served(route, served)]
-    make_diskless(app.routes)
+    app.router.routes[:] = [
+        _build_schema_in_thread(app, route) for route in app.router.routes if _is_served(route, served)
+    ]
+    disable_source_lookup(app.routes)
     init_exception_handler(app)
     app.add_middleware(
         CORSMiddleware,
@@ -158,13 +167,13 @@ async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
     if args.enable_request_id_headers:
         app.add_middleware(XRequestIdMiddleware)
     if args.enable_log_requests:
-        asked_logs.let_through(asked_logs.REQUESTS)
-    await init_app_state(llm, app.state, args, TASKS)
-    tell_on_all_routes(app.state)
+        request_logging.enable_info_logging(request_logging.REQUEST_LOGGERS)
+    await init_app_state(llm, app.state, args, SUPPORTED_TASKS)
+    install_error_reporting(app.state)
     return app
 
 
-def _documents(args: Namespace) -> dict[str, Any]:
+def _docs_options(args: Namespace) -> dict[str, Any]:
     """Which pages of FastAPI's are left out."""
     if args.disable_fastapi_docs:
         return {"openapi_url": None, "docs_url": None, "redoc_url": None}
@@ -184,11 +193,11 @@ class _App(FastAPI):
             with self._document_lock:
                 if not self._document:
                     routes = make_control_app(cast(ControlPlane, None))  # only described, never called
-                    self._document = merged(super().openapi(), control_document(routes))
+                    self._document = merge_openapi(super().openapi(), build_control_openapi(routes))
         return self._document
 
 
-def _described_aside(app: FastAPI, route: BaseRoute) -> BaseRoute:
+def _build_schema_in_thread(app: FastAPI, route: BaseRoute) -> BaseRoute:
     """The document is made for its first reader. That takes seconds, in which all streams would stand still."""
     if not isinstance(route, Route) or route.path != app.openapi_url:
         return route
@@ -203,16 +212,16 @@ def _described_aside(app: FastAPI, route: BaseRoute) -> BaseRoute:
 
 def _is_served(route: BaseRoute, served: Set[str]) -> bool:
     if isinstance(route, Mount):
-        return route.path == OFFLINE_FILES
-    return isinstance(route, Route) and (route.path in served or route.path in DOCUMENTS)
+        return route.path == OFFLINE_DOCS_PATH
+    return isinstance(route, Route) and (route.path in served or route.path in DOCS_ROUTES)
 
 
-def fail_in_flight(llm: AsyncLLM, client: HoldingClient, reason: str) -> int:
-    """End every request in flight with `NotServed`, also in the engines. Returns how many."""
+def fail_all_requests(llm: AsyncLLM, client: BaseEngineClient, reason: str) -> int:
+    """End every request in flight with `NotServedError`, also in the engines. Returns how many."""
     return fail_requests(llm, client, tuple(llm.output_processor.request_states), reason)
 
 
-def fail_requests(llm: AsyncLLM, client: HoldingClient, request_ids: Iterable[str], reason: str) -> int:
+def fail_requests(llm: AsyncLLM, client: BaseEngineClient, request_ids: Iterable[str], reason: str) -> int:
     """As above, these only, and the other choices that the client of one of them asked for. Returns how many."""
     processor = llm.output_processor
     whole = set()
@@ -220,9 +229,9 @@ def fail_requests(llm: AsyncLLM, client: HoldingClient, request_ids: Iterable[st
         if (state := processor.request_states.get(request_id)) is not None:
             if state.queue is not None:
                 # One for each: an error keeps the frames of all who have raised it.
-                state.queue.put(NotServed(reason))
+                state.queue.put(NotServedError(reason))
             whole.add(state.parent_req.request_id if state.parent_req is not None else request_id)
     # AsyncLLM takes an error of this kind for a refusal: it would keep what it knows of the request for ever.
     ended = processor.abort_requests(whole, internal=True)
-    client.give_up(ended)
+    client.abort_nowait(ended)
     return len(ended)

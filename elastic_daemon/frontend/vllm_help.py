@@ -9,7 +9,7 @@ from vllm.utils.argparse_utils import FlexibleArgumentParser
 from elastic_daemon.vllm_compat.by_version import VLLM
 
 
-def print_help(flag: str) -> None:
+def print_vllm_help(flag: str) -> None:
     """`flag`: `--help=WORD`."""
     parser = VLLM.make_arg_parser(FlexibleArgumentParser(prog="vllm serve"))
     with contextlib.suppress(SystemExit):

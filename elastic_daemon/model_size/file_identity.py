@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
 
-from elastic_daemon.model_size.extents import MAX_HEADER_BYTES
+from elastic_daemon.model_size.safetensors_io import MAX_HEADER_BYTES
 
-WEIGHTS: Final = "*.safetensors"
+WEIGHT_FILES: Final = "*.safetensors"
 
-TEXTS: Final = (
+METADATA_FILES: Final = (
     "*config.json",
     "*index.json",
     "*tokens*.json",
@@ -36,10 +36,10 @@ TEXTS: Final = (
 )
 """What configuration, tokenizer, chat template and code of a model are called. Other files may come and go."""
 
-SHOWN: Final = 3
+MAX_LISTED_FILES: Final = 3
 """Files that a message names."""
 
-GRAINS_NS: Final = (1, 100, 10**3, 10**6, 10**9)
+MTIME_RESOLUTIONS_NS: Final = (1, 100, 10**3, 10**6, 10**9)
 """What mounts and archives cut a time down to."""
 
 
@@ -51,33 +51,37 @@ class FileIdentity:
     modified_ns: int
     digest: str
 
-    def fits(self, size: int, modified_ns: int) -> bool:
+    def matches_stat(self, size: int, modified_ns: int) -> bool:
         """Also with fewer digits of the time: a later writing has no earlier one."""
-        return size == self.size and any(modified_ns == self.modified_ns // grain * grain for grain in GRAINS_NS)
+        return size == self.size and any(
+            modified_ns == self.modified_ns // grain * grain for grain in MTIME_RESOLUTIONS_NS
+        )
 
 
-Files = Mapping[str, FileIdentity]
+FileIdentities = Mapping[str, FileIdentity]
 """By name."""
 
 
-def files_in(directory: str, patterns: Iterable[str] = (WEIGHTS, *TEXTS), known: Files | None = None) -> Files:
+def identify_files(
+    directory: str, patterns: Iterable[str] = (WEIGHT_FILES, *METADATA_FILES), known: FileIdentities | None = None
+) -> FileIdentities:
     """Those that still fit what is `known` of them are not opened. Raises OSError."""
     wanted = tuple(patterns)
-    names = sorted(name for name in os.listdir(directory) if is_named(name, wanted))
+    names = sorted(name for name in os.listdir(directory) if matches_any(name, wanted))
     return {name: identify_file(os.path.join(directory, name), (known or {}).get(name)) for name in names}
 
 
-def is_named(name: str, patterns: Iterable[str]) -> bool:
+def matches_any(name: str, patterns: Iterable[str]) -> bool:
     return any(fnmatch.fnmatch(name, one) for one in patterns)
 
 
 def identify_file(path: str, known: FileIdentity | None = None) -> FileIdentity:
     """It is not opened if it still fits what is `known` of it. Raises OSError."""
-    if known is not None and known.fits((status := os.stat(path)).st_size, status.st_mtime_ns):
+    if known is not None and known.matches_stat((status := os.stat(path)).st_size, status.st_mtime_ns):
         return known
     with open(path, "rb", buffering=0) as file:
         status = os.fstat(file.fileno())
-        if fnmatch.fnmatch(path, WEIGHTS):
+        if fnmatch.fnmatch(path, WEIGHT_FILES):
             prefix = file.read(8)
             content = prefix + file.read(min(int.from_bytes(prefix, "little"), MAX_HEADER_BYTES))
         else:
@@ -85,17 +89,17 @@ def identify_file(path: str, known: FileIdentity | None = None) -> FileIdentity:
     return FileIdentity(status.st_size, status.st_mtime_ns, hashlib.sha256(content).hexdigest())
 
 
-def difference(directory: str, expected: Files, found: Files) -> str | None:
+def describe_mismatch(directory: str, expected: FileIdentities, found: FileIdentities) -> str | None:
     """What tells them apart and what to do about it, in words; None: they are the same. Pure."""
     changes = [
         f"{name} is {'new' if name not in expected else 'gone' if name not in found else 'another file'}"
         for name in sorted(expected.keys() | found.keys())
-        if not _look_alike(expected.get(name), found.get(name))
+        if not _has_same_digest(expected.get(name), found.get(name))
     ]
     if changes:
-        more = [f"and {len(changes) - SHOWN} more"] if len(changes) > SHOWN else []
-        what = ", ".join([*changes[:SHOWN], *more]) + "; put it back"
-    elif repairs := date_repairs(directory, expected, found):
+        more = [f"and {len(changes) - MAX_LISTED_FILES} more"] if len(changes) > MAX_LISTED_FILES else []
+        what = ", ".join([*changes[:MAX_LISTED_FILES], *more]) + "; put it back"
+    elif repairs := mtime_fix_commands(directory, expected, found):
         (name, command), *others = repairs.items()
         logged = f" ({len(others)} more files too: see checkpoint_date_changed in the log)" if others else ""
         what = f"{name} is another file, or only its date is new; if its bytes are surely the same, `{command}`{logged}"
@@ -107,25 +111,25 @@ def difference(directory: str, expected: Files, found: Files) -> str | None:
     )
 
 
-def date_repairs(directory: str, expected: Files, found: Files) -> dict[str, str]:
+def mtime_fix_commands(directory: str, expected: FileIdentities, found: FileIdentities) -> dict[str, str]:
     """By name, for weights that only their date tells apart: the command that gives them the old one. Pure."""
     return {
-        name: f"touch -c -d {_date(before.modified_ns)} {shlex.quote(os.path.join(directory, name))}"
+        name: f"touch -c -d {_format_mtime(before.modified_ns)} {shlex.quote(os.path.join(directory, name))}"
         for name, before in expected.items()
-        if fnmatch.fnmatch(name, WEIGHTS)
-        and _look_alike(before, found.get(name))
-        and not before.fits(found[name].size, found[name].modified_ns)
+        if fnmatch.fnmatch(name, WEIGHT_FILES)
+        and _has_same_digest(before, found.get(name))
+        and not before.matches_stat(found[name].size, found[name].modified_ns)
     }
 
 
-def unreadable(path: str, error: OSError) -> str:
+def describe_read_error(path: str, error: OSError) -> str:
     return f"the checkpoint cannot be read: {error.filename or path}: {error.strerror}"
 
 
-def _look_alike(one: FileIdentity | None, other: FileIdentity | None) -> bool:
+def _has_same_digest(one: FileIdentity | None, other: FileIdentity | None) -> bool:
     return one is not None and other is not None and (one.size, one.digest) == (other.size, other.digest)
 
 
-def _date(time_ns: int) -> str:
+def _format_mtime(time_ns: int) -> str:
     whole_s, rest_ns = divmod(time_ns, 10**9)
     return f"{datetime.fromtimestamp(whole_s, UTC):%Y-%m-%dT%H:%M:%S}.{rest_ns:09}Z"

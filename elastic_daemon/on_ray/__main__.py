@@ -11,11 +11,11 @@ from typing import NoReturn
 import structlog
 from ray.exceptions import RayError
 
-from elastic_daemon.host.titles import set_title
-from elastic_daemon.on_ray.crew import Crew, Order
-from elastic_daemon.settings.settings import Device
+from elastic_daemon.on_ray.agent_pool import AgentPool, AgentPoolConfig
+from elastic_daemon.process.startup import set_process_title
+from elastic_daemon.settings.schema import Device
 from elastic_daemon.telemetry.logs import configure_logging
-from watchdog.parent import die_with_parent
+from watchdog.system.linux import die_with_parent
 
 
 def main() -> NoReturn:
@@ -23,11 +23,11 @@ def main() -> NoReturn:
     parent, first, key, device, ranks, hosts, *flags = sys.argv[1:]
     die_with_parent(int(parent))
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the order to reload may be sent to all processes
-    set_title("agents on Ray")
+    set_process_title("agents on Ray")
     configure_logging()
     why = "it has ended on this node"
     try:
-        Crew(Order(first, Path(key), Device(device), int(ranks), int(hosts), tuple(flags))).run()
+        AgentPool(AgentPoolConfig(first, Path(key), Device(device), int(ranks), int(hosts), tuple(flags))).run()
     except RayError as error:
         why = str(error)
     structlog.get_logger(__name__).warning("ray_lost", reason=why)

@@ -14,12 +14,12 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.host.links.identity import MAKE_ONE, server_side
+from elastic_daemon.multinode.tls import KEYGEN_COMMAND, load_server_context
 
 PEM = serialization.Encoding.PEM
 
 
-def make_key(path: Path) -> bytes:
+def create_key_and_csr(path: Path) -> bytes:
     """A new key, for its owner only. Returns the request for a certificate."""
     key = ec.generate_private_key(ec.SECP256R1())
     secret = key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
@@ -30,28 +30,28 @@ def make_key(path: Path) -> bytes:
     return x509.CertificateSigningRequestBuilder().subject_name(name).sign(key, hashes.SHA256()).public_bytes(PEM)
 
 
-class Authority:
+class CertificateAuthority:
     """The first host's key, as far as it signs those of others."""
 
     def __init__(self, path: Path) -> None:
         """`path`: of --hosts-key. Raises ConfigError when it cannot sign."""
-        server_side(path)  # says what is wrong with the file itself
+        load_server_context(path)  # says what is wrong with the file itself
         content = path.read_bytes()
         try:
             self._key = serialization.load_pem_private_key(content, None)
-            self._own = x509.load_pem_x509_certificates(content)
-            signs = self._own[0].extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+            self._certificates = x509.load_pem_x509_certificates(content)
+            signs = self._certificates[0].extensions.get_extension_for_class(x509.BasicConstraints).value.ca
         except (ValueError, TypeError, x509.ExtensionNotFound):
             signs = False
         if not signs:
             raise ConfigError(
                 f"--hosts-key {path}: with --agents ray its first certificate has to be one that may sign others, as "
-                f"this makes it: {MAKE_ONE}"
+                f"this makes it: {KEYGEN_COMMAND}"
             )
 
-    def sign(self, request: bytes) -> bytes:
+    def sign(self, csr: bytes) -> bytes:
         """Its certificate, and those of the first host, by which the agent knows it."""
-        wanted, own = x509.load_pem_x509_csr(request), self._own[0]
+        wanted, own = x509.load_pem_x509_csr(csr), self._certificates[0]
         certificate = (
             x509.CertificateBuilder()
             .subject_name(wanted.subject)
@@ -63,4 +63,4 @@ class Authority:
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
             .sign(self._key, hashes.SHA256())  # type: ignore[arg-type]  # of whatever kind the operator has made
         )
-        return b"".join(each.public_bytes(PEM) for each in (certificate, *self._own))
+        return b"".join(each.public_bytes(PEM) for each in (certificate, *self._certificates))

@@ -31,7 +31,7 @@ from vllm.v1.attention.backend import CommonAttentionMetadata
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.patches.exact_sums import partial_sums
-from elastic_daemon.vllm_compat.batch_invariance import VARIABLE, flash_attention_varies
+from elastic_daemon.vllm_compat.config.batch_invariance import BATCH_INVARIANT_ENV, flash_attention_variance_cause
 
 log = structlog.get_logger(__name__)
 
@@ -48,7 +48,7 @@ def install_on_cpu(config: VllmConfig) -> None:
     """Call it after `cpu.install` and before the model is built."""
     from vllm.v1.attention.backends.cpu_attn import CPUAttentionMetadataBuilder
 
-    os.environ[VARIABLE] = "0"  # otherwise vLLM rejects its CPU kernels and selects some GPU ones
+    os.environ[BATCH_INVARIANT_ENV] = "0"  # otherwise vLLM rejects its CPU kernels and selects some GPU ones
     # The split of work among threads and the code that torch compiles also depend on the batch size.
     os.environ["VLLM_CPU_ATTN_SPLIT_KV"] = "0"
     torch.set_num_threads(1)
@@ -182,7 +182,8 @@ def prepare_gpu_model(config: VllmConfig, model: torch.nn.Module) -> None:
     for backend in {layer.mamba_type.get_class() for layer in layers if isinstance(layer, MambaBase)}:
         if not backend.supports_batch_invariance():
             raise ConfigError(
-                f"{VARIABLE}=1: vLLM has no batch-invariant kernels for these recurrent layers ({backend.get_name()}). "
+                f"{BATCH_INVARIANT_ENV}=1: vLLM has no batch-invariant kernels for these recurrent layers "
+                f"({backend.get_name()}). "
                 "Unset the variable; a fault may then change tokens at near-ties."
             )
     for backend in {layer.attn_backend for layer in layers if isinstance(layer, MLAAttention)}:
@@ -204,4 +205,4 @@ def _flash_attention_variance(layer: Attention) -> str:
     """Name the trait that makes this layer's tiling depend on the batch, or return an empty string."""
     if getattr(layer.impl, "vllm_flash_attn_version", None) != HOPPER_FLASH_ATTENTION_VERSION:
         return ""
-    return flash_attention_varies(layer.head_size, layer.sliding_window, layer.kv_cache_dtype)
+    return flash_attention_variance_cause(layer.head_size, layer.sliding_window, layer.kv_cache_dtype)

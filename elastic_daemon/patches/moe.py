@@ -19,7 +19,7 @@ from vllm.model_executor.layers.linear import RowParallelLinear
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.patches import quantization
-from elastic_daemon.vllm_compat.changed import changed
+from elastic_daemon.vllm_compat.overrides import override_attrs
 
 
 def install() -> None:
@@ -51,7 +51,7 @@ def _eplb_factory(original: Callable[..., Any]) -> Callable[..., Any]:
                 "Serve this model without tensor parallelism."
             )
         # LoRA adapters never change experts here, and vLLM would select LoRA MoE kernels, which CPUs lack.
-        with changed(config, lora_config=None):
+        with override_attrs(config, lora_config=None):
             return original(*args, **kwargs)
 
     return factory
@@ -78,7 +78,7 @@ def _movable_quant_method(original: Callable[..., Any]) -> Callable[..., Any]:
     def get_quant_method(layer: RoutedExperts, prefix: str, quant_config: Any, moe_config: FusedMoEConfig) -> Any:
         if quant_config is not None:
             quantization.install()
-        with changed(moe_config, moe_parallel_config=_config_for_kernel_selection(moe_config)):
+        with override_attrs(moe_config, moe_parallel_config=_config_for_kernel_selection(moe_config)):
             method = original(layer, prefix, quant_config, moe_config)
         patches.apply("moe.quant_method", type(method), supports_eplb=True)
         return method

@@ -12,8 +12,7 @@ import torch
 from vllm.third_party import pynvml as nv
 
 from elastic_daemon import patches
-from elastic_daemon.vllm_compat.devices import VISIBLE
-from elastic_daemon.vllm_compat.gpu_survey import surveyed
+from elastic_daemon.vllm_compat.devices import VISIBLE_DEVICES_ENV, enumerate_gpus
 
 BENIGN_ERRORS = (nv.NVML_ERROR_NOT_SUPPORTED, nv.NVML_ERROR_NO_PERMISSION)
 """Errors of a memory query on a healthy GPU: integrated GPUs have no memory, and MIG GPUs do not report it."""
@@ -32,11 +31,11 @@ def install() -> None:
     uuids, names = _uuids() or (), _visible_devices()
     present = [name for name in names if any(uuid.startswith(name) for uuid in uuids)]
     if present and all(name.startswith("GPU-") for name in names):
-        os.environ[VISIBLE] = ",".join(present)
+        os.environ[VISIBLE_DEVICES_ENV] = ",".join(present)
 
 
 def _visible_devices() -> list[str]:
-    return [name.strip() for name in os.environ.get(VISIBLE, "").split(",")]
+    return [name.strip() for name in os.environ.get(VISIBLE_DEVICES_ENV, "").split(",")]
 
 
 def _count() -> int:
@@ -51,7 +50,7 @@ def _count() -> int:
 def _uuids() -> list[str] | None:
     if _count() < 0:
         return None
-    with surveyed() as gpus:
+    with enumerate_gpus() as gpus:
         return [gpu.uuid if gpu else "" for gpu in gpus]
 
 

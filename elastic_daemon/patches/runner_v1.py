@@ -22,9 +22,9 @@ from vllm.v1.worker import gpu_model_runner
 from vllm.v1.worker.gpu_input_batch import CachedRequestState
 
 from elastic_daemon import patches
-from elastic_daemon.vllm_compat.changed import changed
-from elastic_daemon.vllm_compat.resume import resumed_output
-from elastic_daemon.vllm_compat.speculation import LoadDrafting, drafting_config
+from elastic_daemon.vllm_compat.config.speculative import DraftModelLoader, build_draft_config
+from elastic_daemon.vllm_compat.overrides import override_attrs
+from elastic_daemon.vllm_compat.resume_request import get_resume_tokens
 
 EMBEDDING_PLACEHOLDER = 0
 """The token id that vLLM's scheduler uses in place of a prompt embedding."""
@@ -47,7 +47,7 @@ class ResumableRequestState(CachedRequestState):
     def __post_init__(self) -> None:
         super().__post_init__()
         if not self.output_token_ids:
-            self.output_token_ids = resumed_output(self.sampling_params)
+            self.output_token_ids = get_resume_tokens(self.sampling_params)
         if self.prompt_token_ids is None:
             self.prompt_token_ids = [EMBEDDING_PLACEHOLDER] * self.num_prompt_tokens
             self.prompt_is_token_ids = [False] * self.num_prompt_tokens
@@ -110,13 +110,13 @@ def requested_logprobs(sampler: Any, batch: Any) -> Iterator[None]:
 
     count = max(metadata.max_num_logprobs or 0, *map(len, requested.values()))
     with (
-        changed(metadata, logprob_token_ids=None, max_num_logprobs=count),
+        override_attrs(metadata, logprob_token_ids=None, max_num_logprobs=count),
         patches.applied("runner_v1.requested_logprobs", sampler, gather_logprobs=gather_logprobs),
     ):
         yield
 
 
-def patch_drafter(drafter: Any, config: VllmConfig, load: LoadDrafting) -> None:
+def patch_drafter(drafter: Any, config: VllmConfig, load: DraftModelLoader) -> None:
     """If the drafter has a model, make it load the model with `load` and keep its dummy runs out of the KV cache."""
     if not isinstance(drafter, SpecDecodeBaseProposer):
         return
@@ -127,8 +127,8 @@ def patch_drafter(drafter: Any, config: VllmConfig, load: LoadDrafting) -> None:
 
     def get_model() -> torch.nn.Module:
         # EPLB is switched off while vLLM's runner loads. The tag is vLLM's key into its compile cache.
-        with changed(parallel, enable_eplb=enable_eplb), set_model_tag(prefix or "eagle_head"):
-            draft_config = drafting_config(config, drafter.speculative_config.attention_backend)
+        with override_attrs(parallel, enable_eplb=enable_eplb), set_model_tag(prefix or "eagle_head"):
+            draft_config = build_draft_config(config, drafter.speculative_config.attention_backend)
             return load(draft_config, drafter.draft_model_config, prefix)
 
     def padding_slots(*args: Any, **kwargs: Any) -> dict[str, torch.Tensor]:

@@ -25,8 +25,8 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon import patches
-from elastic_daemon.vllm_compat.changed import changed
-from elastic_daemon.vllm_compat.rank_plan import rank_plan
+from elastic_daemon.vllm_compat.overrides import override_attrs
+from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 
 log = structlog.get_logger(__name__)
 
@@ -49,7 +49,7 @@ def during_construction(config: VllmConfig, cache: KVCacheConfig) -> Iterator[No
         return bool(cache.num_blocks >= needed)
 
     def create(events: Any, position: int) -> EventPublisher:
-        return EventPublisherFactory.create(events, position if events is None else rank_plan(config).rank)
+        return EventPublisherFactory.create(events, position if events is None else get_rank_plan(config).rank)
 
     with (
         patches.applied(
@@ -175,7 +175,7 @@ class Scheduler032(Scheduler):
         return self._schedule_whole_images(request, computed, min(num_tokens, starts[0] - computed), budget)
 
     def _free_encoder_inputs(self, request: Request) -> None:
-        with changed(self, num_prefill_lookahead=0) if self.num_prefill_lookahead else contextlib.nullcontext():
+        with override_attrs(self, num_prefill_lookahead=0) if self.num_prefill_lookahead else contextlib.nullcontext():
             super()._free_encoder_inputs(request)
 
     def _schedule_whole_images(

@@ -16,14 +16,14 @@ from vllm.v1.worker.gpu.spec_decode.standalone_ar.speculator import StandaloneAR
 
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.vllm_compat.changed import changed
-from elastic_daemon.vllm_compat.speculation import LoadDrafting, drafting_config
+from elastic_daemon.vllm_compat.config.speculative import DraftModelLoader, build_draft_config
+from elastic_daemon.vllm_compat.overrides import override_attrs
 
 SUPPORTED_SPECULATORS = (EagleSpeculator, MTPSpeculator, StandaloneARSpeculator)
 """These load their draft model through the functions that `_use_loader` replaces."""
 
 
-def patch_speculator(speculator: DraftModelSpeculator, config: VllmConfig, load: LoadDrafting) -> None:
+def patch_speculator(speculator: DraftModelSpeculator, config: VllmConfig, load: DraftModelLoader) -> None:
     """Call it before the speculator loads its model, which `load` then does. Raise ConfigError if it is unsupported."""
     if type(speculator) not in SUPPORTED_SPECULATORS:
         raise ConfigError(
@@ -46,13 +46,13 @@ def patch_speculator(speculator: DraftModelSpeculator, config: VllmConfig, load:
     patches.wrap("spec_decode.clamp_draft_tokens", speculator, sample_draft=clamped)
 
 
-def _use_loader(speculator: DraftModelSpeculator, config: VllmConfig, load: LoadDrafting) -> None:
+def _use_loader(speculator: DraftModelSpeculator, config: VllmConfig, load: DraftModelLoader) -> None:
     parallel, speculative = config.parallel_config, config.speculative_config
     enable_eplb, original = parallel.enable_eplb, speculator.load_draft_model
-    draft_config = drafting_config(config, speculative.attention_backend or config.attention_config.backend)
+    draft_config = build_draft_config(config, speculative.attention_backend or config.attention_config.backend)
 
     def get_model(prefix: str = "", **_: Any) -> torch.nn.Module:
-        with changed(parallel, enable_eplb=enable_eplb):  # EPLB is switched off while vLLM's runner loads
+        with override_attrs(parallel, enable_eplb=enable_eplb):  # EPLB is switched off while vLLM's runner loads
             return load(draft_config, speculative.draft_model_config, prefix)
 
     def load_draft_model(*target: Any) -> torch.nn.Module:

@@ -13,6 +13,7 @@ They decide with `spread` (copies, ranks, hosts) and `balance` (load) on `tables
 """
 
 from elastic_daemon.placement.balance import balancedness
+from elastic_daemon.placement.initial_placement import initial
 from elastic_daemon.placement.model import (
     EMPTY,
     HostCopies,
@@ -35,7 +36,6 @@ from elastic_daemon.placement.model import (
     survivable_losses,
 )
 from elastic_daemon.placement.moves import evacuate, rebalance, repair, respread
-from elastic_daemon.placement.start import initial
 
 __all__ = [
     "EMPTY",

@@ -14,7 +14,7 @@ import numpy.typing as npt
 IntArray = npt.NDArray[np.int64]
 FloatArray = npt.NDArray[np.float64]
 Load = npt.ArrayLike  # tokens per expert, [layers, E]
-Excesses = npt.ArrayLike  # what the hottest rank has over the mean load, as a share of that, [layers]
+Imbalances = npt.ArrayLike  # what the hottest rank has over the mean load, as a share of that, [layers]
 Hosts = Mapping[int, str]  # rank -> name of the host it is on
 HostCopies = Collection[tuple[int, int]]  # (layer, expert) pairs that also have a copy in host memory
 
@@ -56,7 +56,7 @@ class Placement:
 
     def __post_init__(self) -> None:
         require_positive(experts=self.experts)
-        columns = {int(rank): _column(rank, self.columns[rank]) for rank in sorted(self.columns)}
+        columns = {int(rank): _freeze_expert_map(rank, self.columns[rank]) for rank in sorted(self.columns)}
         shapes = {column.shape for column in columns.values()}
         if len(shapes) != 1:
             raise PlacementError(f"columns must share one shape [layers, slots], got {sorted(shapes) or 'no ranks'}")
@@ -181,7 +181,7 @@ def survivable_losses(experts: int, ranks: int, slots: int) -> int:
 
 def copies(placement: Placement) -> IntArray:
     """Number of distinct ranks that hold each expert, [layers, E]."""
-    return np.asarray((held_slots(placement) > 0).sum(axis=1), dtype=np.int64)
+    return np.asarray((count_held_slots(placement) > 0).sum(axis=1), dtype=np.int64)
 
 
 def missing(placement: Placement) -> tuple[tuple[int, int], ...]:
@@ -191,7 +191,7 @@ def missing(placement: Placement) -> tuple[tuple[int, int], ...]:
 
 def single_copies(placement: Placement) -> list[tuple[int, int, int, int]]:
     """(rank, layer, slot, expert) of each expert that one rank alone holds, by layer and expert; of its first slot."""
-    table, ranks = stacked(placement), np.array(placement.ranks)
+    table, ranks = stack_expert_maps(placement), np.array(placement.ranks)
     alone = copies(placement)[np.arange(placement.layers)[:, None, None], table] == 1
     layer, index, slot = np.nonzero(alone & (table != EMPTY))
     expert = table[layer, index, slot]
@@ -210,19 +210,19 @@ def expert_safety(placement: Placement, host_copies: HostCopies | None = None) -
     return int(holders.min()) - 1
 
 
-def placed(table: IntArray, experts: int, ranks: int) -> Placement:
+def placement_from_table(table: IntArray, experts: int, ranks: int) -> Placement:
     """That of vLLM's table [layers, N * S], on dense ranks."""
     return Placement(experts, dict(enumerate(np.split(table, ranks, axis=1))))
 
 
-def stacked(placement: Placement) -> IntArray:
+def stack_expert_maps(placement: Placement) -> IntArray:
     """A writable copy of all columns, [layers, N, S]."""
     return np.stack(list(placement.columns.values()), axis=1)
 
 
-def held_slots(placement: Placement) -> IntArray:
+def count_held_slots(placement: Placement) -> IntArray:
     """How many slots of each rank hold each expert, [layers, N, E]."""
-    table = stacked(placement)
+    table = stack_expert_maps(placement)
     held = np.zeros((*table.shape[:2], placement.experts), dtype=np.int64)
     layer, rank, slot = np.nonzero(table != EMPTY)
     np.add.at(held, (layer, rank, table[layer, rank, slot]), 1)
@@ -240,10 +240,10 @@ def require_positive(**values: int) -> None:
             raise PlacementError(f"{name} must be at least 1, got {value}")
 
 
-def _column(rank: int, column: npt.ArrayLike) -> IntArray:
+def _freeze_expert_map(rank: int, expert_map: npt.ArrayLike) -> IntArray:
     """A read-only copy of a rank's column; refuses what is not a non-empty [layers, slots] of integers."""
     try:
-        array = np.array(column)
+        array = np.array(expert_map)
     except ValueError as error:  # rows of different lengths
         raise PlacementError(f"rank {rank}: {error}") from error
     if rank < 0 or array.ndim != 2 or array.size == 0 or array.dtype.kind not in "iu":

@@ -20,7 +20,7 @@ class Transfer(NamedTuple):
     slots: tuple[int, ...]
 
 
-def transfers(old: IntArray, new: IntArray, hosts: Sequence[int]) -> list[Transfer]:
+def plan_transfers(old: IntArray, new: IntArray, hosts: Sequence[int]) -> list[Transfer]:
     """From the row `old` [N * S] of a layer to `new`, in the same order for whoever asks. `hosts`: of each rank.
 
     A rank gets an expert once, none that it has, and from its own host if it can. The group waits for the rank that
@@ -48,7 +48,7 @@ def transfers(old: IntArray, new: IntArray, hosts: Sequence[int]) -> list[Transf
     return found
 
 
-def side_by_side(layers: Iterable[Sequence[Transfer]]) -> Iterator[Sequence[Transfer]]:
+def take_concurrent_layers(layers: Iterable[Sequence[Transfer]]) -> Iterator[Sequence[Transfer]]:
     """The transfers of the first layers, as far as no rank sends in two of them, and none receives in two.
 
     A link carries both ways at once, and a layer often has one sender: together they take as long as the longest.

@@ -1,6 +1,7 @@
 """The few flags of vLLM that are needed before it has parsed them, which takes many seconds, or where it never runs.
 
-All else is decided from vLLM's configuration. tests/contract/test_vllm_arity.py compares the two ways to read.
+All else is decided from vLLM's configuration. tests/contract/vllm_compat/config/test_vllm_arity.py compares the two
+ways to read.
 """
 
 from __future__ import annotations
@@ -11,54 +12,60 @@ from collections.abc import Collection, Sequence
 from itertools import pairwise
 from pathlib import Path
 
-from elastic_daemon.settings.resolve import FILE_FLAG, as_flags
-from elastic_daemon.settings.vllm_arity import words_taken
+from elastic_daemon.settings.resolve import CONFIG_FLAG, table_to_flags
+from elastic_daemon.settings.vllm_flags import flag_arity
 
-NOT_SHORT = ("--", "--data-parallel-size")
+NOT_ABBREVIATIONS = ("--", "--data-parallel-size")
 """No abbreviations, though flags that are read here begin like them."""
 
 
-def read_early(parser: argparse.ArgumentParser, words: Sequence[str]) -> tuple[argparse.Namespace, list[str]]:
+def preparse_flags(parser: argparse.ArgumentParser, argv: Sequence[str]) -> tuple[argparse.Namespace, list[str]]:
     """As `parse_known_args`, with all of vLLM's spellings, and its file. `parser` has whole names, with dashes."""
     names = parser._option_string_actions
-    return parser.parse_known_args([_written_out(word, names) for word in (*_of_file(words), *words)])
+    return parser.parse_known_args(
+        [_expand_abbreviation(word, names) for word in (*_flags_from_config_file(argv), *argv)]
+    )
 
 
-def early_value(words: Sequence[str], *names: str) -> str | None:
+def peek_flag(argv: Sequence[str], *names: str) -> str | None:
     """Of one flag. None: it is not given, or so that vLLM refuses it."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     parser.add_argument(*names, dest="value")
     try:
-        value: str | None = read_early(parser, words)[0].value
+        value: str | None = preparse_flags(parser, argv)[0].value
     except argparse.ArgumentError:
         return None
     return value
 
 
-def take_early(words: Sequence[str], names: Collection[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def partition_flags(argv: Sequence[str], names: Collection[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """The flags of these names with their values, and all other words. A file that they name is not read."""
     taken: list[str] = []
     rest: list[str] = []
     values = 0
-    for word in words:
-        flag, equals, _ = _written_out(word, names).partition("=")
+    for word in argv:
+        flag, equals, _ = _expand_abbreviation(word, names).partition("=")
         (taken if flag in names or (values and not word.startswith("--")) else rest).append(word)
-        values = words_taken(flag)[0] if flag in names and not equals else 0
+        values = flag_arity(flag)[0] if flag in names and not equals else 0
     return tuple(taken), tuple(rest)
 
 
-def _written_out(word: str, names: Collection[str]) -> str:
+def _expand_abbreviation(word: str, names: Collection[str]) -> str:
     given, equals, value = word.partition("=")
     begin = given.replace("_", "-")
     meant = [name for name in names if name.startswith(begin)]
-    return meant[0] + equals + value if len(meant) == 1 and given.startswith("--") and begin not in NOT_SHORT else word
+    return (
+        meant[0] + equals + value
+        if len(meant) == 1 and given.startswith("--") and begin not in NOT_ABBREVIATIONS
+        else word
+    )
 
 
-def _of_file(words: Sequence[str]) -> tuple[str, ...]:
-    for flag, path in pairwise(words):
-        if flag == FILE_FLAG:
+def _flags_from_config_file(argv: Sequence[str]) -> tuple[str, ...]:
+    for flag, path in pairwise(argv):
+        if flag == CONFIG_FLAG:
             with contextlib.suppress(Exception):  # whatever is wrong with it, vLLM says
                 import yaml
 
-                return as_flags(yaml.safe_load(Path(path).read_bytes()))
+                return table_to_flags(yaml.safe_load(Path(path).read_bytes()))
     return ()

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.settings.resolve import flag_of
+from elastic_daemon.settings.resolve import to_flag
 
 
 class TlsError(ConfigError):
@@ -16,11 +16,11 @@ class TlsError(ConfigError):
 
     def __init__(self, setting: str, value: object, reason: str) -> None:
         self.setting, self.detail = setting, f"{value}: {reason}"
-        super().__init__(f"{flag_of(setting)}: {self.detail}")
+        super().__init__(f"{to_flag(setting)}: {self.detail}")
 
 
 @dataclass(frozen=True)
-class Tls:
+class TlsConfig:
     """Paths of certificate and key, and whether clients must have certificates too."""
 
     certfile: str
@@ -43,14 +43,14 @@ class Tls:
         An authority that its file does not have any more stays trusted: OpenSSL forgets none.
         """
         try:
-            context.load_cert_chain(self.certfile, self.keyfile, password=self._no_password)
+            context.load_cert_chain(self.certfile, self.keyfile, password=self._reject_passphrase)
         except OSError as error:
-            raise self._of_pair(error) from error
+            raise self._cert_chain_error(error) from error
         try:
             if self.ca_certs is not None:
                 context.load_verify_locations(self.ca_certs)
         except OSError as error:
-            raise TlsError("ssl_ca_certs", self.ca_certs, reason_of(error)) from error
+            raise TlsError("ssl_ca_certs", self.ca_certs, describe_os_error(error)) from error
 
     def check(self) -> None:
         """Raises TlsError when a server could not be made of it."""
@@ -62,24 +62,24 @@ class Tls:
             if self.ciphers is not None:
                 context.set_ciphers(self.ciphers)
         except ssl.SSLError as error:
-            raise TlsError("ssl_ciphers", self.ciphers, reason_of(error)) from error
+            raise TlsError("ssl_ciphers", self.ciphers, describe_os_error(error)) from error
 
-    def _of_pair(self, error: OSError) -> TlsError:
+    def _cert_chain_error(self, error: OSError) -> TlsError:
         """OpenSSL says what is wrong with certificate and key, but not with which."""
         if self.keyfile is not None:
             if isinstance(error, ssl.SSLError) and error.reason == "KEY_VALUES_MISMATCH":
                 return TlsError("ssl_keyfile", self.keyfile, f"not the key of the certificate in {self.certfile}")
-            if _unreadable(self.certfile) is None and (unread := _unreadable(self.keyfile)) is not None:
-                return TlsError("ssl_keyfile", self.keyfile, reason_of(unread))
-        return TlsError("ssl_certfile", self.certfile, reason_of(error))
+            if _read_error(self.certfile) is None and (unread := _read_error(self.keyfile)) is not None:
+                return TlsError("ssl_keyfile", self.keyfile, describe_os_error(unread))
+        return TlsError("ssl_certfile", self.certfile, describe_os_error(error))
 
-    def _no_password(self) -> str:
+    def _reject_passphrase(self) -> str:
         # Without this OpenSSL would ask on the terminal, and a daemon would wait there for ever.
         setting, file = ("ssl_keyfile", self.keyfile) if self.keyfile else ("ssl_certfile", self.certfile)
         raise TlsError(setting, file, "a key with a passphrase cannot be used")
 
 
-def _unreadable(file: str) -> OSError | None:
+def _read_error(file: str) -> OSError | None:
     try:
         Path(file).read_bytes()
     except OSError as error:
@@ -87,6 +87,6 @@ def _unreadable(file: str) -> OSError | None:
     return None
 
 
-def reason_of(error: OSError) -> str:
+def describe_os_error(error: OSError) -> str:
     """In OpenSSL's words, or the system's."""
     return (error.strerror or str(error)).strip()

@@ -15,88 +15,100 @@ from functools import partial
 from pathlib import Path
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.placement_view import PlacementView
-from elastic_daemon.host.memory_limits import RESERVE, Room, all_rooms, file_system_room, takes_memory
-from elastic_daemon.host.runtime_dir import RuntimePaths
+from elastic_daemon.controller.health import PlacementView
+from elastic_daemon.process.resources import (
+    RESERVE_FRACTION,
+    Capacity,
+    file_system_capacity,
+    is_memory_backed,
+    memory_capacities,
+)
+from elastic_daemon.process.runtime_dir import RuntimePaths
 
 FILL_BYTES_PER_S = 10e9
 """What ranks that start may take. The next look comes before they could have reached `LAST.floor`."""
-SHORTEST_S, LONGEST_S = 0.02, 1.0
+MIN_INTERVAL_S, MAX_INTERVAL_S = 0.02, 1.0
 
 
 @dataclass(frozen=True)
 class Watermarks:
     """Shares of the memory that are free. Below `floor` copies are deleted, until there is `goal`."""
 
-    floor: float
-    goal: float
+    low: float
+    high: float
 
-    def lacking(self, rooms: Iterable[Room]) -> int:
+    def bytes_to_free(self, capacities: Iterable[Capacity]) -> int:
         """Bytes."""
-        low = (room for room in rooms if room.free < self.floor * room.total)
-        return max((int(self.goal * room.total) - room.free for room in low), default=0)
+        low = (room for room in capacities if room.free < self.low * room.total)
+        return max((int(self.high * room.total) - room.free for room in low), default=0)
 
 
-SPARE = Watermarks(0.15, 0.2)
-"""For copies of experts that several ranks hold. Ranks still write above `RESERVE`, so these make room for others."""
-LAST = Watermarks(0.08, RESERVE)
+REDUNDANT_WATERMARKS = Watermarks(0.15, 0.2)
+"""For copies of experts that several ranks hold. Ranks still write above `RESERVE_FRACTION`, so these make room for
+others."""
+CRITICAL_WATERMARKS = Watermarks(0.08, RESERVE_FRACTION)
 """For all."""
 
 
-def pause_s(rooms: Sequence[Room]) -> float:
-    """`rooms`: as of `rooms_of`. The file system is often full for good, and copies alone fill it fast."""
-    left_s = ((room.free - LAST.floor * room.total) / FILL_BYTES_PER_S for room in rooms[:-1])
-    return max(SHORTEST_S, min([LONGEST_S, *left_s]))
+def next_check_delay_s(capacities: Sequence[Capacity]) -> float:
+    """`rooms`: as of `directory_capacities`. The file system is often full for good, and copies alone fill it fast."""
+    left_s = ((room.free - CRITICAL_WATERMARKS.low * room.total) / FILL_BYTES_PER_S for room in capacities[:-1])
+    return max(MIN_INTERVAL_S, min([MAX_INTERVAL_S, *left_s]))
 
 
-def rooms_of(folder: Path) -> list[Room]:
+def directory_capacities(directory: Path) -> list[Capacity]:
     """All that files in it count against, their file system last. Nothing on a disk: the kernel takes back the memory
     of those by itself."""
     with contextlib.suppress(OSError):  # the keeper is about to make it anew
-        if takes_memory(folder):
-            return [*all_rooms(), file_system_room(folder)]
+        if is_memory_backed(directory):
+            return [*memory_capacities(), file_system_capacity(directory)]
     return []
 
 
-class CopyEviction:
+class HostCopyEvictor:
     """`placement`: what the controller knows now; `tell`: to it."""
 
     def __init__(
         self,
         runtime: RuntimePaths,
         placement: Callable[[], PlacementView | None],
-        tell: Callable[[p.Event], None],
-        rooms: Callable[[Path], Sequence[Room]] = rooms_of,
+        dispatch: Callable[[p.Event], None],
+        get_capacities: Callable[[Path], Sequence[Capacity]] = directory_capacities,
     ) -> None:
-        self._runtime, self._placement, self._tell, self._rooms = runtime, placement, tell, rooms
-        self._without_spare: PlacementView | None = None
-        self._thread = ThreadPoolExecutor(1, "eviction")
+        self._runtime, self._placement, self._dispatch, self._get_capacities = (
+            runtime,
+            placement,
+            dispatch,
+            get_capacities,
+        )
+        self._view_without_redundant: PlacementView | None = None
+        self._executor = ThreadPoolExecutor(1, "eviction")
         """Of its own: those of the loop may be busy for clients, or wait for a disk."""
 
     async def run(self) -> None:
         """Until it is cancelled."""
         while True:
-            await asyncio.sleep(await self.look())
+            await asyncio.sleep(await self.check())
 
-    async def look(self) -> float:
+    async def check(self) -> float:
         """Returns the time until the next one."""
-        aside = partial(asyncio.get_running_loop().run_in_executor, self._thread)
-        rooms = await aside(self._rooms, self._runtime.experts)
-        if not (lacking := SPARE.lacking(rooms)):
-            return pause_s(rooms)
+        aside = partial(asyncio.get_running_loop().run_in_executor, self._executor)
+        rooms = await aside(self._get_capacities, self._runtime.experts_dir)
+        if not (lacking := REDUNDANT_WATERMARKS.bytes_to_free(rooms)):
+            return next_check_delay_s(rooms)
         view = self._placement()
         if view is None or not view.host_copies:
-            return LONGEST_S
-        if not view.is_same(self._without_spare):  # to find them takes milliseconds
-            if spare := await aside(view.spare_copies):
-                self._tell(await aside(self._drop, spare, lacking))
-                return SHORTEST_S
-            self._without_spare = view
-        if lacking := LAST.lacking(rooms):
-            self._tell(await aside(self._drop, view.host_copies, lacking))
-        return pause_s(rooms)
+            return MAX_INTERVAL_S
+        if not view.is_same(self._view_without_redundant):  # to find them takes milliseconds
+            if spare := await aside(view.redundant_host_copies):
+                self._dispatch(await aside(self._evict, spare, lacking))
+                return MIN_INTERVAL_S
+            self._view_without_redundant = view
+        if lacking := CRITICAL_WATERMARKS.bytes_to_free(rooms):
+            self._dispatch(await aside(self._evict, view.host_copies, lacking))
+        return next_check_delay_s(rooms)
 
-    def _drop(self, copies: Iterable[tuple[int, int]], size: int) -> p.CopiesDropped:
+    def _evict(self, copies: Iterable[tuple[int, int]], size: int) -> p.CopiesDropped:
         """As many of them as have `size` bytes."""
         gone, freed = [], 0
         for copy in copies:
@@ -104,7 +116,7 @@ class CopyEviction:
                 break
             gone.append(copy)
             with contextlib.suppress(OSError):  # somebody else has tidied up
-                path = self._runtime.copy_of(*copy)
+                path = self._runtime.expert_copy_path(*copy)
                 taken = path.stat().st_size
                 path.unlink()
                 freed += taken

@@ -9,172 +9,178 @@ from typing import assert_never
 
 import structlog
 
-from elastic_daemon.api.access import access_rules
+from elastic_daemon.api.auth import make_auth_rules
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.host.endings import may_come_from_a_request
-from elastic_daemon.host.silence import Silence
-from elastic_daemon.settings.settings import Settings
+from elastic_daemon.process.exit_status import may_be_caused_by_request
+from elastic_daemon.process.hang_detector import HangDetector
+from elastic_daemon.settings.schema import Settings
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics
 from elastic_daemon.wire.control_server import FrontendPeer
 from elastic_daemon.wire.frontend_messages import (
     Drain,
     Drained,
-    FrontendNews,
+    FrontendReport,
     FrontendSettings,
+    FrontendStats,
     Membership,
-    RankEnding,
+    RankExitCause,
     RequestsLost,
     RequestsMoved,
-    SettingsAdopted,
-    Stats,
+    SettingsApplied,
 )
 
 log = structlog.get_logger(__name__)
 
-ADOPT_TIMEOUT_S = 10.0
+APPLY_TIMEOUT_S = 10.0
 """A front end that has not adopted new settings after this long is not waited for."""
 
-EXPLAINED_KEPT = 4096
+MAX_REPORTED_EXITS = 4096
 """So many ends of ranks are remembered: far more than come between the first word on one of them and the last."""
 
 
 class FrontendLink:
     """Whoever connects as a front end is the only one there is, and is told at once how things are."""
 
-    def __init__(self, events: EventLog, metrics: Metrics, tell: Callable[[p.Event], None]) -> None:
-        self.published: p.Snapshot | None = None
+    def __init__(self, events: EventLog, metrics: Metrics, dispatch: Callable[[p.Event], None]) -> None:
+        self.published: p.MembershipSnapshot | None = None
         self.in_flight = 0
         self.in_flight_by_rank: dict[int, int] = {}
-        self.refusing: str | None = None
+        self.refusal_reason: str | None = None
         """Why it would refuse a request that came now, as of its last word."""
-        self.silence = Silence()
+        self.hang_detector = HangDetector()
         self._events = events
         self._metrics = metrics
-        self._tell = tell
-        self._refused: int | None = None  # by the front end that there is; None before its first report
+        self._dispatch = dispatch
+        self._refused_total: int | None = None  # by the front end that there is; None before its first report
         self._settings: FrontendSettings | None = None
-        self._unadopted = 0  # how often the front end that there is was sent settings without saying that it has them
-        self._waiting: list[tuple[Callable[[], None], asyncio.TimerHandle]] = []
+        self._unacked_settings = (
+            0  # how often the front end that there is was sent settings without saying that it has them
+        )
+        self._apply_callbacks: list[tuple[Callable[[], None], asyncio.TimerHandle]] = []
         self._peer: FrontendPeer | None = None
-        self._explained: deque[int] = deque(maxlen=EXPLAINED_KEPT)  # past `forget`: a rank is reaped after that
-        self._ready: dict[int, str] = {}  # by incarnation: how vLLM's client gets to know a rank
+        self._reported_exits: deque[int] = deque(
+            maxlen=MAX_REPORTED_EXITS
+        )  # past `forget`: a rank is reaped after that
+        self._ready_responses: dict[int, str] = {}  # by incarnation: how vLLM's client gets to know a rank
 
-    def connected(self, peer: FrontendPeer) -> None:
+    def on_connect(self, peer: FrontendPeer) -> None:
         self._peer = peer
-        self._refused = None
-        self.refusing = None
-        self._unadopted = 0
+        self._refused_total = None
+        self.refusal_reason = None
+        self._unacked_settings = 0
         self._send_settings()  # they may have changed since it was forked
         self._send_membership()
 
-    def adopt(self, settings: FrontendSettings) -> None:
+    def apply_settings(self, settings: FrontendSettings) -> None:
         """What changes while it serves, for this front end and those after it. Secret."""
         self._settings = settings
         self._send_settings()
 
-    def when_adopted(self, then: Callable[[], None]) -> None:
+    def call_when_applied(self, callback: Callable[[], None]) -> None:
         """Call `then` once the front end goes by the settings that it was sent, is gone, or has had time enough."""
-        if not self._unadopted:
-            return then()
-        self._waiting.append((then, asyncio.get_running_loop().call_later(ADOPT_TIMEOUT_S, self._adoption_overdue)))
+        if not self._unacked_settings:
+            return callback()
+        self._apply_callbacks.append(
+            (callback, asyncio.get_running_loop().call_later(APPLY_TIMEOUT_S, self._on_apply_timeout))
+        )
 
-    def _adoption_overdue(self) -> None:
-        log.warning("settings_not_adopted", seconds=ADOPT_TIMEOUT_S)
-        self._all_adopted()
+    def _on_apply_timeout(self) -> None:
+        log.warning("settings_not_adopted", seconds=APPLY_TIMEOUT_S)
+        self._run_apply_callbacks()
 
-    def _all_adopted(self) -> None:
-        waiting, self._waiting = self._waiting, []
+    def _run_apply_callbacks(self) -> None:
+        waiting, self._apply_callbacks = self._apply_callbacks, []
         for then, timer in waiting:
             timer.cancel()
             then()
 
-    def gone(self) -> None:
+    def on_exit(self) -> None:
         """It has ended, and its requests with it: as many as it last told of."""
         self._peer = None
-        self._note_lost(self.in_flight, "the front end has ended")
+        self._record_lost(self.in_flight, "the front end has ended")
         self.in_flight, self.in_flight_by_rank = 0, {}
-        self.refusing = None
-        self._unadopted = 0
-        self._all_adopted()
+        self.refusal_reason = None
+        self._unacked_settings = 0
+        self._run_apply_callbacks()
 
-    def introduce(self, incarnation: int, response: str) -> None:
+    def add_ready_response(self, incarnation: int, response: str) -> None:
         """What a rank has to say to it, once it is a member."""
-        self._ready[incarnation] = response
+        self._ready_responses[incarnation] = response
 
-    def forget(self, incarnation: int) -> None:
-        self._ready.pop(incarnation, None)
+    def remove_rank(self, incarnation: int) -> None:
+        self._ready_responses.pop(incarnation, None)
 
-    def explain(self, identity: p.Identity, status: str) -> None:
+    def report_exit_cause(self, identity: p.Identity, status: str) -> None:
         """How a rank has ended, or the error for which it is to be killed. It may have crashed on a request.
 
         The first word counts, and is best said before the group changes: else others are given that request.
         """
-        if identity[1] not in self._explained and self._peer is not None:
-            self._explained.append(identity[1])
-            self._peer.send(RankEnding(identity[1], crashed=may_come_from_a_request(status)))
+        if identity[1] not in self._reported_exits and self._peer is not None:
+            self._reported_exits.append(identity[1])
+            self._peer.send(RankExitCause(identity[1], crashed=may_be_caused_by_request(status)))
 
-    def acquit(self, incarnation: int) -> None:
+    def report_gpu_fault(self, incarnation: int) -> None:
         """The GPU of this rank is bad, which explains its end, whatever it has said or will say."""
         if self._peer is not None:
-            if incarnation not in self._explained:
-                self._explained.append(incarnation)
-            self._peer.send(RankEnding(incarnation, crashed=False))
+            if incarnation not in self._reported_exits:
+                self._reported_exits.append(incarnation)
+            self._peer.send(RankExitCause(incarnation, crashed=False))
 
-    def publish(self, snapshot: p.Snapshot) -> None:
+    def publish(self, snapshot: p.MembershipSnapshot) -> None:
         self.published = snapshot
         self._send_membership()
         if snapshot.left_s is not None and self._peer is not None:
             self._peer.send(Drain(snapshot.left_s))
 
-    def hear(self, peer: FrontendPeer, message: FrontendNews) -> None:
+    def on_message(self, peer: FrontendPeer, message: FrontendReport) -> None:
         if peer is not self._peer:
             return  # a predecessor
-        self.silence.end()
+        self.hang_detector.reset()
         match message:
             case p.FrontendReady() | p.FrontendSynced() | p.FrontendMoved():
-                self._tell(message)
+                self._dispatch(message)
             case RequestsMoved(rank=rank, count=count):
-                self._metrics.moved(count)
+                self._metrics.record_moved(count)
                 self._events.record("requests_moved", {"rank": rank, "count": count})
             case RequestsLost(count=count, reason=reason):
-                self._note_lost(count, reason)
-            case Stats():
-                self._note_stats(message)
-            case SettingsAdopted():
-                self._unadopted -= 1
-                if not self._unadopted:
-                    self._all_adopted()
+                self._record_lost(count, reason)
+            case FrontendStats():
+                self._record_stats(message)
+            case SettingsApplied():
+                self._unacked_settings -= 1
+                if not self._unacked_settings:
+                    self._run_apply_callbacks()
             case Drained():
-                self._tell(p.DrainComplete())
+                self._dispatch(p.DrainComplete())
             case _:
                 assert_never(message)
 
-    def _note_stats(self, stats: Stats) -> None:
-        self.in_flight, self.in_flight_by_rank = stats.in_flight, stats.by_rank
-        if self._refused is not None:  # else it has just started, or another supervisor has counted these
-            self._metrics.refused(stats.refused - self._refused)
-        self._refused = stats.refused
-        self.refusing = stats.refusing
-        for gap in stats.gaps:
-            self._metrics.client_gap(gap)
+    def _record_stats(self, stats: FrontendStats) -> None:
+        self.in_flight, self.in_flight_by_rank = stats.in_flight, stats.in_flight_by_rank
+        if self._refused_total is not None:  # else it has just started, or another supervisor has counted these
+            self._metrics.record_refused(stats.refused - self._refused_total)
+        self._refused_total = stats.refused
+        self.refusal_reason = stats.refusal_reason
+        for gap in stats.token_gaps:
+            self._metrics.observe_client_gap(gap)
 
-    def _note_lost(self, requests: int, reason: str) -> None:
+    def _record_lost(self, requests: int, reason: str) -> None:
         if requests:
-            self._metrics.lost(requests)
+            self._metrics.record_lost(requests)
             self._events.record("requests_lost", {"count": requests, "reason": reason})
 
     def _send_settings(self) -> None:
         if self._settings is not None and self._peer is not None:
             self._peer.send(self._settings)
-            self._unadopted += 1
+            self._unacked_settings += 1
 
     def _send_membership(self) -> None:
         snapshot = self.published
         if snapshot is None or self._peer is None:
             return
         # One that has not introduced itself, or is forgotten, has just ended: the next membership says so.
-        ranks = {incarnation: rank for rank, incarnation in snapshot.active if incarnation in self._ready}
+        ranks = {incarnation: rank for rank, incarnation in snapshot.active if incarnation in self._ready_responses}
         self._peer.send(
             Membership(
                 epoch=snapshot.epoch,
@@ -182,16 +188,16 @@ class FrontendLink:
                 hold=snapshot.hold,
                 reason=snapshot.reason,
                 ranks=ranks,
-                ready={incarnation: self._ready[incarnation] for incarnation in ranks},
+                ready_responses={incarnation: self._ready_responses[incarnation] for incarnation in ranks},
                 draining=frozenset(incarnation for _, incarnation in snapshot.draining),
-                patience_s=snapshot.patience_s,
+                drain_grace_s=snapshot.patience_s,
             )
         )
 
 
-def frontend_settings(settings: Settings) -> FrontendSettings:
+def make_frontend_settings(settings: Settings) -> FrontendSettings:
     """What a front end needs of the settings, at its start and after a reload."""
-    rules = access_rules(settings)
+    rules = make_auth_rules(settings)
     return FrontendSettings(
         keys=rules.keys,
         admin_key=rules.admin_key,

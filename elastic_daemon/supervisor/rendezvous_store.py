@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import secrets
 
-from elastic_daemon.errors import engine_missing
-from elastic_daemon.host.loopback import loopback_listener
+from elastic_daemon.errors import missing_engine_error
+from elastic_daemon.multinode.network import listen_on_loopback
 from elastic_daemon.wire.rank_messages import Rendezvous
 
 
@@ -17,16 +17,16 @@ class RendezvousStore:
         try:
             from torch.distributed import TCPStore  # here, since importing torch takes a second
         except ImportError as error:
-            raise engine_missing(error) from error
+            raise missing_engine_error(error) from error
 
-        listener = loopback_listener()
+        listener = listen_on_loopback()
         host, port, *_ = listener.getsockname()
         # The prefix keeps names of one run apart from what strays in from another, whose store had the same port. It is
         # no secret: any local user can connect, and the store lists all its names to whoever asks.
-        self.place = Rendezvous(host, port, secrets.token_hex(16))
+        self.address = Rendezvous(host, port, secrets.token_hex(16))
         self._store = TCPStore(
-            self.place.host,
-            self.place.port,
+            self.address.host,
+            self.address.port,
             is_master=True,
             wait_for_workers=False,
             master_listen_fd=listener.detach(),

@@ -6,51 +6,51 @@ import time
 from dataclasses import dataclass, replace
 
 from elastic_daemon.controller.policy import Policy
-from elastic_daemon.host.launcher import Zygote, warn_of_spare_home
-from elastic_daemon.host.memory_limits import warn_of_group_kill
 from elastic_daemon.placement import minimum_ranks
-from elastic_daemon.settings.settings import Device, Respread, Restore, Settings
-from elastic_daemon.supervisor.target_store import load_target, start_target
+from elastic_daemon.process.launcher import ZygoteClient, warn_if_no_home
+from elastic_daemon.process.resources import warn_if_oom_kills_cgroup
+from elastic_daemon.process.state_files import choose_start_target, load_target
+from elastic_daemon.settings.schema import Device, RespreadMode, RestoreMode, Settings
 from elastic_daemon.telemetry.events import EventLog
-from elastic_daemon.wire.zygote_messages import Configure, Judged
+from elastic_daemon.wire.zygote_messages import Configure, ModelInfo
 
 REGROUP_TIMEOUT_S = {Device.CPU: 3.0, Device.CUDA: 15.0}
 """NCCL connects in a third of a second when it is warm, and in seconds when ranks share a GPU and have just started."""
-FENCE_LAYER_S = {Device.CPU: 0.0, Device.CUDA: 0.06}
+FENCE_TIMEOUT_PER_LAYER_S = {Device.CPU: 0.0, Device.CUDA: 0.06}
 """Outside graphs, each queued kernel of NCCL takes up to 7 ms to see an abort: up to four a layer, in two steps."""
 
 
 @dataclass(frozen=True)
-class Configured:
+class StartupConfig:
     """`model`: its name for clients. `min_ranks`: below them some expert has no slot."""
 
     model: str
     min_ranks: int
     policy: Policy
-    judged: Judged
+    model_info: ModelInfo
 
 
-def question_of(settings: Settings) -> Configure:
+def make_configure_request(settings: Settings) -> Configure:
     """What vLLM is to judge."""
     return Configure(
         arguments=settings.vllm_flags,
         ranks=settings.data_parallel_size,
-        max_ranks=settings.most_ranks,
+        max_ranks=settings.effective_max_ranks,
         survive_losses=settings.losses_to_survive,
         device=settings.device,
         ranks_per_gpu=settings.ranks_per_gpu,
         experimental=settings.experimental,
-        one_host=settings.hosts_listen is None,
-        stall_s=settings.start_timeout,
+        single_node=settings.hosts_listen is None,
+        stall_timeout_s=settings.start_timeout,
     )
 
 
-async def configure(zygote: Zygote, settings: Settings, events: EventLog) -> Configured:
+async def configure_model(zygote: ZygoteClient, settings: Settings, events: EventLog) -> StartupConfig:
     """Have vLLM judge flags and model. Raises ElasticError."""
-    warn_of_group_kill()
-    warn_of_spare_home()
+    warn_if_oom_kills_cgroup()
+    warn_if_no_home()
     started = time.monotonic()
-    judged = await zygote.ask(question_of(settings), Judged)
+    judged = await zygote.call(make_configure_request(settings), ModelInfo)
     seconds = round(time.monotonic() - started, 2)
     events.record(
         "configured",
@@ -62,37 +62,37 @@ async def configure(zygote: Zygote, settings: Settings, events: EventLog) -> Con
             "seconds": seconds,
         },
     )
-    if judged.weights:
-        events.record("experimental", {"feature": f"weights in {judged.weights} on GPUs"})
+    if judged.untested_format:
+        events.record("experimental", {"feature": f"weights in {judged.untested_format} on GPUs"})
     min_ranks = minimum_ranks(judged.experts, judged.slots)
-    start = start_target(settings, load_target(settings), min_ranks, settings.most_ranks)
+    start = choose_start_target(settings, load_target(settings), min_ranks, settings.effective_max_ranks)
     if start.event is not None:
         events.record(start.event, start.fields)
-    return configuration(judged, settings, start.target)
+    return make_startup_config(judged, settings, start.target)
 
 
-def configuration(judged: Judged, settings: Settings, target: int) -> Configured:
+def make_startup_config(model_info: ModelInfo, settings: Settings, target: int) -> StartupConfig:
     """`target`: the number of ranks that are wanted."""
     policy = Policy(
         target=target,
-        max_ranks=settings.most_ranks,
-        experts=judged.experts,
-        slots=judged.slots,
-        fence_layer_s=FENCE_LAYER_S[settings.device],
+        max_ranks=settings.effective_max_ranks,
+        experts=model_info.experts,
+        slots=model_info.slots,
+        fence_per_layer_s=FENCE_TIMEOUT_PER_LAYER_S[settings.device],
         regroup_timeout_s=REGROUP_TIMEOUT_S[settings.device],
         # A rank that is always alone reads the checkpoint when it starts again, and has nobody to regroup with.
-        host_copies=settings.copies_experts,
+        host_copies=settings.host_copies_for_peers,
     )
-    min_ranks = minimum_ranks(judged.experts, judged.slots)
-    return Configured(judged.model, min_ranks, with_settings(policy, settings), judged)
+    min_ranks = minimum_ranks(model_info.experts, model_info.slots)
+    return StartupConfig(model_info.model, min_ranks, update_policy(policy, settings), model_info)
 
 
-def with_settings(policy: Policy, settings: Settings) -> Policy:
+def update_policy(policy: Policy, settings: Settings) -> Policy:
     """With what a reload may change as `settings` have it."""
     return replace(
         policy,
         start_timeout_s=settings.start_timeout,
         hold_timeout_s=settings.hold_timeout,
-        restore=settings.restore is Restore.AUTO,
-        respread=settings.respread is Respread.AUTO,
+        restore=settings.restore is RestoreMode.AUTO,
+        respread=settings.respread is RespreadMode.AUTO,
     )

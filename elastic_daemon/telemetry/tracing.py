@@ -16,14 +16,14 @@ from opentelemetry import trace
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from elastic_daemon.telemetry.trace_settings import FAILURES
+from elastic_daemon.telemetry.trace_settings import FAILURE_REASONS
 
-NAME = "elastic_daemon"
+TRACER_NAME = "elastic_daemon"
 
-FLUSH_S = 2.0
+FLUSH_TIMEOUT_S = 2.0
 
 PROPAGATOR = TraceContextTextMapPropagator()
-HEADERS = (b"traceparent", b"tracestate")
+TRACE_HEADERS = (b"traceparent", b"tracestate")
 
 
 @dataclass
@@ -33,12 +33,12 @@ class _Attempt:
     tokens: int = 0
 
 
-class AttemptTraces:
+class AttemptTracer:
     """Spans of the attempts at requests in flight."""
 
     def __init__(self, provider: trace.TracerProvider | None = None) -> None:
         """`provider`: None for the one of this process."""
-        self._tracer = trace.get_tracer(NAME, tracer_provider=provider)
+        self._tracer = trace.get_tracer(TRACER_NAME, tracer_provider=provider)
         self._open: dict[str, _Attempt] = {}
         self._previous: dict[str, tuple[int, trace.SpanContext]] = {}
 
@@ -59,19 +59,19 @@ class AttemptTraces:
         )
         self._open[request_id] = _Attempt(span, number + 1)
 
-    def token(self, request_id: str, count: int) -> None:
+    def add_tokens(self, request_id: str, count: int) -> None:
         if (attempt := self._open.get(request_id)) is not None:
             attempt.tokens += count
 
     def end(self, request_id: str, reason: str) -> None:
         """The request has ended, and the attempt with it. Nothing happens if it has ended before."""
-        self._close(request_id, reason)
+        self._end_attempt(request_id, reason)
         self._previous.pop(request_id, None)
 
     def interrupt(self, request_ids: Iterable[str], reason: str) -> None:
         """These attempts have ended, and others may follow."""
         for request_id in request_ids:
-            if (attempt := self._close(request_id, reason)) is not None:
+            if (attempt := self._end_attempt(request_id, reason)) is not None:
                 self._previous[request_id] = attempt.number, attempt.span.get_span_context()
 
     @staticmethod
@@ -84,31 +84,31 @@ class AttemptTraces:
         if force is not None:
             flushing = threading.Thread(target=force, daemon=True)
             flushing.start()
-            flushing.join(FLUSH_S)
+            flushing.join(FLUSH_TIMEOUT_S)
 
-    def _close(self, request_id: str, reason: str) -> _Attempt | None:
+    def _end_attempt(self, request_id: str, reason: str) -> _Attempt | None:
         attempt = self._open.pop(request_id, None)
         if attempt is not None:
             attempt.span.set_attributes({"elastic.ended": reason, "elastic.tokens": attempt.tokens})
-            if reason in FAILURES:
+            if reason in FAILURE_REASONS:
                 attempt.span.set_status(trace.StatusCode.ERROR, reason)
             attempt.span.end()
         return attempt
 
 
-class RequestSpans:
+class RequestSpanMiddleware:
     """ASGI middleware: a span for each POST, below the client's if it sends a `traceparent`."""
 
     def __init__(self, app: ASGIApp, routes: Collection[str], provider: trace.TracerProvider | None = None) -> None:
         """`routes`: paths that lead somewhere. Whoever tries others must not make as many names of spans."""
         self._app = app
-        self._tracer = trace.get_tracer(NAME, tracer_provider=provider)
+        self._tracer = trace.get_tracer(TRACER_NAME, tracer_provider=provider)
         self._routes = routes
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http" or scope["method"] != "POST":
             return await self._app(scope, receive, send)
-        given = {name.decode(): value.decode("latin-1") for name, value in scope["headers"] if name in HEADERS}
+        given = {name.decode(): value.decode("latin-1") for name, value in scope["headers"] if name in TRACE_HEADERS}
         path = scope["path"]
         span = self._tracer.start_span(
             f"POST {path}" if path in self._routes else "POST",
@@ -118,7 +118,7 @@ class RequestSpans:
         )
         carrier: dict[str, str] = {}
         PROPAGATOR.inject(carrier, trace.set_span_in_context(span))
-        headers = [(name, value) for name, value in scope["headers"] if name not in HEADERS]
+        headers = [(name, value) for name, value in scope["headers"] if name not in TRACE_HEADERS]
         headers += [(name.encode(), value.encode("latin-1")) for name, value in carrier.items()]
         inner: Scope = {**scope, "headers": headers}
 

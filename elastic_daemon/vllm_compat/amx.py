@@ -11,10 +11,10 @@ from vllm.v1.attention.backends.registry import AttentionBackendEnum
 
 from elastic_daemon.errors import ConfigError
 
-PLAIN_LATENT = "--attention-backend CPU_MLA"
+CPU_MLA_FLAG = "--attention-backend CPU_MLA"
 
 
-def ask_for_tiles(dtype: torch.dtype) -> None:
+def enable_amx(dtype: torch.dtype) -> None:
     """Linux ends a process with SIGILL that uses them unasked. Raises ConfigError if it refuses.
 
     vLLM's kernels do not ask. oneDNN does, but no linear layer of a small model is large enough for that library.
@@ -26,15 +26,15 @@ def ask_for_tiles(dtype: torch.dtype) -> None:
         )
 
 
-def computes_latent_attention(config: VllmConfig) -> bool:
+def uses_amx_mla(config: VllmConfig) -> bool:
     plain = config.attention_config.backend == AttentionBackendEnum.CPU_MLA
     return bool(config.model_config.use_mla and not plain and torch.cpu._is_amx_tile_supported())
 
 
-def check(config: VllmConfig) -> None:
+def check_amx_config(config: VllmConfig) -> None:
     """Of a configuration for CPU. Raises ConfigError where vLLM would fail with the weights loaded."""
-    if computes_latent_attention(config) and (dtype := config.model_config.dtype) != torch.bfloat16:
+    if uses_amx_mla(config) and (dtype := config.model_config.dtype) != torch.bfloat16:
         raise ConfigError(
             f"--dtype {str(dtype).removeprefix('torch.')}: on this processor vLLM computes latent attention with AMX, "
-            f"in bfloat16 only; add {PLAIN_LATENT}"
+            f"in bfloat16 only; add {CPU_MLA_FLAG}"
         )

@@ -14,8 +14,8 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
 from elastic_daemon.errors import StartError
-from elastic_daemon.vllm_compat.adapters import Adapter
-from elastic_daemon.vllm_compat.checkpoint_identity import Checkpoint
+from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointIdentity
+from elastic_daemon.vllm_compat.lora import LoRAAdapter
 
 
 @dataclass(frozen=True)
@@ -23,7 +23,7 @@ class RankPlan:
     """Where a rank will be, and which expert slots it fills at its start.
 
     `gpu`: index of its device among those that its process sees, 0 on CPU. `checkpoint`: what it has to find where the
-    model is; None where that is a commit of the hub. `on_read`: called for each tensor and kernel of its start,
+    model is; None where that is a commit of the hub. `on_progress`: called for each tensor and kernel of its start,
     and as loads of experts get on.
     `adapters`: those that it serves beside the model. `shard`: which of the rank's `shards` processes this is.
     `followers`: descriptors by which the first of them, which has the engine core, tells the others what to do.
@@ -35,18 +35,18 @@ class RankPlan:
     members: tuple[int, ...]
     slots: int
     scratch_dir: str
-    gpu: int = 0
-    checkpoint: Checkpoint | None = None
-    on_read: Callable[[], None] = lambda: None
-    adapters: tuple[Adapter, ...] = field(default=(), repr=False)
+    device_index: int = 0
+    checkpoint: CheckpointIdentity | None = None
+    on_progress: Callable[[], None] = lambda: None
+    adapters: tuple[LoRAAdapter, ...] = field(default=(), repr=False)
     shard: int = 0
     shards: int = 1
-    followers: tuple[int, ...] = ()
+    tp_worker_fds: tuple[int, ...] = ()
     on_failure: Callable[[Any], None] = lambda failure: None
     incarnation: int = 1
 
     @property
-    def own_slots(self) -> int:
+    def slots_per_shard(self) -> int:
         """Of the rank's slots, those of this process."""
         return self.slots // self.shards
 
@@ -75,17 +75,17 @@ class AdditionalConfig(dict[str, Any]):
         return self.compute_hash()
 
 
-def give_plan(config: VllmConfig, plan: RankPlan) -> None:
+def set_rank_plan(config: VllmConfig, plan: RankPlan) -> None:
     config.additional_config = AdditionalConfig(plan, config.additional_config)
 
 
-def rank_plan(config: VllmConfig) -> RankPlan:
+def get_rank_plan(config: VllmConfig) -> RankPlan:
     additional = config.additional_config
     assert isinstance(additional, AdditionalConfig)
     return additional.plan
 
 
-def require_same_file(path: str) -> None:
+def verify_checkpoint_file(path: str) -> None:
     """Raises CheckpointChanged when a file of the checkpoint is not the one that this rank has loaded.
 
     That of a model which only drafts tokens may be any.
@@ -95,7 +95,7 @@ def require_same_file(path: str) -> None:
     additional = get_current_vllm_config().additional_config
     known = additional.plan.checkpoint if isinstance(additional, AdditionalConfig) else None
     if known is not None and os.path.dirname(path) == known.directory:
-        known.require_file(path)
+        known.verify_file(path)
 
 
 class LocalExecutor(UniProcExecutor):
@@ -110,7 +110,7 @@ class LocalExecutor(UniProcExecutor):
         try:
             super().__init__(vllm_config)
         except DistStoreError as error:  # it names no file
-            directory = os.path.realpath(rank_plan(vllm_config).scratch_dir)
+            directory = os.path.realpath(get_rank_plan(vllm_config).scratch_dir)
             raise StartError(f"cannot write to {directory} in the runtime directory: {error}") from error
 
     def execute_model(self, scheduler_output: SchedulerOutput, non_block: bool = False) -> Any:
@@ -119,5 +119,5 @@ class LocalExecutor(UniProcExecutor):
         return super().execute_model(scheduler_output, non_block)
 
     def _distributed_args(self) -> tuple[str, int, int]:
-        path = Path(rank_plan(self.vllm_config).scratch_dir, f"torch-{os.getpid()}")
+        path = Path(get_rank_plan(self.vllm_config).scratch_dir, f"torch-{os.getpid()}")
         return f"file://{path}", 0, 0

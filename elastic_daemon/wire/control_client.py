@@ -14,12 +14,12 @@ from elastic_daemon.wire.rank_messages import FromRank, ToRank
 
 TO_RANK: Decoder[ToRank] = Decoder(ToRank)
 
-ABSENCE_S = 60.0
+RECONNECT_TIMEOUT_S = 60.0
 """So long a rank waits for a supervisor: a new one follows one that has died within seconds."""
 
-TRY_S = 0.02
+RETRY_INTERVAL_S = 0.02
 
-SELDOM_S = 1.5
+MAX_RETRY_INTERVAL_S = 1.5
 """The longest pause after connections over which nothing came. On a further host the agent accepts each, and pays with
 the hub for a TLS handshake before it knows that there is no supervisor. The next one waits longer for its ranks."""
 
@@ -30,21 +30,21 @@ class ControlClient:
     When the supervisor dies, the connection goes over to the next one. What is said meanwhile waits for it.
     """
 
-    def __init__(self, path: str, absence_s: float = ABSENCE_S) -> None:
-        """Raises ControlClosed when nobody listens there for `absence_s`."""
+    def __init__(self, path: str, reconnect_timeout_s: float = RECONNECT_TIMEOUT_S) -> None:
+        """Raises ControlClosed when nobody listens there for `reconnect_timeout_s`."""
         self._path = path
-        self._absence_s = absence_s
+        self._reconnect_timeout_s = reconnect_timeout_s
         self._lock = threading.Condition(threading.Lock())  # notified of each new connection
         self._socket: socket.socket | None = None
-        self._lasting: list[bytes] = []
-        self._waiting: list[bytes] = []
-        self._until_connected()
+        self._registration: list[bytes] = []
+        self._pending: list[bytes] = []
+        self._wait_connected()
 
-    def introduce(self, message: FromRank) -> None:
+    def register(self, message: FromRank) -> None:
         """Say it now, and before all else to each supervisor that follows."""
         line = encode(message)
         with self._lock:
-            self._lasting.append(line)
+            self._registration.append(line)
             if self._socket is None:
                 self._connect()
             else:
@@ -55,7 +55,7 @@ class ControlClient:
         line = encode(message)
         with self._lock:
             if self._socket is None and not self._connect():
-                self._waiting.append(line)
+                self._pending.append(line)
             else:
                 self._send(line)
 
@@ -68,23 +68,23 @@ class ControlClient:
         """
         pause_s = 0.0
         while True:
-            connection = self._until_connected()
+            connection = self._wait_connected()
             with connection.makefile("rb") as stream:
                 while (line := _read_line(stream)).endswith(b"\n"):
                     pause_s = 0.0
                     if (message := TO_RANK.decode(line)) is not None:
                         yield message
             with self._lock:
-                self._drop(connection)
+                self._disconnect(connection)
                 self._lock.wait_for(lambda: self._socket is not None, pause_s)  # `send` connects too
-            pause_s = min(max(2 * pause_s, TRY_S), SELDOM_S)
+            pause_s = min(max(2 * pause_s, RETRY_INTERVAL_S), MAX_RETRY_INTERVAL_S)
 
     def close(self) -> None:
         with self._lock:
-            self._drop(self._socket)
+            self._disconnect(self._socket)
 
-    def _until_connected(self) -> socket.socket:
-        until = time.monotonic() + self._absence_s
+    def _wait_connected(self) -> socket.socket:
+        until = time.monotonic() + self._reconnect_timeout_s
         while True:
             with self._lock:
                 if self._socket is not None or self._connect():
@@ -92,7 +92,7 @@ class ControlClient:
                     return self._socket
             if time.monotonic() > until:
                 raise ControlClosed(f"no supervisor at {self._path}")
-            time.sleep(TRY_S)
+            time.sleep(RETRY_INTERVAL_S)
 
     def _connect(self) -> bool:
         """Say who this is, and what has waited. False: there is nobody, or not any more."""
@@ -104,8 +104,8 @@ class ControlClient:
             return False
         self._socket = connection
         self._lock.notify_all()
-        waiting, self._waiting = self._waiting, []
-        for line in (*self._lasting, *waiting):
+        waiting, self._pending = self._pending, []
+        for line in (*self._registration, *waiting):
             self._send(line)
         return self._socket is not None
 
@@ -114,11 +114,11 @@ class ControlClient:
             try:
                 return self._socket.sendall(line)
             except OSError:
-                self._drop(self._socket)
-        if line not in self._lasting:
-            self._waiting.append(line)
+                self._disconnect(self._socket)
+        if line not in self._registration:
+            self._pending.append(line)
 
-    def _drop(self, connection: socket.socket | None) -> None:
+    def _disconnect(self, connection: socket.socket | None) -> None:
         if connection is not None:
             connection.close()
         if self._socket is connection:

@@ -1,38 +1,62 @@
-"""The supervisor's end of the control connections."""
+"""The supervisor's end of the control connections.
+
+Who is at the other end of a Unix socket, as the kernel says it.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 import os
-from typing import Any, Generic, Protocol, TypeVar, assert_never
+import socket
+import struct
+from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar, assert_never
 
 from elastic_daemon.errors import ControlClosed
-from elastic_daemon.wire.codec import MAX_LINE_BYTES, BadMessage, Decoder, encode
-from elastic_daemon.wire.credentials import credentials_of
-from elastic_daemon.wire.frontend_messages import FrontendHello, FrontendNews, ToFrontend
-from elastic_daemon.wire.host_messages import AgentHello, AgentNews, ToAgent
-from elastic_daemon.wire.rank_messages import Call, RankHello, RankNews, Reply, ToRank
+from elastic_daemon.wire.codec import MAX_LINE_BYTES, Decoder, InvalidMessage, encode
+from elastic_daemon.wire.frontend_messages import FrontendHello, FrontendReport, ToFrontend
+from elastic_daemon.wire.node_messages import AgentHello, AgentReport, ToAgent
+from elastic_daemon.wire.rank_messages import Call, RankHello, RankReport, Reply, ToRank
+
+_UCRED: Final = struct.Struct("iII")
+"""Ids go up to 2^32 - 2."""
+
+
+class PeerCredentials(NamedTuple):
+    pid: int
+    uid: int
+    gid: int
+
+
+def get_stream_credentials(writer: asyncio.StreamWriter) -> PeerCredentials:
+    """Of the process that has connected."""
+    return get_peer_credentials(writer.get_extra_info("socket"))
+
+
+def get_peer_credentials(connection: socket.socket) -> PeerCredentials:
+    """Of the process at the other end, which has connected or listens."""
+    return PeerCredentials(*_UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)))
+
 
 CALL_TIMEOUT_S = 60.0
 
 HELLO: Decoder[RankHello | FrontendHello | AgentHello] = Decoder(RankHello | FrontendHello | AgentHello)
-FROM_RANK: Decoder[RankNews | Reply] = Decoder(RankNews | Reply)
-FROM_FRONTEND: Decoder[FrontendNews] = Decoder(FrontendNews)
-FROM_AGENT: Decoder[AgentNews] = Decoder(AgentNews)
+FROM_RANK: Decoder[RankReport | Reply] = Decoder(RankReport | Reply)
+FROM_FRONTEND: Decoder[FrontendReport] = Decoder(FrontendReport)
+FROM_AGENT: Decoder[AgentReport] = Decoder(AgentReport)
 
-Told = TypeVar("Told")
-Child_contra = TypeVar("Child_contra", contravariant=True)
-News_contra = TypeVar("News_contra", contravariant=True)
+MessageT = TypeVar("MessageT")
+PeerT_contra = TypeVar("PeerT_contra", contravariant=True)
+MessageT_contra = TypeVar("MessageT_contra", contravariant=True)
 
 
-class Peer(Generic[Told]):
+class Peer(Generic[MessageT]):
     """A connected child, which can be told messages of one direction."""
 
     def __init__(self, writer: asyncio.StreamWriter) -> None:
         self._writer = writer
 
-    def send(self, message: Told) -> None:
+    def send(self, message: MessageT) -> None:
         """Queue a message. A child that is gone gets nothing, and its death is reported by the kernel."""
         if not self._writer.is_closing():
             self._writer.write(encode(message))
@@ -48,11 +72,11 @@ class RankPeer(Peer[ToRank]):
         self.rank = hello.rank
         self.incarnation = hello.incarnation
         self.lifeline = hello.lifeline
-        self._calls: dict[int, asyncio.Future[Any]] = {}
-        self._ids = itertools.count(1)
-        self._ended = False
+        self._pending_calls: dict[int, asyncio.Future[Any]] = {}
+        self._call_ids = itertools.count(1)
+        self._closed = False
 
-    async def call(self, name: str, piece: int = 0) -> Any:
+    async def call(self, name: str, chunk: int = 0) -> Any:
         """Run a call in the rank and return its result.
 
         Raises:
@@ -60,18 +84,18 @@ class RankPeer(Peer[ToRank]):
             TimeoutError: no answer within `CALL_TIMEOUT_S`.
             RuntimeError: the call failed there.
         """
-        if self._ended or self._writer.is_closing():
+        if self._closed or self._writer.is_closing():
             raise self._closed_error()
-        call_id = next(self._ids)
-        future = self._calls[call_id] = asyncio.get_running_loop().create_future()
-        self.send(Call(call_id, name, piece))
+        call_id = next(self._call_ids)
+        future = self._pending_calls[call_id] = asyncio.get_running_loop().create_future()
+        self.send(Call(call_id, name, chunk))
         try:
             return await asyncio.wait_for(future, CALL_TIMEOUT_S)
         finally:
-            self._calls.pop(call_id, None)
+            self._pending_calls.pop(call_id, None)
 
-    def answered(self, reply: Reply) -> None:
-        future = self._calls.get(reply.id)
+    def on_reply(self, reply: Reply) -> None:
+        future = self._pending_calls.get(reply.id)
         if future is None or future.done():
             return
         if reply.error:
@@ -79,9 +103,9 @@ class RankPeer(Peer[ToRank]):
         else:
             future.set_result(reply.result)
 
-    def closed(self) -> None:
-        self._ended = True
-        for future in self._calls.values():
+    def on_closed(self) -> None:
+        self._closed = True
+        for future in self._pending_calls.values():
             if not future.done():
                 future.set_exception(self._closed_error())
 
@@ -99,15 +123,15 @@ class AgentPeer(Peer[ToAgent]):
         self._writer.close()
 
 
-class Audience(Protocol[Child_contra, News_contra]):
+class PeerHandler(Protocol[PeerT_contra, MessageT_contra]):
     """Who is told of children of one kind, and what they say."""
 
-    def connected(self, peer: Child_contra, /) -> None: ...
-    def hear(self, peer: Child_contra, message: News_contra, /) -> None: ...
+    def on_connect(self, peer: PeerT_contra, /) -> None: ...
+    def on_message(self, peer: PeerT_contra, message: MessageT_contra, /) -> None: ...
 
 
-class Agents(Audience[AgentPeer, AgentNews], Protocol):
-    def gone(self, peer: AgentPeer, /) -> None: ...
+class AgentHandler(PeerHandler[AgentPeer, AgentReport], Protocol):
+    def on_disconnect(self, peer: AgentPeer, /) -> None: ...
 
 
 class ControlServer:
@@ -115,9 +139,9 @@ class ControlServer:
 
     def __init__(
         self,
-        ranks: Audience[RankPeer, RankNews],
-        frontend: Audience[FrontendPeer, FrontendNews],
-        agents: Agents | None = None,
+        ranks: PeerHandler[RankPeer, RankReport],
+        frontend: PeerHandler[FrontendPeer, FrontendReport],
+        agents: AgentHandler | None = None,
     ) -> None:
         """`agents`: of other hosts, where there may be some."""
         self._ranks = ranks
@@ -127,55 +151,55 @@ class ControlServer:
         self._writers: set[asyncio.StreamWriter] = set()
 
     async def start(self, path: str) -> None:
-        self._server = await asyncio.start_unix_server(self._serve, path, limit=MAX_LINE_BYTES)
+        self._server = await asyncio.start_unix_server(self._on_connection, path, limit=MAX_LINE_BYTES)
         os.chmod(path, 0o600)
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._writers.add(writer)
         try:
-            if credentials_of(writer).uid == os.getuid():
-                await self._follow(reader, writer)
-        except (ConnectionError, BadMessage):
+            if get_stream_credentials(writer).uid == os.getuid():
+                await self._serve_peer(reader, writer)
+        except (ConnectionError, InvalidMessage):
             pass
         finally:
             self._writers.discard(writer)
             writer.close()
 
-    async def _follow(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_peer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         match hello := await anext(HELLO.messages(reader), None):
             case RankHello():
-                await self._follow_rank(RankPeer(hello, writer), reader)
+                await self._serve_rank(RankPeer(hello, writer), reader)
             case FrontendHello():
                 frontend = FrontendPeer(writer)
-                self._frontend.connected(frontend)
+                self._frontend.on_connect(frontend)
                 async for news in FROM_FRONTEND.messages(reader):
-                    self._frontend.hear(frontend, news)
+                    self._frontend.on_message(frontend, news)
             case AgentHello():
                 if self._agents is not None:
-                    await self._follow_agent(AgentPeer(hello, writer), reader, self._agents)
+                    await self._serve_agent(AgentPeer(hello, writer), reader, self._agents)
             case None:
                 pass  # it ended before it said who it is
             case _:
                 assert_never(hello)
 
-    async def _follow_rank(self, rank: RankPeer, reader: asyncio.StreamReader) -> None:
-        self._ranks.connected(rank)
+    async def _serve_rank(self, rank: RankPeer, reader: asyncio.StreamReader) -> None:
+        self._ranks.on_connect(rank)
         try:
             async for message in FROM_RANK.messages(reader):
                 if isinstance(message, Reply):
-                    rank.answered(message)
+                    rank.on_reply(message)
                 else:
-                    self._ranks.hear(rank, message)
+                    self._ranks.on_message(rank, message)
         finally:
-            rank.closed()
+            rank.on_closed()
 
-    async def _follow_agent(self, agent: AgentPeer, reader: asyncio.StreamReader, agents: Agents) -> None:
-        agents.connected(agent)
+    async def _serve_agent(self, agent: AgentPeer, reader: asyncio.StreamReader, agents: AgentHandler) -> None:
+        agents.on_connect(agent)
         try:
             async for message in FROM_AGENT.messages(reader):
-                agents.hear(agent, message)
+                agents.on_message(agent, message)
         finally:
-            agents.gone(agent)
+            agents.on_disconnect(agent)
 
     async def close(self) -> None:
         """Stop accepting, and end all connections."""

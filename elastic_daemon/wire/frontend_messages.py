@@ -14,11 +14,14 @@ from elastic_daemon.controller import protocol as p
 class FrontendHello:
     """The first message."""
 
+    wire_tag = "FrontendHello"
+
 
 @dataclass(frozen=True)
 class RequestsMoved:
     """So many requests (`count`) were moved off the draining `rank`. Said before `FrontendMoved`."""
 
+    wire_tag = "RequestsMoved"
     rank: int
     count: int
 
@@ -27,47 +30,53 @@ class RequestsMoved:
 class RequestsLost:
     """So many requests (`count`) have just ended with an error, or were cut, for this `reason`."""
 
+    wire_tag = "RequestsLost"
     count: int
     reason: str
 
 
 @dataclass(frozen=True)
-class SettingsAdopted:
+class SettingsApplied:
     """It goes by the `FrontendSettings` that it was sent. Said once for each."""
+
+    wire_tag = "SettingsApplied"
 
 
 @dataclass(frozen=True)
-class Stats:
+class FrontendStats:
     """Said twice a second, and after a loss.
 
-    `in_flight`: requests; `by_rank`: those of each rank. `refused`: requests, since it started. `refusing`: why one
-    that came now would be refused, or null. `gaps`: seconds of silence that clients have seen over a recovery, a join
-    or a drain since the last one.
+    `in_flight`: requests; `in_flight_by_rank`: those of each rank. `refused`: requests, since it started.
+    `refusal_reason`: why one that came now would be refused, or null. `token_gaps`: seconds of silence that clients
+    have seen over a recovery, a join or a drain since the last one.
     """
 
+    wire_tag = "FrontendStats"
     in_flight: int
-    by_rank: dict[int, int]
+    in_flight_by_rank: dict[int, int]
     refused: int
-    refusing: str | None
-    gaps: tuple[float, ...]
+    refusal_reason: str | None
+    token_gaps: tuple[float, ...]
 
 
 @dataclass(frozen=True)
 class Drained:
     """All requests are finished."""
 
+    wire_tag = "Drained"
 
-FrontendNews = (
+
+FrontendReport = (
     p.FrontendReady
     | p.FrontendSynced
     | RequestsMoved
     | p.FrontendMoved
     | RequestsLost
-    | SettingsAdopted
-    | Stats
+    | SettingsApplied
+    | FrontendStats
     | Drained
 )
-FromFrontend = FrontendHello | FrontendNews
+FromFrontend = FrontendHello | FrontendReport
 
 
 @dataclass(frozen=True)
@@ -75,21 +84,23 @@ class Membership:
     """The members of the group, and whether they are `serving`. Requests of incarnations that are no members are void.
 
     `hold`: while nobody serves, hold requests; else refuse them, with `reason`. `ranks`: the rank of each member, by
-    incarnation. `ready`: the `response` of its `Introduction`. `draining`: members whose requests go to the others; it
-    may change within an epoch. `patience_s`: for so long their answers may go on there while the others have no room.
+    incarnation. `ready_responses`: the `response` of its `Introduction`. `draining`: members whose requests go to the
+    others; it may change within an epoch. `drain_grace_s`: for so long their answers may go on there while the others
+    have no room.
     """
 
+    wire_tag = "Membership"
     epoch: int
     serving: bool
     hold: bool
     reason: str
     ranks: dict[int, int]
-    ready: dict[int, str]
+    ready_responses: dict[int, str]
     draining: frozenset[int] = frozenset()
-    patience_s: float = 0.0
+    drain_grace_s: float = 0.0
 
     @property
-    def takers(self) -> tuple[int, ...]:
+    def target_ranks(self) -> tuple[int, ...]:
         """Who gets requests. Everybody, if all are draining: there is nobody else."""
         return tuple(incarnation for incarnation in self.ranks if incarnation not in self.draining) or tuple(self.ranks)
 
@@ -104,6 +115,7 @@ class FrontendSettings:
     a request asks for does not count.
     """
 
+    wire_tag = "FrontendSettings"
     keys: tuple[str, ...] = field(repr=False)
     admin_key: str | None = field(repr=False)
     loopback: bool
@@ -116,10 +128,11 @@ class FrontendSettings:
 
 
 @dataclass(frozen=True)
-class RankEnding:
+class RankExitCause:
     """How the process of a lost rank ends: `crashed`, or killed from outside. Said before the `Membership` without it,
     where that is known by then. Said again, as no crash, when its GPU is found to be bad."""
 
+    wire_tag = "RankExitCause"
     incarnation: int
     crashed: bool
 
@@ -128,7 +141,8 @@ class RankEnding:
 class Drain:
     """Take nothing new, and finish what runs within `timeout_s`."""
 
+    wire_tag = "Drain"
     timeout_s: float
 
 
-ToFrontend = Membership | FrontendSettings | RankEnding | Drain
+ToFrontend = Membership | FrontendSettings | RankExitCause | Drain

@@ -17,15 +17,17 @@ class RankHello:
     """The first message to each supervisor. `lifeline`: the file by which its death is noticed; null: it is noticed a
     little later."""
 
+    wire_tag = "RankHello"
     rank: int
     incarnation: int
     lifeline: str | None
 
 
 @dataclass(frozen=True)
-class Introduction:
+class EngineHandshake:
     """Said before `RankReady`, and meant for the front end. `response`: vLLM's ready response, in base64."""
 
+    wire_tag = "EngineHandshake"
     response: str
 
 
@@ -33,13 +35,14 @@ class Introduction:
 class Reply:
     """The answer to the `Call` with this `id`: a `result`, or the `error` that it failed with."""
 
+    wire_tag = "Reply"
     id: int
     result: Any
     error: str | None
 
 
-RankNews = (
-    Introduction
+RankReport = (
+    EngineHandshake
     | p.RankReading
     | p.RankLoaded
     | p.RankReady
@@ -53,15 +56,16 @@ RankNews = (
     | p.RankRespread
     | p.RankStored
     | p.LoadCounted
-    | p.ColumnChanged
+    | p.ExpertMapChanged
 )
-FromRank = RankHello | RankNews | Reply
+FromRank = RankHello | RankReport | Reply
 
 
 @dataclass(frozen=True)
-class LogLevel:
+class SetLogLevel:
     """Log from this `level` on. Said after `RankHello`, and when a reload changes it."""
 
+    wire_tag = "SetLogLevel"
     level: str
 
 
@@ -72,6 +76,7 @@ class Rendezvous:
     Said after `RankHello`. It lives with the supervisor, and the next one has another.
     """
 
+    wire_tag = "Rendezvous"
     host: str
     port: int
     prefix: str
@@ -81,20 +86,21 @@ class Rendezvous:
 class Call:
     """A question, for `/experts` and `/experts/verify`; it is answered by a `Reply` with the same `id`.
 
-    `name`: `column` or `wrong_slots`. The latter is about one `piece` of the slots, and null behind the last.
+    `name`: `column` or `wrong_slots`. The latter is about one `chunk` of the slots, and null behind the last.
     """
 
+    wire_tag = "Call"
     id: int
     name: str
-    piece: int = 0
+    chunk: int = 0
 
 
 RankAction = p.Quiesce | p.Fence | p.Regroup | p.Resume | p.Respread | p.StoreExperts
 Instruction = RankAction | Call
 """What the main thread of a rank follows."""
-ToRank = Instruction | LogLevel | Rendezvous
+ToRank = Instruction | SetLogLevel | Rendezvous
 
 
-def as_column(held: IntArray) -> p.Column:
+def to_expert_map(slots: IntArray) -> p.ExpertMap:
     """What a rank holds, [layers, S], as it says it."""
-    return tuple(map(tuple, held.tolist()))
+    return tuple(map(tuple, slots.tolist()))

@@ -4,21 +4,22 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from elastic_daemon.model_size.file_identity import Files
-from elastic_daemon.settings.settings import Device
-from elastic_daemon.settings.tls import Tls
+from elastic_daemon.model_size.file_identity import FileIdentities
+from elastic_daemon.settings.schema import Device
+from elastic_daemon.settings.tls import TlsConfig
 from elastic_daemon.wire.frontend_messages import FrontendSettings
 
 
 @dataclass(frozen=True)
 class Configure:
-    """The first question, answered by `Judged`: have vLLM judge its flags (`arguments`) and the model.
+    """The first question, answered by `ModelInfo`: have vLLM judge its flags (`arguments`) and the model.
 
     `ranks` are started and `max_ranks` may come to serve, `ranks_per_gpu` on each `device`; `survive_losses`: so many
-    may go at once. `experimental`: take what is only not proven. `one_host`: all of them are here. `commit`: of a model
-    of the hub, if another host has chosen it. `stall_s`: for how long a download may stand still.
+    may go at once. `experimental`: take what is only not proven. `single_node`: all of them are here. `commit`: of a
+    model of the hub, if another host has chosen it. `stall_timeout_s`: for how long a download may stand still.
     """
 
+    wire_tag = "Configure"
     arguments: tuple[str, ...]
     ranks: int
     max_ranks: int
@@ -26,16 +27,17 @@ class Configure:
     device: Device
     ranks_per_gpu: int
     experimental: bool = False
-    one_host: bool = True
+    single_node: bool = True
     commit: str = ""
-    stall_s: float = field(default=300.0, compare=False)
+    stall_timeout_s: float = field(default=300.0, compare=False)
 
 
 @dataclass(frozen=True)
-class Reach:
+class CheckAccess:
     """Can children use the directory at `path`? It leads through a descriptor of the supervisor. Answered by
-    `Reached`."""
+    `AccessResult`."""
 
+    wire_tag = "CheckAccess"
     path: str
 
 
@@ -43,21 +45,22 @@ class Reach:
 class ForkRank:
     """Become a rank in a fork. Answered by `Forked`.
 
-    `members`: who is planned to be in the group. `slots`: for experts, in each layer. `shards`: its processes, 0: as
+    `members`: who is planned to be in the group. `slots`: for experts, in each layer. `tp_size`: its processes, 0: as
     many as were configured. `gpus`: the UUID of each one's, none on CPU or where they are not known. `log_level`: log
-    from it on. It finds the supervisor at `control`, and the front end at `input_address` and `output_address`. Its
-    files are `fence_word` and those in `scratch_dir`, `heartbeat_dir` and `host_copies_dir`, which is null where no
+    from it on. It finds the supervisor at `control_socket`, and the front end at `input_address` and `output_address`.
+    Its files are `fence_word` and those in `scratch_dir`, `heartbeat_dir` and `host_copies_dir`, which is null where no
     experts are kept in host memory.
     """
 
+    wire_tag = "ForkRank"
     rank: int
     incarnation: int
     members: tuple[int, ...]
     slots: int
-    shards: int
+    tp_size: int
     gpus: tuple[str, ...]
     log_level: str
-    control: str
+    control_socket: str
     fence_word: str
     scratch_dir: str
     heartbeat_dir: str
@@ -74,16 +77,17 @@ class ForkRank:
 class ForkFrontend:
     """Become the front end in a fork, and accept on the inherited sockets `listen_fds`. Answered by `Forked`.
 
-    `control` and `http_socket`: the supervisor's sockets. `settings`: a `FrontendSettings`. `tls`: where the
+    `control_socket` and `http_socket`: the supervisor's sockets. `settings`: a `FrontendSettings`. `tls`: where the
     certificate is, and what is asked of clients; null: no TLS. `input_address`, `output_address`: where it meets
     the ranks.
     """
 
-    control: str
+    wire_tag = "ForkFrontend"
+    control_socket: str
     http_socket: str
     listen_fds: tuple[int, ...]
     settings: FrontendSettings
-    tls: Tls | None
+    tls: TlsConfig | None
     input_address: str
     output_address: str
 
@@ -96,51 +100,57 @@ class ForkFrontend:
 class Reap:
     """Wait for the end of the child `pid`, and free its number. Its followers are ended. Answered by `Reaped`."""
 
+    wire_tag = "Reap"
     pid: int
 
 
 @dataclass(frozen=True)
-class TakeOver:
-    """The first question of a supervisor that follows one that has died. Answered by `Living` with the same `token`:
+class ListChildren:
+    """The first question of a supervisor that follows one that has died. Answered by `ChildList` with the same `token`:
     answers to its predecessor may still come."""
 
+    wire_tag = "ListChildren"
     token: str
 
 
 @dataclass(frozen=True)
-class TellFiles:
-    """What are the files of the model? Asked where hosts have to agree on it, and answered by `ModelFiles`."""
+class GetModelDigest:
+    """What are the files of the model? Asked where hosts have to agree on it, and answered by `ModelDigest`."""
+
+    wire_tag = "GetModelDigest"
 
 
-Fork = ForkRank | ForkFrontend
-ToZygote = Configure | Reach | Fork | Reap | TakeOver | TellFiles
+ForkRequest = ForkRank | ForkFrontend
+ToZygote = Configure | CheckAccess | ForkRequest | Reap | ListChildren | GetModelDigest
 
 
 @dataclass(frozen=True)
-class Judged:
-    """`model`: its name for clients. `slots`: what each layer of a rank has for its `experts`. `shards`: processes of
-    each rank. `weights`: their format, if it is not proven on GPUs. `widths`: over so many GPUs the model can be split,
-    the most first. `directory`: of its checkpoint on this host, if that is known. `commit`: of a model of the hub.
-    `premises`: names and values of what else all hosts must have alike. `files`: what `directory` had at the start;
-    none for a model of the hub."""
+class ModelInfo:
+    """`model`: its name for clients. `slots`: what each layer of a rank has for its `experts`. `tp_size`: processes of
+    each rank. `untested_format`: their format, if it is not proven on GPUs. `valid_tp_sizes`: over so many GPUs the
+    model can be split, the most first. `directory`: of its checkpoint on this host, if that is known. `commit`: of a
+    model of the hub. `required_config`: names and values of what else all hosts must have alike. `files`: what
+    `directory` had at the start; none for a model of the hub."""
 
+    wire_tag = "ModelInfo"
     model: str
     experts: int
     slots: int
-    shards: int = 1
-    weights: str = ""
-    widths: tuple[int, ...] = ()
+    tp_size: int = 1
+    untested_format: str = ""
+    valid_tp_sizes: tuple[int, ...] = ()
     directory: str = field(default="", compare=False)
     commit: str = ""
-    premises: tuple[tuple[str, str], ...] = field(default=(), compare=False)
-    files: Files = field(default_factory=dict, compare=False, repr=False)
+    required_config: tuple[tuple[str, str], ...] = field(default=(), compare=False)
+    files: FileIdentities = field(default_factory=dict, compare=False, repr=False)
 
 
 @dataclass(frozen=True)
-class Downloading:
-    """Comes before `Judged`, each second in which a download gets on: `done_bytes` of the `repository` are here.
+class DownloadProgress:
+    """Comes before `ModelInfo`, each second in which a download gets on: `done_bytes` of the `repository` are here.
     `total_bytes`: 0 if they are not known."""
 
+    wire_tag = "DownloadProgress"
     repository: str
     done_bytes: int
     total_bytes: int
@@ -151,60 +161,66 @@ class Downloading:
 
 
 @dataclass(frozen=True)
-class Reached:
-    """Whether they can (`reached`)."""
+class AccessResult:
+    """Whether they can (`accessible`)."""
 
-    reached: bool
+    wire_tag = "AccessResult"
+    accessible: bool
 
 
 @dataclass(frozen=True)
 class Forked:
-    """`pid` of the child; `followers`: of the processes that belong to it, and end with it."""
+    """`pid` of the child; `worker_pids`: of the processes that belong to it, and end with it."""
 
+    wire_tag = "Forked"
     pid: int
-    followers: tuple[int, ...] = ()
+    worker_pids: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
 class Reaped:
     """How the child ended, in words (`status`)."""
 
+    wire_tag = "Reaped"
     status: str
 
 
 @dataclass(frozen=True)
-class LivingChild:
+class ChildInfo:
     """`rank` and `incarnation`: null for the front end. `followers`: as in `Forked`."""
 
     pid: int
     rank: int | None = None
     incarnation: int | None = None
-    followers: tuple[int, ...] = ()
+    worker_pids: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
-class Living:
-    """All `children` that have not been reaped, also those that have ended. `token`: of the question. `judged`: the
+class ChildList:
+    """All `children` that have not been reaped, also those that have ended. `token`: of the question. `model_info`: the
     answer to `Configure`, null if there was none."""
 
+    wire_tag = "ChildList"
     token: str
-    judged: Judged | None
-    children: tuple[LivingChild, ...]
+    model_info: ModelInfo | None
+    children: tuple[ChildInfo, ...]
 
 
 @dataclass(frozen=True)
-class ModelFiles:
+class ModelDigest:
     """`digest`: of what they say, wherever they lie; for a model of the hub, its commit."""
 
+    wire_tag = "ModelDigest"
     digest: str
 
 
 @dataclass(frozen=True)
-class Refused:
+class ZygoteError:
     """The answer to a question that cannot be followed. `error`: why. `exit_code`: what the daemon ends with for it."""
 
+    wire_tag = "ZygoteError"
     error: str
     exit_code: int
 
 
-FromZygote = Judged | Downloading | Reached | Forked | Reaped | Living | ModelFiles | Refused
+FromZygote = ModelInfo | DownloadProgress | AccessResult | Forked | Reaped | ChildList | ModelDigest | ZygoteError

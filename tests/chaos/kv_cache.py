@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from elastic_daemon.cli.drill.load import prompts_for
+from elastic_daemon.cli.drill.load import make_prompts
 from tests.e2e.cluster import Stream, bundled_tokenizer
 from training.data import solve
 
@@ -17,7 +17,7 @@ PROMPT_TOKENS, OUTPUT_TOKENS = 5 * BLOCK_SIZE + 3, 40
 def long_tasks(count: int) -> list[Stream]:
     """Return the expected streams of half-solved tasks, whose prompts span several blocks."""
     tokenizer, tasks = bundled_tokenizer(), []
-    for task in prompts_for(2 * count):
+    for task in make_prompts(2 * count):
         if not task.startswith("count"):
             continue
         tokens = tokenizer.encode(f"{task}{' ' if not task.endswith(' ') else ''}{solve(task)}").ids

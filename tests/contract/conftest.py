@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from elastic_daemon.patches import registry
-from tests.contract.nvml_child import FABRIC, LISTEN, NvmlChild
+from tests.contract.watchdog.nvml_child import FABRIC, LISTEN, NvmlChild
 from watchdog.simulator import Simulator, build_libraries, create, driver_environment
 
 VLLM = importlib.util.find_spec("vllm")  # does not import it

@@ -29,14 +29,14 @@ from vllm.v1.fault_tolerance import fault_tolerant_wrapper
 from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.frontend.holding_client import HoldingClient
-from elastic_daemon.frontend.wired_client import WiredClient
+from elastic_daemon.frontend.engine.base_client import BaseEngineClient
+from elastic_daemon.frontend.engine.zmq_client import ZmqEngineClient
 from elastic_daemon.patches.cpu import map_to_physical_and_record
-from elastic_daemon.rank.core import ElasticEngineCore, Parking
-from elastic_daemon.rank.groups.epoch_groups import EpochCommunicator, EpochGroup
+from elastic_daemon.rank.distributed.epoch_groups import EpochCommunicator, EpochGroup
+from elastic_daemon.rank.engine.core import ElasticEngineCore, ElasticFaultSentinel
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.resume import resumed_output, resuming_params
-from elastic_daemon.vllm_compat.versions import VERSIONS, check_version, release, require_drilled
+from elastic_daemon.vllm_compat.resume_request import get_resume_tokens, make_resume_params
+from elastic_daemon.vllm_compat.versions import SUPPORTED_VERSIONS, base_version, check_version, check_version_tested
 from tests.contract.vllm_symbols import RELIED_ON, ReliedOn
 
 pytestmark = pytest.mark.contract
@@ -98,7 +98,7 @@ def instance_attributes(cls: type) -> set[str]:
 
 def test_version() -> None:
     check_version()
-    assert release(VERSION) in {*VERSIONS["cpu"], *VERSIONS["cuda"]}
+    assert base_version(VERSION) in {*SUPPORTED_VERSIONS["cpu"], *SUPPORTED_VERSIONS["cuda"]}
 
 
 @pytest.mark.parametrize("version", ["0.31.0", "0.32.1", "0.33.0+cpu", "0.32.0.dev1+gabc", "1.0"])
@@ -130,11 +130,11 @@ def test_a_version_that_no_gpu_has_run_is_an_experiment(monkeypatch):
     monkeypatch.setattr(vllm, "__version__", "0.36.0+cu130")
     check_version("cuda")
     with pytest.raises(ConfigError, match=r"vLLM 0\.36\.0 is not proven on GPUs: .* --experimental"):
-        require_drilled(experimental=False)
+        check_version_tested(experimental=False)
     with structlog.testing.capture_logs() as logs:
-        require_drilled(experimental=True)
+        check_version_tested(experimental=True)
         monkeypatch.setattr(vllm, "__version__", "0.35.0")
-        require_drilled(experimental=False)
+        check_version_tested(experimental=False)
     assert [(line["event"], line["feature"]) for line in logs] == [("experimental", "vLLM 0.36.0")]
 
 
@@ -155,7 +155,7 @@ def test_symbol(relied_on: ReliedOn) -> None:
 
 
 def test_symbols_are_listed_once_with_a_reason() -> None:
-    for version in VERSIONS["cuda"]:
+    for version in SUPPORTED_VERSIONS["cuda"]:
         shapes = [(one.symbol, one.attributes) for one in RELIED_ON if one.holds_for(version)]
         assert len(shapes) == len(set(shapes))
     assert all(relied_on.why for relied_on in RELIED_ON)
@@ -194,7 +194,7 @@ def test_our_engine_core_sets_all_that_the_replaced_constructor_sets() -> None:
 def test_our_client_sets_all_that_the_replaced_constructors_set() -> None:
     wanted = assigned_to_self(MPClient.__init__) | assigned_to_self(AsyncMPClient.__init__)
     assert {"ctx", "resources", "outputs_queue"} <= wanted
-    ours = (HoldingClient.__init__, WiredClient.__init__, WiredClient._meet)
+    ours = (BaseEngineClient.__init__, ZmqEngineClient.__init__, ZmqEngineClient._set_membership)
     assert wanted <= set().union(*map(assigned_to_self, ours))
 
 
@@ -214,7 +214,7 @@ def test_busy_loop_hands_faults_to_the_sentinel_and_goes_on_when_it_has_resumed(
     seen: list[Any] = []
 
     class Sentinel:
-        engine_recovery_timeout_sec = Parking.engine_recovery_timeout_sec
+        engine_recovery_timeout_sec = ElasticFaultSentinel.engine_recovery_timeout_sec
 
         def __init__(self) -> None:
             self.resumed = threading.Event()
@@ -270,9 +270,9 @@ def request(params: SamplingParams) -> EngineCoreRequest:
 
 def test_output_of_a_resumed_request_survives_the_wire() -> None:
     params = SamplingParams(max_tokens=9, seed=3, extra_args={"own": [1]})
-    sent = VLLM.as_sent(request(resuming_params(params, [7, 8, 9])))
+    sent = VLLM.to_wire_request(request(make_resume_params(params, [7, 8, 9])))
     received = MsgpackDecoder(EngineCoreRequest).decode(MsgpackEncoder().encode(sent))
-    assert resumed_output(received.sampling_params) == [7, 8, 9]
+    assert get_resume_tokens(received.sampling_params) == [7, 8, 9]
     assert received.sampling_params.extra_args["own"] == [1]
     assert (received.sampling_params.max_tokens, received.sampling_params.seed) == (9, 3)
     assert params.extra_args == {"own": [1]}, "the caller's own parameters stay as they are"
@@ -280,10 +280,10 @@ def test_output_of_a_resumed_request_survives_the_wire() -> None:
 
 def test_a_fresh_request_has_no_output() -> None:
     received = MsgpackDecoder(EngineCoreRequest).decode(
-        MsgpackEncoder().encode(VLLM.as_sent(request(SamplingParams())))
+        MsgpackEncoder().encode(VLLM.to_wire_request(request(SamplingParams())))
     )
-    assert resumed_output(received.sampling_params) == []
-    assert resumed_output(None) == []
+    assert get_resume_tokens(received.sampling_params) == []
+    assert get_resume_tokens(None) == []
 
 
 def test_last_tokens_and_finish_come_in_one_output() -> None:

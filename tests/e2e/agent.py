@@ -8,7 +8,7 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests import nursery
+from tests.support import fork_server
 
 
 class Agent:
@@ -30,7 +30,7 @@ class Agent:
         with self.log.open("w") as log:
             environment = {**os.environ, "ELASTIC_LOG_FORMAT": "json", **(env or {})}
             if warm:
-                self.process = nursery.start("elastic_daemon.cli", *arguments, output=log.fileno(), env=environment)
+                self.process = fork_server.start("elastic_daemon.cli", *arguments, output=log.fileno(), env=environment)
             else:
                 program = [sys.executable, "-m", "elastic_daemon.cli", *arguments]
                 self.process = subprocess.Popen(program, stdout=log, stderr=subprocess.STDOUT, env=environment)

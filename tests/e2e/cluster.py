@@ -22,12 +22,12 @@ from typing import Any
 import httpx
 from tokenizers import Tokenizer
 
-from bench.defects import defects_in
-from bench.footprint import descendants
-from elastic_daemon.cli.drill.load import prompts_for
-from elastic_daemon.settings.settings import BUNDLED_MODEL
-from tests import nursery, proc
+from bench.lib.log_errors import find_logged_errors
+from bench.lib.process_stats import descendants
+from elastic_daemon.cli.drill.load import make_prompts
+from elastic_daemon.settings.schema import BUNDLED_MODEL
 from tests.e2e.service_manager import wait_until
+from tests.support import fork_server, proc
 from training.data import solve
 from watchdog.status import read_status
 
@@ -89,9 +89,9 @@ class Cluster:
         output = self._log.fileno() if stdout is None else stdout
         environment = {**os.environ, "ELASTIC_LOG_FORMAT": "json", "ELASTIC_RESTORE": "off", **(env or {})}
         command = ("elastic_daemon.cli", "serve", *arguments, *placement)
-        self.process: subprocess.Popen[bytes] | nursery.ForkedProcess
+        self.process: subprocess.Popen[bytes] | fork_server.ForkedProcess
         if warm:
-            self.process = nursery.start(*command, output=output, env=environment)
+            self.process = fork_server.start(*command, output=output, env=environment)
         else:
             self.process = subprocess.Popen(
                 [sys.executable, "-m", *command], stdout=output, stderr=subprocess.STDOUT, env=environment
@@ -125,7 +125,7 @@ class Cluster:
                 self.process.wait()
         self._log.close()
         if sys.exc_info()[0] is None and self.log_path.exists():
-            defects = defects_in(self.log_path.read_text())
+            defects = find_logged_errors(self.log_path.read_text())
             assert not defects, "\n".join(["the daemon logged internal errors:", *defects[:5]])
 
     def wait_for_exit(self) -> tuple[int, str]:
@@ -330,7 +330,7 @@ def _add_chunk(seen: Stream, chunk: dict[str, Any], trigger: Trigger | None) -> 
             trigger.token()
 
 
-PROMPTS = tuple(prompts_for(16))
+PROMPTS = tuple(make_prompts(16))
 """Tasks with long answers that the bundled model is confident of. A near-tie could flip without any bug."""
 
 
@@ -394,7 +394,7 @@ def bundled_tokenizer() -> Any:
     return Tokenizer.from_file(str(BUNDLED_MODEL / "tokenizer.json"))
 
 
-def right_answers(prompts: Sequence[str] = PROMPTS, max_tokens: int = TOKENS) -> list[Stream]:
+def expected_streams(prompts: Sequence[str] = PROMPTS, max_tokens: int = TOKENS) -> list[Stream]:
     """Return the streams that the bundled model must produce in any configuration: the solutions of the tasks."""
     tokenizer, streams = bundled_tokenizer(), []
     for prompt in prompts:
@@ -411,7 +411,7 @@ def assert_correct_output(
     prompts: Sequence[str] = PROMPTS,
 ) -> None:
     """Stream all prompts, call `during` midway, and assert that every stream is correct."""
-    assert_same(run_streams(cluster, prompts, max_tokens, during), right_answers(prompts, max_tokens))
+    assert_same(run_streams(cluster, prompts, max_tokens, during), expected_streams(prompts, max_tokens))
 
 
 @contextlib.contextmanager
@@ -439,5 +439,5 @@ def under_load(cluster: Cluster, clients: int = 8) -> Iterator[None]:
         finally:
             stop.set()
         results = loading.result()
-    for got, want in zip(results, right_answers(prompts), strict=True):
+    for got, want in zip(results, expected_streams(prompts), strict=True):
         assert_same(got, [want] * len(got))

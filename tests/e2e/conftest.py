@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.browser import Browser, browser
 from tests.e2e.cluster import Cluster
+from tests.support.browser import Browser, browser
 
 
 @pytest.fixture(scope="session")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.browser import Browser
+from tests.support.browser import Browser
 
 FIGURES = ("serving", "survivable_losses", "in_flight", "kept", "replayed", "lost", "last_pause", "client_gap")
 """The row of figures, in page order."""

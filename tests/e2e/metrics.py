@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import httpx
 
-from bench.exposition import samples_of
-from tests.e2e.cluster import PROMPTS, Cluster, right_answers
+from bench.lib.metrics import parse_samples
+from tests.e2e.cluster import PROMPTS, Cluster, expected_streams
 
 
 def metric_total(url: str, name: str) -> float:
     """Return the sum of a metric over all its labels."""
-    return sum(sample.value for sample in samples_of(httpx.get(f"{url}/metrics").text, name))
+    return sum(sample.value for sample in parse_samples(httpx.get(f"{url}/metrics").text, name))
 
 
 def external_cache_hits(url: str) -> float:
@@ -33,10 +33,10 @@ def serving_rank(cluster: Cluster, requested: int) -> int:
     """Send a request with a rank header, and return the rank that served it."""
 
     def finished() -> set[tuple[int, float]]:
-        samples = samples_of(httpx.get(f"{cluster.url}/metrics").text, "vllm:request_success_total")
+        samples = parse_samples(httpx.get(f"{cluster.url}/metrics").text, "vllm:request_success_total")
         return {(int(sample.labels["engine"]), sample.value) for sample in samples if sample.value}
 
     before = finished()
-    assert complete_on_rank(cluster, requested).json()["choices"][0]["text"] == right_answers(PROMPTS[:1], 4)[0].text
+    assert complete_on_rank(cluster, requested).json()["choices"][0]["text"] == expected_streams(PROMPTS[:1], 4)[0].text
     ((engine, _),) = cluster.wait_for(lambda: finished() - before)
     return engine

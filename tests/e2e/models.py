@@ -16,7 +16,7 @@ from transformers import (
     Qwen3MoeForCausalLM,
 )
 
-from elastic_daemon.settings.settings import BUNDLED_MODEL
+from elastic_daemon.settings.schema import BUNDLED_MODEL
 
 TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json", "chat_template.jinja")
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 
-from tests import proc
+from tests.support import proc
 
 
 @dataclass(frozen=True)
@@ -58,13 +58,13 @@ class ServiceManager:
             lines = dict(line.split("=", 1) for line in data.decode().split("\n"))
             self._received.append(Notification(time.monotonic(), pid, lines))
 
-    def said(self, name: str, since: float = 0.0) -> list[Notification]:
+    def notifications(self, name: str, since: float = 0.0) -> list[Notification]:
         """Return the notifications with the field `name` that arrived at or after `since`."""
         return [message for message in list(self._received) if name in message.fields and message.at >= since]
 
     def status(self) -> str:
         """Return the latest STATUS text."""
-        messages = self.said("STATUS")
+        messages = self.notifications("STATUS")
         return messages[-1].fields["STATUS"] if messages else ""
 
     @property
@@ -73,7 +73,7 @@ class ServiceManager:
 
     def longest_gap(self, name: str, since: float, until: float) -> float:
         """Return the longest interval without the field `name`."""
-        times = [since, *(message.at for message in self.said(name, since) if message.at <= until), until]
+        times = [since, *(message.at for message in self.notifications(name, since) if message.at <= until), until]
         return max(later - earlier for earlier, later in pairwise(times))
 
 

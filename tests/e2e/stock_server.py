@@ -11,7 +11,7 @@ NICENESS = 10
 def main() -> None:
     from vllm.entrypoints.launchers.api_server.entry import main as serve
 
-    from bench.stock_shim import fork_all_children
+    from bench.lib.stock_plugin import fork_all_children
 
     os.nice(NICENESS)
     fork_all_children()

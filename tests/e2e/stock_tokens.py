@@ -8,12 +8,12 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests import nursery
+from tests.support import fork_server
 
 
 def stock_tokens(model: Path, prompts: Sequence[str], tokens: int, batch: int = 64) -> list[list[int]]:
     """Return the greedy token ids for each prompt, computed in a fork of the fork server."""
-    return nursery.answer(__name__, str(model), json.dumps(prompts), str(tokens), str(batch), timeout_s=200)
+    return fork_server.run_for_json(__name__, str(model), json.dumps(prompts), str(tokens), str(batch), timeout_s=200)
 
 
 def main(model: str, prompts: str, tokens: str, batch: str) -> None:

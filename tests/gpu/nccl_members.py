@@ -7,11 +7,11 @@ import contextlib
 import pytest
 from torch.distributed import TCPStore
 
-from bench.members import start
-from elastic_daemon.host.launcher import CHILD_ENVIRONMENT
-from elastic_daemon.rank.groups import nccl
+from bench.lib.child_process import spawn_child
+from elastic_daemon.process.launcher import CHILD_ENV_DEFAULTS
+from elastic_daemon.rank.distributed import nccl
 
-ENVIRONMENT = {**CHILD_ENVIRONMENT, **nccl.RANK_ENVIRONMENT, "NCCL_MULTI_RANK_GPU_ENABLE": "1"}
+ENVIRONMENT = {**CHILD_ENV_DEFAULTS, **nccl.REQUIRED_NCCL_ENV, "NCCL_MULTI_RANK_GPU_ENABLE": "1"}
 STARTED_S, MET_S, FREED_S = 120.0, 30.0, 10.0
 
 
@@ -22,10 +22,10 @@ def started_members(take_part, count=3, environment=ENVIRONMENT):
     with pytest.MonkeyPatch.context() as patched:
         for name, value in environment.items():
             patched.setenv(name, value)
-        started = [start(take_part, store.port) for _ in range(count)]
+        started = [spawn_child(take_part, store.port) for _ in range(count)]
     try:
         for member in started:
-            assert member.said(STARTED_S) == "ready"
+            assert member.receive(STARTED_S) == "ready"
         yield started
     finally:
         for member in started:
@@ -42,7 +42,7 @@ def lose(victim, survivors):
     """Both survivors leave their group, and may meet in another one afterwards."""
     victim.kill()
     for survivor in survivors:
-        survivor.void.set()
-    assert [survivor.said(FREED_S + 2.0) for survivor in survivors] == [True, True]
+        survivor.stop_event.set()
+    assert [survivor.receive(FREED_S + 2.0) for survivor in survivors] == [True, True]
     for survivor in survivors:
-        survivor.void.clear()
+        survivor.stop_event.clear()

@@ -16,8 +16,8 @@ from elastic_daemon.errors import PeerLost
 if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
-from elastic_daemon.rank.groups import nccl
-from elastic_daemon.rank.groups.epoch_groups import EpochGroup
+from elastic_daemon.rank.distributed import nccl
+from elastic_daemon.rank.distributed.epoch_groups import EpochGroup
 from tests.gpu.nccl_members import FREED_S, MET_S, abort_when, lose, started_members
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(300)]
@@ -57,7 +57,7 @@ def take_part(orders, void, port):
             for counts in itertools.cycle(COUNTS[-2:]):
                 is_right(group, counts[:members])
         connections.close()
-        orders.send(connections.ended.wait(FREED_S))
+        orders.send(connections.abort_handle.wait(FREED_S))
 
 
 @pytest.fixture
@@ -68,8 +68,8 @@ def members():
 
 def assert_right(members):
     for position, member in enumerate(members):
-        member.orders.send((position, len(members)))
-    assert [member.said(MET_S) for member in members] == [[True] * len(COUNTS)] * len(members)
+        member.pipe.send((position, len(members)))
+    assert [member.receive(MET_S) for member in members] == [[True] * len(COUNTS)] * len(members)
 
 
 def test_all_get_what_they_should_before_and_after_a_death(members):

@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
-from bench.gpu import driver, fp8
-from elastic_daemon.settings.settings import BUNDLED_MODEL
+from bench.gpu import fp8
+from bench.lib import nvml
+from elastic_daemon.settings.schema import BUNDLED_MODEL
 
-SEEN = driver.ask()
+SEEN = nvml.query_driver()
 
 pytestmark = [
     pytest.mark.gpu,
@@ -61,14 +62,14 @@ def test_parts_with_a_life_of_their_own(tmp_path: Path, part: str) -> None:
 
 
 def test_fp8(tmp_path: Path) -> None:
-    fp8.make(BUNDLED_MODEL, tmp_path / "model")
+    fp8.write_fp8_checkpoint(BUNDLED_MODEL, tmp_path / "model")
     said = drill(tmp_path, "--part", "fp8", "--model", str(tmp_path / "model"), "--logprobs")
     found = result(tmp_path, "fp8", said)
     assert found["verdict"] == "passed", (found["problems"], said[-4000:])
 
 
 def test_layers_of_two_formats_go_to_peers(tmp_path: Path) -> None:
-    fp8.make(BUNDLED_MODEL, tmp_path / "model", plain_layer=3)
+    fp8.write_fp8_checkpoint(BUNDLED_MODEL, tmp_path / "model", unquantized_layer=3)
     said = drill(tmp_path, "--part", "scale", "--model", str(tmp_path / "model"), "--logprobs", "--tokens", "24")
     found = result(tmp_path, "scale", said)
     assert found["verdict"] == "passed", (found["problems"], said[-4000:])

@@ -8,7 +8,7 @@ import torch
 if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
-from elastic_daemon.rank.piece_capture import as_pieces
+from elastic_daemon.rank.cuda_graphs.capture import piecewise_capture
 
 pytestmark = pytest.mark.gpu
 
@@ -19,7 +19,7 @@ def test_a_piece_is_right_after_another_has_ended_and_the_cache_was_given_back()
     expected = left @ right
     pool, stream = torch.cuda.graph_pool_handle(), torch.cuda.Stream()
     stream.wait_stream(torch.cuda.current_stream())
-    with torch.cuda.stream(stream), as_pieces():
+    with torch.cuda.stream(stream), piecewise_capture():
         with torch.cuda.graph(first := torch.cuda.CUDAGraph(), pool=pool, stream=stream):
             left + 1
         left @ right  # as attention between two pieces

@@ -6,7 +6,7 @@ import torch
 if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
-from elastic_daemon.rank.groups.graph_nodes import GraphNodes, Switch
+from elastic_daemon.rank.distributed.graph_nodes import GraphNodes, NodeDisabler
 
 pytestmark = pytest.mark.gpu
 
@@ -17,19 +17,19 @@ CYCLES = 10**9
 
 def test_queued_graphs_run_without_them():
     noted, others = torch.zeros(2, device="cuda")
-    graph, nodes = torch.cuda.CUDAGraph(), GraphNodes(Switch(noted.device))
+    graph, nodes = torch.cuda.CUDAGraph(), GraphNodes(NodeDisabler(noted.device))
     with torch.cuda.graph(graph):
         torch.cuda._sleep(CYCLES)
         for _ in range(LAYERS):
             others.add_(1)
-            with nodes.noting():
+            with nodes.recording():
                 pass  # as a collective of one member
-            with nodes.noting():
+            with nodes.recording():
                 noted.add_(1)
     graph.replay()
-    nodes.launched()
+    nodes.on_launched()
     assert (noted.item(), others.item()) == (LAYERS, LAYERS)
     graph.replay()
     graph.replay()
-    nodes.switch_off()
+    nodes.disable()
     assert (noted.item(), others.item()) == (LAYERS, 3 * LAYERS)

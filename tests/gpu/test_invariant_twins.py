@@ -6,11 +6,11 @@ import torch
 if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
-from bench.gpu.checkpoint import Shape, make
-from bench.gpu.life import GPU_ENVIRONMENT
-from elastic_daemon.cli.drill import rounding
+from bench.gpu.checkpoint import ModelShape, write_checkpoint
+from bench.gpu_drill.session import GPU_ENVIRONMENT
+from elastic_daemon.cli.drill import logprob_checks
 from elastic_daemon.vllm_compat.by_version import VLLM
-from tests.contract import families, twins
+from tests.contract.models import families, scaled_down
 from tests.e2e.cluster import Cluster
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(600)]
@@ -21,10 +21,10 @@ FLAGS = ("--device", "cuda", "--data-parallel-size", "2", "--ranks-per-gpu", "2"
 async def assert_each_bit_stays(directory, model, *flags):
     environment = {**GPU_ENVIRONMENT, "VLLM_BATCH_INVARIANT": "1"}
     with Cluster(directory / "run", str(model), *FLAGS, *flags, env=environment, warm=False) as cluster:
-        decoded = await rounding.decode(cluster.url, "count 1 to 9 =")
+        decoded = await logprob_checks.record_baseline(cluster.url, "count 1 to 9 =")
         cluster.kill(1)
-        assert await rounding.deviation(cluster.url, decoded) == 0
-        assert len(cluster.logged("tokens_may_differ")) == bool(VLLM.varying_layers)
+        assert await logprob_checks.measure_logprob_drift(cluster.url, decoded) == 0
+        assert len(cluster.logged("tokens_may_differ")) == bool(VLLM.batch_variant_layers)
 
 
 @pytest.mark.parametrize(
@@ -33,8 +33,8 @@ async def assert_each_bit_stays(directory, model, *flags):
     ids=["compiled", "small-heads", "fp8-cache"],
 )
 async def test_attention(tmp_path, head, flags):
-    shape = Shape(layers=2, hidden=256, expert=128, heads=8, kv_heads=2, head=head, vocabulary=256)
-    make(tmp_path / "model", shape, "bfloat16")
+    shape = ModelShape(layers=2, hidden=256, expert=128, heads=8, kv_heads=2, head=head, vocabulary=256)
+    write_checkpoint(tmp_path / "model", shape, "bfloat16")
     await assert_each_bit_stays(tmp_path, tmp_path / "model", *flags)
 
 
@@ -45,5 +45,5 @@ async def test_sliding_windows(tmp_path):
 
 @pytest.mark.skipif(torch.cuda.get_device_capability()[0] != 9, reason="only Hopper has a kernel for it")
 async def test_latent_attention(tmp_path):
-    model = twins.write("deepseek-ai/DeepSeek-V3", tmp_path / "twin", quantized=False)
+    model = scaled_down.write("deepseek-ai/DeepSeek-V3", tmp_path / "twin", quantized=False)
     await assert_each_bit_stays(tmp_path, model, "--enforce-eager")

@@ -12,13 +12,13 @@ pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(),
 
 @pytest.mark.skipif(not os.path.isdir("/sys/devices/system/node"), reason="this kernel shows no NUMA nodes")
 def test_the_kernel_says_where_the_gpu_is():
-    from elastic_daemon.host.numa import bind_threads
-    from elastic_daemon.rank.locality import run_next_to
+    from elastic_daemon.process.resources import bind_threads
+    from elastic_daemon.rank.process import bind_to_gpu_numa_node
 
     before = os.sched_getaffinity(0)
     try:
         with capture_logs() as said:
-            run_next_to(torch.device("cuda", 0), SimpleNamespace(numa_bind=True))
+            bind_to_gpu_numa_node(torch.device("cuda", 0), SimpleNamespace(numa_bind=True))
         (line,) = said
         if line["event"] == "numa_bound":
             assert len(os.sched_getaffinity(0)) == line["processors"] < len(before)

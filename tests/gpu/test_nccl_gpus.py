@@ -13,14 +13,14 @@ pytestmark = [pytest.mark.gpu, pytest.mark.timeout(180)]
 
 RANK = """
 import os, torch
-from elastic_daemon.vllm_compat import gpu_survey
-from elastic_daemon.rank.groups import nccl, nccl_gpus
+from elastic_daemon.vllm_compat import devices as gpu_survey
+from elastic_daemon.rank.distributed import nccl, nccl_gpus
 
-os.environ.update(nccl.RANK_ENVIRONMENT, NCCL_DEBUG="INFO", CUDA_DEVICE_ORDER="PCI_BUS_ID")
-nccl_gpus.first_slots = lambda: ("00000000:00:00.0", *gpu_survey.first_slots())
-gpu_survey.let_go()
+os.environ.update(nccl.REQUIRED_NCCL_ENV, NCCL_DEBUG="INFO", CUDA_DEVICE_ORDER="PCI_BUS_ID")
+nccl_gpus.initial_pci_addresses = lambda: ("00000000:00:00.0", *gpu_survey.initial_pci_addresses())
+gpu_survey.shutdown_nvml()
 for _ in range(2):
-    assert nccl.prepare(torch.device("cuda", 0)).wait(30)
+    assert nccl.warm_up_nccl(torch.device("cuda", 0)).wait(30)
 """
 
 

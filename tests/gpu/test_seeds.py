@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from elastic_daemon.rank.runner_v1 import seeds
+from elastic_daemon.rank.worker.runner_v1 import seeds
 from elastic_daemon.vllm_compat.by_version import VLLM
 
 pytestmark = [
@@ -27,5 +27,5 @@ def test_as_many_draws_as_tokens(vocabulary: int, fp64_noise: bool) -> None:
     drawn, advanced = generator(), generator()
     for _ in range(7):
         random_sample(torch.rand(3, vocabulary, device="cuda"), {1: drawn}, fp64_noise)
-    seeds.advance(advanced, 7, vocabulary, fp64_noise)
+    seeds.advance_generator(advanced, 7, vocabulary, fp64_noise)
     assert torch.equal(drawn.get_state(), advanced.get_state())

@@ -11,10 +11,10 @@ import torch
 if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
-from bench.gpu.formats import differences
-from bench.gpu.life import GPU_ENVIRONMENT
-from elastic_daemon.host.launcher import CHILD_ENVIRONMENT
-from tests.contract.families import ON_GPU
+from bench.gpu.formats.benchmark import compare_outputs
+from bench.gpu_drill.session import GPU_ENVIRONMENT
+from elastic_daemon.process.launcher import CHILD_ENV_DEFAULTS
+from tests.contract.models.families import ON_GPU
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(900)]
 
@@ -28,13 +28,13 @@ def deviations(found):
     pairs = list(zip((first, first, second, second), found["together"], strict=True))
     for said in [one["alone"] for one in found["survivors"]] + [one["said"] for one in found["lone"]]:
         pairs += zip(found["stock"], said, strict=True)
-    return [differences(*pair)[1] for pair in pairs]
+    return [compare_outputs(*pair)[1] for pair in pairs]
 
 
 @pytest.mark.parametrize("family", sorted(ON_GPU - {"jamba"}))  # which vLLM 0.35 lacks
 def test_ranks_of_two_processes_say_what_one_says(family, tmp_path):
-    command = [sys.executable, "-m", "tests.contract.sharded_ranks", str(tmp_path), f"{family}:2"]
-    environment = {**CHILD_ENVIRONMENT, **GPU_ENVIRONMENT, **os.environ}
+    command = [sys.executable, "-m", "tests.contract.rank.tensor_parallel.tp_ranks", str(tmp_path), f"{family}:2"]
+    environment = {**CHILD_ENV_DEFAULTS, **GPU_ENVIRONMENT, **os.environ}
     ended = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
     assert ended.returncode == 0, ended.stderr[-4000:]
     found = json.loads(ended.stdout.splitlines()[-1])

@@ -14,13 +14,13 @@ import pytest
 import torch
 from torch.distributed import PrefixStore, TCPStore
 
-from bench.members import Member
+from bench.lib.child_process import ChildProcess
 from elastic_daemon.errors import PeerLost
 
 if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
-from elastic_daemon.rank.groups import nccl
+from elastic_daemon.rank.distributed import nccl
 from tests.gpu.nccl_members import FREED_S, MET_S, abort_when, lose, started_members
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(300)]
@@ -82,22 +82,22 @@ def take_part(orders: Connection, void: Any, port: int) -> None:
                 group.synchronize()
         group.close()
         del step
-        orders.send(group.ended.wait(FREED_S))
+        orders.send(group.abort_handle.wait(FREED_S))
 
 
 @pytest.fixture
-def members() -> Iterator[list[Member]]:
+def members() -> Iterator[list[ChildProcess]]:
     with started_members(take_part) as started:
         yield started
 
 
-def test_survivors_leave_graphs_whose_collectives_lost_a_member(members: list[Member]) -> None:
+def test_survivors_leave_graphs_whose_collectives_lost_a_member(members: list[ChildProcess]) -> None:
     for position, member in enumerate(members):
-        member.orders.send(("three", position, 3))
-    assert [member.said(MET_S) for member in members] == [1.0, 1.0, 1.0]
+        member.pipe.send(("three", position, 3))
+    assert [member.receive(MET_S) for member in members] == [1.0, 1.0, 1.0]
     time.sleep(0.3)  # replays are under way, whichever
     *survivors, victim = members
     lose(victim, survivors)
     for position, survivor in enumerate(survivors):
-        survivor.orders.send(("two", position, 2))
-    assert [survivor.said(MET_S) for survivor in survivors] == [0.5, 0.5]
+        survivor.pipe.send(("two", position, 2))
+    assert [survivor.receive(MET_S) for survivor in survivors] == [0.5, 0.5]

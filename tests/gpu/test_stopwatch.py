@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from elastic_daemon.rank.stopwatch import start_stopwatch
+from elastic_daemon.rank.experts.respread import start_stopwatch
 
 pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")]
 

@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from elastic_daemon.vllm_compat.by_version import VLLM
-from tests.contract.drafting_models import drafting_flags
-from tests.contract.void_steps import PROMPTS, TOKENS
+from tests.contract.models.draft_models import drafting_flags
+from tests.contract.rank.engine.aborted_steps import PROMPTS, TOKENS
 
 pytestmark = [
     pytest.mark.gpu,
@@ -34,7 +34,7 @@ CELLS = (
 @pytest.mark.parametrize(("runner", "method"), CELLS)
 def test_requests_go_on_behind_what_is_no_number(tmp_path: Path, runner: str, method: str | None) -> None:
     flags = drafting_flags(method, tmp_path / "model") if method else ()
-    command = [sys.executable, "-m", "tests.contract.void_steps", str(tmp_path), *flags]
+    command = [sys.executable, "-m", "tests.contract.rank.engine.aborted_steps", str(tmp_path), *flags]
     environment = {**os.environ, "VLLM_USE_V2_MODEL_RUNNER": runner}
     ended = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
     assert ended.returncode == 0, ended.stderr[-4000:]

@@ -13,12 +13,12 @@ from types import ModuleType
 
 
 def take_all_versions(versions: ModuleType) -> None:
-    versions.VERSIONS["cpu"] = versions.VERSIONS["cuda"]
+    versions.SUPPORTED_VERSIONS["cpu"] = versions.SUPPORTED_VERSIONS["cuda"]
 
 
 def need_less(forkable: ModuleType) -> None:
     gone = ("vllm.v1.pool.flash_maxsim",)
-    forkable.NEEDED_LATER = tuple(name for name in forkable.NEEDED_LATER if name not in gone)
+    forkable.PRELOAD_MODULES = tuple(name for name in forkable.PRELOAD_MODULES if name not in gone)
 
 
 def copy_by_blocks(offloading: ModuleType) -> None:
@@ -63,25 +63,25 @@ def hurry(interpreter: ModuleType) -> None:
 
 def stay_in_front(kept_sources: ModuleType) -> None:
     """A zygote that no nursery has forked would find the daemon's modules as they are, and never ask here."""
-    keep = kept_sources.keep_sources
+    keep = kept_sources.pin_sources
 
     def keep_behind(*packages):
         keep(*packages)
         sys.meta_path.sort(key=lambda finder: not isinstance(finder, Finder))
 
-    kept_sources.keep_sources = keep_behind
+    kept_sources.pin_sources = keep_behind
 
 
 CHANGED = {
-    "elastic_daemon.host.kept_sources": stay_in_front,
+    "elastic_daemon.process.installed_code": stay_in_front,
     "elastic_daemon.vllm_compat.versions": take_all_versions,
-    "elastic_daemon.rank.forkable": need_less,
+    "elastic_daemon.rank.preload": need_less,
     "triton.runtime.interpreter": hurry,
     "vllm.distributed.kv_transfer.kv_connector.v1.offloading.worker": copy_by_blocks,
     "vllm.v1.sample.ops.topk_topp_sampler": mask_by_torch,
     "vllm._cpu_ops": leave_out_states,
 }
-REPLACED = {"elastic_daemon.rank.runner_v1.cpu": Path(__file__).with_name("cpu_runner.py")}
+REPLACED = {"elastic_daemon.rank.worker.runner_v1.cpu": Path(__file__).with_name("cpu_runner.py")}
 
 
 class Changing(Loader):

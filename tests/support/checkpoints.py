@@ -6,7 +6,7 @@ import fcntl
 import json
 from pathlib import Path
 
-from tests import nursery
+from tests.support import fork_server
 
 BUILD_TIMEOUT_S = 120.0
 
@@ -27,7 +27,7 @@ class Checkpoints:
 
     def speculative_flags(self, method: str) -> list[str]:
         """Return the `serve` arguments for a speculative decoding method, with the models that it needs."""
-        _, output = self._build("tests.contract.drafting_models", method)
+        _, output = self._build("tests.contract.models.draft_models", method)
         return json.loads(output.strip().splitlines()[-1])
 
     def _build(self, builder: str, name: str) -> tuple[Path, str]:
@@ -37,7 +37,7 @@ class Checkpoints:
         with (entry / "lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if not log.exists():
-                status, output = nursery.run(builder, name, str(model), timeout_s=BUILD_TIMEOUT_S)
+                status, output = fork_server.run(builder, name, str(model), timeout_s=BUILD_TIMEOUT_S)
                 assert status == 0, output
                 log.write_text(output)
         return model, log.read_text()

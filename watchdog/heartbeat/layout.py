@@ -36,6 +36,15 @@ reserved one may be put to use if its 0 then reads as "not known".
       40   320      followers        main thread: pids of up to 24 other processes of the rank, then 0
 
 Counters start at 0 in each epoch, since ranks of one epoch take part in the same collectives: only then they compare.
+
+Errors of heartbeat pages.
+
+HeartbeatError
++-- PageNotCreated           the file of a rank's page cannot be made: directory, permission, space
++-- PageMissing              there is no such file (any more)
++-- PageInvalid              the file is no heartbeat page: size, kind, owner or magic
++-- PageVersionMismatch      a page of another layout version
++-- PageCorrupt              a page whose contents no writer of this version leaves behind
 """
 
 from __future__ import annotations
@@ -43,6 +52,31 @@ from __future__ import annotations
 import struct
 from dataclasses import dataclass
 from enum import IntEnum, StrEnum
+
+
+class HeartbeatError(Exception):
+    """Base of all errors about heartbeat pages. The message names the file."""
+
+
+class PageNotCreated(HeartbeatError):
+    pass
+
+
+class PageMissing(HeartbeatError):
+    pass
+
+
+class PageInvalid(HeartbeatError):
+    pass
+
+
+class PageVersionMismatch(HeartbeatError):
+    pass
+
+
+class PageCorrupt(HeartbeatError):
+    pass
+
 
 MAGIC = int.from_bytes(b"ELASTHB\n", "little")
 VERSION = 1
@@ -58,11 +92,11 @@ SEQUENCE, EPOCH, STEP, PHASE, PHASE_SINCE = 8, 9, 10, 11, 12
 LAST_BEAT, LAST_ENTERED, LAST_COMPLETED = 13, 14, 15
 ENTERED, COMPLETED = 16, 20
 WORKED, WAITED, TIMED, STARVED = 24, 25, 26, 27
-STATE_ELSEWHERE, ALLOWANCE = 28, 29
+REMOTE_STATE, ALLOWANCE = 28, 29
 ASYNC_ERROR, ASYNC_ERROR_AT = 32, 33
-FOLLOWERS = 40
+TP_WORKER_PIDS = 40
 
-WORDS = struct.Struct("@64Q")
+PAGE_STRUCT = struct.Struct("@64Q")
 
 
 class Collective(IntEnum):
@@ -116,20 +150,20 @@ class ProcessState(StrEnum):
     """State D: in the kernel, often in a driver, where not even SIGKILL reaches it."""
     GONE = "gone"
     """No such process, a zombie, or its pid now belongs to a process that started at another time."""
-    FOLLOWER_STOPPED = "follower stopped"
+    TP_WORKER_STOPPED = "follower stopped"
     """It runs, and another process of its rank is stopped."""
     COMPILING = "compiling"
     """It, or another process of its rank, waits for a compiler of kernels."""
-    UNHEARD = "unheard"
+    UNREACHABLE = "unheard"
     """It is on another host, of which nothing is heard just now: the page is old."""
 
 
-STATES = tuple(ProcessState)
+PROCESS_STATES = tuple(ProcessState)
 """In the order of their numbers on a page."""
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class PageSnapshot:
     """One consistent reading of a page. All `_ns` are CLOCK_MONOTONIC as the writer saw it, or durations.
 
     `torn`: an update was under way at each attempt, or its writer ended in the middle of one. The values are then those
@@ -160,9 +194,9 @@ class Snapshot:
     async_error_ns: int = 0
     torn: bool = False
     process: ProcessState = ProcessState.RUNNING
-    elsewhere: ProcessState | None = None
+    remote_state: ProcessState | None = None
     """What the kernel of another host says, where the process is there."""
-    followers: tuple[int, ...] = ()
+    tp_worker_pids: tuple[int, ...] = ()
 
     @property
     def entered_total(self) -> int:
@@ -182,13 +216,13 @@ class Snapshot:
         return next((kind for kind in Collective if self.entered[kind] != self.completed[kind]), None)
 
     @property
-    def waited_for(self) -> Collective | None:
+    def blocking_collective(self) -> Collective | None:
         """The collective that the main thread is in: the hosts sync while the device is inside another one."""
         syncing = self.entered[Collective.SYNC] != self.completed[Collective.SYNC]
         return Collective.SYNC if syncing else self.collective
 
 
-def ahead(one: int, other: int) -> int:
+def counter_diff(counter: int, other: int) -> int:
     """How far counter `one` is ahead of `other`, negative if behind. Counters wrap around at 2**64."""
-    distance = (one - other) & WORD_MASK
+    distance = (counter - other) & WORD_MASK
     return distance - (1 << 64) if distance >> 63 else distance

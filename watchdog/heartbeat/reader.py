@@ -15,21 +15,33 @@ from pathlib import Path
 from types import TracebackType
 
 from watchdog.heartbeat import layout
-from watchdog.heartbeat.errors import PageCorrupt, PageInvalid, PageMissing, PageVersionMismatch
-from watchdog.heartbeat.layout import HEADER_BYTES, PAGE_BYTES, STATES, USED_BYTES, WORDS, Granularity, Phase, Snapshot
-from watchdog.heartbeat.process import rank_state
+from watchdog.heartbeat.layout import (
+    HEADER_BYTES,
+    PAGE_BYTES,
+    PAGE_STRUCT,
+    PROCESS_STATES,
+    USED_BYTES,
+    Granularity,
+    PageCorrupt,
+    PageInvalid,
+    PageMissing,
+    PageSnapshot,
+    PageVersionMismatch,
+    Phase,
+)
+from watchdog.heartbeat.process_state import read_rank_state
 
-ATTEMPTS = 8
+MAX_READ_ATTEMPTS = 8
 """Readings before a page counts as torn. An update takes under a microsecond, so more than two are rare."""
 
 
-class PageReader:
+class HeartbeatReader:
     """Reads one page, of whatever process."""
 
     def __init__(self, path: Path) -> None:
         """Raises PageMissing, PageInvalid, PageVersionMismatch or PageCorrupt."""
         self.path = path
-        self._good: Snapshot | None = None
+        self._last_consistent: PageSnapshot | None = None
         try:
             self._fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK)
         except FileNotFoundError as error:
@@ -44,34 +56,34 @@ class PageReader:
             os.close(self._fd)
             raise
 
-    def read(self) -> Snapshot:
+    def read(self) -> PageSnapshot:
         """The page as it is now, with the state of its process. Never blocks.
 
         Raises PageInvalid when the file was cut short or cannot be read, PageCorrupt when its header changed or a field
         is impossible.
         """
         first = self._pread()
-        for _ in range(ATTEMPTS):
+        for _ in range(MAX_READ_ATTEMPTS):
             second = self._pread()
-            if first == second and not WORDS.unpack(second)[layout.SEQUENCE] & 1:
-                self._good = self._parse(second, torn=False)
-                return self._with_process(self._good)
+            if first == second and not PAGE_STRUCT.unpack(second)[layout.SEQUENCE] & 1:
+                self._last_consistent = self._parse(second, torn=False)
+                return self._with_process_state(self._last_consistent)
             first = second
         words = self._parse(first, torn=True)
-        if self._good is not None:
+        if self._last_consistent is not None:
             words = replace(
-                self._good,
+                self._last_consistent,
                 sequence=words.sequence,
                 async_error=words.async_error,
                 async_error_ns=words.async_error_ns,
                 torn=True,
             )
-        return self._with_process(words)
+        return self._with_process_state(words)
 
     def close(self) -> None:
         os.close(self._fd)
 
-    def __enter__(self) -> PageReader:
+    def __enter__(self) -> HeartbeatReader:
         return self
 
     def __exit__(
@@ -79,8 +91,8 @@ class PageReader:
     ) -> None:
         self.close()
 
-    def _with_process(self, snapshot: Snapshot) -> Snapshot:
-        state = snapshot.elsewhere or rank_state(snapshot.pid, snapshot.pid_start, snapshot.followers)
+    def _with_process_state(self, snapshot: PageSnapshot) -> PageSnapshot:
+        state = snapshot.remote_state or read_rank_state(snapshot.pid, snapshot.pid_start, snapshot.tp_worker_pids)
         compiles = state is layout.ProcessState.COMPILING and snapshot.phase.serving
         return replace(snapshot, process=state, phase=Phase.COMPILING if compiles else snapshot.phase)
 
@@ -103,7 +115,7 @@ class PageReader:
             raise PageInvalid(f"heartbeat page {self.path}: {found.st_size} bytes instead of {PAGE_BYTES}")
 
     def _check_header(self) -> None:
-        words = WORDS.unpack(self._header.ljust(USED_BYTES, b"\0"))
+        words = PAGE_STRUCT.unpack(self._header.ljust(USED_BYTES, b"\0"))
         if words[0] != layout.MAGIC:
             raise PageInvalid(f"heartbeat page {self.path}: no heartbeat page (magic {words[0]:#018x})")
         if words[1] != layout.VERSION:
@@ -114,14 +126,14 @@ class PageReader:
         if words[2] != PAGE_BYTES or words[layout.GRANULARITY] not in tuple(Granularity):
             raise PageCorrupt(f"heartbeat page {self.path}: impossible header")
 
-    def _parse(self, page: bytes, torn: bool) -> Snapshot:
+    def _parse(self, page: bytes, torn: bool) -> PageSnapshot:
         if page[:HEADER_BYTES] != self._header:
             raise PageCorrupt(f"heartbeat page {self.path}: its header changed")
-        words = WORDS.unpack(page)
+        words = PAGE_STRUCT.unpack(page)
         if words[layout.PHASE] not in tuple(Phase):
             raise PageCorrupt(f"heartbeat page {self.path}: unknown phase {words[layout.PHASE]}")
         entered, completed = words[layout.ENTERED : layout.COMPLETED], words[layout.COMPLETED : layout.WORKED]
-        return Snapshot(
+        return PageSnapshot(
             rank=words[layout.RANK],
             incarnation=words[layout.INCARNATION],
             pid=words[layout.PID],
@@ -145,6 +157,8 @@ class PageReader:
             async_error=words[layout.ASYNC_ERROR],
             async_error_ns=words[layout.ASYNC_ERROR_AT],
             torn=torn,
-            followers=tuple(filter(None, words[layout.FOLLOWERS :])),
-            elsewhere=None if not (state := words[layout.STATE_ELSEWHERE]) else STATES[(state - 1) % len(STATES)],
+            tp_worker_pids=tuple(filter(None, words[layout.TP_WORKER_PIDS :])),
+            remote_state=None
+            if not (state := words[layout.REMOTE_STATE])
+            else PROCESS_STATES[(state - 1) % len(PROCESS_STATES)],
         )

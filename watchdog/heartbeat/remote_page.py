@@ -11,25 +11,25 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from watchdog.heartbeat import layout
-from watchdog.heartbeat.layout import PAGE_BYTES, STATES, USED_BYTES, WORDS, ProcessState
-from watchdog.heartbeat.page import page_path
-from watchdog.heartbeat.process import compiles, rank_state
+from watchdog.heartbeat.layout import PAGE_BYTES, PAGE_STRUCT, PROCESS_STATES, USED_BYTES, ProcessState
+from watchdog.heartbeat.process_state import is_compiling, read_rank_state
+from watchdog.heartbeat.writer import page_path
 
 
-def read_page(runtime_dir: Path, incarnation: int, followers: Iterable[int] = ()) -> bytes:
+def export_page(runtime_dir: Path, incarnation: int, tp_worker_pids: Iterable[int] = ()) -> bytes:
     """The words of a page on this host, with the state of its process. Raises OSError when it is not there.
 
     `followers`: its other processes, which the page names only once the rank has started.
     """
-    words = _words_of(runtime_dir, incarnation)
-    state = rank_state(words[layout.PID], words[layout.PID_START], filter(None, words[layout.FOLLOWERS :]))
-    if state is ProcessState.RUNNING and not words[layout.FOLLOWERS] and any(map(compiles, followers)):
+    words = _read_words(runtime_dir, incarnation)
+    state = read_rank_state(words[layout.PID], words[layout.PID_START], filter(None, words[layout.TP_WORKER_PIDS :]))
+    if state is ProcessState.RUNNING and not words[layout.TP_WORKER_PIDS] and any(map(is_compiling, tp_worker_pids)):
         state = ProcessState.COMPILING
-    words[layout.STATE_ELSEWHERE] = 1 + STATES.index(state)
-    return WORDS.pack(*words)
+    words[layout.REMOTE_STATE] = 1 + PROCESS_STATES.index(state)
+    return PAGE_STRUCT.pack(*words)
 
 
-def write_copy(runtime_dir: Path, incarnation: int, words: bytes) -> None:
+def write_page_copy(runtime_dir: Path, incarnation: int, words: bytes) -> None:
     """Raises OSError; and ValueError for what is no page."""
     if len(words) != USED_BYTES:
         raise ValueError(f"{len(words)} bytes are no heartbeat page")
@@ -37,41 +37,41 @@ def write_copy(runtime_dir: Path, incarnation: int, words: bytes) -> None:
     try:
         fd = os.open(path, os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
     except FileNotFoundError:
-        return _create(path, words)
+        return _create_copy(path, words)
     try:
         os.pwrite(fd, words, 0)
     finally:
         os.close(fd)
 
 
-def mark_unheard(runtime_dir: Path, incarnation: int) -> None:
+def mark_unreachable(runtime_dir: Path, incarnation: int) -> None:
     """Until the next copy is written. Raises OSError when there is none."""
-    words = _words_of(runtime_dir, incarnation)
-    words[layout.STATE_ELSEWHERE] = 1 + STATES.index(ProcessState.UNHEARD)
-    write_copy(runtime_dir, incarnation, WORDS.pack(*words))
+    words = _read_words(runtime_dir, incarnation)
+    words[layout.REMOTE_STATE] = 1 + PROCESS_STATES.index(ProcessState.UNREACHABLE)
+    write_page_copy(runtime_dir, incarnation, PAGE_STRUCT.pack(*words))
 
 
-def withdraw_copy(runtime_dir: Path, incarnation: int) -> None:
+def remove_page_copy(runtime_dir: Path, incarnation: int) -> None:
     """Emptied first: a reader that has it open would go on with it. Raises OSError when there is none."""
     path = page_path(runtime_dir, incarnation)
     os.close(os.open(path, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC))
     path.unlink()
 
 
-def says_compiling(words: bytes) -> bool:
-    """Whether a compiler held up the rank when `read_page` read this."""
-    return bool(WORDS.unpack(words)[layout.STATE_ELSEWHERE] == 1 + STATES.index(ProcessState.COMPILING))
+def page_shows_compiling(words: bytes) -> bool:
+    """Whether a compiler held up the rank when `export_page` read this."""
+    return bool(PAGE_STRUCT.unpack(words)[layout.REMOTE_STATE] == 1 + PROCESS_STATES.index(ProcessState.COMPILING))
 
 
-def _words_of(runtime_dir: Path, incarnation: int) -> list[int]:
+def _read_words(runtime_dir: Path, incarnation: int) -> list[int]:
     with open(page_path(runtime_dir, incarnation), "rb", buffering=0) as page:
         words = page.read(USED_BYTES)
     if len(words) != USED_BYTES:
         raise OSError(f"heartbeat page {page.name}: cut short to {len(words)} bytes")
-    return list(WORDS.unpack(words))
+    return list(PAGE_STRUCT.unpack(words))
 
 
-def _create(path: Path, words: bytes) -> None:
+def _create_copy(path: Path, words: bytes) -> None:
     """Under its final name once it is whole."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
     unfinished = path.with_suffix(".copy")

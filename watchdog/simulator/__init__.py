@@ -8,11 +8,18 @@ Nothing here loads that library into the calling process: vLLM would take a proc
 What the driver answers to which fault is in `native/state.h`, with the layout of the state file.
 """
 
-from watchdog.simulator.errors import BuildError, NoState, NotBuilt, SimulatorError, UnknownGpu
-from watchdog.simulator.layout import MAX_GPUS, NVLINKS, Feature
-from watchdog.simulator.library import build_libraries, library_dir
+from watchdog.simulator.library import (
+    BuildError,
+    NoState,
+    NotBuilt,
+    SimulatorError,
+    UnknownGpu,
+    build_libraries,
+    library_dir,
+)
 from watchdog.simulator.records import GpuState, Throttle
 from watchdog.simulator.simulator import UNKNOWN_ERROR, Simulator, create, driver_environment
+from watchdog.simulator.state_file import MAX_GPUS, NVLINKS, Feature
 
 __all__ = [
     "MAX_GPUS",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 from watchdog.simulator import library
-from watchdog.simulator.errors import BuildError
+from watchdog.simulator.library import BuildError
 
 
 def main() -> int:

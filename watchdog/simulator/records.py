@@ -7,11 +7,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from watchdog.gpu_names import find_gpu
-from watchdog.simulator.errors import UnknownGpu
-from watchdog.simulator.layout import LOST_LISTED, GpuRecord
+from watchdog.gpu_names import resolve_gpu_uuid
+from watchdog.simulator.library import UnknownGpu
+from watchdog.simulator.state_file import LOST_LISTED, GpuRecord
 
-NAME = b"Elastic Simulated GPU"
+GPU_NAME = b"Elastic Simulated GPU"
 MEMORY_BYTES = 80 << 30
 MEMORY_USED_BYTES = 1 << 30
 TEMPERATURE_C = 45
@@ -64,11 +64,11 @@ def new_uuid() -> bytes:
     return f"GPU-{uuid.uuid4()}".encode()
 
 
-def make_healthy(record: GpuRecord) -> None:
+def reset_to_healthy(record: GpuRecord) -> None:
     """Clear all faults and counters; identity, links and unsupported features stay."""
     fresh = GpuRecord(
         uuid=record.uuid,
-        name=record.name or NAME,
+        name=record.name or GPU_NAME,
         generation=record.generation,
         spare=record.spare,
         unsupported=record.unsupported,
@@ -89,7 +89,7 @@ def make_healthy(record: GpuRecord) -> None:
         setattr(record, name, getattr(fresh, name))
 
 
-def find(records: Sequence[GpuRecord], gpu: int | str) -> int:
+def find_gpu_index(records: Sequence[GpuRecord], gpu: int | str) -> int:
     """The index of a GPU named by index (also as text), UUID or the beginning of one. Raises UnknownGpu."""
     text = str(gpu)
     if text.isascii() and text.isdigit():
@@ -98,12 +98,12 @@ def find(records: Sequence[GpuRecord], gpu: int | str) -> int:
         raise UnknownGpu(f"no simulated GPU {text}: the indices are 0 to {len(records) - 1}")
     uuids = [record.uuid.decode() for record in records]
     try:
-        return uuids.index(find_gpu(text, uuids))
+        return uuids.index(resolve_gpu_uuid(text, uuids))
     except LookupError as error:
         raise UnknownGpu(f"{error}; or give an index from 0 to {len(records) - 1}") from None
 
 
-def describe(index: int, record: GpuRecord, now_ns: int) -> GpuState:
+def to_gpu_state(index: int, record: GpuRecord, now_ns: int) -> GpuState:
     """What `list` shows of one GPU at `now_ns` of the monotonic clock."""
     return GpuState(
         index=index,
@@ -113,7 +113,7 @@ def describe(index: int, record: GpuRecord, now_ns: int) -> GpuState:
         lost=is_lost(record, now_ns),
         temperature_c=record.temperature_c,
         recovery_action=record.recovery_action,
-        faults=tuple(faults(record)),
+        faults=tuple(list_faults(record)),
     )
 
 
@@ -124,7 +124,7 @@ def is_lost(record: GpuRecord, now_ns: int) -> bool:
     return int((now_ns - record.flap_start_ns) // (record.flap_period_ns // 2)) % 2 == 0
 
 
-def faults(record: GpuRecord) -> list[str]:
+def list_faults(record: GpuRecord) -> list[str]:
     """The faults in a record, one short text each."""
     found = []
     if record.lost:

@@ -16,20 +16,20 @@ from starlette.routing import BaseRoute
 from elastic_daemon import patches
 
 
-class DisklessRoute(APIRoute):
+class NoSourceLookupRoute(APIRoute):
     """The `route_class` of a router."""
 
     def __init__(self, path: str, endpoint: Callable[..., Any], **options: Any) -> None:
-        super().__init__(path, _without_source(endpoint), **options)
+        super().__init__(path, _hide_source(endpoint), **options)
 
 
-def make_diskless(routes: Iterable[BaseRoute]) -> None:
+def disable_source_lookup(routes: Iterable[BaseRoute]) -> None:
     """For routes that others have made."""
     for route in routes:
         if isinstance(route, APIRoute):
-            patches.apply("http.no_source_lookup", route.dependant, call=_without_source(route.endpoint))
+            patches.apply("http.no_source_lookup", route.dependant, call=_hide_source(route.endpoint))
 
 
-def _without_source(endpoint: Callable[..., Any]) -> Callable[..., Any]:
+def _hide_source(endpoint: Callable[..., Any]) -> Callable[..., Any]:
     """`inspect` knows no file of a `partial`, so FastAPI does without."""
     return update_wrapper(partial(endpoint), endpoint)

@@ -22,29 +22,29 @@ log = structlog.get_logger(__name__)
 
 MAX_STREAMS = 64
 
-HEADERS = [
+SSE_HEADERS = [
     (b"content-type", b"text/event-stream; charset=utf-8"),
     (b"cache-control", b"no-store"),
     (b"x-accel-buffering", b"no"),
 ]
 
-BURST = 32
+MAX_BURST_EVENTS = 32
 """Events that are written before others get their turn."""
 
 
 @dataclass(frozen=True)
-class Patience:
+class StreamTimeouts:
     """`heartbeat_s`: the longest silence. `send_s`: how long a reader may take nothing."""
 
     heartbeat_s: float = 15.0
     send_s: float = 20.0
 
 
-class TooSlow(Exception):
+class SlowReaderError(Exception):
     """A reader that is cut off. The message says why."""
 
 
-class Source(Protocol):
+class EventSource(Protocol):
     """Where events are recorded, and readers counted."""
 
     events: EventLog
@@ -54,9 +54,9 @@ class Source(Protocol):
 class EventStreams:
     """All readers of one log. It asks `source` for nothing before the first reader comes."""
 
-    def __init__(self, source: Source, patience: Patience | None = None) -> None:
+    def __init__(self, source: EventSource, timeouts: StreamTimeouts | None = None) -> None:
         self._source = source
-        self._patience = patience or Patience()
+        self._timeouts = timeouts or StreamTimeouts()
         self._readers = 0
 
     @property
@@ -68,55 +68,55 @@ class EventStreams:
         return EventStream(self, since)
 
     async def serve(self, since: int, receive: Receive, send: Send) -> None:
-        self._count(+1)
+        self._add_readers(+1)
         writing = asyncio.ensure_future(self._write(since, send))
-        leaving = asyncio.ensure_future(_until_gone(receive))
+        leaving = asyncio.ensure_future(_wait_for_disconnect(receive))
         try:
             await asyncio.wait({writing, leaving}, return_when=asyncio.FIRST_COMPLETED)
             if writing.done():
                 writing.result()
-        except TooSlow as error:
-            self._source.metrics.event_stream_dropped()
+        except SlowReaderError as error:
+            self._source.metrics.record_stream_dropped()
             log.warning("event_stream_dropped", reason=str(error))
         finally:
-            self._count(-1)
+            self._add_readers(-1)
             for task in (writing, leaving):
                 task.cancel()
             await asyncio.gather(writing, leaving, return_exceptions=True)
 
-    def _count(self, change: int) -> None:
+    def _add_readers(self, change: int) -> None:
         self._readers += change
-        self._source.metrics.event_streams(self._readers)
+        self._source.metrics.set_event_streams(self._readers)
 
     async def _write(self, since: int, send: Send) -> None:
-        await send({"type": "http.response.start", "status": 200, "headers": HEADERS})
+        await send({"type": "http.response.start", "status": 200, "headers": SSE_HEADERS})
         events = self._source.events
-        at = since if since <= events.newest else 0
-        if at < events.oldest - 1:
-            await self._send(send, f": events {at + 1} to {events.oldest - 1} are no longer kept\n\n")
-            at = events.oldest - 1
+        at = since if since <= events.newest_id else 0
+        if at < events.oldest_id - 1:
+            await self._send(send, f": events {at + 1} to {events.oldest_id - 1} are no longer kept\n\n")
+            at = events.oldest_id - 1
         while True:
             for number, event in enumerate(events.after(at)):
                 await self._send(send, _encode(event))
                 at = event.id
-                if number % BURST == BURST - 1:
+                if number % MAX_BURST_EVENTS == MAX_BURST_EVENTS - 1:
                     await asyncio.sleep(0)
-                if at < events.oldest - 1:
-                    raise TooSlow(f"it has got event {at}, and the first one kept is {events.oldest}")
-            if events.ended:
+                if at < events.oldest_id - 1:
+                    raise SlowReaderError(f"it has got event {at}, and the first one kept is {events.oldest_id}")
+            if events.closed:
                 return await send({"type": "http.response.body", "body": b""})
             try:
-                async with asyncio.timeout(self._patience.heartbeat_s):
-                    await events.news(at)
+                async with asyncio.timeout(self._timeouts.heartbeat_s):
+                    await events.wait_for_event(at)
             except TimeoutError:
                 await self._send(send, ": still here\n\n")
 
     async def _send(self, send: Send, text: str) -> None:
         try:
-            async with asyncio.timeout(self._patience.send_s):
+            async with asyncio.timeout(self._timeouts.send_s):
                 await send({"type": "http.response.body", "body": text.encode(), "more_body": True})
         except TimeoutError as error:
-            raise TooSlow(f"it has taken nothing for {self._patience.send_s:g} s") from error
+            raise SlowReaderError(f"it has taken nothing for {self._timeouts.send_s:g} s") from error
 
 
 class EventStream(Response):
@@ -129,7 +129,7 @@ class EventStream(Response):
         await self._streams.serve(self._since, receive, send)
 
 
-async def _until_gone(receive: Receive) -> None:
+async def _wait_for_disconnect(receive: Receive) -> None:
     while (await receive())["type"] != "http.disconnect":
         pass
 

@@ -11,10 +11,10 @@ from fastapi.openapi.utils import get_openapi
 from pydantic import BaseModel
 
 from elastic_daemon import __version__
-from elastic_daemon.api.control_paths import is_order, needs_admin
-from elastic_daemon.api.routes.order_bodies import AutomationBody, OrderBody, ScaleBody
+from elastic_daemon.api.paths import is_mutating_request, needs_admin
+from elastic_daemon.api.routes.request_bodies import AutomationBody, OrderBody, ScaleBody
 
-BODIES: Mapping[str, type[BaseModel]] = {
+REQUEST_BODIES: Mapping[str, type[BaseModel]] = {
     "/scale_elastic_ep": ScaleBody,
     "/ranks/{rank}/exclude": OrderBody,
     "/ranks/{rank}/drain": OrderBody,
@@ -23,7 +23,7 @@ BODIES: Mapping[str, type[BaseModel]] = {
 }
 """Of POST. An empty body is an empty object."""
 
-ERROR = {
+ERROR_SCHEMA = {
     "type": "object",
     "required": ["error"],
     "properties": {
@@ -41,7 +41,7 @@ ERROR = {
 }
 
 READ_ERRORS = {"401": "a key is required", "403": "this key or address is not enough", "503": "cannot be told now"}
-ORDER_ERRORS = {
+OPERATION_ERRORS = {
     **READ_ERRORS,
     "400": "the order makes no sense",
     "404": "nothing of this name",
@@ -52,10 +52,10 @@ ORDER_ERRORS = {
     "500": "the operation failed, and is undone",
 }
 
-SECURITY = {"key": {"type": "http", "scheme": "bearer", "description": "an API key; for orders the admin key"}}
+SECURITY_SCHEMES = {"key": {"type": "http", "scheme": "bearer", "description": "an API key; for orders the admin key"}}
 
 
-def control_document(app: FastAPI) -> dict[str, Any]:
+def build_control_openapi(app: FastAPI) -> dict[str, Any]:
     """Of all routes of `app` that have a path of their own."""
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", UserWarning)  # GET and HEAD of a probe share their name
@@ -64,27 +64,27 @@ def control_document(app: FastAPI) -> dict[str, Any]:
         for probes in ("head", "options"):
             methods.pop(probes, None)
         for method, operation in methods.items():
-            _complete(operation, method.upper(), path)
+            _annotate_operation(operation, method.upper(), path)
     components = document.setdefault("components", {})
-    components.setdefault("schemas", {})["Error"] = ERROR
-    components["securitySchemes"] = SECURITY
+    components.setdefault("schemas", {})["Error"] = ERROR_SCHEMA
+    components["securitySchemes"] = SECURITY_SCHEMES
     return document
 
 
-def _complete(operation: dict[str, Any], method: str, path: str) -> None:
-    order = is_order(method, path.replace("{", "").replace("}", ""))
-    if method == "POST" and path in BODIES:
-        schema = BODIES[path].model_json_schema()
+def _annotate_operation(operation: dict[str, Any], method: str, path: str) -> None:
+    order = is_mutating_request(method, path.replace("{", "").replace("}", ""))
+    if method == "POST" and path in REQUEST_BODIES:
+        schema = REQUEST_BODIES[path].model_json_schema()
         operation["requestBody"] = {"content": {"application/json": {"schema": schema}}}
     reference = {"application/json": {"schema": {"$ref": "#/components/schemas/Error"}}}
-    for code, meaning in (ORDER_ERRORS if order else READ_ERRORS).items():
+    for code, meaning in (OPERATION_ERRORS if order else READ_ERRORS).items():
         operation["responses"].setdefault(code, {"description": meaning, "content": reference})
     operation["security"] = [{"key": []}] if needs_admin(method, path) else [{}, {"key": []}]
 
 
-def merged(own: dict[str, Any], control: dict[str, Any]) -> dict[str, Any]:
+def merge_openapi(base: dict[str, Any], control: dict[str, Any]) -> dict[str, Any]:
     """vLLM's document with the control routes in it. What both have is the control routes'."""
-    components = dict(own.get("components", {}))
+    components = dict(base.get("components", {}))
     for kind, entries in control["components"].items():
         components[kind] = {**components.get(kind, {}), **entries}
-    return {**own, "paths": {**own["paths"], **control["paths"]}, "components": components}
+    return {**base, "paths": {**base["paths"], **control["paths"]}, "components": components}

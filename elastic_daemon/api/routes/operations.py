@@ -9,17 +9,17 @@ import asyncio
 import secrets
 from collections.abc import Callable
 
-from elastic_daemon.api.routes.order_bodies import MAX_TIMEOUT_S
+from elastic_daemon.api.routes.request_bodies import MAX_TIMEOUT_S
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.errors import OrderUnanswered
+from elastic_daemon.errors import OperationUnavailable
 
-KEPT = 256
+MAX_REPORTS = 256
 """Reports that are remembered."""
 
-FIRST_REPORT_S = 5.0
+FIRST_REPORT_TIMEOUT_S = 5.0
 """How long the first report may take. It comes while the controller is told, unless there is none."""
 
-GRACE_S = 30.0
+ROLLBACK_GRACE_S = 30.0
 """Beyond an order's own deadline: what was begun has to be undone first."""
 
 HTTP_STATUS = {
@@ -31,47 +31,49 @@ HTTP_STATUS = {
     p.OperationState.ROLLED_BACK: 500,
 }
 
-Order = p.ScaleOrder | p.RankOrder
+OperationRequest = p.ScaleCommand | p.RankCommand
 
 
-def new_id() -> str:
+def new_operation_id() -> str:
     """Of an operation: short, unique, and no path of its own."""
     return f"op-{secrets.token_hex(4)}"
 
 
-class OperationDesk:
+class OperationTracker:
     """`tell` hands an event to the controller, which calls `changed` back, at the latest when the loop next turns."""
 
-    def __init__(self, tell: Callable[[p.Event], None]) -> None:
-        self._tell = tell
+    def __init__(self, dispatch: Callable[[p.Event], None]) -> None:
+        self._dispatch = dispatch
         self._reports: dict[str, p.OperationReport] = {}
-        self._news = asyncio.Event()
-        self._closed: str | None = None
+        self._updated = asyncio.Event()
+        self._close_reason: str | None = None
 
-    async def submit(self, order: Order, wait: bool) -> p.OperationReport:
+    async def submit(self, request: OperationRequest, wait: bool) -> p.OperationReport:
         """Give an order. Returns its first report, or with `wait` the one that it ends with.
 
-        With `wait` that may still be a running one, `GRACE_S` after the order's deadline.
+        With `wait` that may still be a running one, `ROLLBACK_GRACE_S` after the order's deadline.
 
         Raises:
             OrderUnanswered: the daemon stops, or does not take orders.
         """
-        if self._closed is not None:
-            raise OrderUnanswered(self._closed)
-        self._tell(order)
-        first = await self._report(order.operation, FIRST_REPORT_S, lambda report: True)
+        if self._close_reason is not None:
+            raise OperationUnavailable(self._close_reason)
+        self._dispatch(request)
+        first = await self._wait_for_report(request.operation, FIRST_REPORT_TIMEOUT_S, lambda report: True)
         if first is None:
-            raise OrderUnanswered(f"the controller has not taken the order within {FIRST_REPORT_S:g} s")
+            raise OperationUnavailable(f"the controller has not taken the order within {FIRST_REPORT_TIMEOUT_S:g} s")
         if not wait or first.state.ended:
             return first
-        timeout_s = MAX_TIMEOUT_S if isinstance(order, p.ScaleOrder) and order.patient else order.timeout_s
-        ended = await self._report(order.operation, timeout_s + GRACE_S, lambda report: report.state.ended)
-        return ended or self._reports[order.operation]
+        timeout_s = MAX_TIMEOUT_S if isinstance(request, p.ScaleCommand) and request.patient else request.timeout_s
+        ended = await self._wait_for_report(
+            request.operation, timeout_s + ROLLBACK_GRACE_S, lambda report: report.state.ended
+        )
+        return ended or self._reports[request.operation]
 
-    def changed(self, report: p.OperationReport) -> None:
+    def update(self, report: p.OperationReport) -> None:
         self._reports[report.operation] = report
-        self._forget()
-        self._wake()
+        self._evict_old_reports()
+        self._notify_waiters()
 
     def get(self, operation: str) -> p.OperationReport | None:
         return self._reports.get(operation)
@@ -81,37 +83,37 @@ class OperationDesk:
         return tuple(self._reports.values())
 
     @property
-    def busy(self) -> bool:
+    def is_busy(self) -> bool:
         return any(not report.state.ended for report in self._reports.values())
 
     def close(self, reason: str) -> None:
         """Take no more orders, and let nobody wait any longer."""
-        self._closed = reason
-        self._wake()
+        self._close_reason = reason
+        self._notify_waiters()
 
-    def _wake(self) -> None:
-        self._news.set()
-        self._news = asyncio.Event()
+    def _notify_waiters(self) -> None:
+        self._updated.set()
+        self._updated = asyncio.Event()
 
-    def _forget(self) -> None:
+    def _evict_old_reports(self) -> None:
         """The oldest go first, but none that runs."""
         ended = [operation for operation, report in self._reports.items() if report.state.ended]
-        for operation in ended[: max(0, len(self._reports) - KEPT)]:
+        for operation in ended[: max(0, len(self._reports) - MAX_REPORTS)]:
             del self._reports[operation]
 
-    async def _report(
-        self, operation: str, timeout_s: float, enough: Callable[[p.OperationReport], bool]
+    async def _wait_for_report(
+        self, operation: str, timeout_s: float, predicate: Callable[[p.OperationReport], bool]
     ) -> p.OperationReport | None:
         """The first report that is `enough`; None: not within `timeout_s`. Raises OrderUnanswered once closed."""
         try:
             async with asyncio.timeout(timeout_s):
                 while True:
-                    news = self._news
+                    news = self._updated
                     report = self._reports.get(operation)
-                    if report is not None and enough(report):
+                    if report is not None and predicate(report):
                         return report
-                    if self._closed is not None:
-                        raise OrderUnanswered(f"{self._closed}; operation {operation} was under way")
+                    if self._close_reason is not None:
+                        raise OperationUnavailable(f"{self._close_reason}; operation {operation} was under way")
                     await news.wait()
         except TimeoutError:
             return None

@@ -23,27 +23,27 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from elastic_daemon.cli.client import Target
+from elastic_daemon.cli.client import DaemonEndpoint
 from elastic_daemon.cli.drill.load import stream_client
-from elastic_daemon.cli.drill.report import Delay, Spread, StreamResult, Strike
+from elastic_daemon.cli.drill.report import KillReport, Percentiles, SchedulingDelay, StreamResult
 from elastic_daemon.errors import ConfigError, DaemonUnreachable, StartError
-from watchdog import linux
-from watchdog.parent import die_with_parent
+from watchdog.system import linux
+from watchdog.system.linux import die_with_parent
 
 READY_TIMEOUT_S = 300.0
 STOP_TIMEOUT_S = 20.0
-POLL_S = 0.25
-LOG_TAIL = 3000
+POLL_INTERVAL_S = 0.25
+LOG_TAIL_CHARS = 3000
 
 
-class Display:
+class ProgressDisplay:
     """Progress on standard error: one live line on a terminal, one line per phase elsewhere."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
         self._live = Live(console=console, auto_refresh=False, transient=True) if console.is_terminal else None
 
-    def __enter__(self) -> Display:
+    def __enter__(self) -> ProgressDisplay:
         if self._live is not None:
             self._live.start()
         return self
@@ -61,30 +61,30 @@ class Display:
 
 
 @dataclass(frozen=True)
-class Moment:
+class KillTrigger:
     """When to strike: so many seconds into the run, or once so large a share of all tokens has arrived."""
 
     seconds: float | None = None
-    share: float | None = None
+    fraction: float | None = None
 
     @classmethod
-    def parse(cls, text: str) -> Moment:
+    def parse(cls, text: str) -> KillTrigger:
         """`2.5` or `2.5s` are seconds, `0.4` (below 1) and `40%` a share. Raises ConfigError."""
         try:
             if text.endswith("s"):
                 moment = cls(seconds=float(text.removesuffix("s")))
             elif text.endswith("%"):
-                moment = cls(share=float(text.removesuffix("%")) / 100)
+                moment = cls(fraction=float(text.removesuffix("%")) / 100)
             else:
-                moment = cls(share=float(text)) if float(text) < 1 else cls(seconds=float(text))
+                moment = cls(fraction=float(text)) if float(text) < 1 else cls(seconds=float(text))
         except ValueError as error:
             raise ConfigError(f"--at: expected seconds or a share of the run (2s, 0.4, 40%), got {text}") from error
-        if not (0 <= (moment.seconds or 0) < float("inf") and 0 <= (moment.share or 0) < 1):
+        if not (0 <= (moment.seconds or 0) < float("inf") and 0 <= (moment.fraction or 0) < 1):
             raise ConfigError(f"--at: {text} does not lie in the run")
         return moment
 
 
-class Victim:
+class RankProcesses:
     """The processes of one rank, held by pidfd so that no other process can be hit by mistake."""
 
     def __init__(self, rank: int, pids: Sequence[int]) -> None:
@@ -108,12 +108,12 @@ class Victim:
             raise ConfigError(f"rank {rank} has no process to kill")
 
     def kill(self) -> None:
-        self.send(signal.SIGKILL)
+        self.send_signal(signal.SIGKILL)
 
-    def send(self, number: signal.Signals) -> None:
+    def send_signal(self, signum: signal.Signals) -> None:
         for fd in self._fds:
             with contextlib.suppress(ProcessLookupError):
-                linux.pidfd_send_signal(fd, number)
+                linux.pidfd_send_signal(fd, signum)
 
     def close(self) -> None:
         while self._fds:
@@ -121,74 +121,74 @@ class Victim:
 
 
 @contextlib.contextmanager
-def victims_of(health: dict[str, Any], ranks: Sequence[int]) -> Iterator[list[Victim]]:
+def open_rank_processes(health: dict[str, Any], ranks: Sequence[int]) -> Iterator[list[RankProcesses]]:
     with contextlib.ExitStack() as stack:
         victims = []
         for row in health["ranks"]:
             if row["rank"] in ranks:
-                victims.append(Victim(row["rank"], row["pids"]))
+                victims.append(RankProcesses(row["rank"], row["pids"]))
                 stack.callback(victims[-1].close)
         yield victims
 
 
-class Fault:
+class FaultInjector:
     """Kills once, when its moment in the run has come."""
 
-    def __init__(self, victims: Sequence[Victim], moment: Moment, all_tokens: int) -> None:
+    def __init__(self, victims: Sequence[RankProcesses], trigger: KillTrigger, total_tokens: int) -> None:
         self.victims = victims
-        self.seen = 0
-        self.at: float | None = None
+        self.tokens_seen = 0
+        self.killed_at: float | None = None
         self.wall_time = 0.0
-        self._moment = moment
-        self._threshold = None if moment.share is None else max(1, round(moment.share * all_tokens))
+        self._trigger = trigger
+        self._threshold = None if trigger.fraction is None else max(1, round(trigger.fraction * total_tokens))
         self._timer: asyncio.TimerHandle | None = None
 
-    def run_begins(self) -> None:
-        if self._moment.seconds is not None:
-            self._timer = asyncio.get_running_loop().call_later(self._moment.seconds, self._strike)
+    def on_run_start(self) -> None:
+        if self._trigger.seconds is not None:
+            self._timer = asyncio.get_running_loop().call_later(self._trigger.seconds, self._kill)
 
-    def run_ended(self) -> None:
+    def on_run_end(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 
-    def token(self, count: int) -> None:
-        if self.at is None:
-            self.seen += count
-            if self._threshold is not None and self.seen >= self._threshold:
-                self._strike()
+    def on_tokens(self, count: int) -> None:
+        if self.killed_at is None:
+            self.tokens_seen += count
+            if self._threshold is not None and self.tokens_seen >= self._threshold:
+                self._kill()
 
-    def _strike(self) -> None:
-        self.wall_time, self.at = time.time(), time.monotonic()
+    def _kill(self) -> None:
+        self.wall_time, self.killed_at = time.time(), time.monotonic()
         for victim in self.victims:
             victim.kill()
 
     def report(
-        self, streams: Sequence[StreamResult], delays: Sequence[Delay], events: Sequence[dict[str, Any]]
-    ) -> Strike | None:
+        self, streams: Sequence[StreamResult], delays: Sequence[SchedulingDelay], events: Sequence[dict[str, Any]]
+    ) -> KillReport | None:
         """What came of it. `events`: those of the daemon since before the run."""
-        if self.at is None:
+        if self.killed_at is None:
             return None
-        at = self.at
+        at = self.killed_at
         hit = [stream for stream in streams if stream.ended > at]
         since = [event for event in events if event["event"] == "rank_excluded" and event["time"] >= self.wall_time]
         excluded = {event["rank"]: event["time"] for event in reversed(since)}  # the first time of each
         noticed = [excluded[victim.rank] for victim in self.victims if victim.rank in excluded]
-        return Strike(
+        return KillReport(
             ranks=tuple(victim.rank for victim in self.victims),
             pids=tuple(victim.pids[0] for victim in self.victims),
             at_s=at - min(stream.started for stream in streams),
-            tokens=self.seen,
+            tokens=self.tokens_seen,
             streams=len(hit),
             detection_s=max(noticed) - self.wall_time if len(noticed) == len(self.victims) else None,
-            gaps=Spread.of([stream.longest_gap(at) for stream in hit]),
-            delays=Spread.of([delay.seconds for delay in delays if delay.at > at]),
+            gaps=Percentiles.from_values([stream.longest_gap(at) for stream in hit]),
+            delays=Percentiles.from_values([delay.seconds for delay in delays if delay.at > at]),
         )
 
 
-class Daemon:
+class DaemonHandle:
     """The daemon under test: `control` is where it is asked, `url` where it serves, `log` its log if it is ours."""
 
-    def __init__(self, control: Target, url: str, process: subprocess.Popen[bytes] | None = None) -> None:
+    def __init__(self, control: DaemonEndpoint, url: str, process: subprocess.Popen[bytes] | None = None) -> None:
         self.control, self.url, self.process = control, url, process
         self.log: Path | None = None
         self.keep_log = False
@@ -202,23 +202,23 @@ class Daemon:
         try:
             return (await self._client.get(self.control.base_url + path)).json()
         except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
-            raise self.control.unreachable(error) from error
+            raise self.control.unreachable_error(error) from error
 
     async def post(self, path: str, body: dict[str, Any], timeout_s: float) -> httpx.Response:
         """The answer to an order. Raises DaemonUnreachable."""
         try:
             return await self._client.post(self.control.base_url + path, json=body, timeout=timeout_s)
         except (httpx.HTTPError, httpx.InvalidURL) as error:
-            raise self.control.unreachable(error) from error
+            raise self.control.unreachable_error(error) from error
 
     async def health(self) -> dict[str, Any]:
-        return self.control.as_health(await self.get("/health"))
+        return self.control.validate_health(await self.get("/health"))
 
     async def events(self, since: int = 0) -> list[dict[str, Any]]:
         events: list[dict[str, Any]] = await self.get(f"/events?since={since}")
         return events
 
-    async def until_ready(self, display: Display, timeout: float) -> dict[str, Any]:
+    async def wait_until_ready(self, display: ProgressDisplay, timeout: float) -> dict[str, Any]:
         """Wait until it serves. Raises StartError when it does not in time, or ends."""
         deadline = time.monotonic() + timeout
         health: dict[str, Any] = {"status": "starting", "reason": ""}
@@ -236,7 +236,7 @@ class Daemon:
                 why = health.get("reason") or "no reason given"
                 raise StartError(f"the daemon is not ready within {timeout:g} s: {health['status']}, {why}")
             display.show(f"{health['status']}: {health.get('doing') or health.get('reason') or 'starting'}")
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     async def find_url(self) -> str:
         """Where it serves, from its own account: an address of this machine, which a certificate need not be for.
@@ -246,7 +246,7 @@ class Daemon:
         """
         url: str | None = (await self.health()).get("url")
         if url is None:
-            raise ConfigError(f"the daemon at {self.control.where} does not tell where it serves; name it with --url")
+            raise ConfigError(f"the daemon at {self.control.address} does not tell where it serves; name it with --url")
         if url.startswith("https:"):
             try:
                 async with stream_client(url, self.control.tls) as client:
@@ -260,38 +260,40 @@ class Daemon:
 
 
 @contextlib.asynccontextmanager
-async def attached_or_started(target: Target, ranks: int | None, display: Display) -> AsyncIterator[Daemon]:
+async def attach_or_start(
+    target: DaemonEndpoint, ranks: int | None, display: ProgressDisplay
+) -> AsyncIterator[DaemonHandle]:
     """The daemon named by --url, the one that lives in the runtime directory, or else one of our own for this drill.
 
     `ranks`: of one of our own; another must be left to its own number.
     """
-    daemon = Daemon(target, target.base_url)
+    daemon = DaemonHandle(target, target.base_url)
     try:
         if target.url is None:
             try:
                 await daemon.health()
             except DaemonUnreachable:
-                async with own_daemon(ranks, display, tls=target.tls) as started:
+                async with start_daemon(ranks, display, tls=target.tls) as started:
                     yield started
                 return
             daemon.url = await daemon.find_url()
         if ranks is not None:
-            raise ConfigError(f"--ranks: is for a daemon that the drill starts, but one runs at {target.where}")
-        display.phase(f"drilling the daemon at {target.where}")
+            raise ConfigError(f"--ranks: is for a daemon that the drill starts, but one runs at {target.address}")
+        display.phase(f"drilling the daemon at {target.address}")
         yield daemon
     finally:
         await daemon.close()
 
 
 @contextlib.asynccontextmanager
-async def own_daemon(
+async def start_daemon(
     ranks: int | None,
-    display: Display,
+    display: ProgressDisplay,
     options: Sequence[str] = (),
     log: Path | None = None,
     ready_timeout: float = READY_TIMEOUT_S,
     tls: ssl.SSLContext | None = None,
-) -> AsyncIterator[Daemon]:
+) -> AsyncIterator[DaemonHandle]:
     """Start a daemon with the settings of the environment, and stop it whatever happens. Raises StartError.
 
     `options`: further arguments of `elastic-daemon serve`. `log`: where its log is to stay. `tls`: how it is
@@ -301,18 +303,18 @@ async def own_daemon(
     home = Path(tempfile.mkdtemp(prefix="elastic-drill-"))
     runtime_dir, log = home / "run", log or home / "daemon.log"
     display.phase("starting a daemon for the drill")
-    process = _start(runtime_dir, log, ranks, options)
-    daemon = Daemon(Target(runtime_dir, tls=tls), "", process)
+    process = _spawn(runtime_dir, log, ranks, options)
+    daemon = DaemonHandle(DaemonEndpoint(runtime_dir, tls=tls), "", process)
     daemon.log = log
     try:
-        await daemon.until_ready(display, ready_timeout)
+        await daemon.wait_until_ready(display, ready_timeout)
         daemon.url = await daemon.find_url()
         yield daemon
     except (StartError, DaemonUnreachable) as error:
-        tail = log.read_text(errors="replace")[-LOG_TAIL:]
+        tail = log.read_text(errors="replace")[-LOG_TAIL_CHARS:]
         raise StartError(f"{error}; the end of its log:\n{tail}") from error
     finally:
-        _stop(process)
+        _terminate(process)
         await daemon.close()
         if daemon.keep_log:
             display.phase(f"the log of the daemon is {log}")
@@ -320,7 +322,7 @@ async def own_daemon(
             shutil.rmtree(home, ignore_errors=True)
 
 
-def _start(runtime_dir: Path, log: Path, ranks: int | None, options: Sequence[str]) -> subprocess.Popen[bytes]:
+def _spawn(runtime_dir: Path, log: Path, ranks: int | None, options: Sequence[str]) -> subprocess.Popen[bytes]:
     command = [sys.executable, "-m", "elastic_daemon.cli", "serve", "--host", "127.0.0.1", "--port", "0"]
     # It does not go on with what the host's own daemon remembers, nor is that one to remember a drill.
     command += ["--runtime-dir", str(runtime_dir), "--state-dir", str(runtime_dir / "state")]
@@ -339,7 +341,7 @@ def _start(runtime_dir: Path, log: Path, ranks: int | None, options: Sequence[st
         )
 
 
-def _stop(process: subprocess.Popen[bytes]) -> None:
+def _terminate(process: subprocess.Popen[bytes]) -> None:
     process.terminate()
     try:
         process.wait(STOP_TIMEOUT_S)

@@ -14,43 +14,45 @@ from typing import Any
 
 import httpx
 
-from elastic_daemon.cli.client_tls import verification
-from elastic_daemon.cli.drill.report import Delay, StreamResult
+from elastic_daemon.cli.client import httpx_verify
+from elastic_daemon.cli.drill.report import SchedulingDelay, StreamResult
 from elastic_daemon.cli.drill.sampling import GREEDY, Sampling
-from elastic_daemon.settings.settings import key_header
+from elastic_daemon.settings.schema import api_key_header
 
 OnToken = Callable[[int, int], None]
 """Called with the number of a stream and how many tokens it has just received."""
 
-SILENCE_TIMEOUT_S = 120.0
+STREAM_IDLE_TIMEOUT_S = 120.0
 """A stream that has been silent for this long counts as lost."""
 
 PROBE_INTERVAL_S = 0.002
 
-UNSURE_LETTERS = 48
+REVERSE_PROMPT_LETTERS = 48
 """Several times as many as in the words that the bundled model has learnt to reverse."""
 
 
-def prompts_for(streams: int) -> list[str]:
+def make_prompts(streams: int) -> list[str]:
     """Tasks of the bundled model with long answers; to any other model they are just prompts."""
-    return [_count(number) for number in range(streams)]
+    return [_count_prompt(number) for number in range(streams)]
 
 
-def prompts_of(samplings: Sequence[Sampling]) -> list[str]:
-    """As `prompts_for`, but where tokens are drawn, tasks that the bundled model is at a loss with.
+def make_sampling_prompts(samplings: Sequence[Sampling]) -> list[str]:
+    """As `make_prompts`, but where tokens are drawn, tasks that the bundled model is at a loss with.
 
     It is so sure of the others that it draws the same whatever the seed.
     """
-    return [(_reverse if sampling.drawn else _count)(number) for number, sampling in enumerate(samplings)]
+    return [
+        (_reverse_prompt if sampling.is_random else _count_prompt)(number) for number, sampling in enumerate(samplings)
+    ]
 
 
-def _count(number: int) -> str:
+def _count_prompt(number: int) -> str:
     step, first = number % 5 + 1, 2 + 7 * number % 90
     return f"count {first} to {min(999, first + step * 174)} by {step} ="
 
 
-def _reverse(number: int) -> str:
-    return f"reverse {''.join(random.Random(number).choices(string.ascii_lowercase, k=UNSURE_LETTERS))} ="
+def _reverse_prompt(number: int) -> str:
+    return f"reverse {''.join(random.Random(number).choices(string.ascii_lowercase, k=REVERSE_PROMPT_LETTERS))} ="
 
 
 async def run_streams(
@@ -81,12 +83,14 @@ def stream_client(url: str, tls: ssl.SSLContext | None = None) -> httpx.AsyncCli
 
     `tls`: what its certificate is checked with; None: with the usual authorities.
     """
-    transport = _Unpooled(httpx.create_ssl_context(verification(url, tls), trust_env=False))
-    timeout = httpx.Timeout(SILENCE_TIMEOUT_S, connect=10)
-    return httpx.AsyncClient(base_url=url, transport=transport, timeout=timeout, trust_env=False, headers=key_header())
+    transport = _UnpooledTransport(httpx.create_ssl_context(httpx_verify(url, tls), trust_env=False))
+    timeout = httpx.Timeout(STREAM_IDLE_TIMEOUT_S, connect=10)
+    return httpx.AsyncClient(
+        base_url=url, transport=transport, timeout=timeout, trust_env=False, headers=api_key_header()
+    )
 
 
-class _Unpooled(httpx.AsyncBaseTransport):
+class _UnpooledTransport(httpx.AsyncBaseTransport):
     """A pool of httpx goes through all its connections whenever a request begins or ends: with thousands of streams
     the clients would measure themselves."""
 
@@ -156,17 +160,17 @@ class _Stream:
             sampling=self._sampling,
         )
 
-    async def _read(self, answer: httpx.Response) -> None:
+    async def _read(self, response: httpx.Response) -> None:
         done = False
-        async for line in answer.aiter_lines():
+        async for line in response.aiter_lines():
             if line == "data: [DONE]":
                 done = True
             elif line.startswith("data: "):
-                self._take(json.loads(line.removeprefix("data: ")))
+                self._on_chunk(json.loads(line.removeprefix("data: ")))
         if not done and self._error is None:
             self._error = "the stream ended without [DONE]"
 
-    def _take(self, chunk: dict[str, Any]) -> None:
+    def _on_chunk(self, chunk: dict[str, Any]) -> None:
         if "error" in chunk:
             self._error = json.dumps(chunk["error"])
             return
@@ -188,16 +192,16 @@ class _Stream:
 
 
 @contextlib.asynccontextmanager
-async def scheduling_probe() -> AsyncIterator[list[Delay]]:
+async def scheduling_probe() -> AsyncIterator[list[SchedulingDelay]]:
     """Meanwhile, collect how late this event loop wakes from short sleeps: what the machine, not the daemon, delays."""
-    delays: list[Delay] = []
+    delays: list[SchedulingDelay] = []
 
     async def measure() -> None:
         while True:
             due = time.monotonic() + PROBE_INTERVAL_S
             await asyncio.sleep(PROBE_INTERVAL_S)
             woken = time.monotonic()
-            delays.append(Delay(woken, woken - due))
+            delays.append(SchedulingDelay(woken, woken - due))
 
     task = asyncio.create_task(measure())
     try:

@@ -11,13 +11,13 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from elastic_daemon.cli.console import describe_recovery
+from elastic_daemon.cli.console import format_recovery
 from elastic_daemon.cli.drill.sampling import GREEDY, Sampling
 
-GONE = "gone"
+STATUS_GONE = "gone"
 """In place of a status of `/health`: the daemon does not answer."""
 
-CLOSE_NATS = 1.0
+NEAR_TIE_NATS = 1.0
 """In bfloat16 the logprob of each of two tokens may be off by half of this, in stock vLLM too: `bench.accuracy`."""
 
 
@@ -82,7 +82,7 @@ class Comparison:
 
 
 @dataclass(frozen=True)
-class Draw:
+class TokenFlip:
     """Between the token that came and the one that was expected. `nats`: how far their logprobs are apart when the
     daemon is asked again; None: one of them is not among the likeliest."""
 
@@ -91,14 +91,14 @@ class Draw:
     nats: float | None
 
 
-def explain(draws: Sequence[Draw]) -> str:
+def explain_token_flips(flips: Sequence[TokenFlip]) -> str:
     """What tokens that changed are a sign of, and what to do; empty without any."""
-    if not draws:
+    if not flips:
         return ""
-    close = [draw.nats for draw in draws if draw.nats is not None and draw.nats <= CLOSE_NATS]
-    if len(close) < len(draws):
+    close = [draw.nats for draw in flips if draw.nats is not None and draw.nats <= NEAR_TIE_NATS]
+    if len(close) < len(flips):
         return (
-            f"in {len(draws) - len(close)} of {len(draws)} streams the token changed in no close draw: keep this "
+            f"in {len(flips) - len(close)} of {len(flips)} streams the token changed in no close draw: keep this "
             "output and the daemon's log, and see what /experts/verify says"
         )
     return (
@@ -107,7 +107,7 @@ def explain(draws: Sequence[Draw]) -> str:
     )
 
 
-def compare(reference: Sequence[StreamResult], disturbed: Sequence[StreamResult]) -> Comparison:
+def compare_runs(reference: Sequence[StreamResult], disturbed: Sequence[StreamResult]) -> Comparison:
     """Compare two runs of the same prompts. Raises ValueError where the prompts are not the same."""
     if [stream.prompt for stream in reference] != [stream.prompt for stream in disturbed]:
         raise ValueError("the two runs are not of the same prompts")
@@ -116,7 +116,7 @@ def compare(reference: Sequence[StreamResult], disturbed: Sequence[StreamResult]
     tokens_equal = usage_right = 0
     for number, (expected, actual) in enumerate(zip(reference, disturbed, strict=True)):
         tokens_equal += (expected.token_ids, expected.text) == (actual.token_ids, actual.text)
-        usage_right += _usage_is_right(expected, actual)
+        usage_right += _is_usage_correct(expected, actual)
         if actual.error is not None:
             lost.append(number)
         else:
@@ -124,7 +124,7 @@ def compare(reference: Sequence[StreamResult], disturbed: Sequence[StreamResult]
     return Comparison(len(reference), tokens_equal, usage_right, tuple(lost), tuple(differences))
 
 
-def _usage_is_right(expected: StreamResult, actual: StreamResult) -> bool:
+def _is_usage_correct(expected: StreamResult, actual: StreamResult) -> bool:
     """As in the reference, and as many tokens as really came."""
     counted = not actual.token_ids or actual.completion_tokens == len(actual.token_ids)
     return counted and actual.completion_tokens is not None and actual.completion_tokens == expected.completion_tokens
@@ -139,7 +139,7 @@ def _differences(number: int, expected: StreamResult, actual: StreamResult) -> l
     elif expected.text != actual.text:
         at = first_difference(expected.text, actual.text)
         found.append(Difference(number, "texts", expected.text[at : at + 20], actual.text[at : at + 20]))
-    if not _usage_is_right(expected, actual):
+    if not _is_usage_correct(expected, actual):
         found.append(Difference(number, "usage counts", expected.completion_tokens, actual.completion_tokens))
     if expected.finish_reason != actual.finish_reason:
         found.append(Difference(number, "finish reasons", expected.finish_reason, actual.finish_reason))
@@ -162,7 +162,7 @@ def percentile(values: Sequence[float], share: float) -> float:
 
 
 @dataclass(frozen=True)
-class Delay:
+class SchedulingDelay:
     """A timer that was `seconds` late, at the monotonic time `at`."""
 
     at: float
@@ -170,36 +170,36 @@ class Delay:
 
 
 @dataclass(frozen=True)
-class Spread:
+class Percentiles:
     count: int
     p50: float
     p99: float
     max: float
 
     @classmethod
-    def of(cls, values: Sequence[float]) -> Spread:
+    def from_values(cls, values: Sequence[float]) -> Percentiles:
         return cls(len(values), percentile(values, 0.5), percentile(values, 0.99), max(values, default=0.0))
 
 
 @dataclass(frozen=True)
-class Run:
+class RunStats:
     """One run of all streams. `gaps`: each stream's longest silence; `delays`: how late the client's timers were."""
 
     seconds: float
     tokens: int
     errors: int
-    gaps: Spread
-    delays: Spread
+    gaps: Percentiles
+    delays: Percentiles
 
     @classmethod
-    def of(cls, streams: Sequence[StreamResult], delays: Sequence[Delay]) -> Run:
+    def from_streams(cls, streams: Sequence[StreamResult], delays: Sequence[SchedulingDelay]) -> RunStats:
         began = min((stream.started for stream in streams), default=0.0)
         return cls(
             seconds=max((stream.ended for stream in streams), default=0.0) - began,
             tokens=sum(stream.tokens for stream in streams),
             errors=sum(stream.error is not None for stream in streams),
-            gaps=Spread.of([stream.longest_gap() for stream in streams]),
-            delays=Spread.of([delay.seconds for delay in delays]),
+            gaps=Percentiles.from_values([stream.longest_gap() for stream in streams]),
+            delays=Percentiles.from_values([delay.seconds for delay in delays]),
         )
 
     def to_json(self) -> dict[str, Any]:
@@ -207,7 +207,7 @@ class Run:
 
 
 @dataclass(frozen=True)
-class Strike:
+class KillReport:
     """The fault. `at_s`, `tokens`: how far the run was; `streams`: how many were running.
 
     `detection_s`: from the signal to the daemon's exclusion of the last victim, None if it excluded not all of them.
@@ -220,8 +220,8 @@ class Strike:
     tokens: int
     streams: int
     detection_s: float | None
-    gaps: Spread
-    delays: Spread
+    gaps: Percentiles
+    delays: Percentiles
 
 
 @dataclass(frozen=True)
@@ -238,12 +238,12 @@ class DrillResult:
     before: Mapping[str, Any]
     after: Mapping[str, Any]
     comparison: Comparison
-    reference: Run
-    disturbed: Run
-    strike: Strike | None
+    reference: RunStats
+    disturbed: RunStats
+    strike: KillReport | None
     recoveries: tuple[Mapping[str, Any], ...]
     stream_errors: Mapping[int, str]
-    draws: tuple[Draw, ...] = ()
+    draws: tuple[TokenFlip, ...] = ()
     rounding_nats: float | None = None
 
     @property
@@ -253,7 +253,7 @@ class DrillResult:
         if self.reference.errors:
             found.append(f"{self.reference.errors} streams failed in the undisturbed run already")
         lost = self.comparison.lost
-        if self.after["status"] == GONE:
+        if self.after["status"] == STATUS_GONE:
             found.append("the daemon does not answer any more")
         elif self.strike is None and not lost:
             found.append("the streams ended before a rank was to be killed: ask for more --tokens, or an earlier --at")
@@ -297,13 +297,13 @@ class DrillResult:
         }
 
 
-def render(result: DrillResult) -> Group:
+def render_result(result: DrillResult) -> Group:
     """The summary that `drill` prints."""
     comparison, streams = result.comparison, result.comparison.streams
     verdict = Text("passed", "bold green") if result.passed else Text("failed", "bold red")
-    lines = [Text("drill ").append_text(verdict).append(f": {_what_happened(result.strike)}")]
+    lines = [Text("drill ").append_text(verdict).append(f": {_format_kill(result.strike)}")]
     lines += [Text(f"  {problem}", "red") for problem in result.problems]
-    if explanation := explain(result.draws):
+    if explanation := explain_token_flips(result.draws):
         lines.append(Text(f"  {explanation}"))
     lines.append(
         Text(
@@ -312,37 +312,37 @@ def render(result: DrillResult) -> Group:
         )
     )
     if result.rounding_nats is not None:
-        lines.append(Text(f"rounding: {_rounding(result.rounding_nats)}"))
-    lines += [Text(f"daemon: {describe_recovery(report)}") for report in result.recoveries]
+        lines.append(Text(f"rounding: {_format_rounding(result.rounding_nats)}"))
+    lines += [Text(f"daemon: {format_recovery(report)}") for report in result.recoveries]
     if result.strike is not None and result.strike.detection_s is not None:
         lines.append(Text(f"detection: {result.strike.detection_s * 1000:.1f} ms from SIGKILL to exclusion"))
-    lines.append(Text(f"daemon now: {_state(result.after)}; seed {result.seed}"))
+    lines.append(Text(f"daemon now: {_format_health(result.after)}; seed {result.seed}"))
     return Group(*lines, _run_table(result))
 
 
-def _rounding(nats: float) -> str:
+def _format_rounding(nats: float) -> str:
     if nats == 0:
         return "tokens that were computed again kept each bit of their logprobs"
     moved = f"tokens that were computed again moved by up to {nats:.2g} nats"
-    if nats > CLOSE_NATS:
+    if nats > NEAR_TIE_NATS:
         return f"{moved}, which is much for rounding: keep this output and the daemon's log"
     return f"{moved}, so a fault may change draws as close"
 
 
-def _state(health: Mapping[str, Any]) -> str:
+def _format_health(health: Mapping[str, Any]) -> str:
     if not (size := health.get("data_parallel_size")):
         return str(health["status"])
     ranks = f"ranks {size['active']}/{size['target']} active"
     return f"{health['status']}, {ranks}, survivable losses {health['survivable_losses']}"
 
 
-def _what_happened(strike: Strike | None) -> str:
-    if strike is None:
+def _format_kill(kill: KillReport | None) -> str:
+    if kill is None:
         return "no rank was killed"
-    ranks = ", ".join(f"{rank} (pid {pid})" for rank, pid in zip(strike.ranks, strike.pids, strict=True))
+    ranks = ", ".join(f"{rank} (pid {pid})" for rank, pid in zip(kill.ranks, kill.pids, strict=True))
     return (
-        f"SIGKILL of rank {ranks} {strike.at_s:.2f} s into the run, "
-        f"after {strike.tokens} tokens, with {strike.streams} streams running"
+        f"SIGKILL of rank {ranks} {kill.at_s:.2f} s into the run, "
+        f"after {kill.tokens} tokens, with {kill.streams} streams running"
     )
 
 
@@ -354,15 +354,15 @@ def _run_table(result: DrillResult) -> Table:
     reference, disturbed, strike = result.reference, result.disturbed, result.strike
     gaps = [reference.gaps, disturbed.gaps, *([strike.gaps] if strike else [])]
     delays = [reference.delays, disturbed.delays, *([strike.delays] if strike else [])]
-    table.add_row("longest gap any client saw, ms", *(_ms(spread.max) for spread in gaps))
-    table.add_row("median of the clients' longest gaps, ms", *(_ms(spread.p50) for spread in gaps))
-    table.add_row("scheduling delay here, worst, ms", *(_ms(spread.max) for spread in delays))
-    table.add_row("scheduling delay here, p99, ms", *(_ms(spread.p99) for spread in delays))
+    table.add_row("longest gap any client saw, ms", *(_format_ms(spread.max) for spread in gaps))
+    table.add_row("median of the clients' longest gaps, ms", *(_format_ms(spread.p50) for spread in gaps))
+    table.add_row("scheduling delay here, worst, ms", *(_format_ms(spread.max) for spread in delays))
+    table.add_row("scheduling delay here, p99, ms", *(_format_ms(spread.p99) for spread in delays))
     table.add_row("seconds", f"{reference.seconds:.2f}", f"{disturbed.seconds:.2f}")
     speeds = [f"{run.tokens / run.seconds:.0f}" if run.seconds else "-" for run in (reference, disturbed)]
     table.add_row("tokens per second", *speeds)
     return table
 
 
-def _ms(seconds: float) -> str:
+def _format_ms(seconds: float) -> str:
     return f"{seconds * 1000:.1f}"

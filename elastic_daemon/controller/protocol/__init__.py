@@ -5,11 +5,11 @@ Plain frozen data; times are monotonic seconds, durations are seconds.
 
 from elastic_daemon.controller.protocol.actions import (
     Action,
-    Bequeath,
     Exit,
     Fence,
     KillFrontend,
     KillRank,
+    MembershipSnapshot,
     OperationChanged,
     PlanSpread,
     Publish,
@@ -19,7 +19,7 @@ from elastic_daemon.controller.protocol.actions import (
     Regroup,
     Respread,
     Resume,
-    Snapshot,
+    SaveSnapshot,
     StartFrontend,
     StartRank,
     StopAll,
@@ -28,17 +28,17 @@ from elastic_daemon.controller.protocol.actions import (
     StoreTarget,
 )
 from elastic_daemon.controller.protocol.base import (
-    Column,
+    ExpertMap,
     Identity,
     Layout,
     Tokens,
 )
 from elastic_daemon.controller.protocol.events import (
     AutomationSwitched,
-    ColumnChanged,
     CopiesDropped,
     DrainComplete,
     Event,
+    ExpertMapChanged,
     FrontendEvent,
     FrontendExited,
     FrontendMoved,
@@ -50,15 +50,15 @@ from elastic_daemon.controller.protocol.events import (
     HostLost,
     LoadCounted,
     OperatorEvent,
+    RankAction,
     RankBusy,
-    RankDeed,
+    RankCommand,
     RankEvent,
     RankExited,
     RankFailed,
     RankFault,
     RankFenced,
     RankLoaded,
-    RankOrder,
     RankQuiesced,
     RankReading,
     RankReady,
@@ -67,7 +67,7 @@ from elastic_daemon.controller.protocol.events import (
     RankStored,
     RegroupFailed,
     RuntimeDirLost,
-    ScaleOrder,
+    ScaleCommand,
     SpreadPlanned,
     Stalled,
     Standstill,
@@ -77,7 +77,6 @@ from elastic_daemon.controller.protocol.events import (
     VerdictKind,
     WatchdogEvent,
 )
-from elastic_daemon.controller.protocol.legacy import Legacy, LegacyRank
 from elastic_daemon.controller.protocol.reports import (
     HealthSnapshot,
     OperationKind,
@@ -88,6 +87,18 @@ from elastic_daemon.controller.protocol.reports import (
     RecoveryReport,
     RequestCounts,
 )
+from elastic_daemon.controller.protocol.snapshot import ControllerSnapshot, RankSnapshot
+
+# Names from version 0.1.0.
+Bequeath = SaveSnapshot
+Column = ExpertMap
+ColumnChanged = ExpertMapChanged
+Legacy = ControllerSnapshot
+LegacyRank = RankSnapshot
+RankDeed = RankAction
+RankOrder = RankCommand
+ScaleOrder = ScaleCommand
+Snapshot = MembershipSnapshot
 
 __all__ = [
     "Action",
@@ -95,10 +106,13 @@ __all__ = [
     "Bequeath",
     "Column",
     "ColumnChanged",
+    "ControllerSnapshot",
     "CopiesDropped",
     "DrainComplete",
     "Event",
     "Exit",
+    "ExpertMap",
+    "ExpertMapChanged",
     "Fence",
     "FrontendEvent",
     "FrontendExited",
@@ -117,6 +131,7 @@ __all__ = [
     "Legacy",
     "LegacyRank",
     "LoadCounted",
+    "MembershipSnapshot",
     "OperationChanged",
     "OperationKind",
     "OperationReport",
@@ -125,7 +140,9 @@ __all__ = [
     "PlanSpread",
     "Publish",
     "Quiesce",
+    "RankAction",
     "RankBusy",
+    "RankCommand",
     "RankDeed",
     "RankEvent",
     "RankExited",
@@ -140,6 +157,7 @@ __all__ = [
     "RankReady",
     "RankRegrouped",
     "RankRespread",
+    "RankSnapshot",
     "RankStored",
     "RecordEvent",
     "RecoveryDone",
@@ -151,6 +169,8 @@ __all__ = [
     "Respread",
     "Resume",
     "RuntimeDirLost",
+    "SaveSnapshot",
+    "ScaleCommand",
     "ScaleOrder",
     "Snapshot",
     "SpreadPlanned",

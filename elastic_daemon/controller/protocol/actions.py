@@ -8,16 +8,16 @@ from typing import Any
 
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.protocol.base import Identity, Tokens
-from elastic_daemon.controller.protocol.legacy import Legacy
 from elastic_daemon.controller.protocol.reports import OperationReport, RecoveryReport
+from elastic_daemon.controller.protocol.snapshot import ControllerSnapshot
 from elastic_daemon.placement import Placement, SlotLoad
 
 
 @dataclass(frozen=True)
-class Bequeath:
+class SaveSnapshot:
     """Keep this for the next controller, before anything else is done: comes first, whenever it has changed."""
 
-    legacy: Legacy
+    legacy: ControllerSnapshot
 
 
 @dataclass(frozen=True)
@@ -53,6 +53,7 @@ class KillRank:
 class Fence:
     """Stop: what belongs to an epoch before this one is void."""
 
+    wire_tag = "Fence"
     rank: int
     epoch: int
 
@@ -66,6 +67,7 @@ class Regroup:
     copies are chosen to serve.
     """
 
+    wire_tag = "Regroup"
     rank: int
     epoch: int
     members: tuple[int, ...]
@@ -79,6 +81,7 @@ class Regroup:
 class Quiesce:
     """Stop together with the other members, between two steps of `epoch`, and wait for the fence."""
 
+    wire_tag = "Quiesce"
     rank: int
     epoch: int
 
@@ -87,6 +90,7 @@ class Quiesce:
 class Resume:
     """Step: all members have regrouped."""
 
+    wire_tag = "Resume"
     rank: int
     epoch: int
 
@@ -98,6 +102,7 @@ class Respread:
     `serial`: the number of this move. `balancing`: it is for the load alone.
     """
 
+    wire_tag = "Respread"
     rank: int
     epoch: int
     serial: int
@@ -109,6 +114,7 @@ class Respread:
 class StoreExperts:
     """Copy these `experts`, (layer, slot, expert), from this rank's slots to host memory, while it serves."""
 
+    wire_tag = "StoreExperts"
     rank: int
     epoch: int
     experts: tuple[tuple[int, int, int], ...]
@@ -127,7 +133,7 @@ class KillFrontend:
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class MembershipSnapshot:
     """The membership, as the front end needs it."""
 
     epoch: int
@@ -159,7 +165,7 @@ class Publish:
     that it has are served as under ok, also those that no rank has yet.
     """
 
-    membership: Snapshot
+    membership: MembershipSnapshot
 
 
 @dataclass(frozen=True)
@@ -225,7 +231,7 @@ class Exit:
 
 
 Action = (
-    Bequeath
+    SaveSnapshot
     | StartRank
     | KillRank
     | Quiesce

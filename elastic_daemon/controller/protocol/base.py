@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-Column = tuple[tuple[int, ...], ...]  # expert ids by layer and slot: what a rank really holds
+ExpertMap = tuple[tuple[int, ...], ...]  # expert ids by layer and slot: what a rank really holds
 Tokens = tuple[tuple[int, ...], ...]  # by layer and expert: how many were routed there
 Identity = tuple[int, int]  # (rank, incarnation)
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from elastic_daemon.controller.protocol.base import Column, Identity, Layout, Tokens
+from elastic_daemon.controller.protocol.base import ExpertMap, Identity, Layout, Tokens
 from elastic_daemon.placement import Placement
 
 
@@ -19,6 +19,7 @@ class RankReading:
     """It reads weights or compiles kernels, at its start or for a regroup, and has got on lately. Said every five
     seconds at the most."""
 
+    wire_tag = "RankReading"
     rank: int
     incarnation: int
 
@@ -27,6 +28,7 @@ class RankReading:
 class RankLoaded:
     """It has read its weights, and prepares its device: what it hangs in from here on is no storage."""
 
+    wire_tag = "RankLoaded"
     rank: int
     incarnation: int
 
@@ -40,10 +42,11 @@ class RankReady:
     one process has them all for good.
     """
 
+    wire_tag = "RankReady"
     rank: int
     incarnation: int
     layers: int
-    column: Column
+    column: ExpertMap
     gpu: str | None = None
     layout: Layout | None = None
 
@@ -78,6 +81,7 @@ class RankFailed:
     process that has met it.
     """
 
+    wire_tag = "RankFailed"
     rank: int
     incarnation: int
     error: str
@@ -90,6 +94,7 @@ class RankFailed:
 class RankFault:
     """A collective failed in it, with this `error`, and it parked itself; no process died as far as it knows."""
 
+    wire_tag = "RankFault"
     rank: int
     incarnation: int
     epoch: int
@@ -100,6 +105,7 @@ class RankFault:
 class RankQuiesced:
     """Its last step of this epoch has ended, and so has that of all other members: the fence voids nothing."""
 
+    wire_tag = "RankQuiesced"
     rank: int
     incarnation: int
     epoch: int
@@ -109,6 +115,7 @@ class RankQuiesced:
 class RankBusy:
     """It may need so many `seconds` before it answers this epoch's fence: for a long prompt, to compile or to load."""
 
+    wire_tag = "RankBusy"
     rank: int
     incarnation: int
     epoch: int
@@ -119,10 +126,11 @@ class RankBusy:
 class RankFenced:
     """Out of its collectives, stepping no more, until it is told to regroup. `column`: what its slots really hold."""
 
+    wire_tag = "RankFenced"
     rank: int
     incarnation: int
     epoch: int
-    column: Column
+    column: ExpertMap
 
 
 @dataclass(frozen=True)
@@ -133,6 +141,7 @@ class RankRegrouped:
     (layer, expert) of copies in host memory that were missing or damaged; those came from the checkpoint.
     """
 
+    wire_tag = "RankRegrouped"
     rank: int
     incarnation: int
     epoch: int
@@ -145,6 +154,7 @@ class RankRegrouped:
 class RegroupFailed:
     """A member did not come; `error` says more."""
 
+    wire_tag = "RegroupFailed"
     rank: int
     incarnation: int
     epoch: int
@@ -158,11 +168,12 @@ class RankRespread:
     `seconds`: for which steps had to wait. `bytes`: received.
     """
 
+    wire_tag = "RankRespread"
     rank: int
     incarnation: int
     epoch: int
     serial: int
-    column: Column
+    column: ExpertMap
     seconds: float
     bytes: int
 
@@ -174,6 +185,7 @@ class RankStored:
     `seconds` and `bytes`: what that took. One `StoreExperts` may be answered in several parts.
     """
 
+    wire_tag = "RankStored"
     rank: int
     incarnation: int
     epoch: int
@@ -188,6 +200,7 @@ class LoadCounted:
     group. `excesses`: the share by which the hottest rank of each layer is over the mean with them; None where ranks
     balance by themselves."""
 
+    wire_tag = "LoadCounted"
     rank: int
     incarnation: int
     epoch: int
@@ -196,18 +209,21 @@ class LoadCounted:
 
 
 @dataclass(frozen=True)
-class ColumnChanged:
+class ExpertMapChanged:
     """Load balancing has moved experts within a step: `column` is what this rank holds now."""
 
+    wire_tag = "ExpertMapChanged"
     rank: int
     incarnation: int
     epoch: int
-    column: Column
+    column: ExpertMap
 
 
 @dataclass(frozen=True)
 class FrontendReady:
     """It accepts connections."""
+
+    wire_tag = "FrontendReady"
 
 
 @dataclass(frozen=True)
@@ -226,6 +242,7 @@ class FrontendSynced:
     its life.
     """
 
+    wire_tag = "FrontendSynced"
     epoch: int
     kept: int
     replayed: int
@@ -238,6 +255,7 @@ class FrontendSynced:
 class FrontendMoved:
     """No request is on the `draining` incarnations any more, and none will come."""
 
+    wire_tag = "FrontendMoved"
     epoch: int
     draining: tuple[int, ...]
 
@@ -332,7 +350,7 @@ class RuntimeDirLost:
 
 
 @dataclass(frozen=True)
-class ScaleOrder:
+class ScaleCommand:
     """Serve with `target` ranks. `retire`: who is to leave, None: whoever can best be spared.
 
     `timeout_s` bounds the whole operation. `patient`: it doubles for as long as new ranks get on with their start.
@@ -345,7 +363,7 @@ class ScaleOrder:
     patient: bool = False
 
 
-class RankDeed(StrEnum):
+class RankAction(StrEnum):
     """What an operator can ask for one rank."""
 
     DRAIN = "drain"  # move its requests and experts away, then let it go
@@ -354,10 +372,10 @@ class RankDeed(StrEnum):
 
 
 @dataclass(frozen=True)
-class RankOrder:
+class RankCommand:
     operation: str
     rank: int
-    deed: RankDeed
+    deed: RankAction
     timeout_s: float
 
 
@@ -417,10 +435,10 @@ RankEvent = (
     | RankRespread
     | RankStored
     | LoadCounted
-    | ColumnChanged
+    | ExpertMapChanged
 )
 FrontendEvent = FrontendReady | FrontendExited | FrontendSynced | FrontendMoved
-OperatorEvent = StopRequested | DrainComplete | ScaleOrder | RankOrder | AutomationSwitched
+OperatorEvent = StopRequested | DrainComplete | ScaleCommand | RankCommand | AutomationSwitched
 WatchdogEvent = TelemetryVerdict | Standstill | GpusSeen | GpuReleased
 Event = (
     RankEvent

@@ -15,25 +15,28 @@ from vllm.utils.deep_gemm import is_deep_gemm_e8m0_used
 from elastic_daemon.patches import exact_sums
 
 
-def exchange_of(layer: RoutedExperts) -> str:
+def describe_exchange_format(layer: RoutedExperts) -> str:
     """In words, which are the same for all kernels that understand each other, and in groups of all sizes."""
     method, config = layer.quant_method, layer.moe_config
     experts = method.moe_kernel.fused_experts
     sent = config.hidden_dim_unpadded if method.skip_forward_padding else config.hidden_dim
     returned = config.hidden_dim_unpadded if method.has_unpadded_output else config.hidden_dim
     routing = " and the router's logits" if method.is_monolithic else ""
-    return f"tokens as {sent} {_tokens(experts, config.in_dtype)}{routing}, sums as {returned} {_sums(experts, layer)}"
+    return (
+        f"tokens as {sent} {_describe_token_format(experts, config.in_dtype)}{routing}, sums as {returned} "
+        f"{_describe_sum_format(experts, layer)}"
+    )
 
 
-def _tokens(experts: Any, unquantized: torch.dtype) -> str:
+def _describe_token_format(experts: Any, unquantized: torch.dtype) -> str:
     config = experts.quant_config
     if experts.expects_unquantized_inputs or config.quant_dtype is None:
-        return _name(unquantized)
+        return _dtype_name(unquantized)
     padded = f" padded to a multiple of {config.mx_alignment}" if config.mx_alignment else ""
-    return f"{_name(config.quant_dtype)}{padded} with {_scales(config)}"
+    return f"{_dtype_name(config.quant_dtype)}{padded} with {_describe_scale_format(config)}"
 
 
-def _scales(config: Any) -> str:
+def _describe_scale_format(config: Any) -> str:
     if config.block_shape is not None:
         # DeepGEMM keeps only the exponent of such a scale, whoever has made it.
         scale = "a power of two" if config.use_fp8_w8a8 and is_deep_gemm_e8m0_used() else "a scale"
@@ -43,15 +46,17 @@ def _scales(config: Any) -> str:
     return "dynamic scales" if config.a1_scale is None and config.a1_gscale is None else "a static scale"
 
 
-def _sums(experts: Any, layer: RoutedExperts) -> str:
+def _describe_sum_format(experts: Any, layer: RoutedExperts) -> str:
     if isinstance(experts, FallbackExperts):  # it chooses by the size of a step, which is the same on all ranks
-        return " or ".join(dict.fromkeys(_sums(one, layer) for one in (experts.experts, experts.fallback_experts)))
+        return " or ".join(
+            dict.fromkeys(_describe_sum_format(one, layer) for one in (experts.experts, experts.fallback_experts))
+        )
     if next(layer.parameters()).is_cpu:
         exact = exact_sums.partial_sums.exact and experts.quant_config.weight_quant_dtype is None
     else:
         exact = exact_sums.is_used_by(experts)
-    return _name(torch.float64 if exact else layer.moe_config.in_dtype)
+    return _dtype_name(torch.float64 if exact else layer.moe_config.in_dtype)
 
 
-def _name(dtype: torch.dtype | str) -> str:
+def _dtype_name(dtype: torch.dtype | str) -> str:
     return str(dtype).removeprefix("torch.")

@@ -19,7 +19,7 @@ from vllm.model_executor.models.interfaces import MixtureOfExperts, get_mixture_
 from elastic_daemon.errors import ConfigError
 
 
-class FoundExperts(MixtureOfExperts):
+class GenericMixtureOfExperts(MixtureOfExperts):
     """Stands for the expert layers of a model whose code offers no `MixtureOfExperts`."""
 
     def __init__(self, layers: Sequence[MoERunner]) -> None:
@@ -34,40 +34,40 @@ class FoundExperts(MixtureOfExperts):
         self.num_redundant_experts = self.num_physical_experts - self.num_logical_experts
 
 
-def resize(model: MixtureOfExperts, physical: int, local: int) -> None:
+def set_physical_expert_counts(model: MixtureOfExperts, num_physical: int, num_local: int) -> None:
     """For a group with other numbers of expert slots: in all, and on this rank.
 
     Models have code of their own for it, which does the same, and in some does not work: nothing in vLLM has called it.
     """
-    model.num_physical_experts = physical
-    model.num_local_physical_experts = local
-    model.num_redundant_experts = physical - model.num_logical_experts
+    model.num_physical_experts = num_physical
+    model.num_local_physical_experts = num_local
+    model.num_redundant_experts = num_physical - model.num_logical_experts
     for layer in model.moe_layers:
         layer.update_expert_map()
 
 
-def expert_layers(model: torch.nn.Module) -> list[MoERunner]:
+def find_moe_layers(model: torch.nn.Module) -> list[MoERunner]:
     return [module for module in model.modules() if isinstance(module, MoERunner)]
 
 
-def moe_model(model: torch.nn.Module) -> MixtureOfExperts:
+def get_moe_model(model: torch.nn.Module) -> MixtureOfExperts:
     """The expert layers of `model`. Raises ConfigError where experts cannot move, with the trait that is in the way."""
     found = get_mixture_of_experts_model(model)
-    if found is None or _knows_no_other_group(found):
-        layers = expert_layers(model)
+    if found is None or _lacks_resize_support(found):
+        layers = find_moe_layers(model)
         if not layers:
             raise ConfigError("the model has no expert layers of vLLM's common kind, so that its experts cannot move")
-        found = FoundExperts(layers)
+        found = GenericMixtureOfExperts(layers)
     config = get_current_vllm_config()
     if config.parallel_config.enable_eplb:  # else this rank has no peers, and never will
         for runner in found.moe_layers:
             _require_movable(runner, found.num_logical_experts)
         if config.model_config.supports_multimodal_inputs:
-            _require_same_experts_for_all_tokens(model)
+            _reject_modality_specific_experts(model)
     return found
 
 
-def _require_same_experts_for_all_tokens(model: torch.nn.Module) -> None:
+def _reject_modality_specific_experts(model: torch.nn.Module) -> None:
     """All ranks have to enter the same expert layers in each step, with all their tokens.
 
     A layer with one set of experts for text and another one for pictures does not. A rank with a picture would fail in
@@ -75,38 +75,39 @@ def _require_same_experts_for_all_tokens(model: torch.nn.Module) -> None:
     """
     first: dict[str, str] = {}
     for name, module in model.named_modules():
-        if isinstance(module, MoERunner) and (other := first.setdefault(_block(name), name)) != name:
+        if isinstance(module, MoERunner) and (other := first.setdefault(_get_block_prefix(name), name)) != name:
             raise ConfigError(
                 f"a layer has two sets of experts ({other}, {name}), for text and for other input, and ranks cannot "
                 "share experts that only some steps use; serve text alone with --language-model-only"
             )
 
 
-def _block(name: str) -> str:
+def _get_block_prefix(name: str) -> str:
     """The name of a module, up to the number of the layer that it is in."""
     return re.sub(r"(\.[^.\d][^.]*)+$", "", name)
 
 
-def _knows_no_other_group(model: MixtureOfExperts) -> bool:
+def _lacks_resize_support(model: MixtureOfExperts) -> bool:
     """Whether its code is that of the protocol, which does nothing: layers would go by the group of the start."""
     own = type(model).update_physical_experts_metadata
     return own is MixtureOfExperts.update_physical_experts_metadata
 
 
-def _require_movable(runner: MoERunner, experts: int) -> None:
+def _require_movable(runner: MoERunner, num_experts: int) -> None:
     name, layer = runner.layer_name, runner.routed_experts
     if runner.eplb_state is None:
         raise ConfigError(f"{name}: its router asks no table where an expert is, so that experts cannot move")
     if layer.quant_method.is_monolithic:
         raise ConfigError(f"{name}: its kernel routes tokens itself, past the table of where experts are")
-    if runner.moe_config.num_logical_experts != experts:
+    if runner.moe_config.num_logical_experts != num_experts:
         raise ConfigError(
-            f"{name} has {runner.moe_config.num_logical_experts} experts and other layers {experts}: one table for all "
+            f"{name} has {runner.moe_config.num_logical_experts} experts and other layers {num_experts}: one "
+            "table for all "
             "layers cannot hold them"
         )
     if layer.expert_map_manager.num_fused_shared_experts:
         raise ConfigError(f"{name}: shared experts lie among the routed ones, which move")
 
 
-def routed_layers(model: MixtureOfExperts) -> list[RoutedExperts]:
+def get_routed_experts(model: MixtureOfExperts) -> list[RoutedExperts]:
     return [runner.routed_experts for runner in model.moe_layers]

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36, release
+from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36, base_version
 
 
 @dataclass(frozen=True)
@@ -53,4 +53,4 @@ def until_0_32(symbols: Iterable[ReliedOn]) -> Iterator[ReliedOn]:
 
 
 def _numbers(version: str) -> tuple[int, ...]:
-    return tuple(int(part) for part in release(version).split("."))
+    return tuple(int(part) for part in base_version(version).split("."))

@@ -1,0 +1,5 @@
+import sys
+
+from bench.chaos.benchmark import main
+
+sys.exit(main())

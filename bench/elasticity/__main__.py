@@ -1,0 +1,5 @@
+import sys
+
+from bench.elasticity.benchmark import main
+
+sys.exit(main())

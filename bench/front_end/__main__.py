@@ -1,0 +1,5 @@
+import sys
+
+from bench.front_end.benchmark import main
+
+sys.exit(main())

@@ -1,0 +1,28 @@
+"""The front end of stock vLLM alone, as vLLM starts it where several share the engines: others start those.
+
+`python -m bench.front_end.stock_server INPUT OUTPUT FLAGS` meets them at these two addresses.
+"""
+
+from __future__ import annotations
+
+import sys
+
+
+def main() -> None:
+    import uvloop
+    from vllm.entrypoints.launchers.api_server.entry import run_server_worker
+    from vllm.entrypoints.launchers.launcher import setup_server
+    from vllm.utils.argparse_utils import FlexibleArgumentParser
+
+    from elastic_daemon.vllm_compat.by_version import VLLM
+
+    input_address, output_address, *flags = sys.argv[1:]
+    arguments = VLLM.make_arg_parser(FlexibleArgumentParser()).parse_args(flags)
+    VLLM.validate_parsed_serve_args(arguments)
+    listen_address, listener = setup_server(arguments, reuse_port=False)
+    engines = {"input_address": input_address, "output_address": output_address}
+    uvloop.run(run_server_worker(listen_address, listener, arguments, client_config=engines))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,5 @@
+import sys
+
+from bench.gpu.formats.benchmark import main
+
+sys.exit(main())

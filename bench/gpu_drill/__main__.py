@@ -1,0 +1,5 @@
+import sys
+
+from bench.gpu_drill.benchmark import main
+
+sys.exit(main())

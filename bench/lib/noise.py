@@ -1,0 +1,127 @@
+"""What happens to healthy machines all the time, done to a live daemon: none of it is a reason to give anything up."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import random
+import signal
+import sys
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Any
+
+from elastic_daemon.cli.drill.daemon import DaemonHandle
+from watchdog.simulator import Simulator, Throttle
+from watchdog.system import linux
+from watchdog.system.linux import die_with_parent
+
+APPLICATION_XIDS = (13, 31, 32, 43, 45, 69)
+"""What a program does wrong on a GPU that works (NVIDIA's Xid catalog), or what follows when it is killed."""
+IGNORED_XIDS = (43,)
+"""That the watchdog's table ignores."""
+THROTTLE_REASONS = (Throttle.THERMAL, Throttle.POWER_BRAKE, Throttle.SW_THERMAL, Throttle.POWER_CAP)
+THROTTLE_RANGE_S = (0.5, 4.0)
+STALL_S = 0.5
+"""A machine that stalls for so long is no fault of a rank: docs/heartbeat.md."""
+CPU_HOG_RANGE_S = (4.0, 8.0)
+
+
+class Noise(StrEnum):
+    THROTTLE = "throttle blip"
+    ECC = "corrected ECC errors"
+    XID = "application Xid"
+    STALL = "stalled rank"
+    CPU_HOG = "competing process"
+
+
+INTERVAL_RANGES_S = {
+    Noise.THROTTLE: (1.0, 6.0),
+    Noise.ECC: (2.0, 6.0),
+    Noise.XID: (1.5, 5.0),
+    Noise.STALL: (1.5, 5.0),
+    Noise.CPU_HOG: (3.0, 8.0),
+}
+"""Between two of a kind, drawn evenly."""
+
+
+@dataclass
+class NoiseStats:
+    """What was done so far. `expected`: signals that the watchdog must have on record for it."""
+
+    counts: dict[str, int] = field(default_factory=dict)
+    expected: set[str] = field(default_factory=set)
+    longest_stall_s: float = 0.0
+
+
+async def inject_noise(daemon: DaemonHandle, stats: NoiseStats) -> None:
+    """Of all kinds, until it is cancelled; then all is as it was."""
+    drawn = random.Random(0)
+    with Simulator.open(daemon.control.runtime_dir) as simulator:
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for kind in Noise:
+                    tasks.create_task(_noise_loop(kind, daemon, simulator, drawn, stats))
+        finally:
+            for gpu in simulator.list():
+                simulator.heal(gpu.uuid)
+
+
+async def _noise_loop(
+    kind: Noise, daemon: DaemonHandle, simulator: Simulator, rng: random.Random, stats: NoiseStats
+) -> None:
+    while True:
+        await asyncio.sleep(rng.uniform(*INTERVAL_RANGES_S[kind]))
+        rows = [row for row in (await daemon.health())["ranks"] if row["state"] in ("active", "suspect")]
+        if rows:
+            await _inject(kind, rng.choice(rows), simulator, rng, stats)
+            stats.counts[kind] = stats.counts.get(kind, 0) + 1
+
+
+async def _inject(
+    kind: Noise, row: Mapping[str, Any], simulator: Simulator, rng: random.Random, stats: NoiseStats
+) -> None:
+    gpu = row["gpu"]
+    if kind is Noise.THROTTLE:
+        simulator.throttle(gpu, rng.choice(THROTTLE_REASONS))
+        await asyncio.sleep(rng.uniform(*THROTTLE_RANGE_S))
+        simulator.throttle(gpu, Throttle.NONE)
+    elif kind is Noise.ECC:
+        simulator.ecc(gpu, rng.randint(1, 20), corrected=True)
+        stats.expected.add("ecc_single_bit")
+    elif kind is Noise.XID:
+        simulator.xid(gpu, code := rng.choice(APPLICATION_XIDS))
+        if code not in IGNORED_XIDS:
+            stats.expected.add(f"xid:{code}")
+    elif kind is Noise.STALL:
+        stats.longest_stall_s = max(stats.longest_stall_s, await stall_process(row["pids"][0]))
+    else:
+        await hog_cpu(rng.uniform(*CPU_HOG_RANGE_S))
+
+
+async def stall_process(pid: int) -> float:
+    """Stop it for a moment. Returns for how long."""
+    started = time.monotonic()
+    with contextlib.suppress(ProcessLookupError), contextlib.ExitStack() as stack:
+        process = linux.pidfd_open(pid)  # so that no other can be hit by mistake
+        stack.callback(os.close, process)
+        stack.callback(linux.pidfd_send_signal, process, signal.SIGCONT)
+        linux.pidfd_send_signal(process, signal.SIGSTOP)
+        await asyncio.sleep(STALL_S)
+    return time.monotonic() - started
+
+
+async def hog_cpu(seconds: float) -> None:
+    """Compete for a processor."""
+    parent = os.getpid()
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", "while True: pass", preexec_fn=lambda: die_with_parent(parent)
+    )
+    try:
+        await asyncio.sleep(seconds)
+    finally:
+        process.kill()
+        await process.wait()

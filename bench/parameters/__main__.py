@@ -1,0 +1,5 @@
+import sys
+
+from bench.parameters.benchmark import main
+
+sys.exit(main())

@@ -1,0 +1,5 @@
+import sys
+
+from bench.recovery.benchmark import main
+
+sys.exit(main())

@@ -1,0 +1,5 @@
+import sys
+
+from bench.steady.benchmark import main
+
+sys.exit(main())

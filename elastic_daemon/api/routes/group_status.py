@@ -1,0 +1,108 @@
+"""What there is to see of the group: `/placement` and `/recoveries` (docs/api.md). They change nothing.
+
+The latest recoveries, for `/recoveries`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import deque
+from datetime import UTC, datetime
+from typing import Any, Protocol
+
+from fastapi import APIRouter, Response
+from fastapi.responses import JSONResponse
+
+from elastic_daemon.api.error_responses import bad_request, unavailable
+from elastic_daemon.api.routes.diskless import NoSourceLookupRoute
+from elastic_daemon.controller.health import PlacementView, recovery_to_json
+from elastic_daemon.controller.protocol import RecoveryKind, RecoveryReport
+from elastic_daemon.telemetry.events import LineStore
+
+MAX_RECOVERIES = 64
+
+
+class RecoveryHistory:
+    def __init__(self) -> None:
+        self._rows: deque[dict[str, Any]] = deque(maxlen=MAX_RECOVERIES)
+        self._store: LineStore | None = None
+
+    def attach_store(self, store: LineStore) -> None:
+        """As `EventLog.keep_in`."""
+        self._rows.extend(map(json.loads, store.lines()))
+        self._store = store
+
+    def record(self, report: RecoveryReport, active: int, ended_at: float) -> None:
+        """`active`: ranks in the group that it led to; `wall`: Unix seconds of its end."""
+        ended = datetime.fromtimestamp(ended_at, UTC).isoformat(timespec="milliseconds")
+        self._rows.append(row := {**recovery_to_json(report), "active": active, "ended": ended})
+        if self._store is not None:
+            self._store.append(json.dumps(row).encode())
+
+    @property
+    def latest(self) -> dict[str, dict[str, Any]]:
+        """The last one of any kind, that lost ranks, and in which ranks joined, as `/health` has and names them."""
+        found = {}
+        for row in self._rows:
+            report = {name: value for name, value in row.items() if name not in ("active", "ended")}
+            found["last_recovery"] = report
+            if row["kind"] in (RecoveryKind.SHRINK, RecoveryKind.GROW):
+                found[f"last_{row['kind']}"] = report
+        return found
+
+    def to_json(self) -> list[dict[str, Any]]:
+        """Oldest first."""
+        return list(self._rows)
+
+
+class GroupPlane(Protocol):
+    """What the routes need of the supervisor."""
+
+    @property
+    def recoveries(self) -> RecoveryHistory: ...
+
+    def placement(self) -> PlacementView | None: ...
+
+
+def make_group_router(plane: GroupPlane) -> APIRouter:
+    router = APIRouter(route_class=NoSourceLookupRoute)
+    bodies = _PlacementCache()
+
+    @router.get("/placement")
+    async def placement(layer: int | None = None) -> Response:
+        """How many copies of each expert there are, and in which ranks: in one layer, or in all."""
+        view = plane.placement()
+        if view is None:
+            return unavailable("there is no group yet")
+        if layer is not None and not 0 <= layer < view.layers:
+            return bad_request(f"layer: expected 0 to {view.layers - 1}, got {layer}")
+        return Response(await bodies.get(view, layer), media_type="application/json")
+
+    @router.get("/recoveries")
+    async def recoveries() -> JSONResponse:
+        """The latest 64, oldest first."""
+        return JSONResponse(plane.recoveries.to_json())
+
+    return router
+
+
+class _PlacementCache:
+    """Keeps what was last computed: many may look at a placement that seldom changes."""
+
+    def __init__(self) -> None:
+        self._view: PlacementView | None = None
+        self._bodies: dict[int | None, bytes] = {}
+
+    async def get(self, view: PlacementView, layer: int | None) -> bytes:
+        if not view.is_same(self._view):
+            self._view, self._bodies = view, {}
+        bodies = self._bodies
+        if layer not in bodies:
+            # Of a large model it takes longer than the control loop should wait.
+            bodies[layer] = await asyncio.to_thread(_encode_placement, view, layer)
+        return bodies[layer]
+
+
+def _encode_placement(view: PlacementView, layer: int | None) -> bytes:
+    return json.dumps(view.to_json(layer), separators=(",", ":")).encode()

@@ -1,0 +1,1 @@
+"""The checkpoint and copies of experts in host memory."""

@@ -1,0 +1,72 @@
+"""The program of a supervisor that is no fork of the keeper: `python -m elastic_daemon.cli.successor ESTATE serve
+...`."""
+
+from __future__ import annotations
+
+import socket
+import sys
+from functools import partial
+from pathlib import Path
+
+from elastic_daemon import __version__
+from elastic_daemon.cli.entrypoint import main
+from elastic_daemon.errors import StartError
+from elastic_daemon.master.process import SupervisorResources
+from elastic_daemon.master.upgrade import HandoffState
+from elastic_daemon.process.fence_word import FenceWord
+from elastic_daemon.process.launcher import ZygoteHandle
+from elastic_daemon.process.runtime_dir import InheritedRuntimeDir
+from elastic_daemon.process.shared_memory import SharedLog, SharedRecord
+from elastic_daemon.process.startup import set_process_title
+from elastic_daemon.wire.codec import encode
+from elastic_daemon.wire.master_messages import (
+    FROM_MASTER,
+    MAX_PACKET_BYTES,
+    ActivateSuccessor,
+    SuccessorReady,
+    UpgradeRejected,
+)
+from watchdog.system import linux
+from watchdog.system.linux import die_with_parent
+from watchdog.system.sd_notify import NotifyConfig
+
+
+def take_over(handoff: HandoffState, *_: object) -> SupervisorResources:
+    """In the place of `keep`: once the supervisor before this one has ended. Raises StartError."""
+    import torch.distributed  # noqa: F401  # takes a second and a half, while the other one still supervises
+
+    from elastic_daemon.supervisor.fingerprint import protocol_fingerprint
+
+    line = socket.socket(fileno=handoff.link_fd)
+    if handoff.fingerprint != protocol_fingerprint():
+        reason = f"version {__version__} cannot talk to ranks that older code has started: restart the daemon"
+        line.send(encode(UpgradeRejected(reason)))
+        raise StartError(reason)
+    runtime = InheritedRuntimeDir(
+        Path(handoff.runtime_path), Path(handoff.runtime_stable_path), handoff.runtime_dir_error
+    )
+    kept = SupervisorResources(
+        runtime,
+        FenceWord(runtime.fence_word, writer=True, inherited=True),
+        tuple(socket.socket(fileno=listener) for listener in (handoff.listener_fd, *handoff.extra_listener_fds)),
+        ZygoteHandle(handoff.zygote_pid, linux.pidfd_open(handoff.zygote_pid), socket.socket(fileno=handoff.zygote_fd)),
+        line,
+        NotifyConfig(handoff.notify_address, handoff.watchdog_s),
+        SharedRecord(handoff.snapshot_fd),
+        SharedLog(handoff.events_fd),
+        SharedLog(handoff.recoveries_fd),
+        handoff.generation,
+        handoff.ready_notified,
+    )
+    line.send(encode(SuccessorReady(__version__)))
+    while not isinstance(FROM_MASTER.decode(line.recv(MAX_PACKET_BYTES)), ActivateSuccessor):
+        pass  # what is said to all supervisors; this process ends with the keeper
+    set_process_title("supervisor")
+    return kept
+
+
+if __name__ == "__main__":
+    inherited = HandoffState.from_json(sys.argv[1])
+    die_with_parent(inherited.master_pid)
+    set_process_title("next supervisor")
+    main(sys.argv[2:], partial(take_over, inherited))

@@ -1,0 +1,76 @@
+"""What vLLM's server takes for the client of the engines, in a process that only speaks with clients.
+
+The front end's process has the real one, and the ledger of requests: it is sent requests, and sends tokens.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import zmq
+from vllm.config import VllmConfig
+from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequest
+from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
+
+from elastic_daemon.frontend.api_servers.messages import AbortRequests, Frame, PacketType, encode_control, encode_packet
+from elastic_daemon.frontend.engine.base_client import BaseEngineClient
+from elastic_daemon.frontend.load_metrics import GroupLoad
+from elastic_daemon.frontend.requests.admission import SharedRequestCounts
+from elastic_daemon.frontend.requests.availability import NotServedError
+from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.wire.frontend_messages import Membership
+
+
+class ApiServerEngineClient(BaseEngineClient):
+    def __init__(
+        self,
+        config: VllmConfig,
+        hold_timeout_s: float,
+        shared_counts: SharedRequestCounts,
+        send: Callable[[bytes], None],
+    ) -> None:
+        """`waiting`: of all processes like this one. `send`: to the front end's."""
+        super().__init__(config, hold_timeout_s, zmq.Context(), shared_counts)
+        self._send = send
+        self.reported_load = GroupLoad()
+        self._encoder, self._decoder = MsgpackEncoder(), MsgpackDecoder(list[EngineCoreOutputs])
+
+    @property
+    def load(self) -> GroupLoad:
+        return self.reported_load
+
+    def on_membership(self, membership: Membership) -> None:
+        self._set_membership(membership)
+        if membership.serving:
+            self.availability.start_serving()
+
+    def on_outputs(self, frames: Sequence[Frame]) -> None:
+        """Outputs of steps."""
+        queue, now = self.observer.queue, time.monotonic()
+        for step in self._decoder.decode(frames):
+            for output in step.outputs if queue.is_awaiting_first_token else ():  # the first may be the last
+                queue.on_first_token(output.request_id, now)
+            self.outputs_queue.put_nowait(step)
+
+    def _ensure_output_queue_task(self) -> None:
+        """`take` is called for what comes."""
+
+    async def _add_request(self, request: EngineCoreRequest) -> None:
+        if request.abort_immediately:
+            return
+        await self._queue_until_serving(request.request_id)
+        self._send(encode_packet(PacketType.ADD_REQUEST, self._encoder.encode(VLLM.to_wire_request(request))))
+
+    async def abort_requests_async(self, request_ids: list[str]) -> None:
+        self.abort_nowait(request_ids)
+
+    def abort_nowait(self, request_ids: list[str]) -> None:
+        if request_ids:
+            self.observer.queue.remove(request_ids)
+            self._send(encode_control(AbortRequests(tuple(request_ids))))
+
+    async def call_utility_async(self, method: str, *args: Any) -> Any:
+        """No route that is served does this."""
+        raise NotServedError(f"{method}: give --api-server-count 1")

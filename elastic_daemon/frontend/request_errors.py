@@ -1,0 +1,101 @@
+"""How a request ends that is given up or fails, on the routes where vLLM does not expect that, and what is logged."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections.abc import AsyncIterator
+from http import HTTPStatus
+from typing import Any
+
+import structlog
+from openai.types.responses import ResponseErrorEvent
+from starlette.datastructures import State
+from vllm.entrypoints.anthropic.serving import AnthropicServingMessages
+from vllm.entrypoints.openai.responses.serving import OpenAIServingResponses
+from vllm.exceptions import GracefulHTTPError
+
+from elastic_daemon import patches
+from elastic_daemon.frontend.requests.availability import NotServedError
+
+log = structlog.get_logger(__name__)
+
+
+class _ErrorReportingResponses(OpenAIServingResponses):
+    async def responses_stream_generator(self, request: Any, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
+        events = 0
+        try:
+            async for event in super().responses_stream_generator(request, *arguments, **options):
+                events += 1
+                yield event
+        except Exception as error:
+            yield _make_error_event(self._record_failure(request.request_id, error), events)
+        except asyncio.CancelledError:
+            stored = self.response_store.get(request.request_id)
+            if stored is None or stored.status != "cancelled":
+                raise
+            # By its route. Those who read it in the background would wait for ever for a last event.
+            yield _make_error_event(self.create_error_response("this response has been cancelled").error, events)
+
+    async def responses_background_stream_generator(self, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
+        async for event in super().responses_background_stream_generator(*arguments, **options):
+            yield event
+            if isinstance(event, ResponseErrorEvent):
+                return
+
+    async def _run_background_request(self, request: Any, *arguments: Any, **options: Any) -> None:
+        try:
+            await super()._run_background_request(request, *arguments, **options)
+        except Exception as error:
+            self._record_failure(request.request_id, error)
+
+    def _record_failure(self, response_id: str, error: Exception) -> Any:
+        """What a client would be told who waits for the whole response. vLLM checks parameters as late as this."""
+        if (stored := self.response_store.get(response_id)) is not None:
+            stored.status = "failed"
+        told = self.create_error_response(error).error
+        if told.code == HTTPStatus.INTERNAL_SERVER_ERROR:
+            log.error("response_failed", exc_info=error)
+        return told
+
+
+def _make_error_event(error: Any, sequence_number: int) -> ResponseErrorEvent:
+    """With `error` as in other streams: OpenAI's clients raise for that, and would hand on the bare event."""
+    code = "server_error" if error.code >= HTTPStatus.INTERNAL_SERVER_ERROR else "invalid_request_error"
+    fields = {
+        "type": "error",
+        "code": code,
+        "message": error.message,
+        "param": error.param,
+        "sequence_number": sequence_number,
+    }
+    return ResponseErrorEvent.model_validate({**fields, "error": error.model_dump()})
+
+
+class _ErrorReportingMessages(AnthropicServingMessages):
+    def message_stream_converter(self, generator: AsyncIterator[str]) -> Any:
+        return super().message_stream_converter(_raise_on_error_chunk(generator))
+
+
+async def _raise_on_error_chunk(chunks: AsyncIterator[str]) -> AsyncIterator[str]:
+    """The chunks of a chat, until one tells of an error."""
+    async for chunk in chunks:
+        if chunk.startswith('data: {"error"'):
+            error = json.loads(chunk.removeprefix("data: "))["error"]
+            raise GracefulHTTPError(error["message"], HTTPStatus(error["code"]))
+        yield chunk
+
+
+def _should_log(record: logging.LogRecord) -> bool:
+    """Not the stack of a request that was not served: an event has counted it, and thousands may end at a time."""
+    error = None if record.exc_info is None else record.exc_info[1]
+    return not str(error).startswith(NotServedError.MESSAGE_PREFIX)  # vLLM hands the words on in errors of its own
+
+
+def install_error_reporting(state: State) -> None:
+    """`state`: of vLLM's application, with the handlers that vLLM has made."""
+    patches.apply("frontend.responses_errors", state.openai_serving_responses, __class__=_ErrorReportingResponses)
+    patches.apply("frontend.messages_errors", state.anthropic_serving_messages, __class__=_ErrorReportingMessages)
+    for handler in logging.getLogger("vllm").handlers:
+        handler.addFilter(_should_log)

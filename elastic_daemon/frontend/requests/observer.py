@@ -1,0 +1,61 @@
+"""What is seen of requests on their way, beside where they run: how they queue, how long clients wait, their spans."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from vllm.v1.engine import EngineCoreOutput, EngineCoreRequest
+
+from elastic_daemon.frontend.requests.admission import AdmissionQueue, SharedRequestCounts
+from elastic_daemon.telemetry.metrics import TokenGapTracker
+
+if TYPE_CHECKING:
+    from elastic_daemon.telemetry.tracing import AttemptTracer
+
+
+class RequestObserver:
+    def __init__(self, shared_counts: SharedRequestCounts | None = None) -> None:
+        """`waiting`: as `AdmissionQueue` wants it."""
+        self.queue = AdmissionQueue(shared_counts)
+        self.traces: AttemptTracer | None = None
+        """Spans of attempts; None where no traces are wanted."""
+        self._gaps = TokenGapTracker()
+        self._closed_gaps: list[float] = []
+
+    def pop_token_gaps(self) -> list[float]:
+        """Seconds that clients have waited for their next token across a change of the group, since the last call."""
+        gaps, self._closed_gaps = self._closed_gaps, []
+        return gaps
+
+    def on_attempt_start(self, request_id: str, request: EngineCoreRequest, rank: int, epoch: int, tokens: int) -> None:
+        """An attempt goes to `rank`; the client has `tokens` already."""
+        if self.traces is not None:
+            self.traces.begin(request_id, rank, epoch, tokens, request.trace_headers)
+
+    def on_attempts_end(self, request_ids: Iterable[str], reason: str) -> None:
+        """Attempts have ended, and others may follow."""
+        if self.traces is not None:
+            self.traces.interrupt(request_ids, reason)
+
+    def on_interruption(self, last_token_times: Mapping[str, float]) -> None:
+        """What these requests get next comes from another group, or from another rank. `told`: when they last got
+        tokens."""
+        self._gaps.start_gaps(last_token_times)
+
+    def on_output(self, output: EngineCoreOutput, now: float) -> None:
+        request_id = output.request_id
+        if output.new_token_ids and (gap := self._gaps.on_tokens(request_id, now)) is not None:
+            self._closed_gaps.append(gap)
+        if self.traces is not None:
+            self.traces.add_tokens(request_id, len(output.new_token_ids))
+        if output.finished:
+            self.on_requests_end((request_id,), str(output.finish_reason))
+
+    def on_requests_end(self, request_ids: Collection[str], reason: str) -> None:
+        """Requests have ended, however far they got."""
+        self.queue.remove(request_ids)
+        for request_id in request_ids:
+            self._gaps.remove(request_id)
+            if self.traces is not None:
+                self.traces.end(request_id, reason)

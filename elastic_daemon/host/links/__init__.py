@@ -1,1 +1,0 @@
-"""Connections between hosts: encrypted, with certificates of both sides, each in the place of a local socket."""

@@ -1,0 +1,1 @@
+"""The master process: supervisor failover, live upgrades and systemd integration."""

@@ -1,0 +1,1 @@
+"""Multi-node serving: the agent of a worker node, and its connections to the head node."""

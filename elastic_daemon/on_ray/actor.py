@@ -1,0 +1,109 @@
+"""The actor that stands for an agent on a node of Ray: it books what the ranks use, and starts the agent."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+import threading
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import ray
+
+from elastic_daemon.on_ray.agent_dir import AgentDir, ProcessId
+from elastic_daemon.on_ray.certificates import create_key_and_csr
+from elastic_daemon.settings.schema import Device
+
+POLL_INTERVAL_S: Final = 0.5
+
+IDLE_TIMEOUT_S: Final = 60.0
+"""An actor that nobody gives an agent gives back what it has booked."""
+
+LINGER_AFTER_FAILURE_S: Final = 10.0
+"""How long it stays after an agent that went wrong, to be asked why."""
+
+TAIL_BYTES: Final = 4096
+TAIL_LINES: Final = 3
+
+
+@dataclass(frozen=True)
+class ActorLocation:
+    """Where the actor is. `request`: for the certificate of a new agent; None: one lives there from before."""
+
+    node: str
+    address: str
+    csr: bytes | None
+
+
+@dataclass(frozen=True)
+class AgentExit:
+    """An agent has ended with this `status`. `said`: what was last in its log."""
+
+    status: int | None
+    log_tail: str
+
+
+class AgentActor:
+    def __init__(self, head_address: str, device: Device, ranks: int, watchdog_flags: tuple[str, ...]) -> None:
+        """`first`: where the first host listens."""
+        self._head_address = head_address
+        self._device = device
+        self._ranks = ranks
+        self._watchdog_flags = watchdog_flags
+        self._agent_dir = AgentDir.for_head(head_address)
+        self._process_id = ProcessId.from_pid(os.getpid())
+        self._agent_dir.set_actor(self._process_id)
+        self._started = self._agent_dir.is_locked
+        threading.Thread(target=self._exit_when_idle, daemon=True).start()
+
+    def settle(self) -> ActorLocation:
+        request = None if self._started else create_key_and_csr(self._agent_dir.key_path)
+        return ActorLocation(ray.get_runtime_context().get_node_id(), self._address, request)
+
+    def start(self, certificates: bytes) -> None:
+        with self._agent_dir.key_path.open("ab") as key:
+            key.write(certificates)
+        agent = (
+            *(sys.executable, "-m", "elastic_daemon.cli", "agent", self._head_address, "--once"),
+            *("--hosts-key", str(self._agent_dir.key_path), "--device", self._device, "--ranks", str(self._ranks)),
+            *("--name", self._address, "--runtime-dir", str(self._agent_dir.runtime_dir)),
+            f"--watchdog-flags={shlex.join(self._watchdog_flags)}",
+        )
+        warden = (sys.executable, "-P", "-m", "elastic_daemon.on_ray.agent_monitor", str(self._agent_dir.path))
+        subprocess.run((*warden, *agent), check=True, start_new_session=True)
+        self._started = True
+
+    def look(self) -> AgentExit | None:
+        """None: the agent lives."""
+        return None if self._agent_dir.is_locked else AgentExit(self._agent_dir.exit_status, _read_log_tail())
+
+    @property
+    def _address(self) -> str:
+        return str(ray.util.get_node_ip_address())
+
+    def _exit_when_idle(self) -> None:
+        """Whatever becomes of those who could tell this actor to."""
+        idle_until = time.monotonic() + IDLE_TIMEOUT_S
+        while self._started or time.monotonic() < idle_until:
+            if self._started and not self._agent_dir.is_locked:
+                if self._agent_dir.exit_status != 0:
+                    time.sleep(LINGER_AFTER_FAILURE_S)
+                break
+            time.sleep(POLL_INTERVAL_S)
+        if self._agent_dir.actor == self._process_id:
+            self._agent_dir.remove()
+        os._exit(0)
+
+
+def _read_log_tail() -> str:
+    """The agent writes where Ray has its actor write."""
+    try:
+        with Path("/proc/self/fd/2").open("rb") as log:
+            log.seek(max(0, log.seek(0, os.SEEK_END) - TAIL_BYTES))
+            return "\n".join(log.read().decode(errors="replace").splitlines()[-TAIL_LINES:])
+    except OSError:
+        return ""

@@ -1,0 +1,598 @@
+"""The engine core of a rank: steps while its epoch lasts, parks when fenced, goes on in the next epoch.
+
+Three threads matter. The main thread steps, or is parked and takes instructions. The control thread reads the
+supervisor's messages and can interrupt the main thread wherever it is, also inside a collective. vLLM's input thread
+keeps receiving requests meanwhile; they wait in its queue.
+
+A request that a rank serves for itself before it serves others.
+
+A model may be built, and even run once without a request, and still fail on each real one: rank after rank would end on
+the first that comes. So a rank goes all the way once: schedules, computes, samples, drafts, and takes drafts back.
+
+What a rank sends to the front end: its tokens, and its answers to vLLM's calls.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import functools
+import os
+import queue
+import threading
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from typing import Any, assert_never
+
+import msgspec
+import structlog
+import zmq
+from vllm.config import VllmConfig
+from vllm.logging_utils.dump_input import dump_engine_exception
+from vllm.sampling_params import SamplingParams
+from vllm.utils.network_utils import make_zmq_socket
+from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequest, EngineCoreRequestType
+from vllm.v1.engine.core import DPEngineCoreProc, EngineCore, EngineCoreProc
+from vllm.v1.engine.utils import EngineZmqAddresses
+from vllm.v1.request import Request
+from vllm.v1.serial_utils import MsgpackEncoder
+
+from elastic_daemon.controller import protocol as p
+from elastic_daemon.errors import ControlClosed, Fenced, PeerLost
+from elastic_daemon.multinode.network import RdmaPortMonitor
+from elastic_daemon.placement import SlotLoad
+from elastic_daemon.process.fence_word import FenceWord
+from elastic_daemon.rank.distributed.host_group import HostProcessGroup, find_peer_lost
+from elastic_daemon.rank.distributed.store_client import StoreClient
+from elastic_daemon.rank.engine.expert_tasks import BackgroundExpertTasks, open_host_copies
+from elastic_daemon.rank.engine.scheduler import ElasticScheduler
+from elastic_daemon.rank.experts.restore import LoadResult
+from elastic_daemon.rank.experts.verify import LocalExperts, verify_experts, verify_forward_pass
+from elastic_daemon.rank.fault_injection import start_link_fault
+from elastic_daemon.rank.heartbeat.reporter import (
+    DummyStepTracker,
+    HeartbeatPage,
+    HeartbeatQueue,
+    StepTracker,
+    get_with_heartbeat,
+)
+from elastic_daemon.rank.heartbeat.stream_counters import StreamCounters
+from elastic_daemon.rank.tensor_parallel.driver import TPDriverExecutor, TPDriverWorker
+from elastic_daemon.rank.worker.base import get_driver_worker
+from elastic_daemon.telemetry.logs import bind_process_fields
+from elastic_daemon.vllm_compat.devices import get_device_uuid
+from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, get_rank_plan
+from elastic_daemon.vllm_compat.resume_request import restore_output_tokens
+from elastic_daemon.wire.codec import InvalidMessage
+from elastic_daemon.wire.control_client import ControlClient
+from elastic_daemon.wire.engine_ids import encode_zmq_identity, first_wave
+from elastic_daemon.wire.rank_messages import (
+    Call,
+    EngineHandshake,
+    Instruction,
+    Rendezvous,
+    Reply,
+    SetLogLevel,
+    to_expert_map,
+)
+from watchdog.heartbeat.layout import Phase
+
+
+class OutputSender:
+    """In place of vLLM's queue of outputs and the thread that empties it: who has an output sends it.
+
+    That thread would take the GIL several times in each step, and the main thread would sleep each time until it is
+    back. With few requests a GPU waits for that one.
+    """
+
+    def __init__(self, address: str, incarnation: int) -> None:
+        self._incarnation = incarnation
+        self._encoder = MsgpackEncoder()
+        # It connects, and keeps any number of messages: no send waits, also while there is no front end.
+        self._socket = make_zmq_socket(zmq.Context(), address, zmq.PUSH, bind=False, linger=0)
+        self._lock = threading.Lock()
+
+    def put_nowait(self, addressed: tuple[int, EngineCoreOutputs]) -> None:
+        """From any thread. The number is that of a client of vLLM's engines, of which there is one."""
+        _, outputs = addressed
+        outputs.engine_index = self._incarnation
+        with self._lock:
+            self._socket.send_multipart(self._encoder.encode(outputs), copy=False)
+
+
+def run_self_test_request(scheduler: ElasticScheduler, core: EngineCore, num_tokens: int) -> None:
+    """Needs a group to rehearse in; what the rank says there is of no use. All is as before afterwards."""
+    executor = core.model_executor
+    params = SamplingParams(temperature=0, max_tokens=num_tokens, ignore_eos=True)
+    prompt = [0, 1] * num_tokens  # repeated, so that a search for what came before finds something to draft
+    scheduler.add_request(Request("own", prompt, params, None, block_hasher=core.request_block_hasher))
+    while scheduler.has_unfinished_requests():
+        planned = scheduler.schedule()
+        output = executor.execute_model(planned)
+        if output is None:
+            output = executor.sample_tokens(scheduler.get_grammar_bitmask(planned))
+        scheduler.update_from_output(planned, output)
+        core.post_step(planned.total_num_scheduled_tokens > 0)
+    scheduler.roll_back_steps()
+    get_driver_worker(executor).clear_requests()
+    scheduler.reset_prefix_cache(reset_connector=True)
+
+
+log = structlog.get_logger(__name__)
+
+
+FAULT_REPORT_DELAY_S = 0.05
+"""How long a rank that has lost a peer waits for others to speak of it."""
+BUSY_REPORT_THRESHOLD_S = 0.5
+"""The deadline of a fence has room for work that takes less."""
+
+
+class ElasticEngineCore(DPEngineCoreProc):
+    """A data-parallel engine core without coordinator, whose group changes with every epoch."""
+
+    scheduler: ElasticScheduler
+    engines_running: bool
+
+    def __init__(
+        self,
+        config: VllmConfig,
+        incarnation: int,
+        addresses: EngineZmqAddresses,
+        control: ControlClient,
+        fence: FenceWord,
+        page: HeartbeatPage,
+        steps: StepTracker,
+        counters: StreamCounters | None,
+        host_copies_dir: str | None,
+    ) -> None:
+        self._addresses = addresses
+        self._control = control
+        self._fence = fence
+        self._store: StoreClient
+        self._store_ready = threading.Event()
+        self._instructions: queue.SimpleQueue[Instruction] = queue.SimpleQueue()
+        self._page = page
+        self._steps = steps
+        self._dummy_steps = DummyStepTracker(steps)
+        self._last_fence_epoch = 0
+        self._rdma_ports = RdmaPortMonitor()
+        self._quiescing = False
+        self._quiesced_cleanly = False
+        """It stands still, and all its processes have ended all steps: a fence takes nothing from its requests."""
+        self.epoch = 0
+        self.plan = get_rank_plan(config)
+        self._identity: p.Identity = (self.plan.rank, incarnation)
+        # What DPEngineCoreProc.__init__ sets up; it takes the rank for the identity, and ours is the incarnation: a
+        # message of a dead process can then never be taken for one of its replacement.
+        self.prefill_schedule_interval = config.scheduler_config.prefill_schedule_interval
+        self.dp_sync_interval = config.parallel_config.dp_sync_interval
+        self.step_counter = 0
+        self.current_wave = 0
+        self.pending_pause = False
+        self.ignore_start_dp_wave = False
+        self.eep_scaling_state = None
+        executor = TPDriverExecutor if self.plan.tp_worker_fds else LocalExecutor
+        EngineCoreProc.__init__(self, config, True, "", executor, True, engine_index=0)
+        self.engine_index = incarnation  # vLLM has two bytes for it while it starts
+        self.enable_fault_tolerance = True
+        self.ft_sentinel = ElasticFaultSentinel(self)
+        self.worker = get_driver_worker(self.model_executor)
+        self.worker.stream_counters = counters
+        self.worker.model_runner.expert_slots.on_progress = self.plan.on_progress
+        if isinstance(self.worker, TPDriverWorker):
+            self.worker.tp_workers.beat = page.beat
+            self.worker.tp_workers.on_fault = self._report_fault
+            self.worker.tp_workers.on_stored = control.send
+        self._host_copies = open_host_copies(host_copies_dir, self.worker)
+        self._expert_tasks = BackgroundExpertTasks(
+            self._identity, self.worker, self._host_copies, steps, control.send, self._wake
+        )
+
+    @contextlib.contextmanager
+    def _perform_handshakes(self, *_: Any, **__: Any) -> Iterator[EngineZmqAddresses]:
+        yield self._addresses
+
+    def _init_data_parallel(self, vllm_config: VllmConfig) -> None:
+        self.dp_rank, self.dp_size = self.plan.position, len(self.plan.members)
+        self.dp_group: HostProcessGroup | None = None
+        # Here, between the making of vLLM's queues and their first use.
+        self.input_queue: queue.Queue[tuple[EngineCoreRequestType, Any]] = HeartbeatQueue(self._page.beat)
+        self.output_queue = OutputSender(self._addresses.outputs[0], self._identity[1])
+
+    def process_input_sockets(self, addresses: list[str], coordinator: str | None, _: bytes, ready: Any) -> None:
+        super().process_input_sockets(addresses, coordinator, encode_zmq_identity(self._identity[1]), ready)
+
+    def process_output_sockets(self, *_: Any, **__: Any) -> None:
+        """Body of vLLM's output thread, for which `OutputSender` leaves nothing to do."""
+
+    def _initialize_kv_caches(self, vllm_config: VllmConfig) -> Any:
+        """Profiles, compiles and warms up: long work, and announced as such."""
+        self._page.set_phase(Phase.COMPILING)
+        cache = super()._initialize_kv_caches(vllm_config)
+        self._page.set_phase(Phase.LOADING)
+        return cache
+
+    def preprocess_add_request(self, request: EngineCoreRequest) -> tuple[Request, int]:
+        admitted, wave = super().preprocess_add_request(request)
+        restore_output_tokens(admitted)
+        return admitted, wave
+
+    def add_request(self, request: Request, request_wave: int = 0) -> None:
+        super().add_request(request, request_wave)
+        if not self.engines_running:
+            self.engines_running = True
+            if self.dp_size > 1:
+                # The others sleep. The front end wakes them: without a coordinator nobody else knows them all.
+                self.output_queue.put_nowait((0, EngineCoreOutputs(start_wave=self.current_wave)))
+
+    def _process_aborts_queue(self) -> None:
+        """Called when the output of a step is there, before it counts: what a fenced step computed must not."""
+        self._raise_if_fenced()
+        self._dummy_steps.wait_all()  # they were launched before
+        self._steps.on_step_output()
+        super()._process_aborts_queue()
+
+    def execute_dummy_batch(self) -> None:
+        """A step without requests, to keep step with the others."""
+        if self.worker.groups.dp.world_size == 1:
+            return  # a request that comes now would wait for it
+        self._dummy_steps.begin()
+        super().execute_dummy_batch()
+        self._dummy_steps.on_launched(self.worker.groups.ep.device_group.record_completion())
+
+    def _process_input_queue(self) -> None:
+        self._raise_if_fenced()
+        if not self.has_work():
+            self._dummy_steps.wait_all()
+            self._page.set_phase(Phase.IDLE)
+        super()._process_input_queue()
+        self._raise_if_fenced()
+
+    def _handle_client_request(self, request_type: EngineCoreRequestType, request: Any) -> None:
+        super()._handle_client_request(request_type, request)
+        if request_type == EngineCoreRequestType.WAKEUP:
+            self._raise_if_fenced()
+            self._handle_pending_instructions()
+            self._expert_tasks.stage_host_copies()
+
+    def _has_global_unfinished_reqs(self, local_unfinished: bool) -> bool:
+        """Called on all ranks after each step, in lockstep. As vLLM's, with what the background has to agree on."""
+        self._expert_tasks.advance_respread()
+        self.step_counter += 1
+        if self.step_counter != 1 and self.step_counter % self.dp_sync_interval != 0:
+            return True
+        found = self._expert_tasks.sync_dp_state(self.dp_group, local_unfinished, self.pending_pause, self._quiescing)
+        if found.paused:
+            self.ignore_start_dp_wave = True
+            self.pending_pause = False
+        if found.quiesced:
+            self._quiesce()
+        return found.running
+
+    def _quiesce(self) -> None:
+        """End the steps that are under way, begin none, and wait for the fence. Raises Fenced, or PeerLost."""
+        self._dummy_steps.wait_all()
+        while self.batch_queue:
+            future, scheduled, executed = self.batch_queue.pop()
+            with self.log_error_detail(scheduled):
+                output = future.result() or executed.result()
+            self._process_aborts_queue()
+            outputs = self.scheduler.update_from_output(scheduled, output)
+            self._attach_weight_version(outputs)
+            for item in outputs.items():
+                self.output_queue.put_nowait(item)
+        ended = self.scheduler.is_between_steps and self.worker.finish_steps()
+        self._quiesced_cleanly = ended and not self.is_fenced  # last: after a fence a step may end with rubbish
+        self._page.set_phase(Phase.PARKED)
+        self._control.send(p.RankQuiesced(*self._identity, self.epoch))
+        self.wait_for_fence()
+        self._raise_if_fenced()
+
+    def wait_for_fence(self) -> None:
+        """Nothing more happens in this epoch, and its connections stay until it is void: who leaves a group before may
+        have NCCL hand rubbish to its peers, which would count it."""
+        while not self.is_fenced:
+            match instruction := get_with_heartbeat(self._instructions, self._page.beat):
+                case Call():
+                    self._handle_call(instruction)
+                case p.Fence():
+                    self._instructions.put(instruction)  # `park` answers it
+                case p.Quiesce() | p.Regroup() | p.Resume() | p.Respread() | p.StoreExperts():
+                    pass  # of this epoch, which is over
+                case _:
+                    assert_never(instruction)
+
+    @contextlib.contextmanager
+    def log_error_detail(self, scheduler_output: SchedulerOutput) -> Iterator[None]:
+        """vLLM dumps its whole state with any error of a step; the loss of a peer is not one of ours."""
+        try:
+            yield
+        except Exception as error:
+            if find_peer_lost(error) is None:
+                dump_engine_exception(self.vllm_config, scheduler_output, self.scheduler.make_stats())
+            raise
+
+    @property
+    def is_fenced(self) -> bool:
+        """Whether steps of this epoch are void. The message that says so may still be under way."""
+        return self._fence.epoch > self.epoch
+
+    def _report_fault(self, error: str) -> None:
+        """From any thread."""
+        self._control.send(p.RankFault(*self._identity, self.epoch, error))
+
+    def delay_fault_report(self) -> None:
+        """Who speaks first of a fault is blamed for it. So a rank that has not broken its connections itself waits a
+        little for one that has, or for word of a death."""
+        group, until = self.dp_group, time.monotonic() + FAULT_REPORT_DELAY_S
+        while group is not None and not (group.aborted or self.is_fenced) and time.monotonic() < until:
+            time.sleep(0.001)
+
+    def _raise_if_fenced(self) -> None:
+        if self.is_fenced:
+            raise Fenced(self._fence.epoch)
+
+    # In the control thread:
+
+    def run_control_thread(self) -> None:
+        """Body of the control thread. The process ends when no supervisor comes any more: nobody would fence it."""
+        try:
+            for message in self._control.messages():
+                if isinstance(message, SetLogLevel):
+                    self.worker.set_log_level(message.level)
+                    continue
+                if isinstance(message, Rendezvous):
+                    self._store = StoreClient(message)
+                    self.worker.set_rendezvous(message)
+                    self._store_ready.set()
+                    continue
+                if isinstance(message, p.Fence):
+                    # Before the message itself: its answer allows the next group, which this must not break.
+                    self._abort_collectives(message.epoch)
+                self._instructions.put(message)
+                self._wake()
+        except ControlClosed:
+            log.warning("supervisor_gone")
+        except InvalidMessage:
+            pass  # what it was told it does not know: as good as gone
+        except Exception:
+            log.exception("control_thread_failed")
+        os._exit(1)
+
+    def _wake(self) -> None:
+        """Have the main thread look at its instructions, from any thread."""
+        self.input_queue.put_nowait((EngineCoreRequestType.WAKEUP, None))
+
+    def _abort_collectives(self, epoch: int) -> None:
+        if epoch <= self._last_fence_epoch:
+            return
+        self._last_fence_epoch = epoch
+        broken = self.worker.abort()
+        if (busy_s := self._steps.busy_s) >= BUSY_REPORT_THRESHOLD_S:
+            self._control.send(p.RankBusy(*self._identity, epoch, busy_s))
+        log.info("fenced", epoch=epoch, connections_broken=broken)
+
+    # In the main thread:
+
+    def verify_model(self) -> None:
+        """Raises ConfigError where this model cannot be computed here, or would be another one after a recovery."""
+        runner, plan = self.worker.model_runner, self.plan
+        if runner.device.type == "cpu":  # vLLM itself runs it once on others
+            self.worker.verify_step()
+        with self.worker.warmup_mode():
+            if self.vllm_config.speculative_config is not None:
+                self._page.set_phase(Phase.COMPILING)  # a search for drafts is compiled when it is first used
+                verify_forward_pass(runner.device.type, functools.partial(run_self_test_request, self.scheduler, self))
+                self._page.set_phase(Phase.LOADING)
+            if self.vllm_config.parallel_config.enable_eplb:  # else experts never move
+                layers = [layer.routed_experts for layer in runner._moe_model.moe_layers]
+                held = LocalExperts(
+                    layers, runner.expert_slots, self.worker.get_shard_expert_map(), plan.position * plan.slots
+                )
+                verify_experts(self.vllm_config, held)
+        self.worker.prepare_expert_loads()
+
+    def serve(self) -> None:
+        """Report what this rank holds, wait for the first epoch, then step until told otherwise."""
+        self.verify_model()
+        self.model_executor.before_step = self._steps.on_step_launched
+        self._steps.has_remote_kv_loads = self.scheduler.has_remote_kv_loads
+        self._steps.count_prompt_logprob_tokens = self.scheduler.count_prompt_logprob_tokens
+        self._steps.get_mm_input_sizes = self.scheduler.get_mm_input_sizes
+        self._steps.track_requests(self.scheduler.requests)
+        self.scheduler.steps, self.scheduler.is_fenced = self._steps, lambda: self.is_fenced
+        threading.Thread(target=self.run_control_thread, name="control", daemon=True).start()
+        start_link_fault(self.plan.rank, self.worker.groups.abort, lambda: self.step_counter)
+        ready = base64.b64encode(msgspec.msgpack.encode(self._make_ready_response())).decode()
+        self._control.register(EngineHandshake(ready))
+        column, layout = to_expert_map(self.worker.get_expert_map()), self.worker.get_layout()
+        if isinstance(self.worker, TPDriverWorker):  # all have loaded their models
+            self.worker.tp_workers.start_monitor()
+            self._page.set_tp_worker_pids(self.worker.tp_workers.pids)
+        gpu = get_device_uuid(self.worker.model_runner.device)
+        self._wait_for_store()
+        self._control.register(p.RankReady(*self._identity, len(column), column, gpu, layout))
+        self.park()
+        self.run_busy_loop()
+
+    def _wait_for_store(self) -> None:
+        """torch may wait for a name server as it connects. Once this rank joins, all clients would wait with it."""
+        until = time.monotonic() + STORE_CONNECT_TIMEOUT_S
+        if self._store_ready.wait(STORE_CONNECT_TIMEOUT_S):
+            client = self._store
+            with contextlib.suppress(PeerLost):  # a regroup will tell
+                client.get_store(lambda: self._store is not client or time.monotonic() > until)
+
+    def leave_epoch(self, error: BaseException) -> None:
+        """End the current epoch here: nothing of a step in flight counts."""
+        self._page.set_phase(Phase.PARKED)
+        traceback.clear_frames(error.__traceback__)
+        self._expert_tasks.cancel()
+        self._dummy_steps.reset()
+        intact, self._quiesced_cleanly = self._quiesced_cleanly, False
+        self.worker.leave_group(keep_requests=intact)
+        self._steps.reset()
+        if self.batch_queue is not None:
+            self.batch_queue.clear()
+        self.deferred_step = None  # one that vLLM 0.35 has not sampled yet, and nothing is scheduled before it has
+        kept = len(self.scheduler.requests) if intact else self.scheduler.roll_back_steps()
+        self.dp_group, self.step_counter = None, 0
+        because = str(find_peer_lost(error) or error).splitlines()[0][:200]
+        log.info("parked", kept=kept, intact=intact, because=because)
+
+    def park(self) -> None:
+        """Follow the supervisor's instructions until it resumes the epoch that this rank has joined."""
+        joined = 0
+        self._page.set_phase(Phase.PARKED)
+        while True:
+            instruction = get_with_heartbeat(self._instructions, self._page.beat)
+            if isinstance(instruction, Call):
+                self._handle_call(instruction)
+                continue
+            epoch = instruction.epoch
+            if epoch < self._fence.epoch:
+                log.info("instruction_dropped", kind=type(instruction).__name__, epoch=epoch)
+                continue
+            match instruction:
+                case p.Fence():
+                    joined = 0
+                    self._page.set_phase(Phase.PARKED)
+                    self.worker.release()
+                    self._control.send(
+                        p.RankFenced(*self._identity, epoch, to_expert_map(self.worker.get_expert_map()))
+                    )
+                case p.Regroup():
+                    joined = epoch if self._regroup(instruction) else 0
+                case p.Resume():
+                    if epoch == joined:
+                        return self._start_epoch(epoch)
+                case p.Quiesce() | p.Respread() | p.StoreExperts():
+                    pass  # for those who step
+                case _:
+                    assert_never(instruction)
+
+    def _regroup(self, plan: p.Regroup) -> bool:
+        epoch, placement = plan.epoch, plan.placement
+        bind_process_fields(epoch=epoch)
+
+        def is_void() -> bool:
+            return self._fence.epoch > epoch
+
+        may_take_rdma = len(set(plan.hosts)) > 1 and self.worker.model_runner.device.type != "cpu"
+        started = repaired = time.monotonic()
+        try:
+            loaded = self._load_slots(plan.loads)
+            repaired = time.monotonic()
+            self._page.set_phase(Phase.REGROUPING)
+            position, members = placement.ranks.index(self.plan.rank), len(placement.ranks)
+            connections = self.worker.connect(
+                self._store.get_store(is_void), f"epoch/{epoch}", position, members, is_void, self._page
+            )
+            self.worker.join_group(connections, placement, plan.hosts, plan.tokens)
+            self.dp_group = connections.host
+            self.dp_rank, self.dp_size = position, members
+        except PeerLost as error:
+            self._page.set_phase(Phase.PARKED)
+            self.worker.release()
+            if may_take_rdma:
+                self._rdma_ports.on_connect_failed(time.monotonic() - repaired)
+            self._control.send(p.RegroupFailed(*self._identity, epoch, str(error)))
+            return False
+        self._steps.begin_epoch(
+            epoch, single_rank=members == 1
+        )  # it answers for its part from here on, also before it steps
+        seconds = {"repair": repaired - started, "group": time.monotonic() - repaired}
+        tiers = {str(source): (tier.bytes, tier.seconds) for source, tier in loaded.by_source.items()}
+        self._control.send(p.RankRegrouped(*self._identity, epoch, seconds, tiers, loaded.unusable_copies))
+        if may_take_rdma:
+            self._rdma_ports.on_connected()
+        return True
+
+    def _load_slots(self, loads: tuple[SlotLoad, ...]) -> LoadResult:
+        if not loads:
+            return LoadResult({}, ())
+        self._page.set_phase(Phase.LOADING)
+        return self.worker.load_experts(loads, self._host_copies)
+
+    def _start_epoch(self, epoch: int) -> None:
+        self.epoch, self._quiescing = epoch, False
+        self._expert_tasks.begin_epoch(epoch)
+        self.current_wave = first_wave(epoch)
+        self.step_counter = 0
+        self.pending_pause = self.ignore_start_dp_wave = False
+        self.engines_running = True
+
+    def _handle_call(self, call: Call) -> None:
+        """Run one of `_CALL_HANDLERS` here, in the main thread, and send its result or error back.
+
+        It may keep peers waiting.
+        """
+        try:
+            with self._steps.allow_extra_time(CALL_ALLOWANCE_S):
+                result, error = _CALL_HANDLERS[call.name](self, call.chunk), None
+        except Exception as caught:
+            log.exception("call_failed", name=call.name)
+            result, error = None, f"{type(caught).__name__}: {caught}"
+        self._control.send(Reply(call.id, result, error))
+
+    def find_wrong_slots(self, piece: int) -> list[list[int]] | None:
+        """(layer, slot, expert) of slots whose weights are not those of the expert they stand for."""
+        wrong = self.worker.find_wrong_slots(piece)
+        return None if wrong is None else [[content.layer, content.slot, content.expert] for content in wrong]
+
+    def _handle_pending_instructions(self) -> None:
+        """Serve what does not end the epoch; instructions of a recovery stay queued for `park`."""
+        pending = [self._instructions.get() for _ in range(self._instructions.qsize())]
+        for instruction in pending:
+            match instruction:
+                case Call():
+                    self._handle_call(instruction)
+                case p.Quiesce():
+                    self._quiescing = self.engines_running = instruction.epoch == self.epoch
+                case p.Respread() | p.StoreExperts():
+                    if self._expert_tasks.submit(instruction):
+                        self.engines_running = True  # the others do the same: each gets the message
+                case p.Fence() | p.Regroup() | p.Resume():
+                    self._instructions.put(instruction)
+                case _:
+                    assert_never(instruction)
+
+
+STORE_CONNECT_TIMEOUT_S = 30.0
+CALL_ALLOWANCE_S = 50.0
+"""Longer than experts are waited for, and shorter than a parked rank may be silent."""
+
+_CALL_HANDLERS: dict[str, Callable[[ElasticEngineCore, int], Any]] = {
+    "wrong_slots": ElasticEngineCore.find_wrong_slots,
+    "column": lambda core, _piece: core.worker.get_expert_map().tolist(),
+}
+
+
+class ElasticFaultSentinel:
+    """Takes the place of vLLM's fault sentinel: what happens when the busy loop of a rank is interrupted."""
+
+    engine_recovery_timeout_sec = 0
+    coordinator_disabled = False
+
+    def __init__(self, core: ElasticEngineCore) -> None:
+        self._core = core
+        self.resumed = threading.Event()
+        self.resumed.set()
+
+    def activate_cpu_group_timeouts(self) -> None:
+        """Called as the busy loop begins. Our groups have their own timeouts from the start."""
+
+    def on_fault(self, error: Exception) -> None:
+        """Park after a fence or the loss of a peer. Any other error is this rank's own and ends it."""
+        core = self._core
+        if (lost := find_peer_lost(error)) is not None:
+            core._page.set_phase(Phase.PARKED)
+            core.delay_fault_report()
+            core._report_fault(str(lost).splitlines()[0][:500])
+            core.wait_for_fence()
+        elif not core.is_fenced:  # what a step trips over once its collectives were cut is no defect of this rank
+            raise error
+        core.leave_epoch(error)
+        core.park()

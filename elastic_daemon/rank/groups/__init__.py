@@ -1,1 +1,0 @@
-"""Communication among ranks, for one epoch each, and the ways out of a collective that will never end."""

@@ -1,0 +1,51 @@
+"""What each rank on CPU would do after its fork, done once before it. So ranks start, and come back, sooner."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+
+from vllm.config import VllmConfig
+from vllm.model_executor.model_loader.utils import get_model_architecture
+from vllm.platforms import current_platform
+from vllm.utils.import_utils import resolve_obj_by_qualname
+
+from elastic_daemon import patches
+from elastic_daemon.patches import moe
+
+PRELOAD_MODULES = (
+    "numpy.ma",
+    "vllm.distributed.elastic_ep.elastic_execute",
+    "vllm.model_executor.layers.fused_moe.experts.cpu_moe",
+    "vllm.model_executor.layers.quantization.online.base",
+    "vllm.v1.attention.backends.cpu_attn",
+    "vllm.v1.pool.flash_maxsim",
+)
+"""Modules that a rank imports while it loads a model."""
+
+
+def preload_for_ranks(config: VllmConfig) -> None:
+    """Import the modules of worker and model, and put vLLM's kernels for CPUs in place, for which it searches them all.
+
+    Not for GPUs: a module may use one as it is imported, and forks of this process could not any more.
+    """
+    if config.device_config.device_type != "cpu":
+        return
+    resolve_obj_by_qualname(config.parallel_config.worker_cls)
+    import_preload_modules()
+    with contextlib.suppress(Exception):  # a model's code may raise anything, and ranks tell of it
+        get_model_architecture(config.model_config)
+    register_cpu_kernels_once()
+    moe.install()
+
+
+def import_preload_modules() -> None:
+    for name in PRELOAD_MODULES:
+        importlib.import_module(name)
+
+
+def register_cpu_kernels_once() -> None:
+    """Once. Modules that are imported later find them in place."""
+    platform = type(current_platform)
+    platform.register_triton_kernel_overrides()
+    patches.apply("cpu.register_kernels_once", platform, register_triton_kernel_overrides=classmethod(lambda cls: None))

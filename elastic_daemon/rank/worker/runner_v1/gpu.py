@@ -1,0 +1,24 @@
+"""Model runner V1 on a GPU."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from vllm.v1.worker.gpu_model_runner import GPUModelRunner
+
+from elastic_daemon.rank.worker.runner_v1.base import ElasticRunnerV1
+from elastic_daemon.vllm_compat.overrides import override_attrs
+
+
+class ElasticGPUModelRunner(ElasticRunnerV1, GPUModelRunner):
+    """vLLM's model runner of the first generation, with experts and groups that change."""
+
+    def load_model(self, load_dummy_weights: bool = False, **_: Any) -> None:
+        with self.jit_warmup_registry.activate():
+            model = self.load_elastic_model()
+        with override_attrs(self.parallel_config, enable_eplb=False):  # ours takes the place of vLLM's
+            super().load_model(model=model)
+        self.init_expert_state()
+
+    def set_kv_block_zeroer(self, zeroer: Any) -> None:
+        self._kv_block_zeroer = zeroer

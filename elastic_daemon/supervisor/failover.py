@@ -1,0 +1,103 @@
+"""How a supervisor takes over from one that has died, whose ranks and front end live."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import pickle
+from collections.abc import Collection
+from dataclasses import dataclass
+from datetime import date, datetime, time
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from pydantic import SecretStr
+
+from elastic_daemon.controller import protocol as p
+from elastic_daemon.process.shared_memory import SharedRecord
+from elastic_daemon.settings.schema import Settings
+from elastic_daemon.watchdog_link.link import WatchdogSnapshot
+
+RECONNECT_TIMEOUT_S = 2.0
+"""A process that has not reported to the new supervisor after this long is left to the first fence, which it has to
+answer."""
+
+_TIME_TYPES = (date, datetime, time)
+"""A settings file can have these among the values for vLLM."""
+
+
+@dataclass(frozen=True)
+class SupervisorSnapshot:
+    """What a supervisor leaves to the next one: what neither ranks nor front end could tell it.
+
+    `settings`: as they were last reloaded. `watch`: which GPUs are there to be used. `barred`: those that are
+    not, and why. `barred_on_disk`: as far as the state directory knows of it.
+    """
+
+    controller: p.ControllerSnapshot
+    settings: Settings
+    watchdog: WatchdogSnapshot
+    barred: dict[str, str]
+    barred_on_disk: dict[str, str]
+
+
+def save_snapshot(record: SharedRecord, snapshot: SupervisorSnapshot) -> None:
+    # Only builtins are pickled: a pickled class would tie the snapshot to that class's module path.
+    record.write(pickle.dumps(msgspec.to_builtins(snapshot, enc_hook=_to_builtins, builtin_types=_TIME_TYPES)))
+
+
+def load_snapshot(record: SharedRecord) -> SupervisorSnapshot | None:
+    """Return the snapshot of the previous supervisor, which had the same protocol fingerprint, or None for the
+    first."""
+    data = record.read()
+    return None if data is None else msgspec.convert(pickle.loads(data), SupervisorSnapshot, dec_hook=_restore_settings)
+
+
+def _to_builtins(value: object) -> object:
+    match value:
+        case Settings():
+            return dict(value), value.model_fields_set, value.__pydantic_private__
+        case SecretStr():
+            return value.get_secret_value()
+        case Path():
+            return str(value)
+    raise TypeError(f"a {type(value).__name__} cannot be stored in a snapshot")
+
+
+def _restore_settings(_: type, stored: Any) -> Settings:
+    values, fields_set, private = stored
+    settings = Settings.model_construct(set(fields_set), **dict(Settings.model_validate(values)))
+    return settings.with_consumed_flags(frozenset(private["_consumed_flags"]))
+
+
+class PendingEvents:
+    """What is said before there is a controller, which hears it then."""
+
+    def __init__(self) -> None:
+        self._events: list[p.Event] = []
+        self._added = asyncio.Event()
+
+    def add(self, event: p.Event) -> None:
+        self._events.append(event)
+        self._added.set()
+
+    def drain(self) -> tuple[p.Event, ...]:
+        events, self._events = tuple(self._events), []
+        return events
+
+    @property
+    def frontend_is_ready(self) -> bool:
+        return any(isinstance(event, p.FrontendReady) for event in self._events)
+
+    async def wait_for_reconnect(self, ranks: Collection[p.Identity], has_frontend: bool) -> None:
+        """Until these ranks, and the front end if there is one, have said that they are ready, or the time is over."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(RECONNECT_TIMEOUT_S):
+                while not (self._ready_ranks >= set(ranks) and (self.frontend_is_ready or not has_frontend)):
+                    self._added.clear()
+                    await self._added.wait()
+
+    @property
+    def _ready_ranks(self) -> set[p.Identity]:
+        return {(event.rank, event.incarnation) for event in self._events if isinstance(event, p.RankReady)}

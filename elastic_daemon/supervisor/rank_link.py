@@ -1,0 +1,116 @@
+"""The ranks that are connected: what they say, are told and are asked; and how their ends are told."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from elastic_daemon.controller import protocol as p
+from elastic_daemon.process.exit_status import PROBE_TIMEOUT_REASON
+from elastic_daemon.process.fence_word import FenceWord
+from elastic_daemon.supervisor.frontend_link import FrontendLink
+from elastic_daemon.supervisor.nodes import WorkerNodes
+from elastic_daemon.telemetry.metrics import Metrics
+from elastic_daemon.wire.control_server import RankPeer
+from elastic_daemon.wire.rank_messages import EngineHandshake, RankAction, RankReport, Rendezvous, SetLogLevel
+
+
+class RankLinks:
+    """`fence`: what all ranks of this life of the daemon look at. `follow`: is given the lifeline of each.
+
+    Both are to be set before the first rank is forked.
+    """
+
+    fence: FenceWord
+    watch_lifeline: Callable[[p.Identity, str], None]
+
+    def __init__(
+        self,
+        frontend: FrontendLink,
+        nodes: WorkerNodes,
+        metrics: Metrics,
+        dispatch: Callable[[p.Event], None],
+        log_level: str,
+    ):
+        self._frontend = frontend
+        self._nodes = nodes
+        nodes.on_actions_released = self._send_all
+        self._metrics = metrics
+        self._dispatch = dispatch
+        self._log_level = log_level
+        self._peers: dict[p.Identity, RankPeer] = {}
+        self._rendezvous: Rendezvous | None = None
+        self._pending_fences: dict[int, p.Fence] = {}
+        """Of ranks that are not connected, as it may be when the supervisor has just begun."""
+
+    def on_connect(self, peer: RankPeer) -> None:
+        identity = peer.rank, peer.incarnation
+        self._peers[identity] = peer
+        peer.send(SetLogLevel(self._log_level))  # a reload may have changed it since the fork
+        if self._rendezvous is not None:
+            self._send_rendezvous(peer, self._rendezvous)
+        if peer.lifeline is not None:
+            self.watch_lifeline(identity, peer.lifeline)
+        if (fence := self._pending_fences.pop(peer.rank, None)) is not None:
+            peer.send(fence)
+
+    def set_rendezvous(self, rendezvous: Rendezvous) -> None:
+        """To be called before the first group is built, and again when it is known which ranks are on other hosts."""
+        self._rendezvous = rendezvous
+        for peer in self._peers.values():
+            self._send_rendezvous(peer, rendezvous)
+
+    def _send_rendezvous(self, peer: RankPeer, rendezvous: Rendezvous) -> None:
+        identity = peer.rank, peer.incarnation
+        if identity in self._nodes.expected_ranks:
+            return  # where that is for it, its agent will say
+        gate = self._nodes.get_store_address(identity)
+        peer.send(rendezvous if gate is None else Rendezvous(*gate, rendezvous.prefix))
+
+    def on_message(self, peer: RankPeer, message: RankReport) -> None:
+        if isinstance(message, EngineHandshake):
+            return self._frontend.add_ready_response(peer.incarnation, message.response)
+        if isinstance(message, p.RankFailed):
+            self._frontend.report_exit_cause((peer.rank, peer.incarnation), message.error)
+        self._metrics.record_rank_loads(message)
+        self._dispatch(message)
+
+    def remove_rank(self, identity: p.Identity) -> None:
+        self._peers.pop(identity, None)
+
+    def send(self, action: RankAction) -> None:
+        """The newest incarnation of the rank. If it is not connected, it only gets the last fence, later."""
+        if isinstance(action, p.Fence) and action.epoch > self.fence.epoch:
+            self.fence.fence(action.epoch)  # the first fence of an epoch is one for all of its ranks
+            self._nodes.fence_epoch(action.epoch)
+        self._send_all(self._nodes.submit_action(action))
+
+    def _send_all(self, actions: Iterable[RankAction]) -> None:
+        for action in actions:
+            self._send_one(action)
+
+    def _send_one(self, action: RankAction) -> None:
+        newest = max((identity for identity in self._peers if identity[0] == action.rank), default=None)
+        if newest is not None:
+            self._peers[newest].send(action)
+        elif isinstance(action, p.Fence):
+            self._pending_fences[action.rank] = action
+
+    def set_log_level(self, level: str) -> None:
+        self._log_level = level
+        for peer in self._peers.values():
+            peer.send(SetLogLevel(level))
+
+    async def call(self, identities: Iterable[p.Identity], method: str, chunk: int = 0) -> dict[int, Any]:
+        """The answers by rank, of those that are connected. Raises as `RankPeer.call`."""
+        peers = [self._peers[identity] for identity in identities if identity in self._peers]
+        answers = await asyncio.gather(*(peer.call(method, chunk) for peer in peers))
+        return {peer.rank: answer for peer, answer in zip(peers, answers, strict=True)}
+
+
+def make_exit_event(identity: p.Identity, exit_reason: str | None) -> p.RankExited:
+    """`ending`: how its process ends, None: that is not known."""
+    if exit_reason == PROBE_TIMEOUT_REASON:
+        return p.RankExited(*identity, "process ended: the device did not answer its probe", by_device=True)
+    return p.RankExited(*identity, f"process ended: {exit_reason}" if exit_reason else "process ended")

@@ -1,0 +1,180 @@
+"""The daemon's whole side of the watchdog, as the supervisor uses it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+import structlog
+from pydantic import ValidationError
+from starlette.types import ASGIApp
+
+from elastic_daemon.concurrency import run_in_daemon_thread
+from elastic_daemon.controller.health import WatchdogView
+from elastic_daemon.controller.membership import SERVING_STATES
+from elastic_daemon.process.rank_files import remove_heartbeat_pages, try_unlink
+from elastic_daemon.process.state_files import BARRED_FILE_NAME, load_barred
+from elastic_daemon.settings.schema import Device, Settings, WatchdogMode
+from elastic_daemon.watchdog_link.gpus import (
+    VISIBLE_DEVICES_ENV,
+    GpuAllowList,
+    GpuDiscoveryError,
+    create_simulated_gpus,
+    query_gpus,
+    read_known_gpus,
+    read_watched_incarnations,
+)
+from elastic_daemon.watchdog_link.handler import (
+    HandlerSnapshot,
+    ReportRejected,
+    SupervisorInterface,
+    SupervisorWatchdogHandler,
+    VerdictBody,
+)
+from elastic_daemon.watchdog_link.process import WatchdogProcess
+from elastic_daemon.watchdog_link.routes import build_watchdog_app
+from watchdog.gpu_names import resolve_gpu_uuid
+from watchdog.heartbeat.writer import page_path
+from watchdog.policy.state import STATE_FILE_NAME
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True)
+class WatchdogSnapshot:
+    """What is known of GPUs, for the next supervisor. `uuids`: as in `WatchdogLink`."""
+
+    uuids: tuple[str, ...] | None
+    allowed: GpuAllowList
+    handler: HandlerSnapshot
+
+
+class WatchdogLink:
+    """Knows the GPUs once `prepare` is through; looks after the watchdog in `run`."""
+
+    def __init__(
+        self, settings: Settings, supervisor: SupervisorInterface, saved_state: WatchdogSnapshot | None = None
+    ) -> None:
+        """`memory`: of the supervisor before this one."""
+        self._settings = settings
+        self._supervisor = supervisor
+        self._runtime_dir = settings.runtime_dir
+        self.uuids: tuple[str, ...] | None = None
+        """Of the GPUs to begin with, by the index that ranks would use, spares last. None: they are not known."""
+        self.barred: dict[str, str] = {}
+        """GPUs that were barred in an earlier life, and why."""
+        self._enabled = settings.watchdog is not WatchdogMode.OFF
+        visible = os.environ.get(VISIBLE_DEVICES_ENV) if settings.device is Device.CUDA else None
+        self._allowed = GpuAllowList(visible) if saved_state is None else saved_state.allowed
+        self._handler = SupervisorWatchdogHandler(supervisor, settings.runtime_dir, self._allowed)
+        self._process = WatchdogProcess(
+            settings.watchdog, settings.runtime_dir, settings.watchdog_options, supervisor.events
+        )
+        self._resumed = saved_state is not None
+        if saved_state is None:
+            remove_heartbeat_pages(self._runtime_dir)
+        else:
+            self.uuids = saved_state.uuids
+            self._handler.saved_state = saved_state.handler
+
+    @property
+    def saved_state(self) -> WatchdogSnapshot:
+        return WatchdogSnapshot(self.uuids, self._allowed, self._handler.saved_state)
+
+    @property
+    def view(self) -> WatchdogView:
+        process = self._process
+        trouble = process.error or self._missing_pages_error()
+        return WatchdogView(self._settings.watchdog.value, process.state.value, process.pid, trouble)
+
+    def _missing_pages_error(self) -> str | None:
+        """Which ranks serve without a heartbeat page, as one does that started on a full disk."""
+        if not self._enabled or (snapshot := self._supervisor.snapshot()) is None:
+            return None
+        serving = (rank for rank in snapshot.ranks if rank.state in SERVING_STATES)
+        missing = [rank for rank in serving if not os.path.exists(page_path(self._runtime_dir, rank.incarnation))]
+        still_open = (
+            read_watched_incarnations(self._runtime_dir) if missing else ()
+        )  # somebody may have removed the directory
+        ranks = ", ".join(str(rank.rank) for rank in missing if rank.incarnation not in still_open)
+        return f"ranks that are not watched, since they have no heartbeat page: {ranks}" if ranks else None
+
+    def wrap_app(self, control_app: ASGIApp) -> ASGIApp:
+        """The application for the Unix socket."""
+        return build_watchdog_app(control_app, self._handler if self._enabled else None)
+
+    async def discover_gpus(self) -> None:
+        """Find the GPUs, unless they are to be simulated. A takeover reads nothing: storage may hang."""
+        settings = self._settings
+        if not self._enabled or self._resumed:
+            return
+        if settings.device is Device.CPU:
+            self._clear_simulated_state()
+        self.barred = await run_in_daemon_thread(lambda: load_barred(settings))
+        if self.barred:
+            self._supervisor.events.record("gpus_still_barred", {"gpus": self.barred})
+        if settings.device is Device.CPU:
+            return
+        try:
+            listing = await query_gpus()
+        except GpuDiscoveryError as error:
+            self._supervisor.events.record("gpus_unknown", {"reason": str(error)})
+            return
+        self.uuids = self._handler.initialize(listing)
+
+    async def simulate_gpus(self, tp_size: int) -> None:
+        """Where ranks compute on the host, have simulated GPUs for their processes (`shards` of each), and spare ones.
+
+        Raises StartError.
+        """
+        settings = self._settings
+        if self._enabled and settings.device is Device.CPU and not self._resumed:
+            processes = (settings.local_ranks or settings.data_parallel_size) * tp_size
+            self.uuids = await asyncio.to_thread(
+                create_simulated_gpus, self._runtime_dir, processes, settings.ranks_per_gpu, settings.spare_gpus
+            )
+
+    async def run(self) -> None:
+        """Have somebody watch until `close`."""
+        await self._process.run()
+
+    async def close(self) -> None:
+        await self._process.close()
+        remove_heartbeat_pages(self._runtime_dir)
+
+    def on_rank_exit(self, incarnation: int, gpus: tuple[str, ...]) -> None:
+        """As `WatchdogDesk.see_end`, on whichever host."""
+        self._handler.on_rank_exit(incarnation, gpus)
+
+    def on_remote_verdict(self, verdict: dict[str, Any]) -> None:
+        """One of a watchdog on another host, which knows no epochs."""
+        snapshot = self._supervisor.snapshot()
+        try:
+            body = VerdictBody.model_validate({**verdict, "epoch": snapshot.epoch if snapshot else 0})
+            self._handler.on_verdict(body, from_agent=True)
+        except (ReportRejected, ValidationError) as error:
+            log.warning("verdict_not_taken", reason=str(error))
+
+    def release_gpu(self, uuid: str, remote_gpus: Iterable[str] = ()) -> str:
+        """Out of quarantine. `uuid`: or a beginning that no other has. `elsewhere`: GPUs of other hosts.
+
+        Returns its whole name. Raises LookupError, with the reason.
+        """
+        if not self._enabled:
+            raise LookupError("this daemon was started with --watchdog off: no GPU is in quarantine")
+        known = {*(self.uuids or ()), *self.barred, *read_known_gpus(self._runtime_dir), *remote_gpus}
+        self._handler.release_gpu(found := resolve_gpu_uuid(uuid, known))
+        return found
+
+    def remove_page(self, incarnation: int) -> None:
+        """The heartbeat page of a rank that has ended."""
+        try_unlink(page_path(self._runtime_dir, incarnation))
+
+    def _clear_simulated_state(self) -> None:
+        """Simulated GPUs are healthy after a start; what was remembered of them goes, unless it is kept elsewhere."""
+        if self._settings.state_dir is None:
+            for name in (STATE_FILE_NAME, BARRED_FILE_NAME):
+                (self._settings.simulated_state_dir / name).unlink(missing_ok=True)

@@ -1,0 +1,133 @@
+"""`serve --agents ray` on a real two-node Ray cluster. Agents survive the failure of whatever started them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from bench.lib.process_stats import descendants
+from tests.chaos.worker_node import WorkerNode, require_namespaces
+from tests.e2e.cluster import Cluster, assert_correct_output
+from tests.e2e.service_manager import wait_until
+from tests.support import proc
+from tests.support.certificates import make_hosts_key
+
+pytestmark = [
+    pytest.mark.chaos,
+    pytest.mark.slow,
+    pytest.mark.serial,
+    pytest.mark.skipif("WITH_RAY" not in os.environ, reason="Ray needs two cores for itself: set WITH_RAY=1"),
+]
+
+PORT = 7700
+RAY_PORT = 6399
+JOIN = """
+mkdir /dev/shm/tmp && mount -t tmpfs none "$1" && shift && export TMPDIR=/dev/shm/tmp || exit
+while :; do "$@"; sleep 1; done
+"""
+"""As on a real node, Ray is not PID 1: it may exit, and is then restarted."""
+
+
+class RayCluster:
+    """A Ray head on this machine, and a Ray worker on `other`."""
+
+    def __init__(self, other: WorkerNode, directory: Path) -> None:
+        self.other = other
+        self.address = f"{other.head_address}:{RAY_PORT}"
+        self._directory = directory
+        self._head: subprocess.Popen[bytes] | None = None
+        directory.mkdir()
+        # Without this file, the head queries cloud metadata services even when usage statistics are disabled.
+        (directory / "ray_bootstrap_config.yaml").write_text("max_workers: 0\n")
+
+    def start_head(self) -> None:
+        where = f"--node-ip-address {self.other.head_address} --port {RAY_PORT} --temp-dir {self._directory}"
+        with self._directory.with_suffix(".log").open("a") as log:
+            command = self._command(f"--head --include-dashboard false {where}")
+            self._head = subprocess.Popen(
+                command, stdout=log, stderr=log, env={**os.environ, "HOME": str(self._directory)}
+            )
+
+    def start_node(self) -> None:
+        node = self._command(f"--address {self.address} --node-ip-address {self.other.address}")
+        self.other.boot(JOIN, str(self._directory), *node)
+
+    def _command(self, arguments: str) -> list[str]:
+        ray = Path(sys.executable).with_name("ray")
+        return f"{ray} start {arguments} --num-cpus 2 --disable-usage-stats --block".split()
+
+    def kill(self) -> None:
+        """Kill Ray's processes on both nodes."""
+        for path in Path("/proc").glob("[0-9]*"):
+            command = proc.read(int(path.name), "cmdline")
+            if str(self._directory) in command and not command.startswith(("unshare", "sh\0")):
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(int(path.name), signal.SIGKILL)
+        if self._head is not None:
+            self._head.wait(30)
+
+    def free_cpus(self) -> float:
+        script = "import ray; ray.init(logging_level='error'); print(ray.available_resources().get('CPU', 0))"
+        run = subprocess.run((sys.executable, "-c", script), capture_output=True, text=True, check=True, timeout=60)
+        return float(run.stdout)
+
+
+@pytest.fixture
+def ray(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RayCluster]:
+    require_namespaces()
+    (token := socket_dir / "token").write_text(secrets.token_hex(32))
+    token.chmod(0o600)
+    monkeypatch.setenv("RAY_AUTH_TOKEN_PATH", str(token))
+    with WorkerNode("b", 2, make_hosts_key(socket_dir / "hosts.pem"), socket_dir, ranks=2) as other:
+        cluster = RayCluster(other, socket_dir / "ray")
+        monkeypatch.setenv("RAY_ADDRESS", cluster.address)
+        try:
+            yield cluster
+        finally:
+            cluster.kill()
+
+
+def test_agents_start_through_ray_and_survive_without_it(ray: RayCluster, socket_dir: Path) -> None:
+    listen = ("--hosts-listen", f"{ray.other.head_address}:{PORT}", "--hosts-key", str(socket_dir / "hosts.pem"))
+    ranks = ("--data-parallel-size", "4", "--local-ranks", "2", "--survive-hosts", "1")
+    agents = ("--agents", "ray", "--watchdog-flags=--probation 61")
+    daemon = Cluster(socket_dir / "run", *ranks, *listen, *agents, env={"ELASTIC_RESTORE": "auto"})
+    ray.start_head()
+    ray.start_node()
+    with daemon as cluster:
+        hosts = [row["host"] for row in cluster.health()["ranks"]]
+        assert hosts == ["localhost"] * 2 + [ray.other.address] * 2
+        assert ray.free_cpus() == 0
+        commands = [proc.read(int(path.name), "cmdline") for path in Path("/proc").glob("[0-9]*")]
+        assert any("--watchdog-flags=--probation 61" in command and "\0--once\0" in command for command in commands)
+        pids = [row["pids"] for row in cluster.health()["ranks"]]
+
+        [starter] = cluster.find_processes("agents on Ray")
+        with_ray = [pid for pid in cluster.descendants() if "_raylet" in proc.read(pid, "maps")]
+        assert with_ray == [starter], "vLLM would otherwise import Ray in every process"
+
+        # The process that starts agents dies, and its replacement finds the running agent.
+        os.kill(starter, signal.SIGKILL)
+        cluster.wait_for(lambda: cluster.logged("ray_agent")[-1]["found"], 30)
+
+        # The actor is killed, as under memory pressure, and a new one adopts the same agent.
+        [actor] = [pid for pid in descendants(os.getpid()) if proc.read(pid, "cmdline").startswith("ray::AgentHolder")]
+        os.kill(actor, signal.SIGKILL)
+        cluster.wait_for(lambda: len(cluster.logged("ray_agent")) == 3, 60)
+        assert cluster.logged("ray_agent")[-1]["found"]
+
+        # Ray dies on all nodes, and comes back.
+        assert_correct_output(cluster, during=ray.kill)
+        ray.start_head()
+        cluster.wait_for(lambda: [one["found"] for one in cluster.logged("ray_agent")] == [False, *[True] * 3], 120)
+        assert_correct_output(cluster)
+        assert [row["pids"] for row in cluster.health()["ranks"]] == pids
+    wait_until(lambda: ray.free_cpus() == 4, 30, "Ray's resources are released")

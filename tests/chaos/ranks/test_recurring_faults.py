@@ -1,0 +1,89 @@
+"""Faults that recur after every regroup must not loop forever: either a rank or a request is given up."""
+
+from __future__ import annotations
+
+import json
+import re
+import resource
+from pathlib import Path
+
+import pytest
+
+from elastic_daemon.controller.policy import Policy
+from elastic_daemon.process.startup import NO_CORE_LIMIT
+from tests.e2e.cluster import PROMPTS, Cluster, assert_correct_output, assert_same, expected_streams, run_streams
+from tests.support.messages import numbers_in
+
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]
+
+
+def broken_links(rank: int | None) -> dict[str, str]:
+    """Return the environment that fails every step of this rank, or of all ranks for None."""
+    return {"ELASTIC_FAULT_LINKS": json.dumps({"rank": rank, "every_s": 0.001})}
+
+
+def test_rank_whose_links_keep_breaking_is_excluded_without_losing_requests(tmp_path: Path) -> None:
+    with Cluster(tmp_path / "run", env=broken_links(1)) as cluster:
+        assert_correct_output(cluster, max_tokens=20)
+        assert cluster.active() == [0, 2, 3]
+        [excluded] = cluster.events("rank_excluded")
+        assert excluded["rank"] == 1
+        assert Policy.max_fault_streak in numbers_in(excluded["reason"])
+        assert any(fault["error"] in excluded["reason"] for fault in cluster.events("rank_fault"))
+        cluster.verify_experts()
+        assert_correct_output(cluster, max_tokens=20)
+
+
+def test_requests_fail_when_no_step_succeeds_and_no_rank_can_be_excluded(tmp_path: Path) -> None:
+    small = ("--data-parallel-size", "2", "--survive-losses", "0")
+    with Cluster(tmp_path / "run", *small, env=broken_links(None)) as cluster:
+        streams = run_streams(cluster, max_tokens=20)
+        reasons = [event["reason"] for event in cluster.events("requests_given_up")]
+        assert all(Policy.max_fault_streak in numbers_in(reason) for reason in reasons)
+        for seen in streams:
+            assert seen.error is not None
+            assert any(json.dumps(reason)[1:-1] in seen.error for reason in reasons), seen.error
+        assert cluster.wait_for(lambda: cluster.health()["in_flight"] == 0)
+        assert not cluster.events("rank_excluded")
+
+
+@pytest.mark.parametrize(
+    ("processor", "reason", "stacks"),
+    [
+        pytest.param("Raising", "^ValueError: bug in a logits processor$", 0, id="exception"),
+        pytest.param("Segfaulting", "SIGSEGV", 2, id="segfault"),
+        pytest.param("Aborting", "SIGABRT", 2, id="abort"),
+        pytest.param("Exiting", r"\b3\b", 0, id="exit"),
+    ],
+)
+def test_poison_request_crashes_two_ranks_and_fails_alone(
+    tmp_path: Path, processor: str, reason: str, stacks: int
+) -> None:
+    with Cluster(tmp_path / "run", "--logits-processors", f"tests.chaos.crashing_processors:{processor}") as cluster:
+        reference = expected_streams()
+        poison = {"vllm_xargs": {"fails_at": 20}}
+        bodies = [*([{}] * len(PROMPTS)), poison]
+        *others, poisoned = run_streams(cluster, [*PROMPTS, PROMPTS[0]], bodies=bodies)
+        assert_same(others, reference)
+        assert poisoned.token_ids == reference[0].token_ids[:20]
+        assert poisoned.error is not None and 2 in numbers_in(poisoned.error)
+        [given_up] = cluster.wait_for(lambda: cluster.logged("requests_given_up"))
+        assert (len(given_up["requests"]), given_up["deaths"]) == (1, 2)
+        cluster.wait_for(lambda: len(cluster.active()) == 2)  # the streams may finish before the last regroup
+        assert [bool(re.search(reason, event["reason"])) for event in cluster.events("rank_excluded")] == [True] * 2
+        assert cluster.log.count("Fatal Python error") == stacks
+        for pid in (cluster.supervisor_pid, cluster.pid(cluster.active()[0])):
+            soft, hard = resource.prlimit(pid, resource.RLIMIT_CORE)
+            assert soft == NO_CORE_LIMIT or not hard
+        cluster.verify_experts()
+
+
+def test_rank_exits_when_its_input_thread_crashes(tmp_path):
+    """Otherwise its heartbeat would continue, and every request sent to it would wait forever."""
+    flags = ("-dp", "2", "--restore", "auto", "--logits-processors", "tests.chaos.crashing_processors:Unreadable")
+    with Cluster(tmp_path / "run", *flags) as cluster:
+        [poisoned] = run_streams(cluster, PROMPTS[:1], bodies=[{"vllm_xargs": {"unreadable": 1}}])
+        [given_up] = cluster.wait_for(lambda: cluster.logged("requests_given_up"))
+        assert given_up["deaths"] in numbers_in(poisoned.error)
+        assert {event["reason"] for event in cluster.events("rank_excluded")} == {"MemoryError"}
+        assert_correct_output(cluster)

@@ -1,0 +1,43 @@
+"""Prepares a front end as a fork of the zygote does, and prints as JSON what that has done to the process."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging.config
+import os
+import sys
+from types import SimpleNamespace
+from unittest import mock
+
+from elastic_daemon.process.launcher import child_environment
+
+if __name__ == "__main__":
+    os.environ.update(child_environment())
+    from elastic_daemon.zygote import import_engine
+
+    import_engine()
+    from elastic_daemon.frontend.engine.client import ElasticClient
+    from elastic_daemon.frontend.http_server import ApiServer
+    from elastic_daemon.frontend.middleware.control_proxy import ControlProxy
+    from elastic_daemon.rank.engine.structured_output import preload_grammar_backends
+    from elastic_daemon.settings.schema import Settings
+    from elastic_daemon.supervisor.frontend_link import make_frontend_settings
+    from elastic_daemon.vllm_compat.config.build import build_deployment
+
+    deployment = build_deployment(Settings().vllm_flags, 2, 1, "cpu")
+    preload_grammar_backends(deployment.config)
+
+    async def prepare() -> None:
+        order = SimpleNamespace(settings=make_frontend_settings(Settings()), tls=None, http_socket="")
+        client = ElasticClient(deployment.config, "inproc://input", "inproc://output", 0.0)
+        with mock.patch.object(ControlProxy, "connect"):
+            await ApiServer(deployment, order, client).prepare()
+
+    logging.config.dictConfig({"version": 1})  # as vLLM does with a file
+    before = set(sys.modules)
+    with mock.patch.object(logging, "shutdown") as closing:
+        asyncio.run(prepare())
+    imported = sorted(name for name in sys.modules.keys() - before if name.startswith("vllm."))
+    silent = [name for name in ("uvicorn.error", "asyncio") if not logging.getLogger(name).isEnabledFor(logging.ERROR)]
+    print(json.dumps({"imported": imported, "closed_handlers": closing.called, "silent": silent}))

@@ -1,0 +1,154 @@
+"""vLLM's application as it is served: every route in it is listed, whether or not its document tells of it."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import logging
+import threading
+from typing import Any
+from unittest import mock
+
+import httpx
+import pytest
+from fastapi import FastAPI
+from starlette.datastructures import Headers
+from starlette.middleware.cors import CORSMiddleware
+from starlette.routing import Mount, Route
+from vllm.entrypoints.anthropic.serving import AnthropicServingMessages
+from vllm.entrypoints.openai.completion.serving import OpenAIServingCompletion
+from vllm.entrypoints.openai.responses.serving import OpenAIServingResponses
+from vllm.entrypoints.serve.utils.request_logger import RequestLogger
+from vllm.v1.engine.exceptions import EngineGenerateError
+
+from elastic_daemon.api.auth import AuthRules
+from elastic_daemon.frontend import openai_app
+from elastic_daemon.frontend.requests.availability import NotServedError
+from elastic_daemon.vllm_compat import request_logging
+from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
+
+
+async def bare_handlers(_llm, state, *_):
+    state.openai_serving_responses = object.__new__(OpenAIServingResponses)
+    state.anthropic_serving_messages = object.__new__(AnthropicServingMessages)
+
+
+async def make(*flags: str) -> FastAPI:
+    """Without an engine behind it."""
+    deployment: Any = mock.Mock(args=parse_vllm_flags(flags))
+    with mock.patch.object(openai_app, "init_app_state", bare_handlers):
+        return await openai_app.make_app(deployment, mock.Mock())
+
+
+@pytest.fixture
+async def app() -> FastAPI:
+    return await make()
+
+
+def paths(app: FastAPI) -> set[str]:
+    return {route.path for route in app.routes if isinstance(route, Route | Mount)}
+
+
+ALL = openai_app.SERVED_ROUTES | openai_app.DOCS_ROUTES
+
+
+async def test_nothing_is_mounted_but_what_is_listed(app: FastAPI) -> None:
+    assert all(isinstance(route, Route) for route in app.routes), "no mount, no WebSocket"
+    assert paths(app) == ALL
+
+
+@pytest.mark.parametrize(
+    ("flag", "routes"),
+    [
+        ("--enable-tokenizer-info-endpoint", ALL | {"/tokenizer_info"}),
+        ("--enable-server-load-tracking", ALL | {"/load"}),
+        ("--enable-offline-docs", ALL | {"/static"}),
+        ("--disable-fastapi-docs", openai_app.SERVED_ROUTES),
+    ],
+)
+async def test_flags_that_add_routes_or_take_some_away(flag: str, routes: set[str]) -> None:
+    assert paths(await make(flag)) == routes
+
+
+async def test_the_id_of_a_request_is_in_its_answer_where_it_is_wanted() -> None:
+    for flags, found in (((), None), (("--enable-request-id-headers",), "abc")):
+        transport = httpx.ASGITransport(await make(*flags))
+        async with httpx.AsyncClient(transport=transport, base_url="http://x") as client:
+            answer = await client.get("/docs", headers={"X-Request-Id": "abc"})
+        assert (answer.status_code, answer.headers.get("X-Request-Id")) == (200, found)
+
+
+async def test_the_first_call_of_a_route_reads_no_source(app: FastAPI) -> None:
+    """All streams would wait for the storage of the installation."""
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
+        with mock.patch("inspect.getsourcelines") as reading:
+            assert (await client.get("/version")).status_code == 200
+    reading.assert_not_called()
+
+
+async def test_requests_are_logged_where_it_is_wanted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The daemon has vLLM log errors only."""
+    monkeypatch.setattr(logging.getLogger("vllm"), "handlers", [handler := logging.StreamHandler(io.StringIO())])
+    handler.setLevel(logging.ERROR)
+    request_logger = logging.getLogger(RequestLogger.__module__)
+    try:
+        for flags, lines in (((), 0), (("--enable-log-requests",), 1)):
+            await make(*flags)
+            RequestLogger(max_log_len=None).log_inputs("an-id", "text", None, None, None, None)
+            assert handler.stream.getvalue().count("an-id") == lines
+    finally:
+        for name in request_logging.REQUEST_LOGGERS:
+            logging.getLogger(name).setLevel(logging.NOTSET)
+    assert request_logger.level == logging.NOTSET
+
+
+async def test_requests_that_were_not_served_leave_no_stacks_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(logging.getLogger("vllm"), "handlers", [handler := logging.StreamHandler(io.StringIO())])
+    await make()
+    for error in (NotServedError("the daemon stops"), ValueError("a defect")):
+        try:
+            raise error
+        except Exception:
+            logging.getLogger(OpenAIServingCompletion.__module__).exception("in a stream")
+    logged = handler.stream.getvalue()
+    assert "a defect" in logged and "the daemon stops" not in logged
+
+
+async def test_an_unexpected_error_is_answered_by_vllms_handler(app):
+    async def fails():
+        raise EngineGenerateError
+
+    app.add_api_route("/fails", fails)
+    app.state.engine_client = mock.Mock(errored=False)
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
+        answer = await client.get("/fails")
+    assert (answer.status_code, answer.json()["error"]["type"]) == (500, "InternalServerError")
+
+
+async def test_no_middleware_of_vllms_answers_before_ours(app: FastAPI) -> None:
+    assert [middleware.cls for middleware in app.user_middleware] == [CORSMiddleware]
+
+
+async def test_every_route_wants_a_key(app: FastAPI) -> None:
+    rules = AuthRules(("secret",), loopback=True)
+    for route in app.routes:
+        assert isinstance(route, Route)
+        for method in route.methods or ():
+            refusal = rules.check(method, route.path, Headers())
+            assert refusal is not None and refusal.status == 401, (method, route.path)
+
+
+async def test_streams_go_on_while_the_document_is_made(app: FastAPI, monkeypatch: pytest.MonkeyPatch) -> None:
+    made_in = []
+
+    def control_document(routes: FastAPI) -> dict[str, Any]:
+        made_in.append(threading.current_thread())
+        return stock(routes)
+
+    stock = openai_app.build_control_openapi
+    monkeypatch.setattr(openai_app, "build_control_openapi", control_document)
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
+        answers = await asyncio.gather(*(client.get("/openapi.json") for _ in range(3)))
+    assert {"/v1/chat/completions", "/health"} <= answers[0].json()["paths"].keys()
+    assert answers[0].content == answers[1].content == answers[2].content
+    assert len(made_in) == 1 and made_in[0] is not threading.current_thread()

@@ -1,0 +1,66 @@
+"""How much of a GPU the models of published commands take, by the code of `elastic-daemon plan`."""
+
+from __future__ import annotations
+
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from elastic_daemon.cli.commands.capacity_plan import GIB, MEMORY_UTILIZATION
+from elastic_daemon.model_size import ModelSize, read_model_size
+from elastic_daemon.placement import survivable_losses
+from elastic_daemon.vllm_compat.config.build import parse_vllm_flags, resolve_expert_slots
+from tests.contract.models.published_commands import Published
+from tests.contract.models.published_models import MODELS
+
+WEIGHTS_SHARE: Final = MEMORY_UTILIZATION - 0.05
+"""Of a GPU's memory: the rest is for the KV cache and activations."""
+
+GPUS: Final = {"H100": 81559 << 20, "H200": 143771 << 20, "B200": 183359 << 20}
+"""Bytes, as `nvidia-smi` shows them."""
+
+
+@dataclass(frozen=True)
+class Sized:
+    """`losses`: how many ranks may go at once. `weight_bytes`: on each GPU."""
+
+    ranks: int
+    shards: int
+    slots: int
+    losses: int
+    weight_bytes: float
+
+    @property
+    def smallest_gpu(self) -> str | None:
+        """Which leaves room for a KV cache."""
+        return next((name for name, size in GPUS.items() if self.weight_bytes <= size * WEIGHTS_SHARE), None)
+
+
+def size_of(published: Published, losses: int | None = None) -> Sized:
+    """`losses`: to survive, if not as many as by default."""
+    settings = published.settings()
+    args = parse_vllm_flags(settings.vllm_flags)
+    model, ranks, shards = model_size(published.model_id), settings.data_parallel_size, args.tensor_parallel_size
+    wanted = settings.losses_to_survive if losses is None else losses
+    redundant = args.eplb_config.num_redundant_experts if losses is None else 0
+    slots = -(-resolve_expert_slots(model.experts, ranks, wanted, redundant) // shards) * shards
+    weights = model.bytes_with(slots) / shards
+    return Sized(ranks, shards, slots, survivable_losses(model.experts, ranks, slots), weights)
+
+
+def model_size(model_id: str) -> ModelSize:
+    with tempfile.TemporaryDirectory() as directory:
+        return read_model_size(MODELS[model_id].write(Path(directory)))
+
+
+def in_words(published: Published) -> str:
+    """For a table: the weights on each GPU, the losses that are survived, and the GPU that this takes."""
+    if not published.outcome().startswith("passes"):
+        return "| |"
+    sized = size_of(published)
+    fits = sized.smallest_gpu
+    if fits is None:
+        fits = f"{size_of(published, 0).smallest_gpu or 'none'}, with `--survive-losses 0`"
+    losses = sized.losses if sized.ranks > 1 else "one rank"
+    return f"{sized.weight_bytes / GIB:.0f} GiB | {losses} | {fits}"

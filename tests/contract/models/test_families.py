@@ -1,0 +1,63 @@
+"""Of each family: a rank that has lost experts and loaded them again says what stock vLLM says, or is refused."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from elastic_daemon.model_size import read_model_size
+from tests.contract.models.families import FAMILIES
+from tests.support import fork_server
+
+pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
+
+ALIKE = 1e-5
+"""Of log-probabilities: latent attention sums in another order when the batch is another one."""
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory):
+    return tmp_path_factory.mktemp("families")
+
+
+@pytest.fixture(scope="module")
+def answers(directory: Path) -> dict[str, Any]:
+    """One process for all: most of the time of a start goes into the import of vLLM."""
+    status, said = fork_server.run("tests.contract.models.family_ranks", str(directory), *FAMILIES, timeout_s=800)
+    assert status == 0, said[-3000:]
+    found = [json.loads(line) for line in said.splitlines() if line.startswith('{"family"')]
+    return {answer["family"]: answer for answer in found}
+
+
+@pytest.mark.parametrize("family", [name for name, family in FAMILIES.items() if not family.refused])
+def test_experts_that_were_lost_are_what_they_were(answers: dict[str, Any], family: str) -> None:
+    stock, recovered = answers[family]["stock"], answers[family]["recovered"]
+    assert "error" not in recovered, recovered
+    assert recovered["lost"] > 0
+    assert recovered["wrong"] == 0
+    assert recovered["by_calls"] == recovered["lost"]
+    for want, got in zip(stock, recovered["said"], strict=True):
+        assert [token for token, _ in got] == [token for token, _ in want]
+        assert [logprob for _, logprob in got] == pytest.approx([logprob for _, logprob in want], abs=ALIKE)
+
+
+@pytest.mark.parametrize("family", [name for name, family in FAMILIES.items() if family.refused])
+def test_what_cannot_be_recovered_is_refused(answers: dict[str, Any], family: str) -> None:
+    error = answers[family]["recovered"]["error"]
+    assert error.startswith("ConfigError: ")
+    assert FAMILIES[family].refused in error
+
+
+@pytest.mark.parametrize("family", FAMILIES)
+def test_a_plan_knows_the_experts_before_the_download(answers, directory, family, tmp_path):
+    stored = read_model_size(directory / family)
+    shutil.copy(directory / family / "config.json", tmp_path)
+    computed = read_model_size(tmp_path, other_bytes=stored.other_bytes)
+    assert (computed.experts, computed.layers) == (stored.experts, stored.layers)
+    assert computed.expert_bytes == pytest.approx(stored.expert_bytes, rel=0.01)  # less their biases
+    if "lost" in (recovered := answers[family]["recovered"]):
+        assert recovered["lost"] == stored.layers * stored.experts // 2

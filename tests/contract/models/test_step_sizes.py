@@ -1,0 +1,52 @@
+"""How many tokens a step has, and what expert kernels need for those of all ranks."""
+
+from __future__ import annotations
+
+from math import prod
+from types import SimpleNamespace
+
+import pytest
+from vllm.model_executor.layers.fused_moe.experts.triton_moe import TritonExperts
+
+from elastic_daemon.model_size.estimate import load_text_config
+from elastic_daemon.model_size.moe_workspace import MoeWorkspace
+from elastic_daemon.settings.schema import BUNDLED_MODEL
+from elastic_daemon.vllm_compat.config.build import build_deployment
+from tests.contract.models.published_models import MODELS
+
+pytestmark = pytest.mark.contract
+
+LOW_LATENCY = ("--all2all-backend", "deepep_low_latency")
+
+
+def step_tokens(ranks, *flags):
+    deployment = build_deployment(["--model", str(BUNDLED_MODEL), *flags], ranks, 0, "cpu")
+    return deployment.config.scheduler_config.max_num_batched_tokens
+
+
+@pytest.mark.parametrize(
+    ("flags", "tokens"),
+    [((), 256), (("--max-num-seqs", "512"), 512), (("--max-num-batched-tokens", "1000"), 1000)],
+    ids=str,
+)
+def test_a_backend_that_is_replaced_leaves_its_small_steps(flags, tokens):
+    assert step_tokens(2, *LOW_LATENCY, *flags) == tokens
+
+
+def test_other_backends_and_a_rank_alone_have_the_usual_steps():
+    assert step_tokens(2, "--all2all-backend", "deepep_high_throughput") == step_tokens(2) > 256
+    assert step_tokens(1, *LOW_LATENCY) == step_tokens(1) > 256
+
+
+@pytest.mark.parametrize(("outer", "inner", "chosen"), [(7168, 2048, 8), (2880, 2880, 4), (4096, 14336, 2)])
+def test_scratch_memory_is_what_the_kernel_asks_for(outer, inner, chosen):
+    ranks, tokens = 16, 100
+    kernel = SimpleNamespace(adjust_N_for_activation=lambda width, _: width // 2)
+    shapes = TritonExperts.workspace_shapes(kernel, ranks * tokens, 2 * inner, outer, chosen, 256, 16, None, None)
+    config = {"hidden_size": outer, "moe_intermediate_size": inner, "num_experts_per_tok": chosen}
+    assert MoeWorkspace.from_config(config, ranks).bytes_for(tokens) == 2 * sum(map(prod, shapes))
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_it_is_known_of_every_published_model(tmp_path, model):
+    assert MoeWorkspace.from_config(load_text_config(MODELS[model].write(tmp_path)), 8)

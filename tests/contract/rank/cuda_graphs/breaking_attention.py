@@ -1,0 +1,35 @@
+"""How often attention breaks the capture of a graph where the engine was imported first: `python -m ...`."""
+
+from __future__ import annotations
+
+import os
+
+from elastic_daemon.vllm_compat.breakable_graphs import BREAKABLE_CUDAGRAPH_ENV
+from elastic_daemon.zygote import import_engine
+
+
+class Capture:
+    """As vLLM's, without a GPU."""
+
+    _capturing = True
+    breaks = 0
+
+    def add_eager(self, _: object) -> None:
+        self.breaks += 1
+
+
+def main() -> int:
+    import_engine()
+    assert BREAKABLE_CUDAGRAPH_ENV not in os.environ
+    from vllm.compilation.breakable_cudagraph import BreakableCUDAGraphCapture
+    from vllm.model_executor.layers.attention.attention import unified_attention_with_output
+    from vllm.model_executor.layers.attention.mla_attention import unified_mla_attention_with_output
+
+    capture = BreakableCUDAGraphCapture._tls.active = Capture()
+    unified_attention_with_output(None, None, None, None, "layer")
+    unified_mla_attention_with_output(None, None, None, None, "layer")
+    return capture.breaks
+
+
+if __name__ == "__main__":
+    print(main())

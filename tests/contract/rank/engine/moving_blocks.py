@@ -1,0 +1,196 @@
+"""Requests whose blocks come and go beside the steps, while steps are cut: vLLM's scheduler and connector, with numbers
+in place of a model.
+
+What the cache holds of a token follows from all tokens up to it. So whatever a request reads can be checked, be it
+computed, shared, or loaded.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+import zlib
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from vllm.config import VllmConfig
+from vllm.engine.arg_utils import EngineArgs
+from vllm.sampling_params import SamplingParams
+from vllm.utils.hashing import sha256
+from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
+from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.engine import EngineCoreOutputs
+from vllm.v1.outputs import KVConnectorOutput
+from vllm.v1.request import Request, RequestStatus
+
+from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
+from tests.contract.rank.engine.scheduler_parts import sampled
+from tests.support.documents import ROOT
+
+MODEL = ROOT / "elastic_daemon" / "models" / "tiny_moe"
+
+HALF_DONE = 0x55
+"""What a step that was cut has left in the cache."""
+
+
+def held(tokens: list[int]) -> int:
+    """What the cache holds of the last of these tokens."""
+    return zlib.crc32(bytes(tokens)) % 80
+
+
+def continued(prompt: list[int], more: int) -> list[int]:
+    tokens = list(prompt)
+    for _ in range(more):
+        tokens.append(100 + held(tokens))
+    return tokens
+
+
+@dataclass(frozen=True)
+class Part:
+    """What a step computes of a request: `tokens` from `start` to `end`, into these blocks of each kind of layer."""
+
+    start: int
+    end: int
+    blocks: tuple[list[int], ...]
+    tokens: list[int]
+    samples: bool
+
+
+class World:
+    """Whoever derives from it makes `scheduler`, `worker` (that half of the connector) and `cache`, [blocks, tokens].
+
+    `block`: tokens of a block. `reach`: how far back each kind of layer looks.
+    """
+
+    scheduler: ElasticScheduler
+    worker: Any
+    cache: torch.Tensor
+    block: int
+    late_s: float = 0.0
+    """How long ago new requests came to the front end."""
+
+    def __init__(self, seed: int, reach: list[int]) -> None:
+        self.random = random.Random(seed)
+        self.reach = reach
+        self.truth: dict[str, list[int]] = {}
+        self.requests: dict[str, Request] = {}
+        self.steps: deque[tuple[SchedulerOutput, dict[str, Part]]] = deque()
+        self.loaded = 0
+
+    def config(self, kind: type[ElasticScheduler], **arguments: Any) -> VllmConfig:
+        init_none_hash(sha256)
+        config = EngineArgs(
+            str(MODEL),
+            block_size=self.block,
+            max_model_len=256,
+            max_num_batched_tokens=64,
+            max_num_seqs=4,
+            enforce_eager=True,
+            **arguments,
+        ).create_engine_config()
+        config.scheduler_config.async_scheduling = kind is ElasticAsyncScheduler
+        return config
+
+    def ask(self, name: str) -> None:
+        """For some tokens more. Many requests begin alike."""
+        begin = [5 + self.random.randrange(7)] * self.random.choice((40, 70))
+        prompt = [*begin, *(self.random.randrange(4) for _ in range(self.random.randrange(1, 20)))]
+        self.ask_for(name, prompt, self.random.randrange(1, 30))
+
+    def ask_for(self, name: str, prompt: list[int], more: int) -> None:
+        hasher = get_request_block_hasher(self.block, sha256)
+        params = SamplingParams(max_tokens=more, ignore_eos=True, extra_args=self.extra(prompt))
+        arrived = time.time() - self.late_s
+        request = Request(name, prompt, params, None, arrival_time=arrived, block_hasher=hasher)
+        self.truth[name], self.requests[name] = continued(prompt, more), request
+        self.scheduler.add_request(request)
+
+    def extra(self, prompt: list[int]) -> dict[str, Any] | None:
+        """What else a request with this prompt brings."""
+        return None
+
+    def plan(self) -> None:
+        planned, parts = self.scheduler.schedule(), {}
+        for name, tokens in planned.num_scheduled_tokens.items():
+            request = self.requests[name]
+            end = request.num_computed_tokens
+            blocks = tuple(map(list, self.scheduler.kv_cache_manager.get_block_ids(name)))
+            parts[name] = Part(end - tokens, end, blocks, self.truth[name], not request.is_prefill_chunk)
+        self.steps.append((planned, parts))
+
+    def compute(self, planned: SchedulerOutput, parts: dict[str, Part], *, cut: bool = False) -> KVConnectorOutput:
+        """As vLLM's runners do it, also when a step is cut: the connector is told of its blocks all the same."""
+        meta: Any = planned.kv_connector_metadata
+        self.worker.handle_preemptions(meta)
+        self.worker.bind_connector_metadata(meta)
+        for part in parts.values():
+            for blocks, reach in zip(part.blocks, self.reach, strict=True):
+                for at in range(max(0, part.start - reach + 1), part.end):
+                    slot = blocks[at // self.block], at % self.block
+                    right = held(part.tokens[: at + 1])
+                    if at >= part.start:
+                        self.cache[slot] = HALF_DONE if cut else right
+                    elif not cut:
+                        assert self.cache[slot] == right, f"token {at} of {part.start} that are there"
+        self.worker.start_load_kv(None)  # type: ignore[arg-type]  # not looked at
+        self.worker.wait_for_save()
+        done = self.worker.get_transfer_results(planned.finished_req_ids)
+        self.loaded += len(done.finished_recving)
+        output = KVConnectorOutput(done.finished_sending, done.finished_recving, failed_recving=done.failed_recving)
+        output.invalid_block_ids = self.worker.get_block_ids_with_load_errors()
+        output.kv_connector_worker_meta = self.worker.build_connector_worker_meta()
+        self.worker.clear_connector_metadata()
+        return output
+
+    def complete(self) -> None:
+        """The oldest step."""
+        planned, parts = self.steps.popleft()
+        moved = self.compute(planned, parts)
+        output = sampled(planned, [])
+        output.sampled_token_ids = [
+            [part.tokens[part.end]] if part.samples and part.end < len(part.tokens) else [] for part in parts.values()
+        ]
+        output.kv_connector_output = moved
+        self.told(self.scheduler.update_from_output(planned, output))
+
+    def told(self, outputs: Mapping[int, EngineCoreOutputs]) -> None:
+        """What the front end gets of a step."""
+
+    def cut(self) -> None:
+        """Of the steps in flight some were begun, and none counts."""
+        for planned, parts in list(self.steps)[: self.random.randrange(len(self.steps) + 1)]:
+            self.compute(planned, parts, cut=True)
+        self.steps.clear()
+        self.scheduler.roll_back_steps()
+
+    def live(self, in_flight: int) -> None:
+        """Requests come, are aborted, and end, while steps are planned, computed and cut. Each reads what is right."""
+        asked = 0
+        for _ in range(1200):
+            chance = self.random.random()
+            if chance < 0.15 and len(self.scheduler.requests) < 7 and asked < 60:
+                self.ask(f"r{asked}")
+                asked += 1
+            elif chance < 0.18 and self.scheduler.requests:
+                name = self.random.choice(list(self.scheduler.requests))
+                self.scheduler.finish_requests(name, RequestStatus.FINISHED_ABORTED)
+            elif chance < 0.25:
+                self.cut()
+            elif len(self.steps) < in_flight:
+                self.plan()
+            else:
+                self.complete()
+        for _ in range(600):
+            if not self.scheduler.has_requests() and not self.steps:
+                break
+            self.plan()
+            self.complete()
+        assert not self.scheduler.requests, "none waits for blocks that never come"
+        for name, request in self.requests.items():
+            if request.status != RequestStatus.FINISHED_ABORTED:
+                assert list(request.all_token_ids) == self.truth[name]
+        pool = self.scheduler.kv_cache_manager.block_pool
+        assert pool.get_num_free_blocks() == len(self.cache) - 1, "one is never used"

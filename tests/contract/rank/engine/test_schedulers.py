@@ -1,0 +1,704 @@
+"""What becomes of steps in flight when their group ends: vLLM's real schedulers and KV cache, without a model."""
+
+from __future__ import annotations
+
+from itertools import zip_longest
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from vllm.config import SpeculativeConfig, VllmConfig
+from vllm.engine.arg_utils import EngineArgs
+from vllm.lora.request import LoRARequest
+from vllm.multimodal.inputs import MultiModalFeatureSpec, PlaceholderRange
+from vllm.platforms import current_platform
+from vllm.sampling_params import SamplingParams
+from vllm.utils.hashing import sha256
+from vllm.v1.core.encoder_cache_manager import EncoderCacheManager
+from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
+from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.engine import EngineCoreEventType
+from vllm.v1.request import Request, RequestStatus
+from vllm.v1.structured_output import StructuredOutputManager
+
+from elastic_daemon.controller.policy import MAX_BUSY_EXTENSION_S
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
+from elastic_daemon.rank.heartbeat import reporter
+from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage, StepTracker
+from elastic_daemon.rank.heartbeat.step_budget import StepCostModel
+from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.overrides import override_attrs
+from elastic_daemon.vllm_compat.resume_request import get_resume_tokens, make_resume_params, restore_output_tokens
+from elastic_daemon.vllm_compat.versions import V0_35, V0_36
+from elastic_daemon.wire.engine_ids import retry_attempt_id
+from tests.contract.rank.engine.scheduler_parts import attention, cache, page_bytes, recurrent, sampled
+from tests.contract.rank.installed import has, needs
+from tests.support.documents import ROOT
+
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
+
+MODEL = ROOT / "elastic_daemon" / "models" / "tiny_moe"
+BLOCK = 16
+PROMPT = list(range(100, 100 + 3 * BLOCK + 1))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def first_hash() -> None:
+    init_none_hash(sha256)
+
+
+@pytest.fixture(scope="module")
+def config() -> VllmConfig:
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, enforce_eager=True)
+    return arguments.create_engine_config()
+
+
+def make(kind: type[ElasticScheduler], config: VllmConfig, blocks: int = 64) -> ElasticScheduler:
+    config.cache_config.num_gpu_blocks = blocks
+    return kind(config, cache(blocks, attention(BLOCK)), StructuredOutputManager(config), BLOCK)
+
+
+def request(name: str, **fields: Any) -> Request:
+    hasher = get_request_block_hasher(BLOCK, sha256)
+    params = SamplingParams(max_tokens=64, ignore_eos=True, **fields)
+    return Request(name, PROMPT, params, None, block_hasher=hasher)
+
+
+def complete(scheduler: ElasticScheduler, step: SchedulerOutput, token: int) -> None:
+    """The output of a step comes back: one token for each request."""
+    scheduler.update_from_output(step, sampled(step, [token]))
+
+
+def cached_tokens(scheduler: ElasticScheduler) -> int:
+    """How much of the prompt the cache offers to a request that comes now."""
+    _, tokens, *_ = scheduler.kv_cache_manager.get_computed_blocks(request("probe"))
+    return int(tokens)
+
+
+@pytest.mark.parametrize(("kind", "in_flight"), [(ElasticScheduler, 1), (ElasticAsyncScheduler, 2)])
+def test_requests_keep_what_came_back_and_nothing_else(
+    kind: type[ElasticScheduler], in_flight: int, config: VllmConfig
+) -> None:
+    scheduler = make(kind, config)
+    scheduler.add_request(kept := request("kept"))
+    for token in (1, 2):
+        complete(scheduler, scheduler.schedule(), token)
+    for _ in range(in_flight):
+        assert scheduler.schedule().total_num_scheduled_tokens == 1
+    assert kept.num_in_flight_tokens == in_flight
+
+    assert scheduler.roll_back_steps() == 1
+    assert list(kept.output_token_ids) == [1, 2]
+    assert (kept.status, kept.num_computed_tokens) == (RequestStatus.WAITING, len(PROMPT) + 1)
+    assert (kept.num_in_flight_tokens, kept.num_output_placeholders, kept.num_stale_output_tokens) == (0, 0, 0)
+
+    again = scheduler.schedule()
+    (admitted,) = again.scheduled_new_reqs
+    assert get_resume_tokens(admitted.sampling_params) == [1, 2]
+    assert again.num_scheduled_tokens == {"kept": 1}
+    complete(scheduler, again, 3)
+    assert list(kept.output_token_ids) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
+def test_slow_scheduler_work_is_announced_while_it_runs(kind, config, monkeypatch):
+    scheduler, steps, busy = make(kind, config), StepTracker(NullHeartbeatPage()), []
+    steps.track_requests(scheduler.requests)
+    scheduler.steps = steps
+    monkeypatch.setattr(StepCostModel, "estimate_scheduling_s", lambda _, requests, tokens: tokens / 10)
+    monkeypatch.setattr(reporter, "RECOUNT_REQUESTS_PER_STEP", 0)  # never recount: only `add_request` adds tokens
+
+    def observed(original):
+        return lambda *args: busy.append(steps.busy_s) or original(*args)
+
+    for name in ("schedule", "update_from_output", "finish_requests"):
+        monkeypatch.setattr(Scheduler, name, observed(getattr(Scheduler, name)))
+    scheduler.add_request(request("r"))
+    complete(scheduler, scheduler.schedule(), 1)
+    scheduler.finish_requests("r", RequestStatus.FINISHED_ABORTED)
+    assert (busy, steps.busy_s) == ([len(PROMPT) / 10] * 3, 0)
+
+
+def test_bitmasks_are_announced_and_skipped_after_a_fence(config, monkeypatch):
+    scheduler, step = make(ElasticScheduler, config), SimpleNamespace(has_structured_output_requests=True)
+    monkeypatch.setattr(Scheduler, "get_grammar_bitmask", lambda self, _: self.steps.busy_s)
+    assert scheduler.get_grammar_bitmask(step) == MAX_BUSY_EXTENSION_S
+    scheduler.is_fenced = lambda: True
+    assert (scheduler.get_grammar_bitmask(step), scheduler.steps.busy_s) == (None, 0)
+
+
+def order_of_admission(policy, *arrivals):
+    """With one seat. Each of `arrivals`: name, when it came to the server, tokens that its client has, priority."""
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=1, scheduling_policy=policy)
+    scheduler = make(ElasticScheduler, arguments.create_engine_config())
+    for name, came, output, priority in arrivals:
+        one = request(name)
+        one.arrival_time, one.priority = came, priority
+        one.sampling_params = make_resume_params(one.sampling_params, output)
+        restore_output_tokens(one)
+        scheduler.add_request(one)
+    admitted = []
+    for _ in arrivals:
+        step = scheduler.schedule()
+        complete(scheduler, step, 1)
+        admitted += step.num_scheduled_tokens
+        scheduler.finish_requests(admitted[-1], RequestStatus.FINISHED_ABORTED)
+    return admitted
+
+
+def test_requests_that_move_here_keep_their_turn():
+    waited, begun, begun_later = (retry_attempt_id(name, 2) for name in ("waited", "begun", "begun later"))
+    own = ("old", 1, [], 0), ("young", 3, [], 0)
+    moved = (waited, 2, [], 0), (begun_later, 5, [7], 0), (begun, 4, [7, 8], 0)
+    assert order_of_admission("fcfs", *own, *moved) == [begun, begun_later, "old", waited, "young"]
+
+
+def test_answers_of_this_rank_lead_and_short_ones_that_moved_come_next():
+    """In steps of 64 tokens."""
+    long, short = (retry_attempt_id(name, 2) for name in ("long", "short"))
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=1, max_num_batched_tokens=64)
+    scheduler = make(ElasticScheduler, arguments.create_engine_config())
+    for name, tokens in ((long, 30), (short, 2), ("own", 40)):
+        one = request(name)
+        one.sampling_params = make_resume_params(one.sampling_params, [7] * tokens)
+        restore_output_tokens(one)
+        scheduler.add_request(one)
+    assert list(scheduler.schedule().num_scheduled_tokens) == ["own"]
+    assert [one.request_id for one in scheduler.waiting] == [short, long]
+
+
+@needs(V0_35)
+def test_no_request_passes_an_answer_that_has_moved_for_what_the_cache_has_of_it():
+    window = {"cache_aware_admission_window": 8, "cache_aware_admission_threshold": 0.0}
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=1, **window)
+    scheduler = make(ElasticScheduler, arguments.create_engine_config())
+    params = SamplingParams(max_tokens=64)
+
+    def uncached(name, first, own):
+        one = Request(name, [first] * 40, own, None, block_hasher=get_request_block_hasher(BLOCK, sha256))
+        restore_output_tokens(one)
+        return one
+
+    moved, admitted = retry_attempt_id("moved", 2), []
+    others = uncached("plain", 5, params), request("cached"), uncached(moved, 6, make_resume_params(params, [7]))
+    for coming in ([request("first")], others, (), ()):
+        for one in coming:
+            scheduler.add_request(one)
+        complete(scheduler, step := scheduler.schedule(), 1)
+        admitted += step.num_scheduled_tokens
+        scheduler.finish_requests(admitted[-1], RequestStatus.FINISHED_ABORTED)
+    assert admitted == ["first", moved, "cached", "plain"]
+
+
+def test_the_queue_is_that_of_vllm_while_no_request_moves():
+    assert order_of_admission("fcfs", ("a~", 2, [], 0), ("3", 1, [], 0), ("c~2-ab", 0, [], 0)) == ["a~", "3", "c~2-ab"]
+
+
+def test_priorities_count_for_requests_that_move_too():
+    moved = retry_attempt_id("moved", 2)
+    arrivals = ("low", 1, [], 2), ("high", 3, [], 0), (moved, 2, [7], 1)
+    assert order_of_admission("priority", *arrivals) == ["high", moved, "low"]
+
+
+@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
+def test_the_cache_offers_nothing_that_was_planned_before_an_urgent_request_took_the_room(kind):
+    """The third part of a prompt gets the last two blocks, and the urgent request needs one in the same step."""
+    flags = {"scheduling_policy": "priority", "long_prefill_token_threshold": 2 * BLOCK}
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_batched_tokens=4 * BLOCK, **flags)
+    scheduler = make(kind, arguments.create_engine_config(), blocks=11)
+    params, hasher = SamplingParams(max_tokens=8, ignore_eos=True), get_request_block_hasher(BLOCK, sha256)
+    long = Request("long", list(range(9 * BLOCK)), params, None, priority=1, block_hasher=hasher)
+    for one in (long, Request("urgent", [7] * 2 * BLOCK, params, None, block_hasher=hasher)):
+        scheduler.add_request(one)
+        step = scheduler.schedule()
+        output = sampled(step, [])
+        output.sampled_token_ids = [[1] if name == "urgent" else [] for name in output.req_ids]
+        scheduler.update_from_output(step, output)
+    assert scheduler.schedule().num_scheduled_tokens == {"urgent": 1}
+    _, offered, *_ = scheduler.kv_cache_manager.get_computed_blocks(long)
+    assert offered == 6 * BLOCK
+
+
+def test_void_steps_do_not_count_towards_the_last_token(config: VllmConfig) -> None:
+    """vLLM plans no step behind those that are sure to end a request."""
+    scheduler = make(ElasticAsyncScheduler, config)
+    scheduler.add_request(kept := request("kept"))
+    complete(scheduler, scheduler.schedule(), 1)
+    for _ in range(kept.max_tokens):
+        assert [scheduler.schedule().total_num_scheduled_tokens for _ in range(2)] == [1, 1]
+        scheduler.roll_back_steps()
+
+
+@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
+def test_the_cache_offers_nothing_of_a_void_prefill(kind: type[ElasticScheduler], config: VllmConfig) -> None:
+    scheduler = make(kind, config)
+    scheduler.add_request(request("void"))
+    scheduler.schedule()
+    assert cached_tokens(scheduler) == 3 * BLOCK, "vLLM offers blocks as soon as they are planned"
+    scheduler.roll_back_steps()
+    assert cached_tokens(scheduler) == 0
+
+
+@pytest.mark.parametrize("completes", [False, True])
+def test_blocks_of_a_request_that_was_aborted_in_flight(completes: bool, config: VllmConfig) -> None:
+    scheduler = make(ElasticAsyncScheduler, config)
+    scheduler.add_request(request("aborted"))
+    prefill = scheduler.schedule()
+    scheduler.finish_requests("aborted", RequestStatus.FINISHED_ABORTED)
+    assert cached_tokens(scheduler) == 3 * BLOCK, "given up, and offered all the same"
+    if completes:
+        complete(scheduler, prefill, 1)
+    scheduler.roll_back_steps()
+    assert cached_tokens(scheduler) == (3 * BLOCK if completes else 0)
+
+
+def test_a_request_preempted_in_flight_and_taken_up_again(config: VllmConfig) -> None:
+    """More of it is in flight than it counts as computed."""
+    scheduler = make(ElasticAsyncScheduler, config)
+    scheduler.add_request(kept := request("kept"))
+    complete(scheduler, scheduler.schedule(), 1)
+    scheduler.schedule()
+    scheduler.reset_prefix_cache(reset_running_requests=True)
+    scheduler.schedule()
+    assert kept.num_in_flight_tokens > kept.num_computed_tokens
+    scheduler.roll_back_steps()
+    assert (list(kept.output_token_ids), kept.num_in_flight_tokens) == ([1], 0)
+    assert cached_tokens(scheduler) == 0
+
+
+@pytest.mark.parametrize(("kind", "in_flight"), [(ElasticScheduler, 1), (ElasticAsyncScheduler, 2)])
+def test_a_prompt_is_scored_until_its_client_has_the_scores(
+    kind: type[ElasticScheduler], in_flight: int, config: VllmConfig
+) -> None:
+    scheduler = make(kind, config)
+    scheduler.add_request(request("cached"))
+    complete(scheduler, scheduler.schedule(), 1)
+    scheduler.finish_requests("cached", RequestStatus.FINISHED_ABORTED)
+    scheduler.add_request(scored := request("scored", prompt_logprobs=1))
+
+    def begin_again() -> tuple[int | None, int]:
+        """What the worker is asked for when it meets the request anew, and how much of it the cache gives."""
+        (new,) = scheduler.schedule().scheduled_new_reqs
+        assert new.sampling_params is not None
+        return new.sampling_params.prompt_logprobs, new.num_computed_tokens
+
+    assert begin_again() == (1, 0), "from the cache come no scores"
+    scheduler.roll_back_steps()
+    step = scheduler.schedule()
+    assert [new.num_computed_tokens for new in step.scheduled_new_reqs] == [0]
+    complete(scheduler, step, 1)
+    for _ in range(in_flight):
+        scheduler.schedule()
+    scheduler.roll_back_steps()
+    assert begin_again() == (None, len(PROMPT))
+    assert list(scored.output_token_ids) == [1]
+
+
+@pytest.mark.parametrize("caches", [True, False])
+@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
+def test_requests_go_on_with_their_blocks(kind: type[ElasticScheduler], caches: bool, config: VllmConfig) -> None:
+    """Nothing of them is computed again, and they come first and alone, in the order of before."""
+    with override_attrs(config.cache_config, enable_prefix_caching=caches):
+        scheduler = make(kind, config)
+    names = ["first", "second"]
+    for name in names:
+        scheduler.add_request(request(name))
+    complete(scheduler, scheduler.schedule(), 1)
+    complete(scheduler, scheduler.schedule(), 2)
+    scheduler.schedule()
+    blocks = [scheduler.kv_cache_manager.get_block_ids(name) for name in names]
+    free = scheduler.kv_cache_manager.block_pool.get_num_free_blocks()
+    scheduler.roll_back_steps()
+    scheduler.add_request(request("new"))
+    step, later = scheduler.schedule(), scheduler.schedule()
+    assert [new.req_id for new in step.scheduled_new_reqs] == names, "they get a token before a prompt is computed"
+    assert [new.req_id for new in later.scheduled_new_reqs] == ["new"]
+    assert [new.block_ids for new in step.scheduled_new_reqs] == blocks
+    assert [step.num_scheduled_tokens[name] for name in names] == [1, 1]
+    scheduler.finish_requests("new", RequestStatus.FINISHED_ABORTED)
+    if not caches:
+        assert scheduler.kv_cache_manager.block_pool.get_num_free_blocks() == free
+
+
+@pytest.mark.parametrize("in_one_step", [True, False])
+def test_a_request_with_blocks_that_another_was_to_fill_starts_over(in_one_step: bool, config: VllmConfig) -> None:
+    """The cache offers what the first is to compute to the second, in the same step or in one behind it."""
+    scheduler = make(ElasticAsyncScheduler, config)
+    scheduler.add_request(request("first"))
+    if not in_one_step:
+        scheduler.schedule()
+    scheduler.add_request(request("second"))
+    assert scheduler.schedule().num_scheduled_tokens["second"] == 1
+    scheduler.roll_back_steps()
+    step = scheduler.schedule()
+    assert [new.num_computed_tokens for new in step.scheduled_new_reqs] == [0, 3 * BLOCK]
+    first, second = (new.block_ids[0][:3] for new in step.scheduled_new_reqs)
+    assert first == second, "which the first computes now"
+
+
+def test_blocks_that_void_steps_have_written_to_are_cleaned(config: VllmConfig) -> None:
+    """On a device, where such a step goes on with whatever an aborted collective hands on."""
+    scheduler = make(ElasticAsyncScheduler, config)
+    scheduler.add_request(request("kept"))
+    complete(scheduler, scheduler.schedule(), 1)
+    scheduler.schedule()
+    assert not scheduler._needs_block_sanitizing, "on a CPU it has failed"
+    scheduler._needs_block_sanitizing = True
+    scheduler.roll_back_steps()
+    (blocks,) = scheduler.kv_cache_manager.get_block_ids("kept")
+    steps = [scheduler.schedule() for _ in range(2)]
+    complete(scheduler, steps[0], 2)
+    assert [step.new_block_ids_to_zero for step in (*steps, scheduler.schedule())] == [blocks[3:], blocks[3:], None]
+
+
+def test_blocks_that_something_else_writes_to_are_left_alone(config: VllmConfig) -> None:
+    scheduler = make(ElasticAsyncScheduler, config)
+    scheduler._needs_block_sanitizing = True
+    scheduler.add_request(one := request("loading"))
+    complete(scheduler, scheduler.schedule(), 1)
+    scheduler.schedule()
+    scheduler.roll_back_steps()
+    one.status = RequestStatus.WAITING_FOR_REMOTE_KVS
+    assert scheduler.schedule().new_block_ids_to_zero == []
+
+
+def test_requests_that_hold_all_blocks_do_not_wait_for_each_other(config: VllmConfig) -> None:
+    """Each needs one more, and nobody runs who could give some up."""
+    scheduler = make(ElasticScheduler, config, blocks=6)  # vLLM keeps one, and they share three
+    for name in ("first", "second"):
+        scheduler.add_request(one := request(name))
+        one.max_tokens = 20  # for which there is room, for one of them
+    for token in range(1, BLOCK + 1):
+        complete(scheduler, scheduler.schedule(), token)
+    assert scheduler.kv_cache_manager.block_pool.get_num_free_blocks() == 0
+    scheduler.roll_back_steps()
+    kept = list(scheduler.requests.values())
+    for token in range(BLOCK + 1, 60):
+        step = scheduler.schedule()
+        if step.total_num_scheduled_tokens:
+            complete(scheduler, step, token)
+    assert [one.num_output_tokens for one in kept] == [20, 20]
+
+
+@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
+def test_requests_that_have_grown_into_the_watermark_go_on(kind: type[ElasticScheduler]) -> None:
+    """It keeps new requests out, and these would stand still until the first has ended."""
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, watermark=0.2)
+    scheduler = make(kind, arguments.create_engine_config(), blocks=11)
+    names = ["first", "second", "third"]
+    for name in names:
+        scheduler.add_request(request(name))
+    for token in range(BLOCK + 1):
+        complete(scheduler, scheduler.schedule(), token)
+    assert scheduler.kv_cache_manager.block_pool.get_num_free_blocks() == 1
+    scheduler.roll_back_steps()
+    scheduler.add_request(request("new"))
+    for _ in range(2):
+        complete(scheduler, step := scheduler.schedule(), 1)
+        assert list(step.num_scheduled_tokens) == names
+
+
+def test_a_prompt_that_fits_no_more_as_a_whole_holds_up_no_answer_behind_it() -> None:
+    """A later request has taken some of its room."""
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, long_prefill_token_threshold=4 * BLOCK)
+    scheduler = make(ElasticScheduler, arguments.create_engine_config(), blocks=27)
+    hasher = get_request_block_hasher(BLOCK, sha256)
+    long = Request("long", [7] * 22 * BLOCK, SamplingParams(), None, block_hasher=hasher)
+    for one in (request("first"), long, request("last")):
+        scheduler.add_request(one)
+    step = scheduler.schedule()
+    output = sampled(step, [1])
+    output.sampled_token_ids[1].clear()
+    scheduler.update_from_output(step, output)
+    void = scheduler.schedule()
+    assert len(void.num_scheduled_tokens) == 3
+    scheduler.roll_back_steps()
+    assert scheduler.schedule().num_scheduled_tokens == void.num_scheduled_tokens
+
+
+def test_a_request_whose_block_a_void_step_was_to_copy_starts_over(config: VllmConfig) -> None:
+    """vLLM copies a part of a block where kinds of attention with blocks of several sizes share a prompt."""
+    scheduler = make(ElasticScheduler, config)
+    scheduler.add_request(request("kept"))
+    complete(scheduler, scheduler.schedule(), 1)
+    step = scheduler.schedule()
+    assert step.kv_cache_block_copies is None
+    scheduler._in_flight_blocks[-1].add(scheduler.kv_cache_manager.get_block_ids("kept")[0][0])
+    scheduler.roll_back_steps()
+    assert scheduler.schedule().num_scheduled_tokens == {"kept": len(PROMPT) + 1}
+
+
+def test_a_block_that_a_void_step_was_to_fill_is_offered_once_it_is_full(config: VllmConfig) -> None:
+    scheduler = make(ElasticScheduler, config)
+    scheduler.add_request(request("kept"))
+    complete(scheduler, scheduler.schedule(), 1)
+    for token in range(2, BLOCK):
+        complete(scheduler, scheduler.schedule(), token)
+    scheduler.schedule()  # of the last token of a block
+    scheduler.roll_back_steps()
+    longer = Request(
+        "longer",
+        [*PROMPT, *range(1, BLOCK), 7],
+        SamplingParams(max_tokens=1),
+        None,
+        block_hasher=get_request_block_hasher(BLOCK, sha256),
+    )
+    assert scheduler.kv_cache_manager.get_computed_blocks(longer)[1] == 3 * BLOCK
+    complete(scheduler, scheduler.schedule(), BLOCK)
+    assert scheduler.kv_cache_manager.get_computed_blocks(longer)[1] == 4 * BLOCK
+
+
+def test_a_change_of_the_group_counts_as_no_lack_of_memory(config: VllmConfig) -> None:
+    scheduler = make(ElasticScheduler, config)
+    scheduler.log_stats = scheduler.collect_stats = True  # of vLLM 0.32, and of 0.35
+    scheduler.add_request(kept := request("kept"))
+    scheduler.schedule()
+    before = [event.type for event in kept.events]
+    scheduler.roll_back_steps()
+    assert (
+        [event.type for event in kept.events] == before == [EngineCoreEventType.QUEUED, EngineCoreEventType.SCHEDULED]
+    )
+    assert not getattr(scheduler, "_num_preempted_reqs", 0)  # what vLLM 0.35 counts by
+
+
+@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
+def test_a_picture_that_a_void_step_was_to_encode_is_encoded(kind: type[ElasticScheduler], config: VllmConfig) -> None:
+    scheduler = make(kind, config)
+    scheduler.encoder_cache_manager = EncoderCacheManager(100)
+    scheduler.max_num_encoder_input_tokens = 100
+    picture = MultiModalFeatureSpec(None, "image", "picture", PlaceholderRange(2, 20))
+    seeing = request("seeing")
+    seeing.mm_features = [picture]
+    scheduler.add_request(seeing)
+    assert scheduler.schedule().scheduled_encoder_inputs == {"seeing": [0]}
+    scheduler.roll_back_steps()
+    assert scheduler.schedule().scheduled_encoder_inputs == {"seeing": [0]}
+
+
+def steps_of_pictures(*lengths, encoded=512, adapters=(), **flags):
+    """Prompts that come at once: 4 tokens of text, a picture, and 4 more. Where the steps of each one end."""
+    flags |= {"max_num_batched_tokens": 64, "max_num_seqs": 8, "enable_prefix_caching": False}
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, **flags)
+    scheduler = make(ElasticScheduler, arguments.create_engine_config())
+    scheduler.encoder_cache_manager, scheduler.max_num_encoder_input_tokens = EncoderCacheManager(encoded), encoded
+    ends = {str(number): [] for number in range(len(lengths))}
+    for name, length, adapter in zip_longest(ends, lengths, adapters):
+        pictures = [MultiModalFeatureSpec(None, "image", name, PlaceholderRange(4, length))] if length else []
+        params, lora = SamplingParams(max_tokens=3), adapter and LoRARequest(str(adapter), adapter, "/none")
+        scheduler.add_request(Request(name, [7] * (length + 8), params, None, mm_features=pictures, lora_request=lora))
+    while scheduler.requests:
+        step = scheduler.schedule()
+        assert step.num_scheduled_tokens
+        output = sampled(step, [1])
+        for name, tokens in zip(output.req_ids, output.sampled_token_ids, strict=True):
+            one = scheduler.requests[name]
+            if not one.num_output_tokens:
+                ends[name].append(one.num_computed_tokens)
+            if one.is_prefill_chunk:
+                tokens.clear()
+        scheduler.update_from_output(step, output)
+    return list(ends.values())
+
+
+def test_pictures_that_come_at_once_are_each_read_in_one_step():
+    assert steps_of_pictures(40, 40, 40, disable_chunked_mm_input=True) == [[48], [4, 48], [4, 48]]
+
+
+@pytest.mark.skipif(not VLLM.needs_scheduler_fixes, reason="later versions wait for good")
+def test_a_picture_that_no_step_has_room_for_is_read_in_parts():
+    assert steps_of_pictures(70, disable_chunked_mm_input=True) == [[4, 68, 78]]
+    parts = steps_of_pictures(40, 40, disable_chunked_mm_input=True, long_prefill_token_threshold=30)
+    assert parts == [[4, 34, 48]] * 2
+
+
+def test_a_prompt_that_sits_a_step_out_keeps_the_slot_of_its_adapter():
+    """The encoder takes one picture in a step, so the third waits beside room for the text."""
+    steps = steps_of_pictures(30, 30, 30, 0, encoded=32, adapters=(1, 1, 2, 3), enable_lora=True, max_loras=2)
+    assert [ends[-1] for ends in steps] == [38, 38, 38, 8]
+
+
+@pytest.mark.parametrize(("priority", "waits"), [(0, 3), (1, 20)])
+def test_an_answer_that_moves_here_gets_a_slot_for_its_adapter_while_others_keep_coming(priority, waits):
+    """Unless those are more urgent. Only the adapter with fewer requests gives way."""
+    flags = {"enable_lora": True, "max_loras": 2, "scheduling_policy": "priority" if priority else "fcfs"}
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, **flags)
+    scheduler, moved, steps = make(ElasticScheduler, arguments.create_engine_config()), retry_attempt_id("moved", 2), []
+
+    def ask(name, adapter, tokens, output=(), priority=0):
+        params, lora = (
+            make_resume_params(SamplingParams(max_tokens=tokens), output),
+            LoRARequest(name, adapter, "/none"),
+        )
+        restore_output_tokens(one := Request(name, [7] * 4, params, None, lora_request=lora, priority=priority))
+        scheduler.add_request(one)
+
+    for number in range(28):
+        ask(f"busy{number}", 1, 6)
+        ask(f"calm{number}", 2, 4)
+        if number == 8:
+            ask(moved, 3, 4, [5], priority)
+        complete(scheduler, step := scheduler.schedule(), 1)
+        assert f"busy{number}" in step.num_scheduled_tokens
+        steps.append(step.num_scheduled_tokens)
+    assert [*(moved in step for step in steps[8:]), True].index(True) == waits
+    assert "calm27" in steps[-1]
+
+
+def seeing(name, length, *pictures, priority=0):
+    """`pictures`: where each begins, and its tokens."""
+    features = [MultiModalFeatureSpec(None, "image", f"{name}{at}", PlaceholderRange(at, n)) for at, n in pictures]
+    return Request(name, [7] * length, SamplingParams(max_tokens=3), None, mm_features=features, priority=priority)
+
+
+def step_with_pictures(scheduler, encoded):
+    """`encoded`: what the worker holds. It is all that the step reads."""
+    step = scheduler.schedule()
+    encoded.difference_update(step.free_encoder_mm_hashes)
+    output = sampled(step, [1])
+    for (name, count), tokens in zip(step.num_scheduled_tokens.items(), output.sampled_token_ids, strict=True):
+        one = scheduler.requests[name]
+        encoded.update(one.mm_features[number].identifier for number in step.scheduled_encoder_inputs.get(name, ()))
+        for picture in one.mm_features:
+            if 0 < one.num_computed_tokens - picture.mm_position.offset < picture.mm_position.length + count:
+                assert picture.identifier in encoded
+        if one.is_prefill_chunk:
+            tokens.clear()
+    scheduler.update_from_output(step, output)
+
+
+def scheduler_of_pictures(blocks, **flags):
+    """Its cache of encoded ones has room for 64 tokens."""
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, enable_prefix_caching=False, **flags)
+    scheduler = make(ElasticScheduler, arguments.create_engine_config(), blocks)
+    scheduler.encoder_cache_manager, scheduler.max_num_encoder_input_tokens = EncoderCacheManager(64), 64
+    return scheduler
+
+
+def test_a_picture_of_a_request_that_is_preempted_by_priority_is_encoded():
+    """The third step reaches the picture, and then has no block left for the urgent request."""
+    scheduler, encoded = scheduler_of_pictures(5, scheduling_policy="priority", long_prefill_token_threshold=16), set()
+    scheduler.add_request(patient := seeing("patient", 60, (34, 20), priority=1))
+    scheduler.add_request(seeing("last", 64, priority=2))  # a prompt that is alone is read in one step
+    step_with_pictures(scheduler, encoded)
+    scheduler.finish_requests("last", RequestStatus.FINISHED_ABORTED)
+    scheduler.add_request(seeing("urgent", 16))
+    for _ in range(12):
+        step_with_pictures(scheduler, encoded)
+    assert patient.num_preemptions and not scheduler.requests
+
+
+@pytest.mark.parametrize("between", [0, 1])
+def test_pictures_in_a_row_do_not_wait_for_each_other_while_a_model_drafts(between, monkeypatch):
+    """The cache has room for both of one request, and is full with the first of each."""
+    monkeypatch.setattr(VllmConfig, "num_prefill_lookahead_tokens", 1)
+    scheduler, encoded = scheduler_of_pictures(64, long_prefill_token_threshold=16), set()
+    for name in "ab":
+        scheduler.add_request(seeing(name, 70, (4, 30), (34 + between, 30)))
+    for _ in range(20):
+        step_with_pictures(scheduler, encoded)
+    assert not scheduler.requests
+
+
+@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
+@pytest.mark.parametrize("spare", [0, 2])
+def test_the_longest_requests_end_in_the_least_cache_with_hits_within_blocks(kind, spare):
+    wide = 4 * BLOCK
+    config = EngineArgs(str(MODEL), block_size=wide, max_model_len=4 * wide).create_engine_config()
+    config.cache_config.num_gpu_blocks = blocks = 1 + 4 + 2 + spare  # none, those of attention, and two states
+    config.cache_config.mamba_cache_mode = "align"
+    layers = attention(wide)
+    kept = cache(blocks, layers, recurrent(wide, page_bytes(layers)))
+    scheduler = kind(config, kept, StructuredOutputManager(config), wide, hash_block_size=BLOCK)
+    params, hasher = SamplingParams(max_tokens=4, ignore_eos=True), get_request_block_hasher(BLOCK, sha256)
+    for name in ("first", "alike"):
+        scheduler.add_request(one := Request(name, list(range(250)), params, None, block_hasher=hasher))
+        in_flight = []
+        for _ in range(20):
+            step = scheduler.schedule()
+            in_flight.append((step, sampled(step, [] if one.is_prefill_chunk else [1])))
+            if len(in_flight) > (kind is ElasticAsyncScheduler):
+                scheduler.update_from_output(*in_flight.pop(0))
+        assert one.is_finished()
+        for step, output in in_flight:
+            scheduler.update_from_output(step, output)
+    assert scheduler.kv_cache_manager.coordinator.enable_partial_hash_hits == bool(spare)
+
+
+@pytest.mark.parametrize(("scheduled", "drafts"), [(100, 0), (512, 3)])
+def test_without_chunked_prefill_a_step_has_room_for_the_longest_request(monkeypatch, scheduled, drafts):
+    monkeypatch.setattr(SpeculativeConfig, "max_num_new_slots_for_drafting", drafts)  # as heads do that draft at once
+    flags = ["--model", str(MODEL), "--max-model-len", "512", "--max-num-batched-tokens", "512"]
+    flags += ["--block-size", str(BLOCK), "--no-enable-chunked-prefill", "--max-num-scheduled-tokens", str(scheduled)]
+    flags += ["--speculative-config", '{"method": "ngram", "num_speculative_tokens": 3}']
+    if has(V0_36):  # it sees that by itself
+        with pytest.raises(ConfigError, match=f"one step fits only {scheduled - drafts} prompt tokens"):
+            build_deployment(flags, 1, 0, current_platform.device_type)
+        return
+    config = build_deployment(flags, 1, 0, current_platform.device_type).config
+    scheduler = make(ElasticScheduler, config)
+    hasher = get_request_block_hasher(BLOCK, sha256)
+    scheduler.add_request(Request("longest", [7] * 511, SamplingParams(), None, block_hasher=hasher))
+    assert scheduler.schedule().num_scheduled_tokens == {"longest": 511}
+    assert config.compilation_config.compile_ranges_endpoints[-1] == config.scheduler_config.max_num_batched_tokens
+
+
+def test_a_state_that_a_void_step_was_to_copy_leaves_the_cache() -> None:
+    """vLLM keeps the state of a recurrent layer at the end of a prompt in a block that belongs to no request."""
+    wide, fine = 4 * BLOCK, BLOCK
+    arguments = EngineArgs(str(MODEL), block_size=wide, max_model_len=512, max_num_batched_tokens=wide, max_num_seqs=4)
+    config = arguments.create_engine_config()
+    config.cache_config.num_gpu_blocks = 64
+    config.cache_config.mamba_cache_mode = "align"
+    layers = attention(wide)
+    kept = cache(64, layers, recurrent(wide, page_bytes(layers)))
+    scheduler = ElasticAsyncScheduler(config, kept, StructuredOutputManager(config), wide, hash_block_size=fine)
+
+    def long(name: str) -> Request:
+        params = SamplingParams(max_tokens=9, ignore_eos=True)
+        return Request(name, list(range(100, 200)), params, None, block_hasher=get_request_block_hasher(fine, sha256))
+
+    def offered() -> int:
+        return int(scheduler.kv_cache_manager.get_computed_blocks(long("probe"))[1])
+
+    scheduler.add_request(long("void"))
+    first = scheduler.schedule()
+    assert first.num_scheduled_tokens == {"void": wide}
+    scheduler.update_from_output(first, sampled(first, []))
+    scheduler.schedule()
+    (copy,) = scheduler.schedule().kv_cache_block_copies or ()
+    assert offered() == 96
+    assert copy.dst_block_id not in scheduler._get_in_flight_block_ids(scheduler.requests["void"])
+    scheduler.roll_back_steps()
+    assert offered() == wide
+
+
+@needs(V0_36)
+@pytest.mark.parametrize("completes", [False, True])
+def test_a_state_from_within_a_void_step_leaves_the_cache(completes):
+    """The attention layers of the same prompt are computed again later, and the cache would offer both then."""
+    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=4)
+    config = arguments.create_engine_config()
+    config.cache_config.num_gpu_blocks = 64
+    layers = attention(BLOCK)
+    states = recurrent(BLOCK, page_bytes(layers), num_prefill_checkpoint_blocks=1, prefill_checkpoint_alignment=BLOCK)
+    scheduler = ElasticAsyncScheduler(config, cache(64, layers, states), StructuredOutputManager(config), BLOCK)
+    scheduler.add_request(request("first"))
+    step = scheduler.schedule()
+    ((_, number),) = step.mamba_prefill_checkpoints[1].values()
+    block = scheduler.kv_cache_manager.block_pool.blocks[number]
+    assert block.block_hash is not None, "vLLM offers it as soon as it is planned"
+    assert number not in scheduler.kv_cache_manager.get_block_ids("first")[1]
+    if completes:
+        complete(scheduler, step, 1)
+    scheduler.roll_back_steps()
+    assert (block.block_hash is not None) == completes
+
+
+def test_only_prompts_that_are_scored_count_as_that(config: VllmConfig) -> None:
+    scheduler = make(ElasticScheduler, config)
+    scheduler.add_request(request("plain"))
+    scheduler.add_request(request("scored", prompt_logprobs=1))
+    assert scheduler.count_prompt_logprob_tokens(scheduler.schedule()) == len(PROMPT)

@@ -1,0 +1,78 @@
+"""What ranks that hold every expert say of their layouts: `python -m ... DIRECTORY`.
+
+Prints one JSON object, with the digest and the words of each of `RANKS`. Kernels are stand-ins, for FP8 in blocks.
+"""
+
+import json
+import os
+import sys
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+
+from vllm.model_executor.layers.fused_moe.experts.triton_moe import TritonExperts
+from vllm.v1.engine.core import EngineCore
+
+from elastic_daemon.rank.worker.base import get_driver_worker
+from elastic_daemon.settings.schema import BUNDLED_MODEL
+from elastic_daemon.vllm_compat.config import build
+from elastic_daemon.vllm_compat.config.rank import build_rank_config
+from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
+from tests.contract.models.family_ranks import Fork, prepare
+from tests.contract.rank.experts.kernels import fake_kernels
+from tests.contract.rank.experts.kernels.format_ranks import checkpoint
+from tests.contract.rank.experts.moved_rank import swap_halves
+
+
+def layout(model, *flags, members=(0, 1)):
+    build._untested_quantization = lambda *_: ""
+    flags = ["--model", model, "--dtype", "bfloat16", "--max-model-len", "64", *flags]
+    deployment = build.build_deployment(flags, 2, 1, "cpu")
+    assert deployment.slots == deployment.experts
+    config = build_rank_config(deployment.config, RankPlan(0, members, deployment.slots, sys.argv[1]))
+    said = get_driver_worker(EngineCore(config, LocalExecutor, False).model_executor).get_layout()
+    return said and asdict(said)
+
+
+def quantizing(model, **plan):
+    return layout(model, "--moe-backend", "triton", **plan)
+
+
+def deferring(model):
+    """As FlashInfer's CUTLASS kernel, which quantizes tokens when it has got them."""
+    TritonExperts.expects_unquantized_inputs = True
+    return quantizing(model)
+
+
+def plain(_):
+    return layout(str(BUNDLED_MODEL))
+
+
+def swapping(model):
+    swap_halves()
+    return plain(model)
+
+
+def exact(model):
+    os.environ["VLLM_BATCH_INVARIANT"] = "1"
+    return plain(model)
+
+
+RANKS = {
+    "alone": partial(quantizing, members=(0,)),
+    **{body.__name__: body for body in (quantizing, deferring, plain, swapping, exact)},
+}
+
+
+def main(directory):
+    prepare()
+    fake_kernels.install()
+    model = str(Path(directory, "fp8-blocks"))
+    Fork(checkpoint, model, Path(directory, "checkpoint.log")).answer()
+    print(
+        json.dumps({name: Fork(body, model, Path(directory, f"{name}.log")).answer() for name, body in RANKS.items()})
+    )
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

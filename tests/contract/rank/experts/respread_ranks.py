@@ -1,0 +1,157 @@
+"""Ranks of a real group that hold expert weights, step together, and move experts as an engine core does."""
+
+from __future__ import annotations
+
+from collections import deque
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from vllm.config import ParallelConfig
+from vllm.distributed import parallel_state
+from vllm.distributed.eplb.eplb_state import EplbModelState
+
+from elastic_daemon.controller import protocol as p
+from elastic_daemon.placement import IntArray, Placement
+from elastic_daemon.rank.distributed.expert_transfer import ExpertTransfer
+from elastic_daemon.rank.engine.expert_tasks import BackgroundExpertTasks
+from elastic_daemon.rank.experts.eplb import ElasticEplbState
+from elastic_daemon.rank.experts.respread import sync_dp_state
+from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage, StepTracker
+from elastic_daemon.vllm_compat.rank_plan import AdditionalConfig, RankPlan
+from elastic_daemon.wire.rank_messages import FromRank
+from tests.contract.rank.distributed.group_ranks import GroupRank
+
+EPOCH = 1
+FORMATS = (
+    (((6,), torch.float32), ((2, 3), torch.float32)),
+    (((3,), torch.int16), ((700,), torch.int16), ((), torch.float64)),
+    (((6,), torch.int32), ((0,), torch.int32), ((3, 2), torch.float32)),
+)
+"""Shapes and types of one expert's parameters, by layer: a checkpoint may quantize some layers and not others."""
+
+
+def weights_of(layer: int, expert: int) -> list[torch.Tensor]:
+    """No two experts have the same."""
+    parameters = enumerate(FORMATS[layer % len(FORMATS)])
+    return [torch.full(shape, 1000 * layer + 10 * expert + i, dtype=dtype) for i, (shape, dtype) in parameters]
+
+
+class ServingRank(GroupRank):
+    def __init__(self, store: tuple[str, int]) -> None:
+        super().__init__(store)
+        self._orders: deque[p.Respread | p.StoreExperts] = deque()
+        self.sent: list[FromRank] = []
+        self.steps = 0
+        self._busy = True
+
+    def hold_experts(self, placement: Placement) -> None:
+        """Load this rank's column of `placement` and set up balancing over it."""
+        self._rank = placement.ranks[self._groups.ep.rank_in_group]
+        column = placement.columns[self._rank]
+        self._weights = [
+            [torch.stack(parts) for parts in zip(*(weights_of(layer, int(e)) for e in row), strict=True)]
+            for layer, row in enumerate(column)
+        ]
+        parallel_state._EP = self._groups.ep
+        self._slots = column.shape[1]
+        self._eplb = ElasticEplbState(ParallelConfig(), torch.device("cpu"))
+        self._eplb.model_states["model"] = self._model_state(placement)
+        largest = max(sum(part.nbytes for part in layer) for layer in self._weights)
+        self._eplb._transfer = ExpertTransfer(self._groups.ep, largest)
+        worker: Any = SimpleNamespace(
+            vllm_config=SimpleNamespace(
+                additional_config=AdditionalConfig(RankPlan(self._rank, placement.ranks, self._slots, ""), {})
+            ),
+            model_runner=SimpleNamespace(eplb_state=self._eplb, expert_slots=None, device=torch.device("cpu")),
+            get_expert_map=self._column,
+            expert_mover=self._eplb,
+        )
+        identity = self._rank, self._rank + 1
+        self._background = BackgroundExpertTasks(
+            identity, worker, None, StepTracker(NullHeartbeatPage()), self.sent.append, lambda: None
+        )
+        self._background.begin_epoch(EPOCH)
+
+    def _model_state(self, placement: Placement) -> EplbModelState:
+        layers, physical = (table := torch.from_numpy(placement.physical_to_logical())).shape
+        model: Any = SimpleNamespace(expert_weights=self._weights, num_moe_layers=layers)
+        load = torch.zeros((layers, physical), dtype=torch.int32)
+        return EplbModelState(
+            physical_to_logical_map=table.clone(),
+            physical_to_logical_map_buffer=table,
+            logical_to_physical_map=torch.full((layers, placement.experts, physical), -1),
+            logical_replica_count=torch.zeros((layers, placement.experts), dtype=torch.int64),
+            expert_load_pass=load,
+            expert_load_pass_buffer=load,
+            expert_load_window=torch.ones((4, layers, physical), dtype=torch.int32),
+            last_expert_load=torch.ones((layers, placement.experts), dtype=torch.int64),
+            model_name="",
+            model=model,
+            expert_buffer=[],
+            rebalanced=False,
+            eplb_stats=None,
+            device_index=None,
+            communicator=None,
+        )
+
+    def _column(self) -> IntArray:
+        return self._eplb.get_expert_map(self._groups.ep.rank_in_group, self._slots)
+
+    def order(self, order: p.Respread | p.StoreExperts) -> None:
+        self._orders.append(order)
+
+    def finish_requests(self) -> None:
+        self._busy = False
+
+    def serve(self) -> int:
+        """Step until no rank has a reason to go on, as the busy loop of an engine. Returns the number of steps."""
+        while self._step():
+            pass
+        return self.steps
+
+    def serve_steps(self, steps: int) -> None:
+        for _ in range(steps):
+            self._step()
+
+    def _step(self) -> bool:
+        while self._orders:
+            self._background.submit(self._orders.popleft())
+        self.gather()
+        self.steps += 1
+        self._background.advance_respread()
+        running = self._background.sync_dp_state(self._groups.dp.cpu_group, self._busy, False).running
+        return running
+
+    def sync_as_vllm(self, unfinished: bool, pausing: bool) -> tuple[tuple[bool, bool], tuple[bool, bool]]:
+        """(running, paused) as vLLM finds them, and as we do."""
+        group = self._groups.dp.cpu_group
+        ours = sync_dp_state(group, unfinished, pausing, 0)
+        return ParallelConfig().sync_dp_state(group, unfinished, pausing), (ours.running, ours.paused)
+
+    def sync_quiescing(self, quiescing: bool) -> tuple[bool, bool]:
+        """(running, quiet) of a rank without requests."""
+        found = sync_dp_state(self._groups.dp.cpu_group, False, False, 0, quiescing)
+        return found.running, found.quiesced
+
+    def state(self) -> dict[str, Any]:
+        """What this rank says it holds, whether its weights agree, and what it has sent."""
+        column = self._column()
+        right = [
+            all(torch.equal(part[slot], want) for part, want in zip(layer, weights_of(index, int(e)), strict=True))
+            for index, layer in enumerate(self._weights)
+            for slot, e in enumerate(column[index])
+        ]
+        (state,) = self._eplb.model_states.values()
+        return {
+            "column": column.tolist(),
+            "table": state.physical_to_logical_map.tolist(),
+            "right": all(right),
+            "sent": self.sent,
+            "window": int(state.expert_load_window.sum()),
+            "postponed": self._eplb.rebalance_paused,
+            "steps": self.steps,
+        }
+
+    def void(self) -> None:
+        self._background.cancel()

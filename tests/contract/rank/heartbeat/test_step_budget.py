@@ -1,0 +1,21 @@
+"""What a rank reads of vLLM's configuration for the time that its steps may take."""
+
+import pytest
+
+from elastic_daemon.rank.heartbeat.step_budget import MAX_LAYERS_BETWEEN_COLLECTIVES, StepCostModel
+from elastic_daemon.settings.schema import BUNDLED_MODEL
+from elastic_daemon.vllm_compat.config.build import build_deployment
+from tests.contract.models.draft_models import drafting_flags
+
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
+
+
+@pytest.mark.parametrize(
+    ("method", "layers"), [("ngram", 0), ("eagle3", 1), ("mtp", 1), ("draft_model", 4), ("dense", 28 * 4**2)]
+)
+def test_a_model_that_drafts_counts_in_layers_of_the_one_that_serves(method, layers, tmp_path):
+    flags = drafting_flags(method, tmp_path / "model")
+    config = build_deployment(["--model", str(BUNDLED_MODEL), *flags], 2, 1, "cpu").config
+    cost = StepCostModel.from_config(config)
+    assert cost.layers_between_collectives == MAX_LAYERS_BETWEEN_COLLECTIVES + layers
+    assert cost.num_layers == config.model_config.get_total_num_hidden_layers() + layers

@@ -1,0 +1,308 @@
+"""Two ranks of some processes each, and stock vLLM in one: `python -m ... SCRATCH_DIR FAMILY:PROCESSES...`.
+
+Each process has an engine core of its own; those of a rank are asked the same, and so they schedule the same. After its
+answers rank 1 is killed in the middle of a step, and rank 0 goes on alone.
+
+Prints a line of JSON for each that was `asked` for: what stock vLLM says to the prompts of each rank, what each process
+says to those of its own (`together`), and of each survivor what it says to all of them afterwards (`alone`), whether it
+took its error for the loss of a peer (`peer_fault`), how long after the fence it had it (`freed_s`), and how many
+functions torch has compiled in its steps (`compiled`, of the bundled model). `lone`: what each process of a rank that
+never has peers says to all prompts, and whether its layers share the tokens out.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import pickle
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch._dynamo.utils import counters
+from vllm import SamplingParams
+from vllm.engine.arg_utils import EngineArgs
+from vllm.lora.request import LoRARequest
+from vllm.v1.engine import EngineCoreRequest
+from vllm.v1.engine.core import EngineCore
+from vllm.v1.executor.uniproc_executor import UniProcExecutor
+
+from bench.gpu.formats.generate import CPU_MLA_BACKEND, DEVICE, patch_stock_for_cpu, tokens_with_logprobs
+from elastic_daemon.placement import Placement, initial
+from elastic_daemon.process.fence_word import FenceWord
+from elastic_daemon.rank.distributed.host_group import find_peer_lost
+from elastic_daemon.rank.distributed.store_client import connect_store
+from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage
+from elastic_daemon.rank.worker.base import get_driver_worker
+from elastic_daemon.settings.schema import BUNDLED_MODEL
+from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
+from elastic_daemon.vllm_compat.config.build import _avoid_cuda_init, build_deployment
+from elastic_daemon.vllm_compat.config.rank import build_rank_config
+from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
+from elastic_daemon.wire.rank_messages import Rendezvous
+from tests.contract.models.families import FAMILIES
+from tests.contract.models.family_ranks import Fork, checkpoint, prepare
+from tests.support import fork_server
+from watchdog.system.linux import die_with_parent
+
+BUNDLED = "tiny-moe"
+"""Taken for a family."""
+
+RANKS = 2
+LENGTHS = ((40, 7, 13), (21, 5))
+"""Of the prompts of each rank. Odd numbers of tokens cannot be shared out evenly."""
+TOKENS = 12
+SOONER = 2
+"""So many tokens before the one ahead of it a prompt ends: the last steps have one token, which is hardest to share."""
+ENDLESS = 200
+FLAGS = (
+    "--max-model-len",
+    "256",
+    "--max-num-seqs",
+    "8",
+    "--kv-cache-memory-bytes",
+    str(32 << 20),
+)
+
+LIMIT_S = 100 if DEVICE == "cpu" else 300
+
+OF_GPU = {"gpu_memory_utilization": 0.01, "moe_backend": "triton", "max_num_batched_tokens": 128}
+SWITCHES_OF_GPU = ("--enforce-eager", "--no-enable-flashinfer-autotune")
+
+Said = list[list[list[float]]]
+"""For each prompt its tokens, each with the logarithm of its probability."""
+
+
+def dtype(model: str) -> str:
+    if DEVICE != "cpu":
+        return "bfloat16"
+    name = Path(model).name
+    return "float32" if name == BUNDLED else FAMILIES[name].dtype
+
+
+def prompts(rank: int) -> list[list[int]]:
+    return [[(7 * rank + 11 * i + 3 * j) % 50 + 3 for j in range(length)] for i, length in enumerate(LENGTHS[rank])]
+
+
+def generate(
+    core: EngineCore, asked: list[list[int]], tokens: int = TOKENS, adapters: Sequence[str | None] = (None,)
+) -> Said:
+    """The prompts take turns with `adapters`."""
+    said: dict[str, list[list[float]]] = {}
+    for number, prompt in enumerate(asked):
+        said[str(number)] = []
+        sampling = SamplingParams(temperature=0, max_tokens=tokens - SOONER * number, ignore_eos=True, logprobs=1)
+        place = number % len(adapters)
+        adapter = None if adapters[place] is None else LoRARequest(adapters[place], place + 1, "memory")
+        request = EngineCoreRequest(str(number), prompt, None, sampling, None, 0.0, adapter, None, None)
+        core.add_request(*core.preprocess_add_request(request))
+    while core.scheduler.has_requests():
+        for outputs in (core.step_fn()[0] or {}).values():
+            for request_id, new in tokens_with_logprobs(outputs):
+                said[request_id] += new
+    return list(said.values())
+
+
+@contextlib.contextmanager
+def store_apart() -> Iterator[Rendezvous]:
+    """Where ranks meet, in a process of its own. Its thread looks up addresses, and whoever is forked meanwhile could
+    never look one up."""
+    parent, (reader, writer) = os.getpid(), os.pipe()
+    if (pid := os.fork()) == 0:
+        die_with_parent(parent)
+        store = RendezvousStore()
+        os.write(writer, pickle.dumps(store.address))
+        os.close(writer)
+        signal.pause()
+    os.close(writer)
+    with os.fdopen(reader, "rb") as pipe:
+        place = pickle.loads(pipe.read())
+    try:
+        yield place
+    finally:
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+
+
+def stock(model: str) -> list[Said]:
+    own: dict[str, Any] = {"max_model_len": 256, "max_num_seqs": 8, "kv_cache_memory_bytes": 32 << 20}
+    if DEVICE == "cpu":
+        patch_stock_for_cpu()
+        own["attention_backend"] = CPU_MLA_BACKEND
+    else:
+        own |= {**OF_GPU, "async_scheduling": False, "enable_flashinfer_autotune": False}
+    config = EngineArgs(model=model, dtype=dtype(model), enforce_eager=True, **own).create_engine_config()
+    core = EngineCore(config, UniProcExecutor, False)
+    return [generate(core, prompts(rank)) for rank in range(RANKS)]
+
+
+class Process:
+    """Shard `shard` of `rank`."""
+
+    def __init__(
+        self,
+        model: str,
+        scratch: Path,
+        store: Any,
+        rank: int,
+        shard: int,
+        shards: int,
+        more: Sequence[str] = (),
+        ranks: int = RANKS,
+    ) -> None:
+        flags = ["--model", model, "--dtype", dtype(model), "--tensor-parallel-size", str(shards), *FLAGS, *more]
+        if DEVICE != "cpu":
+            flags += [*SWITCHES_OF_GPU, *(f"--{name}={value}" for name, value in OF_GPU.items())]
+        else:
+            flags += ["--attention-backend", CPU_MLA_BACKEND]
+        deployment = build_deployment(flags, ranks, ranks - 1, DEVICE, ranks * shards, experimental=DEVICE != "cpu")
+        members, adapters = tuple(range(ranks)), deployment.adapters
+        plan = RankPlan(rank, members, deployment.slots, str(scratch), adapters=adapters, shard=shard, shards=shards)
+        self.core: Any = EngineCore(build_rank_config(deployment.config, plan), LocalExecutor, False)
+        self.worker = get_driver_worker(self.core.model_executor)
+        self._rank, self._store, self._fence = rank, store, FenceWord(scratch / "fence")
+        self._deployment = deployment
+        self.fenced = 0.0
+
+    def await_others(self, processes: int) -> None:
+        """Until as many are built. A group waits two seconds for its members, and a busy machine takes longer."""
+        self._store.add("built", 1)
+        while self._store.add("built", 0) < processes:
+            time.sleep(0.01)
+
+    def placement(self, ranks: tuple[int, ...]) -> Placement:
+        layers = len(self.worker.model_runner._moe_model.moe_layers)
+        return initial(self._deployment.experts, layers, ranks, self._deployment.slots)
+
+    def join(self, epoch: int, ranks: tuple[int, ...], held: Placement | None = None) -> None:
+        position = ranks.index(self._rank)
+        connections = self.worker.connect(
+            self._store, f"epoch/{epoch}", position, len(ranks), lambda: False, NullHeartbeatPage()
+        )
+        self.worker.join_group(connections, held or self.placement(ranks))
+        threading.Thread(target=self._follow_fence, args=(epoch,), daemon=True).start()
+
+    def _follow_fence(self, epoch: int) -> None:
+        while self._fence.epoch <= epoch:
+            time.sleep(0.001)
+        self.fenced = time.monotonic()
+        self.worker.groups.abort()
+
+    def leave(self) -> None:
+        """Also drops the requests: the processes may have counted different steps."""
+        self.worker.leave_group()
+        self.core.abort_requests(list(self.core.scheduler.requests))
+        self.core.scheduler.roll_back_steps()
+
+
+def serve(model: str, scratch: Path, place: Any, rank: int, shard: int, shards: int) -> dict[str, Any]:
+    torch._dynamo.config.disable = Path(model).name != BUNDLED  # it takes seconds
+    process = Process(model, scratch, connect_store(place), rank, shard, shards)
+    process.await_others(RANKS * shards)
+    if DEVICE == "cpu":
+        process.worker.verify_step()
+    compiled = counters["stats"]["unique_graphs"]
+    process.join(1, tuple(range(RANKS)))
+    found: dict[str, Any] = {"together": generate(process.core, prompts(rank))}
+    process.worker.execute_dummy_batch()
+    found["compiled"] = counters["stats"]["unique_graphs"] - compiled
+    said = scratch / f"said-{rank}-{shard}"
+    said.with_suffix(".new").write_text(json.dumps(found["together"]))
+    said.with_suffix(".new").rename(said)
+    try:
+        generate(process.core, prompts(rank), ENDLESS)
+    except Exception as error:
+        freed = time.monotonic()
+        while not process.fenced:  # a neighbour of the dead hears of it before anybody is fenced
+            time.sleep(0.001)
+        found["freed_s"] = max(0.0, freed - process.fenced)
+        found["peer_fault"] = find_peer_lost(error) is not None
+    process.leave()
+    process.join(2, (rank,))
+    found["alone"] = [generate(process.core, prompts(other)) for other in range(RANKS)]
+    return found
+
+
+def serve_alone(model: str, scratch: Path, place: Any, shard: int, shards: int) -> dict[str, Any]:
+    torch._dynamo.config.disable = True
+    process = Process(model, scratch, connect_store(place), 0, shard, shards, ranks=1)
+    process.await_others((RANKS + 1) * shards)
+    process.join(3, (0,))
+    return {
+        "said": [generate(process.core, prompts(rank)) for rank in range(RANKS)],
+        "shares_out": any(layer.moe_config.sp_size > 1 for layer in process.worker.model_runner._moe_model.moe_layers),
+    }
+
+
+def answers(family: str, shards: int, scratch: Path) -> dict[str, Any]:
+    """Of all processes, `shards` in each rank, and of stock vLLM, or the error of one of them."""
+    model = str(scratch / family)
+    if family == BUNDLED:
+        os.symlink(BUNDLED_MODEL, model)
+    else:
+        Fork(checkpoint, model, scratch / "checkpoint.log").answer()
+    fence = FenceWord(scratch / "fence", writer=True)
+    expected = Fork(stock, model, scratch / "stock.log").answer()
+    with store_apart() as place:
+        return {"stock": expected, **_answers_of_ranks(model, shards, scratch, place, fence)}
+
+
+def _answers_of_ranks(model: str, shards: int, scratch: Path, place: Rendezvous, fence: FenceWord) -> dict[str, Any]:
+    forks = {
+        (rank, shard): Fork(
+            partial(serve, scratch=scratch, place=place, rank=rank, shard=shard, shards=shards),
+            model,
+            scratch / f"rank-{rank}-{shard}.log",
+        )
+        for rank in range(RANKS)
+        for shard in range(shards)
+    }
+    said = {one: scratch / f"said-{one[0]}-{one[1]}" for one in forks}
+    deadline = time.monotonic() + LIMIT_S
+    while not all(path.exists() for path in said.values()):
+        if time.monotonic() > deadline or not all(fork.runs for fork in forks.values()):
+            for fork in forks.values():
+                os.kill(fork.pid, signal.SIGKILL)
+            return {"failed": [fork.answer() for fork in forks.values()]}
+        time.sleep(0.01)
+    time.sleep(0.1)  # some steps later
+    for shard in range(shards):
+        os.kill(forks[1, shard].pid, signal.SIGKILL)
+    fence.fence(2)
+    survivors = [forks[0, shard].answer() for shard in range(shards)]
+    together = [json.loads(path.read_text()) for path in said.values()]
+    alone = partial(serve_alone, scratch=scratch, place=place, shards=shards)
+    lone = [Fork(partial(alone, shard=shard), model, scratch / f"lone-{shard}.log") for shard in range(shards)]
+    return {"together": together, "survivors": survivors, "lone": [fork.answer() for fork in lone]}
+
+
+def tell(answers: Callable[[str, int, Path], dict[str, Any]], directory: str, *families: str) -> None:
+    """Print a line with the answers for each of `families`, as FAMILY:PROCESSES."""
+    if DEVICE != "cpu":
+        _avoid_cuda_init()
+    prepare()
+    for family in families:
+        name, shards = family.split(":")
+        (scratch := Path(directory, f"{name}-{shards}-ranks")).mkdir()
+        print(json.dumps({"asked": family, **answers(name, int(shards), scratch)}), flush=True)
+
+
+def told(module: str, directory: str, *families: str) -> dict[str, Any]:
+    """What `module` tells in a process of its own, by what was asked for."""
+    status, said = fork_server.run(module, directory, *families, timeout_s=800)
+    assert status == 0, said[-3000:]
+    found = [json.loads(line) for line in said.splitlines() if line.startswith('{"asked"')]
+    return {answer["asked"]: answer for answer in found}
+
+
+main = partial(tell, answers)
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

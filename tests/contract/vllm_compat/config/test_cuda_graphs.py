@@ -1,0 +1,148 @@
+"""CUDA graphs of ranks whose group may change."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import structlog
+from vllm.config import CompilationMode, CUDAGraphMode
+
+from elastic_daemon.vllm_compat.breakable_graphs import BREAKABLE_CUDAGRAPH_ENV
+from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
+from elastic_daemon.vllm_compat.config.cuda_graphs import (
+    MOE_OPS,
+    configure_cuda_graphs,
+    configure_tp_graphs,
+    ensure_piecewise_graphs,
+    piecewise_graphs_have_collectives,
+    split_graphs_at_moe,
+)
+
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
+
+
+def of_ranks(processes: int, compilation: Any, adapters: Any = None) -> Any:
+    """What is looked at in a configuration of vLLM, for ranks of so many processes."""
+    return SimpleNamespace(
+        compilation_config=compilation,
+        lora_config=adapters,
+        speculative_config=None,
+        parallel_config=SimpleNamespace(tensor_parallel_size=processes),
+        model_config=SimpleNamespace(enforce_eager=False),
+        kernel_config=SimpleNamespace(enable_jit_warmup=True),
+    )
+
+
+@pytest.mark.parametrize(
+    ("given", "taken", "said"),
+    [
+        (None, None, False),
+        ("NONE", "NONE", False),
+        ("PIECEWISE", "PIECEWISE", False),
+        ("FULL", "FULL_AND_PIECEWISE", True),
+        ("FULL_DECODE_ONLY", "FULL_AND_PIECEWISE", True),
+        ("FULL_AND_PIECEWISE", "FULL_AND_PIECEWISE", False),
+    ],
+)
+def test_graphs_that_outlive_a_group_are_always_there(given: str | None, taken: str | None, said: bool) -> None:
+    arguments = [] if given is None else [f"--compilation-config.cudagraph_mode={given}"]
+    compilation = parse_vllm_flags(arguments).compilation_config
+    with structlog.testing.capture_logs() as logs:
+        ensure_piecewise_graphs(compilation)
+    assert VLLM.get_user_cudagraph_mode(compilation) == (taken and CUDAGraphMode[taken])
+    assert [line["event"] for line in logs] == ["flag_replaced"] * said
+
+
+@pytest.mark.parametrize(
+    ("split_at", "asked", "taken", "said"),
+    [
+        (["vllm::unified_attention_with_output"], "PIECEWISE", "PIECEWISE", False),
+        ([], "PIECEWISE", "NONE", True),
+        (None, "PIECEWISE", "NONE", True),
+        ([], "NONE", "NONE", False),
+    ],
+)
+def test_no_graph_holds_an_expert_layer(split_at: list[str] | None, asked: str, taken: str, said: bool) -> None:
+    compilation = parse_vllm_flags([f"--compilation-config.cudagraph_mode={asked}"]).compilation_config
+    compilation.splitting_ops = split_at
+    with structlog.testing.capture_logs() as logs:
+        split_graphs_at_moe(compilation)
+    assert compilation.cudagraph_mode.name == taken
+    assert taken == "NONE" or set(MOE_OPS) <= set(compilation.splitting_ops or [])
+    assert [line["event"] for line in logs] == ["flag_replaced"] * said
+
+
+def test_graphs_that_expert_layers_break_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("VLLM_USE_BREAKABLE_CUDAGRAPH", "1")
+    compilation = parse_vllm_flags(["--compilation-config.cudagraph_mode=PIECEWISE"]).compilation_config
+    split_graphs_at_moe(compilation)
+    assert compilation.cudagraph_mode.name == "PIECEWISE"
+
+
+@pytest.mark.parametrize(("one_host", "mode"), [(False, "PIECEWISE"), (True, "FULL_AND_PIECEWISE")])
+def test_pieces_hold_collectives_within_a_host(monkeypatch: pytest.MonkeyPatch, one_host: bool, mode: str) -> None:
+    monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: False)
+    compilation = parse_vllm_flags(["--compilation-config.cudagraph_mode=FULL_AND_PIECEWISE"]).compilation_config
+    compilation.splitting_ops = ["vllm::unified_attention_with_output"]
+    config = of_ranks(1, compilation)
+    with structlog.testing.capture_logs() as logs:
+        configure_cuda_graphs(config, single_node=one_host)
+    assert compilation.cudagraph_mode.name == mode
+    assert piecewise_graphs_have_collectives(config) == one_host
+    assert not logs
+
+
+@pytest.mark.parametrize(
+    ("given", "taken", "said"),
+    [
+        (None, "FULL_DECODE_ONLY", False),
+        ("NONE", "NONE", False),
+        ("FULL_DECODE_ONLY", "FULL_DECODE_ONLY", False),
+        ("FULL", "FULL_DECODE_ONLY", True),
+    ],
+)
+def test_ranks_of_several_processes_have_graphs_of_whole_steps(
+    monkeypatch: pytest.MonkeyPatch, given: str | None, taken: str, said: bool
+) -> None:
+    monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: False)
+    arguments = [] if given is None else [f"--compilation-config.cudagraph_mode={given}"]
+    compilation = parse_vllm_flags(arguments).compilation_config
+    with structlog.testing.capture_logs() as logs:
+        configure_tp_graphs(compilation)
+        configure_cuda_graphs(of_ranks(2, compilation))
+    assert compilation.cudagraph_mode.name == taken
+    assert compilation.mode == CompilationMode.NONE
+    assert [line["event"] for line in logs] == ["flag_replaced"] * said
+
+
+@pytest.mark.parametrize(
+    ("runner_v1", "adapters", "one_host"), [(True, None, True), (False, "some", True), (False, None, False)]
+)
+def test_ranks_of_several_processes_run_eagerly_where_no_whole_step_is_captured(
+    monkeypatch: pytest.MonkeyPatch, runner_v1: bool, adapters: str | None, one_host: bool
+) -> None:
+    monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: runner_v1)
+    compilation = parse_vllm_flags([]).compilation_config
+    configure_tp_graphs(compilation)
+    config = of_ranks(2, compilation, adapters)
+    with structlog.testing.capture_logs() as logs:
+        configure_cuda_graphs(config, single_node=one_host)
+    assert (compilation.cudagraph_mode, config.model_config.enforce_eager) == (CUDAGraphMode.NONE, True)
+    assert config.kernel_config.enable_jit_warmup
+    assert [line["event"] for line in logs] == ["flag_replaced"]
+
+
+@pytest.mark.parametrize("given", ["PIECEWISE", "FULL_AND_PIECEWISE"])
+def test_ranks_of_several_processes_have_graphs_of_pieces_if_asked(monkeypatch: pytest.MonkeyPatch, given: str) -> None:
+    monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: False)
+    monkeypatch.setenv(BREAKABLE_CUDAGRAPH_ENV, "0")
+    compilation = parse_vllm_flags([f"--compilation-config.cudagraph_mode={given}"]).compilation_config
+    config = of_ranks(2, compilation)
+    configure_tp_graphs(compilation)
+    configure_cuda_graphs(config)
+    assert compilation.cudagraph_mode.name == "FULL_AND_PIECEWISE"
+    assert VLLM.uses_breakable_cudagraphs(compilation)
+    assert piecewise_graphs_have_collectives(config)

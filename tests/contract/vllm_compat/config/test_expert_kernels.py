@@ -1,0 +1,36 @@
+"""Kernels of experts that would hold ranks together are not used."""
+
+from __future__ import annotations
+
+import pytest
+import structlog
+
+from elastic_daemon.vllm_compat.config import feature_checks
+from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
+
+pytestmark = pytest.mark.contract
+
+DRAFTING = '{"method":"mtp","num_speculative_tokens":1,"moe_backend":"%s"}'
+
+
+@pytest.mark.parametrize(
+    ("flag", "value", "replaced"),
+    [
+        ("--moe-backend", "deep_gemm_mega_moe", True),
+        ("--moe-backend", "flashinfer-moe-ep-cutedsl", True),
+        ("--moe-backend", "batched_triton", True),
+        ("--moe-backend", "marlin", False),
+        ("--kernel-config.moe_backend", "aiter_mega_moe", True),
+        ("--kernel-config.moe_backend", "triton", False),
+        ("--speculative-config", DRAFTING % "deep_gemm_mega_moe", True),
+        ("--speculative-config", DRAFTING % "triton", False),
+    ],
+)
+def test_kernels_that_exchange_tokens_themselves_are_replaced(flag: str, value: str, replaced: bool) -> None:
+    args, asked = parse_vllm_flags([flag, value]), parse_vllm_flags([flag, value])
+    with structlog.testing.capture_logs() as logs:
+        feature_checks.replace_unsupported_moe_backends(args)
+    assert [line["flag"].partition(" ")[0] for line in logs] == [flag.partition(".")[0]] * replaced
+    chosen = {args.moe_backend, args.kernel_config.moe_backend, (args.speculative_config or {}).get("moe_backend")}
+    assert not chosen & feature_checks.FUSED_ALL2ALL_BACKENDS
+    assert (vars(args) == vars(asked)) != replaced

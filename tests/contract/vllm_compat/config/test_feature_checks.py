@@ -1,0 +1,164 @@
+"""Models, and options within flags, that the daemon would serve wrongly."""
+
+import json
+import shutil
+from types import SimpleNamespace
+
+import pytest
+import structlog
+from transformers import ZayaConfig
+from vllm.config import EngramConfig
+from vllm.config.attention import HiSparseConfig
+from vllm.config.watermarking import WatermarkConfig
+
+from elastic_daemon import patches
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.settings.schema import BUNDLED_MODEL
+from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.config import feature_checks
+from elastic_daemon.vllm_compat.config.build import build_deployment
+from elastic_daemon.vllm_compat.config.rank import get_required_config
+from elastic_daemon.vllm_compat.versions import V0_35, V0_36
+from tests.contract.models.families import with_tokenizer
+from tests.contract.rank.installed import needs
+
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
+on_runner_v2 = pytest.mark.skipif(VLLM.has_runner_v1, reason="on CPU this vLLM refuses it itself")
+
+
+def configured(*flags, model=BUNDLED_MODEL, ranks=2):
+    return build_deployment(["--model", str(model), *flags], ranks, ranks - 1, "cpu").config
+
+
+@on_runner_v2
+def test_a_model_that_denoises_blocks_of_tokens_is_refused(tmp_path):
+    model = shutil.copytree(BUNDLED_MODEL, tmp_path / "model")
+    config = json.loads((model / "config.json").read_text())
+    (model / "config.json").write_text(json.dumps(config | {"canvas_length": 8}))
+    with pytest.raises(ConfigError, match=r"needs a scheduler of its own \(Diffusion"):
+        configured("--diffusion-config", '{"canvas_length": 8}', model=model)
+
+
+@on_runner_v2
+def test_a_refused_flag_is_refused_within_another_one():
+    with pytest.raises(ConfigError, match="--aux-output-config is not supported"):
+        configured("--aux-output-config", '{"enable_return_routed_experts": true}')
+
+
+def test_weights_are_fetched_for_each_step_only_where_experts_stay():
+    flags = ("--offload-group-size", "2")
+    assert configured(*flags, ranks=1).offload_config.prefetch.offload_group_size == 2
+    with pytest.raises(ConfigError, match="--offload-group-size is not supported with experts that move"):
+        configured(*flags)
+
+
+@needs(V0_36)
+def test_vllm_neither_places_experts_nor_holds_them_still():
+    with pytest.raises(ConfigError, match="initial_placement is not supported"):
+        configured("--enable-eplb", "--eplb-config", '{"initial_placement": "plan.npz"}')
+    still = ("--eplb-config", '{"rebalance": false}')
+    with pytest.raises(ConfigError, match="rebalance false is not supported"):
+        configured(*still)
+    assert not configured(*still, ranks=1).parallel_config.enable_eplb
+
+
+def test_no_cache_is_written_to_host_memory_within_steps():
+    """vLLM 0.36 adds the connectors for that by itself."""
+    config = configured()
+    config.scheduler_config.scheduler_cls = None
+    config.attention_config.hisparse_config = HiSparseConfig()
+    with pytest.raises(ConfigError, match="hisparse_config is not supported"):
+        feature_checks.check_supported_features(config, single_process=True)
+
+
+def test_a_table_in_shared_memory_is_refused_for_what_it_is():
+    """vLLM would ask for more than one rank, of a daemon that has two."""
+    with pytest.raises(ConfigError, match="dp_shared_memory is not supported: vLLM shares"):
+        configured("--engram-config", '{"dp_shared_memory": true}')
+
+
+def test_no_table_is_spread_over_ranks():
+    config = configured()
+    config.scheduler_config.scheduler_cls = None
+    config.engram_config = EngramConfig()
+    feature_checks.check_supported_features(config, single_process=False)
+    config.engram_config = EngramConfig(embedding_across_dp=True)
+    with pytest.raises(ConfigError, match="--engram-config embedding_across_dp"):
+        feature_checks.check_supported_features(config, single_process=False)
+
+
+def test_the_code_of_transformers_serves_no_layer_with_a_state(tmp_path):
+    ZayaConfig(num_hidden_layers=2, architectures=["ZayaForCausalLM"]).save_pretrained(tmp_path)
+    shutil.copy(BUNDLED_MODEL / "model.safetensors", with_tokenizer(tmp_path))
+    with pytest.raises(ConfigError, match=r"layers with a state \(hybrid\) mix the requests"):
+        configured("--model-impl", "transformers", "--max-model-len", "64", model=tmp_path, ranks=1)
+    assert configured("--model-impl", "transformers").model_config.using_transformers_backend()
+
+
+@pytest.mark.parametrize(
+    ("options", "moot"),
+    [({"window_size": 10, "policy": "default"}, []), ({"communicator": "nixl"}, ["--eplb-config communicator"])],
+)
+def test_the_log_names_options_of_balancing_that_change_nothing(options, moot):
+    with structlog.testing.capture_logs() as logs:
+        configured("--eplb-config", json.dumps(options))
+    assert [line["flag"] for line in logs if line["event"] == "flag_without_effect"] == moot
+
+
+@pytest.mark.parametrize(("capability", "ranks", "stays_off"), [(100, 2, False), (90, 2, True), (100, 1, True)])
+def test_the_kernel_for_fp8_is_left_to_vllm_where_rubbish_would_end_a_survivor(
+    monkeypatch, capability, ranks, stays_off
+):
+    monkeypatch.setattr(feature_checks, "current_platform", SimpleNamespace(has_device_capability=capability.__ge__))
+    with structlog.testing.capture_logs() as logs:
+        config = configured("--compilation-config", '{"custom_ops": ["-quant_fp8", "-rms_norm"]}', ranks=ranks)
+    assert "-rms_norm" in config.compilation_config.custom_ops
+    assert ("-quant_fp8" in config.compilation_config.custom_ops) == stays_off
+    assert any("quant_fp8" in line.get("flag", "") for line in logs) != stays_off
+
+
+@pytest.mark.parametrize(
+    ("options", "hits", "at_risk"),
+    [({"sconv_kernel_size": 4}, True, True), ({"sconv_kernel_size": 4}, False, False), ({}, True, False)],
+)
+def test_inputs_of_convolutions_stay_in_a_window(options, hits, at_risk):
+    flags = ("--hf-overrides", json.dumps(options), f"--{'' if hits else 'no-'}enable-prefix-caching")
+    with structlog.testing.capture_logs() as logs:
+        config = configured("--disable-hybrid-kv-cache-manager", *flags)
+    replaced = at_risk and patches.is_needed("scheduler.unwritten_blocks")
+    assert config.scheduler_config.disable_hybrid_kv_cache_manager is not replaced
+    assert sum(line.get("flag") == "--disable-hybrid-kv-cache-manager" for line in logs) == replaced
+
+
+def test_vllm_does_not_see_redundant_experts_of_drafts():
+    """0.35, which has the option, would ask for --enable-eplb even where that is given."""
+    balancing = SimpleNamespace(draft_num_redundant_experts=0)
+    with structlog.testing.capture_logs() as logs:
+        feature_checks.check_eplb_config(balancing, single_process=False)
+    assert balancing.draft_num_redundant_experts is None
+    assert [line["flag"] for line in logs] == ["--eplb-config draft_num_redundant_experts"]
+
+
+def test_hosts_with_other_keys_of_a_watermark_differ_and_show_none():
+    config = configured()
+
+    def said(key):
+        config.watermark_config = WatermarkConfig(key=key)  # as a flag it takes a model runner that CPUs may lack
+        return set(get_required_config(config))
+
+    first = said(1 << 63)
+    [(name, value)] = first - said((1 << 63) + 1)
+    assert "--watermark-config" in name
+    assert len(value) <= 4, "so many keys have this digest that it gives none away"
+
+
+@needs(V0_35)
+def test_hosts_compare_the_key_in_a_file_of_theirs(tmp_path):
+    def said(**mark):
+        return get_required_config(configured("--watermark-config", json.dumps(mark)))
+
+    file = tmp_path / "key"
+    file.write_text("7\n")
+    first = said(key_file=str(file))
+    file.write_text("8\n")
+    assert first != said(key_file=str(file)) == said(key=8)

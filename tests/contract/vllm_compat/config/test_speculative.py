@@ -1,0 +1,125 @@
+"""What is said of speculative decoding before anything is loaded."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import structlog
+
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
+from elastic_daemon.vllm_compat.config.speculative import (
+    SUPPORTED_METHODS,
+    V2_RUNNER_ENV,
+    adjust_speculative_args,
+    check_speculative_config,
+)
+
+pytestmark = pytest.mark.contract
+
+FLAGS = ("--speculative-config", '{"method": "ngram", "num_speculative_tokens": 2}')
+
+needs_runner_v1 = pytest.mark.skipif(not VLLM.has_runner_v1, reason="this vLLM has no model runner V1")
+
+
+def configured(adapters: object = None, **fields: Any) -> Any:
+    speculative = {"method": "mtp", "rejection_sample_method": "standard", "num_speculative_tokens": 2}
+    speculative |= {"num_speculative_tokens_per_batch_size": None, "enable_adaptive_verification": False, **fields}
+    return SimpleNamespace(
+        device_config=SimpleNamespace(device_type="cuda"),
+        lora_config=adapters,
+        model_config=SimpleNamespace(is_hybrid=False),
+        speculative_config=SimpleNamespace(**speculative),
+    )
+
+
+@pytest.mark.parametrize("method", SUPPORTED_METHODS)
+def test_methods_whose_drafts_can_be_taken_back(method: str) -> None:
+    check_speculative_config(configured(method=method), 4)
+
+
+def test_without_drafts_nothing_is_said() -> None:
+    check_speculative_config(SimpleNamespace(speculative_config=None), 4)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("fields", "said"),
+    [
+        ({"method": "suffix"}, "method 'suffix' is not supported"),
+        ({"method": "medusa"}, "method 'medusa' is not supported"),
+        ({"rejection_sample_method": "synthetic"}, "accepts drafts at random"),
+        ({"rejection_sample_method": "fly"}, "that the model would not have said"),
+        ({"enable_adaptive_verification": True}, "measures while it starts"),
+        ({"adapters": "some"}, "with --enable-lora is not proven on GPUs"),
+    ],
+)
+def test_others_are_refused(fields: dict[str, Any], said: str) -> None:
+    with pytest.raises(ConfigError, match=said):
+        check_speculative_config(configured(**fields), 1)
+
+
+@pytest.mark.parametrize(
+    ("device", "runner_v1", "method", "said"),
+    [
+        ("cpu", True, "mtp", "on CPU"),
+        ("cuda", True, "ngram", "the text would be wrong"),
+        ("cuda", True, "mtp", None),
+        ("cuda", False, "ngram", None),
+    ],
+)
+def test_recurrent_layers_have_to_take_drafts_back(monkeypatch, device, runner_v1, method, said):
+    monkeypatch.setattr(VLLM, "has_runner_v1", runner_v1)
+    config = configured(method=method)
+    config.model_config.is_hybrid, config.device_config.device_type = True, device
+    with pytest.raises(ConfigError, match=said) if said else contextlib.nullcontext():
+        check_speculative_config(config, 2)
+
+
+@pytest.mark.parametrize(("ranks", "replaced"), [(1, False), (2, True)])
+def test_ranks_draft_alike(ranks: int, replaced: bool) -> None:
+    """vLLM sees to it where it knows of several ranks, and it is told of one."""
+    config = configured(num_speculative_tokens_per_batch_size=[(1, 8, 3)])
+    with structlog.testing.capture_logs() as logs:
+        check_speculative_config(config, ranks)
+    assert (config.speculative_config.num_speculative_tokens_per_batch_size is None) == replaced
+    assert [line["event"] for line in logs] == ["flag_replaced"] * replaced
+
+
+def test_experts_of_a_head_cannot_be_held_still() -> None:
+    with structlog.testing.capture_logs() as logs:
+        check_speculative_config(configured(draft_enable_eplb=False), 2)
+    assert [line["event"] for line in logs] == ["flag_without_effect"]
+
+
+def test_with_runner_v2_alone_steps_overlap_as_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(VLLM, "has_runner_v1", False)
+    monkeypatch.delenv(V2_RUNNER_ENV, raising=False)
+    args = parse_vllm_flags([*FLAGS, "--async-scheduling"])
+    adjust_speculative_args(args, "cuda")
+    assert args.async_scheduling
+    assert V2_RUNNER_ENV not in os.environ
+
+
+@needs_runner_v1
+@pytest.mark.parametrize("asked", [None, "--async-scheduling", "--no-async-scheduling"])
+def test_on_gpus_one_step_at_a_time(monkeypatch: pytest.MonkeyPatch, asked: str | None) -> None:
+    monkeypatch.delenv(V2_RUNNER_ENV, raising=False)
+    args = parse_vllm_flags([*FLAGS, *([asked] if asked else [])])
+    with structlog.testing.capture_logs() as logs:
+        adjust_speculative_args(args, "cuda")
+    assert args.async_scheduling is False
+    assert os.environ[V2_RUNNER_ENV] == "0"
+    assert [line["event"] for line in logs] == ["flag_replaced"] * (asked == "--async-scheduling")
+
+
+@needs_runner_v1
+def test_the_other_runner_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(V2_RUNNER_ENV, "1")
+    with pytest.raises(ConfigError, match=f"{V2_RUNNER_ENV}=1"):
+        adjust_speculative_args(parse_vllm_flags(FLAGS), "cuda")
+    adjust_speculative_args(parse_vllm_flags([]), "cuda")

@@ -1,0 +1,66 @@
+"""The files that are judged are those that vLLM's loader reads, and no others."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+from vllm.config.load import LoadConfig
+
+from elastic_daemon.errors import ConfigError, StartError
+from elastic_daemon.model_size.estimate import INDEX_FILE, MISTRAL_INDEX_FILE, vllm_weight_files
+from elastic_daemon.settings.schema import BUNDLED_MODEL
+from elastic_daemon.vllm_compat.checkpoint.completeness import check_checkpoint_complete, find_weights
+
+PARTS = {"a": "model-1.safetensors", "b": "model-2.safetensors"}
+
+
+@pytest.fixture
+def model(tmp_path: Path) -> Path:
+    for name in PARTS.values():
+        shutil.copy(BUNDLED_MODEL / "model.safetensors", tmp_path / name)
+    (tmp_path / "model.safetensors.index.json").write_text(json.dumps({"weight_map": PARTS}))
+    return tmp_path
+
+
+def judge(model: str | Path, load_format: str = "auto") -> None:
+    check_checkpoint_complete(str(model), LoadConfig(load_format=load_format))
+
+
+def test_files_that_the_index_does_not_name_may_be_anything(model: Path) -> None:
+    (model / "model-3.safetensors").write_bytes(b"half of another download")
+    judge(model)
+
+
+def test_what_is_missing_or_cut_off_is_named(model: Path) -> None:
+    (model / "model-1.safetensors").write_bytes(b"")
+    with pytest.raises(StartError, match=r"is not whole: model-1\.safetensors is cut off; fetch it again"):
+        judge(model)
+    (model / "model-2.safetensors").unlink()
+    with pytest.raises(StartError, match=r"is not whole: model-2\.safetensors is missing; fetch it again"):
+        judge(model)
+
+
+def test_a_model_without_weights_is_refused(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="has no weights"):
+        judge(tmp_path)
+
+
+def test_what_others_load_is_left_to_them(tmp_path: Path) -> None:
+    judge(tmp_path, "runai_streamer")
+    judge("somebody/a-model")
+
+
+@pytest.mark.parametrize("load_format", ["auto", "hf", "safetensors", "mistral"])
+@pytest.mark.parametrize("gone", [(), (INDEX_FILE,), (MISTRAL_INDEX_FILE,), (INDEX_FILE, MISTRAL_INDEX_FILE)])
+def test_who_has_no_vllm_finds_the_same_files(model: Path, load_format: str, gone: tuple[str, ...]) -> None:
+    (model / "model-3.safetensors").touch()
+    for name in ("consolidated-1.safetensors", "consolidated-2.safetensors"):
+        (model / name).touch()
+    (model / MISTRAL_INDEX_FILE).write_text(json.dumps({"weight_map": {"a": "consolidated-1.safetensors"}}))
+    for name in gone:
+        (model / name).unlink()
+    _, files = find_weights(str(model), None, LoadConfig(load_format=load_format))
+    assert vllm_weight_files(model, load_format) == sorted(map(Path, files))

@@ -1,0 +1,30 @@
+"""The loggers that flags and variables ask for are vLLM's."""
+
+import importlib
+
+import pytest
+from vllm.config import VllmConfig
+
+from elastic_daemon.vllm_compat import request_logging
+
+pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *request_logging.REQUEST_LOGGERS,
+        request_logging.EPLB_LOGGER,
+        request_logging.JIT_LOGGER,
+        *request_logging.LOGGER_BY_ENV_VAR.values(),
+    ],
+)
+def test_a_module_logs_under_that_name(name):
+    assert importlib.import_module(name).logger.name == name
+
+
+@pytest.mark.parametrize(("value", "asked"), [("", []), ("0", []), ("1", ["vllm.v1.worker.workspace"])])
+def test_a_variable_that_is_off_asks_for_nothing(monkeypatch, value, asked):
+    config = VllmConfig()
+    monkeypatch.setenv("VLLM_DEBUG_WORKSPACE", value)
+    assert list(request_logging.get_requested_loggers(config)) == asked

@@ -1,0 +1,107 @@
+"""vLLM's external load balancer modes: every port on which vLLM would serve responds, and requests survive faults."""
+
+from __future__ import annotations
+
+import copy
+import os
+import signal
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import httpx
+import pytest
+
+from bench.lib.ports import find_free_ports
+from tests.e2e.cluster import PROMPTS, Cluster, assert_correct_output, assert_same, expected_streams, run_streams
+from tests.e2e.metrics import serving_rank
+from tests.support import fork_server
+from tests.support.certificates import make_hosts_key
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci]
+
+
+def status(port: int, path: str = "/health") -> int:
+    """Return the HTTP status, or 0 if the port refuses connections."""
+    try:
+        return httpx.get(f"http://127.0.0.1:{port}{path}", timeout=10).status_code
+    except httpx.ConnectError:
+        return 0
+
+
+def assert_correct_output_at(cluster: Cluster, port: int, during: Callable[[], object]) -> None:
+    there = copy.copy(cluster)
+    there.url = f"http://127.0.0.1:{port}"
+    assert_same(run_streams(there, PROMPTS, during=during), expected_streams())
+
+
+def test_external_lb_with_one_server_per_rank(tmp_path: Path, socket_dir: Path) -> None:
+    key = make_hosts_key(tmp_path / "hosts.pem")
+    rpc_port, port = find_free_ports(1), find_free_ports(1)
+    line = ("--data-parallel-size", "3", "--data-parallel-rpc-port", str(rpc_port), "--hosts-key", str(key))
+    second = (*line, "--data-parallel-rank", "1", "--port", str(port), "--shutdown-timeout", "60")
+    log = tmp_path / "second.log"
+    with log.open("w") as output:
+        run = ("--runtime-dir", str(socket_dir / "b"))
+        environment = {**os.environ, "ELASTIC_LOG_FORMAT": "json"}
+        other = fork_server.start("elastic_daemon.cli", "serve", *second, *run, output=output.fileno(), env=environment)
+    third = (
+        *line,
+        "--data-parallel-rank",
+        "2",
+        "--port",
+        str(find_free_ports(1)),
+        "--runtime-dir",
+        str(socket_dir / "c"),
+    )
+    with (tmp_path / "third.log").open("w") as output:
+        last = fork_server.start("elastic_daemon.cli", "serve", *third, output=output.fileno(), env=environment)
+    try:
+        assert status(port) == 0, "the port stays closed until the node can serve"
+        first = (*line, "--data-parallel-rank", "0", "--data-parallel-external-lb")
+        with Cluster(socket_dir / "a", *first, env={"ELASTIC_RESTORE": "auto"}) as cluster:
+            assert {row["host"].rpartition("-")[2] for row in cluster.health()["ranks"]} > {"rank1", "rank2"}
+            cluster.wait_for(lambda: status(port) == 200)
+
+            assert [serving_rank(cluster, rank) for rank in (0, 1)] == [0, 0], "the rank header is ignored in this mode"
+            assert_correct_output_at(cluster, port, lambda: cluster.kill(2))
+            cluster.wait_for(lambda: len(cluster.active()) == 3, 60)
+
+            # Rank traffic of a worker node must not depend on the process that proxies its clients.
+            carriers = cluster.find_processes("carrier")
+            assert carriers
+            for pid in carriers:
+                os.kill(pid, signal.SIGSTOP)
+            assert_correct_output(cluster)
+            for pid in carriers:
+                os.kill(pid, signal.SIGCONT)
+            assert not cluster.events("host_lost")
+
+            # When the node shuts down, its port closes and its running requests complete.
+            def stop() -> None:
+                other.send_signal(signal.SIGTERM)
+                deadline = time.monotonic() + 10
+                while status(port) and time.monotonic() < deadline:
+                    time.sleep(0.01)
+                assert status(port) == 0
+
+            assert_correct_output_at(cluster, port, stop)
+            assert other.wait(30) == 0
+            cluster.wait_for(lambda: len(cluster.active()) == 2)
+    finally:
+        other.kill()
+        last.kill()
+    assert "clients_admitted" in log.read_text()
+
+
+def test_external_lb_with_one_port_per_rank_and_a_probe_port(socket_dir: Path) -> None:
+    port = find_free_ports(3)
+    line = ("--data-parallel-size", "2", "--data-parallel-size-local", "2", "--data-parallel-multi-port-external-lb")
+    line += ("--data-parallel-supervisor-port", str(port + 2), "--port", str(port))
+    with Cluster(socket_dir / "run", *line, free_port=False) as cluster:
+        for one in range(port, port + 3):
+            assert [status(one, path) for path in ("/health", "/ready", "/readyz")] == [200] * 3
+        with cluster.without_front_end():
+            assert status(port + 1, "/livez") == 200
+        cluster.wait_until_ok()
+        assert_correct_output_at(cluster, port + 1, lambda: cluster.kill(0))

@@ -1,0 +1,87 @@
+"""The units from `make install`, run by a real systemd in a container.
+
+The tests share one container and run in order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.e2e.cluster import assert_correct_output, under_load
+from tests.e2e.service_manager import wait_until
+from tests.e2e.systemd_container import DAEMON, SystemdContainer, require_systemd
+from tests.support.messages import numbers_in
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow]
+
+
+@pytest.fixture(scope="module")
+def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdContainer]:
+    require_systemd()
+    with SystemdContainer(tmp_path_factory.mktemp("booted")) as booted:
+        yield booted
+
+
+@pytest.mark.ci
+def test_start_returns_once_requests_are_served(machine: SystemdContainer) -> None:
+    machine.run("systemctl", "start", DAEMON)
+    with machine.network():
+        assert_correct_output(machine, max_tokens=5)
+    assert machine.show("ActiveState") == "active"
+    assert machine.show("ActiveState", "elastic-watchdog.service") == "active"
+    wait_until(lambda: sorted(numbers_in(machine.show("StatusText"))) == [1, 2, 2], 10, "epoch 1, 2 of 2 ranks")
+    assert len(machine.ranks()) == 2
+
+
+@pytest.mark.ci
+def test_reload_returns_once_it_is_complete(machine: SystemdContainer) -> None:
+    before = machine.processes()
+    machine.run("systemctl", "reload", DAEMON)
+    assert len(machine.events("reloaded")) == 1
+    assert machine.processes() == before
+
+
+@pytest.mark.ci
+def test_restart_loses_no_request(machine: SystemdContainer) -> None:
+    """Only the main process and the supervisor are replaced."""
+    before, main = machine.processes(), machine.show("MainPID")
+    machine.run("/opt/venv/bin/python", "-c", "from elastic_daemon.cli import main; main()", "automation", "off")
+    with machine.network(), under_load(machine, clients=16):
+        machine.run("systemctl", "restart", DAEMON)
+    after = machine.processes()
+    assert machine.show("MainPID") != main
+    assert len(machine.events("supervisor_replaced")) == 1
+    assert sorted(after.values()) == sorted(before.values())
+    gone = {title for pid, title in before.items() if pid not in after}
+    assert len(gone) == 2 and "supervisor" in gone, gone
+    assert machine.show("ActiveState") == "active"
+    assert machine.control("/automation")["enabled"]
+
+
+def test_restart_replaces_the_ranks_when_a_file_has_changed(machine):
+    machine.run("systemctl", "start", DAEMON)
+    before = machine.ranks()
+    machine.path("/etc/elastic-daemon/chat.jinja").write_text("{{ messages[-1].content }}")
+    logged = machine.journal("--unit", DAEMON).count("/etc/elastic-daemon/chat.jinja")
+    machine.run("systemctl", "restart", DAEMON)
+    assert machine.journal("--unit", DAEMON).count("/etc/elastic-daemon/chat.jinja") > logged
+    assert len({*before, *machine.ranks()}) == 4
+
+
+@pytest.mark.ci
+def test_killed_daemon_is_restarted(machine: SystemdContainer) -> None:
+    before = machine.processes()
+    machine.run("systemctl", "kill", "--kill-whom=main", "--signal=KILL", DAEMON)
+    wait_until(lambda: machine.show("NRestarts") == "1" and machine.show("ActiveState") == "active", 120, "a restart")
+    assert not before.keys() & machine.processes().keys()
+    with machine.network():
+        assert_correct_output(machine, max_tokens=5)
+
+
+@pytest.mark.ci
+def test_stop_leaves_no_process(machine: SystemdContainer) -> None:
+    machine.run("systemctl", "stop", DAEMON)
+    assert machine.show("Result") == "success"
+    assert not machine.processes()

@@ -1,0 +1,26 @@
+"""No route of the supervisor looks for its source on the control loop."""
+
+import os
+from unittest.mock import Mock
+
+import httpx
+import pytest
+
+from elastic_daemon.api.routes.app import make_control_app
+from elastic_daemon.watchdog_link.routes import build_watchdog_app
+from tests.unit.api.fake_control_plane import OperatorPlane
+
+
+@pytest.mark.parametrize(
+    "route",
+    ["PUT /watchdog/verdicts/1", "GET /health", "GET /operations", "GET /placement", "GET /dashboard", "GET /other"],
+)
+async def test_the_first_call_asks_for_no_file(route, monkeypatch):
+    app = build_watchdog_app(make_control_app(OperatorPlane()), None)
+    monkeypatch.setattr("fastapi.routing._endpoint_context_cache", {}, raising=False)  # by id(), which comes again
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://daemon") as client:
+        await client.get("/livez")  # httpx imports some
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "stat", stat := Mock(wraps=os.stat))
+            await client.request(*route.split())
+    assert not stat.call_args_list

@@ -1,0 +1,39 @@
+"""The zygote's children are reaped, and none holds it up for long."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from elastic_daemon.process.exit_status import Reaper
+from tests.support import proc
+
+pytestmark = pytest.mark.long
+
+
+def child(*command):
+    return os.posix_spawnp(command[0], command, os.environ)
+
+
+def test_followers_end_with_their_leader():
+    leader, followers = child("false"), [child("sleep", "60") for _ in range(2)]
+    os.kill(followers[0], signal.SIGSTOP)
+    reaper = Reaper(60)
+    assert reaper.reap(leader, followers) == "exited with 1"
+    assert [proc.state(pid) for pid in (leader, *followers)] == [""] * 3
+    assert reaper.reap(leader) == "already reaped"
+
+
+def test_one_that_does_not_end_is_reaped_later():
+    pid, reaper = child("sleep", "60"), Reaper(0.01)
+    try:
+        assert reaper.reap(pid) == "stuck"
+        reaper.reap_stuck()
+        assert proc.alive([pid])
+    finally:
+        os.kill(pid, signal.SIGKILL)
+    os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+    reaper.reap_stuck()
+    assert proc.state(pid) == ""

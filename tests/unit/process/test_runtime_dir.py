@@ -1,0 +1,365 @@
+"""The runtime directory: of one live daemon at a time, clean after a crash, and nothing of others is touched in it."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from elastic_daemon.errors import StartError
+from elastic_daemon.process.fence_word import FenceWord
+from elastic_daemon.process.runtime_dir import MAX_SOCKET_PATH_BYTES, RuntimeDir, http_socket_path
+from elastic_daemon.process.runtime_files import FALLBACK_HOME, SOCKET_NAMES
+
+pytestmark = pytest.mark.long
+
+
+def mode(path: Path) -> int:
+    return path.stat().st_mode & 0o777
+
+
+def names(path: Path) -> list[str]:
+    return sorted(entry.name for entry in path.iterdir())
+
+
+def furnished(path: Path) -> RuntimeDir:
+    directory = RuntimeDir(path)
+    try:
+        directory.initialize()
+    except StartError:
+        directory.close()
+        raise
+    return directory
+
+
+def listening(path: Path) -> socket.socket:
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind(str(path))
+    listener.listen()
+    return listener
+
+
+def test_what_it_makes_is_private_and_goes_with_it(tmp_path: Path) -> None:
+    path = tmp_path / "a" / "run"
+    directory = furnished(path)
+    assert {mode(private) for private in (path, path / "scratch", path / "experts")} == {0o700}
+    assert (path / "daemon.lock").read_text() == f"{os.getpid()}\n"
+    for name in ("scratch/torch-12", "scratch/lifeline-3", "experts/0-1.expert", "experts/.rank-2-0.tmp"):
+        (path / name).touch()
+    (path / "scratch" / "lifeline-3-1").touch()  # of a follower
+    with listening(path / "http.sock"):
+        directory.close()
+    assert names(path.parent) == []
+
+
+def test_the_spare_home_goes_and_nothing_that_it_leads_to(tmp_path: Path) -> None:
+    spare, mine = tmp_path / "scratch" / FALLBACK_HOME, tmp_path / "scratch" / "home"
+    (mine / "notes").mkdir(parents=True)
+    (spare / "of a daemon that was killed").mkdir(parents=True)
+    directory = furnished(tmp_path)
+    assert not spare.exists()
+    (spare / ".triton").mkdir(parents=True)
+    (spare / "link").symlink_to(mine)
+    directory.close()
+    assert (names(tmp_path / "scratch"), names(mine)) == (["home"], ["notes"])
+
+
+def test_paths_lie_in_it_wherever_it_is(tmp_path: Path) -> None:
+    directory = furnished(tmp_path / "run")
+    (tmp_path / "run").rename(tmp_path / "elsewhere")
+    with listening(Path(directory.control_socket)):
+        assert names(tmp_path / "elsewhere") == ["control.sock", "daemon.lock", "experts", "scratch"]
+    assert directory.zmq_addresses["input_address"] == f"ipc://{directory.stable_path}/input.sock"
+    assert directory.http_socket == http_socket_path(directory.stable_path)
+    directory.use_plain_path()
+    assert directory.control_socket == str(tmp_path / "run" / "control.sock")
+    directory.close()
+
+
+def full(path: Path) -> dict[str, int]:
+    """A directory that somebody works in, with names that a daemon has too. What is in it, and its modes."""
+    for folder in ("experts", "scratch", "state", "heartbeats"):
+        (path / folder).mkdir(parents=True, mode=0o755)
+        (path / folder / "mine").write_text("mine")
+    (path / "experts" / "notes.expert").write_text("mine")
+    (path / "scratch" / "torch-notes").write_text("mine")
+    (path / "other.sock").write_text("mine")
+    path.chmod(0o755)
+    return {str(entry): mode(entry) for entry in (path, *path.rglob("*"))}
+
+
+def test_a_directory_in_use_keeps_all_that_is_in_it_and_its_mode(tmp_path: Path) -> None:
+    before = full(tmp_path / "d")
+    with listening(tmp_path / "d" / "live.sock"):
+        directory = furnished(tmp_path / "d")
+        (directory.experts_dir / "0-1.expert").touch()
+        directory.close()
+        (tmp_path / "d" / "live.sock").unlink()
+    assert {str(entry): mode(entry) for entry in (tmp_path / "d", *(tmp_path / "d").rglob("*"))} == before
+    assert (tmp_path / "d" / "experts" / "mine").read_text() == "mine"
+
+
+@pytest.mark.parametrize("name", [*SOCKET_NAMES, "daemon.lock"])
+def test_what_is_in_its_way_is_named_and_left_alone(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).write_text("mine")
+    with pytest.raises(StartError, match=f"{name} is no.* of a daemon: .*--runtime-dir"):
+        furnished(tmp_path)
+    assert (tmp_path / name).read_text() == "mine"
+
+
+def test_a_socket_where_somebody_listens_is_not_taken_away(tmp_path: Path) -> None:
+    with listening(tmp_path / "http.sock"):
+        directory = RuntimeDir(tmp_path)
+        with pytest.raises(StartError, match=r"somebody listens on .*/http\.sock: .*--runtime-dir"):
+            directory.initialize()
+        assert (tmp_path / "http.sock").exists()
+
+
+def test_a_start_that_fails_before_it_needs_the_directory_leaves_all_as_it_was(tmp_path: Path) -> None:
+    leave(tmp_path)
+    left = names(tmp_path)
+    RuntimeDir(tmp_path).close()
+    assert set(names(tmp_path)) >= set(left) - {"daemon.lock", "control.sock", "experts", "scratch"}
+    RuntimeDir(tmp_path / "new").close()
+    assert not (tmp_path / "new").exists()
+
+
+def test_everybody_could_speak_for_a_daemon_where_everybody_may_write(tmp_path: Path) -> None:
+    (tmp_path / "d").mkdir()
+    (tmp_path / "d").chmod(0o777)
+    with pytest.raises(StartError, match=r"everybody may write .*chmod o-w.*--runtime-dir"):
+        RuntimeDir(tmp_path / "d")
+    (tmp_path / "d").chmod(0o1777)
+    RuntimeDir(tmp_path / "d").close()
+
+
+def test_second_daemon_is_told_who_has_it(tmp_path: Path) -> None:
+    first = furnished(tmp_path)
+    with pytest.raises(StartError, match=rf"pid {os.getpid()}\).*--runtime-dir"):
+        RuntimeDir(tmp_path)
+    assert names(tmp_path) == ["daemon.lock", "experts", "scratch"]
+    first.close()
+    RuntimeDir(tmp_path).close()
+
+
+def leave(path: Path) -> None:
+    """What a daemon leaves that is killed: SIGKILL lets nothing run at exit, and the lock is the kernel's to drop."""
+    code = (
+        "import os, sys, pathlib, signal, socket; from elastic_daemon.process.runtime_dir import RuntimeDir\n"
+        "d = RuntimeDir(pathlib.Path(sys.argv[1])); d.initialize(); (d.scratch / 'torch-1').touch()\n"
+        "(d.experts_dir / '0-1.expert').touch(); socket.socket(socket.AF_UNIX).bind(d.control_socket)\n"
+        "os.kill(os.getpid(), signal.SIGKILL)"
+    )
+    ended = subprocess.run([sys.executable, "-c", code, str(path)], check=False)
+    assert ended.returncode == -signal.SIGKILL
+    assert (path / "scratch" / "torch-1").exists() and (path / "experts" / "0-1.expert").exists()
+
+
+def test_what_a_killed_daemon_left_is_cleared(tmp_path: Path) -> None:
+    leave(tmp_path)
+    (tmp_path / "keep.txt").touch()
+    directory = furnished(tmp_path)
+    assert (names(directory.scratch), names(directory.experts_dir)) == (["fence"], [])
+    assert names(tmp_path) == ["daemon.lock", "experts", "keep.txt", "scratch"]
+    directory.close()
+    assert names(tmp_path) == ["keep.txt"]
+
+
+def test_a_file_in_its_place(tmp_path: Path) -> None:
+    path = tmp_path / "run"
+    path.touch()
+    with pytest.raises(StartError, match=f"{path} cannot be used"):
+        RuntimeDir(path)
+
+
+def test_one_owner_also_when_one_starts_while_another_closes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "keep").touch()
+    first = RuntimeDir(tmp_path)
+    lock = fcntl.flock
+
+    def lock_after_close(file: Any, operation: int) -> None:
+        monkeypatch.setattr(fcntl, "flock", lock)
+        first.close()
+        lock(file, operation)
+
+    monkeypatch.setattr(fcntl, "flock", lock_after_close)
+    second = RuntimeDir(tmp_path)
+    try:
+        with pytest.raises(StartError):
+            RuntimeDir(tmp_path).close()
+    finally:
+        second.close()
+
+
+def test_a_path_that_is_too_long_for_its_sockets(socket_dir: Path) -> None:
+    spare = MAX_SOCKET_PATH_BYTES - len(f"{socket_dir}/") - len("/control.sock")
+    with pytest.raises(StartError, match=r"1 bytes too long.*--runtime-dir"):
+        RuntimeDir(socket_dir / ("x" * (spare + 1)))
+    assert list(socket_dir.iterdir()) == []
+    directory = furnished(socket_dir / ("x" * spare))
+    for name in SOCKET_NAMES:
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(str(directory.path / name))
+    directory.close()
+
+
+# It vanishes:
+
+
+def ask(path: str, fence: Path) -> str:
+    """What a process that starts now finds: who listens, and the epoch."""
+    code = (
+        "import socket, sys, pathlib; from elastic_daemon.process.fence_word import FenceWord\n"
+        "s = socket.socket(socket.AF_UNIX); s.connect(sys.argv[1]); print(FenceWord(pathlib.Path(sys.argv[2])).epoch)"
+    )
+    asked = subprocess.run([sys.executable, "-c", code, path, str(fence)], check=False, capture_output=True, text=True)
+    return asked.stdout.strip() or asked.stderr
+
+
+@pytest.mark.parametrize("loss", ["removed", "emptied", "moved", "another's"])
+def test_whatever_becomes_of_it_those_who_start_later_find_the_same(tmp_path: Path, loss: str) -> None:
+    path = tmp_path / "run"
+    directory = RuntimeDir(path)
+    fence = directory.initialize()
+    with listening(Path(directory.control_socket)), listening(Path(directory.http_socket)):
+        assert not directory.check()
+        match loss:
+            case "emptied":
+                for entry in path.iterdir():
+                    shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+            case "moved":
+                path.rename(tmp_path / "old")
+            case _:
+                shutil.rmtree(path)
+        if loss == "another's":
+            path.mkdir()
+            (path / "theirs").touch()
+        gone = loss != "emptied"
+        assert directory.check() is gone
+        assert directory.check() is False, "a front end may have been about to make its sockets anew"
+        assert (directory.error, directory.check()) == (None, False)
+        fence.fence(7)
+        assert ask(directory.control_socket, directory.fence_word) == "7"
+        assert ask(str(path / "http.sock"), path / "scratch" / "fence") == "7", "operators find it too"
+        assert (path / "daemon.lock").read_text() == f"{os.getpid()}\n"
+        with pytest.raises(StartError, match="another daemon"):
+            RuntimeDir(path)
+    directory.close()
+    assert {name for root, _, files in os.walk(tmp_path) for name in files} == ({"theirs"} if path.exists() else set())
+
+
+def test_what_another_daemon_has_by_now_is_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "tmp"))
+    (tmp_path / "tmp").mkdir()
+    path = tmp_path / "run"
+    old = furnished(path)
+    with listening(Path(old.control_socket)):
+        old.check()
+        shutil.rmtree(path)
+        new = furnished(path)
+        (new.experts_dir / "0-1.expert").touch()
+        assert old.check()
+        assert old.error is not None and "another daemon" in old.error
+        assert f"--runtime-dir {tmp_path}/tmp/elastic-daemon-" in old.error
+        assert ask(old.control_socket, old.fence_word) == "0"
+        before = names(path), names(path / "experts")
+        assert not old.check()
+        assert (
+            (names(path), names(path / "experts")) == before == (["daemon.lock", "experts", "scratch"], ["0-1.expert"])
+        )
+        new.close()
+        assert old.check(), "the place is free again"
+        assert old.error is None
+        assert ask(str(path / "control.sock"), path / "scratch" / "fence") == "0"
+        assert names(tmp_path / "tmp") == []
+    old.close()
+    assert not path.exists()
+
+
+def test_a_daemon_that_finds_its_path_taken_leaves_it_as_it_is_when_it_ends(tmp_path: Path) -> None:
+    path = tmp_path / "run"
+    old = furnished(path)
+    shutil.rmtree(path)
+    (path / "experts").mkdir(parents=True)
+    for name in ("daemon.lock", "http.sock", "experts/0-1.expert"):
+        (path / name).touch()
+    old.close()
+    assert names(path) == ["daemon.lock", "experts", "http.sock"]
+    assert names(path / "experts") == ["0-1.expert"]
+
+
+def test_it_is_locked_for_those_who_tidy_up(tmp_path: Path) -> None:
+    """systemd-tmpfiles passes over a directory that it cannot lock."""
+    directory = RuntimeDir(tmp_path)
+    fd = os.open(tmp_path, os.O_RDONLY)
+    with pytest.raises(BlockingIOError):
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    directory.close()
+    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    os.close(fd)
+
+
+def test_a_fence_word_is_one_for_old_and_new_readers(tmp_path: Path) -> None:
+    directory = RuntimeDir(tmp_path / "run")
+    fence = directory.initialize()
+    before = FenceWord(directory.fence_word)
+    directory.check()
+    shutil.rmtree(tmp_path / "run")
+    directory.check()
+    after = FenceWord(directory.fence_word)
+    fence.fence(3)
+    assert (before.epoch, after.epoch) == (3, 3)
+    directory.close()
+
+
+def held_in(path: Path) -> set[str]:
+    """Names of the sockets there for which this process has a descriptor."""
+    targets = [os.path.realpath(fd) for fd in Path("/proc/self/fd").iterdir()]
+    return {name for name in SOCKET_NAMES if any(one.startswith(str(path / name)) for one in targets)}
+
+
+def has_inodes(monkeypatch: pytest.MonkeyPatch, total: int, free: int) -> None:
+    monkeypatch.setattr(os, "fstatvfs", lambda _: SimpleNamespace(f_files=total, f_favail=free))
+
+
+@pytest.mark.parametrize(
+    ("total", "free", "held"),
+    [(100, 0, {"input.sock"}), (100, 50, {"input.sock", "output.sock"}), (0, 0, {"input.sock", "output.sock"})],
+)
+def test_without_free_inodes_a_dead_socket_leaves_its_own_to_the_next(
+    socket_dir: Path, monkeypatch: pytest.MonkeyPatch, total: int, free: int, held: set[str]
+) -> None:
+    directory = furnished(socket_dir)
+    has_inodes(monkeypatch, total, free)
+    with listening(socket_dir / "input.sock"):
+        with listening(socket_dir / "output.sock"):
+            directory.check()
+            assert held_in(socket_dir) == {"input.sock", "output.sock"}
+        directory.check()
+        assert held_in(socket_dir) == held
+    directory.close()
+
+
+def test_a_socket_that_a_link_leads_to_stays_held_without_free_inodes(
+    socket_dir: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Nobody could bind in the place of a link that leads nowhere."""
+    path = socket_dir / "run"
+    directory = furnished(path)
+    with listening(path / "control.sock"):
+        directory.check()
+        shutil.rmtree(path)
+        directory.check()
+    has_inodes(monkeypatch, 100, 0)
+    directory.release_stale_sockets()
+    assert (path / "control.sock").is_socket()
+    directory.close()

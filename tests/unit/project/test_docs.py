@@ -1,0 +1,310 @@
+"""The manual names only things that exist, and covers every route, metric, event, message, setting and flag."""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Iterator
+from dataclasses import fields
+from itertools import chain
+from pathlib import Path
+from types import ModuleType
+from typing import get_args
+
+import pytest
+
+from bench.chaos.benchmark import make_parser as chaos_parser
+from bench.control_plane import make_parser as control_plane_parser
+from bench.detection import make_parser as detection_parser
+from bench.elasticity.benchmark import make_parser as elasticity_parser
+from bench.front_end.benchmark import make_parser as front_end_parser
+from bench.frontend_restart import make_parser as frontend_restart_parser
+from bench.gpu.checkpoint import make_parser as checkpoint_parser
+from bench.gpu_drill.benchmark import make_parser as gpu_drill_parser
+from bench.links import make_parser as links_parser
+from bench.parameters.benchmark import make_parser as parameters_parser
+from bench.recovery.benchmark import make_parser as bench_parser
+from bench.soak import make_parser as soak_parser
+from bench.steady.benchmark import make_parser as steady_parser
+from bench.survivor import make_parser as survivor_parser
+from elastic_daemon.api.paths import CONTROL_PATHS
+from elastic_daemon.cli import make_parser
+from elastic_daemon.cli.commands.operate import OPERATION_COMMANDS
+from elastic_daemon.controller.health import HealthView
+from elastic_daemon.controller.membership import RankState, Status
+from elastic_daemon.controller.protocol import HealthSnapshot, RankHealth, RecoveryKind, RecoveryReport, RequestCounts
+from elastic_daemon.controller.recovery_record import RecoveryPhase
+from elastic_daemon.controller.state import render_phase_diagram
+from elastic_daemon.placement import expert_safety, initial, slots_per_rank, survivable_losses
+from elastic_daemon.process.runtime_files import SOCKET_NAMES
+from elastic_daemon.settings.schema import Settings
+from elastic_daemon.settings.vllm_flags import UNSUPPORTED_BY_DEVICE, UNSUPPORTED_FLAGS
+from scripts import cli_doc, config_doc, flags_doc, messages_doc, support_matrix_doc
+from tests.support.documents import CODE_BLOCK, DOCS, DOCUMENTS, ROOT, anchors, prose, spans
+from tests.unit.telemetry.test_metrics import EXPORTED
+from watchdog.cli import make_parser as watchdog_parser
+from watchdog.policy.verdict import Verdict
+
+README = ROOT / "README.md"
+API, ARCHITECTURE, CONFIGURATION, EVENTS, METRICS, OPERATIONS, PLANNING = (
+    DOCS / f"{name}.md"
+    for name in ("api", "architecture", "configuration", "events", "metrics", "operations", "planning")
+)
+
+MAX_MANUAL_LINES, MAX_README_LINES, MAX_LINE_LENGTH = 5000, 120, 120
+
+FLAG = re.compile(r"(?<![\w-])--[a-z][a-z-]*[a-z]")
+PATH = re.compile(r"[\w.-]+(?:/[\w.-]+)*/?")
+SOURCE_SUFFIXES = (".py", ".md", ".sh", ".toml", ".txt")
+TOP_LEVEL_DIRS = (
+    "bench",
+    "deploy",
+    "docs",
+    "elastic_daemon",
+    "requirements",
+    "scripts",
+    "tests",
+    "training",
+    "watchdog",
+)
+DIRS_WITH_DOC_LINKS = ("elastic_daemon", "watchdog", "bench", "deploy", "systemd")
+
+VLLM_FLAGS_IN_PROSE = {
+    "--attention-backend", "--attention-config", "--aux-output-config", "--code-revision", "--compilation-config",
+    "--cpu-offload-gb", "--cudagraph-metrics", "--data-parallel-address", "--data-parallel-rpc-port",
+    "--data-parallel-size-local", "--data-parallel-start-rank", "--disable-hybrid-kv-cache-manager",
+    "--disable-log-stats", "--dp-sync-interval", "--ec-events-config", "--enable-eplb", "--enable-expert-parallel",
+    "--enable-log-requests", "--enable-lora", "--enable-server-load-tracking", "--enforce-eager", "--engram-config",
+    "--generation-config", "--gpu-memory-utilization", "--headless", "--hf-token", "--jit-monitor-verbose",
+    "--kernel-config", "--kv-offloading-backend", "--kv-transfer-config", "--load-format", "--lora-modules",
+    "--lora-target-modules", "--max-cpu-loras", "--max-model-len", "--max-num-active-seqs", "--max-num-queued-tokens",
+    "--max-num-scheduled-tokens", "--mm-encoder-only", "--mm-processor-cache-gb", "--mm-processor-kwargs",
+    "--moe-backend", "--no-enable-flashinfer-autotune", "--no-enforce-eager", "--no-numa-bind",
+    "--no-swa-bounded-replay", "--numa-bind", "--offload-group-size", "--otlp-traces-endpoint",
+    "--per-request-spec-decode-metrics", "--prefix-match-unit", "--revision", "--root-path", "--scheduling-policy",
+    "--stream-interval", "--tokenizer", "--tool-server", "--trust-remote-code",
+}  # fmt: skip
+"""vLLM flags that the manual mentions. Contract tests and vLLM's own parser check that they exist."""
+VLLM_FLAGS = {
+    *VLLM_FLAGS_IN_PROSE,
+    *flags_doc.tested_flags(),
+    *(refusal.option for refusal in (*UNSUPPORTED_FLAGS, *chain.from_iterable(UNSUPPORTED_BY_DEVICE.values()))),
+}
+OTHER_TOOLS_FLAGS = {
+    *("--create", "--durations", "--hypothesis-profile", "--from-file", "--local-dir", "--no-deps"),
+    *("--extra", "--no-annotate", "--python-version"),
+}
+"""Flags of systemd-tmpfiles, pytest, kubectl, hf, pip and uv."""
+
+each_document = pytest.mark.parametrize("path", DOCUMENTS, ids=lambda path: path.name)
+
+
+def read(path: Path) -> str:
+    return path.read_text(encoding="utf-8")
+
+
+def code_lines(path: Path) -> list[str]:
+    """Return the lines of all code blocks, and all inline code spans."""
+    blocks = CODE_BLOCK.findall(read(path))
+    return [*chain.from_iterable(block.splitlines()[1:-1] for block in blocks), *spans(path)]
+
+
+def subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
+    (commands,) = (action for action in parser._actions if isinstance(action, argparse._SubParsersAction))
+    return dict(commands.choices)
+
+
+def link_resolves(directory: Path, link: str, page: Path) -> bool:
+    """Check a relative link with an optional anchor. A bare anchor refers to `page`."""
+    file, _, anchor = link.partition("#")
+    target = directory / file if file else page
+    return target.exists() and (not anchor or anchor in anchors(target))
+
+
+@pytest.mark.parametrize(
+    "generator", [cli_doc, config_doc, flags_doc, messages_doc, support_matrix_doc], ids=lambda module: module.__name__
+)
+def test_generated_pages_are_up_to_date(generator: ModuleType) -> None:
+    assert read(generator.TARGET) == generator.render(), f"run: .venv/bin/python {generator.__file__}"
+
+
+def test_the_manual_is_short() -> None:
+    assert len(read(README).splitlines()) <= MAX_README_LINES
+    assert sum(len(read(path).splitlines()) for path in DOCUMENTS) <= MAX_MANUAL_LINES
+
+
+@each_document
+def test_lines_are_not_too_long(path: Path) -> None:
+    assert [line for line in read(path).splitlines() if len(line) > MAX_LINE_LENGTH and line[0] != "|"] == []
+
+
+@each_document
+def test_links_resolve(path: Path) -> None:
+    links = [link for link in re.findall(r"\]\(([^)\s]+)\)", prose(path)) if "://" not in link]
+    assert [link for link in links if not link_resolves(path.parent, link, path)] == []
+
+
+def test_the_readme_links_to_every_page() -> None:
+    linked = {ROOT / link for link in re.findall(r"\]\((docs/[^)#]+)", read(README))}
+    assert set(DOCUMENTS) - linked == {README}
+
+
+@pytest.mark.parametrize("directory", DIRS_WITH_DOC_LINKS)
+def test_links_into_the_manual_resolve(directory: str) -> None:
+    files = [path for path in (ROOT / directory).rglob("*") if path.is_file() and "__pycache__" not in path.parts]
+    text = "\n".join(path.read_text(encoding="utf-8", errors="replace") for path in files)
+    links = set(re.findall(r"\bdocs/[\w/-]+\.md(?:#[\w-]+)?", text))
+    assert links
+    assert [link for link in sorted(links) if not link_resolves(ROOT, link, README)] == []
+
+
+@each_document
+def test_named_files_exist(path: Path) -> None:
+    paths = {span for span in spans(path) if PATH.fullmatch(span) and "/" in span}
+    sources = {name for name in paths if name.endswith(SOURCE_SUFFIXES) or name.split("/")[0] in TOP_LEVEL_DIRS}
+    assert [name for name in sorted(sources) if not (ROOT / name).exists()] == []
+
+
+@each_document
+def test_make_targets_exist(path: Path) -> None:
+    targets = set(re.findall(r"^([a-z-]+):", read(ROOT / "Makefile"), re.MULTILINE))
+    assert {target for line in code_lines(path) for target in re.findall(r"(?:^|\s)make ([a-z-]+)", line)} <= targets
+
+
+@each_document
+def test_flags_exist(path: Path) -> None:
+    factories = (
+        *(make_parser, watchdog_parser, bench_parser, chaos_parser, checkpoint_parser, control_plane_parser),
+        *(detection_parser, elasticity_parser, front_end_parser, frontend_restart_parser, gpu_drill_parser),
+        *(links_parser, parameters_parser, soak_parser, steady_parser, survivor_parser),
+    )
+    known = flags_doc.flags_of(*(factory() for factory in factories)) | VLLM_FLAGS | OTHER_TOOLS_FLAGS
+    assert set(FLAG.findall(read(path))) - known == set()
+
+
+@each_document
+def test_commands_use_their_own_flags(path: Path) -> None:
+    commands = subcommands(make_parser())
+    for line in code_lines(path):
+        if match := re.match(r"(?:\S*/|\$ )?elastic-daemon ([a-z]+)", line):
+            allowed = flags_doc.flags_of(commands[match[1]]) | (VLLM_FLAGS_IN_PROSE if match[1] == "serve" else set())
+            assert set(FLAG.findall(line.partition("#")[0])) <= allowed, line
+
+
+@each_document
+def test_environment_variables_exist(path: Path) -> None:
+    # Journal fields such as ELASTIC_EVENT are in the source too.
+    source = "".join(
+        read(file) for package in ("elastic_daemon", "watchdog") for file in (ROOT / package).rglob("*.py")
+    )
+    settings = {f"ELASTIC_{name.upper()}" for name in Settings.model_fields}
+    named = set(re.findall(r"\bELASTIC_[A-Z_]+[A-Z]\b", read(path)))
+    assert [name for name in named - settings if name not in source] == []
+
+
+def test_configuration_covers_every_flag_of_serve() -> None:
+    assert flags_doc.serve_flags() - {"-h", "--help", "--print-config"} <= set(spans(CONFIGURATION))
+
+
+def test_runbook_covers_every_state_and_verdict() -> None:
+    assert {*Status, *RankState, *Verdict} <= set(re.findall(r"^\| `([a-z-]+)` \|", read(OPERATIONS), re.MULTILINE))
+
+
+def test_runbook_covers_every_alert() -> None:
+    alerts = re.findall(r"- alert: (\w+)", read(ROOT / "deploy" / "prometheus" / "alerts.yml"))
+    assert alerts
+    assert {re.sub(r"(?<!^)(?=[A-Z])", "-", name).lower() for name in alerts} <= anchors(OPERATIONS)
+
+
+def test_runbook_covers_every_exit_status() -> None:
+    rows = set(re.findall(r"^\| `?([\w -]+)`? \| (\d) \|", read(OPERATIONS), re.MULTILINE))
+    common = {status for command, status in rows if command.startswith("all")}
+    checked = set()
+    for program in (make_parser(), watchdog_parser()):
+        for name, parser in subcommands(program).items():
+            command = name if program.prog == "elastic-daemon" else f"{program.prog} {name}"
+            command = "operations" if name in OPERATION_COMMANDS else command
+            statuses = re.findall(r"\b([1-9])(?= |,)", (parser.epilog or "").lower().partition("exit status")[2])
+            checked |= {(command, status) for status in statuses if status not in common}
+    assert checked
+    assert checked <= rows
+
+
+def json_keys(value: object) -> Iterator[str]:
+    if isinstance(value, dict):
+        for key, inner in value.items():
+            yield key
+            yield from json_keys(inner)
+    elif isinstance(value, list):
+        for inner in value:
+            yield from json_keys(inner)
+
+
+def test_api_covers_every_health_field() -> None:
+    report = RecoveryReport(
+        1, RecoveryKind.SHRINK, (2,), "", dict.fromkeys(RecoveryPhase, 0.0), RequestCounts(0, 0, 0, 0)
+    )
+    ranks = (RankHealth(0, RankState.ACTIVE, 0.0, None, 1),)
+    snapshot = HealthSnapshot(Status.OK, "", "", 1, 4, 4, 1, 2, ranks, report, report, None, True)
+    body = HealthView(snapshot, "m", 4, 0, {}, {}, 0.0).to_json()
+    # A key may be part of a span, as in `seconds.fence` or `ranks[].gpu`.
+    documented = {word for span in spans(API) for word in re.findall(r"\w+", span)}
+    assert {*json_keys(body), *Status, *RankState, *RecoveryKind} - documented == set()
+
+
+def test_api_covers_every_control_route() -> None:
+    assert set(spans(API)) >= CONTROL_PATHS
+
+
+def test_api_covers_the_runtime_files() -> None:
+    assert {*SOCKET_NAMES, "daemon.lock", "scratch/", "experts/"} <= set(spans(API))
+
+
+def test_every_metric_is_documented() -> None:
+    rows = {name: row for row in prose(METRICS).splitlines() for name in re.findall(r"^\| `(elastic_\w+)` \|", row)}
+    assert rows.keys() == EXPORTED.keys()
+    for name, (type_, labels) in EXPORTED.items():
+        _, _, documented_type, documented_labels, _, _ = rows[name].split("|")
+        assert documented_type.strip() == type_, name
+        assert set(labels) <= set(re.findall(r"`(\w+)`", documented_labels)), name
+
+
+def test_named_metrics_exist() -> None:
+    named = {name for path in DOCUMENTS for name in re.findall(r"\belastic_[a-z_]+\b(?![./])", prose(path))}
+    assert {name.removesuffix("_bucket").removesuffix("_count") for name in named} - {
+        "elastic_daemon"
+    } <= EXPORTED.keys()
+
+
+def test_every_event_is_documented() -> None:
+    sources = [read(file) for file in (ROOT / "elastic_daemon").rglob("*.py")]
+    recorded = r"(?:(?:core|state)\.record_event|events\.record)\(\s*\"(\w+)\"|StartTarget\(\w+, \"(\w+)\""
+    events = {name for source in sources for match in re.findall(recorded, source) for name in match if name}
+    rows = re.findall(r"^\| (`.+?`) \|", prose(EVENTS), re.MULTILINE)
+    assert len(rows) > 15
+    assert {name for row in rows for name in re.findall(r"`(\w+)`", row)} == events
+
+
+def test_the_phase_diagram_matches_the_controller() -> None:
+    assert f"```mermaid\n{render_phase_diagram()}\n```" in read(ARCHITECTURE)
+
+
+def test_message_docstrings_describe_their_fields() -> None:
+    """The page is generated from the docstrings. Its introduction and the glossary describe the common fields."""
+    unions = [union for senders in messages_doc.CHANNELS.values() for union in senders.values()]
+    messages = [message for union in unions for message in get_args(union)]
+    assert len(messages) > 10
+    for message in messages:
+        described = set(re.findall(r"`(\w+)`", message.__doc__)) | {"rank", "incarnation", "epoch"}
+        assert {field.name for field in fields(message)} <= described, message
+
+
+def test_the_redundancy_table_is_correct() -> None:
+    rows = re.findall(r"^\|" + r" (\d+)%? \|" * 8 + "$", prose(PLANNING), re.MULTILINE)
+    assert len(rows) > 5
+    for row in rows:
+        experts, ranks, losses, slots, total, percent, survivable, safety = map(int, row)
+        assert slots == slots_per_rank(experts, ranks, losses), row
+        assert (total, percent) == (ranks * slots, round(100 * (ranks * slots / experts - 1))), row
+        assert survivable == survivable_losses(experts, ranks, slots), row
+        assert safety == expert_safety(initial(experts, 1, range(ranks), slots)), row

@@ -1,0 +1,120 @@
+"""The manifest for Kubernetes: by the schemas of its API, and by what daemon and agent take."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from pathlib import Path
+from typing import Any
+
+import jsonschema
+import pytest
+import yaml
+
+from elastic_daemon import __version__
+from elastic_daemon.api.auth import UNAUTHENTICATED_PATHS
+from elastic_daemon.controller.policy import ABORT_TIMEOUT_S
+from elastic_daemon.multinode.agent import STOP_TIMEOUT_S
+from elastic_daemon.settings.schema import Settings
+from elastic_daemon.settings.sources import SettingsSources
+from elastic_daemon.supervisor.systemd import EXIT_TIMEOUT_S
+from tests.support.documents import ROOT
+from tests.unit.cli.test_help import parse_command
+
+MANIFEST = ROOT / "deploy" / "kubernetes" / "elastic-daemon.yaml"
+OBJECTS: dict[str, Any] = {one["kind"]: one for one in yaml.safe_load_all(MANIFEST.read_text(encoding="utf-8"))}
+SCHEMAS = json.loads((Path(__file__).parent / "data" / "kubernetes_schemas.json").read_text(encoding="utf-8"))
+TEMPLATE = OBJECTS["LeaderWorkerSet"]["spec"]["leaderWorkerTemplate"]
+LEADER, WORKER = (TEMPLATE[f"{who}Template"]["spec"] for who in ("leader", "worker"))
+GIVEN = {"POD_IP": "10.0.0.1", "LWS_LEADER_ADDRESS": "elastic-0.elastic.default"}
+"""What the cluster sets."""
+
+
+def strict(schema: Any) -> Any:
+    """A field that the schema does not know would be dropped without a word."""
+    if isinstance(schema, list):
+        return [strict(each) for each in schema]
+    if not isinstance(schema, dict):
+        return schema
+    within = {key: strict(each) for key, each in schema.items()}
+    if isinstance(schema.get("properties"), dict) and schema.get("type") == "object":
+        within.setdefault("additionalProperties", False)
+    return within
+
+
+@pytest.mark.parametrize("kind", OBJECTS)
+def test_the_api_takes_it(kind: str) -> None:
+    jsonschema.Draft202012Validator(strict(SCHEMAS[kind])).validate(OBJECTS[kind])
+
+
+def test_a_wrong_field_would_be_found() -> None:
+    wrong = json.loads(json.dumps(OBJECTS["LeaderWorkerSet"]))
+    wrong["spec"]["leaderWorkerTemplate"]["leaderTemplate"]["spec"]["containers"][0]["livenessProb"] = {}
+    with pytest.raises(jsonschema.ValidationError, match="livenessProb"):
+        jsonschema.Draft202012Validator(strict(SCHEMAS["LeaderWorkerSet"])).validate(wrong)
+
+
+def line_of(pod: dict[str, Any]) -> str:
+    [container] = pod["containers"]
+    own = {one["name"] for one in container.get("env", ())} | {"LWS_LEADER_ADDRESS"}
+
+    def value(match: re.Match[str]) -> str:
+        assert match[1] in own, "Kubernetes would leave it as it is"
+        return GIVEN[match[1]]
+
+    return re.sub(r"\$\((\w+)\)", value, shlex.join([*container["command"], *container["args"]]).replace("'", ""))
+
+
+@pytest.fixture
+def settings(clean_environment: pytest.MonkeyPatch) -> Settings:
+    given = {name: value for name, value in vars(parse_command(line_of(LEADER))).items() if value is not None}
+    return (
+        SettingsSources({name: value for name, value in given.items() if name != "command"}, environ={}).load().settings
+    )
+
+
+def test_hosts_fit_together(settings: Settings) -> None:
+    agent = parse_command(line_of(WORKER))
+    assert agent.first == f"{GIVEN['LWS_LEADER_ADDRESS']}:{settings.hosts_listen.rpartition(':')[2]}"
+    assert (agent.hosts_key, agent.device, agent.ranks) == (settings.hosts_key, settings.device, settings.local_ranks)
+    assert settings.data_parallel_size == TEMPLATE["size"] * settings.local_ranks
+    assert TEMPLATE["restartPolicy"] == "None", "the loss of a pod is not that of all"
+
+
+def test_pods_get_the_time_to_end(settings: Settings) -> None:
+    assert LEADER["terminationGracePeriodSeconds"] >= settings.shutdown_timeout + EXIT_TIMEOUT_S
+    assert WORKER["terminationGracePeriodSeconds"] >= settings.shutdown_timeout + ABORT_TIMEOUT_S + STOP_TIMEOUT_S
+
+
+def test_what_asks_the_daemon_finds_it(settings: Settings) -> None:
+    [daemon], [agent] = LEADER["containers"], WORKER["containers"]
+    ports = {port["name"]: port["containerPort"] for port in daemon["ports"]}
+    assert ports == {"http": settings.port, "hosts": int(settings.hosts_listen.rpartition(":")[2])}
+    for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
+        assert daemon[probe]["httpGet"]["path"] in UNAUTHENTICATED_PATHS, "it has no key"
+    [service] = OBJECTS["Service"]["spec"]["ports"]
+    assert (service["port"], service["targetPort"]) == (settings.port, "http")
+    assert {daemon["image"], agent["image"]} == {f"elastic-daemon:{__version__}"}
+
+
+def test_everything_it_names_is_mounted() -> None:
+    for pod in (LEADER, WORKER):
+        [container] = pod["containers"]
+        mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
+        assert mounts.keys() == {volume["name"] for volume in pod["volumes"]}
+        paths = re.findall(r"=(/\S+)", line_of(pod))
+        assert paths and all(path.startswith(tuple(mounts.values())) for path in paths)
+
+
+def test_the_user_has_a_home_on_a_disk() -> None:
+    for pod in (LEADER, WORKER):
+        [container] = pod["containers"]
+        [home] = (one["value"] for one in container["env"] if one["name"] == "HOME")
+        [name] = (mount["name"] for mount in container["volumeMounts"] if mount["mountPath"] == home)
+        assert {"name": name, "emptyDir": {}} in pod["volumes"]
+
+
+def test_the_only_daemon_is_reached_while_it_is_not_ready() -> None:
+    alone = OBJECTS["LeaderWorkerSet"]["spec"]["replicas"] == 1
+    assert OBJECTS["Service"]["spec"].get("publishNotReadyAddresses", False) == alone

@@ -1,0 +1,20 @@
+"""Each lock has what its extra asks for, or pip would refuse to install the two together."""
+
+from __future__ import annotations
+
+import tomllib
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from tests.support.documents import ROOT
+
+
+@pytest.mark.parametrize("extra", ["cuda", "cuda-next", "cuda-previous"])
+def test_a_lock_fits_its_extra(extra: str) -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    lines = (ROOT / "requirements" / f"{extra}.txt").read_text().splitlines()
+    pinned = dict(line.split("==") for line in lines if not line.startswith("#"))
+    for wanted in map(Requirement, project["dependencies"] + project["optional-dependencies"][extra]):
+        assert pinned[canonicalize_name(wanted.name)] in wanted.specifier, wanted

@@ -1,0 +1,41 @@
+"""The support matrix is complete, and every result in it has evidence that exists."""
+
+import re
+
+import pytest
+
+from scripts.support_matrix_doc import CELL_STATES, MANUAL_RUN, SECTIONS, STATUSES, load_rows
+from tests.support.documented_commands import BENCH_COMMAND, BENCH_SMOKE_ARGS
+from tests.support.documents import ROOT
+
+ROWS = load_rows()
+
+each_row = pytest.mark.parametrize("row", [row for rows in ROWS.values() for row in rows], ids=lambda row: row.title)
+
+
+def has_run(*cells):
+    return any(cell.partition(":")[0] in ("tested", "simulated") for cell in cells)
+
+
+def test_all_sections_have_rows():
+    assert ROWS.keys() == SECTIONS.keys()
+
+
+@each_row
+def test_cells_have_known_values(row):
+    assert row.status in STATUSES
+    assert {cell.partition(":")[0] for cell in row.cells} <= set(CELL_STATES)
+
+
+@each_row
+def test_results_have_evidence(row):
+    assert row.evidence or not has_run(row.cpu, row.multi_node)
+    assert row.gpu_evidence or not has_run(row.one_gpu, row.multi_gpu)
+
+
+@each_row
+def test_evidence_exists(row):
+    """The arguments of benchmark commands are checked with all other documented commands."""
+    for item in {*row.evidence, *row.gpu_evidence} - {MANUAL_RUN}:
+        bench = re.match(BENCH_COMMAND, item)
+        assert bench["module"] in BENCH_SMOKE_ARGS if bench else (ROOT / item).is_file(), item

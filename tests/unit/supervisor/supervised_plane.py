@@ -1,0 +1,60 @@
+"""A supervisor behind its HTTP routes, in a state that the test sets."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Any
+
+import httpx
+
+from elastic_daemon.api.routes.app import make_control_app
+from elastic_daemon.controller.health import HealthView
+from elastic_daemon.controller.membership import RankState, Status
+from elastic_daemon.controller.protocol import HealthSnapshot, RankHealth
+from tests.unit.api.fake_control_plane import OperatorPlane
+
+SNAPSHOT = HealthSnapshot(
+    status=Status.OK,
+    reason="all ranks serve",
+    doing="serving",
+    epoch=3,
+    target=2,
+    active=2,
+    expert_safety=1,
+    survivable_losses=1,
+    ranks=(RankHealth(0, RankState.ACTIVE, 0.0, None, 1), RankHealth(1, RankState.ACTIVE, 0.0, None, 2)),
+    last_recovery=None,
+    last_shrink=None,
+    last_grow=None,
+    frontend_ready=True,
+)
+
+
+class Plane(OperatorPlane):
+    """A supervisor whose state the test sets."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.snapshot: HealthSnapshot | None = SNAPSHOT
+        self.refusing: str | None = None
+        self.answers: dict[str, dict[int, Any] | Exception] = {}
+
+    def health(self) -> HealthView:
+        pids = {(0, 1): (10,), (1, 2): (11,)}
+        return HealthView(self.snapshot, "tiny-moe", 2, 5, {0: 2, 1: 3}, pids, 1e9, refusal_reason=self.refusing)
+
+    async def call_ranks(self, method: str, chunk: int = 0) -> dict[int, Any]:
+        """A list has an answer for each piece."""
+        if isinstance(answer := self.answers[method], Exception):
+            raise answer
+        pieces = answer if isinstance(answer, list) else [answer]
+        return pieces[chunk] if chunk < len(pieces) else dict.fromkeys(pieces[-1])
+
+
+@contextlib.asynccontextmanager
+async def asking(plane: Plane) -> AsyncIterator[httpx.AsyncClient]:
+    """A client of its control routes."""
+    transport = httpx.ASGITransport(make_control_app(plane))
+    async with httpx.AsyncClient(transport=transport, base_url="http://daemon") as client:
+        yield client

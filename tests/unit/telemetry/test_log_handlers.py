@@ -1,0 +1,92 @@
+"""Handlers of a logging configuration that stand still, or fail."""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+import threading
+from collections.abc import Iterator
+from contextvars import ContextVar
+
+import pytest
+from structlog.testing import capture_logs
+
+from elastic_daemon.telemetry.log_handlers import limit_handler_blocking
+
+PATIENCE = "elastic_daemon.telemetry.log_handlers.WRITE_TIMEOUT_S"
+REQUEST: ContextVar[str] = ContextVar("request", default="")
+
+logger = logging.getLogger(__name__)
+
+
+class Sink(logging.Handler):
+    def __init__(self) -> None:
+        super().__init__()
+        self.name = "sink"
+        self.lines: list[str] = []
+        self.reading = threading.Event()
+        self.reading.set()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.reading.wait(10)
+        if record.msg == "unwanted":
+            raise ValueError("no such lines here")
+        if record.msg == "outer":
+            logger.error("inner")
+        self.lines.append(record.getMessage() + REQUEST.get())
+
+
+@pytest.fixture
+def sink(monkeypatch: pytest.MonkeyPatch) -> Iterator[Sink]:
+    monkeypatch.setattr(PATIENCE, 10)
+    monkeypatch.setattr(logging, "raiseExceptions", True)  # importing nixl, as an earlier test may, turns it off
+    monkeypatch.setattr(logger, "handlers", [sink := Sink()])
+    monkeypatch.setattr(logger, "propagate", False)
+    limit_handler_blocking()
+    yield sink
+    sink.reading.set()
+
+
+def test_lines_are_dropped_while_a_handler_stands_still(sink: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
+    sink.reading.clear()
+    with monkeypatch.context() as hurried, capture_logs() as logs:
+        hurried.setattr(PATIENCE, 0)
+        logger.error("late")
+        logger.error("dropped")
+    assert not sink.lines
+    assert [(said["event"], said["handler"]) for said in logs] == [("log_handler_stalled", "sink")]
+    sink.reading.set()
+    assert sink.handle.__self__._stalled_write.wait(10)
+    logger.error("written")
+    assert sink.lines == ["late", "written"]
+
+
+def test_a_handler_sees_the_context_of_who_logs_and_may_log_itself(sink: Sink) -> None:
+    token = REQUEST.set(" of 7")
+    logger.error("outer")
+    REQUEST.reset(token)
+    assert sink.lines == ["inner of 7", "outer of 7"]
+
+
+def test_an_error_of_a_handler_costs_its_line_alone(sink: Sink, capsys: pytest.CaptureFixture[str]) -> None:
+    logger.error("unwanted")
+    logger.error("written")
+    assert sink.lines == ["written"]
+    assert "no such lines here" in capsys.readouterr().err
+
+
+def test_a_fork_has_no_thread_to_wait_for(sink: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
+    writers = []
+    sink.addFilter(lambda _: writers.append(threading.current_thread()))
+    monkeypatch.setattr(os, "getpid", os.getppid)
+    logger.error("line")
+    assert writers == [threading.current_thread()]
+
+
+def test_the_usual_handlers_get_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    of_vllm, of_a_library = logging.StreamHandler(sys.stdout), logging.NullHandler()
+    of_vllm.name = "console"
+    monkeypatch.setattr(logger, "handlers", [of_vllm, of_a_library])
+    limit_handler_blocking()
+    assert [handler.handle.__self__ for handler in logger.handlers] == logger.handlers

@@ -1,0 +1,41 @@
+"""One line of what vLLM says, with what is wrong and where."""
+
+from __future__ import annotations
+
+import pytest
+
+from elastic_daemon.vllm_compat.error_messages import hub_cache_hint, summarize_message
+
+USAGE = "usage: serve [-h] [--a A]\n             [--b B]\n"
+LINK = "    For further information visit https://errors.pydantic.dev/2.14/v/enum\n"
+
+
+@pytest.mark.parametrize(
+    ("said", "told"),
+    [
+        ("", ""),
+        (f"{USAGE}serve: error: unrecognized arguments: --c\n", "unrecognized arguments: --c"),
+        (f"{USAGE}serve: error: argument --a: invalid int value: 'x'\n", "argument --a: invalid int value: 'x'"),
+        (
+            f"{USAGE}serve: error: argument --cc: 2 validation errors for Config\nmode\n  Input should be 0 "
+            f"[type=enum, input_value=77, input_type=int]\n{LINK}pass.x\n  Unexpected keyword argument [type=u, "
+            f"input_value=True, input_type=bool]\n{LINK}",
+            "argument --cc: mode: Input should be 0; pass.x: Unexpected keyword argument",
+        ),
+        (
+            "1 validation error for ModelConfig\n  Value error, no such repository [type=value_error, input_value=a]\n"
+            + LINK,
+            "no such repository",
+        ),
+        ("1 validation error for ModelConfig", ""),
+        ("the first line\nand more", "the first line"),
+    ],
+)
+def test_it_names_place_and_reason(said: str, told: str) -> None:
+    assert summarize_message(said) == told
+
+
+def test_a_cache_that_cannot_be_written_has_a_hint() -> None:
+    assert "HF_HOME" in hub_cache_hint("PermissionError at /.cache when downloading acme/model.")
+    assert "HF_HOME" in hub_cache_hint("[Errno 30] Read-only file system: '/.cache'")
+    assert not hub_cache_hint("acme/model is not a valid model identifier")

@@ -1,0 +1,102 @@
+"""Files that people write, as editors, shells and Windows save them."""
+
+from __future__ import annotations
+
+import codecs
+from pathlib import Path
+
+import pytest
+
+from elastic_daemon.errors import ConfigError
+from elastic_daemon.settings.sources import SettingsSources
+from watchdog.errors import SignalTableError
+from watchdog.policy.signals import SignalClass, load_signal_table
+from watchdog.system.text_files import TextFileError, decode_text, parse_toml
+
+SAVED = {
+    "as it is": lambda text: text.encode(),
+    "byte order mark": lambda text: codecs.BOM_UTF8 + text.encode(),
+    "UTF-16, as PowerShell writes it": lambda text: text.encode("utf-16"),
+    "UTF-16, big end first": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
+    "UTF-16 without a mark": lambda text: text.encode("utf-16-le"),
+    "UTF-32": lambda text: text.encode("utf-32"),
+    "Windows line ends": lambda text: text.replace("\n", "\r\n").encode(),
+    "line ends of old Macs": lambda text: text.replace("\n", "\r").encode(),
+    "no last line end": lambda text: text.removesuffix("\n").encode(),
+}
+
+SETTINGS = """\
+# größe
+Data-Parallel-Size = "6"
+DEVICE = "CPU"
+hold_timeout = 7
+[VLLM]
+Max_Model_Len = 64
+"""
+
+
+@pytest.mark.parametrize("how", SAVED)
+def test_settings_and_keys(tmp_path: Path, how: str) -> None:
+    (file := tmp_path / "c.toml").write_bytes(SAVED[how](SETTINGS))
+    (keys := tmp_path / "keys").write_bytes(SAVED[how]("# ours\nfirst\n  second \n"))
+    loaded = SettingsSources({"config": file, "api_key_file": str(keys)}, {}).load()
+    settings = loaded.settings
+    assert (settings.data_parallel_size, settings.device, settings.hold_timeout) == (6, "cpu", 7.0)
+    assert settings.vllm == {"max_model_len": 64}
+    assert settings.api_key == ("first", "second")
+    assert loaded.explicit["vllm.max_model_len"].origin == f"{file}:6"
+
+
+SIGNALS = """\
+Version = "1"
+[sources]
+Ours = { date = "2026-05-04" }
+[XID]
+13 = { Class = "Exclude", hold-s = "2.5", source = "Ours" }
+"94" = { class = "companions", companions = ["63", 48] }
+[signal]
+Driver_Slow = { class = "IGNORE" }
+"""
+
+
+@pytest.mark.parametrize("how", SAVED)
+def test_signals(tmp_path: Path, how: str) -> None:
+    (file := tmp_path / "s.toml").write_bytes(SAVED[how](SIGNALS))
+    table = load_signal_table(file)
+    rule = table.rule("xid:13")
+    assert (rule.cls, rule.hold_s, str(rule.date)) == (SignalClass.EXCLUDE, 2.5, "2026-05-04")
+    assert table.rule("xid:94").companions == ("xid:63", "xid:48")
+    assert table.rule("driver_slow").cls is SignalClass.IGNORE
+
+
+def test_a_code_page_is_not_guessed(tmp_path: Path) -> None:
+    text = "port = 1\nmodel = 'größe'\n".encode("cp1252")
+    with pytest.raises(TextFileError, match=r"not UTF-8 \(byte 0xf6 in line 2\): save the file as UTF-8"):
+        decode_text(text)
+    (file := tmp_path / "f").write_bytes(text)
+    with pytest.raises(ConfigError, match=rf"^{file}: not UTF-8 \(byte 0xf6 in line 2\)"):
+        SettingsSources({"config": file}, {}).load()
+    with pytest.raises(ConfigError, match=rf"^--api-key-file: {file} cannot be read: not UTF-8"):
+        SettingsSources({"api_key_file": file}, {}).load()
+    with pytest.raises(SignalTableError, match=rf"^{file}:2: not UTF-8"):
+        load_signal_table(file)
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        ("host = “::1”", 'this is LEFT DOUBLE QUOTATION MARK, where a plain " is meant'),
+        ("port\N{NO-BREAK SPACE}= 3", "this is NO-BREAK SPACE, where a plain space is meant"),
+        ("port: 3", "TOML has `name = value`"),
+        ("reset_target = True", "write true or false, in small letters"),
+        ("host = localhost", "text needs quotes"),
+        ("model = /models/x", "text needs quotes"),
+        ("```toml", "a line that marks code in Markdown"),
+        ("port = = 3", ""),
+    ],
+)
+def test_what_is_no_toml_is_explained(line: str, cause: str) -> None:
+    with pytest.raises(TextFileError, match=r"\(at line 2, column \d+\)") as error:
+        parse_toml(f"a = 1\n{line}\nb = 2\n")
+    assert error.value.line == 2
+    assert str(error.value).endswith(f": {cause}" if cause else ")")
