@@ -123,7 +123,7 @@ class SystemdContainer:
         (venv / "bin/python").symlink_to(f"/opt/python/bin/{version}")
         (venv / "pyvenv.cfg").write_text("home = /opt/python/bin\ninclude-system-site-packages = false\n")
         build_libraries()  # the service cannot build the simulated driver: its files are read-only
-        shutil.copytree(build_dir(), venv / build_dir().relative_to(sys.prefix))
+        shutil.copytree(build_dir().parent, venv / build_dir().parent.relative_to(sys.prefix))
         install = ["make", "--no-print-directory", "install", f"DESTDIR={self._stage}", "VENV=/opt/venv"]
         subprocess.run(install, cwd=ROOT, check=True, capture_output=True)
         self._write(self._stage / "etc/elastic-daemon/elastic-daemon.toml", SETTINGS)

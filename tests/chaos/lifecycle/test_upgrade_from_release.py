@@ -1,0 +1,64 @@
+"""Upgrading a running 0.1.0 daemon: the live upgrade is refused, and a full restart keeps the stored state."""
+
+import os
+import signal
+import socket
+
+import pytest
+
+from elastic_daemon import __version__
+from tests.e2e.agent import Agent
+from tests.e2e.cluster import Cluster, assert_correct_output
+from tests.support import fork_server, released
+from tests.support.certificates import make_hosts_key
+from tests.support.documents import ROOT
+
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+
+
+@pytest.mark.ci
+def test_release_keeps_serving_after_a_refused_upgrade_and_its_state_is_read(tmp_path):
+    installed = tmp_path / "installed"
+    installed.symlink_to(released.unpack_release(tmp_path / "release"))
+    flags = ("--data-parallel-size", "3", "--state-dir", str(tmp_path / "state"), "--restore", "auto")
+    control = ("--runtime-dir", str(tmp_path / "run"))
+
+    with Cluster(tmp_path / "run", *flags, env=released.source_environment(installed), warm=False) as old:
+        assert fork_server.run("elastic_daemon.cli", "scale", "2", *control, timeout_s=90)[0] == 0
+        supervisor = old.supervisor_pid
+        installed.unlink()
+        installed.symlink_to(ROOT)
+
+        status, output = fork_server.run("elastic_daemon.cli", "upgrade", *control, timeout_s=90)
+        [failed] = old.events("upgrade_failed")
+        assert status == 1 and failed["reason"] in output
+        assert __version__ in failed["reason"] and released.VERSION in failed["reason"]
+        assert old.supervisor_pid == supervisor
+
+        # The old processes still recover, although none of their modules is on disk any more.
+        assert_correct_output(old, during=lambda: old.kill(1))
+        old.wait_for(lambda: len(old.active()) == 2)
+        assert_correct_output(old, during=lambda: os.kill(supervisor, signal.SIGKILL))
+        old.wait_for_failover(supervisor)
+    assert old.process.returncode == 0
+
+    with Cluster(tmp_path / "run", *flags) as new:
+        assert new.health()["data_parallel_size"] == {"active": 2, "target": 2}
+        assert_correct_output(new)
+
+
+def test_agent_of_the_release_is_rejected_with_both_versions(tmp_path):
+    environment = released.source_environment(released.unpack_release(tmp_path / "release"))
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        head = f"127.0.0.1:{free.getsockname()[1]}"
+    key = make_hosts_key(tmp_path / "hosts.pem")
+    flags = ("--data-parallel-size", "1", "--max-ranks", "2", "--local-ranks", "1")
+    with Cluster(tmp_path / "run", *flags, "--hosts-listen", head, "--hosts-key", str(key)) as cluster:
+        agent = Agent(tmp_path, key, "b", head, env=environment, warm=False)
+        try:
+            assert agent.process.wait(90) != 0
+        finally:
+            agent.process.kill()
+        [refused] = cluster.events("host_refused")
+        assert __version__ in refused["reason"] and released.VERSION in refused["reason"]
+        assert refused["reason"] in agent.log.read_text()
