@@ -40,8 +40,9 @@ TARGET = ROOT / "docs" / "flags.md"
 DAEMON_TEST_DIRS = ("tests/e2e", "tests/chaos")
 EXCLUDED_TESTS = {
     "tests/e2e/cli/test_startup_errors.py",  # Its flags are meant to be refused.
-    "tests/e2e/systemd_container.py",  # These three pass flags to systemctl or stock vLLM.
+    "tests/e2e/systemd_container.py",  # These four pass flags to systemctl or stock vLLM.
     "tests/e2e/systemd/test_units.py",
+    "tests/e2e/systemd/test_upgrade_from_release.py",
     "tests/e2e/disaggregated.py",
 }
 
@@ -97,7 +98,7 @@ def render() -> str:
 def _refused() -> Iterator[str]:
     rows = [(refusal.option, _condition(refusal), refusal.reason) for refusal in UNSUPPORTED_FLAGS]
     for device, refusals in UNSUPPORTED_BY_DEVICE.items():
-        rows += [(one.option, f"{_condition(one)} with `--device {device}`", one.reason) for one in refusals]
+        rows += [(flag.option, f"{_condition(flag)} with `--device {device}`", flag.reason) for flag in refusals]
     rows += [("--load-format", f"`{value}`", reason) for value, reason in UNSUPPORTED_LOAD_FORMATS.items()]
     rows += [(f"--{_dashed(flag)}", "some values", reason) for flag, reason in PARTLY_SUPPORTED_FLAGS.items()]
     flags: defaultdict[tuple[str, str], list[str]] = defaultdict(list)
