@@ -58,7 +58,7 @@ def test_each_state_has_its_own_advice(chromium: Browser, cluster: Cluster) -> N
         "unavailable, starting": shown(unavailable | {"ranks": rows(r1="starting")}),
         "starting": shown({"status": "starting", "reason": reason}),
         "stopping": shown({"status": "stopping", "reason": ""}),
-        "silent": shown({}, hang_detector=5),
+        "silent": shown({}, silence=5),
         "no key": shown({"ranks": None}),
     }
     advice = {name: case["advice"] for name, case in cases.items()}
