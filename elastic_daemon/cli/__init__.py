@@ -1,5 +1,16 @@
-"""What an operator types: the commands of `elastic-daemon`."""
+"""The `elastic-daemon` command line."""
 
-from elastic_daemon.cli.entrypoint import main, make_parser
+import sys
+
+from elastic_daemon.errors import watchdog_conflict_error
+
+try:
+    from elastic_daemon.cli.entrypoint import main, make_parser
+except ImportError as error:
+    if (error.name or "").partition(".")[0] != "watchdog":
+        raise
+    conflict = watchdog_conflict_error(error)
+    print(f"elastic-daemon: {conflict}", file=sys.stderr)
+    sys.exit(conflict.exit_code)
 
 __all__ = ["main", "make_parser"]
