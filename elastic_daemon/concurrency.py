@@ -1,7 +1,4 @@
-"""Threads that the end of a process does not wait for.
-
-Tasks that nobody awaits: none is lost, and none fails unheard.
-"""
+"""Helpers for background tasks, and for threads that must not delay process exit."""
 
 from __future__ import annotations
 
@@ -19,31 +16,35 @@ import structlog
 
 log = structlog.get_logger(__name__)
 
+T = TypeVar("T")
 CoroutineFactory = Callable[[], Coroutine[Any, Any, None]]
+
+DAEMON_THREAD_NAME = "abandonable"
+THREAD_RETRY_INTERVAL_S = 0.2
 
 
 async def run_with_restart(
     name: str, work: CoroutineFactory, initial_backoff_s: float = 0.1, max_backoff_s: float = 60.0
 ) -> None:
-    """Do `work` until it is cancelled, and begin it again if it fails. For what is not worth the end of its process.
+    """Run `work`, and restart it if it raises. Use this for tasks whose failure should not exit the process.
 
-    The pause doubles with each failure, unless the work has lasted longer than the longest pause.
+    The backoff doubles with each failure, and resets after a run that lasted longer than `max_backoff_s`.
     """
-    pause_s = initial_backoff_s
+    backoff_s = initial_backoff_s
     while True:
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
             return await work()
         except Exception as error:
-            if time.monotonic() - began > max_backoff_s:
-                pause_s = initial_backoff_s
-            log.error("chore_failed", chore=name, again_in_s=pause_s, exc_info=error)
-        await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, max_backoff_s)
+            if time.monotonic() - started_at > max_backoff_s:
+                backoff_s = initial_backoff_s
+            log.error("chore_failed", chore=name, again_in_s=backoff_s, exc_info=error)
+        await asyncio.sleep(backoff_s)
+        backoff_s = min(2 * backoff_s, max_backoff_s)
 
 
 class BackgroundTasks:
-    """`on_error` is called with "ErrorType: message" when a task fails."""
+    """Keeps references to unawaited tasks, and calls `on_error("ErrorType: message")` when one fails."""
 
     def __init__(self, on_error: Callable[[str], None]) -> None:
         self._on_error = on_error
@@ -55,7 +56,7 @@ class BackgroundTasks:
         task.add_done_callback(self._on_task_done)
 
     async def drain(self, timeout_s: float) -> None:
-        """Let all finish within `timeout_s`; what is left then is cancelled."""
+        """Wait up to `timeout_s` for all tasks, then cancel the rest."""
         if self._running:
             _, unfinished = await asyncio.wait(self._running, timeout=timeout_s)
             for task in unfinished:
@@ -64,36 +65,30 @@ class BackgroundTasks:
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._running.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            described = f"{type(error).__name__}: {error}"
-            log.error("task_failed", error=described)
-            self._on_error(described)
-
-
-T = TypeVar("T")
-DAEMON_THREAD_NAME = "may be abandoned"
-"""Name of threads for which the end of the process does not wait."""
-THREAD_RETRY_INTERVAL_S = 0.2
+            message = f"{type(error).__name__}: {error}"
+            log.error("task_failed", error=message)
+            self._on_error(message)
 
 
 async def run_in_daemon_thread(fn: Callable[[], T]) -> T:
-    """As `asyncio.to_thread`, but for what may take long and is of no use once the daemon stops. Needs `leave`.
+    """Run `fn` like `asyncio.to_thread`, in a thread that `exit_process` abandons.
 
-    Waits for as long as the host has no room for a thread.
+    If no thread can be started, retry until one can.
     """
     loop = asyncio.get_running_loop()
     result: asyncio.Future[T] = loop.create_future()
 
-    def deliver(set_it: Callable[[Any], None], value: Any) -> None:
+    def deliver(setter: Callable[[Any], None], value: Any) -> None:
         if not result.done():
-            set_it(value)
+            setter(value)
 
     def run() -> None:
         try:
-            found = result.set_result, fn()
+            outcome = result.set_result, fn()
         except BaseException as error:
-            found = result.set_exception, error  # type: ignore[assignment]
-        with contextlib.suppress(RuntimeError):  # the loop has ended
-            loop.call_soon_threadsafe(deliver, *found)
+            outcome = result.set_exception, error  # type: ignore[assignment]
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(deliver, *outcome)
 
     while True:
         try:
@@ -105,7 +100,7 @@ async def run_in_daemon_thread(fn: Callable[[], T]) -> T:
 
 
 def exit_process(code: int) -> NoReturn:
-    """End the process. The interpreter's own end could crash a loose thread that is importing a library."""
+    """Exit the process. Skip interpreter shutdown if it could crash an abandoned thread in the middle of an import."""
     if any(thread.name == DAEMON_THREAD_NAME for thread in threading.enumerate()):
         atexit._run_exitfuncs()
         for stream in (sys.stdout, sys.stderr):

@@ -1,17 +1,4 @@
-"""Errors of the daemon.
-
-ElasticError
-+-- ConfigError              bad flag, environment variable, file or model; the message names it   (exit 2)
-+-- StartError               a start that cannot succeed: port, runtime directory, checkpoint      (exit 3)
-|   +-- CheckpointChanged    its files are not those that the ranks have loaded
-+-- DaemonUnreachable        an operator command found no daemon where it was told to ask          (exit 3)
-+-- AnswerRefused            the daemon does not answer this: it wants a key, or takes no more readers
-+-- OrderUnanswered          an operator's order that the daemon cannot take, or cannot answer any more
-+-- PeerLost                 a collective or a rendezvous failed because another member is gone
-+-- Fenced                   this rank was told to stop stepping: its epoch has ended
-+-- HostCopyUnusable         a copy of an expert in host memory is missing, torn, damaged or of something else
-+-- ControlClosed            the control connection to the supervisor or from a child is gone
-"""
+"""The daemon's exception types and their exit statuses."""
 
 from __future__ import annotations
 
@@ -20,11 +7,11 @@ from collections.abc import Iterator
 from typing import Final
 
 NETWORK_DOWN_ERRNOS: Final = frozenset({errno.EADDRNOTAVAIL, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH})
-"""What a socket says while the network is not up yet."""
+"""Socket errors that occur while the network is not up yet."""
 
 
 def iter_error_chain(error: BaseException | None, *, include_suppressed: bool = False) -> Iterator[BaseException]:
-    """The error, what it was raised from, and so on; each once. `suppressed`: also what `from None` hides."""
+    """Yield `error` and its causes, each once. With `include_suppressed`, also follow what `from None` hides."""
     seen: set[int] = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
@@ -33,62 +20,68 @@ def iter_error_chain(error: BaseException | None, *, include_suppressed: bool = 
 
 
 class ElasticError(Exception):
-    """Base of all errors that the daemon raises on purpose."""
+    """Base class of all errors that the daemon raises on purpose."""
 
     exit_code = 1
     shard = 0
-    """In a rank of several processes: number of the one that has met it."""
+    """The TP rank on which the error occurred."""
 
 
 class ConfigError(ElasticError):
+    """A flag, environment variable, file or model is invalid. The message names it."""
+
     exit_code = 2
 
 
-def missing_engine_error(error: ImportError) -> ConfigError:
-    """What to tell the operator when vLLM or torch, which come with an extra, cannot be imported."""
-    return ConfigError(
-        f"the engine cannot be imported ({error}); install it with an extra: "
-        "pip install 'elastic-ep-daemon[cpu]', or [cuda] for NVIDIA GPUs"
-    )
-
-
 class StartError(ElasticError):
+    """Startup cannot succeed, for example because of the port, the runtime directory or the checkpoint."""
+
     exit_code = 3
 
 
-def watchdog_conflict_error(error: ImportError) -> StartError:
-    """What to tell when another package `watchdog` is found: a library that watches files has that name too."""
-    return StartError(
-        f"the package `watchdog` that is found here is not the daemon's ({error}): a file-watching library of the same "
-        "name is in its way; give the daemon a virtual environment of its own"
-    )
-
-
 class DaemonUnreachable(ElasticError):
+    """An operator command found no daemon at the given address."""
+
     exit_code = 3
 
 
 class DaemonRefused(ElasticError):
-    pass
+    """The daemon refused a request: it requires a key, or accepts no more readers."""
 
 
 class OperationUnavailable(ElasticError):
-    pass
+    """The daemon cannot accept an operation, or can no longer report its result."""
 
 
 class PeerLost(ElasticError):
-    pass
+    """A collective or a rendezvous failed because another member is gone."""
 
 
 class Fenced(ElasticError):
+    """This rank must stop stepping because its epoch is over."""
+
     def __init__(self, epoch: int) -> None:
         super().__init__(f"fenced by epoch {epoch}")
         self.epoch = epoch
 
 
 class HostCopyUnusable(ElasticError):
-    pass
+    """An expert's copy in host memory is missing, incomplete, corrupt, or holds other weights."""
 
 
 class ControlClosed(ElasticError):
-    pass
+    """The control connection to the supervisor or to a child process is closed."""
+
+
+def missing_engine_error(error: ImportError) -> ConfigError:
+    return ConfigError(
+        f"vLLM or torch cannot be imported ({error}). Install them with "
+        "pip install 'elastic-ep-daemon[cpu]', or [cuda] for NVIDIA GPUs"
+    )
+
+
+def watchdog_conflict_error(error: ImportError) -> StartError:
+    return StartError(
+        f"the daemon's `watchdog` package is shadowed by the file-watching library of the same name ({error}). "
+        "Install the daemon in a virtual environment of its own"
+    )

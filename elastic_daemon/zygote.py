@@ -1,16 +1,14 @@
-"""The process that has imported vLLM and forks ranks and front end from itself.
+"""The zygote: a process that imports vLLM once and then forks ranks and the front end.
 
-Importing vLLM takes seconds of CPU, a fork of a process that has done so takes milliseconds, and what the children
-never change they share. The supervisor stays free of vLLM and talks to the zygote over an inherited socket, with
-one question and answer at a time (`elastic_daemon/wire/zygote_messages.py`).
+Importing vLLM takes seconds, while a fork takes milliseconds and shares unmodified pages. The supervisor, which never
+imports vLLM, sends requests over an inherited socket (`elastic_daemon/wire/zygote_messages.py`).
 
-A child dies with the zygote and the zygote with the keeper (parent-death signal): nothing is ever left behind. An
-exited child stays a zombie until it is reaped on request, so that its pid cannot be reused while anybody watches it.
+Children die with the zygote, and the zygote with the master process (parent-death signal). An exited child stays a
+zombie until the supervisor requests its reaping, so that a watched pid is never reused.
 """
 
 from __future__ import annotations
 
-import functools
 import gc
 import itertools
 import logging
@@ -21,6 +19,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NoReturn, assert_never
 
 from elastic_daemon import patches
@@ -36,7 +35,7 @@ from elastic_daemon.process.installed_code import (
 )
 from elastic_daemon.process.rank_files import remove_rank_files
 from elastic_daemon.process.startup import SigtermGrace, disable_core_dumps, set_process_title
-from elastic_daemon.settings import environment as umask
+from elastic_daemon.settings.environment import original_umask
 from elastic_daemon.settings.model_location import hf_token_env, with_access_hint
 from elastic_daemon.telemetry.log_handlers import limit_handler_blocking
 from elastic_daemon.telemetry.logs import configure_logging
@@ -72,10 +71,7 @@ from watchdog.system.linux import die_with_parent
 
 
 class Zygote:
-    """Answers the supervisor's requests one at a time, in a process with a single thread.
-
-    `broken`: why the engine cannot be used, which is then the answer to all of them.
-    """
+    """Handles requests one at a time, in a single-threaded process. An `import_error` is the reply to all of them."""
 
     def __init__(
         self,
@@ -88,41 +84,44 @@ class Zygote:
         self._import_error = import_error
         self._deployment: Any = None
         self._checkpoint: CheckpointIdentity | None = None
-        self._side_files = AuxiliaryFiles({}, {})
+        self._aux_files = AuxiliaryFiles({}, {})
         self._snapshots: Any = None
         self._model_info: ModelInfo | None = None
         self._checkpoint_digest: str | None = None
-        """Of the checkpoint as it was at first: a supervisor that takes over asks again, whatever is there by then."""
+        """Cached, so that a new supervisor gets the original checksum even if the files have changed."""
         self._children: dict[int, ForkRequest] = {}
         self._worker_pids: dict[int, tuple[int, ...]] = {}
         self._reaper = Reaper()
         self._packages = installed_versions()
 
     def run(self) -> None:
-        questions = Decoder[ToZygote](ToZygote)
+        decoder = Decoder[ToZygote](ToZygote)
         with self._connection.makefile("rb") as lines:
             for line in filter(bytes.strip, lines):
                 try:
-                    question = questions.decode(line)
-                except InvalidMessage:  # a supervisor has died in the middle of it
+                    request = decoder.decode(line)
+                except InvalidMessage:  # a supervisor died in the middle of a request
                     continue
-                assert question is not None, "supervisor and zygote have the same messages"
+                assert request is not None, "the supervisor and the zygote use the same message types"
                 self._reaper.reap_stuck()
                 try:
                     if self._import_error is not None:
                         raise self._import_error
-                    answer = self._handle_request(question)
+                    reply = self._handle_request(request)
                 except ElasticError as error:
-                    answer = ZygoteError(with_access_hint(str(error)), error.exit_code)
-                except (OSError, MemoryError) as error:  # it may pass, and all ranks would end with this process
-                    answer = ZygoteError(f"{type(error).__name__}: {error}", StartError.exit_code)
-                self._connection.sendall(encode(answer))
+                    reply = ZygoteError(with_access_hint(str(error)), error.exit_code)
+                except (OSError, MemoryError) as error:  # may be temporary, and a crash here would kill all ranks
+                    reply = ZygoteError(f"{type(error).__name__}: {error}", StartError.exit_code)
+                self._send(reply)
+
+    def _send(self, message: FromZygote) -> None:
+        self._connection.sendall(encode(message))
 
     def _handle_request(self, request: ToZygote) -> FromZygote:
         match request:
             case Configure():
                 os.environ.update(hf_token_env(request.arguments))
-                with umask.original_umask():
+                with original_umask():
                     return self._configure(request)
             case CheckAccess(path):
                 return AccessResult(os.access(path, os.R_OK | os.W_OK | os.X_OK))
@@ -131,20 +130,23 @@ class Zygote:
             case Reap(pid):
                 return self._reap(pid)
             case ListChildren(token):
-                living = (
-                    _child_info(pid, order, self._worker_pids.get(pid, ())) for pid, order in self._children.items()
-                )
-                return ChildList(token, self._model_info, tuple(living))
+                return ChildList(token, self._model_info, tuple(map(self._child_info, self._children)))
             case GetModelDigest():
                 return ModelDigest(self._model_digest())
             case _:
                 assert_never(request)
 
+    def _child_info(self, pid: int) -> ChildInfo:
+        request, worker_pids = self._children[pid], self._worker_pids.get(pid, ())
+        if isinstance(request, ForkRank):
+            return ChildInfo(pid, request.rank, request.incarnation, worker_pids)
+        return ChildInfo(pid, worker_pids=worker_pids)
+
     def _reap(self, pid: int) -> Reaped:
-        order, followers = self._children.pop(pid, None), self._worker_pids.pop(pid, ())
-        status = self._reaper.reap(pid, followers)
-        if isinstance(order, ForkRank):
-            remove_rank_files(order, (pid, *followers))
+        request, worker_pids = self._children.pop(pid, None), self._worker_pids.pop(pid, ())
+        status = self._reaper.reap(pid, worker_pids)
+        if isinstance(request, ForkRank):
+            remove_rank_files(request, (pid, *worker_pids))
         return Reaped(status)
 
     def _configure(self, request: Configure) -> ModelInfo:
@@ -157,7 +159,7 @@ class Zygote:
         from elastic_daemon.vllm_compat.config.rank import get_required_config
         from elastic_daemon.vllm_compat.overrides import override_attrs
 
-        named = identify_from_args(request.arguments)
+        identity = identify_from_args(request.arguments)
         deployment = build_deployment(
             request.arguments,
             request.ranks,
@@ -174,17 +176,17 @@ class Zygote:
         patches.check_targets(request.device)
         self._deployment = deployment
         model, load_config = deployment.config.model_config, deployment.config.load_config
-        self._checkpoint = pin_model(model, named)
-        self._side_files = AuxiliaryFiles.from_args(deployment.args)
-        self._snapshots = HubSnapshots(request.stall_timeout_s, lambda news: self._connection.sendall(encode(news)))
+        self._checkpoint = pin_model(model, identity)
+        self._aux_files = AuxiliaryFiles.from_args(deployment.args)
+        self._snapshots = HubSnapshots(request.stall_timeout_s, self._send)
         directory = self._snapshots.add_model(model, load_config)
         if tokenizer := self._snapshots.add_tokenizer(model, load_config):
             with override_attrs(model, tokenizer=tokenizer):
                 preload_grammar_backends(deployment.config)
         speculative = deployment.config.speculative_config
-        if speculative is not None and (drafting := speculative.draft_model_config) and drafting is not model:
-            pin_draft_model(drafting, None if speculative.revision else model)
-            self._snapshots.add_model(drafting, speculative.draft_load_config or load_config)
+        if speculative is not None and (draft_model := speculative.draft_model_config) and draft_model is not model:
+            pin_draft_model(draft_model, None if speculative.revision else model)
+            self._snapshots.add_model(draft_model, speculative.draft_load_config or load_config)
         require_cuda_uninitialized()
         if has_cuda():
             devices.shutdown_nvml()
@@ -192,7 +194,7 @@ class Zygote:
                 warn_if_nvls_enabled()
             if not request.single_node:
                 warn_if_fabrics_unused()
-        # Children share the heap as it is now; collecting it there would only copy its pages.
+        # Children share this heap, and garbage collection in them would only copy its pages.
         gc.collect()
         gc.freeze()
         gc.enable()
@@ -211,18 +213,23 @@ class Zygote:
         return self._model_info
 
     def _daemon_required_config(self) -> Iterator[tuple[str, str]]:
-        """Those that are not vLLM's. After an upgrade the first host's ranks have older code than a host that comes."""
+        """Yield the daemon's own values that must match on all nodes.
+
+        After a live upgrade, the head node's ranks run older code than a newly joining node.
+        """
         code = source_digest("elastic_daemon.rank") + source_digest("elastic_daemon.patches")
         yield "the code of the daemon's ranks, as of the last full start,", code
-        yield from ((f"the version of {name}", it) for name, it in self._packages.items() if name in NCCL_PACKAGES)
-        yield from ((f"the digest of {flag}", digest) for flag, digest in self._side_files.digests.items())
+        yield from (
+            (f"the version of {name}", self._packages[name]) for name in NCCL_PACKAGES if name in self._packages
+        )
+        yield from ((f"the digest of {flag}", digest) for flag, digest in self._aux_files.digests.items())
 
     def _model_digest(self) -> str:
         from elastic_daemon.vllm_compat.checkpoint.identity import compute_content_digest
 
         config = self._deployment.config
         if config.lora_config is not None:
-            raise ConfigError("--enable-lora: adapters are not compared between hosts yet: serve them from one host")
+            raise ConfigError("--enable-lora requires a single node: LoRA adapters are not compared across nodes yet")
         if self._checkpoint is not None:
             self._checkpoint_digest = self._checkpoint_digest or compute_content_digest(self._checkpoint.directory)
             return self._checkpoint_digest
@@ -232,14 +239,14 @@ class Zygote:
         if self._deployment is None:
             raise ConfigError("fork before configure")
         if isinstance(request, ForkRank):
-            if request.incarnation == 1 and request.host_copies_dir is not None:  # once for each start
+            if request.incarnation == 1 and request.host_copies_dir is not None:  # once per daemon start
                 from elastic_daemon.vllm_compat.kv_transfer.offloading import warn_if_shm_shared
 
                 warn_if_shm_shared(self._deployment.config, request.scratch_dir)
             require_unchanged_versions(self._packages)
-            self._side_files.verify()
-            if (shards := request.tp_size or self._deployment.tp_size) > 1:
-                return self._fork_tp_rank(request, shards)
+            self._aux_files.verify()
+            if (tp_size := request.tp_size or self._deployment.tp_size) > 1:
+                return self._fork_tp_rank(request, tp_size)
         if isinstance(request, ForkFrontend) and self._deployment.api_server_count > 1:
             return self._fork_api_servers(request, self._deployment.api_server_count)
         pid = self._fork_child(
@@ -248,32 +255,32 @@ class Zygote:
         self._children[pid] = request
         return Forked(pid)
 
-    def _fork_tp_rank(self, request: ForkRank, shards: int) -> Forked:
-        """The engine core of a rank, and its followers, each with a socket between them."""
-        pairs = [socket.socketpair() for _ in range(1, shards)]
-        ours, theirs = zip(*pairs, strict=True)
+    def _fork_tp_rank(self, request: ForkRank, tp_size: int) -> Forked:
+        """Fork a rank's engine core and its TP workers, with a socket pair between the core and each worker."""
+        core_ends, worker_ends = zip(*(socket.socketpair() for _ in range(1, tp_size)), strict=True)
 
-        def follow(shard: int) -> None:
-            _close_all(*ours, *theirs[: shard - 1], *theirs[shard:])  # or it would not see the end of the core
-            self._run_tp_worker(request, shard, theirs[shard - 1].detach())
+        def run_worker(shard: int) -> None:
+            # Close the other ends, or the worker would not see the core's exit.
+            _close_all(*core_ends, *worker_ends[: shard - 1], *worker_ends[shard:])
+            self._run_tp_worker(request, shard, worker_ends[shard - 1].detach())
 
-        def lead() -> None:
-            _close_all(*theirs)
-            self._run_rank(request, tuple(end.detach() for end in ours))
+        def run_core() -> None:
+            _close_all(*worker_ends)
+            self._run_rank(request, tuple(sock.detach() for sock in core_ends))
 
         try:
-            return self._fork_group(request, lead, [functools.partial(follow, shard) for shard in range(1, shards)])
+            return self._fork_group(request, run_core, [partial(run_worker, shard) for shard in range(1, tp_size)])
         finally:
-            _close_all(*ours, *theirs)
+            _close_all(*core_ends, *worker_ends)
 
     def _fork_group(
         self, request: ForkRequest, run_leader: Callable[[], None], workers: Sequence[Callable[[], None]]
     ) -> Forked:
-        """A child that does what `lead` does, and others that end with it. Raises StartError."""
+        """Fork a leader and workers that are killed when it is reaped. Raise StartError if any fork fails."""
         pids: list[int] = []
         try:
-            for follow in workers:
-                pids.append(self._fork_child(request, follow))
+            for run_worker in workers:
+                pids.append(self._fork_child(request, run_worker))
             pid = self._fork_child(request, run_leader)
         except StartError:
             self._reaper.kill_and_reap(pids)
@@ -284,7 +291,7 @@ class Zygote:
         return Forked(pid, tuple(pids))
 
     def _fork_api_servers(self, request: ForkFrontend, count: int) -> Forked:
-        """The front end, processes that speak with its clients, and one that replaces them."""
+        """Fork the front end, its API servers, and the API zygote that replaces them."""
         from elastic_daemon.frontend.api_servers.process import run_api_server
         from elastic_daemon.frontend.api_servers.zygote import (
             ApiServerLauncher,
@@ -294,43 +301,43 @@ class Zygote:
         )
         from elastic_daemon.frontend.requests.admission import SharedRequestCounts
 
-        ours, theirs = zip(*(create_socket_pairs() for _ in range(count)), strict=True)
-        asking, asked = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        waiting = SharedRequestCounts(count)
+        frontend_ends, server_ends = zip(*(create_socket_pairs() for _ in range(count)), strict=True)
+        launcher_end, zygote_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        counts = SharedRequestCounts(count)
 
-        def close_all_but(*own: socket.socket) -> None:
-            """Or no process would see the end of another."""
-            _close_all(*{asking, asked, *itertools.chain(*ours, *theirs)}.difference(own))
+        def close_all_but(*kept: socket.socket) -> None:
+            """Close the inherited sockets of other processes, or no process would see another's exit."""
+            _close_all(*{launcher_end, zygote_end, *itertools.chain(*frontend_ends, *server_ends)}.difference(kept))
 
-        def speak(number: int, own: ApiServerSockets) -> None:
-            close_all_but(*own)
-            set_process_title(f"API server {number}")
-            waiting.set_process_index(number)
+        def run_server(index: int, sockets: ApiServerSockets) -> None:
+            close_all_but(*sockets)
+            set_process_title(f"API server {index}")
+            counts.set_process_index(index)
             self._require_tokenizer_files()
             limit_handler_blocking()
-            run_api_server(self._deployment, request, own, waiting)
+            run_api_server(self._deployment, request, sockets, counts)
 
-        def replace() -> None:
-            close_all_but(asked)
+        def run_zygote() -> None:
+            close_all_but(zygote_end)
             set_process_title("API zygote")
-            run_api_zygote(asked, lambda number, own: self._fork_child(request, lambda: speak(number, own)))
+            run_api_zygote(zygote_end, lambda *args: self._fork_child(request, partial(run_server, *args)))
 
-        def lead() -> None:
-            close_all_but(asking, *itertools.chain(*ours))
-            self._run_frontend(request, ApiServerLauncher(ours, waiting, asking))
+        def run_leader() -> None:
+            close_all_but(launcher_end, *itertools.chain(*frontend_ends))
+            self._run_frontend(request, ApiServerLauncher(frontend_ends, counts, launcher_end))
 
         try:
-            first = (functools.partial(speak, number, own) for number, own in enumerate(theirs))
-            return self._fork_group(request, lead, [*first, replace])
+            servers = (partial(run_server, index, sockets) for index, sockets in enumerate(server_ends))
+            return self._fork_group(request, run_leader, [*servers, run_zygote])
         finally:
             close_all_but()
 
     def _fork_child(self, request: ForkRequest, body: Callable[[], None]) -> int:
-        """The pid of a fork that does this and ends. Raises StartError."""
+        """Fork a child that runs `body` and exits, and return its pid. Raise StartError if the fork fails."""
         parent = os.getpid()
         try:
             pid = os.fork()
-        except OSError as error:  # no memory, or too many processes: it will pass
+        except OSError as error:  # a temporary shortage of memory or pids
             raise StartError(f"the {request.title} cannot be forked: {error.strerror}") from error
         if pid == 0:
             self._run_child(parent, request, body)
@@ -360,30 +367,25 @@ class Zygote:
 
     def _run_rank(self, request: ForkRank, worker_fds: tuple[int, ...] = ()) -> None:
         from elastic_daemon.rank.process import run_rank
-        from elastic_daemon.vllm_compat.config.rank import build_rank_config
 
         limit_handler_blocking()
-        run_rank(
-            build_rank_config(self._deployment.config, self._make_rank_plan(request, tp_worker_fds=worker_fds)), request
-        )
+        run_rank(self._make_rank_config(request, tp_worker_fds=worker_fds), request)
 
     def _run_tp_worker(self, request: ForkRank, shard: int, fd: int) -> None:
         from elastic_daemon.rank.tensor_parallel.worker_process import run_tp_worker
-        from elastic_daemon.vllm_compat.config.rank import build_rank_config
 
         limit_handler_blocking()
-        run_tp_worker(
-            build_rank_config(self._deployment.config, self._make_rank_plan(request, shard=shard)), request, fd
-        )
+        run_tp_worker(self._make_rank_config(request, shard=shard), request, fd)
 
-    def _make_rank_plan(self, request: ForkRank, **shard_fields: Any) -> Any:
+    def _make_rank_config(self, request: ForkRank, **shard_fields: Any) -> Any:
+        from elastic_daemon.vllm_compat.config.rank import build_rank_config
         from elastic_daemon.vllm_compat.rank_plan import RankPlan
 
         gpu, shard = 0, shard_fields.get("shard", 0)
         if self._deployment.ranks_per_gpu:
             uuid = request.gpus[shard] if request.gpus else None
             gpu = select_gpu(uuid, self._deployment.device_index(request.rank, shard), self._deployment.ranks_per_gpu)
-        return RankPlan(
+        plan = RankPlan(
             request.rank,
             request.members,
             request.slots,
@@ -395,37 +397,32 @@ class Zygote:
             incarnation=request.incarnation,
             **shard_fields,
         )
+        return build_rank_config(self._deployment.config, plan)
 
-    def _run_frontend(self, request: ForkFrontend, servers: Any = None) -> None:
+    def _run_frontend(self, request: ForkFrontend, launcher: Any = None) -> None:
         from elastic_daemon.frontend.process import run_frontend
 
         self._require_tokenizer_files()
         limit_handler_blocking()
-        run_frontend(self._deployment, request, servers)
+        run_frontend(self._deployment, request, launcher)
 
     def _require_tokenizer_files(self) -> None:
-        """A front end reads the tokenizer, long after the model was judged. Raises StartError for another one.
+        """Raise StartError if the tokenizer files have changed since the model was validated.
 
-        It waits for files that cannot be read: to end again and again would end the daemon, which could not start.
+        Wait for unreadable files: a front end that keeps exiting would stop the daemon, which could then not restart.
         """
-        retry_until_readable(self._side_files.verify)
+        retry_until_readable(self._aux_files.verify)
         if self._checkpoint is not None:
             retry_until_readable(self._checkpoint.verify_metadata)
 
 
-def _child_info(pid: int, request: ForkRequest, worker_pids: tuple[int, ...]) -> ChildInfo:
-    if isinstance(request, ForkRank):
-        return ChildInfo(pid, request.rank, request.incarnation, worker_pids)
-    return ChildInfo(pid, worker_pids=worker_pids)
-
-
 def _close_all(*sockets: socket.socket) -> None:
-    for end in sockets:
-        end.close()
+    for sock in sockets:
+        sock.close()
 
 
 def select_gpu(uuid: str | None, index: int, ranks_per_gpu: int = 1) -> int:
-    """Have this process see its GPU, on which so many are `sharing`. Returns the index of its device."""
+    """Set this process's environment for its GPU, and return the device index."""
     device, environment = choose_device(uuid, index, os.environ.get(VISIBLE_DEVICES_ENV))
     os.environ.update(environment)
     for name, value in nccl_channel_env(ranks_per_gpu).items():
@@ -434,43 +431,39 @@ def select_gpu(uuid: str | None, index: int, ranks_per_gpu: int = 1) -> int:
 
 
 def has_cuda() -> bool:
-    """Whether torch was built for it."""
+    """Return whether torch was built with CUDA."""
     import torch
 
     return torch.version.cuda is not None
 
 
 def require_cuda_uninitialized() -> None:
-    """Raises StartError when this process has touched a GPU: its forks could not."""
+    """Raise StartError if this process has initialized CUDA, which its forks could then not use."""
     import torch
 
     if torch.cuda.is_initialized() or torch.cuda._is_in_bad_fork():
-        raise StartError("parsing the flags initialized CUDA in the process that forks the ranks: this is a defect")
+        raise StartError("parsing the flags initialized CUDA in the zygote, so ranks cannot be forked. This is a bug")
 
 
 @contextmanager
 def explain_env_errors() -> Iterator[None]:
-    """vLLM and its libraries read variables when they are imported, and say only what value they cannot read."""
+    """Name the environment variable behind an import-time ValueError, which itself shows only the value."""
     try:
         yield
     except ValueError as error:
-        theirs = sorted(name for name in os.environ if name.startswith(("VLLM_", "HF_", "TORCH_")))
-        if not (names := [name for name in theirs if repr(os.environ[name]) in str(error)]):
+        candidates = sorted(name for name in os.environ if name.startswith(("VLLM_", "HF_", "TORCH_")))
+        if not (names := [name for name in candidates if repr(os.environ[name]) in str(error)]):
             raise
         raise ConfigError(f"{' or '.join(names)}: vLLM cannot read its value ({summarize_error(error)})") from error
 
 
 @explain_env_errors()
 def import_engine() -> None:
-    """Import what ranks and front end need, so that their forks find it in memory.
-
-    Raises:
-        ConfigError: vLLM is missing, cannot be imported, or is of another version.
-    """
+    """Import the modules of ranks and the front end. Raise ConfigError if vLLM is missing, broken or unsupported."""
     if patches.claim("process.no_ray"):
         sys.modules.setdefault("ray", None)  # type: ignore[arg-type]
-    check_version()  # first: with another vLLM the imports below fail in ways that say little
-    # It warns of each start without Triton, which nobody misses on CPU. On GPUs vLLM has more to say of that.
+    check_version()  # first, because the imports below fail obscurely with another vLLM version
+    # torch warns about missing Triton at every start. It is not needed on CPU, and on GPUs vLLM reports it better.
     logging.getLogger("torch._library.triton").setLevel(logging.ERROR)
     try:
         if has_cuda():
@@ -494,23 +487,23 @@ def import_engine() -> None:
 
 
 def main() -> None:
-    """Entry point: `python -m elastic_daemon.zygote FD KEEPER_PID`."""
-    descriptor, keeper = int(sys.argv[1]), int(sys.argv[2])
-    die_with_parent(keeper)
+    """Run the zygote: `python -m elastic_daemon.zygote FD MASTER_PID`."""
+    fd, master_pid = int(sys.argv[1]), int(sys.argv[2])
+    die_with_parent(master_pid)
     set_process_title("zygote")
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload, sent to all processes; forks and compilers inherit this
-    reprieve = SigtermGrace()
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload may signal all processes; forks and compilers inherit this
+    sigterm_grace = SigtermGrace()
     disable_core_dumps()
-    pin_sources("elastic_daemon", "watchdog")  # forks import much of it by themselves, maybe after an upgrade
+    pin_sources("elastic_daemon", "watchdog")  # forks import many modules lazily, possibly after an upgrade
     configure_logging()
-    gc.disable()  # until all is imported and configured: a tenth of the time goes into looking for garbage there
-    broken: ElasticError | None = None
+    gc.disable()  # until configured: garbage collection takes a tenth of the import time
+    import_error: ElasticError | None = None
     try:
         import_engine()
     except ElasticError as error:
-        broken = error
-    Zygote(socket.socket(fileno=descriptor), broken, reprieve).run()
+        import_error = error
+    Zygote(socket.socket(fileno=fd), import_error, sigterm_grace).run()
 
 
 if __name__ == "__main__":

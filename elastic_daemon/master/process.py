@@ -1,12 +1,8 @@
-"""The first process of a daemon. It has what must outlive a supervisor, and starts another one when that dies.
+"""The master process: it owns what must outlive a supervisor, and replaces a supervisor that dies or hangs.
 
-The zygote is its child, and so are the supervisors, one after the other: forks of it, so that the next one has all
-modules at hand. Ranks and front end, which are children of the zygote, go on meanwhile.
-
-It does little, so that little can go wrong here: it hands signals on to the supervisor, and what that has to say on to
-the service manager, which listens to this process alone.
-
-A program beside the daemon that nothing waits for. It is started again when it has ended.
+Supervisors are its forks, so a replacement has all modules loaded. Ranks and the front end are children of the zygote
+and keep serving meanwhile. The master process does little, so that little can fail: it forwards signals to the
+supervisor, and the supervisor's notifications to systemd, which accepts them from one process only.
 """
 
 from __future__ import annotations
@@ -27,6 +23,7 @@ from typing import Final, NamedTuple
 
 import structlog
 
+from elastic_daemon.master.packets import receive_packet, try_send
 from elastic_daemon.master.shim_link import ShimLink, ShimRequest
 from elastic_daemon.master.upgrade import HandoffState, Successor
 from elastic_daemon.multinode.hub import HubProcess, NodeListener
@@ -39,7 +36,6 @@ from elastic_daemon.process.startup import disable_core_dumps, set_process_title
 from elastic_daemon.wire.codec import encode
 from elastic_daemon.wire.master_messages import (
     FROM_SUPERVISOR,
-    MAX_PACKET_BYTES,
     CheckRuntimeDir,
     DaemonExiting,
     Notify,
@@ -57,13 +53,34 @@ from watchdog.system.sd_notify import NotifyConfig, NotifySocket
 
 log = structlog.get_logger(__name__)
 
+STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
+FORWARDED_SIGNALS: Final = (*STOP_SIGNALS, signal.SIGHUP)
+POLL_INTERVAL_S: Final = 0.5
 SIDECAR_RESTART_INTERVAL_S: Final = 5.0
-"""Between two starts, at the least."""
+
+SUPERVISOR_HANG_TIMEOUT_S: Final = 10.0
+"""A supervisor that sends no heartbeat for this long is replaced."""
+
+STACK_DUMP_GRACE_S: Final = 1.0
+"""The time between requesting a hung supervisor's stacks and killing it."""
+
+MAX_FAILED_TAKEOVERS: Final = 5
+"""The daemon exits when more than this many supervisors in a row die before taking over."""
+
+TAKEOVER_BACKOFF_S: Final = 1.5
+"""The time from the second such start to the third. It then doubles, so that a resource shortage can pass."""
+
+EXIT_INTERNAL_ERROR: Final = 70
+"""The exit status of a supervisor that hit a bug and must be replaced (EX_SOFTWARE in sysexits.h)."""
+
+STEP_DOWN_TIMEOUT_S: Final = 5.0
+"""How long a supervisor may keep running once its successor is ready."""
 
 
 class Sidecar:
+    """An auxiliary program that is restarted when it exits. Its first argument is the pid that it must die with."""
+
     def __init__(self, module: str, arguments: Sequence[str]) -> None:
-        """`module`: its first argument is the pid of its parent, with which it is to end."""
         self._command = (sys.executable, "-m", module, str(os.getpid()), *arguments)
         self._name = module.rpartition(".")[2]
         self._process: subprocess.Popen[bytes] | None = None
@@ -71,11 +88,11 @@ class Sidecar:
 
     @property
     def pid(self) -> int:
-        """0: it does not live."""
+        """The pid, or 0 while the program is not running."""
         return 0 if self._process is None else self._process.pid
 
     def poll(self) -> None:
-        """To be called again and again, by the process that has made this."""
+        """Start or restart the program if needed. Call this periodically, from the process that created it."""
         if self._process is not None and (status := self._process.poll()) is not None:
             log.warning("attendant_ended", program=self._name, status=status)
             self._process = None
@@ -83,7 +100,7 @@ class Sidecar:
             self._started_at = time.monotonic()
             try:
                 self._process = subprocess.Popen(self._command, stdin=subprocess.DEVNULL, start_new_session=True)
-            except OSError as error:  # no memory, or too many processes: it will pass
+            except OSError as error:  # a temporary shortage of memory or pids
                 log.warning("attendant_not_started", program=self._name, reason=error.strerror)
 
     def stop(self) -> None:
@@ -93,37 +110,11 @@ class Sidecar:
             self._process = None
 
 
-STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
-FORWARDED_SIGNALS: Final = (*STOP_SIGNALS, signal.SIGHUP)
-
-POLL_INTERVAL_S: Final = 0.5
-"""Between two looks at the runtime directory."""
-
-SUPERVISOR_HANG_TIMEOUT_S: Final = 10.0
-"""A supervisor that has not turned its loop for this long hangs, and another one takes its place."""
-
-STACK_DUMP_GRACE_S: Final = 1.0
-"""From the request for the stacks of one that hangs to its SIGKILL."""
-
-MAX_FAILED_TAKEOVERS: Final = 5
-"""The daemon ends when more supervisors in a row than this die before they have taken over."""
-
-TAKEOVER_BACKOFF_S: Final = 1.5
-"""From the start of the second of these to that of the third, and twice as long each time: a shortage may pass."""
-
-EXIT_INTERNAL_ERROR: Final = 70
-"""With it a supervisor ends that has found a defect in itself (EX_SOFTWARE of sysexits.h): another one takes over."""
-
-STEP_DOWN_TIMEOUT_S: Final = 5.0
-"""How long a supervisor may go on when its heir is ready."""
-
-
 class SupervisorResources(NamedTuple):
-    """What a supervisor finds.
+    """The resources that a supervisor receives from the master process.
 
-    `line`: to the keeper. `service`: what the service manager expects. `record`: what the one before has left, and
-    where to leave what the next one needs. `events` and `recoveries`: of all of them. `lives`: how many there were
-    before it. `known`: whether the service manager knows that the daemon serves.
+    `supervision` is systemd's notification config. `snapshot_record`, `events` and `recoveries` are shared by all
+    supervisors. `generation` counts the earlier ones. `ready_notified` is whether systemd knows that the daemon serves.
     """
 
     runtime: RuntimePaths
@@ -149,11 +140,10 @@ class Master:
         sidecar: Sidecar | None = None,
         shim: ShimLink | None = None,
     ) -> None:
-        """`listeners`: the public sockets. `door`: for other hosts, where there may be some. `environ`: that of this
-        process at its start. `attendant`: is to live as long as nobody asks the daemon to stop. `service`: to the main
-        process of a systemd service, if that is another one.
+        """Initialize the runtime directory, or raise StartError, and start the zygote.
 
-        Raises StartError when the runtime directory cannot be used.
+        `listeners` are the public sockets, and `node_listener` accepts worker nodes. `environ` is this process's
+        initial environment. `sidecar` runs until the daemon begins to stop.
         """
         self._pid = os.getpid()
         self._runtime = runtime
@@ -165,9 +155,8 @@ class Master:
         self._notify_socket = NotifySocket(self._supervision.address) if shim is None else shim
         self._shim = shim
         become_subreaper()
-        self._zygote = ZygoteProcess(
-            listeners, None if node_listener is None else node_listener.interface, runtime.scratch
-        )
+        interface = None if node_listener is None else node_listener.interface
+        self._zygote = ZygoteProcess(listeners, interface, runtime.scratch)
         self._environ = environ or {}
         self._sidecar = sidecar
         self._hub = None if node_listener is None else HubProcess(node_listener, listeners[0].getsockname()[:2])
@@ -176,85 +165,83 @@ class Master:
         self._exiting = False
         self._successor: Successor | None = None
         self._step_down_deadline: float | None = None
-        self._stop_signal: signal.Signals | None = None  # asked for, with this
+        self._stop_signal: signal.Signals | None = None
         self._signal_reader, self._signal_writer = socket.socketpair()
         self._signal_writer.setblocking(False)
         self._original_handlers = {number: signal.getsignal(number) for number in FORWARDED_SIGNALS}
 
     def run(self) -> SupervisorResources | int:
-        """Returns in each supervisor, with what it finds, and here when one has ended in order: its status."""
+        """Run supervisors until the daemon exits, and return its status. In each fork, return the resources instead."""
         for number in FORWARDED_SIGNALS:
             signal.signal(number, lambda *_: None)
         signal.set_wakeup_fd(self._signal_writer.fileno(), warn_on_full_buffer=False)
         gc.collect()
-        gc.freeze()  # or each supervisor would look for garbage in all modules when it has least time for that
+        gc.freeze()  # or each new supervisor would scan all modules for garbage in the middle of a failover
         if self._hub is not None:
             self._hub.start(self._runtime.stable_path)
         while True:
-            left = self._snapshot_record.read()  # before the next one lives, which may write at once
+            snapshot = self._snapshot_record.read()  # read first: the next supervisor may overwrite it at once
             self._runtime.release_stale_sockets()
-            if (heir := self._activate_successor()) is not None:
-                supervisor, ours = heir.pid, heir.link
+            if (successor := self._activate_successor()) is not None:
+                supervisor_pid, link = successor.pid, successor.link
             else:
-                if (forked := self._fork_with_retry(serving=left is not None)) is None:
+                if (forked := self._fork_with_retry(serving=snapshot is not None)) is None:
                     return self._shut_down(1)
-                supervisor, ours = forked
-                if supervisor == 0:
-                    return self._become_supervisor(ours)
-            if self._stop_signal is not None:  # the one before has died while it stopped
-                os.kill(supervisor, self._stop_signal)
-            began = time.monotonic()
-            with ours:
-                status = self._monitor_supervisor(supervisor, ours)
-            self._failed_takeovers = 0 if self._snapshot_record.read() != left else self._failed_takeovers + 1
+                supervisor_pid, link = forked
+                if supervisor_pid == 0:
+                    return self._become_supervisor(link)
+            if self._stop_signal is not None:  # the previous supervisor died while stopping
+                os.kill(supervisor_pid, self._stop_signal)
+            started_at = time.monotonic()
+            with link:
+                status = self._monitor_supervisor(supervisor_pid, link)
+            self._failed_takeovers = 0 if self._snapshot_record.read() != snapshot else self._failed_takeovers + 1
             if (code := self._decide_exit_code(status)) is not None:
                 return self._shut_down(code)
             self._generation += 1
-            if (
-                self._failed_takeovers > 1 and self._stop_signal is None
-            ):  # a signal ends the pause, and is left for the next supervisor
-                wait_readable(
-                    self._signal_reader,
-                    max(0.0, began + TAKEOVER_BACKOFF_S * 2 ** (self._failed_takeovers - 2) - time.monotonic()),
-                )
+            if self._failed_takeovers > 1 and self._stop_signal is None:
+                # A signal cuts the backoff short, and stays queued for the next supervisor.
+                retry_at = started_at + TAKEOVER_BACKOFF_S * 2 ** (self._failed_takeovers - 2)
+                wait_readable(self._signal_reader, max(0.0, retry_at - time.monotonic()))
 
     def _fork_with_retry(self, serving: bool) -> tuple[int, socket.socket] | None:
-        """As `_fork_supervisor`. What has killed a supervisor may also leave no room for the next one, and ranks and
-        front end go on meanwhile. None: there is no room, and nobody is `serving` or the daemon is to stop."""
-        told = False
+        """Retry `_fork_supervisor` while the daemon is `serving` and not told to stop; otherwise return None.
+
+        The shortage that killed a supervisor may also prevent the next fork.
+        """
+        logged = False
         while True:
             try:
                 return _fork_supervisor()
             except OSError as error:
-                if not told:
+                if not logged:
                     log.error("supervisor_not_started", reason=error.strerror)
-                told = True
+                logged = True
             signals = self._signal_reader.recv(64) if wait_readable(self._signal_reader, POLL_INTERVAL_S) else b""
-            wish = None if self._shim is None else self._shim.poll(serving=False)
-            if not serving or self._stop_signal or wish or any(number in STOP_SIGNALS for number in signals):
+            shim_request = None if self._shim is None else self._shim.poll(serving=False)
+            if not serving or self._stop_signal or shim_request or any(number in STOP_SIGNALS for number in signals):
                 return None
-            reap_orphans(self._known_pids)  # zombies take room, too
+            reap_orphans(self._known_pids)  # zombies count against the pid limit
 
     @property
     def _known_pids(self) -> set[int]:
-        """Children, but for the supervisor, whose ends are heard elsewhere."""
-        others = (self._successor, self._sidecar, self._hub)
-        return {self._zygote.pid, *(one.pid for one in others if one is not None)}
+        """The children, other than the supervisor, that their own handles reap."""
+        children = (self._zygote, self._successor, self._sidecar, self._hub)
+        return {child.pid for child in children if child is not None}
 
     def _become_supervisor(self, link: socket.socket) -> SupervisorResources:
-        """Signals stay blocked until it can follow them."""
+        """Set up a forked supervisor. Signals stay blocked until it has installed its handlers."""
         die_with_parent(self._pid)
         faulthandler.enable()
         disable_core_dumps()
         signal.set_wakeup_fd(-1)
         self._signal_reader.close()
         self._signal_writer.close()
-        known = self._is_ready_notified
         if self._shim is not None:
             self._shim.close()
         for number, handler in self._original_handlers.items():
             signal.signal(number, handler)
-        os.setpgid(0, 0)  # what a terminal sends comes from the keeper, once
+        os.setpgid(0, 0)  # so that a terminal's signals arrive only once, through the master process
         set_process_title("supervisor")
         return SupervisorResources(
             self._runtime,
@@ -267,36 +254,34 @@ class Master:
             self._events,
             self._recoveries,
             self._generation,
-            known,
+            self._is_ready_notified,
         )
 
     @property
     def _is_stopping(self) -> bool:
-        """Whether the daemon does, or was asked to."""
         return self._exiting or self._stop_signal is not None
 
     @property
     def _is_ready_notified(self) -> bool:
-        """Whether the service manager knows that the daemon serves, if it has ever served."""
+        """Whether systemd knows that the daemon serves, provided that it has ever served."""
         return self._shim is None or self._shim.ready
 
     def _monitor_supervisor(self, supervisor_pid: int, link: socket.socket) -> int:
-        """Until it ends. Returns its wait status."""
+        """Serve the supervisor until it exits, and return its wait status."""
         pidfd = linux.pidfd_open(supervisor_pid)
         poller = select.poll()
-        service = () if self._shim is None else (self._shim.fileno(),)
-        for source in (pidfd, link.fileno(), self._signal_reader.fileno(), *service):
-            poller.register(source, select.POLLIN)
-        self._last_heartbeat_at = turned_at = time.monotonic()
-        doomed_at: float | None = None
+        shim_fds = () if self._shim is None else (self._shim.fileno(),)
+        for fd in (pidfd, link.fileno(), self._signal_reader.fileno(), *shim_fds):
+            poller.register(fd, select.POLLIN)
+        self._last_heartbeat_at = polled_at = time.monotonic()
+        aborted_at: float | None = None
         try:
             while True:
                 ready = {fd for fd, _ in poller.poll(POLL_INTERVAL_S * 1000)}
                 now = time.monotonic()
-                self._last_heartbeat_at += max(
-                    0.0, now - turned_at - 2 * POLL_INTERVAL_S
-                )  # nobody is silent while all stands still
-                turned_at = now
+                # Time during which this process was stalled too does not count as silence.
+                self._last_heartbeat_at += max(0.0, now - polled_at - 2 * POLL_INTERVAL_S)
+                polled_at = now
                 if self._signal_reader.fileno() in ready:
                     self._forward_signals(self._signal_reader.recv(64), supervisor_pid)
                 if link.fileno() in ready and not self._receive_messages(link):
@@ -313,19 +298,18 @@ class Master:
                     return os.waitpid(supervisor_pid, 0)[1]
                 if self._exiting:
                     continue
-                if doomed_at is None and now - self._last_heartbeat_at > SUPERVISOR_HANG_TIMEOUT_S:
+                if aborted_at is None and now - self._last_heartbeat_at > SUPERVISOR_HANG_TIMEOUT_S:
                     log.error("supervisor_silent", seconds=round(now - self._last_heartbeat_at, 1))
-                    os.kill(supervisor_pid, signal.SIGABRT)  # it writes its stacks
-                    doomed_at = now
-                elif doomed_at is not None and now - doomed_at > STACK_DUMP_GRACE_S:
+                    os.kill(supervisor_pid, signal.SIGABRT)  # dumps its stacks
+                    aborted_at = now
+                elif aborted_at is not None and now - aborted_at > STACK_DUMP_GRACE_S:
                     os.kill(supervisor_pid, signal.SIGKILL)
         finally:
             os.close(pidfd)
 
     def _start_successor(self, fingerprint: str) -> None:
-        """After an upgrade. The one that is there goes on until it is ready."""
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        estate = HandoffState(
+        master_end, successor_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        handoff = HandoffState(
             self._pid,
             str(self._runtime.path),
             str(self._runtime.stable_path),
@@ -333,7 +317,7 @@ class Master:
             self._listeners[0].fileno(),
             self._zygote.pid,
             self._zygote.socket.fileno(),
-            theirs.fileno(),
+            successor_end.fileno(),
             self._supervision.address,
             self._supervision.watchdog_s,
             self._snapshot_record.fd,
@@ -345,45 +329,43 @@ class Master:
             tuple(listener.fileno() for listener in self._listeners[1:]),
         )
         ignored = [number for number, handler in self._original_handlers.items() if handler is signal.SIG_IGN]
-        with theirs:
-            self._successor = Successor(estate, ours, self._environ, ignored, FORWARDED_SIGNALS)
+        with successor_end:
+            self._successor = Successor(handoff, master_end, self._environ, ignored, FORWARDED_SIGNALS)
 
     def _poll_successor(self, supervisor_pid: int, link: socket.socket) -> None:
-        """Tell of it when it is ready, and have it take over once the supervisor has resigned."""
+        """Forward the successor's reply to the supervisor, and kill the supervisor once it has stepped down."""
         if self._successor is None:
             return
-        if self._is_stopping:  # the supervisor is not to be killed in the middle of that
+        if self._is_stopping:  # do not kill the supervisor in the middle of a shutdown
             self._successor.kill()
             self._successor = self._step_down_deadline = None
         elif self._step_down_deadline is not None:
             if time.monotonic() >= self._step_down_deadline:
                 os.kill(supervisor_pid, signal.SIGKILL)
-        elif (word := self._successor.poll()) is not None:
-            with contextlib.suppress(OSError):
-                link.send(encode(word), socket.MSG_DONTWAIT)
-            if isinstance(word, SuccessorReady):
+        elif (reply := self._successor.poll()) is not None:
+            try_send(link, reply)
+            if isinstance(reply, SuccessorReady):
                 self._step_down_deadline = time.monotonic() + STEP_DOWN_TIMEOUT_S
             else:
                 self._successor.kill()
                 self._successor = None
 
     def _activate_successor(self) -> Successor | None:
-        """The one that is to be the next supervisor, if there is one."""
-        heir, self._successor, self._step_down_deadline = self._successor, None, None
-        if heir is None or heir.activate():
-            return heir
-        heir.kill()
+        """Activate and return the successor, if one is ready."""
+        successor, self._successor, self._step_down_deadline = self._successor, None, None
+        if successor is None or successor.activate():
+            return successor
+        successor.kill()
         return None
 
     def _poll_shim(self, supervisor_pid: int, link: socket.socket) -> None:
-        """Whether it is restarted, and what then becomes of this daemon."""
         if self._shim is None:
             return
         match self._shim.poll(serving=not self._is_stopping and self._snapshot_record.read() is not None):
             case ShimRequest.RENEW if self._is_stopping:
-                self._shim.reject_upgrade("the daemon ends")
+                self._shim.reject_upgrade("the daemon is stopping")
             case ShimRequest.RENEW:
-                with contextlib.suppress(OSError):  # it has just ended, and the next one takes over anyway
+                with contextlib.suppress(OSError):  # the supervisor has just exited, and is replaced anyway
                     link.send(encode(ReplaceSupervisor()))
             case ShimRequest.STOP:
                 self._forward_signals(bytes([signal.SIGTERM]), supervisor_pid)
@@ -404,18 +386,11 @@ class Master:
                 self._stop_signal = signal.Signals(number)
 
     def _receive_messages(self, link: socket.socket) -> bool:
-        """All that the supervisor has said. False: it has ended."""
-        while True:
-            try:
-                packet = link.recv(MAX_PACKET_BYTES, socket.MSG_DONTWAIT)
-            except BlockingIOError:
-                return True
-            except ConnectionError:  # it had not read all
-                return False
-            if not packet:
-                return False
+        """Handle the supervisor's pending messages. Return False if it has closed the link."""
+        while packet := receive_packet(link):
             self._last_heartbeat_at = time.monotonic()
             self._on_message(packet, link)
+        return packet is None
 
     def _on_message(self, packet: bytes, link: socket.socket) -> None:
         match FROM_SUPERVISOR.decode(packet):
@@ -424,32 +399,29 @@ class Master:
             case UsePlainPath():
                 self._runtime.use_plain_path()
                 if self._hub is not None:
-                    self._hub.kill()  # the next one has the path
+                    self._hub.kill()  # it restarts with the plain path
             case CheckRuntimeDir():
                 self._check_runtime_dir(link, requested=True)
             case DaemonExiting():
                 self._exiting = True
-            case StartUpgrade(terms) if self._successor is None:
+            case StartUpgrade(fingerprint) if self._successor is None:
                 try:
-                    self._start_successor(terms)
-                except OSError as error:  # no memory, or too many processes: it will pass
-                    link.send(encode(UpgradeRejected(f"it cannot be started: {error.strerror}")))
+                    self._start_successor(fingerprint)
+                except OSError as error:  # a temporary shortage of memory or pids
+                    link.send(encode(UpgradeRejected(f"the new supervisor cannot be started: {error.strerror}")))
             case UpgradeRejected(reason) if self._shim is not None:
                 self._shim.reject_upgrade(reason)
             case SteppedDown() if self._step_down_deadline is not None:
                 self._step_down_deadline = time.monotonic()
-            case _:
-                pass
 
     def _check_runtime_dir(self, link: socket.socket, *, requested: bool = False) -> None:
-        before = self._runtime.error
+        previous_error = self._runtime.error
         moved = self._runtime.check(None if requested else time.monotonic())
-        if requested or moved or self._runtime.error != before:
-            with contextlib.suppress(OSError):
-                link.send(encode(RuntimeDirStatus(moved, self._runtime.error)), socket.MSG_DONTWAIT)
+        if requested or moved or self._runtime.error != previous_error:
+            try_send(link, RuntimeDirStatus(moved, self._runtime.error))
 
     def _decide_exit_code(self, status: int) -> int | None:
-        """What the daemon ends with; None: another supervisor takes over."""
+        """Return the daemon's exit status after a supervisor's exit, or None if another supervisor takes over."""
         if os.WIFEXITED(status) and os.WEXITSTATUS(status) != EXIT_INTERNAL_ERROR:
             return os.WEXITSTATUS(status)
         if self._exiting:
@@ -479,9 +451,9 @@ class Master:
 
 
 def _fork_supervisor() -> tuple[int, socket.socket]:
-    """Of a supervisor: its pid, or 0 in it, and this process's end of the line between the two. Raises OSError."""
-    keepers, supervisors = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    with keepers, supervisors:
+    """Fork a supervisor. Return its pid (0 in the child) and this process's end of their link. Raise OSError."""
+    master_end, supervisor_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with master_end, supervisor_end:
         signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)
         pid = -1
         try:
@@ -489,4 +461,4 @@ def _fork_supervisor() -> tuple[int, socket.socket]:
         finally:
             if pid:
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
-        return pid, socket.socket(fileno=(keepers if pid else supervisors).detach())
+        return pid, socket.socket(fileno=(master_end if pid else supervisor_end).detach())

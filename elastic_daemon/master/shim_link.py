@@ -1,4 +1,4 @@
-"""The keeper's end of its line to the main process of a systemd service, which is another one each time it restarts."""
+"""The master process's connection to the systemd shim, which is a new process after every service restart."""
 
 from __future__ import annotations
 
@@ -14,11 +14,12 @@ from typing import Final
 
 import structlog
 
+from elastic_daemon.master.packets import receive_packet, try_send
 from elastic_daemon.master.systemd_unit import SystemdUnit
 from elastic_daemon.process.rank_files import try_unlink
-from elastic_daemon.wire.codec import InvalidMessage, encode
+from elastic_daemon.wire.codec import InvalidMessage
 from elastic_daemon.wire.control_server import get_peer_credentials
-from elastic_daemon.wire.master_messages import MAX_PACKET_BYTES, Notify, UpgradeRejected
+from elastic_daemon.wire.master_messages import Notify, UpgradeRejected
 from elastic_daemon.wire.shim_messages import (
     FROM_SHIM,
     DaemonExited,
@@ -34,20 +35,18 @@ log = structlog.get_logger(__name__)
 MASTER_SOCKET_NAME: Final = "keeper.sock"
 
 DETACHED_TIMEOUT_S: Final = 10.0
-"""Without a word of systemd that the service is to start again, the daemon ends after this long."""
+"""A detached daemon stops after this long without confirmation from systemd that the service will start again."""
 
 JOB_POLL_INTERVAL_S: Final = 1.0
 
 
 class ShimRequest(Enum):
-    """What the keeper is to do."""
-
-    RENEW = "have another supervisor"
-    STOP = "end in order"
+    RENEW = "replace the supervisor"
+    STOP = "stop gracefully"
 
 
 class ShimLink:
-    """What the keeper says to systemd goes to the main process. If that ends without a word, so does the daemon."""
+    """Sends systemd notifications through the shim, and kills the daemon if the shim exits without detaching."""
 
     def __init__(
         self,
@@ -57,10 +56,10 @@ class ShimLink:
         directory: Path,
         launch_env: LaunchEnvironment,
     ) -> None:
-        """`place`: a directory that is there over a restart of the service."""
+        """`directory` holds the socket for the next shim, so it must survive a service restart."""
         self.supervision = supervision
         self.ready = False
-        """Whether systemd knows that the service has started."""
+        """Whether systemd was notified that the service has started."""
         self._unit, self._path, self._launch_env = unit, directory / MASTER_SOCKET_NAME, launch_env
         self._poller = select.epoll()
         self._connection: socket.socket | None = None
@@ -70,11 +69,11 @@ class ShimLink:
         self._attach(connection)
 
     def fileno(self) -> int:
-        """Readable when there is something to look at."""
+        """Return a descriptor that is readable when `poll` has work to do."""
         return self._poller.fileno()
 
     def send(self, **fields: str | int) -> bool:
-        """Tell systemd. Nobody hears it between two main processes."""
+        """Notify systemd. While detached, drop the notification and return False."""
         if self._connection is None:
             return False
         self.ready = self.ready or "READY" in fields
@@ -84,28 +83,21 @@ class ShimLink:
         self._send_message(UpgradeRejected(reason))
 
     def report_exit(self, status: int) -> None:
-        """The last word."""
         self._send_message(DaemonExited(status))
         try_unlink(self._path)
 
     def close(self) -> None:
-        """In a fork, which has nothing to say here."""
-        for end in (self._connection, self._listener, self._poller):
-            if end is not None:
-                end.close()
+        """Close the descriptors in a fork."""
+        for resource in (self._connection, self._listener, self._poller):
+            if resource is not None:
+                resource.close()
 
     def poll(self, *, serving: bool) -> ShimRequest | None:
-        """To be called again and again. `serving`: the daemon can go on without a main process."""
+        """Handle pending events. `serving` means that the daemon can continue without a shim."""
         if self._listener is not None:
             return self._poll_detached()
-        while self._connection is not None:
-            try:
-                packet = self._connection.recv(MAX_PACKET_BYTES, socket.MSG_DONTWAIT)
-            except BlockingIOError:
-                return None
-            except ConnectionError:
-                packet = b""
-            if not packet:  # systemd takes the service for ended: nothing may serve on
+        while self._connection is not None and (packet := receive_packet(self._connection)) is not None:
+            if not packet:  # systemd considers the service dead, so nothing may keep serving
                 os.kill(os.getpid(), signal.SIGKILL)
             with contextlib.suppress(InvalidMessage):
                 match FROM_SHIM.decode(packet):
@@ -113,8 +105,6 @@ class ShimLink:
                         self._detach(serving and self.ready)
                     case RenewSupervisor():
                         return ShimRequest.RENEW
-                    case _:
-                        pass
         return None
 
     def _detach(self, can_detach: bool) -> None:
@@ -133,27 +123,27 @@ class ShimLink:
             self._job_seen_at = self._job_polled_at = time.monotonic()
 
     def _poll_detached(self) -> ShimRequest | None:
-        """For the next main process, as long as one is to come."""
+        """Accept the next shim, or give up if systemd is not going to start one."""
         assert self._listener is not None
         with contextlib.suppress(OSError):
-            line, _ = self._listener.accept()
-            if get_peer_credentials(line).uid in (0, os.getuid()):
+            connection, _ = self._listener.accept()
+            if get_peer_credentials(connection).uid in (0, os.getuid()):
                 self._poller.unregister(self._listener)
                 self._listener.close()
                 self._listener = None
-                try_unlink(self._path)  # it says that this process waits
-                self._attach(line)
+                try_unlink(self._path)  # the socket's existence means that a daemon is waiting
+                self._attach(connection)
                 self._send_message(self._launch_env)
                 return None
-            line.close()
+            connection.close()
         now = time.monotonic()
         if self._given_up or now - self._job_polled_at < JOB_POLL_INTERVAL_S:
             return None
         self._job_polled_at = now
-        if (comes := self._unit.has_job) is True:
+        if has_job := self._unit.has_job:
             self._job_seen_at = now
-        if comes is False or now - self._job_seen_at > DETACHED_TIMEOUT_S:
-            log.warning("restart_given_up", reason="systemd does not start the service again")
+        if has_job is False or now - self._job_seen_at > DETACHED_TIMEOUT_S:
+            log.warning("restart_given_up", reason="systemd is not starting the service again")
             self._given_up = True
             return ShimRequest.STOP
         return None
@@ -163,23 +153,17 @@ class ShimLink:
         self._poller.register(connection, select.EPOLLIN)
 
     def _send_message(self, message: object) -> bool:
-        with contextlib.suppress(OSError):
-            if self._connection is not None:
-                self._connection.send(encode(message), socket.MSG_DONTWAIT)
-                return True
-        return False
+        return self._connection is not None and try_send(self._connection, message)
 
 
 def _listen(path: Path) -> socket.socket:
-    """Raises OSError."""
-    with contextlib.suppress(FileNotFoundError):
-        path.unlink()
-    door = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    path.unlink(missing_ok=True)
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
-        door.bind(str(path))
-        door.listen()
+        listener.bind(str(path))
+        listener.listen()
     except OSError:
-        door.close()
+        listener.close()
         raise
-    door.setblocking(False)
-    return door
+    listener.setblocking(False)
+    return listener

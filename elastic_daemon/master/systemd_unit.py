@@ -1,4 +1,4 @@
-"""What systemd says of the unit that this process runs in. It is asked over the system bus, which any user may do."""
+"""Queries the systemd unit that this process runs in, through `systemctl`, which needs no privileges for that."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Final
 
 SYSTEMCTL_TIMEOUT_S: Final = 3.0
-"""How long an answer may take."""
 
 EXEC_PROPERTIES: Final = (
     *("Slice", "User", "Group", "SupplementaryGroups", "DynamicUser", "UMask", "WorkingDirectory", "RootDirectory"),
@@ -31,20 +30,18 @@ EXEC_PROPERTIES: Final = (
     *(f"Limit{name}" for name in ("NOFILE", "MEMLOCK", "CORE", "NPROC", "AS", "DATA", "STACK", "RSS", "FSIZE")),
     *(f"Limit{name}" for name in ("CPU", "LOCKS", "SIGPENDING", "MSGQUEUE", "NICE", "RTPRIO", "RTTIME")),
 )
-"""Settings that a process has from its start on. systemd changes all others, such as MemoryMax=, while it runs."""
+"""Properties that apply only when a process starts. systemd changes the others, such as MemoryMax=, at runtime."""
 
 KILL_MODE_PROCESS: Final = "process"
-"""Of KillMode=: systemd ends the main process of a service, and what that has left may stay."""
+"""The KillMode= with which systemd kills only a service's main process."""
 
 
 class SystemdUnit:
-    """A unit, by its name."""
-
     def __init__(self, name: str) -> None:
         self.name = name
 
     def show(self, *properties: str) -> dict[str, str] | None:
-        """None: nobody answers."""
+        """Return the unit's properties, or None if systemd does not reply."""
         lines = _systemctl("show", f"--property={','.join(properties)}", self.name)
         return None if lines is None else dict(line.split("=", 1) for line in lines if "=" in line)
 
@@ -54,18 +51,18 @@ class SystemdUnit:
 
     @property
     def is_restarting(self) -> bool:
-        """Whether it is to start again as soon as it has stopped."""
+        """Whether a restart job is queued for the unit."""
         jobs = _systemctl("list-jobs", "--plain", "--no-legend", self.name) or []
         return any(line.split()[1:3] == [self.name, "restart"] for line in jobs)
 
     @property
     def has_job(self) -> bool | None:
-        """Whether it starts or stops, or is to. None: nobody answers."""
-        shown = self.show("Job")
-        return None if shown is None else shown.get("Job", "") not in ("", "0")
+        """Whether a start or stop job is queued or running, or None if systemd does not reply."""
+        properties = self.show("Job")
+        return None if properties is None else properties.get("Job", "") not in ("", "0")
 
     def list_pids(self) -> list[int]:
-        """All that are in it, if this one is."""
+        """Return the pids in the unit's cgroup, provided that this process is one of them."""
         if _own_cgroup().rpartition("/")[2] != self.name:
             return []
         for root in ("/sys/fs/cgroup", "/sys/fs/cgroup/unified", "/sys/fs/cgroup/systemd"):
@@ -76,29 +73,29 @@ class SystemdUnit:
         return []
 
     def kill_leftovers(self, timeout_s: float) -> None:
-        """What an earlier start of the service has left, as long as nobody else looks after it."""
-        until = time.monotonic() + timeout_s
+        """Kill the processes left by an earlier start of the service."""
+        deadline = time.monotonic() + timeout_s
         spared = {os.getpid()}
-        while (others := set(self.list_pids()) - spared) and time.monotonic() < until:
+        while (others := set(self.list_pids()) - spared) and time.monotonic() < deadline:
             for pid in others:
                 try:
                     os.kill(pid, signal.SIGKILL)
                 except ProcessLookupError:
                     pass
-                except PermissionError:  # another user's, as what ExecStartPre=+ has left
+                except PermissionError:  # another user's process, for example from ExecStartPre=+
                     spared.add(pid)
             time.sleep(0.05)
 
 
 def find_own_unit(environ: Mapping[str, str]) -> SystemdUnit | None:
-    """The service whose main process this is; None: there is none that systemd has started."""
+    """Return the systemd service that started this process, if any."""
     name = _own_cgroup().rpartition("/")[2]
     started = "INVOCATION_ID" in environ and "NOTIFY_SOCKET" in environ
     return SystemdUnit(name) if started and name.endswith(".service") else None
 
 
 def _own_cgroup() -> str:
-    """The path of this process among systemd's control groups."""
+    """Return this process's path in systemd's cgroup hierarchy."""
     for line in Path("/proc/self/cgroup").read_text().splitlines():
         _, controllers, path = line.split(":", 2)
         if controllers in ("", "name=systemd") and path != "/":
@@ -108,14 +105,13 @@ def _own_cgroup() -> str:
 
 def _systemctl(*args: str) -> list[str] | None:
     try:
-        told = subprocess.run(
+        output = subprocess.check_output(
             ["systemctl", *args],
             stdin=subprocess.DEVNULL,
-            capture_output=True,
+            stderr=subprocess.DEVNULL,
             text=True,
-            check=True,
             timeout=SYSTEMCTL_TIMEOUT_S,
         )
     except (OSError, subprocess.SubprocessError):
         return None
-    return told.stdout.splitlines()
+    return output.splitlines()

@@ -1,13 +1,11 @@
-"""A supervisor with the code that is installed now, which is to take the place of one with older code.
+"""Starts the successor of a live upgrade: a supervisor that runs the newly installed code.
 
-Supervisors are forks of the keeper, and so is their code, whatever has become of the files since. An heir is a program
-of its own instead. It gets ready beside the supervisor, which goes on meanwhile, and finds by descriptors that it
-inherits what forks find in their memory.
+Other supervisors are forks of the master process and so run its code. The successor is a new program. It starts up
+while the old supervisor keeps running, and inherits the shared state as file descriptors.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import signal
@@ -18,29 +16,26 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Final
 
+from elastic_daemon.master.packets import receive_packet, try_send
 from elastic_daemon.wire.codec import encode
 from elastic_daemon.wire.master_messages import (
     FROM_SUPERVISOR,
-    MAX_PACKET_BYTES,
     ActivateSuccessor,
     SuccessorReady,
     UpgradeRejected,
 )
 
 SUCCESSOR_MODULE: Final = "elastic_daemon.cli.successor"
-
 EXPORTED_ENV_VARS: Final = ("ELASTIC_LOG_LEVEL", "ELASTIC_LOG_FORMAT")
-
 READY_TIMEOUT_S: Final = 60.0
-"""How long an heir may take to get ready."""
 
 
 @dataclass(frozen=True)
 class HandoffState:
-    """What an heir finds. Descriptors have the numbers that they have in the keeper.
+    """The state passed to a successor as JSON. Another version reads it, so the field names must not change.
 
-    `known`: whether the service manager knows that the daemon serves. `terms`: what it has to have in common with the
-    processes that are there (`elastic_daemon/supervisor/fingerprint.py`).
+    Descriptors keep their numbers. `ready_notified` is whether systemd knows that the daemon serves. `fingerprint` is
+    the protocol fingerprint that the successor must match (`elastic_daemon/supervisor/fingerprint.py`).
     """
 
     master_pid: int
@@ -75,7 +70,7 @@ class HandoffState:
 
 
 class Successor:
-    """The process, as the keeper sees it. `word`: what it has said of itself."""
+    """The master process's handle to a successor."""
 
     def __init__(
         self,
@@ -85,10 +80,7 @@ class Successor:
         ignored_signals: Sequence[int],
         blocked_signals: Sequence[int],
     ) -> None:
-        """`line`: our end. `environ`: that of the keeper at its start. `ignored`, `blocked`: signals, for the heir.
-
-        Raises OSError.
-        """
+        """Start the successor, or raise OSError. `environ` is the master process's initial environment."""
         self.link = link
         self.reply: SuccessorReady | UpgradeRejected | None = None
         self._started_at = time.monotonic()
@@ -102,69 +94,57 @@ class Successor:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, blocked_signals)
 
     def poll(self) -> SuccessorReady | UpgradeRejected | None:
-        """Whether it can take over; None: that is not known yet."""
+        """Return the successor's reply, or None while it is still starting."""
         self.reply = self.reply or self._receive_reply()
         return self.reply
 
     def _receive_reply(self) -> SuccessorReady | UpgradeRejected | None:
-        try:
-            packet = self.link.recv(MAX_PACKET_BYTES, socket.MSG_DONTWAIT)
-        except BlockingIOError:
-            late = time.monotonic() > self._started_at + READY_TIMEOUT_S
-            return UpgradeRejected(f"it was not ready after {READY_TIMEOUT_S:g} s") if late else None
-        except OSError:
-            packet = b""
-        said = FROM_SUPERVISOR.decode(packet) if packet else None
-        return (
-            said
-            if isinstance(said, SuccessorReady | UpgradeRejected)
-            else UpgradeRejected("it ended before it was ready: the log says why")
-        )
+        if (packet := receive_packet(self.link)) is None:
+            timed_out = time.monotonic() > self._started_at + READY_TIMEOUT_S
+            return (
+                UpgradeRejected(f"the new supervisor was not ready after {READY_TIMEOUT_S:g} s") if timed_out else None
+            )
+        if packet and isinstance(reply := FROM_SUPERVISOR.decode(packet), SuccessorReady | UpgradeRejected):
+            return reply
+        return UpgradeRejected("the new supervisor exited before it was ready; see the log")
 
     def activate(self) -> bool:
-        """Have it supervise. False: it is not ready, or has ended."""
-        with contextlib.suppress(OSError):
-            if isinstance(self.reply, SuccessorReady):
-                self.link.send(encode(ActivateSuccessor()))
-                return True
-        return False
+        """Make the successor the supervisor. Return False if it is not ready or has exited."""
+        return isinstance(self.reply, SuccessorReady) and try_send(self.link, ActivateSuccessor())
 
     def kill(self) -> None:
-        """It is not needed."""
         os.kill(self.pid, signal.SIGKILL)
         os.waitpid(self.pid, 0)
         self.link.close()
 
 
 def successor_environment(initial: Mapping[str, str]) -> dict[str, str]:
-    """That of this process, but for settings that it has exported: an heir would take them for those of the user."""
-    now = {name: value for name, value in os.environ.items() if name not in EXPORTED_ENV_VARS}
-    return now | {name: initial[name] for name in EXPORTED_ENV_VARS if name in initial}
+    """Return the current environment without our exported settings, which a successor would take for the user's."""
+    env = {name: value for name, value in os.environ.items() if name not in EXPORTED_ENV_VARS}
+    return env | {name: initial[name] for name in EXPORTED_ENV_VARS if name in initial}
 
 
 def _restore_cwd() -> UpgradeRejected | None:
-    """A working directory that was removed, if another one has its path: torch cannot be imported without any."""
+    """Reenter a working directory that was deleted and recreated, because torch cannot be imported without one."""
     try:
         os.getcwd()
     except FileNotFoundError:
         path = os.readlink("/proc/self/cwd").removesuffix(" (deleted)")
         try:
-            os.chdir(path)  # no other: paths in the settings may be relative
+            os.chdir(path)  # no other directory will do: paths in the settings may be relative
         except OSError as error:
-            return UpgradeRejected(
-                f"the daemon's working directory {path} was removed ({error.strerror}): make it again"
-            )
+            return UpgradeRejected(f"the daemon's working directory {path} was removed ({error.strerror}): recreate it")
     return None
 
 
 def _exec_successor(
     command: list[str], handoff: HandoffState, ignored_signals: Sequence[int], env: Mapping[str, str]
 ) -> None:
-    """In a fork. Signals stay blocked until it can follow them."""
+    """Exec the successor in a fork. Signals stay blocked until it has installed its handlers."""
     try:
         os.setpgid(0, 0)
-        if (unfit := _restore_cwd()) is not None:
-            os.write(handoff.link_fd, encode(unfit))
+        if (rejection := _restore_cwd()) is not None:
+            os.write(handoff.link_fd, encode(rejection))
             return
         for descriptor in handoff.fds:
             os.set_inheritable(descriptor, True)

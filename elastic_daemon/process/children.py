@@ -1,10 +1,4 @@
-"""The processes of a deployment, as the supervisor handles them: forked, given up, seen to end, reaped.
-
-Processor time of processes that have ended, or are about to.
-
-The kernel takes tens of milliseconds to give a rank's memory back. Where processors are short, that is time in which
-survivors would compute the tokens that clients wait for.
-"""
+"""Forks, kills and reaps ranks and the front end through the zygote, and reports their exits."""
 
 from __future__ import annotations
 
@@ -28,26 +22,28 @@ from elastic_daemon.process.startup import STACK_DUMP_DELAY_S
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire.zygote_messages import ChildInfo, ForkFrontend, ForkRank
 
+log = structlog.get_logger(__name__)
+
 MAX_NICENESS = 19
 
 
 def lower_priority(pid: int) -> None:
-    """Let a process of ours take only processor time that nobody else wants, or nearly so."""
+    """Give a dying process the lowest priority.
+
+    The kernel takes tens of milliseconds to free a rank's memory, and would take that CPU time from the survivors.
+    """
     with contextlib.suppress(OSError):
-        for thread in os.listdir(f"/proc/{pid}/task"):  # each has a niceness of its own, and any may be the last to end
+        for thread in os.listdir(f"/proc/{pid}/task"):  # niceness is per thread, and any may be the last to exit
             with contextlib.suppress(OSError):
                 os.setpriority(os.PRIO_PROCESS, int(thread), MAX_NICENESS)
 
 
-log = structlog.get_logger(__name__)
-
-
 class ChildProcesses:
-    """Ranks by identity, and the front end. Ends are told before anything is reaped: recovery waits for no books.
+    """The rank and front-end processes of one node. An exit is reported before reaping, so recovery does not wait.
 
-    `on_rank_exit(identity, ending)` is called once, when a rank ends or has begun to end (see `lifeline`), with how, as
-    far as that is known by then; `on_frontend_gone()` at the end of a front end, and `on_frontend_exit(status)` when it
-    is known how that came about.
+    `on_rank_exit(identity, exit_reason)` is called once, as soon as a rank starts to exit (see `lifeline.py`); the
+    reason may still be unknown. `on_frontend_gone()` is called when the front end exits. `on_rank_reaped` and
+    `on_frontend_exit` follow with the exit status.
     """
 
     def __init__(
@@ -70,35 +66,33 @@ class ChildProcesses:
         self._dying: set[Identity] = set()
         self._frontend: ChildProcess | None = None
         self.on_rank_reaped: Callable[[Identity, str], None] = lambda _identity, _status: None
-        """Called when it is known how a rank has ended."""
 
     @property
     def rank_pids(self) -> dict[Identity, tuple[int, ...]]:
-        """The process with the engine core comes first."""
+        """The pids of each rank, the engine core's first."""
         return {identity: (child.pid, *child.worker_pids) for identity, child in self._ranks.items()}
 
     def adopt(self, children: Iterable[ChildInfo], known: AbstractSet[Identity]) -> frozenset[Identity]:
-        """Take over what the zygote has forked for another supervisor. What has ended already is reaped without a word.
+        """Adopt the previous supervisor's children, and return the `known` ranks that are still alive.
 
-        Ranks that are not `known` were given up, and are killed. Returns the others.
+        Other ranks were abandoned and are killed. Children that have already exited are reaped without a callback.
         """
         for child in children:
             if read_exit_reason(child.pid) is not None:
                 self._tasks.spawn(self._reap(child.pid))
-                continue
-            if child.rank is None or child.incarnation is None:
-                self._frontend = ChildProcess(child.pid, lambda one: self._tasks.spawn(self._handle_frontend_exit(one)))
-                continue
-            identity = child.rank, child.incarnation
-            self._ranks[identity] = ChildProcess(child.pid, self._make_exit_callback(identity), child.worker_pids)
-            if identity not in known:
-                self.kill_rank(identity, dump_stacks=False)
+            elif child.rank is None or child.incarnation is None:
+                self._frontend = ChildProcess(child.pid, self._on_frontend_pidfd)
+            else:
+                identity = child.rank, child.incarnation
+                self._ranks[identity] = ChildProcess(child.pid, self._make_exit_callback(identity), child.worker_pids)
+                if identity not in known:
+                    self.kill_rank(identity, dump_stacks=False)
         return frozenset(known & self._ranks.keys())
 
     async def _reap(self, pid: int) -> None:
-        """One that is ending, once it has ended: the driver of a lost GPU may hold it for ever."""
+        """Reap a dying process only after it has exited: the driver of a lost GPU may hold it forever."""
         child = ChildProcess(pid, lambda _: None)
-        child.kill()  # it counts as gone, so that it must not go on
+        child.kill()  # it counts as gone, so it must not continue
         await child.exited.wait()
         with contextlib.suppress(ControlClosed):
             await self._zygote.reap(child)
@@ -110,8 +104,11 @@ class ChildProcesses:
     def _make_exit_callback(self, identity: Identity) -> Callable[[ChildProcess], None]:
         return lambda child: self._tasks.spawn(self._handle_rank_exit(identity, child))
 
+    def _on_frontend_pidfd(self, child: ChildProcess) -> None:
+        self._tasks.spawn(self._handle_frontend_exit(child))
+
     async def fork_rank(self, request: ForkRank) -> None:
-        """Raises ElasticError when the zygote cannot."""
+        """Fork a rank. Raise ElasticError if the zygote cannot."""
         identity = (request.rank, request.incarnation)
         child = await self._zygote.fork(request, self._make_exit_callback(identity))
         self._ranks[identity] = child
@@ -119,8 +116,7 @@ class ChildProcesses:
             child.kill()
 
     def kill_rank(self, identity: Identity, dump_stacks: bool) -> None:
-        """`doubtful`: ask for its stacks first."""
-        self._kill_requested.add(identity)  # its fork may still be under way
+        self._kill_requested.add(identity)  # the fork may still be in progress
         child = self._ranks.get(identity)
         if child is not None and not dump_stacks:
             child.kill()
@@ -128,23 +124,20 @@ class ChildProcesses:
             _dump_stacks_and_kill(child)
 
     def watch_lifeline(self, identity: Identity, lifeline: str) -> None:
-        """Be told of its end by what it holds there."""
         loop = asyncio.get_running_loop()
 
-        def tell() -> None:
-            with contextlib.suppress(RuntimeError):  # this process has ended its loop first
+        def on_death() -> None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(self._on_lifeline_released, identity)
 
         try:
-            watch_lifeline(Path(lifeline), tell)
-        except (OSError, RuntimeError) as error:  # the latter: no thread. Its pidfd tells of its end, a little later
+            watch_lifeline(Path(lifeline), on_death)
+        except (OSError, RuntimeError) as error:  # RuntimeError: no thread. The pidfd still reports the exit, later.
             log.warning("lifeline_missing", file=lifeline, error=str(error))
 
     async def fork_frontend(self, request: ForkFrontend) -> None:
-        """Raises ElasticError when the zygote cannot."""
-        self._frontend = await self._zygote.fork(
-            request, lambda child: self._tasks.spawn(self._handle_frontend_exit(child))
-        )
+        """Fork the front end. Raise ElasticError if the zygote cannot."""
+        self._frontend = await self._zygote.fork(request, self._on_frontend_pidfd)
 
     def kill_frontend(self) -> None:
         if self._frontend is not None:
@@ -159,7 +152,7 @@ class ChildProcesses:
             child.kill()
 
     async def wait_all(self, timeout_s: float) -> None:
-        """Until all have ended, or the time is over."""
+        """Wait until all children have exited, or return after `timeout_s`."""
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(asyncio.gather(*(child.exited.wait() for child in self._children)), timeout_s)
 
@@ -171,7 +164,7 @@ class ChildProcesses:
         if (child := self._ranks.get(identity)) is not None:
             self._dying.add(identity)
             self._on_rank_exit(identity, read_exit_reason(child.pid))
-            for pid in (child.pid, *child.worker_pids):  # whose followers end with it
+            for pid in (child.pid, *child.worker_pids):  # TP workers exit with their engine core
                 lower_priority(pid)
 
     async def _handle_rank_exit(self, identity: Identity, child: ChildProcess) -> None:
@@ -196,5 +189,5 @@ class ChildProcesses:
 
 
 def _dump_stacks_and_kill(child: ChildProcess) -> None:
-    child.signal(signal.SIGUSR1)  # for the log: what was it doing?
+    child.signal(signal.SIGUSR1)
     asyncio.get_running_loop().call_later(STACK_DUMP_DELAY_S, child.kill)

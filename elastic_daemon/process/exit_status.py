@@ -1,7 +1,4 @@
-"""How the zygote reaps its children. It forks nobody meanwhile, so that it must never wait long for one.
-
-How a process has ended, in words; also before anybody has reaped it.
-"""
+"""Exit reasons of processes, and reaping with a timeout."""
 
 from __future__ import annotations
 
@@ -13,54 +10,53 @@ from pathlib import Path
 
 import structlog
 
+log = structlog.get_logger(__name__)
+
 EXTERNAL_EXIT_REASONS = ("killed by SIGKILL", "killed by SIGTERM", "exited with 0", "already reaped")
-"""How a rank ends for which no request is to blame, in the words of the process that reaps it."""
+"""Exit reasons of a rank that no request can cause."""
 
 RDMA_PORT_DOWN = "a port for RDMA has gone down"
 
 HARDWARE_ERRORS = ("uncorrectable ECC error", "uncorrectable NVLink error", RDMA_PORT_DOWN)
-"""What is said of hardware alone, the first two by CUDA (cudaErrorECCUncorrectable, cudaErrorNvlinkUncorrectable)."""
+"""Errors that only hardware causes. The first two are cudaErrorECCUncorrectable and cudaErrorNvlinkUncorrectable."""
 
 PEER_GPU_ERROR = "Invalid access of peer GPU memory over nvlink or a hardware error"
-"""What CUDA says when another GPU, or the link to it, may be the one that is broken."""
+"""CUDA's error when the fault may be in another GPU or in the link to it."""
 
 PROBE_TIMEOUT_REASON = "killed by SIGALRM"
-"""How a rank ends whose device hangs when it is probed: nobody returns from such a call."""
+"""The exit reason of a rank whose device probe hung. Such a call never returns, so an alarm kills the rank."""
 
 _STOP_SIGNALS = (signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
 _STOPPED_STATES = ("T", "t")
 
 
 def may_be_caused_by_request(exit_reason: str) -> bool:
-    """`ending`: how a rank has ended, or the error for which it is to be killed."""
+    """Return whether a request could have caused a rank's exit reason or fatal error."""
     return exit_reason not in EXTERNAL_EXIT_REASONS and not any(
-        words in exit_reason for words in (*HARDWARE_ERRORS, PEER_GPU_ERROR)
+        error in exit_reason for error in (*HARDWARE_ERRORS, PEER_GPU_ERROR)
     )
 
 
 def describe_wait_status(status: int) -> str:
-    """`status`: as waitpid(2) gives it."""
     if os.WIFSIGNALED(status):
         return f"killed by {signal_name(os.WTERMSIG(status))}"
     return f"exited with {os.WEXITSTATUS(status)}"
 
 
 def read_exit_reason(pid: int) -> str | None:
-    """Of a process that is ending or has ended, and is not reaped; None: the system does not say.
+    """Return the exit reason of a dying or unreaped process, or None if it is alive or the reason is unknown.
 
-    It says so to its own user from the moment that nothing can save the process (proc_pid_stat(5), `exit_code`).
-    The same field has the signal that has stopped a process, or with which a debugger holds it: such a one lives.
+    The kernel shows `exit_code` (proc_pid_stat(5)) to the same user as soon as the exit is irreversible. For a stopped
+    or traced process, which is alive, that field holds the stop signal instead.
     """
     try:
         state, *_, code = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
         status = int(code)
     except (OSError, ValueError):
         return None
-    return (
-        describe_wait_status(status)
-        if status and status not in _STOP_SIGNALS and state not in _STOPPED_STATES
-        else None
-    )
+    if not status or status in _STOP_SIGNALS or state in _STOPPED_STATES:
+        return None
+    return describe_wait_status(status)
 
 
 def signal_name(number: int) -> str:
@@ -70,34 +66,33 @@ def signal_name(number: int) -> str:
         return f"signal {number}"
 
 
-log = structlog.get_logger(__name__)
-
 REAP_TIMEOUT_S = 5.0
-"""For processes to give their GPU's memory back, which the next rank there needs. The driver of a lost GPU may hold one
-for ever, SIGKILL or not. The figure is an estimate: nobody has measured how long a rank that fills a GPU takes."""
+"""How long to wait for a process to free its GPU memory, which the next rank needs. The driver of a lost GPU can hold a
+process forever, even after SIGKILL. The value is an estimate: it was not measured with a rank that fills a GPU."""
 
 REAP_POLL_INTERVAL_S = 0.002
 
 
 class Reaper:
+    """Reaps a zygote's children. The zygote cannot fork meanwhile, so a stuck child is left for later."""
+
     def __init__(self, timeout_s: float = REAP_TIMEOUT_S) -> None:
         self._timeout_s = timeout_s
         self._stuck: set[int] = set()
 
     def reap(self, pid: int, worker_pids: Collection[int] = ()) -> str:
-        """How the child `pid` has ended. Its followers are killed."""
+        """Reap `pid`, kill and reap its TP workers, and return its exit reason."""
         return self._reap_all((pid,), worker_pids)[pid]
 
     def kill_and_reap(self, pids: Collection[int]) -> None:
-        """Kill and reap children."""
         self._reap_all((), pids)
 
     def reap_stuck(self) -> None:
-        """Reap those that were stuck and have ended since."""
+        """Reap the stuck children that have exited by now."""
         self._stuck = {pid for pid in self._stuck if _try_reap(pid) is None}
 
     def _reap_all(self, exited: Collection[int], to_kill: Collection[int]) -> dict[int, str]:
-        for pid in to_kill:  # they cannot be others by now: nobody else reaps them
+        for pid in to_kill:  # only this process reaps them, so their pids cannot have been reused
             os.kill(pid, signal.SIGKILL)
         deadline = time.monotonic() + self._timeout_s
         return {pid: self._reap_before(deadline, pid) for pid in (*exited, *to_kill)}
@@ -113,9 +108,9 @@ class Reaper:
 
 
 def _try_reap(pid: int) -> str | None:
-    """None: it has not ended yet."""
+    """Reap `pid` and return its exit reason, or None if it is still running."""
     try:
-        found, status = os.waitpid(pid, os.WNOHANG)
+        reaped_pid, status = os.waitpid(pid, os.WNOHANG)
     except ChildProcessError:
         return "already reaped"
-    return describe_wait_status(status) if found else None
+    return describe_wait_status(status) if reaped_pid else None

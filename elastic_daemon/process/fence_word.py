@@ -1,8 +1,8 @@
-"""The newest fence, as one word of shared memory: a group is fenced by one store, before any of its ranks is told.
+"""The fence word: the latest fence epoch in shared memory, so that a single store fences all ranks at once.
 
-Messages reach ranks one after the other, and the first rank that is told breaks its connections. What its peers make of
-that differs: a socket fails, but NCCL lets an aborted kernel hand on what it has, and a peer could take that for the
-result of its collective. With the word no rank counts a step that ends after the first break: it was fenced before.
+Fence messages reach the ranks one by one, and the first recipient aborts its connections. An aborted NCCL kernel still
+forwards partial data, which a peer could mistake for the result of its collective. The word is written before any
+message is sent, so no rank accepts a step that finishes after the first abort.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from pathlib import Path
 
 
 class FenceWord:
-    """An epoch, 0 at first: all steps of epochs before it are void. The supervisor writes, ranks read.
+    """An epoch, initially 0, before which all steps are aborted. The supervisor writes it and ranks read it.
 
-    It is aligned and of eight bytes, so that a reader never sees half of it.
+    The word is an aligned 8-byte value, so reads are never torn.
     """
 
     def __init__(self, path: Path, *, writer: bool = False, inherited: bool = False) -> None:
-        """Map the word; a `writer` makes the file, unless it is `inherited`. Raises OSError."""
-        makes = writer and not inherited
-        flags = (os.O_RDWR if writer else os.O_RDONLY) | (os.O_CREAT | os.O_EXCL if makes else 0)
+        """Map the word, or raise OSError. A `writer` creates the file unless it is `inherited`."""
+        create = writer and not inherited
+        flags = (os.O_RDWR if writer else os.O_RDONLY) | (os.O_CREAT | os.O_EXCL if create else 0)
         fd = os.open(path, flags | os.O_CLOEXEC, 0o600)
         try:
-            if makes:
+            if create:
                 os.posix_fallocate(fd, 0, mmap.PAGESIZE)
             page = mmap.mmap(fd, mmap.PAGESIZE, access=mmap.ACCESS_WRITE if writer else mmap.ACCESS_READ)
         finally:
@@ -36,9 +36,9 @@ class FenceWord:
         return self._words[0]
 
     def fence(self, epoch: int) -> None:
-        """Void all epochs before this one. For good: an older fence that comes later changes nothing."""
+        """Invalidate all epochs before `epoch`. A late, older fence has no effect."""
         self._words[0] = max(self._words[0], epoch)
 
     def reset(self) -> None:
-        """For another daemon, which counts from 0. Whoever has read the word before has ended."""
+        """Reset the word for a new daemon, whose epochs start at 0. All earlier readers must have exited."""
         self._words[0] = 0

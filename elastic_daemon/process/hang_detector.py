@@ -1,7 +1,6 @@
-"""Whether a process that speaks with clients, or with other hosts, hangs. Pure.
+"""Hang detection for processes that serve clients or other nodes.
 
-It says something again and again, from the loop that serves all of them. A parser that never ends stops that loop, and
-nothing else would tell.
+Such a process sends heartbeats from its event loop. Nothing else would reveal a loop that is stuck, as in a parser.
 """
 
 from __future__ import annotations
@@ -9,25 +8,24 @@ from __future__ import annotations
 from watchdog.heartbeat.progress import ObserverClock
 
 HANG_TIMEOUT_S = 60.0
-"""Of one that has clients. Long, since its end cuts answers that would go on if it came back."""
+"""The timeout for a process with clients. It is long because a kill cuts off responses that might still resume."""
 
 HANG_POLL_INTERVAL_S = 1.0
-"""The most that counts of the time between two looks: who stood still itself has heard nobody."""
+"""At most this much time counts between two checks, because a stalled observer cannot receive heartbeats."""
 
 
 class HangDetector:
-    """Of one process."""
+    """Measures the time since one process's last heartbeat."""
 
     def __init__(self) -> None:
         self._clock = ObserverClock(HANG_POLL_INTERVAL_S)
         self.silent_s = 0.0
 
     def reset(self) -> None:
-        """It has said something."""
         self.silent_s = 0.0
 
     def check_hung(self, now: float, timeout_s: float) -> bool:
-        """To be asked at least every LOOK_S. True once for each `timeout_s`."""
+        """Return True once per `timeout_s` of silence. Call this at least every `HANG_POLL_INTERVAL_S`."""
         self.silent_s += self._clock.advance(now)
         hung = self.silent_s >= timeout_s
         if hung:

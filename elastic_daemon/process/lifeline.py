@@ -1,10 +1,8 @@
-"""Notice of a death before the kernel has taken the process down.
+"""Lifelines: robust mutexes in shared memory that reveal a process exit before the kernel has torn the process down.
 
-A pidfd speaks when all of a process is gone. Giving back hundreds of megabytes takes tens of milliseconds, a CUDA
-context 170 ms, and it computes nothing any more meanwhile. But a thread that ends lets go of its robust mutexes before
-that (Linux, `mm_release`). So a rank's main thread holds one in shared memory for life, and a thread here waits for it.
-
-Robust mutexes are POSIX; the numbers below are those of glibc and musl.
+A pidfd fires only after teardown, which takes tens of milliseconds for hundreds of megabytes, and 170 ms with a CUDA
+context. Linux releases a thread's robust mutexes before that (`mm_release`). So a rank's main thread holds one for
+life, and a watcher thread blocks on it. The constants below are those of glibc and musl.
 """
 
 from __future__ import annotations
@@ -26,13 +24,13 @@ log = structlog.get_logger(__name__)
 _PROCESS_SHARED = 1
 _ROBUST = 1
 _MUTEX_BYTES = 64
-"""Bytes for a mutex, or its attributes: 40 and 4 on x86-64, 48 and 8 on arm64."""
+"""Enough for a mutex or its attributes, which take 40 and 4 bytes on x86-64, and 48 and 8 on arm64."""
 
 _libc = ctypes.CDLL(None)
 
 
 def acquire_lifeline(path: Path) -> None:
-    """Until this process ends, by the calling thread, which has to be its main one. Makes the file. Raises OSError."""
+    """Create the lifeline at `path` and hold it until exit. Call this from the main thread. Raise OSError."""
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     try:
         os.posix_fallocate(fd, 0, mmap.PAGESIZE)
@@ -45,27 +43,25 @@ def acquire_lifeline(path: Path) -> None:
     _check("pthread_mutexattr_setrobust", _libc.pthread_mutexattr_setrobust(attributes, _ROBUST))
     _check("pthread_mutex_init", _libc.pthread_mutex_init(mutex, attributes))
     _check("pthread_mutex_lock", _libc.pthread_mutex_lock(mutex))
-    # For ever: the interpreter would unmap it at its end, and what is not mapped the kernel cannot let go of.
+    # Leak the mapping: the interpreter would unmap it at exit, and the kernel cannot release an unmapped mutex.
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(mutex))
 
 
 def watch_lifeline(path: Path, on_death: Callable[[], None]) -> None:
-    """Call `on_death`, in a thread of its own, when the process ends that holds `path`. Then removes the file.
+    """When the holder of `path` exits, remove the file and call `on_death` from a new thread.
 
-    It has to be held already. Raises OSError.
+    The lifeline must already be held. Raise OSError if it cannot be opened.
     """
     fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     try:
         mutex = _map_mutex(fd)
     finally:
         os.close(fd)
-    threading.Thread(
-        target=_wait_for_death, args=(mutex, path, on_death), name=f"follow {path.name}", daemon=True
-    ).start()
+    threading.Thread(target=_wait_for_death, args=(mutex, path, on_death), name=path.name, daemon=True).start()
 
 
 def _wait_for_death(mutex: ctypes.Array[ctypes.c_char], path: Path, on_death: Callable[[], None]) -> None:
-    code = _libc.pthread_mutex_lock(mutex)  # without the interpreter's lock
+    code = _libc.pthread_mutex_lock(mutex)  # releases the GIL
     try_unlink(path)
     if code == errno.EOWNERDEAD:
         on_death()
@@ -74,7 +70,7 @@ def _wait_for_death(mutex: ctypes.Array[ctypes.c_char], path: Path, on_death: Ca
 
 
 def _map_mutex(fd: int) -> ctypes.Array[ctypes.c_char]:
-    """The mapping lives as long as what is returned."""
+    """Map the mutex for as long as the returned array lives."""
     return (ctypes.c_char * _MUTEX_BYTES).from_buffer(mmap.mmap(fd, mmap.PAGESIZE))
 
 

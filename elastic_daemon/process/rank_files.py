@@ -1,4 +1,4 @@
-"""What the processes of a rank make in the runtime directory, and cannot remove when they are killed."""
+"""Removes the files that killed ranks leave in the runtime directory."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from watchdog.heartbeat.writer import page_path, temp_page_path
 
 
 def try_unlink(path: Path) -> None:
-    """If it can be removed. A directory that has turned read-only is not worth the end of whoever tidies up."""
+    """Remove a file if possible. A directory that became read-only must not crash the caller."""
     with contextlib.suppress(OSError):
         path.unlink()
 
 
 def remove_rank_files(request: ForkRank, pids: Sequence[int]) -> None:
-    """Once all these processes of the rank have ended, and before another rank can get one of their pids."""
+    """Remove a rank's files. Call this after its processes have exited and before another rank can reuse a pid."""
     scratch, page = Path(request.scratch_dir), page_path(Path(request.heartbeat_dir), request.incarnation)
     files = [page, scratch / f"lifeline-{request.incarnation}"]
-    for shard, pid in enumerate(pids, 1):  # without the first process, if that could not be forked
+    for shard, pid in enumerate(pids, 1):  # `pids` lacks the engine core if its fork failed
         files += (
             scratch / f"lifeline-{request.incarnation}-{shard}",
             scratch / f"torch-{pid}",
@@ -32,9 +32,9 @@ def remove_rank_files(request: ForkRank, pids: Sequence[int]) -> None:
 
 
 def remove_heartbeat_pages(runtime_dir: Path) -> None:
-    """All heartbeat pages, while no rank lives: the next daemon counts incarnations from the start."""
-    folder = runtime_dir / DIRECTORY_NAME
-    for page in folder.glob("rank-*.page"):
+    """Remove all heartbeat pages while no rank is running, because the next daemon reuses incarnation numbers."""
+    directory = runtime_dir / DIRECTORY_NAME
+    for page in directory.glob("rank-*.page"):
         try_unlink(page)
     with contextlib.suppress(OSError):
-        folder.rmdir()
+        directory.rmdir()

@@ -1,11 +1,4 @@
-"""The processors next to a GPU. From another socket each launch of a kernel and each copy crosses the link between the
-two.
-
-Only threads are bound. Linux takes memory from the node on which a thread runs, and from others when that one is full.
-A strict binding of memory would end a rank instead, whose copies of experts may be larger than its node.
-
-Limits of memory that this process is under beside the machine's: those of its container, or of its systemd unit.
-"""
+"""A node's resources: free memory under cgroup limits, file system space, and the CPUs local to a GPU."""
 
 from __future__ import annotations
 
@@ -28,14 +21,15 @@ CGROUP_ROOT = Path("/sys/fs/cgroup")
 PROC_CGROUP = Path("/proc/self/cgroup")
 PROC_MOUNTINFO = Path("/proc/self/mountinfo")
 NUMA_NODES_DIR = Path("/sys/devices/system/node")
+SYSFS = Path("/sys")
 
 RESERVE_FRACTION = 0.1
-"""Share of the memory, the machine's and the container's, and of a file system, that stays free: a copy of weights is a
-convenience, not worth a host that runs out of any. Where most experts have a single copy, all of them are asked for."""
+"""The fraction of memory and of a file system that stays free. Copies of weights are optional and must not exhaust a
+node, yet all experts are copied when most of them have a single replica."""
 
 
 class _CgroupFiles(NamedTuple):
-    """What a version of control groups calls them. `cached`: a pattern for the lines that count the page cache."""
+    """The file names of one cgroup version. `cached` matches the page cache counters in `memory.stat`."""
 
     limits: tuple[str, ...]
     used: str
@@ -44,7 +38,7 @@ class _CgroupFiles(NamedTuple):
 
 CGROUP_V1 = _CgroupFiles(("memory.limit_in_bytes",), "memory.usage_in_bytes", "total_(?:in)?active_file")
 CGROUP_V2 = _CgroupFiles(("memory.max", "memory.high"), "memory.current", "(?:in)?active_file")
-"""Above `memory.high` nobody is killed, but the kernel swaps and holds up whoever wants memory."""
+"""Above `memory.high` nothing is killed, but the kernel swaps and throttles allocations."""
 
 
 class Capacity(NamedTuple):
@@ -52,50 +46,49 @@ class Capacity(NamedTuple):
     total: int
 
     def require(self, size: int, resource: str) -> None:
-        """Raises OSError with ENOSPC if so many bytes would leave less than RESERVE free."""
+        """Raise OSError(ENOSPC) if allocating `size` bytes would leave less than `RESERVE_FRACTION` free."""
         if self.free - size < RESERVE_FRACTION * self.total:
             raise OSError(errno.ENOSPC, f"{self.free >> 20} of {self.total >> 20} MiB of the {resource} are free")
 
 
 def require_memory(size: int) -> None:
-    """As `Room.require`, of the machine and of each limit."""
-    machine, *limited = memory_capacities()
+    """Apply `Capacity.require` to the machine's memory and to each cgroup limit."""
+    machine, *cgroups = memory_capacities()
     machine.require(size, "memory")
-    for room in limited:
-        room.require(size, "memory of this container or unit")
+    for cgroup in cgroups:
+        cgroup.require(size, "memory of this container or unit")
 
 
 def memory_capacities() -> list[Capacity]:
-    """That of the machine comes first."""
+    """Return the capacity of the machine, followed by those of the cgroups."""
     memory = psutil.virtual_memory()
     return [exclude_cpuless_nodes(Capacity(memory.available, memory.total)), *cgroup_capacities()]
 
 
 def exclude_cpuless_nodes(machine: Capacity, nodes_dir: Path = NUMA_NODES_DIR) -> Capacity:
-    """Without the NUMA nodes that have no processors. On Grace these are the GPUs, and that of a lost rank would pass
-    for free memory of the host: the rank could not come back if copies went there."""
+    """Subtract NUMA nodes without CPUs. On Grace these are the GPUs: a lost rank's GPU would count as free host memory,
+    and copies stored there would keep the rank from restarting."""
     free, total = machine
     for node in nodes_dir.glob("node[0-9]*"):
         try:
-            said = "" if (node / "cpulist").read_text().strip() else (node / "meminfo").read_text()
+            meminfo = "" if (node / "cpulist").read_text().strip() else (node / "meminfo").read_text()
         except OSError:
             continue
-        sizes = {name: int(size) << 10 for name, size in re.findall(r"(\S+): +(\d+) kB", said)}
+        sizes = {name: int(size) << 10 for name, size in re.findall(r"(\S+): +(\d+) kB", meminfo)}
         free -= sum(sizes.get(name, 0) for name in ("MemFree", "Active(file)", "Inactive(file)"))
         total -= sizes.get("MemTotal", 0)
-    return (
-        Capacity(max(free, 0), total) if total > 0 else machine
-    )  # a container may show its own figure as the machine's
+    # In a container, `machine` may be the container's own, smaller figure.
+    return Capacity(max(free, 0), total) if total > 0 else machine
 
 
 def file_system_capacity(directory: Path) -> Capacity:
-    """As `df` counts its percentage: blocks that the file system keeps back are no part of it. Raises OSError."""
+    """Return the capacity without reserved blocks, as `df` computes its percentage. Raise OSError."""
     space = shutil.disk_usage(directory)
     return Capacity(space.free, space.used + space.free)
 
 
 def is_memory_backed(directory: Path) -> bool:
-    """Whether files in it have no disk behind them. Raises OSError."""
+    """Return whether `directory` is on tmpfs or ramfs. Raise OSError."""
     return _is_tmpfs_device(directory.stat().st_dev)
 
 
@@ -106,40 +99,40 @@ def _is_tmpfs_device(device: int) -> bool:
 
 
 def cgroup_capacities(cgroup_root: Path = CGROUP_ROOT, proc_cgroup: Path = PROC_CGROUP) -> Iterator[Capacity]:
-    """One for each group with a limit that this process is in.
+    """Yield the capacity of each enclosing cgroup that has a memory limit.
 
-    The page cache counts as free, as in the machine's own figure: else a checkpoint would fill a container. The kernel
-    calls it active as soon as two ranks have read it.
+    The page cache counts as free, as it does for the machine; otherwise a checkpoint would fill a container. This
+    includes active pages, because the kernel marks a page active once two ranks have read it.
     """
-    for folder, files in _iter_cgroups(cgroup_root, proc_cgroup):
+    for cgroup, files in _iter_cgroups(cgroup_root, proc_cgroup):
         try:
-            limits = [(folder / name).read_text().strip() for name in files.limits if (folder / name).exists()]
-            used = int((folder / files.used).read_text())
-            cached = re.findall(rf"^{files.cached} (\d+)$", (folder / "memory.stat").read_text(), re.MULTILINE)
-        except OSError:  # the root has no limit, and a container may show less than all
+            limits = [(cgroup / name).read_text().strip() for name in files.limits if (cgroup / name).exists()]
+            used = int((cgroup / files.used).read_text())
+            cached = re.findall(rf"^{files.cached} (\d+)$", (cgroup / "memory.stat").read_text(), re.MULTILINE)
+        except OSError:  # the root has no limit, and a container may hide some cgroups
             continue
         if numbers := [int(limit) for limit in limits if limit != "max"]:
             yield Capacity(min(numbers) - used + sum(map(int, cached)), min(numbers))
 
 
 def warn_if_oom_kills_cgroup(cgroup_root: Path = CGROUP_ROOT, proc_cgroup: Path = PROC_CGROUP) -> None:
-    """Kubernetes asks for it in each container, since 1.28."""
-    for folder, _ in _iter_cgroups(cgroup_root, proc_cgroup):
+    """Warn if `memory.oom.group` is set, as Kubernetes does for every container since 1.28."""
+    for cgroup, _ in _iter_cgroups(cgroup_root, proc_cgroup):
         try:
-            together = (folder / "memory.oom.group").read_text().strip() == "1"
-        except OSError:  # the root has none, nor has version 1
+            kills_group = (cgroup / "memory.oom.group").read_text().strip() == "1"
+        except OSError:  # absent in the root cgroup and in cgroup v1
             continue
-        if together:
+        if kills_group:
             log.warning(
                 "oom_kills_all",
-                reason=f"{folder}/memory.oom.group is 1: a rank killed for want of memory takes all processes along",
+                reason=f"{cgroup}/memory.oom.group is 1: an OOM kill of one rank kills all of the daemon's processes",
                 hint="set singleProcessOOMKill in the kubelet's configuration, or OOMPolicy=continue in a systemd unit",
             )
             return
 
 
 def _iter_cgroups(cgroup_root: Path, proc_cgroup: Path) -> Iterator[tuple[Path, _CgroupFiles]]:
-    """The group and those above it. A container may see its own as the root, whatever it is called outside."""
+    """Yield this process's cgroup and its ancestors, including the root, where a container may see its own cgroup."""
     try:
         lines = proc_cgroup.read_text().splitlines()
     except OSError:
@@ -159,35 +152,37 @@ def _iter_cgroups(cgroup_root: Path, proc_cgroup: Path) -> Iterator[tuple[Path, 
         yield root, files
 
 
-SYSFS = Path("/sys")
-
-
 def find_gpu_local_cpus(pci_address: str, allowed: Set[int], force: bool, sysfs: Path = SYSFS) -> set[int] | str:
-    """Those of `allowed` that are next to the PCI device of this address, or why a process stays as it is.
+    """Return the `allowed` CPUs on the GPU's NUMA node, or the reason not to bind.
 
-    Who has narrowed `allowed` down has a plan of his own, which holds unless they `insist`.
+    From another socket, every kernel launch and copy crosses the interconnect. An affinity that the operator has
+    already restricted is kept unless `force` is set.
     """
     try:
         node = int((sysfs / "bus/pci/devices" / pci_address / "numa_node").read_text())
         online = _read_cpu_list(sysfs / "devices/system/cpu/online")
-        near = _read_cpu_list(sysfs / f"devices/system/node/node{node}/cpulist") if node >= 0 else online
+        local = _read_cpu_list(sysfs / f"devices/system/node/node{node}/cpulist") if node >= 0 else online
     except (OSError, ValueError) as error:
-        return f"the kernel does not say where the GPU is: {error}"
-    if allowed <= near:
-        return "no processor is nearer than another"
+        return f"the GPU's NUMA node is unknown: {error}"
+    if allowed <= local:
+        return "all allowed CPUs are local to the GPU"
     if not force and not online <= allowed:
-        return "the daemon may use only some processors; --numa-bind chooses among these"
-    return (near & allowed) or f"the daemon may use no processor of node {node}"
+        return "the daemon's CPU affinity is already restricted; pass --numa-bind to bind within it"
+    return (local & allowed) or f"the daemon's CPU affinity has no CPU of NUMA node {node}"
 
 
 def _read_cpu_list(path: Path) -> set[int]:
-    """A file with ranges, such as 0-47,96-143."""
+    """Parse a file of ranges such as 0-47,96-143."""
     ranges = [part.split("-") for part in path.read_text().strip().split(",") if part]
-    return {number for ends in ranges for number in range(int(ends[0]), int(ends[-1]) + 1)}
+    return {cpu for bounds in ranges for cpu in range(int(bounds[0]), int(bounds[-1]) + 1)}
 
 
 def bind_threads(cpus: Set[int]) -> None:
-    """All of this process; those that they start inherit it. Raises OSError."""
+    """Bind all current and future threads of this process to `cpus`. Raise OSError.
+
+    Memory is not bound. Linux prefers the thread's NUMA node anyway, and a strict binding would kill a rank whose
+    expert copies exceed that node.
+    """
     for thread in os.listdir("/proc/self/task"):
-        with contextlib.suppress(ProcessLookupError):  # it has ended since
+        with contextlib.suppress(ProcessLookupError):  # the thread has exited
             os.sched_setaffinity(int(thread), cpus)

@@ -1,8 +1,8 @@
-"""The runtime directory: sockets and scratch files of one live daemon, for as long as it lives.
+"""The runtime directory, which holds a running daemon's sockets and scratch files, and its recovery after deletion.
 
-A directory can vanish underneath a daemon: somebody tidies up, or logs out and takes /run/user/UID along. So children
-reach it through a descriptor of ours (/proc/PID/fd/N), and not by its path; what was in it is held open. When it is
-gone, another one takes its place behind that descriptor, with links to what is held.
+A cleanup job, or a logout that removes /run/user/UID, can delete the directory. Children therefore reach it through a
+file descriptor of the master process (/proc/PID/fd/N), which also keeps its files open. After a deletion, a new
+directory is put behind that descriptor, with symlinks to the open files.
 """
 
 from __future__ import annotations
@@ -20,39 +20,37 @@ from elastic_daemon.process.runtime_files import SOCKET_NAMES, SUBDIR_PATTERNS, 
 from watchdog.system.runtime_dir import temp_dir_path
 
 MAX_SOCKET_PATH_BYTES = 107
-"""What Linux takes for the path of a Unix socket."""
+"""Linux's limit for the path of a Unix socket."""
 
 FENCE_FILE: Final = "scratch/fence"
 
 STORE_FILE: Final = "store"
-"""In the scratch folder: address and port of the rendezvous store, which the supervisor has on loopback."""
+"""The file in `scratch` with the loopback address and port of the supervisor's rendezvous store."""
 
 PINNED_FILES: Final = (*SOCKET_NAMES, FENCE_FILE, f"scratch/{STORE_FILE}", "nvml-simulator.state")
-"""What has to stay within reach of processes that start later."""
+"""Files that must stay reachable for processes that start later."""
 
 CHECK_INTERVAL_S: Final = 0.5
-"""Between two looks whether all is still there."""
 
 RECLAIM_INTERVAL_S: Final = 5.0
-"""Between two attempts to return to the path that was given."""
+"""The interval between attempts to move back to the configured path."""
 
 
 class RuntimePaths:
-    """What is where in the runtime directory.
-
-    `path`: where operators look. `trouble`: why they do not find this daemon there.
-    """
+    """The layout of the runtime directory."""
 
     path: Path
+    """The configured path, where operator commands look for the daemon."""
     error: str | None
+    """Why the daemon is not at `path`, if it is not."""
 
     @property
     def stable_path(self) -> Path:
-        """By which its processes reach it."""
+        """The path that the daemon's own processes use."""
         raise NotImplementedError
 
     def use_plain_path(self) -> None:
-        """Children cannot reach the descriptors of the first process: they are given the path as it is."""
+        """Make `stable_path` the real path, for systems where children cannot access the master's descriptors."""
         raise NotImplementedError
 
     @property
@@ -73,14 +71,14 @@ class RuntimePaths:
 
     @property
     def experts_dir(self) -> Path:
-        """Copies of experts that outlive the ranks, not the daemon."""
+        """The directory of expert copies, which outlive ranks but not the daemon."""
         return self.stable_path / "experts"
 
     def expert_copy_path(self, layer: int, expert: int) -> Path:
         return self.experts_dir / expert_copy_name(layer, expert)
 
     def list_expert_copies(self) -> frozenset[tuple[int, int]]:
-        """(layer, expert) of all copies that are there."""
+        """Return (layer, expert) of every stored copy."""
         with contextlib.suppress(OSError):
             names = (path.name.removesuffix(".expert").split("-") for path in self.experts_dir.glob("*-*.expert"))
             return frozenset((int(layer), int(expert)) for layer, expert in names)
@@ -88,12 +86,12 @@ class RuntimePaths:
 
     @property
     def zmq_addresses(self) -> dict[str, str]:
-        """Where ranks and front end meet."""
+        """The ZMQ addresses that connect the ranks and the front end."""
         return {f"{name}_address": f"ipc://{self.stable_path / name}.sock" for name in ("input", "output")}
 
 
 class InheritedRuntimeDir(RuntimePaths):
-    """That of a supervisor which is no fork of the first process."""
+    """The runtime directory as seen by a successor, which does not share the master process's memory."""
 
     def __init__(self, path: Path, stable_path: Path, error: str | None) -> None:
         self.path, self.error = path, error
@@ -108,33 +106,30 @@ class InheritedRuntimeDir(RuntimePaths):
 
 
 class RuntimeDir(RuntimePaths):
-    """Its paths are for children: they stay right whatever becomes of `path`, where operators look."""
+    """Owns the runtime directory, and keeps `stable_path` valid whatever happens to `path`."""
 
     def __init__(self, path: Path) -> None:
-        """Take the directory; all in it stays as it is until `furnish`.
-
-        Raises StartError when another live daemon has it, or it cannot be used.
-        """
+        """Lock the directory without clearing it. Raise StartError if another daemon holds it or it is unusable."""
         self.path = path
         self.error = None
         longest = len(os.fsencode(path)) + 1 + max(map(len, SOCKET_NAMES))
         if longest > MAX_SOCKET_PATH_BYTES:
             raise StartError(
-                f"runtime directory {path}: its path is {longest - MAX_SOCKET_PATH_BYTES} bytes too long for sockets; "
-                "give a shorter --runtime-dir"
+                f"runtime directory {path} is {longest - MAX_SOCKET_PATH_BYTES} bytes too long for Unix socket paths. "
+                "Pass a shorter --runtime-dir"
             )
         self._directory = LockedDirectory(path)
-        self._pid = os.getpid()  # forks give the same paths, which stay right when they end
+        self._pid = os.getpid()  # forks must return the master's paths, which stay valid after they exit
         self._stable_fd: int | None = os.dup(self._directory.fd)
         self.extra_pinned: Collection[str] = ()
-        """Names beside `PINNED_FILES`, for as long as they are here."""
+        """Further names to keep open, in addition to `PINNED_FILES`."""
         self._pinned_fds: dict[str, int] = {}
         self._previously_missing: set[str] = set()
         self._next_check_at = 0.0
-        os.register_at_fork(after_in_child=self._unpin_all)  # or files would take room for as long as a fork lives
+        os.register_at_fork(after_in_child=self._unpin_all)  # or deleted files would use space while a fork lives
 
     def initialize(self) -> FenceWord:
-        """Clear what a killed daemon left, and make what children need. Raises StartError."""
+        """Remove a killed daemon's leftovers and create the fence word. Raise StartError."""
         self._directory.initialize()
         try:
             return FenceWord(self.fence_word, writer=True)
@@ -151,37 +146,37 @@ class RuntimeDir(RuntimePaths):
         return self._directory.path if self._stable_fd is None else Path(f"/proc/{self._pid}/fd/{self._stable_fd}")
 
     def check(self, now: float | None = None) -> bool:
-        """Whether all had vanished, and has another place by now, as far as there is one.
+        """Restore deleted files, and return whether the whole directory was replaced.
 
-        `now`: of the control loop, which may call as often as it likes; None: look in any case.
+        Calls that pass `now` are rate-limited.
         """
         if now is not None and now < self._next_check_at:
             return False
         self._next_check_at = time.monotonic() + CHECK_INTERVAL_S
         moved = not self._directory.is_at_path or self._directory.path != self.path
         moved = moved and self._relocate()
-        with contextlib.suppress(OSError):  # the next look finds it
+        with contextlib.suppress(OSError):  # the next check retries
             self._directory.restore_lock()
             self._restore_files(immediately=moved)
         self.release_stale_sockets()
         return moved
 
     def release_stale_sockets(self) -> None:
-        """Where no further file can be made, let go of the sockets of processes that have ended.
+        """Close the pinned sockets of dead processes if the file system is out of inodes.
 
-        The next supervisor or front end removes these and binds its own. That takes no room, unless they are held.
+        The next supervisor or front end replaces these sockets, which frees their inodes only if they are not open.
         """
         with contextlib.suppress(OSError):
             space = os.fstatvfs(self._directory.fd)
-            if not space.f_files or space.f_favail >= len(SOCKET_NAMES):  # btrfs counts none
+            if not space.f_files or space.f_favail >= len(SOCKET_NAMES):  # btrfs reports no inode count
                 return
             for name in self._pinned_fds.keys() & SOCKET_NAMES:
-                is_link = os.path.islink(f"/proc/self/fd/{self._directory.fd}/{name}")  # it leads to our descriptor
+                is_link = os.path.islink(f"/proc/self/fd/{self._directory.fd}/{name}")  # it points to our descriptor
                 if not is_link and not is_listening(f"/proc/self/fd/{self._pinned_fds[name]}"):
                     os.close(self._pinned_fds.pop(name))
 
     def close(self) -> None:
-        """Remove what is ours, and nothing of whoever has the path by now."""
+        """Remove this daemon's files, but none of a daemon that has taken over the path."""
         self._directory.release()
         self._unpin_all()
         if self._stable_fd is not None:
@@ -192,9 +187,9 @@ class RuntimeDir(RuntimePaths):
             os.close(self._pinned_fds.popitem()[1])
 
     def _relocate(self) -> bool:
-        """Begin anew where operators look, or else in a place of our own. Whether there is a new place."""
+        """Recreate the directory at `path`, or else in a temporary directory. Return whether it has moved."""
         try:
-            claim, self.error = _lock_and_initialize(self.path), None
+            directory, self.error = _lock_and_initialize(self.path), None
         except StartError as error:
             if self._directory.is_at_path:
                 self._next_check_at = time.monotonic() + RECLAIM_INTERVAL_S
@@ -203,37 +198,37 @@ class RuntimeDir(RuntimePaths):
             if self._stable_fd is None:
                 return False
             try:
-                claim = _lock_and_initialize(temp_dir_path(f"elastic-daemon-{os.getuid()}-{os.getpid()}"))
-            except StartError as worse:
-                self.error = f"{error}; {worse}"
+                directory = _lock_and_initialize(temp_dir_path(f"elastic-daemon-{os.getuid()}-{os.getpid()}"))
+            except StartError as fallback_error:
+                self.error = f"{error}; {fallback_error}"
                 return False
-            self.error = f"{error}; this daemon is at --runtime-dir {claim.path} meanwhile"
-        before, self._directory = self._directory, claim
+            self.error = f"{error}; this daemon is at --runtime-dir {directory.path} meanwhile"
+        previous, self._directory = self._directory, directory
         if self._stable_fd is not None:
-            os.dup2(claim.fd, self._stable_fd, inheritable=False)
-        before.release()
+            os.dup2(directory.fd, self._stable_fd, inheritable=False)
+        previous.release()
         return True
 
     def _restore_files(self, *, immediately: bool) -> None:
-        """Hold open what is there, and link what is not any more.
+        """Pin the files that exist, and replace missing ones with symlinks to their pinned descriptors.
 
-        A front end that ends takes its sockets with it and the next one makes new ones: what is missing for a moment is
-        not lost, unless all is.
+        Sockets disappear briefly when the front end restarts, so a file must be missing in two consecutive checks,
+        unless `immediately` is set.
         """
-        for folder in SUBDIR_PATTERNS:
+        for subdir in SUBDIR_PATTERNS:
             with contextlib.suppress(FileExistsError):
-                os.mkdir(folder, 0o700, dir_fd=self._directory.fd)
+                os.mkdir(subdir, 0o700, dir_fd=self._directory.fd)
         missing: set[str] = set()
         for name in self._pinned_fds.keys() - {*PINNED_FILES, *self.extra_pinned}:
             os.close(self._pinned_fds.pop(name))
         for name in (*PINNED_FILES, *self.extra_pinned):
             try:
-                found = os.stat(name, dir_fd=self._directory.fd)
+                status = os.stat(name, dir_fd=self._directory.fd)
             except FileNotFoundError:
                 if name in self._pinned_fds:
                     missing.add(name)
                 continue
-            if name not in self._pinned_fds or not os.path.samestat(found, os.fstat(self._pinned_fds[name])):
+            if name not in self._pinned_fds or not os.path.samestat(status, os.fstat(self._pinned_fds[name])):
                 self._pin(name)
         for name in missing if immediately else missing & self._previously_missing:
             with contextlib.suppress(FileExistsError):
@@ -244,19 +239,19 @@ class RuntimeDir(RuntimePaths):
 
     def _pin(self, name: str) -> None:
         fd = os.open(name, os.O_PATH | os.O_CLOEXEC, dir_fd=self._directory.fd)
-        if (before := self._pinned_fds.pop(name, None)) is not None:
-            os.close(before)
+        if (previous := self._pinned_fds.pop(name, None)) is not None:
+            os.close(previous)
         self._pinned_fds[name] = fd
 
 
 def _lock_and_initialize(path: Path) -> LockedDirectory:
-    claim = LockedDirectory(path)
+    directory = LockedDirectory(path)
     try:
-        claim.initialize(timeout_s=0.0)
+        directory.initialize(timeout_s=0.0)
     except StartError:
-        claim.release()
+        directory.release()
         raise
-    return claim
+    return directory
 
 
 def expert_copy_name(layer: int, expert: int) -> str:
@@ -264,5 +259,5 @@ def expert_copy_name(layer: int, expert: int) -> str:
 
 
 def http_socket_path(path: Path) -> str:
-    """Where the control routes of the daemon that uses runtime directory `path` answer."""
+    """Return the socket that serves the control routes of the daemon with runtime directory `path`."""
     return str(path / "http.sock")

@@ -1,8 +1,6 @@
-"""The latest lines that processes have written, in memory that outlives them.
+"""A record and a log in shared memory that survive their writer, even if it is killed in the middle of a write.
 
-A record in memory that outlives the process that writes it.
-
-Memory that forks share, and programs that inherit its descriptor.
+Forks share them directly. Another program attaches by passing the inherited `fd` to the constructor.
 """
 
 from __future__ import annotations
@@ -13,76 +11,61 @@ from typing import Final
 
 from watchdog.system import linux
 
+MAX_RECORD_BYTES: Final = 4 << 20
+LOG_HALF_BYTES: Final = 1 << 20
+_HEADER_BYTES: Final = mmap.PAGESIZE
 
-def map_shared_memory(size: int, fd: int | None = None) -> tuple[int, mmap.mmap]:
-    """`size` bytes of it, and its descriptor. The kernel gives memory only for what is written.
 
-    `fd`: of what is there already.
-    """
+def _map_shared_memory(size: int, fd: int | None) -> tuple[int, mmap.mmap]:
+    """Map `fd`, or a new memfd. The kernel allocates only the pages that are written."""
     if fd is None:
         fd = linux.memfd_create("elastic-daemon")
         os.ftruncate(fd, size)
     return fd, mmap.mmap(fd, size)
 
 
-MAX_RECORD_BYTES: Final = 4 << 20
-"""For one record. The kernel gives memory only for what is written."""
-
-_RECORD_HEADER_BYTES: Final = mmap.PAGESIZE
-
-
 class SharedRecord:
-    """The last record that was written here as a whole, for this process, all its forks, and who inherits `fd`.
-
-    There are two places. A writer fills the one that does not count, and then says that it does: if it is killed before
-    that, the record before stays.
-    """
+    """A double-buffered record: the writer fills the inactive slot and then makes it the active one."""
 
     def __init__(self, fd: int | None = None) -> None:
-        """`fd`: of one that is there already."""
-        self.fd, self._memory = map_shared_memory(_RECORD_HEADER_BYTES + 2 * MAX_RECORD_BYTES, fd)
-        self._header = memoryview(self._memory)[:_RECORD_HEADER_BYTES].cast("Q")
-        """Which place counts (0: none yet, 1 or 2), then the lengths of both records."""
+        self.fd, self._memory = _map_shared_memory(_HEADER_BYTES + 2 * MAX_RECORD_BYTES, fd)
+        # The active slot (1 or 2; 0 before the first write), then the length of each slot's record.
+        self._header = memoryview(self._memory)[:_HEADER_BYTES].cast("Q")
 
     def write(self, record: bytes) -> None:
-        """Raises ValueError for one that is too large; the last one stays then."""
+        """Replace the record. If the new one is too large, raise ValueError and keep the old one."""
         if len(record) > MAX_RECORD_BYTES:
-            raise ValueError(f"a record of {len(record)} bytes, and there is room for {MAX_RECORD_BYTES}")
-        place = 2 if self._header[0] == 1 else 1
-        start = _slot_offset(place)
+            raise ValueError(f"a record of {len(record)} bytes exceeds the limit of {MAX_RECORD_BYTES}")
+        slot = 2 if self._header[0] == 1 else 1
+        start = _slot_offset(slot)
         self._memory[start : start + len(record)] = record
-        self._header[place] = len(record)
-        self._header[0] = place
+        self._header[slot] = len(record)
+        self._header[0] = slot
 
     def read(self) -> bytes | None:
-        """None: nothing has been written."""
-        place = self._header[0]
-        return self._memory[_slot_offset(place) : _slot_offset(place) + self._header[place]] if place else None
+        """Return the last complete record, or None if there is none."""
+        slot = self._header[0]
+        return self._memory[_slot_offset(slot) : _slot_offset(slot) + self._header[slot]] if slot else None
 
 
 def _slot_offset(slot: int) -> int:
-    return _RECORD_HEADER_BYTES + (slot - 1) * MAX_RECORD_BYTES
-
-
-LOG_HALF_BYTES: Final = 1 << 20
-"""At least as much of the latest lines is there. The kernel gives memory only for what is written."""
+    return _HEADER_BYTES + (slot - 1) * MAX_RECORD_BYTES
 
 
 class SharedLog:
-    """For this process, all its forks, and who inherits `fd`. One of them writes at a time.
+    """The most recent lines of a log, with one writer at a time.
 
-    There are two halves. When one is full, the other one is emptied and goes on. A line counts once its length is
-    added, so that one that a killed writer has begun is not there.
+    When the active half is full, the other half is cleared and becomes active, so about `LOG_HALF_BYTES` or more are
+    kept. A line becomes visible only once its length is added.
     """
 
     def __init__(self, fd: int | None = None) -> None:
-        """`fd`: of one that is there already."""
-        self.fd, self._memory = map_shared_memory(mmap.PAGESIZE + 2 * LOG_HALF_BYTES, fd)
-        self._header = memoryview(self._memory)[: mmap.PAGESIZE].cast("Q")
-        """Which half is written to, 0 or 1, then the bytes in each."""
+        self.fd, self._memory = _map_shared_memory(_HEADER_BYTES + 2 * LOG_HALF_BYTES, fd)
+        # The active half (0 or 1), then the bytes used in each half.
+        self._header = memoryview(self._memory)[:_HEADER_BYTES].cast("Q")
 
     def append(self, line: bytes) -> None:
-        """`line`: without a line break. One that is longer than a half is left out."""
+        """Append a line that has no line break. A line longer than a half is dropped."""
         entry = line + b"\n"
         if len(entry) > LOG_HALF_BYTES:
             return
@@ -96,7 +79,7 @@ class SharedLog:
         self._header[1 + half] += len(entry)
 
     def lines(self) -> list[bytes]:
-        """Oldest first."""
+        """Return the lines, oldest first."""
         newer = self._header[0]
         return [line for half in (1 - newer, newer) for line in self._read_half(half).splitlines()]
 
@@ -105,4 +88,4 @@ class SharedLog:
 
 
 def _half_offset(half: int) -> int:
-    return mmap.PAGESIZE + half * LOG_HALF_BYTES
+    return _HEADER_BYTES + half * LOG_HALF_BYTES

@@ -1,13 +1,7 @@
-"""SIGTERM for one rank ends it. SIGTERM for all processes of a job is a stop, in which ranks have requests to finish.
+"""Per-process setup: the title, crash handling, and the SIGTERM grace period of ranks.
 
-The zygote tells the two apart: it is among all processes, and notes the time in memory that it shares with its forks.
-Nobody ignores or blocks the signal, since compilers would inherit that. A handler ends with `exec`.
-
-What a process leaves behind when it crashes or is given up: its stacks in the log, and nothing that takes longer.
-
-Nobody hears of a death before the process has begun to end. Until then it looks like one that hangs, and clients wait.
-
-What the daemon's processes are called, in `ps` and in the lines that libraries log.
+A crashing process looks hung until it starts to exit, and clients wait meanwhile. So a crash logs the stacks and skips
+everything slower, such as core dumps and library signal handlers.
 """
 
 from __future__ import annotations
@@ -27,7 +21,7 @@ from typing import Final
 
 
 def reserve_title_space() -> None:
-    """For titles of this process and its forks. setproctitle finds it only before the environment has changed."""
+    """Reserve space for the title of this process and its forks. Call this before the environment is modified."""
     with contextlib.suppress(ImportError):
         import setproctitle
 
@@ -35,7 +29,7 @@ def reserve_title_space() -> None:
 
 
 def set_process_title(title: str) -> None:
-    """Name this process. setproctitle comes with vLLM, which may be missing."""
+    """Set the name shown by `ps` and in library logs. setproctitle comes with vLLM, which may be missing."""
     current_process().name = title
     with contextlib.suppress(ImportError):
         import setproctitle
@@ -44,20 +38,20 @@ def set_process_title(title: str) -> None:
 
 
 STACK_DUMP_DELAY_S = 0.05
-"""From the request for the stacks of a process to its SIGKILL."""
+"""The time between requesting a process's stacks and killing it."""
 
 CRASH_SIGNALS = (signal.SIGSEGV, signal.SIGABRT, signal.SIGBUS, signal.SIGILL, signal.SIGFPE)
 
 NO_CORE_LIMIT = 1
-"""As a limit, in bytes. With 0 Linux still hands the core to a program that collects them (fs/coredump.c)."""
+"""The core size limit that disables dumps. With 0, Linux still pipes the core to a collector (fs/coredump.c)."""
 
 
 def enable_stack_dumps() -> None:
-    """At SIGUSR1, and in a crash. Also where a library has taken the signals since the last call.
+    """Dump all stacks on SIGUSR1 and on a crash, replacing any handlers that libraries have installed.
 
-    The handlers of libraries are dropped: that of TVM, which xgrammar and FlashInfer bring, reads symbols for seconds.
+    TVM's handler, which comes with xgrammar and FlashInfer, spends seconds reading symbols.
     """
-    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # or one that comes between the next two lines would end it
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # or a signal between the next two lines would kill the process
     faulthandler.unregister(signal.SIGUSR1)
     faulthandler.register(signal.SIGUSR1)
     faulthandler.disable()
@@ -67,22 +61,27 @@ def enable_stack_dumps() -> None:
 
 
 def disable_core_dumps() -> None:
-    """Nor do children. Containers have no limit by default; one of some size is somebody's wish, and stays."""
-    limit, most = resource.getrlimit(resource.RLIMIT_CORE)
-    if most and limit in (0, resource.RLIM_INFINITY):
-        resource.setrlimit(resource.RLIMIT_CORE, (NO_CORE_LIMIT, most))
+    """Disable core dumps, also for children. Containers default to unlimited; an explicit size limit is kept."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_CORE)
+    if hard and soft in (0, resource.RLIM_INFINITY):
+        resource.setrlimit(resource.RLIMIT_CORE, (NO_CORE_LIMIT, hard))
 
 
 JOB_SIGNAL_WAIT_S: Final = 0.5
-"""So much later than a rank the zygote may get its signal. The rank serves meanwhile."""
+"""How much later than a rank the zygote may receive its SIGTERM. The rank keeps serving meanwhile."""
 
 JOB_SIGNAL_LOOKBACK_S: Final = 10.0
-"""And so much earlier: a rank may be slow to look, since that takes the GIL."""
+"""How much earlier the zygote may receive it. A rank can be slow to notice its own, because that needs the GIL."""
 
 
 class SigtermGrace:
+    """Lets ranks finish their requests when a whole job receives SIGTERM. A SIGTERM for one rank still kills it.
+
+    A job-wide signal also reaches the zygote, which creates this object, survives, and records the time in shared
+    memory. The signal is handled and not ignored or blocked, because compilers would inherit that across `exec`.
+    """
+
     def __init__(self) -> None:
-        """In the zygote, which outlives SIGTERM from now on."""
         self._zygote_signaled_at = memoryview(mmap.mmap(-1, mmap.PAGESIZE)).cast("d")
         self._zygote_signaled_at[0] = -math.inf
         signal.signal(signal.SIGTERM, self._on_zygote_sigterm)
@@ -92,16 +91,16 @@ class SigtermGrace:
         self._zygote_signaled_at[0] = time.monotonic()
 
     def install_in_rank(self) -> None:
-        """In a process of a rank. A thread decides, since the main one may wait in a collective, or hang."""
+        """Handle SIGTERM in a thread, because the rank's main thread may be in a collective or hung."""
         try:
-            signals, wakes = os.pipe()
-            threading.Thread(target=self._watch_signals, args=(signals,), name="reprieve", daemon=True).start()
-        except (OSError, RuntimeError):  # no descriptor, or no thread: any SIGTERM ends it
+            read_fd, write_fd = os.pipe()
+            threading.Thread(target=self._watch_signals, args=(read_fd,), name="sigterm-grace", daemon=True).start()
+        except (OSError, RuntimeError):  # out of descriptors or threads: any SIGTERM kills the rank
             return
-        os.set_blocking(wakes, False)
-        signal.set_wakeup_fd(wakes, warn_on_full_buffer=False)
+        os.set_blocking(write_fd, False)
+        signal.set_wakeup_fd(write_fd, warn_on_full_buffer=False)
         signal.signal(signal.SIGTERM, lambda *_: None)
-        signal.siginterrupt(signal.SIGTERM, False)  # not every library tries a call again
+        signal.siginterrupt(signal.SIGTERM, False)  # not every library retries after EINTR
 
     def _watch_signals(self, signal_fd: int) -> None:
         while numbers := os.read(signal_fd, 64):
@@ -110,10 +109,10 @@ class SigtermGrace:
                 time.sleep(JOB_SIGNAL_WAIT_S)
                 if self._zygote_signaled_at[0] < since:
                     ctypes.CDLL(None).signal(signal.SIGTERM, None)  # SIG_DFL: Python lets only the main thread set it
-                    signal.raise_signal(signal.SIGTERM)  # so that no request is blamed for its end
+                    signal.raise_signal(signal.SIGTERM)  # no request is blamed for this exit reason
 
 
 def _reset_sigterm() -> None:
-    """A signal for a fork is none for its parent."""
+    """Keep a fork's SIGTERM from being attributed to its parent."""
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)

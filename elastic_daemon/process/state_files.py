@@ -1,11 +1,7 @@
-"""The number of ranks that an operator has asked for, over restarts of the daemon.
+"""JSON state files that survive a daemon restart: barred GPUs, and the number of ranks that an operator requested.
 
-GPUs on which ranks kept failing to start, over restarts of the daemon: only an operator forgives them.
-
-Small JSON files in the state directory: what must outlive a restart of the daemon.
-
-One is replaced as a whole: whoever reads it after a crash finds the old or the new one. One that cannot be read is put
-aside, with a line in the log: forgetting is better than not serving.
+Files are replaced atomically. A corrupt file is logged and moved aside, because losing state is better than not
+serving.
 """
 
 from __future__ import annotations
@@ -31,15 +27,20 @@ T = TypeVar("T")
 log = structlog.get_logger(__name__)
 
 STATE_VERSION = 1
+BARRED_FILE_NAME = "barred-gpus.json"
+TARGET_FILE_NAME = "target.json"
 
 
 def load_state(path: Path, log_prefix: str, parse: Callable[[Mapping[str, Any]], T]) -> T | None:
-    """None: there is none, or none that can be read. `what`: its name in the log.
+    """Return the parsed file, or None if it is missing, unreadable or corrupt.
 
-    `parse` may raise ValueError, KeyError, TypeError and AttributeError.
+    `parse` rejects the content by raising ValueError, KeyError, TypeError or AttributeError.
     """
     try:
-        return parse(_parse_versioned(path.read_bytes()))
+        body = json.loads(path.read_bytes())
+        if body["version"] != STATE_VERSION:
+            raise ValueError(f"version {body['version']!r} instead of {STATE_VERSION}")
+        return parse(body)
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -51,39 +52,24 @@ def load_state(path: Path, log_prefix: str, parse: Callable[[Mapping[str, Any]],
 
 
 def save_state(path: Path, **fields: Any) -> None:
-    """On disk when this returns. Raises OSError."""
+    """Write a state file durably. Raise OSError."""
     path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_atomically(path, json.dumps({"version": STATE_VERSION, **fields, "at": time.time()}).encode())
 
 
-def _parse_versioned(text: bytes) -> Mapping[str, Any]:
-    body = json.loads(text)
-    if body["version"] != STATE_VERSION:
-        raise ValueError(f"version {body['version']!r} instead of {STATE_VERSION}")
-    return body
-
-
-BARRED_FILE_NAME = "barred-gpus.json"
-
-
 def load_barred(settings: Settings) -> dict[str, str]:
-    """UUID -> why, as it was stored last; empty where nothing readable was."""
+    """Return the reason for each barred GPU, by UUID."""
     return load_state(barred_path(settings), "barred_gpus", _parse_barred) or {}
 
 
 def save_barred(settings: Settings, barred: Mapping[str, str], previous: Mapping[str, str] | None = None) -> None:
-    """On disk when this returns. Raises OSError.
-
-    `before`: only what differs from that is changed, for other daemons may share the file.
-    """
+    """Store the barred GPUs. With `previous`, apply only the changes, because other daemons may share the file."""
     path = barred_path(settings)
-    if (
-        previous is not None
-        and os.path.isfile(path)
-        and (there := load_state(path, "barred_gpus", _parse_barred)) is not None
-    ):
-        kept = {gpu: why for gpu, why in there.items() if gpu in barred or gpu not in previous}
-        barred = kept | {gpu: why for gpu, why in barred.items() if previous.get(gpu) != why}
+    if previous is not None and os.path.isfile(path):
+        stored = load_state(path, "barred_gpus", _parse_barred)
+        if stored is not None:
+            kept = {gpu: reason for gpu, reason in stored.items() if gpu in barred or gpu not in previous}
+            barred = kept | {gpu: reason for gpu, reason in barred.items() if previous.get(gpu) != reason}
     save_state(path, barred=dict(barred))
 
 
@@ -94,16 +80,13 @@ def barred_path(settings: Settings) -> Path:
 def _parse_barred(body: Mapping[str, Any]) -> dict[str, str]:
     barred = body["barred"]
     if not all(isinstance(text, str) and text for pair in barred.items() for text in pair):
-        raise ValueError("GPUs and reasons are texts")
+        raise ValueError("GPU UUIDs and reasons must be non-empty strings")
     return dict(barred)
-
-
-TARGET_FILE_NAME = "target.json"
 
 
 @dataclass(frozen=True)
 class StartTarget:
-    """How many ranks to start with; `event` and `fields` say why where an operator's order plays a part in it."""
+    """The number of ranks to start with, and the event that explains it if a stored target was involved."""
 
     target: int
     event: str | None
@@ -111,8 +94,7 @@ class StartTarget:
 
 
 def load_target(settings: Settings) -> int | None:
-    """What was stored last. None: nothing, or nothing readable or of this deployment, or `--reset-target` has just
-    discarded it."""
+    """Return this deployment's stored target, if any. `--reset-target` deletes it instead."""
     path = target_path(settings)
     if settings.reset_target:
         try_unlink(path)
@@ -121,7 +103,6 @@ def load_target(settings: Settings) -> int | None:
 
 
 def save_target(settings: Settings, target: int) -> None:
-    """On disk when this returns. Raises OSError."""
     save_state(target_path(settings), target=target, host=socket.gethostname(), command=_deployment_key(settings))
 
 
@@ -130,14 +111,14 @@ def target_path(settings: Settings) -> Path:
 
 
 def choose_start_target(settings: Settings, stored: int | None, min_ranks: int, max_ranks: int) -> StartTarget:
-    """A stored target beats `--data-parallel-size`, unless it cannot be served any more."""
-    asked = settings.data_parallel_size
+    """Prefer the stored target to `--data-parallel-size`, unless it is out of range."""
+    configured = settings.data_parallel_size
     if stored is None:
-        return StartTarget(asked, "target_reset" if settings.reset_target else None, {"target": asked})
-    fields = {"stored": stored, "data_parallel_size": asked}
+        return StartTarget(configured, "target_reset" if settings.reset_target else None, {"target": configured})
+    fields = {"stored": stored, "data_parallel_size": configured}
     if not min_ranks <= stored <= max_ranks:
-        reason = f"it is not within {min_ranks} and {max_ranks}"
-        return StartTarget(asked, "target_ignored", {"target": asked, **fields, "reason": reason})
+        reason = f"the stored target is not between {min_ranks} and {max_ranks}"
+        return StartTarget(configured, "target_ignored", {"target": configured, **fields, "reason": reason})
     return StartTarget(stored, "target_restored", {"target": stored, **fields})
 
 
@@ -148,10 +129,10 @@ def _deployment_key(settings: Settings) -> list[object]:
 def _parse_target(body: Mapping[str, Any], settings: Settings) -> int | None:
     target = body["target"]
     if type(target) is not int or target < 1:
-        raise ValueError(f"target {target!r} is no number of ranks")
-    # All jobs of a cluster may have one home. The name of the host alone does not tell: a container gets a new one.
-    here, command = socket.gethostname(), _deployment_key(settings)
-    if settings.state_dir is None and body.get("host", here) != here and body.get("command", command) != command:
+        raise ValueError(f"target {target!r} is not a positive integer")
+    # A cluster's jobs may share a home directory. The hostname alone is not enough: each container gets a new one.
+    host, command = socket.gethostname(), _deployment_key(settings)
+    if settings.state_dir is None and body.get("host", host) != host and body.get("command", command) != command:
         log.info("target_of_another_deployment", host=body["host"], stored=target)
         return None
     return target
