@@ -1,1 +1,1 @@
-"""Pure: the state machine that decides, its parts, its books, and the views of its state that others show."""
+"""The pure state machine that makes all recovery and scaling decisions; start reading at `controller.py`."""

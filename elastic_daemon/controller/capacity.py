@@ -1,77 +1,74 @@
-"""Which ranks are wanted, and on which GPU each is started, again and again if need be. Pure.
-
-When a rank that was lost is started again. Pure.
-"""
+"""The set of wanted ranks, and when and where each of them is started or restarted."""
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import ALIVE_STATES, RankRecord, RankState
-from elastic_daemon.controller.policy import Policy
+from elastic_daemon.controller.policy import Policy, count_in_window
 from elastic_daemon.controller.shutdown import Shutdown
 from elastic_daemon.controller.state import ControllerState, Phase
 
+NO_USABLE_GPU = "no usable GPU"
 
+
+@dataclass
+class _StartFailures:
+    """A rank's consecutive failed starts since it last served."""
+
+    count: int = 0
+    device_errors: int = 0
+    last_error: str | None = None
+    retried_elsewhere: bool = False
+
+
+@dataclass
 class RestartBackoff:
-    """Losses and failed starts of each rank.
+    """Tracks each rank's losses and failed starts, and computes its restart time.
 
-    A rank that served and was lost may always come back, later and later if that happens often. So may one whose new
-    process fails before it serves, for want of files, memory or whatever else will be there again. Only errors of its
-    device are counted against it: after a few of them in a row it is not started there any more.
+    Lost ranks are restarted indefinitely, with a growing backoff, because missing files or memory may come back. Only
+    device errors during startup rule out a GPU, after `max_start_attempts` of them.
 
-    A *crash* is such an error in a rank that serves. A request or a bug would cause it on each GPU in turn, so it bars
-    none. But a bad GPU may get through every start, so to serve again does not make up for it.
+    A *crash* is a device error in a serving rank. It bars no GPU, because a bad request or a bug would cause it on
+    every GPU in turn. But a bad GPU may pass every start, so serving again does not reset the crash count.
     """
 
-    def __init__(self, policy: Policy) -> None:
-        self._policy = policy
-        self._failures: Counter[int] = Counter()  # in a row, before it served
-        self._device_failures: Counter[int] = Counter()  # of these
-        self._last_errors: dict[int, str] = {}  # of these
-        self._retried_elsewhere: set[int] = set()  # get as many attempts again, on another GPU
-        self._losses: dict[int, deque[float]] = {}
-        self._crashes: dict[int, list[float]] = {}
-
-    def set_policy(self, policy: Policy) -> None:
-        self._policy = policy
+    policy: Policy
+    _failures: dict[int, _StartFailures] = field(default_factory=lambda: defaultdict(_StartFailures))
+    _loss_times: dict[int, list[float]] = field(default_factory=dict)
+    _crash_times: dict[int, list[float]] = field(default_factory=dict)
 
     def on_served(self, rank: int) -> None:
-        """It is a member that steps: its failures before are forgiven."""
-        self._failures[rank] = self._device_failures[rank] = 0
-        self._last_errors.pop(rank, None)
-        self._retried_elsewhere.discard(rank)
+        self._failures.pop(rank, None)
 
     def reset(self, rank: int) -> None:
-        """An operator wants it back, or it is to be tried elsewhere."""
-        self.on_served(rank)
-        self._losses.pop(rank, None)
-        self._crashes.pop(rank, None)
-
-    def record_crash(self, rank: int, now: float) -> int:
-        """Returns how many it has had of late, with this one."""
-        earlier = [at for at in self._crashes.get(rank, ()) if at >= now - self._policy.crash_window_s]
-        self._crashes[rank] = [*earlier, now]
-        return len(earlier) + 1
+        for history in (self._failures, self._loss_times, self._crash_times):
+            history.pop(rank, None)
 
     def last_error(self, rank: int) -> str | None:
-        """Why its last start came to nothing; None: it did not."""
-        return self._last_errors.get(rank)
+        """Return the error of the rank's last start, if that failed."""
+        return self._failures[rank].last_error
 
     def describe(self, rank: int) -> str:
-        return f"did not start in {self._failures[rank]} attempts, the last: {self.last_error(rank)}"
+        return f"failed to start in {self._failures[rank].count} attempts, last error: {self.last_error(rank)}"
 
     def has_exhausted_attempts(self, rank: int) -> bool:
-        """Whether nobody should wait for it any more, though it is tried on."""
-        return self._failures[rank] >= self._policy.max_start_attempts * (2 if rank in self._retried_elsewhere else 1)
+        """Return True if nothing should wait for the rank any longer. It is still restarted."""
+        failures = self._failures[rank]
+        return failures.count >= self.policy.max_start_attempts * (2 if failures.retried_elsewhere else 1)
 
     def allow_retry_elsewhere(self, rank: int) -> None:
-        """It is waited for on one more GPU, and on no third one: failures that follow it are not those of a GPU."""
-        self._retried_elsewhere.add(rank)
+        """Grant one more round of attempts on another GPU. If that fails too, the GPU is not the cause."""
+        self._failures[rank].retried_elsewhere = True
+
+    def record_crash(self, rank: int, now: float) -> int:
+        """Record a crash, and return the rank's number of recent crashes."""
+        return count_in_window(self._crash_times.setdefault(rank, []), now, self.policy.crash_window_s)
 
     def record_loss(
         self,
@@ -83,94 +80,81 @@ class RestartBackoff:
         device_error: bool = False,
         in_regroup: bool = False,
     ) -> float | None:
-        """When to start it again; None: not on this device."""
-        losses = self._losses.setdefault(rank, deque())
-        losses.append(now)
-        while losses[0] < now - self._policy.restart_window_s:
-            losses.popleft()
-        pause_s = self._policy.backoff(len(losses))
+        """Record a loss, and return the restart time, or None if the rank must not restart on this device."""
+        policy = self.policy
+        delay_s = policy.backoff(count_in_window(self._loss_times.setdefault(rank, []), now, policy.restart_window_s))
         if had_served:
-            return now + pause_s
-        self._failures[rank] += 1
-        self._last_errors[rank] = reason
-        self._device_failures[rank] += device_error
-        if device_error and self._device_failures[rank] >= self._policy.max_start_attempts:
+            return now + delay_s
+        failures = self._failures[rank]
+        failures.count += 1
+        failures.last_error = reason
+        failures.device_errors += device_error
+        if device_error and failures.device_errors >= policy.max_start_attempts:
             return None
-        return now + max(pause_s, self._policy.start_backoff(self._failures[rank], in_regroup=in_regroup))
-
-
-NO_USABLE_GPU = "no usable GPU"
+        return now + max(delay_s, policy.start_backoff(failures.count, in_regroup=in_regroup))
 
 
 class CapacityManager:
+    """Starts the wanted ranks on usable GPUs, and restarts them when they are lost."""
+
     def __init__(self, core: ControllerState, shutdown: Shutdown, gpus: GpuPool) -> None:
         self._core = core
         self._shutdown = shutdown
-        self._weights_loaded: set[p.Identity] = set()  # starting, and have read their weights
+        self._weights_loaded: set[p.Identity] = set()  # starting ranks that have read their weights
+        self._blamed_gpu: dict[int, str] = {}  # by rank: the GPU of the shard that failed last, if known
         self.gpus = gpus
-        self._blamed_gpu: dict[int, str] = {}  # by rank: the GPU that its last failure was about, where that is known
         self.restart_backoff = RestartBackoff(core.policy)
-        self.wanted = set(range(core.policy.target))  # to serve; as many as the target
-        self.start_requested: set[int] = set()  # to be started although nothing is restored by itself
-        self.left_out: dict[int, str] = {}  # not to be started until an operator releases them, and why
-        self.waiting_for_gpu: set[int] = set()  # cannot be started for want of one
-        self.automation_enabled = True  # whether verdicts are acted on and ranks restored
-        self.last_start_s = 0.0  # what the last start of a rank took
+        self.wanted = set(range(core.policy.target))  # the ranks that should serve
+        self.start_requested: set[int] = set()  # ranks to start even if automatic restarts are off
+        self.left_out: dict[int, str] = {}  # ranks that stay down until an operator releases them, with the reasons
+        self.waiting_for_gpu: set[int] = set()
+        self.automation_enabled = True  # verdicts are enforced, and lost ranks are restarted
+        self.last_start_s = 0.0  # the duration of the last rank start
 
     @property
     def may_restore(self) -> bool:
         return self._core.policy.restore and self.automation_enabled and not self._shutdown.is_requested
 
     def start_missing_ranks(self) -> None:
-        """Start every wanted rank that may be started now."""
+        """Start every wanted rank that is allowed to start now."""
         core = self._core
-        alive = {row.rank for row in core.ranks.in_states(*ALIVE_STATES)}
-        for rank in sorted(self.wanted - alive):
-            if self._is_startable(rank):
+        for rank in sorted(self.wanted - core.ranks.ids_in(*ALIVE_STATES)):
+            if self._should_restart(rank) and not self._in_backoff(rank):
                 self._start_rank(rank)
-        if (
-            self.waiting_for_gpu
-            and (at := self.gpus.next_usable_at(core.now, allow_barred=self._below_min_ranks)) is not None
-        ):
-            core.deadlines.arm(Deadline.GPU_PROBATION, at)
-        else:
+        at = self.gpus.next_usable_at(core.now, allow_barred=self._below_min_ranks) if self.waiting_for_gpu else None
+        if at is None:
             core.deadlines.disarm(Deadline.GPU_PROBATION)
+        else:
+            core.deadlines.arm(Deadline.GPU_PROBATION, at)
 
     def on_backoff_expired(self, ranks: Iterable[int]) -> None:
-        """They pause once more while the others recover without them. A start takes the disk, the processors and the
-        driver, with which these load experts and connect, and clients wait for that."""
+        """Delay restarts during a recovery, since they would compete with it for the disk, CPUs and driver."""
         core = self._core
-        if core.phase in (Phase.FENCING, Phase.REGROUPING) and core.can_hold_experts(len(core.ranks.members)):
+        if core.phase in (Phase.FENCING, Phase.REGROUPING) and core.has_enough_members:
             for rank in ranks:
-                core.deadlines.arm(Deadline.RANK_RESTART, core.now + core.policy.restart_backoff_s, rank)
+                core.arm(Deadline.RANK_RESTART, core.policy.restart_backoff_s, rank)
 
-    def _is_startable(self, rank: int) -> bool:
-        if rank in self.left_out or rank in self._core.deadlines.by_rank(Deadline.RANK_RESTART):
-            return False
-        return self._should_restart(rank)
+    def _in_backoff(self, rank: int) -> bool:
+        return self._core.deadlines.get(Deadline.RANK_RESTART, rank) is not None
 
     def _should_restart(self, rank: int) -> bool:
-        return self._core.phase is Phase.STARTING or self.may_restore or rank in self.start_requested
+        is_allowed = self._core.phase is Phase.STARTING or self.may_restore or rank in self.start_requested
+        return is_allowed and rank not in self.left_out
 
     @property
     def _below_min_ranks(self) -> bool:
-        """Whether nothing can be served with the ranks that are there or will be started again."""
+        """True if the live ranks and those about to restart cannot hold every expert."""
         core = self._core
-        coming = {row.rank for row in core.ranks.in_states(*ALIVE_STATES)} | core.deadlines.by_rank(
-            Deadline.RANK_RESTART
-        ).keys()
-        return not core.can_hold_experts(len(coming))
+        expected = core.ranks.ids_in(*ALIVE_STATES) | core.deadlines.by_rank(Deadline.RANK_RESTART).keys()
+        return not core.policy.can_hold_experts(len(expected))
 
     def is_alive(self, rank: int) -> bool:
-        return self._has_state(rank, *ALIVE_STATES)
-
-    def _has_state(self, rank: int, *states: RankState) -> bool:
-        return self._core.ranks.get_state(rank) in states
+        return self._core.ranks.get_state(rank) in ALIVE_STATES
 
     def _start_rank(self, rank: int) -> None:
         core = self._core
-        alone = core.policy.max_ranks == 1 and core.phase is not Phase.STARTING  # first as it was asked for
-        gpus = self.gpus.assign(rank, core.now, allow_barred=self._below_min_ranks, allow_smaller_tp=alone)
+        may_shrink = core.policy.max_ranks == 1 and core.phase is not Phase.STARTING  # startup needs the full TP size
+        gpus = self.gpus.assign(rank, core.now, allow_barred=self._below_min_ranks, allow_smaller_tp=may_shrink)
         if not gpus and self.gpus.is_known:
             if rank not in self.waiting_for_gpu:
                 self.waiting_for_gpu.add(rank)
@@ -178,149 +162,141 @@ class CapacityManager:
                 core.record_event("rank_waits_for_gpu", rank=rank)
             return
         self.waiting_for_gpu.discard(rank)
-        row = core.ranks.start(rank, core.now)
-        core.deadlines.arm(Deadline.RANK_START, core.now + core.policy.start_timeout_s, rank)
-        order = p.StartRank(rank, row.incarnation, tuple(sorted(self.wanted)), core.policy.slots, gpus)
-        beside = {"gpus": gpus} if len(gpus) > 1 else {}
-        core.record_event(
-            "rank_starting", rank=rank, incarnation=row.incarnation, attempt=row.starts, gpu=order.gpu, **beside
-        )
-        core.emit(order)
+        record = core.ranks.start(rank, core.now)
+        core.arm(Deadline.RANK_START, core.policy.start_timeout_s, rank)
+        action = p.StartRank(rank, record.incarnation, tuple(sorted(self.wanted)), core.policy.slots, gpus)
+        fields = {"gpu": action.gpu, "gpus": gpus} if len(gpus) > 1 else {"gpu": action.gpu}
+        core.record_event("rank_starting", rank=rank, incarnation=record.incarnation, attempt=record.starts, **fields)
+        core.emit(action)
 
-    def on_loaded(self, row: RankRecord) -> None:
-        self._weights_loaded.add(row.identity)
-        self.on_progress(row)
+    def on_loaded(self, record: RankRecord) -> None:
+        self._weights_loaded.add(record.identity)
+        self.on_progress(record)
 
-    def on_progress(self, row: RankRecord) -> None:
-        """The time to start is one without progress: large models from slow storage take as long as they take."""
+    def on_progress(self, record: RankRecord) -> None:
+        """Restart the start timeout, so that a large model on slow storage can take as long as it needs."""
         deadlines = self._core.deadlines
-        if row.state is RankState.STARTING:
+        if record.state is RankState.STARTING:
             until = self._core.now + self._core.policy.start_timeout_s
-            deadlines.arm(Deadline.RANK_START, until, row.rank)
+            deadlines.arm(Deadline.RANK_START, until, record.rank)
             if Deadline.START in deadlines:
                 deadlines.arm(Deadline.START, until)
 
-    def on_standby(self, row: RankRecord, gpu: str | None) -> None:
-        """It has started. `gpu`: the one that it says it is on."""
+    def on_standby(self, record: RankRecord, gpu: str | None) -> None:
+        """Record that a rank has finished starting. `gpu` is the GPU that it reports."""
         core = self._core
-        took_s = self.last_start_s = core.now - row.since
-        core.ranks.transition(row.rank, RankState.STANDBY, core.now)
-        core.deadlines.disarm(Deadline.RANK_START, row.rank)
-        self._weights_loaded.discard(row.identity)
+        start_s = self.last_start_s = core.now - record.since
+        core.ranks.transition(record.rank, RankState.STANDBY, core.now)
+        core.deadlines.disarm(Deadline.RANK_START, record.rank)
+        self._weights_loaded.discard(record.identity)
         if gpu is not None:
-            self.gpus.set_rank_gpu(row.rank, gpu)
-        core.record_event("rank_standby", rank=row.rank, incarnation=row.incarnation)
-        indispensable = not core.can_hold_experts(len(self.wanted) - 1)
-        if indispensable and 0 < core.policy.hold_timeout_s < took_s and not core.ranks.in_states(RankState.STARTING):
-            hint = "no other rank can take over, and requests would not be held until it is back: raise --hold-timeout"
-            core.record_event("start_outlasts_hold", rank=row.rank, seconds=round(took_s), hint=hint)
+            self.gpus.set_rank_gpu(record.rank, gpu)
+        core.record_event("rank_standby", rank=record.rank, incarnation=record.incarnation)
+        indispensable = not core.policy.can_hold_experts(len(self.wanted) - 1)
+        if indispensable and 0 < core.policy.hold_timeout_s < start_s and not core.ranks.in_states(RankState.STARTING):
+            hint = "no other rank can replace this one, and held requests would fail before it restarts"
+            core.record_event(
+                "start_outlasts_hold", rank=record.rank, seconds=round(start_s), hint=f"{hint}: raise --hold-timeout"
+            )
 
-    def diagnose_start_timeout(self, row: RankRecord) -> tuple[str, bool]:
-        """Why a rank is given up that has not started in time, and whether its device is to blame.
-
-        A device that hangs is, and a storage that hangs is not.
-        """
-        late = f"not ready, and no further in its start for {self._core.policy.start_timeout_s:g} s"
-        loaded = row.identity in self._weights_loaded
-        return (late if loaded else f"{late}: it still read the checkpoint"), loaded
+    def diagnose_start_timeout(self, record: RankRecord) -> tuple[str, bool]:
+        """Return the reason for a start timeout, and True if it counts against the device instead of the storage."""
+        reason = f"startup made no progress for {self._core.policy.start_timeout_s:g} s"
+        loaded = record.identity in self._weights_loaded
+        return (reason if loaded else f"{reason} while reading the checkpoint"), loaded
 
     def reduced_tp_warning(self, rank: int) -> str | None:
-        """What is to be said of a rank that computes on fewer GPUs than it was meant to."""
+        """Return a warning if the rank runs on fewer GPUs than its configured TP size."""
         if not (missing := self.gpus.num_missing(rank)):
             return None
-        has = len(self.gpus.assigned(rank))
-        then = f"`elastic-daemon release {rank}` starts it on all"
+        assigned = len(self.gpus.assigned(rank))
+        advice = f"`elastic-daemon release {rank}` restarts it on all of them"
         if not self.gpus.can_assign_full_tp(rank, self._core.now):
-            then = f"once they can be used again, {then}"
-        return f"it computes on {has} of {has + missing} GPUs; {then}"
+            advice = f"once they are usable, {advice}"
+        return f"running on {assigned} of {assigned + missing} GPUs; {advice}"
 
     def start_failure_reason(self, rank: int) -> str:
-        """Why a rank has not started."""
+        """Explain why a rank has not started, as a phrase that follows "rank N"."""
         if rank in self.left_out:
             return self.left_out[rank]
         if rank not in self.waiting_for_gpu:
             return self.restart_backoff.describe(rank)
-        troubles = [
-            trouble for gpu in dict.fromkeys(self.gpus.assigned(rank)) if (trouble := self.gpus.unusable_reason(gpu))
-        ]
-        why = "; ".join(troubles or (self.gpus.shortage_reason, *self.gpus.barred_reasons))
-        return f"has {NO_USABLE_GPU}: {why}"
+        reasons = self._gpu_problems(rank) or (self.gpus.shortage_reason, *self.gpus.barred_reasons)
+        return f"has {NO_USABLE_GPU}: {'; '.join(reasons)}"
 
-    def absence_reason(self, row: RankRecord) -> str:
-        """Why a wanted rank does not serve."""
-        why = self.left_out.get(row.rank) or row.reason or row.state.value
-        if row.rank in self.waiting_for_gpu:
-            # It may have ended of something that its GPU explains. Bars are told apart.
-            own = (
-                ()
-                if self.gpus.has_barred_gpu(row.rank)
-                else map(self.gpus.unusable_reason, self.gpus.assigned(row.rank))
+    def _gpu_problems(self, rank: int) -> list[str]:
+        return list(filter(None, map(self.gpus.unusable_reason, dict.fromkeys(self.gpus.assigned(rank)))))
+
+    def absence_reason(self, record: RankRecord) -> str:
+        """Explain why a wanted rank is not serving."""
+        reason = self.left_out.get(record.rank) or record.reason or record.state.value
+        if record.rank in self.waiting_for_gpu:
+            # A problem with its GPU may explain the exit. Barred GPUs are listed separately.
+            problems = () if self.gpus.has_barred_gpu(record.rank) else self._gpu_problems(record.rank)
+            detail = next((f" (its GPU: {text})" for text in problems if text.partition(": ")[0] not in reason), "")
+            return f"{reason}; waits for a usable GPU{detail}"
+        if record.state is RankState.STARTING and (last_error := self.restart_backoff.last_error(record.rank)):
+            return f"{reason} again, after: {last_error}"
+        if record.state is RankState.EXCLUDED and self.restart_backoff.has_exhausted_attempts(record.rank):
+            return self.restart_backoff.describe(record.rank) + (
+                "; still retrying" if self._in_backoff(record.rank) else ""
             )
-            untold = next((trouble for trouble in own if trouble.partition(": ")[0] not in why), "")
-            return f"{why}; waits for a usable GPU{f' (its own: {untold})' if untold else ''}"
-        if row.state is RankState.STARTING and (last_error := self.restart_backoff.last_error(row.rank)):
-            return f"{why} again, after: {last_error}"
-        if row.state is RankState.EXCLUDED and self.restart_backoff.has_exhausted_attempts(row.rank):
-            tried_on = "; it is tried on" if row.rank in self._core.deadlines.by_rank(Deadline.RANK_RESTART) else ""
-            return f"{self.restart_backoff.describe(row.rank)}{tried_on}"
-        return why
+        return reason
 
     def is_pending(self, rank: int) -> bool:
-        """Whether it will be there soon, as far as can be told. The group does not wait for one that keeps failing."""
-        coming = rank in self._core.deadlines.by_rank(Deadline.RANK_RESTART) or self._has_state(
-            rank, RankState.STARTING
-        )
-        return coming and not self.restart_backoff.has_exhausted_attempts(rank)
+        """Return True if the rank is starting or about to restart, unless it keeps failing."""
+        is_expected = self._in_backoff(rank) or self._core.ranks.get_state(rank) is RankState.STARTING
+        return is_expected and not self.restart_backoff.has_exhausted_attempts(rank)
 
     def on_served(self, rank: int) -> None:
-        """It is in a group that begins to serve: what was against it and its GPU is over."""
+        """Clear the failed starts of a rank that is now serving, and release its GPUs if they were barred."""
         self.restart_backoff.on_served(rank)
         for gpu in self.gpus.assigned(rank):
             if self.release_gpu(gpu):
                 self._core.record_event("gpu_cleared", gpu=gpu, rank=rank)
         self.start_requested.discard(rank)
 
-    def on_lost(self, row: RankRecord) -> None:
-        """Its process is gone, or given up."""
-        self._core.deadlines.disarm(Deadline.RANK_START, row.rank)
-        self._weights_loaded.discard(row.identity)
+    def on_lost(self, record: RankRecord) -> None:
+        self._core.deadlines.disarm(Deadline.RANK_START, record.rank)
+        self._weights_loaded.discard(record.identity)
 
     def blame_gpu(self, rank: int, shard: int) -> None:
-        """One of its processes has failed, and said why."""
+        """Attribute a rank's failure to the GPU of one shard."""
         if shard < len(gpus := self.gpus.assigned(rank)):
             self._blamed_gpu[rank] = gpus[shard]
 
     def schedule_restart(
-        self, row: RankRecord, *, had_served: bool, permanent: bool, device_error: bool, in_regroup: bool
+        self, record: RankRecord, *, had_served: bool, permanent: bool, device_error: bool, in_regroup: bool
     ) -> None:
-        """Plan the next start of a rank that was lost.
+        """Schedule the restart of a lost rank.
 
-        Where its GPU is to blame it is given up there after a few attempts. Anything else will pass, so that it is
-        tried for ever, later and later; and elsewhere, if there is room: it may be the GPU after all.
+        After repeated device errors, its GPU is barred. Any other failure is assumed to be temporary and retried
+        indefinitely, on another GPU if one is free, because the GPU may still be the cause.
         """
-        core, rank = self._core, row.rank
+        core, rank = self._core, record.rank
         blamed = self._blamed_gpu.pop(rank, None)
         gpus = dict.fromkeys(self.gpus.assigned(rank) if blamed is None else (blamed,))
         if rank not in self.wanted:
             return self.gpus.unassign(rank)
-        if rank in self.left_out or not self._should_restart(rank):
+        if not self._should_restart(rank):
             return
-        reason = row.reason or ""
+        reason = record.reason or ""
         if not had_served and blamed is not None and self.gpus.num_missing(rank):
             self.gpus.mark_insufficient(rank)
             self.restart_backoff.reset(rank)
         at = self.restart_backoff.record_loss(
             rank, core.now, reason, had_served=had_served, device_error=device_error, in_regroup=in_regroup
         )
-        attempts = f"in {core.policy.max_start_attempts} attempts, the last: {reason}"
-        if at is None and gpus:  # elsewhere it gets another chance
-            for gpu in gpus:  # several where nobody knows which
-                self.gpus.mark_barred(gpu, f"rank {rank} did not start on it {attempts}", core.now)
-                core.record_event("gpu_barred", gpu=gpu, rank=rank, reason=row.reason)
+        attempts = f"in {core.policy.max_start_attempts} attempts, last error: {reason}"
+        if at is None and gpus:  # the rank may still start on other GPUs
+            for gpu in gpus:  # all of its GPUs, if the failed shard is unknown
+                self.gpus.mark_barred(gpu, f"rank {rank} failed to start on it {attempts}", core.now)
+                core.record_event("gpu_barred", gpu=gpu, rank=rank, reason=record.reason)
             core.emit(p.StoreBarred(dict(self.gpus.barred)))
             self.restart_backoff.reset(rank)
         elif at is None or (permanent and not gpus):
-            self._leave_out(rank, reason if permanent else f"did not start {attempts}")
+            self.left_out[rank] = reason if permanent else f"failed to start {attempts}"
+            core.record_event("rank_left_out", rank=rank, reason=self.left_out[rank])
         else:
             if had_served and device_error:
                 at = max(at, self._record_device_crash(rank))
@@ -328,35 +304,31 @@ class CapacityManager:
             if self.restart_backoff.has_exhausted_attempts(rank):
                 self.gpus.prefer_other_gpus(rank)
                 if in_regroup and self.gpus.has_alternative(rank, core.now):
-                    self.restart_backoff.allow_retry_elsewhere(
-                        rank
-                    )  # or an order would end before a spare GPU is tried
+                    # Otherwise an operation would fail before a spare GPU has been tried.
+                    self.restart_backoff.allow_retry_elsewhere(rank)
 
     def _record_device_crash(self, rank: int) -> float:
-        """From the second on, other GPUs go first: that costs nothing if its own is sound. Returns its earliest start.
+        """Record a crash, and return the earliest restart time.
 
-        Each join and each crash stops the others. If they cannot serve without it, a pause only keeps clients waiting.
+        Every join and crash pauses the group, so the backoff is long, unless the group cannot serve without the rank.
+        From the second crash on, other GPUs are preferred, which costs nothing if its own is healthy.
         """
         core = self._core
         crashes = self.restart_backoff.record_crash(rank, core.now)
         if crashes > 1:
             self.gpus.prefer_other_gpus(rank)
-        if not core.can_hold_experts(len(core.ranks.members)):
+        if not core.has_enough_members:
             return core.now
         return core.now + core.policy.start_backoff(crashes, in_regroup=True)
 
-    def _leave_out(self, rank: int, reason: str) -> None:
-        self.left_out[rank] = reason
-        self._core.record_event("rank_left_out", rank=rank, reason=reason)
-
     def release_gpu(self, gpu: str) -> bool:
-        """Let ranks be tried on it again. Returns whether it was barred."""
+        """Allow ranks on a GPU again. Return True if it was barred."""
         if was_barred := self.gpus.release(gpu):
             self._core.emit(p.StoreBarred(dict(self.gpus.barred)))
         return was_barred
 
     def request_start(self, rank: int) -> None:
-        """Start it as soon as can be, whatever was before."""
+        """Start a rank as soon as possible, regardless of earlier failures."""
         self.left_out.pop(rank, None)
         self.restart_backoff.reset(rank)
         self._core.deadlines.disarm(Deadline.RANK_RESTART, rank)
@@ -365,21 +337,19 @@ class CapacityManager:
         self.start_requested.add(rank)
 
     def cancel_start(self, rank: int) -> None:
-        """No start of it is due any more."""
         self._core.deadlines.disarm(Deadline.RANK_RESTART, rank)
         self.start_requested.discard(rank)
 
     def clear_start_state(self, rank: int) -> None:
-        """Start it no more: it is not wanted."""
         self.cancel_start(rank)
         self.left_out.pop(rank, None)
         self.waiting_for_gpu.discard(rank)
 
-    def retire(self, row: RankRecord) -> None:
-        """One outside the group that is not wanted goes at once."""
+    def retire(self, record: RankRecord) -> None:
+        """Retire an unwanted rank that is outside the group, and kill it if it is alive."""
         core = self._core
-        if self.is_alive(row.rank):
-            core.deadlines.disarm(Deadline.RANK_START, row.rank)
-            core.emit(p.KillRank(row.rank, row.incarnation, "not wanted any more", doubtful=False))
-        core.ranks.transition(row.rank, RankState.RETIRED, core.now)
-        self.gpus.unassign(row.rank)
+        if self.is_alive(record.rank):
+            core.deadlines.disarm(Deadline.RANK_START, record.rank)
+            core.emit(p.KillRank(record.rank, record.incarnation, "no longer wanted", doubtful=False))
+        core.ranks.transition(record.rank, RankState.RETIRED, core.now)
+        self.gpus.unassign(record.rank)

@@ -1,127 +1,120 @@
-"""Faults without a death: a collective failed or does not end, or a regroup failed, and no process has ended. Pure."""
+"""Handling of faults that no process exit explains: failed or stalled collectives, and failed regroups."""
 
 from __future__ import annotations
+
+from dataclasses import dataclass
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity import CapacityManager
 from elastic_daemon.controller.deadlines import Deadline
-from elastic_daemon.controller.membership import RankRecord, RankState
+from elastic_daemon.controller.membership import MEMBER_STATES, RankRecord, RankState
 from elastic_daemon.controller.recovery import RecoveryCoordinator
 from elastic_daemon.controller.recovery_record import Fault, FaultResponse, Recovery
 from elastic_daemon.controller.state import COMPUTING_PHASES, ControllerState, Phase
 from elastic_daemon.controller.verdicts import SuspectTracker
 
 
+@dataclass
 class CollectiveFaultHandler:
-    def __init__(
-        self,
-        core: ControllerState,
-        suspects: SuspectTracker,
-        capacity: CapacityManager,
-        coordinator: RecoveryCoordinator,
-    ) -> None:
-        self._core = core
-        self._suspects = suspects
-        self._capacity = capacity
-        self._coordinator = coordinator
+    """Retries with the same members, and picks ranks to exclude when that does not help."""
 
-    def on_fault(self, event: p.RankFault, row: RankRecord) -> None:
-        core, fault = self._core, Fault(self._core.now, row.rank, event.error)
-        match core.phase:
-            case Phase.REGROUPING:
-                self.on_regroup_failed((row.rank,), event.error)
-            case phase if phase in COMPUTING_PHASES:
-                if row.state is RankState.ACTIVE:
-                    core.ranks.transition(row.rank, RankState.SUSPECT, core.now, event.error)
-                    core.record_event("rank_fault", rank=row.rank, incarnation=row.incarnation, error=event.error)
-                if self._suspects.fault is None:  # a death may follow that explains it
-                    self._suspects.fault = fault
-                    core.deadlines.arm(Deadline.FAULT_GRACE, core.now + core.policy.fault_grace_s)
+    _core: ControllerState
+    _suspects: SuspectTracker
+    _capacity: CapacityManager
+    _coordinator: RecoveryCoordinator
+
+    def on_fault(self, event: p.RankFault, record: RankRecord) -> None:
+        core = self._core
+        if core.phase is Phase.REGROUPING:
+            self.on_regroup_failed((record.rank,), event.error)
+        elif core.phase in COMPUTING_PHASES:
+            if record.state is RankState.ACTIVE:
+                core.ranks.transition(record.rank, RankState.SUSPECT, core.now, event.error)
+                core.record_event("rank_fault", rank=record.rank, incarnation=record.incarnation, error=event.error)
+            if self._suspects.fault is None:  # wait briefly, because a process exit may explain it
+                self._suspects.fault = Fault(core.now, record.rank, event.error)
+                core.arm(Deadline.FAULT_GRACE, core.policy.fault_grace_s)
 
     def on_standstill(self, event: p.Standstill) -> None:
-        """A fence frees all that only wait, and tells what heartbeats could not: a rank that hangs does not answer."""
+        """Fence the group. Ranks that are only waiting respond, which exposes a hung rank."""
         core = self._core
-        if event.epoch == core.epoch and core.phase in COMPUTING_PHASES and self._suspects.fault is None:
+        is_stalled = event.epoch == core.epoch and core.phase in COMPUTING_PHASES
+        if is_stalled and self._capacity.automation_enabled and self._suspects.fault is None:
             core.record_event("standstill", epoch=event.epoch, reason=event.reason)
             self.fence_now(Fault(core.now, None, event.reason))
             self._coordinator.extend_timeouts(event.patience_s)
 
     def fence_now(self, fault: Fault) -> None:
-        """At once: no death is to be expected. It counts as any other, or it could repeat for ever."""
+        """Fence without waiting for a process exit. This counts toward the fault streak, or it could repeat forever."""
         self._suspects.fault = fault
         self.resolve_pending()
 
     def resolve_pending(self) -> None:
-        """No death explains the fault, if there is one. The same members regroup, unless that has cured nothing for too
-        long."""
-        core, group, fault = self._core, self._coordinator, self._suspects.fault
+        """Regroup the same members after an unexplained fault, or escalate if the fault streak is too long."""
+        core, coordinator, fault = self._core, self._coordinator, self._suspects.fault
         if fault is None:
             return
-        members = core.ranks.members
-        remedy = group.fault_streak.record_fault(fault.rank, may_exclude=core.can_hold_experts(len(members) - 1))
-        why = f"{core.policy.max_fault_streak} faults in a row before any request got a token, the last: {fault.reason}"
-        if remedy is FaultResponse.EXCLUDE:
-            return group.exclude_ranks({group.fault_streak.most_blamed(row.rank for row in members): why}, kill=True)
-        hopeless = remedy is FaultResponse.FAIL_REQUESTS
-        cause = why if hopeless else fault.reason
-        group.begin_recovery(cause).add_cause(cause)
-        if hopeless:
-            core.record_event("requests_given_up", epoch=core.epoch, reason=why)
-        group.fence_new_epoch(hold=not hopeless)
+        response = coordinator.fault_streak.record_fault(fault.rank, may_exclude=core.can_spare(1))
+        reason = f"{core.policy.max_fault_streak} consecutive faults without a delivered token, last: {fault.reason}"
+        if response is FaultResponse.EXCLUDE:
+            culprit = coordinator.fault_streak.most_blamed(core.ranks.ids_in(*MEMBER_STATES))
+            return coordinator.exclude_ranks({culprit: reason}, kill=True)
+        fail_requests = response is FaultResponse.FAIL_REQUESTS
+        cause = reason if fail_requests else fault.reason
+        coordinator.begin_recovery(cause).add_cause(cause)
+        if fail_requests:
+            core.record_event("requests_given_up", epoch=core.epoch, reason=reason)
+        coordinator.fence_new_epoch(hold=not fail_requests)
 
     def on_regroup_failed(self, ranks: tuple[int, ...], error: str) -> None:
-        core, group = self._core, self._coordinator
-        recovery = group.begin_recovery(error)
+        """Retry a failed regroup, or exclude ranks if it keeps failing. `ranks` reported the error, or timed out."""
+        core, coordinator = self._core, self._coordinator
+        if core.phase is not Phase.REGROUPING:
+            return
+        recovery = coordinator.begin_recovery(error)
         recovery.record_regroup_failure(ranks)
         core.record_event("regroup_failed", epoch=core.epoch, ranks=ranks, error=error)
         joining = core.ranks.in_states(RankState.JOINING)
         if recovery.failed_regroups > 1 and 0 < len(joining) < len(core.ranks.members):
-            # The others have worked together before: to grow is not worth a longer pause.
-            reasons = dict.fromkeys((row.rank for row in joining), f"could not join: {error}")
+            # The other members have worked together before, and growing is not worth a longer pause.
+            reasons = {record.rank: f"could not join: {error}" for record in joining}
             recovery.failed_joins += 1
-            needed = not core.can_hold_experts(len(core.ranks.members) - len(joining))
-            if needed and recovery.failed_joins > core.policy.max_start_attempts and self._claim_full_restart(recovery):
-                # Nothing is served without newcomers, and none gets in: the cause may be in those that stay.
-                reasons |= {
-                    row.rank: f"no rank could join it: {error}" for row in core.ranks.members if row not in joining
-                }
-            return group.exclude_ranks(reasons, kill=True, in_regroup=True)
-        most = core.policy.max_regroup_failures
-        if recovery.failed_regroups < most or core.now < recovery.grace_until:
-            group.fence_new_epoch()
-            if recovery.failed_regroups > 1:
-                # What keeps all ranks apart for a moment, as a link that is down, would cost one after the other.
-                pause_s = core.policy.backoff(min(recovery.failed_regroups, most - 1) - 1)
-                core.deadlines.arm(Deadline.REGROUP_RETRY, core.now + pause_s)
-            return None
-        why = f"{recovery.failed_regroups} regroups failed, the last: {error}"
-        group.exclude_ranks(dict.fromkeys(self._pick_ranks_to_exclude(recovery), why), kill=True, in_regroup=True)
+            is_stuck = not core.can_spare(len(joining)) and recovery.failed_joins > core.policy.max_start_attempts
+            if is_stuck and self._claim_full_restart(recovery):
+                # The group needs new ranks, and none can join it, so the cause may be in the old members.
+                reasons |= {record.rank: f"no rank could join it: {error}" for record in core.serving_ranks}
+            return coordinator.exclude_ranks(reasons, kill=True, in_regroup=True)
+        limit = core.policy.max_regroup_failures
+        if recovery.failed_regroups >= limit and core.now >= recovery.grace_until:
+            reason = f"{recovery.failed_regroups} regroups failed, last error: {error}"
+            reasons = dict.fromkeys(self._pick_ranks_to_exclude(recovery), reason)
+            return coordinator.exclude_ranks(reasons, kill=True, in_regroup=True)
+        coordinator.fence_new_epoch()
+        if recovery.failed_regroups > 1:  # without a backoff, a brief network outage would cost one rank after another
+            core.arm(Deadline.REGROUP_RETRY, core.policy.backoff(min(recovery.failed_regroups, limit - 1) - 1))
 
     def _pick_ranks_to_exclude(self, recovery: Recovery) -> list[int]:
-        """The member blamed most. If it is the second one of its host, the cause is likely there, as a driver or a
-        network card: then all of that host, unless they are needed. One after the other they would take minutes.
+        """Return the most often blamed member, or more ranks if removing them one by one would take minutes.
 
-        If one hangs as it connects, all are late alike. Then one that the watchdog doubts goes first. And where too few
-        would be left anyway, all go: they start side by side, and whoever it is does not stay.
+        A second culprit on one node suggests a driver or NIC problem, so the whole node goes if it can be spared.
+        A rank that hangs while connecting makes all ranks equally late. A suspect then goes first. If there is none,
+        and too few ranks would remain anyway, all ranks restart in parallel.
         """
         core, members = self._core, self._core.ranks.members
-        hosts = {row.rank: self._capacity.gpus.rank_node(row.rank) for row in members}
-        blamed = recovery.most_blamed(hosts)
-        doubted = [
-            row.rank for row in members if row.rank in blamed and self._suspects.open_verdicts.reason_for(row.identity)
-        ]
-        culprit = max(doubted or blamed)
-        there = [rank for rank, host in hosts.items() if host == hosts[culprit]]
-        again = hosts[culprit] in recovery.blamed_nodes
-        recovery.blamed_nodes.add(hosts[culprit])
-        culprits = there if again else [culprit]
-        if core.can_hold_experts(len(hosts) - len(culprits)):
+        nodes = {record.rank: self._capacity.gpus.rank_node(record.rank) for record in members}
+        blamed = recovery.most_blamed(nodes)
+        suspects = [rank for rank in blamed if self._suspects.reason_for(core.ranks[rank].identity)]
+        culprit = max(suspects or blamed)
+        node = nodes[culprit]
+        culprits = [rank for rank in nodes if nodes[rank] == node] if node in recovery.blamed_nodes else [culprit]
+        recovery.blamed_nodes.add(node)
+        if core.can_spare(len(culprits)):
             return culprits
-        hopeless = len(blamed) == len(hosts) and not doubted and not core.can_hold_experts(len(hosts) - 1)
-        return list(hosts) if hopeless and self._claim_full_restart(recovery) else [culprit]
+        restart_all = len(blamed) == len(members) and not suspects and not core.can_spare(1)
+        return list(nodes) if restart_all and self._claim_full_restart(recovery) else [culprit]
 
     def _claim_full_restart(self, recovery: Recovery) -> bool:
-        """Whether all members may go. Once: if that cures nothing, the cause is in no process."""
-        may = self._capacity.may_restore and not recovery.has_restarted_all
-        recovery.has_restarted_all |= may
-        return may
+        """Return True if all members may restart. That happens once per recovery, since a repeat would fix nothing."""
+        is_allowed = self._capacity.may_restore and not recovery.has_restarted_all
+        recovery.has_restarted_all |= is_allowed
+        return is_allowed

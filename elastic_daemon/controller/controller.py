@@ -1,12 +1,10 @@
-"""The control core: hears events, decides, asks for actions.
+"""The controller: a pure state machine that turns events into actions.
 
-Pure: no I/O, no clock, no tasks. The shell around it sends every event with the time, carries out the actions in order,
-and sends a Tick no later than `next_deadline()`, or says for how long it could not.
+Nothing in this package does I/O or reads a clock. The supervisor passes each event with the current time, executes the
+returned actions in order, and sends a `Tick` no later than `next_deadline()`, or `Stalled` if it could not.
 
-Start-up and recovery share one path, and never more than one is under way (`group.py`). Whatever goes wrong on the way
-(one more death, silence, a failed regroup) leads back to fencing, in the next epoch, with the members that are left.
-
-Each part has its own state, and knows the parts before it in `Controller.__init__` only.
+Startup, recovery and scaling share one path (`recovery.py`), and at most one group change runs at a time. Any failure
+along the way (another loss, a timeout, a failed regroup) returns to fencing, in a new epoch, with the remaining ranks.
 """
 
 from __future__ import annotations
@@ -38,52 +36,39 @@ from elastic_daemon.controller.verdicts import SuspectTracker
 SHUTDOWN_PHASES = (Phase.STOPPING, Phase.ABORTING, Phase.EXITED)
 
 EVENTS_WHILE_ABORTING = p.Tick | p.Stalled | p.OperatorEvent | p.FrontendExited | p.RankExited | p.HostLost
-"""Nothing that would change the group."""
+"""The events that are still handled in that phase. None of them starts a group change."""
 
 
 class Controller:
+    """Routes events to the components. Each has its own state, and depends only on those constructed before it."""
+
     def __init__(self, policy: Policy, now: float, gpus: GpuPool | None = None) -> None:
-        """`gpus`: None where they are not known."""
         self.core = core = ControllerState(policy, now, self._publish)
-        self.shutdown = Shutdown(core)
-        self.frontend = FrontendLifecycle(core, self.shutdown)
-        self.experts = ExpertTracker(policy)
-        self.suspects = SuspectTracker(core)
-        self.capacity = CapacityManager(core, self.shutdown, gpus or GpuPool(None, 1, 0.0))
-        self.respread = RespreadManager(core, self.experts, self.capacity.gpus)
-        self.coordinator = RecoveryCoordinator(
-            core, self.shutdown, self.frontend, self.experts, self.suspects, self.capacity, self.respread
-        )
-        self.faults = CollectiveFaultHandler(core, self.suspects, self.capacity, self.coordinator)
-        self.planned = PlannedChanges(core, self.suspects, self.capacity, self.respread, self.coordinator)
-        self.enforcer = VerdictEnforcer(core, self.suspects, self.capacity, self.coordinator, self.faults, self.planned)
-        self.operations = OperationManager(
-            core, self.shutdown, self.experts, self.capacity, self.coordinator, self.planned
-        )
-        self.reporter = StatusReporter(
-            core, self.frontend, self.experts, self.suspects, self.capacity, self.coordinator
-        )
+        self.shutdown = shutdown = Shutdown(core)
+        self.frontend = frontend = FrontendLifecycle(core, shutdown)
+        self.experts = experts = ExpertTracker(policy)
+        self.suspects = suspects = SuspectTracker(core)
+        self.capacity = capacity = CapacityManager(core, shutdown, gpus or GpuPool(None, 1, 0.0))
+        self.respread = respread = RespreadManager(core, experts, capacity.gpus)
+        self.coordinator = RecoveryCoordinator(core, shutdown, frontend, experts, suspects, capacity, respread)
+        self.faults = CollectiveFaultHandler(core, suspects, capacity, self.coordinator)
+        self.planned = PlannedChanges(core, suspects, capacity, respread, self.coordinator)
+        self.enforcer = VerdictEnforcer(core, suspects, capacity, self.coordinator, self.faults, self.planned)
+        self.operations = OperationManager(core, shutdown, experts, capacity, self.coordinator, self.planned)
+        self.reporter = StatusReporter(core, frontend, experts, suspects, capacity, self.coordinator)
         self.failover = Failover(
-            core,
-            self.shutdown,
-            self.frontend,
-            self.experts,
-            self.capacity,
-            self.coordinator,
-            self.operations,
-            self.reporter,
+            core, shutdown, frontend, experts, capacity, self.coordinator, self.operations, self.reporter
         )
 
     def _publish(self) -> None:
         self.reporter.publish()
 
-    # What the shell calls.
+    # Input
 
     def start(self, now: float) -> tuple[p.Action, ...]:
-        """To be called once, first."""
-        core = self.core
-        core.now = now
-        core.deadlines.arm(Deadline.START, now + core.policy.start_timeout_s)
+        """Start the ranks and the front end. Call this or `restore` once, before anything else."""
+        self.core.now = now
+        self.core.arm(Deadline.START, self.core.policy.start_timeout_s)
         self._start_missing_ranks()
         self.frontend.start()
         return self._flush()
@@ -97,10 +82,10 @@ class Controller:
         host_copies: Collection[tuple[int, int]],
         runtime_dir_error: str | None = None,
     ) -> tuple[p.Action, ...]:
-        """To be called once, first, instead of `start`: go on with what an earlier controller has left.
+        """Take over from a previous controller's snapshot.
 
-        `living`: processes of ranks that exist; what `legacy` does not name is the caller's to kill. `host_copies`:
-        (layer, expert) in host memory. `runtime_dir_error`: why the runtime directory is not where operators look.
+        `live_ranks` are the rank processes that still exist; the caller must kill those that are not in the snapshot.
+        `host_copies` are the (layer, expert) pairs in host memory.
         """
         self.core.now = now
         self.reporter.runtime_dir_error = runtime_dir_error
@@ -109,15 +94,12 @@ class Controller:
         return self._flush()
 
     def set_policy(self, policy: Policy, now: float) -> tuple[p.Action, ...]:
-        """Go on with another policy for the same deployment. What is being waited for keeps its deadline.
-
-        Durations, and what is done by itself, may change; experts, slots and ranks may not.
-        """
+        """Apply new timeouts and switches. Armed deadlines stay, and the experts, slots and ranks must not change."""
         self.core.advance_clock(now)
         if self.core.phase is Phase.EXITED:
             return ()
         self.core.policy = policy
-        self.capacity.restart_backoff.set_policy(policy)
+        self.capacity.restart_backoff.policy = policy
         self._reconcile()
         return self._flush()
 
@@ -131,11 +113,13 @@ class Controller:
         return self._flush()
 
     def _flush(self) -> tuple[p.Action, ...]:
-        """What is to be done, after the legacy: what follows must not be undone by the death of the supervisor."""
+        """Return the pending actions, preceded by the snapshot so that a supervisor crash cannot undo them."""
         return (*self.failover.save_if_changed(), *self.core.flush())
 
+    # Queries
+
     def next_deadline(self) -> float | None:
-        """When the shell must send Tick at the latest. None: nothing that is waited for can be late."""
+        """Return when the next `Tick` is due, or None if no deadline is armed."""
         return self.core.deadlines.earliest
 
     def health_snapshot(self, now: float) -> p.HealthSnapshot:
@@ -155,16 +139,8 @@ class Controller:
         return self.reporter.reason
 
     @property
-    def phase(self) -> Phase:
-        return self.core.phase
-
-    @property
     def epoch(self) -> int:
         return self.core.epoch
-
-    @property
-    def target(self) -> int:
-        return len(self.capacity.wanted)
 
     @property
     def automation_enabled(self) -> bool:
@@ -172,22 +148,21 @@ class Controller:
 
     @property
     def stop_requested(self) -> bool:
-        """Whether a stop was asked for."""
         return self.shutdown.is_requested
 
     def can_serve_without(self, ranks: Collection[p.Identity]) -> bool:
-        return self.core.can_hold_experts(sum(row.identity not in ranks for row in self.core.ranks.members))
+        return self.core.can_spare(sum(record.identity in ranks for record in self.core.ranks.members))
 
     def is_starting(self, identity: p.Identity) -> bool:
-        return (row := self.core.ranks.current(*identity)) is not None and row.state is RankState.STARTING
+        return (record := self.core.ranks.current(*identity)) is not None and record.state is RankState.STARTING
 
     def describe(self) -> str:
         return self.reporter.describe()
 
-    # What begins by itself.
+    # Reconciliation
 
     def _reconcile(self) -> None:
-        """Begin what can begin now. At most one change of the group is under way."""
+        """Start whatever the current state allows. This runs after every event."""
         core = self.core
         if self.shutdown.is_due:
             self.shutdown.resume_deferred(self.frontend.is_ready)
@@ -198,9 +173,8 @@ class Controller:
         self.enforcer.schedule_retry()
         self.operations.advance()
         self.planned.advance()
-        self.operations.advance()  # a departure may just have ended
-        # an order that was undone wants ranks again, and ranks that left have freed GPUs
-        self.capacity.start_missing_ranks()
+        self.operations.advance()  # a departure may have just finished
+        self.capacity.start_missing_ranks()  # after a rollback, or on the GPUs that departed ranks have freed
         self.planned.schedule_grow()
         if core.phase is Phase.SERVING:
             self.respread.schedule_respread()
@@ -214,33 +188,48 @@ class Controller:
 
     @property
     def _is_stable(self) -> bool:
-        """Whether the group serves, and nothing else goes on."""
+        """True if the group is serving, and no rank is leaving."""
         return self.core.phase is Phase.SERVING and self.planned.departure is None
 
-    # Events.
+    # Events
 
     def _dispatch(self, event: p.Event) -> None:
+        core = self.core
         match event:
             case p.Tick():
                 self._on_tick()
             case p.Stalled():
-                self._on_stalled(event.seconds)
-            case p.FrontendReady() | p.FrontendExited() | p.FrontendSynced():
-                self._on_frontend_event(event)
+                core.record_event("supervisor_stalled", seconds=round(event.seconds, 3), doing=self.describe())
+                core.deadlines.postpone(event.seconds, *PEER_TIMEOUTS)  # other processes are not to blame
+            case p.FrontendReady():
+                self.frontend.on_ready()
+            case p.FrontendExited():
+                self._on_frontend_exited(event.status)
+            case p.FrontendSynced():
+                self.coordinator.on_frontend_synced(event)
             case p.FrontendMoved():
                 self.planned.on_requests_moved(event)
-            case p.StopRequested() | p.DrainComplete() | p.ScaleCommand() | p.RankCommand() | p.AutomationSwitched():
-                self._on_operator_event(event)
+            case p.StopRequested():
+                self._on_stop(event)
+            case p.DrainComplete():
+                if self.shutdown.is_requested:
+                    self.shutdown.exit(EXIT_STOPPED, "drained")
+            case p.ScaleCommand():
+                self.operations.on_scale_command(event)
+            case p.RankCommand():
+                self.operations.on_rank_command(event)
+            case p.AutomationSwitched():
+                self.capacity.automation_enabled = event.enabled
+                core.record_event("automation_switched", enabled=event.enabled)
             case p.TelemetryVerdict():
                 self.enforcer.on_verdict(event)
             case p.Standstill():
-                if self.capacity.automation_enabled:
-                    self.faults.on_standstill(event)
+                self.faults.on_standstill(event)
             case p.GpusSeen():
-                self.capacity.gpus.update(event.gpus, self.core.now)
+                self.capacity.gpus.update(event.gpus, core.now)
             case p.HostLost(ranks, status):
-                current = filter(None, (self.core.ranks.current(*identity) for identity in ranks))
-                self.coordinator.exclude_ranks({row.rank: status for row in current})
+                lost = [rank for rank, incarnation in ranks if core.ranks.current(rank, incarnation)]
+                self.coordinator.exclude_ranks(dict.fromkeys(lost, status))
             case p.SpreadPlanned():
                 self.respread.on_planned(event, is_stable=self._is_stable)
             case p.GpuReleased():
@@ -252,30 +241,29 @@ class Controller:
                 self.experts.host_copies.clear()
                 self.respread.request_respread()
             case _:
-                # An old incarnation, or one that was given up, is a zombie, whatever it says.
-                if row := self.core.ranks.current(event.rank, event.incarnation):
-                    self._on_rank_event(event, row)
+                if record := core.ranks.current(event.rank, event.incarnation):  # ignore old and excluded incarnations
+                    self._on_rank_event(event, record)
 
-    def _on_rank_event(self, event: p.RankEvent, row: RankRecord) -> None:
+    def _on_rank_event(self, event: p.RankEvent, record: RankRecord) -> None:
         match event:
             case p.RankReading():
-                self.capacity.on_progress(row)
-                self.coordinator.on_progress(row)
+                self.capacity.on_progress(record)
+                self.coordinator.on_progress(record)
             case p.RankLoaded():
-                self.capacity.on_loaded(row)
+                self.capacity.on_loaded(record)
             case p.RankReady():
-                self.coordinator.on_ready(event, row)
+                self.coordinator.on_ready(event, record)
             case p.RankExited():
-                self.coordinator.exclude_ranks({row.rank: event.status}, device_error=event.by_device)
+                self.coordinator.exclude_ranks({record.rank: event.status}, device_error=event.by_device)
             case p.RankFailed() if event.refused and self.core.phase is Phase.STARTING:
                 self.shutdown.exit(EXIT_BAD_CONFIG, event.error)
             case p.RankFailed():
-                self.capacity.blame_gpu(row.rank, event.shard)
+                self.capacity.blame_gpu(record.rank, event.shard)
                 self.coordinator.exclude_ranks(
-                    {row.rank: event.error}, kill=True, device_error=event.by_device, dump_stacks=False
+                    {record.rank: event.error}, kill=True, device_error=event.by_device, dump_stacks=False
                 )
             case _ if event.epoch != self.core.epoch:
-                pass  # belongs to an epoch that is over
+                pass  # the remaining events only apply to their own epoch
             case p.RankQuiesced():
                 self.planned.on_quiesced(event)
             case p.RankBusy():
@@ -285,37 +273,17 @@ class Controller:
             case p.RankRegrouped():
                 self.coordinator.on_regrouped(event)
             case p.RegroupFailed():
-                if self.core.phase is Phase.REGROUPING:
-                    self.faults.on_regroup_failed((row.rank,), event.error)
+                self.faults.on_regroup_failed((record.rank,), event.error)
             case p.RankFault():
-                self.faults.on_fault(event, row)
+                self.faults.on_fault(event, record)
             case p.RankRespread():
-                self.respread.on_respread(event, row)
+                self.respread.on_respread(event, record)
             case p.RankStored():
                 self.respread.on_stored(event)
             case p.LoadCounted():
                 self.respread.on_load_counted(event, is_stable=self._is_stable)
             case p.ExpertMapChanged():
-                self.respread.on_expert_map_changed(event, row)
-            case _:
-                assert_never(event)
-
-    def _on_frontend_event(self, event: p.FrontendReady | p.FrontendExited | p.FrontendSynced) -> None:
-        core = self.core
-        match event:
-            case p.FrontendReady():
-                self.frontend.on_ready()
-            case p.FrontendExited():
-                self._on_frontend_exited(event.status)
-            case p.FrontendSynced():
-                if event.epoch == core.epoch:
-                    self.coordinator.fault_streak.on_frontend_synced(
-                        event.kept + event.replayed + event.restarted, event.delivered
-                    )
-                if core.phase is Phase.RESUMING and event.epoch == core.epoch:
-                    self.coordinator.finish_recovery(
-                        p.RequestCounts(event.kept, event.replayed, event.restarted, event.lost)
-                    )
+                self.respread.on_expert_map_changed(event, record)
             case _:
                 assert_never(event)
 
@@ -329,57 +297,39 @@ class Controller:
             self.coordinator.finish_recovery(None)
         self.core.publish()
 
-    def _on_operator_event(self, event: p.OperatorEvent) -> None:
-        match event:
-            case p.StopRequested():
-                self._on_stop(event)
-            case p.DrainComplete():
-                if self.shutdown.is_requested:
-                    self.shutdown.exit(EXIT_STOPPED, "drained")
-            case p.ScaleCommand():
-                self.operations.on_scale_command(event)
-            case p.RankCommand():
-                self.operations.on_rank_command(event)
-            case p.AutomationSwitched():
-                self.capacity.automation_enabled = event.enabled
-                self.core.record_event("automation_switched", enabled=event.enabled)
-            case _:
-                assert_never(event)
-
     def _on_stop(self, event: p.StopRequested) -> None:
         self.operations.cancel("the daemon is stopping")
         if self.core.phase in STEPPING_PHASES:
-            self.faults.resolve_pending()  # requests could not end in a group that stands still
+            self.faults.resolve_pending()  # requests cannot finish in a stalled group
         if self.core.phase is Phase.RESUMING and self.frontend.is_ready:
             self.coordinator.finish_recovery(None)
         self.shutdown.request(event.timeout_s, event.cause, self.frontend.is_ready)
 
-    # Time.
-
     def _on_tick(self) -> None:
+        """Handle the expired deadlines. The order matters, because each handler may disarm later ones."""
         core, now, due = self.core, self.core.now, self.core.deadlines.pop_due
         if due(Deadline.SHUTDOWN_DRAIN, now):
             return self.shutdown.abort_requests(REASON_DRAIN_TIMEOUT)
         if due(Deadline.SHUTDOWN_ABORT, now):
             return self.shutdown.exit(EXIT_STOPPED, REASON_DRAIN_TIMEOUT)
         for rank in due(Deadline.RANK_START, now):
-            why, by_device = self.capacity.diagnose_start_timeout(core.ranks[rank])
-            self.coordinator.exclude_ranks({rank: why}, kill=True, device_error=by_device)
+            reason, device_error = self.capacity.diagnose_start_timeout(core.ranks[rank])
+            self.coordinator.exclude_ranks({rank: reason}, kill=True, device_error=device_error)
         self.capacity.on_backoff_expired(due(Deadline.RANK_RESTART, now))
-        for pause in (Deadline.GPU_PROBATION, Deadline.START, Deadline.FIRST_PARKED):
-            due(pause, now)  # what waited for them begins by itself
+        for kind in (Deadline.GPU_PROBATION, Deadline.START, Deadline.FIRST_PARKED):
+            due(kind, now)  # these need no handler: other code checks that they are no longer armed
         if ranks := due(Deadline.QUIESCE, now):
             self.planned.on_quiesce_timeout(ranks)
         if ranks := due(Deadline.FENCE, now):
             self.coordinator.on_fence_timeout(ranks)
         if ranks := due(Deadline.REGROUP, now):
-            # One hung rank keeps all others waiting: silence alone does not say which is at fault. The next fence
-            # does, since every rank that is alive answers it.
+            # One hung rank blocks all others, so the timeout does not identify it. The next fence does, because every
+            # healthy rank responds to it.
             self.faults.on_regroup_failed(ranks, self.coordinator.on_regroup_timeout())
         if due(Deadline.REGROUP_RETRY, now):
             self.coordinator.regroup_if_ready()
         if due(Deadline.FAULT_GRACE, now):
-            self.faults.resolve_pending()  # before all that is about this epoch: it ends here
+            self.faults.resolve_pending()  # this ends the epoch, so it precedes the epoch's other deadlines
         if due(Deadline.FRONTEND_SYNC, now):
             if self.frontend.is_ready:
                 core.record_event("frontend_not_in_step", epoch=core.epoch)
@@ -406,8 +356,3 @@ class Controller:
             self.frontend.on_start_timeout()
         if due(Deadline.FRONTEND_RESTART, now):
             self.frontend.start()
-
-    def _on_stalled(self, seconds: float) -> None:
-        """Do not blame others for time in which the supervisor stood still."""
-        self.core.record_event("supervisor_stalled", seconds=round(seconds, 3), doing=self.describe())
-        self.core.deadlines.postpone(seconds, *PEER_TIMEOUTS)

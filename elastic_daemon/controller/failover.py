@@ -1,12 +1,13 @@
-"""One controller takes over from another, whose supervisor has died: what it leaves, and how the next goes on. Pure.
+"""Supervisor failover: saving the controller snapshot, and restoring it in the next supervisor.
 
-Ranks and front end live on meanwhile. The next controller fences whoever is ready in a new epoch, like after any loss;
-operators' orders that were under way are forgotten.
+The ranks and the front end keep running. The new controller fences all ready ranks, as after any loss, and abandons
+an unfinished operation.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import dataclass
 from typing import Any
 
 from elastic_daemon.controller import protocol as p
@@ -14,63 +15,52 @@ from elastic_daemon.controller.capacity import CapacityManager
 from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.experts import ExpertTracker
 from elastic_daemon.controller.frontend import FrontendLifecycle, FrontendState
-from elastic_daemon.controller.membership import ALIVE_STATES, SERVING_STATES, RankState
+from elastic_daemon.controller.membership import ALIVE_STATES, SERVING_STATES, RankRecord, RankState
 from elastic_daemon.controller.operations import OperationManager
 from elastic_daemon.controller.recovery import RecoveryCoordinator
 from elastic_daemon.controller.shutdown import Shutdown
 from elastic_daemon.controller.state import ControllerState, Phase
 from elastic_daemon.controller.status import StatusReporter
 
-REASON_DIED_IN_FAILOVER = "its process ended while there was no supervisor"
+REASON_DIED_IN_FAILOVER = "its process exited while no supervisor was running"
 
 
+@dataclass
 class Failover:
-    def __init__(
-        self,
-        core: ControllerState,
-        shutdown: Shutdown,
-        frontend: FrontendLifecycle,
-        experts: ExpertTracker,
-        capacity: CapacityManager,
-        coordinator: RecoveryCoordinator,
-        operations: OperationManager,
-        reporter: StatusReporter,
-    ) -> None:
-        self._core = core
-        self._shutdown = shutdown
-        self._frontend = frontend
-        self._experts = experts
-        self._capacity = capacity
-        self._coordinator = coordinator
-        self._operations = operations
-        self._reporter = reporter
-        self._last_key: tuple[Any, ...] = ()  # that the legacy was last made from
-        self._snapshot: p.ControllerSnapshot | None = None  # the last one
+    """Saves and restores the state of all components."""
 
-    # What is left.
+    _core: ControllerState
+    _shutdown: Shutdown
+    _frontend: FrontendLifecycle
+    _experts: ExpertTracker
+    _capacity: CapacityManager
+    _coordinator: RecoveryCoordinator
+    _operations: OperationManager
+    _reporter: StatusReporter
+    _last_key: tuple[Any, ...] = ()
+    _snapshot: p.ControllerSnapshot | None = None  # the last one saved
 
     def save_if_changed(self) -> tuple[p.SaveSnapshot, ...]:
-        """The legacy, if it is another than the last one."""
-        if (state := self._snapshot_key()) == self._last_key:
+        if (key := self._snapshot_key()) == self._last_key:
             return ()
-        self._last_key, before, self._snapshot = state, self._snapshot, self._build_snapshot()
-        return () if self._snapshot == before else (p.SaveSnapshot(self._snapshot),)
+        self._last_key, previous, self._snapshot = key, self._snapshot, self._build_snapshot()
+        return () if self._snapshot == previous else (p.SaveSnapshot(self._snapshot),)
 
     def _snapshot_key(self) -> tuple[Any, ...]:
-        """All that the legacy depends on, cheap to compare: this is looked at after every event."""
-        capacity, orders = self._capacity, self._operations
+        """Return the snapshot's inputs in a form that is cheap enough to compare after every event."""
+        capacity = self._capacity
         return (
             self._core.ranks.revision,
             capacity.gpus.is_known,
             capacity.automation_enabled,
             capacity.left_out.copy(),
-            orders.committed_wanted,
-            orders.committed_start_requests,
+            self._operations.committed_wanted,
+            self._operations.committed_start_requests,
             self._reporter.has_served,
             self._shutdown.deadline,
             self._core.admission_closed,
             self._shutdown.exit_result,
-            # Not who of them is done: all would wait while the legacy is made once for each.
+            # Omit which ranks are loading: a snapshot for each one that finishes would delay the recovery.
             (self._core.phase is Phase.REGROUPING, bool(self._coordinator.loading_until)),
             self._experts.expert_load,
             capacity.last_start_s,
@@ -80,28 +70,18 @@ class Failover:
     def _build_snapshot(self) -> p.ControllerSnapshot:
         core, capacity, gpus = self._core, self._capacity, self._capacity.gpus
         wanted = self._operations.committed_wanted
-        alive = core.ranks.in_states(*ALIVE_STATES)
-        there = {row.rank for row in alive}
-        missing = wanted - there
+        alive = core.ranks.ids_in(*ALIVE_STATES)
+        missing = wanted - alive
         return p.ControllerSnapshot(
             epoch=core.epoch,
             incarnation=core.ranks.last_incarnation,
-            ranks=tuple(
-                p.RankSnapshot(
-                    row.rank,
-                    row.incarnation,
-                    row.starts,
-                    gpus.reported_gpus(row.rank),
-                    row.state is not RankState.STARTING,
-                    self._experts.layouts.get(row.rank),
-                    newcomer=row.state not in SERVING_STATES,
-                    began=row.since if row.state is RankState.STARTING else None,
-                )
-                for row in alive
-            ),
-            absent={row.rank: row.reason or row.state.value for row in core.ranks if row.rank in missing},
+            ranks=tuple(map(self._build_rank_snapshot, core.ranks.in_states(*ALIVE_STATES))),
+            absent={
+                record.rank: record.reason or record.state.value for record in core.ranks if record.rank in missing
+            },
             wanted=tuple(sorted(wanted)),
-            left_out={rank: why for rank, why in capacity.left_out.items() if rank not in there},  # else it drains
+            # A left-out rank that is still alive is being drained, and that operation would be abandoned.
+            left_out={rank: reason for rank, reason in capacity.left_out.items() if rank not in alive},
             ordered=tuple(sorted(self._operations.committed_start_requests)),
             automatic=capacity.automation_enabled,
             layers=self._experts.layers,
@@ -117,7 +97,17 @@ class Failover:
             places={rank: places for rank in sorted(missing) if (places := gpus.reported_gpus(rank))},
         )
 
-    # What is taken over.
+    def _build_rank_snapshot(self, record: RankRecord) -> p.RankSnapshot:
+        is_starting = record.state is RankState.STARTING
+        return p.RankSnapshot(
+            *record.identity,
+            starts=record.starts,
+            gpus=self._capacity.gpus.reported_gpus(record.rank),
+            ready=not is_starting,
+            layout=self._experts.layouts.get(record.rank),
+            newcomer=record.state not in SERVING_STATES,
+            began=record.since if is_starting else None,
+        )
 
     def restore(
         self,
@@ -132,7 +122,7 @@ class Failover:
             return self._shutdown.exit(*snapshot.ended)
         if snapshot.closed and snapshot.stop_by is not None:
             self._shutdown.close_admission(snapshot.stop_by)
-        alive = [one for one in snapshot.ranks if (one.rank, one.incarnation) in live_ranks]
+        alive = [saved for saved in snapshot.ranks if (saved.rank, saved.incarnation) in live_ranks]
         self._experts.layers = snapshot.layers
         self._experts.expert_load = snapshot.tokens
         self._experts.host_copies = set(host_copies)
@@ -141,40 +131,40 @@ class Failover:
         capacity.last_start_s = snapshot.start_s
         capacity.automation_enabled = snapshot.automatic
         capacity.left_out = dict(snapshot.left_out)
-        capacity.gpus.restore({one.rank: one.gpus for one in alive}, snapshot.gpus)
-        for rank, why in snapshot.absent.items():
-            ranks.add_unstarted(rank, core.now, why)
-        had_group = snapshot.epoch > 0  # else it still started: ranks say again that they are ready
-        for one in alive:
-            self._restore_rank(one, ready=one.ready and had_group)
+        capacity.gpus.restore({saved.rank: saved.gpus for saved in alive}, snapshot.gpus)
+        for rank, reason in snapshot.absent.items():
+            ranks.add_unstarted(rank, core.now, reason)
+        had_group = snapshot.epoch > 0  # before the first group, ranks send `RankReady` again
+        for saved in alive:
+            self._restore_rank(saved, ready=saved.ready and had_group)
         self._operations.restore_wanted(snapshot.wanted)
         capacity.start_requested = set(snapshot.ordered) & capacity.wanted
-        missing = capacity.wanted - {one.rank for one in alive}
-        dead = [one for one in snapshot.ranks if one.rank in missing]
-        places = snapshot.places | {one.rank: one.gpus for one in dead}
+        missing = capacity.wanted - {saved.rank for saved in alive}
+        dead = [saved for saved in snapshot.ranks if saved.rank in missing]
+        reserved = snapshot.places | {saved.rank: saved.gpus for saved in dead}
         for rank in missing:
-            capacity.gpus.reserve(rank, places.get(rank, ()))
-        for one in dead:
-            self._restore_rank(one, ready=one.ready and had_group)
+            capacity.gpus.reserve(rank, reserved.get(rank, ()))
+        for saved in dead:
+            self._restore_rank(saved, ready=saved.ready and had_group)
         self._frontend.restore(frontend)
-        gone = dict.fromkeys((one.rank for one in dead), REASON_DIED_IN_FAILOVER)
+        reasons = {saved.rank: REASON_DIED_IN_FAILOVER for saved in dead}
         if had_group:
-            newcomers = {one.rank for one in snapshot.ranks if one.newcomer}
-            self._coordinator.restore(gone, newcomers, snapshot.loading, snapshot.served)
+            joining = {saved.rank for saved in snapshot.ranks if saved.newcomer}
+            self._coordinator.restore(reasons, joining, snapshot.loading, snapshot.served)
         else:
-            core.deadlines.arm(Deadline.START, core.now + core.policy.start_timeout_s)
-            self._coordinator.exclude_ranks(gone)
+            core.arm(Deadline.START, core.policy.start_timeout_s)
+            self._coordinator.exclude_ranks(reasons)
             core.publish()
         if snapshot.stop_by is not None:
             self._shutdown.request(max(snapshot.stop_by - core.now, 0.0), None, self._frontend.is_ready)
 
     def _restore_rank(self, saved: p.RankSnapshot, *, ready: bool) -> None:
         core = self._core
-        # One that only has to say again that it is ready must not make a start look short.
+        # Backdate a rank that only repeats its `RankReady`, or the measured start time would be too short.
         began = core.now - self._capacity.last_start_s if saved.began is None else saved.began
         core.ranks.restore_rank(saved.rank, saved.incarnation, saved.starts, began)
         if ready:
             core.ranks.transition(saved.rank, RankState.STANDBY, core.now)
             self._experts.layouts[saved.rank] = saved.layout
         else:
-            core.deadlines.arm(Deadline.RANK_START, core.now + core.policy.start_timeout_s, saved.rank)
+            core.arm(Deadline.RANK_START, core.policy.start_timeout_s, saved.rank)

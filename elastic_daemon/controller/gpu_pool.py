@@ -1,42 +1,43 @@
-"""Which GPUs may be used, and which rank is on which. Pure."""
+"""The GPU pool: which GPUs are usable, and which ranks are assigned to them."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from itertools import chain
 
+from elastic_daemon.controller.policy import exponential_backoff
 from elastic_daemon.controller.protocol import GpuSeen
 
 REASON_NOT_LISTED = "the driver does not list it"
-REASON_NOT_REPORTED = "the watchdog has not reported it yet"
 
 BARRED_RETRY_S, MAX_BARRED_RETRY_S = 10.0, 300.0
-"""Between two attempts on a GPU that is barred, where nothing can be served without it: doubling, up to the longest."""
-
+"""The first and the longest delay between attempts on a barred GPU, if nothing can be served without it."""
 
 NODE_SEPARATOR = "@"
-"""Comes between the name of a GPU on another host and the name of that host."""
+"""A GPU on a worker node is named UUID@NODE."""
 
 
 def gpu_node(gpu: str) -> str:
-    """The host that a GPU is on; empty: the first one."""
+    """Return the name of a GPU's node, which is empty for the head node."""
     return gpu.rpartition(NODE_SEPARATOR)[2] if NODE_SEPARATOR in gpu else ""
 
 
 @dataclass(frozen=True)
 class _GpuHealth:
-    """`healthy_since`: without anything against it, None: not now."""
-
-    healthy_since: float | None
+    healthy_since: float | None  # None if it is unhealthy
     reason: str = ""
 
 
-class GpuPool:
-    """Where GPUs are not known every rank may start, and is on none that has a name, until it says which.
+_NOT_REPORTED = _GpuHealth(None, "the watchdog has not reported it yet")
 
-    A rank of several processes has a GPU for each, all of one host: the first is that of its engine core.
+
+class GpuPool:
+    """Assigns GPUs to ranks. A rank gets one GPU per TP shard, all on one node; the first runs its engine core.
+
+    If the GPUs could not be listed at startup, ranks start without an assignment. The pool then learns the GPUs from
+    the reports of the ranks and the watchdog.
     """
 
     def __init__(
@@ -48,273 +49,248 @@ class GpuPool:
         shards: int = 1,
         tp_sizes: tuple[int, ...] = (),
     ) -> None:
-        """`uuids`: in the order of ranks, None: not known; those of a start are used at once, later ones after
-        `probation_s`. `ranks_per_gpu`: processes that share one, and `shards`: those of a rank. `barred`: in an earlier
-        life, and why. `widths`: over so many GPUs a rank that is alone can be split, the most first."""
+        """Create a pool from the GPUs listed at startup.
+
+        Args:
+            uuids: The GPUs in rank order, or None if unknown. Only GPUs that appear later need `probation_s`.
+            ranks_per_gpu: The number of processes that may share a GPU.
+            barred: The GPUs that were barred before the daemon started, with the reasons.
+            shards: The TP size.
+            tp_sizes: The TP sizes that a single-rank deployment can use, largest first.
+        """
+        self.is_known = uuids is not None
+        self.barred = dict(barred or {})  # with the reasons; may include missing GPUs
         self._default_gpus = tuple(uuids or ())
         self._gpus = dict.fromkeys(self._default_gpus, _GpuHealth(float("-inf")))
-        self._known = uuids is not None
-        self._ranks_per_gpu = ranks_per_gpu  # of each GPU
+        self._ranks_per_gpu = ranks_per_gpu
         self._shards = shards
         self._tp_sizes = tp_sizes or (shards,)
-        self._insufficient_sets: set[tuple[str, ...]] = set()
         self._probation_s = probation_s
-        self._barred = dict(barred or {})
-        self._barred_retries: dict[
-            str, tuple[int, float]
-        ] = {}  # of barred ones: how often tried again, and not before when
-        self._inherited: set[str] = set()  # in use when this pool took over, and not seen since
-        self._avoided: dict[int, tuple[str, ...]] = {}  # by rank: those on which it kept failing, the latest last
         self._assignments: dict[int, tuple[str, ...]] = {}
-        self._unlocated: set[int] = set()  # started while nothing was known, and nobody has said where they are
-        self._pending_report: tuple[tuple[GpuSeen, ...], float] | None = (
-            None  # while nothing is known: the latest list, when
-        )
+        self._avoided: dict[int, tuple[str, ...]] = {}  # by rank: the GPUs on which it kept failing, oldest first
+        self._insufficient_sets: set[tuple[str, ...]] = set()  # reduced GPU sets on which a start failed
+        self._barred_retries: dict[str, tuple[int, float]] = {}  # by GPU: retries so far, and the time of the next
+        self._inherited: set[str] = set()  # in use at a supervisor failover, and not reported since
+        self._unlocated: set[int] = set()  # ranks that started without an assignment, and have not reported a GPU
+        self._pending_report: tuple[tuple[GpuSeen, ...], float] | None = None  # the last list and its time, if unknown
 
     def restore(self, assignments: Mapping[int, tuple[str, ...]], default_gpus: Iterable[str] | None) -> None:
-        """Go on after an earlier pool, with the ranks that live, where they are (nowhere: nobody has said).
+        """Restore the live ranks' assignments after a supervisor failover.
 
-        `homes`: of the earlier pool, None: not known. What was against a GPU is forgotten, so that none is used before
-        it is seen again; those with a rank need no probation then.
+        GPU health is not saved, so no GPU is usable until the watchdog reports it. Those in use then skip probation.
         """
         self._assignments = {rank: uuids for rank, uuids in assignments.items() if uuids}
         if default_gpus is not None:
-            self._known, self._default_gpus = True, tuple(default_gpus)
-        if not self._known:
+            self.is_known, self._default_gpus = True, tuple(default_gpus)
+        if not self.is_known:
             self._unlocated = assignments.keys() - self._assignments.keys()
             return
         self._inherited = self._in_use()
-        self._gpus = dict.fromkeys(
-            (*self._default_gpus, *chain(*self._assignments.values())), _GpuHealth(None, REASON_NOT_REPORTED)
-        )
+        self._gpus = dict.fromkeys(chain(self._default_gpus, *self._assignments.values()), _NOT_REPORTED)
 
     def reserve(self, rank: int, uuids: tuple[str, ...]) -> None:
-        """After `inherit`: a rank without a process had these. It comes back there, and no other takes them."""
-        if self._known and uuids:
+        """Reserve the previous GPUs of a rank without a process. Call this after `restore`."""
+        if self.is_known and uuids:
             self._assignments[rank] = uuids
             for uuid in uuids:
-                self._gpus.setdefault(uuid, _GpuHealth(None, REASON_NOT_REPORTED))
+                self._gpus.setdefault(uuid, _NOT_REPORTED)
 
     def set_probation(self, probation_s: float) -> None:
-        """From now on a GPU must be healthy this long before it is used."""
         self._probation_s = probation_s
 
     @property
-    def is_known(self) -> bool:
-        return self._known
-
-    @property
     def shortage_reason(self) -> str:
-        """Why a rank finds no place, where nothing is wrong with any GPU."""
-        return "none is left" if self._shards == 1 else f"no host has {self._shards} left"
+        """The reason why a rank gets no GPU although all are healthy."""
+        return "none is free" if self._shards == 1 else f"no node has {self._shards} free GPUs"
 
     @property
     def default_gpus(self) -> tuple[str, ...] | None:
-        """By index, for the next pool; None: not known."""
-        return self._default_gpus if self._known else None
+        """The GPUs in rank order, or None if unknown."""
+        return self._default_gpus if self.is_known else None
 
     def reported_gpus(self, rank: int) -> tuple[str, ...]:
-        """Where its processes are, as far as anybody has said: for the next pool."""
+        """Return a rank's GPUs for the controller snapshot, even if the pool is still unknown."""
         return () if rank in self._unlocated else self._assignments.get(rank, ())
 
     def assigned(self, rank: int) -> tuple[str, ...]:
-        """Its GPUs, none where they are not known."""
-        return self._assignments.get(rank, ()) if self._known else ()
+        """Return a rank's GPUs, or none if the pool is unknown."""
+        return self._assignments.get(rank, ()) if self.is_known else ()
 
     def rank_node(self, rank: int) -> str:
-        """As `gpu_node`."""
         return gpu_node(next(iter(self._assignments.get(rank, ())), ""))
 
     def nodes_by_rank(self, ranks: Iterable[int]) -> dict[int, str] | None:
-        """Where ranks are on several hosts, that of each: copies of an expert are not to be all on one of them."""
-        hosts = {rank: self.rank_node(rank) for rank in ranks}
-        return hosts if len({*hosts.values()}) > 1 else None
+        """Return each rank's node, or None if they are all on the same one."""
+        nodes = {rank: self.rank_node(rank) for rank in ranks}
+        return nodes if len(set(nodes.values())) > 1 else None
 
     def update(self, gpus: Iterable[GpuSeen], now: float) -> None:
-        """What the watchdog knows: all GPUs there are."""
-        if not self._known:
+        """Apply the watchdog's complete GPU list."""
+        if not self.is_known:
             self._pending_report = tuple(gpus), now
             return self._adopt_pending_report()
-        seen = {gpu.uuid: gpu for gpu in gpus}
-        for uuid in self._gpus.keys() - seen.keys():
-            self._mark_unhealthy(uuid, REASON_NOT_LISTED)
-        for uuid, gpu in seen.items():
-            known = self._gpus.get(uuid, _GpuHealth(None))
+        listed = {gpu.uuid: gpu for gpu in gpus}
+        for uuid in self._gpus.keys() - listed.keys():
+            self.mark_unhealthy(uuid, REASON_NOT_LISTED)
+        for uuid, gpu in listed.items():
             if not gpu.fit:
-                self._gpus[uuid] = replace(known, healthy_since=None, reason=gpu.reason)
-            elif known.healthy_since is None:
-                since = float("-inf") if uuid in self._inherited else now
-                self._gpus[uuid] = replace(known, healthy_since=since, reason="")
+                self._gpus[uuid] = _GpuHealth(None, gpu.reason)
+            elif not self._is_healthy(uuid):
+                self._gpus[uuid] = _GpuHealth(float("-inf") if uuid in self._inherited else now)
         self._inherited.clear()
 
     def set_rank_gpu(self, rank: int, uuid: str) -> None:
-        """Where a rank is that was started while GPUs were not known, as it says itself."""
-        if not self._known and self._shards == 1:  # the other processes of a rank do not say it
+        """Record the GPU that a rank reports, if the pool is still unknown."""
+        if not self.is_known and self._shards == 1:  # TP workers do not report their GPUs
             self._unlocated.discard(rank)
             self._assignments[rank] = (uuid,)
             self._adopt_pending_report()
 
     def mark_unhealthy(self, uuid: str, reason: str) -> None:
-        """A verdict takes it out of service, until the watchdog finds it fit."""
+        """Take a GPU out of service until the watchdog reports it as fit."""
         if uuid in self._gpus:
-            self._mark_unhealthy(uuid, reason)
+            self._gpus[uuid] = _GpuHealth(None, reason)
 
     def mark_barred(self, uuid: str, reason: str, now: float) -> None:
-        """Ranks keep failing on it: not to be used until `release`, whether it is there or not."""
-        self._barred[uuid] = reason
+        """Take a GPU out of service until `release`, even if it disappears and returns."""
+        self.barred[uuid] = reason
         self._barred_retries.setdefault(uuid, (0, now + BARRED_RETRY_S))
 
     @property
-    def barred(self) -> Mapping[str, str]:
-        """Those that are barred, whether they are there or not, and why."""
-        return self._barred
-
-    @property
     def barred_reasons(self) -> tuple[str, ...]:
-        """For people: why GPUs of this host are barred."""
-        return tuple(f"{uuid}: {self._describe_barred(uuid)}" for uuid in self._gpus if uuid in self._barred)
+        return tuple(f"{uuid}: {self.unusable_reason(uuid)}" for uuid in self._gpus if uuid in self.barred)
 
     def has_barred_gpu(self, rank: int) -> bool:
-        """Whether a GPU of this rank is barred."""
-        return not self._barred.keys().isdisjoint(self._assignments.get(rank, ()))
+        return not self.barred.keys().isdisjoint(self._assignments.get(rank, ()))
 
     def release(self, uuid: str) -> bool:
-        """Whether it was barred."""
+        """Allow a GPU to be used again. Return True if it was barred."""
         self._barred_retries.pop(uuid, None)
-        return self._barred.pop(uuid, None) is not None
+        return self.barred.pop(uuid, None) is not None
 
     def prefer_other_gpus(self, rank: int) -> None:
-        """It has failed too often where it is, for whatever reason: from now on other GPUs go first."""
-        had = self._assignments.get(rank, ())
-        self._avoided[rank] = (*self._avoided_except(rank, had), *had)
+        """Make the rank's current GPUs its last choice, because it keeps failing on them."""
+        current = self._assignments.get(rank, ())
+        self._avoided[rank] = (*self._avoided_except(rank, current), *current)
 
     def has_alternative(self, rank: int, now: float) -> bool:
-        """Whether it would be started elsewhere than it was."""
+        """Return True if the rank's next start would use other GPUs."""
         return not set(self._choose(rank, self._usable(now), self._shards)).issubset(self._assignments.get(rank, ()))
 
     def assign(
         self, rank: int, now: float, *, allow_barred: bool = False, allow_smaller_tp: bool = False
     ) -> tuple[str, ...]:
-        """Put a rank on the GPUs it had, else on its home, else on any that can be used; empty: there are too few.
+        """Assign GPUs to a rank and return them, or none if too few are usable.
 
-        `allow_barred`: nothing can be served without this rank. Then a barred one is better than none, now and then.
-        `alone`: it never has peers, which would have to be split as it is. Then fewer GPUs are better than none.
+        With `allow_barred`, barred GPUs are retried occasionally as a last resort. With `allow_smaller_tp`, the rank
+        may get fewer GPUs, which is only valid if it never has peers.
         """
-        if not self._known:
-            self._unlocated.discard(rank)  # the process that it had is gone
+        if not self.is_known:
+            self._unlocated.discard(rank)  # its previous process is gone
             self._adopt_pending_report()
-        if not self._known:
+        if not self.is_known:
             self._unlocated.add(rank)
             return ()
         usable = self._usable(now)
-        widths = self._tp_sizes_to_try(usable) if allow_smaller_tp else [self._shards]
-        uuids = next(filter(None, (self._choose(rank, usable, width) for width in widths)), ())
-        if (
-            not uuids
-            and allow_barred
-            and (uuids := self._choose(rank, (*usable, *self._retryable_barred(now)), self._shards))
-        ):
-            for uuid in self._barred.keys() & set(uuids):
+        tp_sizes = self._tp_sizes_to_try(usable) if allow_smaller_tp else [self._shards]
+        uuids = next(filter(None, (self._choose(rank, usable, size) for size in tp_sizes)), ())
+        if not uuids and allow_barred:
+            retryable = [uuid for uuid, at in self._barred_retry_times().items() if now >= at]
+            uuids = self._choose(rank, (*usable, *retryable), self._shards)
+            for uuid in self.barred.keys() & set(uuids):
                 tries = self._barred_retries.get(uuid, (0, 0.0))[0] + 1
-                self._barred_retries[uuid] = (
-                    tries,
-                    now + min(BARRED_RETRY_S * 2.0 ** min(tries, 16), MAX_BARRED_RETRY_S),
-                )
+                self._barred_retries[uuid] = tries, now + exponential_backoff(BARRED_RETRY_S, tries, MAX_BARRED_RETRY_S)
         if uuids:
             self._assignments[rank] = uuids
             self._avoided[rank] = self._avoided_except(rank, uuids)
         return uuids
 
     def _tp_sizes_to_try(self, usable: Iterable[str]) -> list[int]:
-        """A start that failed says nothing if one of its GPUs failed too. The model can be split by each divisor of the
-        usual width, so that such a start lacked memory, and fewer GPUs have less."""
+        """Return the TP sizes that failed starts have not ruled out.
+
+        A failure does not count if one of its GPUs has failed as well. Every divisor of the configured size is valid
+        for the model, so a failure at such a size means too little memory, and rules out smaller sizes too.
+        """
         self._insufficient_sets = set(filter(set(usable).issuperset, self._insufficient_sets))
         failed = set(map(len, self._insufficient_sets))
-        too_small = max((width for width in failed if self._shards % width == 0), default=0)
-        return [width for width in self._tp_sizes if width > too_small and width not in failed]
+        too_small = max((size for size in failed if self._shards % size == 0), default=0)
+        return [size for size in self._tp_sizes if size > too_small and size not in failed]
 
     def num_missing(self, rank: int) -> int:
-        """How many GPUs fewer it has than it was meant to have."""
-        return self._shards - len(self._assignments[rank]) if self._known and rank in self._assignments else 0
+        """Return how many GPUs the rank lacks for the configured TP size."""
+        return self._shards - len(self._assignments[rank]) if self.is_known and rank in self._assignments else 0
 
     def mark_insufficient(self, rank: int) -> None:
-        """A rank that is alone has said that it cannot start on the GPUs that were left."""
+        """Record that the rank cannot start on its reduced set of GPUs."""
         self._insufficient_sets.add(self._assignments[rank])
 
     def can_assign_full_tp(self, rank: int, now: float) -> bool:
-        """Whether it would get all that it was meant to have."""
         return bool(self._choose(rank, self._usable(now), self._shards))
 
     def unassign(self, rank: int) -> None:
-        """The rank has left for good: its GPU is free."""
+        """Free the GPUs of a rank that has left permanently."""
         self._assignments.pop(rank, None)
         self._unlocated.discard(rank)
         self._avoided.pop(rank, None)
 
     def count_assignable(self, ranks: Collection[int]) -> int:
-        """How many of these ranks could be placed, now, or once a probation is over or a GPU was seen again."""
+        """Return how many of the ranks could get GPUs, counting GPUs that are on probation or not yet reported."""
         used = self._process_counts(ranks)
-        seats: Counter[str] = Counter()
+        free_by_node: Counter[str] = Counter()
         for uuid, gpu in self._gpus.items():
-            if uuid not in self._barred and (gpu.healthy_since is not None or gpu.reason == REASON_NOT_REPORTED):
-                seats[gpu_node(uuid)] += max(0, self._ranks_per_gpu - used[uuid])
-        return min(len(ranks), sum(free // self._shards for free in seats.values()))
+            if uuid not in self.barred and (gpu.healthy_since is not None or gpu == _NOT_REPORTED):
+                free_by_node[gpu_node(uuid)] += max(0, self._ranks_per_gpu - used[uuid])
+        return min(len(ranks), sum(free // self._shards for free in free_by_node.values()))
 
     def check_capacity(self, ranks: Collection[int]) -> str | None:
-        """Why these ranks cannot all be placed, if that is so."""
-        if (room := self.count_assignable(ranks)) == len(ranks):
+        """Return an error message if the ranks cannot all get GPUs."""
+        if (assignable := self.count_assignable(ranks)) == len(ranks):
             return None
-        need, them = ("a GPU", "one") if self._shards == 1 else (f"{self._shards} GPUs of one host each", "them")
-        why = "".join(f"; {trouble}" for trouble in self.unusable_reasons)
-        return f"{len(ranks)} more ranks need {need}, and {room} can have {them}{why}"
+        need = "a GPU each" if self._shards == 1 else f"{self._shards} GPUs each on one node"
+        details = "".join(f"; {uuid}: {reason}" for uuid in self._gpus if (reason := self.unusable_reason(uuid)))
+        return f"{len(ranks)} more ranks need {need}, but only {assignable} can be placed{details}"
 
     def is_usable(self, uuid: str, now: float) -> bool:
         gpu = self._gpus.get(uuid)
-        if gpu is None or uuid in self._barred or gpu.healthy_since is None:
+        if gpu is None or uuid in self.barred or gpu.healthy_since is None:
             return False
         return now >= gpu.healthy_since + self._probation_s
 
     def unusable_reason(self, uuid: str) -> str:
-        """What is wrong with a GPU; empty when nothing is."""
-        gpu = self._gpus.get(uuid, _GpuHealth(None, REASON_NOT_LISTED))
-        if uuid in self._barred:
-            return self._describe_barred(uuid)
-        return "" if gpu.healthy_since is not None else gpu.reason
-
-    @property
-    def unusable_reasons(self) -> tuple[str, ...]:
-        """What keeps GPUs from being used."""
-        return tuple(f"{uuid}: {why}" for uuid in self._gpus if (why := self.unusable_reason(uuid)))
+        """Return why a GPU is barred or unhealthy, or an empty string."""
+        if uuid in self.barred:
+            return f"{self.barred[uuid]} (run `elastic-daemon release {uuid}` to retry it)"
+        return self._gpus[uuid].reason if uuid in self._gpus else REASON_NOT_LISTED
 
     def next_usable_at(self, now: float, *, allow_barred: bool = False) -> float | None:
-        """When the next probation is over; `allow_barred`: or a barred one may be tried again."""
-        ends = [gpu.healthy_since + self._probation_s for gpu in self._gpus.values() if gpu.healthy_since is not None]
+        """Return when the next probation ends or, with `allow_barred`, a barred GPU may be retried."""
+        times = [gpu.healthy_since + self._probation_s for gpu in self._gpus.values() if gpu.healthy_since is not None]
         if allow_barred:
-            ends += [self._barred_retries.get(uuid, (0, 0.0))[1] for uuid in self._barred if self._is_healthy(uuid)]
-        return min((end for end in ends if end > now), default=None)
+            times += self._barred_retry_times().values()
+        return min((at for at in times if at > now), default=None)
 
     def _choose(self, rank: int, candidates: Collection[str], count: int) -> tuple[str, ...]:
-        """The best of these with room for `count` processes of a rank, all of one host; empty: there are too few."""
+        """Pick GPUs on one node for `count` processes: the rank's previous GPUs, else its home GPUs, else any."""
         first = rank * self._shards
         home = self._default_gpus[first // self._ranks_per_gpu : (first + self._shards - 1) // self._ranks_per_gpu + 1]
-        had = self._assignments.get(rank, ())
-        # Ranks that fail together would else trade places. Its own come last, in turns.
-        left_by_any = set(chain(*self._avoided.values())).difference(had)
+        previous = self._assignments.get(rank, ())
+        # GPUs that other ranks avoid come late, or ranks that fail together would swap places. Those that this rank
+        # avoids come last, in rotation.
+        avoided = set(chain(*self._avoided.values())).difference(previous)
         turns = {uuid: turn for turn, uuid in enumerate(self._avoided.get(rank, ()), start=1)}
-        order = sorted((*had, *home, *self._gpus), key=lambda uuid: (turns.get(uuid, 0), uuid in left_by_any))
+        preferred = sorted((*previous, *home, *self._gpus), key=lambda uuid: (turns.get(uuid, 0), uuid in avoided))
         used = self._process_counts({rank})
-        free = {uuid: room for uuid in order if uuid in candidates and (room := self._ranks_per_gpu - used[uuid]) > 0}
-        for host in dict.fromkeys(map(gpu_node, free)):
-            seats = [uuid for uuid, room in free.items() if gpu_node(uuid) == host for _ in range(room)]
-            if len(seats) >= count:
-                return tuple(seats[:count])
+        free = {uuid: n for uuid in preferred if uuid in candidates and (n := self._ranks_per_gpu - used[uuid]) > 0}
+        for node in dict.fromkeys(map(gpu_node, free)):
+            available = [uuid for uuid in free if gpu_node(uuid) == node for _ in range(free[uuid])]
+            if len(available) >= count:
+                return tuple(available[:count])
         return ()
 
     def _avoided_except(self, rank: int, uuids: Collection[str]) -> tuple[str, ...]:
         return tuple(uuid for uuid in self._avoided.get(rank, ()) if uuid not in uuids)
 
     def _process_counts(self, ignored_ranks: Collection[int]) -> Counter[str]:
-        """How many processes each GPU has, without those of some ranks."""
         return Counter(uuid for rank, uuids in self._assignments.items() if rank not in ignored_ranks for uuid in uuids)
 
     def _in_use(self) -> set[str]:
@@ -323,25 +299,17 @@ class GpuPool:
     def _usable(self, now: float) -> tuple[str, ...]:
         return tuple(uuid for uuid in self._gpus if self.is_usable(uuid, now))
 
-    def _retryable_barred(self, now: float) -> tuple[str, ...]:
-        """Barred ones that may be tried once more."""
-        due = (uuid for uuid in self._barred if now >= self._barred_retries.get(uuid, (0, 0.0))[1])
-        return tuple(uuid for uuid in due if self._is_healthy(uuid))
+    def _barred_retry_times(self) -> dict[str, float]:
+        """Return the earliest retry time of each barred GPU that is otherwise healthy."""
+        return {uuid: self._barred_retries.get(uuid, (0, 0.0))[1] for uuid in self.barred if self._is_healthy(uuid)}
 
     def _is_healthy(self, uuid: str) -> bool:
         return uuid in self._gpus and self._gpus[uuid].healthy_since is not None
 
-    def _describe_barred(self, uuid: str) -> str:
-        """Why it is barred, and the way out."""
-        return f"{self._barred[uuid]} (`elastic-daemon release {uuid}` lets it be tried again)"
-
-    def _mark_unhealthy(self, uuid: str, reason: str) -> None:
-        self._gpus[uuid] = replace(self._gpus[uuid], healthy_since=None, reason=reason)
-
     def _adopt_pending_report(self) -> None:
-        """From the first list on which every rank finds its GPU, nothing that is in use can be taken for a spare one.
+        """Adopt the watchdog's list once it contains every rank's GPU, so that no used GPU is mistaken for a spare.
 
-        A rank that has died and is not started again keeps it from being learned; so does a part of a GPU.
+        The pool stays unknown if a rank died before reporting its GPU and is not restarted, or runs on a GPU partition.
         """
         if self._pending_report is None or self._unlocated:
             return
@@ -349,7 +317,7 @@ class GpuPool:
         in_use = self._in_use()
         if not in_use or not in_use <= {gpu.uuid for gpu in gpus}:
             return
-        self._known, self._pending_report = True, None
+        self.is_known, self._pending_report = True, None
         self._default_gpus = tuple(gpu.uuid for gpu in gpus)
         fit = {gpu.uuid: float("-inf") if gpu.uuid in in_use else at for gpu in gpus if gpu.fit}
         self._gpus = {gpu.uuid: _GpuHealth(fit.get(gpu.uuid), "" if gpu.fit else gpu.reason) for gpu in gpus}

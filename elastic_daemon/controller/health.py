@@ -1,12 +1,9 @@
-"""`/placement`: which rank holds which experts, as counts: small however large the model is. Pure.
-
-`/health`: the controller's snapshot together with what only the supervisor knows. Pure.
-"""
+"""The bodies of `/health` and `/placement`, as described in docs/api.md."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
@@ -18,46 +15,42 @@ from elastic_daemon.placement import IntArray, Placement
 from elastic_daemon.placement.model import count_held_slots
 
 HEALTHY_STATUSES = (Status.OK, Status.DEGRADED, Status.RECOVERING)
-"""Statuses that `/health` answers with 200: a load balancer must not give up on a recovery."""
+"""The statuses for which `/health` returns 200. A load balancer must not drop a daemon that is recovering."""
 
 
 @dataclass(frozen=True)
 class WatchdogView:
-    """`trouble`: why nobody watches now, or which ranks are not watched. None while all are, or nobody is to."""
-
     mode: str
     state: str
     pid: int | None
-    reason: str | None
+    reason: str | None  # why some ranks are not monitored; None if all are, or the watchdog is off
 
 
 @dataclass(frozen=True)
 class HealthView:
-    """`wall_clock_offset`: what to add to the monotonic times of `snapshot` to get wall-clock seconds.
+    """The controller's health snapshot, together with the data that only the supervisor has."""
 
-    `snapshot` is None before the engine is configured, `target` what it will have. `url`: where requests are served.
-    `refusing`: why the front end would refuse a request that came now, None if it would not. `earlier`: the last
-    reports of supervisors before this one, by their names in the body. `preparing`: what is done before there is a
-    snapshot.
-    """
-
-    snapshot: HealthSnapshot | None
+    snapshot: HealthSnapshot | None  # None until the engine is configured
     model: str
-    target: int
+    target: int  # shown until there is a snapshot
     in_flight: int
     in_flight_by_rank: Mapping[int, int]
-    pids: Mapping[tuple[int, int], tuple[int, ...]]
-    wall_clock_offset: float
-    hosts: Mapping[tuple[int, int], str] = field(default_factory=dict)
+    pids: Mapping[tuple[int, int], tuple[int, ...]]  # by (rank, incarnation)
+    wall_clock_offset: float  # converts the snapshot's monotonic times to wall-clock time
+    hosts: Mapping[tuple[int, int], str] = field(default_factory=dict)  # by (rank, incarnation)
     url: str | None = None
     watchdog: WatchdogView = WatchdogView("off", "off", None, None)
-    refusal_reason: str | None = None
-    previous_reports: Mapping[str, Any] = field(default_factory=dict)
-    startup_step: str = "importing the engine"
+    refusal_reason: str | None = None  # why the front end would reject a new request
+    previous_reports: Mapping[str, Any] = field(default_factory=dict)  # from earlier supervisors, by JSON key
+    startup_step: str = "importing the engine"  # shown until there is a snapshot
+
+    @property
+    def _snapshot(self) -> HealthSnapshot:
+        return self.snapshot or _startup_snapshot(self.target, self.startup_step)
 
     @property
     def status(self) -> Status:
-        return self.snapshot.status if self.snapshot is not None else Status.STARTING
+        return self._snapshot.status
 
     @property
     def http_status(self) -> int:
@@ -65,18 +58,15 @@ class HealthView:
 
     @property
     def unready_reason(self) -> str | None:
-        """Why a request that comes now would not be served. None: it would, if need be after a recovery that holds it.
-
-        Served means before its deadline: who would be refused at the door, for the queue is long, would not be.
-        """
-        snapshot = self.snapshot if self.snapshot is not None else _startup_snapshot(self.target, self.startup_step)
+        """The reason why a new request would be rejected, or None if it would be served, possibly after a hold."""
+        snapshot = self._snapshot
         if snapshot.status not in HEALTHY_STATUSES:
             return snapshot.reason or snapshot.status.value
         return self.refusal_reason if snapshot.frontend_ready else "the front end is starting"
 
     def to_json(self) -> dict[str, Any]:
-        """The body of section "health" in docs/api.md."""
-        snapshot = self.snapshot if self.snapshot is not None else _startup_snapshot(self.target, self.startup_step)
+        snapshot = self._snapshot
+        reports = {name: getattr(snapshot, name) for name in ("last_recovery", "last_shrink", "last_grow")}
         return {
             "status": snapshot.status.value,
             "reason": "; ".join(part for part in (snapshot.reason, self.watchdog.reason) if part),
@@ -89,20 +79,8 @@ class HealthView:
             "survivable_losses": snapshot.survivable_losses,
             "in_flight": self.in_flight,
             "ranks": [self._rank_json(rank) for rank in snapshot.ranks],
-            "watchdog": {
-                "mode": self.watchdog.mode,
-                "state": self.watchdog.state,
-                "pid": self.watchdog.pid,
-                "reason": self.watchdog.reason,
-            },
-            **{
-                name: recovery_to_json(report) if report is not None else self.previous_reports.get(name)
-                for name, report in (
-                    ("last_recovery", snapshot.last_recovery),
-                    ("last_shrink", snapshot.last_shrink),
-                    ("last_grow", snapshot.last_grow),
-                )
-            },
+            "watchdog": asdict(self.watchdog),
+            **{key: recovery_to_json(r) if r else self.previous_reports.get(key) for key, r in reports.items()},
         }
 
     def _rank_json(self, rank: RankHealth) -> dict[str, Any]:
@@ -139,40 +117,31 @@ def _startup_snapshot(target: int, step: str) -> HealthSnapshot:
 
 
 def recovery_to_json(report: RecoveryReport) -> dict[str, Any]:
-    counts = report.requests
-    requests = (
-        None
-        if counts is None
-        else {"kept": counts.kept, "replayed": counts.replayed, "restarted": counts.restarted, "lost": counts.lost}
-    )
     return {
         "epoch": report.epoch,
         "kind": report.kind.value,
         "ranks": list(report.ranks),
         "cause": report.cause,
         "seconds": {phase: round(spent, 6) for phase, spent in report.seconds.items()},
-        "requests": requests,
+        "requests": asdict(report.requests) if report.requests else None,
     }
 
 
 @dataclass(frozen=True)
 class PlacementView:
-    """What the controller knows. `ranks`: those of `placement` that are still in the group, ascending.
-
-    `host_copies`: (layer, expert) pairs that also have a copy in host memory.
-    """
+    """The current expert placement. Its JSON form has only counts, so it stays small for any model."""
 
     epoch: int
     placement: Placement
-    ranks: tuple[int, ...]
-    host_copies: Collection[tuple[int, int]] = frozenset()
+    ranks: tuple[int, ...]  # the placement's ranks that are still in the group, ascending
+    host_copies: Collection[tuple[int, int]] = frozenset()  # (layer, expert)
 
     @property
     def layers(self) -> int:
         return self.placement.layers
 
     def is_same(self, other: PlacementView | None) -> bool:
-        """Whether both tell the same. A placement never changes: another one is another object."""
+        """Compare two views cheaply. Placements are immutable, so they are compared by identity."""
         return (
             other is not None
             and self.placement is other.placement
@@ -180,20 +149,20 @@ class PlacementView:
         )
 
     def redundant_host_copies(self) -> list[tuple[int, int]]:
-        """Those in host memory that no single loss would need."""
+        """Return the host copies that no single rank loss would need."""
         holders = self._presence().sum(axis=1)
         return [copy for copy in self.host_copies if holders[copy] > 1]
 
     def to_json(self, layer: int | None = None) -> dict[str, Any]:
-        """The body of section "placement" in docs/api.md: of all layers together, or of one."""
+        """Return the counts for one layer, or for all layers together."""
         held = self._presence()
-        held_somewhere = held if layer is None else held[layer : layer + 1]
-        holders = held_somewhere.sum(axis=1)
-        in_host = np.zeros(holders.shape, dtype=bool)
-        for at, expert in self.host_copies:
-            if layer is None or at == layer:
-                in_host[at if layer is None else 0, expert] = True
-        alone = (holders == 1) & ~in_host
+        in_host = np.zeros((self.layers, self.placement.experts), dtype=bool)
+        for copy in self.host_copies:
+            in_host[copy] = True
+        if layer is not None:
+            held, in_host = held[layer : layer + 1], in_host[layer : layer + 1]
+        holders = held.sum(axis=1)
+        single = (holders == 1) & ~in_host
         return {
             "epoch": self.epoch,
             "layers": self.layers,
@@ -201,15 +170,15 @@ class PlacementView:
             "experts": self.placement.experts,
             "slots_per_rank": self.placement.slots_per_rank,
             "ranks": list(self.ranks),
-            "held": held_somewhere.sum(axis=0, dtype=np.int64).tolist(),
+            "held": held.sum(axis=0, dtype=np.int64).tolist(),
             "fewest": holders.min(axis=0).tolist(),
             "copies": np.bincount(holders.ravel()).tolist(),
-            "sole": (held_somewhere & alone[:, None, :]).sum(axis=(0, 2)).tolist(),
+            "sole": (held & single[:, None, :]).sum(axis=(0, 2)).tolist(),
             "host_copies": int(in_host.sum()),
         }
 
     def _presence(self) -> IntArray:
-        """Whether each rank holds each expert, 0 or 1, [layers, ranks, experts]."""
-        if not self.ranks:  # there is no placement of none
+        """Return 1 where a rank holds an expert, and 0 elsewhere: [layers, ranks, experts]."""
+        if not self.ranks:  # a `Placement` cannot be empty
             return np.zeros((self.layers, 0, self.placement.experts), dtype=np.int64)
         return np.minimum(count_held_slots(self.placement.restricted(self.ranks)), 1)

@@ -1,8 +1,7 @@
-"""Who belongs to the deployment: rank states, the transitions allowed between them, incarnations and epochs.
+"""The rank table: each rank's state and incarnation, and the group's epoch.
 
-Pure. A *rank* is a logical id, stable for life. Each process start of a rank is one *incarnation*: a number that rises
-over the whole life of the daemon and is never reused, so that whatever an old process still says can be told from what
-its successor says. An *epoch* is one agreed set of members; it only rises, and everything said in an older one is void.
+A *rank* is a logical id that survives restarts. Each process start gets a new *incarnation* number, and each group
+change a new *epoch*. Neither is ever reused, so messages from an old process or an old group can be discarded.
 """
 
 from __future__ import annotations
@@ -14,24 +13,24 @@ from typing import Final
 
 
 class RankState(StrEnum):
-    STARTING = "starting"  # its process constructs the engine and loads weights, alone
+    STARTING = "starting"  # building its engine and loading weights, outside the group
     STANDBY = "standby"  # ready and parked, outside the group
-    JOINING = "joining"  # being built into the group for the first time
+    JOINING = "joining"  # in its first regroup
     ACTIVE = "active"
-    SUSPECT = "suspect"  # a member that reported a fault, or gave cause for doubt
-    DRAINING = "draining"  # a member whose requests are moving away
-    EXCLUDED = "excluded"  # gone, or given up: nothing it says counts
-    RETIRED = "retired"  # left on request
+    SUSPECT = "suspect"  # a member that reported a fault, or has an open verdict
+    DRAINING = "draining"  # a member whose requests are moving to other ranks
+    EXCLUDED = "excluded"  # dead or being killed; its messages are ignored
+    RETIRED = "retired"  # no longer wanted
 
 
 class Status(StrEnum):
-    """What `/health` shows."""
+    """The daemon's status in `/health`."""
 
     STARTING = "starting"
     OK = "ok"  # all target ranks serve
-    DEGRADED = "degraded"  # serving with fewer
-    RECOVERING = "recovering"  # paused, requests are held
-    UNAVAILABLE = "unavailable"  # the ranks left cannot hold every expert
+    DEGRADED = "degraded"  # fewer ranks serve
+    RECOVERING = "recovering"  # paused, and requests are held
+    UNAVAILABLE = "unavailable"  # the remaining ranks cannot hold every expert
     STOPPING = "stopping"
 
 
@@ -52,18 +51,16 @@ ALIVE_STATES: Final = MEMBER_STATES | {RankState.STARTING, RankState.STANDBY}
 
 
 class IllegalTransition(Exception):
-    """A bug in the daemon: the transition is not in TRANSITIONS."""
+    """A rank state change that `TRANSITIONS` does not allow. This is a bug in the daemon."""
 
 
 @dataclass(frozen=True)
 class RankRecord:
-    """One row of the table. `since` is when it entered `state`, `reason` why (None where nothing is wrong)."""
-
     rank: int
     incarnation: int
     state: RankState
-    since: float
-    reason: str | None = None
+    since: float  # when it entered the state
+    reason: str | None = None  # None if nothing is wrong
     starts: int = 1  # process starts so far
 
     @property
@@ -72,86 +69,76 @@ class RankRecord:
 
 
 class Membership:
-    """The table of ranks, and the epoch. The only place where states, incarnations and the epoch change."""
+    """The rank table. All changes to rank states, incarnations and the epoch go through its methods."""
 
     def __init__(self) -> None:
-        self._rows: dict[int, RankRecord] = {}  # ascending by rank
-        self._incarnation = 0
-        self._epoch = 0
-        self.revision = 0  # so far, of anything in it
-
-    @property
-    def epoch(self) -> int:
-        return self._epoch
-
-    @property
-    def last_incarnation(self) -> int:
-        return self._incarnation
+        self._records: dict[int, RankRecord] = {}  # ascending by rank
+        self.last_incarnation = 0
+        self.epoch = 0
+        self.revision = 0  # incremented on every change
 
     def next_epoch(self) -> int:
         self.revision += 1
-        self._epoch += 1
-        return self._epoch
+        self.epoch += 1
+        return self.epoch
 
     def start(self, rank: int, now: float) -> RankRecord:
-        """A new process of `rank`: unknown so far, excluded or retired. Returns its row, with a fresh incarnation."""
-        old = self._rows.get(rank)
+        """Record a new incarnation of a rank, which must be new, excluded or retired."""
+        old = self._records.get(rank)
         if old is not None and RankState.STARTING not in TRANSITIONS[old.state]:
             raise IllegalTransition(f"rank {rank}: {old.state} -> {RankState.STARTING}")
-        self._incarnation += 1
+        self.last_incarnation += 1
         starts = 1 if old is None else old.starts + 1
-        self._put(RankRecord(rank, self._incarnation, RankState.STARTING, now, starts=starts))
-        return self._rows[rank]
+        return self._put(RankRecord(rank, self.last_incarnation, RankState.STARTING, now, starts=starts))
 
     def add_unstarted(self, rank: int, now: float, reason: str) -> None:
-        """A rank that cannot be started yet. One that is known stays as it is."""
-        if rank not in self._rows:
+        """Record a rank that cannot start yet, unless it is already known."""
+        if rank not in self._records:
             self._put(RankRecord(rank, 0, RankState.EXCLUDED, now, reason, starts=0))
 
     def restore_counters(self, epoch: int, incarnation: int) -> None:
-        """Begin after the last epoch and the last incarnation of an earlier table."""
-        self._epoch, self._incarnation = epoch, incarnation
+        self.epoch, self.last_incarnation = epoch, incarnation
 
     def restore_rank(self, rank: int, incarnation: int, starts: int, since: float) -> None:
-        """A process that an earlier table knew: it counts as starting."""
+        """Record a process from a controller snapshot, in the state `starting`."""
         self._put(RankRecord(rank, incarnation, RankState.STARTING, since, starts=starts))
 
-    def _put(self, row: RankRecord) -> None:
-        self.revision += 1
-        is_new = row.rank not in self._rows
-        self._rows[row.rank] = row
-        if is_new:
-            self._rows = {rank: self._rows[rank] for rank in sorted(self._rows)}
-
     def transition(self, rank: int, state: RankState, now: float, reason: str | None = None) -> RankRecord:
-        """Raises IllegalTransition unless TRANSITIONS allows it, KeyError for a rank never started."""
-        row = self._rows[rank]
-        if state not in TRANSITIONS[row.state] or state is RankState.STARTING:  # a start needs a new incarnation
-            raise IllegalTransition(f"rank {rank}: {row.state} -> {state}")
+        """Change a rank's state. Raise `IllegalTransition` if that is not allowed, or KeyError for an unknown rank."""
+        record = self._records[rank]
+        if state not in TRANSITIONS[record.state] or state is RankState.STARTING:  # a start needs a new incarnation
+            raise IllegalTransition(f"rank {rank}: {record.state} -> {state}")
+        return self._put(replace(record, state=state, since=now, reason=reason))
+
+    def _put(self, record: RankRecord) -> RankRecord:
         self.revision += 1
-        self._rows[rank] = replace(row, state=state, since=now, reason=reason)
-        return self._rows[rank]
+        is_new = record.rank not in self._records
+        self._records[record.rank] = record
+        if is_new:
+            self._records = dict(sorted(self._records.items()))
+        return record
 
     def current(self, rank: int, incarnation: int) -> RankRecord | None:
-        """The row, if this incarnation is the one that counts and has not been given up; else None."""
-        row = self._rows.get(rank)
-        return row if row and row.incarnation == incarnation and row.state in ALIVE_STATES else None
+        """Return the rank's record if this is its live incarnation."""
+        record = self._records.get(rank)
+        return record if record and record.incarnation == incarnation and record.state in ALIVE_STATES else None
 
     def get_state(self, rank: int) -> RankState | None:
-        """None: it was never started, nor enrolled."""
-        row = self._rows.get(rank)
-        return None if row is None else row.state
+        record = self._records.get(rank)
+        return None if record is None else record.state
 
     def in_states(self, *states: RankState) -> tuple[RankRecord, ...]:
-        """Rows in one of these states, ascending by rank."""
-        return tuple(row for row in self._rows.values() if row.state in states)
+        return tuple(record for record in self._records.values() if record.state in states)
+
+    def ids_in(self, *states: RankState) -> set[int]:
+        return {rank for rank, record in self._records.items() if record.state in states}
 
     @property
     def members(self) -> tuple[RankRecord, ...]:
         return self.in_states(*MEMBER_STATES)
 
     def __getitem__(self, rank: int) -> RankRecord:
-        return self._rows[rank]
+        return self._records[rank]
 
     def __iter__(self) -> Iterator[RankRecord]:
-        return iter(tuple(self._rows.values()))
+        return iter(tuple(self._records.values()))

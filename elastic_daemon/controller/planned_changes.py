@@ -1,7 +1,7 @@
-"""Changes of the group that can wait: ranks on standby join, and members leave in order. Pure.
+"""Planned group changes: standby ranks join, and members leave gracefully.
 
-A *departure* takes members out of the group without a client noticing: their requests move to the others, then the
-experts that only they hold, then all end their step, and the group closes up around them.
+A *departure* removes members without disturbing any request. First their requests move to other ranks, then the
+experts that only they hold. Finally the group quiesces, and regroups without them.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from elastic_daemon.controller.verdicts import Decision, SuspectTracker, Verdict
 
 
 class DepartureStep(StrEnum):
-    """What an orderly departure is at. Values read well as 'phase' of an operation."""
+    """The steps of a departure. The values are reported as an operation's `phase`."""
 
     REQUESTS = "moving requests"
     EXPERTS = "moving experts"
@@ -30,23 +30,18 @@ class DepartureStep(StrEnum):
 
 @dataclass
 class Departure:
-    """Members that leave: first their requests move, then what experts only they hold, then the group closes up.
-
-    `after`: their state then. `forced`: when its time is over they leave as they are. `verdict`: that wants it.
-    """
-
     ranks: frozenset[p.Identity]
     cause: str
     final_state: RankState
-    forced: bool
-    verdict: p.TelemetryVerdict | None = None
+    forced: bool  # on a timeout, the ranks leave regardless
+    verdict: p.TelemetryVerdict | None = None  # the verdict that caused it
     step: DepartureStep = DepartureStep.REQUESTS
-    epoch: int = 0  # of this step
-    requests_moved: bool = False  # the front end has no request on them in this epoch
+    epoch: int = 0  # the epoch that `step` and `requests_moved` refer to
+    requests_moved: bool = False
     timed_out: bool = False
 
     def step_in(self, epoch: int) -> DepartureStep:
-        """In another epoch requests have been placed anew: it begins again."""
+        """Return the current step. A new epoch reassigns requests, so the departure starts over."""
         return self.step if epoch == self.epoch else DepartureStep.REQUESTS
 
     def sync_epoch(self, epoch: int) -> None:
@@ -54,44 +49,36 @@ class Departure:
             self.epoch, self.step, self.requests_moved = epoch, DepartureStep.REQUESTS, False
 
 
+@dataclass
 class PlannedChanges:
-    def __init__(
-        self,
-        core: ControllerState,
-        suspects: SuspectTracker,
-        capacity: CapacityManager,
-        respread: RespreadManager,
-        coordinator: RecoveryCoordinator,
-    ) -> None:
-        self._core = core
-        self._suspects = suspects
-        self._capacity = capacity
-        self._respread = respread
-        self._coordinator = coordinator
-        self.departure: Departure | None = None  # the one under way
+    """Runs joins and departures while no recovery is running."""
 
-    # Ranks join.
+    _core: ControllerState
+    _suspects: SuspectTracker
+    _capacity: CapacityManager
+    _respread: RespreadManager
+    _coordinator: RecoveryCoordinator
+    departure: Departure | None = None  # at most one runs at a time
+
+    # Joins
 
     @property
     def _can_grow(self) -> bool:
-        """Whether ranks on standby could be let in now: nothing else goes on, and it helps."""
+        """True if the standby ranks can join now, and the group could then serve."""
         core = self._core
         standby = core.ranks.in_states(RankState.STANDBY)
         if core.phase is Phase.UNAVAILABLE:
-            return core.can_hold_experts(len(core.ranks.members) + len(standby))
-        if (
-            not standby
-            or core.phase is not Phase.SERVING
-            or (self.departure is not None and not self.is_moving_requests)
-        ):
+            return core.policy.can_hold_experts(len(core.ranks.members) + len(standby))
+        is_departing = self.departure is not None and not self.is_moving_requests
+        if not standby or core.phase is not Phase.SERVING or is_departing:
             return False
-        # Ranks that an operator added come together: one pause for all.
+        # Ranks that an operator added join together, in a single pause.
         return not any(map(self._capacity.is_pending, self._capacity.start_requested))
 
     def schedule_grow(self) -> None:
         core = self._core
         if self._can_grow and Deadline.JOIN not in core.deadlines:
-            core.deadlines.arm(Deadline.JOIN, core.now + core.policy.join_delay_s)
+            core.arm(Deadline.JOIN, core.policy.join_delay_s)
 
     def grow(self) -> None:
         if self._can_grow and self._core.phase is Phase.UNAVAILABLE:
@@ -99,24 +86,24 @@ class PlannedChanges:
         elif self._can_grow:
             self._coordinator.quiesce()
 
-    # Members leave in order.
+    # Departures
 
-    def start_departure(self, rows: Iterable[RankRecord], departure: Departure, deadline: float | None) -> None:
-        """Begin a departure. No other may be under way. `deadline`: None where an operation sees to it."""
+    def start_departure(self, records: Iterable[RankRecord], departure: Departure) -> None:
+        """Start a departure. No other one may be running. Unless it is forced, its operation's timeout applies."""
         core = self._core
-        for row in rows:
-            core.ranks.transition(row.rank, RankState.DRAINING, core.now, departure.cause)
-            core.record_event("rank_draining", rank=row.rank, incarnation=row.incarnation, reason=departure.cause)
+        for record in records:
+            core.ranks.transition(record.rank, RankState.DRAINING, core.now, departure.cause)
+            core.record_event("rank_draining", rank=record.rank, incarnation=record.incarnation, reason=departure.cause)
         departure.sync_epoch(core.epoch)
         self.departure = departure
-        if deadline is not None:
-            core.deadlines.arm(Deadline.DEPARTURE, deadline)
+        if departure.forced:
+            core.arm(Deadline.DEPARTURE, core.policy.drain_timeout_s)
         if core.phase is Phase.SERVING:
             core.publish()
 
     @property
     def is_moving_requests(self) -> bool:
-        """Whether members that an operator sends away still have their requests, which may last for minutes."""
+        """True while an operator's departure is moving requests, which can take minutes."""
         core, departure = self._core, self.departure
         if departure is None or departure.forced or core.phase is not Phase.SERVING:
             return False
@@ -125,10 +112,10 @@ class PlannedChanges:
     @property
     def _departing(self) -> tuple[RankRecord, ...]:
         ranks = self.departure.ranks if self.departure is not None else frozenset()
-        return tuple(row for row in self._core.ranks.in_states(RankState.DRAINING) if row.identity in ranks)
+        return tuple(record for record in self._core.ranks.in_states(RankState.DRAINING) if record.identity in ranks)
 
     def on_requests_moved(self, event: p.FrontendMoved) -> None:
-        incarnations = {row.incarnation for row in self._departing}
+        incarnations = {record.incarnation for record in self._departing}
         if self.departure is not None and event.epoch == self._core.epoch and incarnations <= set(event.draining):
             self.departure.sync_epoch(event.epoch)
             self.departure.requests_moved = True
@@ -138,61 +125,61 @@ class PlannedChanges:
         self.departure.timed_out = True
 
     def advance(self) -> None:
-        core, departure, rows = self._core, self.departure, self._departing
+        core, departure, records = self._core, self.departure, self._departing
         if departure is None:
             return
-        if not rows:  # left, or lost on the way
+        if not records:  # they have left, or were lost
             return self._clear_departure()
         if core.phase not in (Phase.SERVING, Phase.UNAVAILABLE):
             return
-        if not core.can_hold_experts(len(core.ranks.members) - len(rows)):
+        if not core.can_spare(len(records)):
             return self.cancel_departure()
         departure.sync_epoch(core.epoch)
         if departure.step is DepartureStep.REQUESTS and departure.requests_moved:
             departure.step = DepartureStep.EXPERTS
-            self._respread.evacuate([row.rank for row in rows])
+            self._respread.evacuate([record.rank for record in records])
         if departure.step is DepartureStep.EXPERTS and not self._respread.is_moving:
             departure.step = DepartureStep.LEAVING
         if departure.timed_out or (departure.step is DepartureStep.LEAVING and core.phase is Phase.UNAVAILABLE):
-            self._complete_departure(departure, rows)
+            self._complete_departure(departure, records)
         elif departure.step is DepartureStep.LEAVING:
             self._coordinator.quiesce()
 
-    def _complete_departure(self, departure: Departure, rows: tuple[RankRecord, ...]) -> None:
-        """The group closes up around them."""
-        core, group = self._core, self._coordinator
+    def _complete_departure(self, departure: Departure, records: tuple[RankRecord, ...]) -> None:
+        """Kill the departing ranks, and regroup without them."""
+        core, coordinator = self._core, self._coordinator
         self._clear_departure()
-        group.fault_streak.reset()
-        recovery = group.begin_recovery(departure.cause, departure.verdict.at if departure.verdict else None)
-        recovery.add_lost((row.identity for row in rows), departure.cause)
-        for row in rows:
-            core.ranks.transition(row.rank, departure.final_state, core.now, departure.cause)
-            core.record_event("rank_left", rank=row.rank, incarnation=row.incarnation, reason=departure.cause)
-            core.emit(p.KillRank(row.rank, row.incarnation, departure.cause, doubtful=False))
+        coordinator.fault_streak.reset()
+        recovery = coordinator.begin_recovery(departure.cause, departure.verdict.at if departure.verdict else None)
+        recovery.add_lost((record.identity for record in records), departure.cause)
+        for record in records:
+            core.ranks.transition(record.rank, departure.final_state, core.now, departure.cause)
+            core.record_event("rank_left", rank=record.rank, incarnation=record.incarnation, reason=departure.cause)
+            core.emit(p.KillRank(record.rank, record.incarnation, departure.cause, doubtful=False))
             if departure.final_state is RankState.RETIRED:
-                self._capacity.gpus.unassign(row.rank)
-        group.fence_new_epoch()
+                self._capacity.gpus.unassign(record.rank)
+        coordinator.fence_new_epoch()
 
     def cancel_departure(self) -> None:
-        """The departure is off: they serve on."""
-        core, departure, rows = self._core, self.departure, self._departing
+        """Return the departing ranks to service."""
+        core, departure, records = self._core, self.departure, self._departing
         assert departure is not None
-        for row in rows:
-            core.ranks.transition(row.rank, RankState.ACTIVE, core.now)
-            core.record_event("rank_stays", rank=row.rank, incarnation=row.incarnation)
+        for record in records:
+            core.ranks.transition(record.rank, RankState.ACTIVE, core.now)
+            core.record_event("rank_stays", rank=record.rank, incarnation=record.incarnation)
         if departure.verdict is not None:
-            why = core.too_few_ranks_reason(len(rows))
-            self._suspects.record_verdict(departure.verdict, Decision(VerdictAction.REFUSE, why))
-            self._suspects.record_refusal(departure.verdict, rows, why)
+            reason = core.too_few_ranks_reason(len(records))
+            self._suspects.record_verdict(departure.verdict, Decision(VerdictAction.REFUSE, reason))
+            self._suspects.record_refusal(departure.verdict, records, reason)
         self._clear_departure()
-        self._respread.request_respread()  # some of what they held may have moved
+        self._respread.request_respread()  # some of their experts may have moved already
         core.publish()
 
     def _clear_departure(self) -> None:
         self.departure = None
         self._core.deadlines.disarm(Deadline.DEPARTURE)
 
-    # All members have ended their step.
+    # Quiesce
 
     def on_quiesced(self, event: p.RankQuiesced) -> None:
         core, deadlines = self._core, self._core.deadlines
@@ -204,7 +191,7 @@ class PlannedChanges:
             self._change_group()
 
     def on_quiesce_timeout(self, ranks: tuple[int, ...]) -> None:
-        """The fence frees a rank that is stuck, at the price of a step."""
+        """Change the group anyway. The fence frees a stuck rank, at the cost of one step."""
         core = self._core
         core.deadlines.clear(Deadline.QUIESCE)
         if core.phase is Phase.QUIESCING:
@@ -212,14 +199,14 @@ class PlannedChanges:
             self._change_group()
 
     def _change_group(self) -> None:
-        """What the members were asked to stop for, now that they have, or had the time to. It may be off meanwhile."""
-        core, departure, rows = self._core, self.departure, self._departing
+        """Apply the change that the group quiesced for, or regroup unchanged if it no longer applies."""
+        core, departure, records = self._core, self.departure, self._departing
         core.enter_phase(Phase.SERVING)
-        leaves = rows and not self.is_moving_requests and core.can_hold_experts(len(core.ranks.members) - len(rows))
-        if departure is not None and leaves:
-            self._complete_departure(departure, rows)
+        can_leave = records and not self.is_moving_requests and core.can_spare(len(records))
+        if departure is not None and can_leave:
+            self._complete_departure(departure, records)
         elif self._can_grow:
             self._coordinator.admit_standby_ranks()
         else:
-            self._coordinator.begin_recovery("the change that ranks stopped for is off")
+            self._coordinator.begin_recovery("the planned group change was canceled")
             self._coordinator.fence_new_epoch()

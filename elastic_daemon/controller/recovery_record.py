@@ -1,5 +1,4 @@
-"""The books of a recovery: who was lost, why, how long each phase took, which regroups failed. And of faults that
-recoveries do not cure. Pure."""
+"""Bookkeeping for one recovery, and for streaks of faults that recoveries do not fix."""
 
 from __future__ import annotations
 
@@ -12,8 +11,6 @@ from elastic_daemon.controller.protocol import Identity, RecoveryKind, RecoveryR
 
 
 class RecoveryPhase(StrEnum):
-    """The phases of a recovery, as reported."""
-
     DETECT = "detect"
     FENCE = "fence"
     REGROUP = "regroup"
@@ -22,7 +19,7 @@ class RecoveryPhase(StrEnum):
 
 
 class Fault(NamedTuple):
-    """The first one reported in an epoch. `rank`: None if it is of the whole group."""
+    """The first fault of an epoch. `rank` is the rank that reported it, or None if it concerns the whole group."""
 
     at: float
     rank: int | None
@@ -34,17 +31,17 @@ class Fault(NamedTuple):
 
 
 class Recovery:
-    """One from the first evidence until the front end is in step, however many deaths and attempts that takes."""
+    """One recovery, from the first evidence until the front end has synced, through any number of further losses."""
 
     def __init__(self, cause: str, detected_at: float, now: float) -> None:
         self.cause = cause
         self.lost: tuple[Identity, ...] = ()
         self.joining: tuple[Identity, ...] = ()
-        self.failed_regroups = 0  # in a row, with the same members
-        self.failed_joins = 0  # for which newcomers were given up
+        self.failed_regroups = 0  # consecutive, with the same members
+        self.failed_joins = 0  # how often the joining ranks were excluded
         self.has_restarted_all = False
-        self.grace_until = now  # so long regroups may fail, however often
-        self.blamed_nodes: set[str] = set()  # of ranks that were given up for regroups that failed
+        self.grace_until = now  # until then, regroups are retried without a limit
+        self.blamed_nodes: set[str] = set()  # nodes with a rank that was excluded after failed regroups
         self._blame: Counter[int] = Counter()
         self._seconds = dict.fromkeys(RecoveryPhase, 0.0)
         self._started_at = detected_at
@@ -52,13 +49,10 @@ class Recovery:
         self._seconds[RecoveryPhase.DETECT] = now - detected_at
 
     def add_lost(self, ranks: Iterable[Identity], reason: str) -> None:
-        """A loss is progress: the regroups that failed before it count no more.
-
-        One that was only about to join is not missed.
-        """
-        gone = tuple(ranks)
-        self.lost += tuple(rank for rank in gone if rank not in self.joining)
-        self.joining = tuple(rank for rank in self.joining if rank not in gone)
+        """Record lost ranks, except those that were only joining. Earlier regroup failures no longer count."""
+        lost = tuple(ranks)
+        self.lost += tuple(rank for rank in lost if rank not in self.joining)
+        self.joining = tuple(rank for rank in self.joining if rank not in lost)
         self.add_cause(reason)
         self.failed_regroups = 0
         self._blame.clear()
@@ -76,18 +70,16 @@ class Recovery:
         self._blame.update(ranks)
 
     def most_blamed(self, members: Collection[int]) -> list[int]:
-        """Of these, the ranks whose regroup failed most often."""
+        """Return the members whose regroups failed most often."""
         most = max(self._blame[rank] for rank in members)
         return [rank for rank in members if self._blame[rank] == most]
 
     def end_phase(self, phase: RecoveryPhase, now: float) -> None:
-        """The time since the last lap goes to `timer`."""
         self._seconds[phase] += now - self._phase_started_at
         self._phase_started_at = now
 
     def end_regroup_phase(self, seconds: Iterable[Mapping[str, float]], now: float) -> float:
-        """As `lap`, shared between regroup and repair by what the slowest rank says of its repair. Returns the share of
-        the former."""
+        """End the regroup phase, and return its duration without the slowest rank's repair time."""
         elapsed = now - self._phase_started_at
         repair = min(max((max(s.get("repair", 0.0), 0.0) for s in seconds), default=0.0), elapsed)
         self._seconds[RecoveryPhase.REPAIR] += repair
@@ -102,25 +94,23 @@ class Recovery:
             kind, ranks = RecoveryKind.SHRINK, self.lost
         else:
             kind, ranks = RecoveryKind.GROW if self.joining else RecoveryKind.REGROUP, self.joining
-        seconds = {timer.value: spent for timer, spent in self._seconds.items()}
+        seconds = {phase.value: duration for phase, duration in self._seconds.items()}
         seconds["total"] = now - self._started_at
         return RecoveryReport(epoch, kind, tuple(rank for rank, _ in ranks), self.cause, seconds, requests)
 
 
 class FaultResponse(StrEnum):
-    """What to do about a fault without a death."""
-
     REGROUP = "regroup"
     EXCLUDE = "exclude"
     FAIL_REQUESTS = "end requests"
 
 
 class FaultStreak:
-    """Faults without a death, in a row, between which no request got a token. To regroup once more cures none of them.
+    """Counts consecutive faults with no process exit and no delivered token, which another regroup will not fix.
 
-    A rank that cannot keep its connections does that, and so does a request that breaks every step it is in. They look
-    alike from here, so after `limit` faults a rank is given up, which loses no request; if that does not help either,
-    the requests in flight are ended. It takes turns from then on, until a token comes.
+    The cause may be a rank that keeps losing its connections, or a request that breaks every step, and the controller
+    cannot distinguish them. After `limit` faults it first excludes a rank, which loses no request. If that does not
+    help, it fails the requests in flight. The two responses alternate until a token is delivered.
     """
 
     def __init__(self, limit: int) -> None:
@@ -131,16 +121,14 @@ class FaultStreak:
         self._excluded = False
 
     def on_frontend_synced(self, in_flight: int, delivered: int) -> None:
-        """What the front end says when an epoch begins: its requests, and all tokens that it has ever delivered."""
         self._in_flight, self._delivered = in_flight, delivered
 
     def reset(self) -> None:
-        """Another group is another chance."""
         self._length = 0
         self._blame.clear()
 
     def record_fault(self, rank: int | None, may_exclude: bool) -> FaultResponse:
-        """One more, first reported by `rank`, if by any."""
+        """Count a fault that `rank` reported first, and return the response to it."""
         if self._in_flight == 0 or self._delivered != self._delivered_before:
             self.reset()
             self._excluded = False
@@ -155,5 +143,5 @@ class FaultStreak:
         return FaultResponse.EXCLUDE if self._excluded else FaultResponse.FAIL_REQUESTS
 
     def most_blamed(self, members: Iterable[int]) -> int:
-        """Of these, the rank that was the first to report most often; the highest id of several."""
+        """Return the member that most often reported first. The highest id breaks ties."""
         return max(members, key=lambda rank: (self._blame[rank], rank))

@@ -1,7 +1,4 @@
-"""What all parts of the controller share: policy, time, phase, ranks, deadlines and the outbox. Pure.
-
-The phases of the controller, and which follows which. Pure.
-"""
+"""The controller's phases, and the state that all its components share."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ from collections.abc import Callable, Mapping
 from enum import StrEnum
 from typing import Any, Final
 
-from elastic_daemon.controller.deadlines import Deadlines
+from elastic_daemon.controller.deadlines import NO_RANK, Deadline, Deadlines
 from elastic_daemon.controller.membership import SERVING_STATES, Membership, RankRecord
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.protocol import Action, Identity, RecordEvent
@@ -17,20 +14,20 @@ from elastic_daemon.controller.recovery_record import RecoveryPhase
 
 
 class Phase(StrEnum):
-    STARTING = "starting"  # until every target rank is on standby
+    STARTING = "starting"  # waiting for the ranks of the first group
     FENCING = "fencing"
     REGROUPING = "regrouping"
-    RESUMING = "resuming"  # ranks step again, the front end places its requests
+    RESUMING = "resuming"  # ranks step again, while the front end places its requests
     SERVING = "serving"
-    QUIESCING = "quiescing"  # still serving; ranks end their step, and the group changes then
-    UNAVAILABLE = "unavailable"  # the ranks left, all parked, cannot hold every expert
+    QUIESCING = "quiescing"  # ranks finish their step before a planned group change
+    UNAVAILABLE = "unavailable"  # the remaining ranks are parked, because they cannot hold every expert
     STOPPING = "stopping"  # running requests may finish
-    ABORTING = "parting"  # requests that are left end with an error, and their clients are told
-    EXITED = "exited"  # nothing is done or heard any more
+    ABORTING = "parting"  # unfinished requests get an error
+    EXITED = "exited"  # all events are ignored
 
 
 STEPPING_PHASES = (Phase.RESUMING, Phase.SERVING, Phase.QUIESCING)
-COMPUTING_PHASES = (*STEPPING_PHASES, Phase.STOPPING)  # for new requests, or for those that are left
+COMPUTING_PHASES = (*STEPPING_PHASES, Phase.STOPPING)
 TRANSITION_PHASES = (Phase.QUIESCING, Phase.FENCING, Phase.REGROUPING)
 TERMINAL_PHASES = frozenset({Phase.ABORTING, Phase.EXITED})
 
@@ -52,46 +49,39 @@ NEXT_PHASES: Final[Mapping[Phase, frozenset[Phase]]] = {
     Phase.ABORTING: frozenset({Phase.EXITED}),
     Phase.EXITED: frozenset(),
 }
-"""What may follow each phase."""
 
 
 def render_phase_diagram() -> str:
-    """For the documents, in Mermaid. The ends are left out: any phase may lead there."""
+    """Return the Mermaid diagram for docs/architecture.md. It omits terminal phases, which can follow any phase."""
     arrows = [
-        f"    {phase} --> {one}"
-        for phase, after in NEXT_PHASES.items()
-        for one in Phase
-        if one in after - TERMINAL_PHASES
+        f"    {source} --> {target}"
+        for source, targets in NEXT_PHASES.items()
+        for target in Phase
+        if target in targets - TERMINAL_PHASES
     ]
     return "\n".join(["stateDiagram-v2", f"    [*] --> {Phase.STARTING}", *arrows, f"    {Phase.STOPPING} --> [*]"])
 
 
 class ControllerState:
+    """The state shared by all components, which call it `core`, and the actions that they have emitted."""
+
     def __init__(self, policy: Policy, now: float, publish: Callable[[], None]) -> None:
-        """`publish`: tell the front end how things are. What it is told takes all parts."""
         self.policy = policy
         self.now = now
+        self.phase = Phase.STARTING  # changed only by `enter_phase`
         self.ranks = Membership()
         self.deadlines = Deadlines()
-        self.publish = publish
-        self.status_reason = ""  # why it is unavailable, or ends
-        self.admission_closed = (
-            False  # to new requests, for good: a recovery for those that are left does not open it again
-        )
-        self._phase = Phase.STARTING
+        self.publish = publish  # sends the membership to the front end; a callback, since it reads all components
+        self.status_reason = ""  # why the daemon is unavailable or stopping
+        self.admission_closed = False  # new requests are rejected; a recovery during the shutdown does not reopen it
         self._actions: list[Action] = []
 
     def advance_clock(self, now: float) -> None:
         self.now = max(self.now, now)
 
-    @property
-    def phase(self) -> Phase:
-        return self._phase
-
     def enter_phase(self, phase: Phase) -> None:
-        """The one way into a phase."""
-        assert phase in NEXT_PHASES[self._phase], f"{self._phase} -> {phase}"
-        self._phase = phase
+        assert phase in NEXT_PHASES[self.phase], f"{self.phase} -> {phase}"
+        self.phase = phase
 
     @property
     def epoch(self) -> int:
@@ -99,21 +89,25 @@ class ControllerState:
 
     @property
     def serving_ranks(self) -> tuple[RankRecord, ...]:
-        """The ranks that serve."""
         return self.ranks.in_states(*SERVING_STATES)
 
     def is_current(self, identity: Identity) -> bool:
-        """Whether this incarnation is the one that counts."""
         return self.ranks.current(*identity) is not None
 
-    def can_hold_experts(self, num_ranks: int) -> bool:
-        """Whether so many ranks have a slot for every expert."""
-        return num_ranks * self.policy.slots >= self.policy.experts
+    @property
+    def has_enough_members(self) -> bool:
+        return self.can_spare(0)
 
-    def too_few_ranks_reason(self, leaving: int) -> str:
-        """Why so many members cannot leave."""
-        left = len(self.ranks.members) - leaving
-        return f"{self.policy.min_ranks} ranks are needed to hold every expert, and {left} would be left"
+    def can_spare(self, num_members: int) -> bool:
+        """Return True if the group could still hold every expert without this many members."""
+        return self.policy.can_hold_experts(len(self.ranks.members) - num_members)
+
+    def too_few_ranks_reason(self, num_leaving: int) -> str:
+        return self.policy.too_few_ranks_reason(len(self.ranks.members) - num_leaving)
+
+    def arm(self, kind: Deadline, delay_s: float, rank: int = NO_RANK) -> None:
+        """Set a deadline `delay_s` from now."""
+        self.deadlines.arm(kind, self.now + delay_s, rank)
 
     def record_event(self, name: str, **fields: Any) -> None:
         self.emit(RecordEvent(name, fields))
@@ -122,5 +116,5 @@ class ControllerState:
         self._actions.append(action)
 
     def flush(self) -> tuple[Action, ...]:
-        out, self._actions = tuple(self._actions), []
-        return out
+        actions, self._actions = tuple(self._actions), []
+        return actions

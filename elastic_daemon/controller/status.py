@@ -1,9 +1,11 @@
-"""What is shown of the controller: status, reason, one sentence, `/health`, and what the front end is told. Pure."""
+"""The controller's status, as shown in `/health` and published to the front end."""
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from elastic_daemon.controller.capacity import CapacityManager
-from elastic_daemon.controller.deadlines import NO_RANK, Deadline
+from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.experts import ExpertTracker
 from elastic_daemon.controller.frontend import FrontendLifecycle
 from elastic_daemon.controller.health import PlacementView
@@ -15,43 +17,36 @@ from elastic_daemon.controller.verdicts import SuspectTracker
 from elastic_daemon.placement import survivable_losses
 
 
+@dataclass
 class StatusReporter:
-    def __init__(
-        self,
-        core: ControllerState,
-        frontend: FrontendLifecycle,
-        experts: ExpertTracker,
-        suspects: SuspectTracker,
-        capacity: CapacityManager,
-        coordinator: RecoveryCoordinator,
-    ) -> None:
-        self._core = core
-        self._frontend = frontend
-        self._experts = experts
-        self._suspects = suspects
-        self._capacity = capacity
-        self._coordinator = coordinator
-        self._published_status: Status | None = None  # to the front end, last
-        self.has_served = False  # whether the endpoint has ever served
-        self.runtime_dir_error: str | None = None  # why operators do not find this daemon where they look for it
+    """Derives the status and its explanation from the other components."""
+
+    _core: ControllerState
+    _frontend: FrontendLifecycle
+    _experts: ExpertTracker
+    _suspects: SuspectTracker
+    _capacity: CapacityManager
+    _coordinator: RecoveryCoordinator
+    _published_status: Status | None = None
+    has_served: bool = False  # the endpoint has served at some time
+    runtime_dir_error: str | None = None  # set if clients cannot reach the daemon at the usual path
 
     @property
     def status(self) -> Status:
-        match self._core.phase:
-            case phase if phase is Phase.EXITED or self._core.admission_closed:
-                return Status.STOPPING
-            case Phase.UNAVAILABLE:
-                return Status.UNAVAILABLE
-            case phase if phase in STEPPING_PHASES and self._frontend.is_ready:
-                serving = {row.rank for row in self._core.serving_ranks if row.state is not RankState.DRAINING}
-                whole = serving >= self._capacity.wanted and not any(map(self._capacity.gpus.num_missing, serving))
-                return Status.OK if whole else Status.DEGRADED
-            case _:
-                return Status.RECOVERING if self.has_served else Status.STARTING
+        core, capacity = self._core, self._capacity
+        if core.phase is Phase.EXITED or core.admission_closed:
+            return Status.STOPPING
+        if core.phase is Phase.UNAVAILABLE:
+            return Status.UNAVAILABLE
+        if core.phase in STEPPING_PHASES and self._frontend.is_ready:
+            serving = core.ranks.ids_in(RankState.ACTIVE, RankState.SUSPECT)
+            is_complete = serving >= capacity.wanted and not any(map(capacity.gpus.num_missing, serving))
+            return Status.OK if is_complete else Status.DEGRADED
+        return Status.RECOVERING if self.has_served else Status.STARTING
 
     @property
     def reason(self) -> str:
-        """Why the status is not ok. If it is ok, any warning that remains."""
+        """The reason for the status. If the status is `ok`, this has any remaining warnings."""
         match self.status:
             case Status.UNAVAILABLE:
                 return "; ".join((self._core.status_reason, *self._warnings()))
@@ -66,23 +61,23 @@ class StatusReporter:
                 return "ranks are starting" if starting else f"the front end is {self._frontend.state}"
 
     def _warnings(self) -> list[str]:
-        core, capacity = self._core, self._capacity
-        rows = [row for row in core.ranks if row.rank in capacity.wanted]
-        wrong = [(row.rank, capacity.absence_reason(row)) for row in rows if row.state not in SERVING_STATES]
-        wrong += [(row.rank, f"draining: {row.reason}") for row in rows if row.state is RankState.DRAINING]
-        wrong += [
-            (row.rank, why)
-            for row in rows
-            if row.state in SERVING_STATES and (why := capacity.reduced_tp_warning(row.rank))
+        capacity = self._capacity
+        wanted = [record for record in self._core.ranks if record.rank in capacity.wanted]
+        serving = [record for record in wanted if record.state in SERVING_STATES]
+        absent = [record for record in wanted if record.state not in SERVING_STATES]
+        problems = [
+            *((record.rank, capacity.absence_reason(record)) for record in absent),
+            *((record.rank, f"draining: {record.reason}") for record in serving if record.state is RankState.DRAINING),
+            *((record.rank, capacity.reduced_tp_warning(record.rank)) for record in serving),
+            *self._suspects.unenforced_reasons(),
         ]
-        kept = self._suspects.open_verdicts.unenforced
-        wrong += [(rank[0], why) for ranks, why in kept for rank in ranks if core.is_current(rank)]
-        bars = capacity.gpus.barred_reasons if capacity.waiting_for_gpu & capacity.wanted else ()
-        lost = (self.runtime_dir_error,) if self.runtime_dir_error else ()
-        return [*(f"rank {rank}: {reason}" for rank, reason in wrong), *bars, *lost]
+        warnings = [f"rank {rank}: {reason}" for rank, reason in problems if reason is not None]
+        if capacity.waiting_for_gpu & capacity.wanted:
+            warnings += capacity.gpus.barred_reasons
+        return [*warnings, self.runtime_dir_error] if self.runtime_dir_error else warnings
 
     def describe(self) -> str:
-        """One sentence: what goes on, and what it waits for."""
+        """Return one sentence on what the controller is doing and waiting for."""
         core = self._core
         match core.phase:
             case Phase.EXITED:
@@ -92,9 +87,8 @@ class StatusReporter:
             case Phase.UNAVAILABLE:
                 doing = f"unavailable in epoch {core.epoch}: {core.status_reason}"
             case Phase.SERVING:
-                doing = (
-                    f"serving epoch {core.epoch} with {len(core.serving_ranks)} of {len(self._capacity.wanted)} ranks"
-                )
+                serving, wanted = len(core.serving_ranks), len(self._capacity.wanted)
+                doing = f"serving epoch {core.epoch} with {serving} of {wanted} ranks"
             case _:
                 doing = f"{core.phase} epoch {core.epoch}"
         waits = core.deadlines.describe(core.now)
@@ -110,11 +104,18 @@ class StatusReporter:
             epoch=core.epoch,
             target=len(self._capacity.wanted),
             active=active,
-            expert_safety=self._experts.safety({row.rank for row in core.serving_ranks}),
+            expert_safety=self._experts.safety(core.ranks.ids_in(*SERVING_STATES)),
             survivable_losses=survivable_losses(core.policy.experts, active, core.policy.slots),
             ranks=tuple(
-                RankHealth(row.rank, row.state, row.since, row.reason, row.incarnation, gpus.assigned(row.rank))
-                for row in core.ranks
+                RankHealth(
+                    record.rank,
+                    record.state,
+                    record.since,
+                    record.reason,
+                    record.incarnation,
+                    gpus.assigned(record.rank),
+                )
+                for record in core.ranks
             ),
             last_recovery=self._coordinator.last_report,
             last_shrink=reports.get(RecoveryKind.SHRINK),
@@ -124,55 +125,45 @@ class StatusReporter:
 
     @property
     def placement(self) -> PlacementView | None:
-        """What the group holds now, as far as is known; None before the first group."""
-        if self._experts.placement is None:
+        """The current expert placement, or None before the first group."""
+        if (placement := self._experts.placement) is None:
             return None
-        in_group = {row.rank for row in self._core.serving_ranks}
-        left = tuple(rank for rank in self._experts.placement.ranks if rank in in_group)
-        return PlacementView(self._core.epoch, self._experts.placement, left, frozenset(self._experts.host_copies))
+        ranks = tuple(sorted(self._core.ranks.ids_in(*SERVING_STATES).intersection(placement.ranks)))
+        return PlacementView(self._core.epoch, placement, ranks, frozenset(self._experts.host_copies))
 
     def publish(self) -> None:
-        """Tell the front end."""
+        """Send the current membership to the front end."""
         core, recovery = self._core, self._coordinator.recovery
-        self._published_status = self.status
-        self.has_served = self.has_served or self._published_status in (Status.OK, Status.DEGRADED)
-        members = tuple(row.identity for row in core.ranks.members)
-        excluded = recovery.lost if recovery else ()
-        draining = tuple(row.identity for row in core.ranks.in_states(RankState.DRAINING))
-        hold = self._coordinator.hold_requests and core.phase is not Phase.ABORTING
-        finishing = core.admission_closed and core.phase in COMPUTING_PHASES
-        left_s, patience_s = self._shutdown_remaining_s, self._drain_grace_s if draining else 0.0
-        told = MembershipSnapshot(
-            core.epoch,
-            self._published_status,
-            self.reason,
-            members,
-            excluded,
-            hold,
-            draining,
-            finishing,
-            left_s,
-            patience_s,
+        status = self._published_status = self.status
+        self.has_served = self.has_served or status in (Status.OK, Status.DEGRADED)
+        draining = tuple(record.identity for record in core.ranks.in_states(RankState.DRAINING))
+        is_stopping = core.admission_closed and core.phase is not Phase.EXITED
+        membership = MembershipSnapshot(
+            epoch=core.epoch,
+            status=status,
+            reason=self.reason,
+            active=tuple(record.identity for record in core.ranks.members),
+            excluded=recovery.lost if recovery else (),
+            hold=self._coordinator.hold_requests and core.phase is not Phase.ABORTING,
+            draining=draining,
+            finishing=core.admission_closed and core.phase in COMPUTING_PHASES,
+            left_s=self._time_left(Deadline.SHUTDOWN_DRAIN) if is_stopping else None,
+            patience_s=self._drain_grace_s if draining else 0.0,
         )
-        core.emit(Publish(told))
+        core.emit(Publish(membership))
 
     @property
     def _drain_grace_s(self) -> float:
-        """What an operator's order leaves beside the time for experts to move. A rank that has to go gets none."""
-        core = self._core
-        if Deadline.DEPARTURE in core.deadlines:
+        """The operation's remaining time, minus the time to move experts. A forced departure gets none."""
+        if Deadline.DEPARTURE in self._core.deadlines:
             return 0.0
-        due = core.deadlines.by_rank(Deadline.OPERATION).get(NO_RANK, core.now)
-        return max(due - core.now - core.policy.spread_timeout_s, 0.0)
+        return max(self._time_left(Deadline.OPERATION) - self._core.policy.spread_timeout_s, 0.0)
 
-    @property
-    def _shutdown_remaining_s(self) -> float | None:
-        core = self._core
-        if not core.admission_closed or core.phase is Phase.EXITED:
-            return None
-        return max(core.deadlines.by_rank(Deadline.SHUTDOWN_DRAIN).get(NO_RANK, core.now) - core.now, 0.0)
+    def _time_left(self, kind: Deadline) -> float:
+        at = self._core.deadlines.get(kind)
+        return 0.0 if at is None else max(at - self._core.now, 0.0)
 
     def publish_if_changed(self) -> None:
-        """Where the status has changed by itself: more or fewer ranks are wanted."""
+        """Publish a status that has changed without a group change, for example because the target has."""
         if self._published_status is not self.status:
             self.publish()

@@ -1,9 +1,8 @@
-"""What the watchdog says is acted on; what was refused is tried again when nothing stands against it. Pure."""
+"""Enforcement of the watchdog's verdicts, and retries of those that had to be refused."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.capacity import CapacityManager
@@ -18,99 +17,88 @@ from elastic_daemon.controller.state import COMPUTING_PHASES, ControllerState, P
 from elastic_daemon.controller.verdicts import Decision, SuspectTracker, VerdictAction, VerdictContext, decide_action
 
 
+@dataclass
 class VerdictEnforcer:
-    def __init__(
-        self,
-        core: ControllerState,
-        suspects: SuspectTracker,
-        capacity: CapacityManager,
-        coordinator: RecoveryCoordinator,
-        faults: CollectiveFaultHandler,
-        planned: PlannedChanges,
-    ) -> None:
-        self._core = core
-        self._suspects = suspects
-        self._capacity = capacity
-        self._coordinator = coordinator
-        self._faults = faults
-        self._planned = planned
+    """Executes the decisions of `decide_action`."""
+
+    _core: ControllerState
+    _suspects: SuspectTracker
+    _capacity: CapacityManager
+    _coordinator: RecoveryCoordinator
+    _faults: CollectiveFaultHandler
+    _planned: PlannedChanges
 
     def on_verdict(self, event: p.TelemetryVerdict) -> None:
-        rows = self._affected_ranks(event)
-        decision = decide_action(event, self._build_context(rows), self._core.policy)
+        decision = self._decide(event)
         self._suspects.record_verdict(event, decision)
         if event.about_gpu and event.act:
             self._capacity.gpus.mark_unhealthy(event.subject, event.reason)
-        self._apply(decision, event, rows)
+        self._apply(decision, event)
 
     def schedule_retry(self) -> None:
-        """The watchdog says a thing once. What was refused is acted on as soon as it can be: a rank has joined, or
-        automation is on again. As a step of its own, so that one step is never about two epochs."""
-        deadlines = self._core.deadlines
-        if Deadline.VERDICT_RETRY not in deadlines and self._retryable_verdict is not None:
-            deadlines.arm(Deadline.VERDICT_RETRY, self._core.now)
+        """Retry a refused verdict as soon as it can be enforced, because the watchdog does not repeat it.
 
-    @property
-    def _retryable_verdict(self) -> tuple[p.TelemetryVerdict, list[RankRecord], Decision] | None:
-        """A verdict that was refused and could be acted on now, the ranks it is about, and how."""
-        core = self._core
-        if core.phase is not Phase.SERVING or self._planned.departure is not None:
+        The retry runs on the next tick, so that each batch of actions concerns a single epoch.
+        """
+        if Deadline.VERDICT_RETRY not in self._core.deadlines and self._find_retryable() is not None:
+            self._core.arm(Deadline.VERDICT_RETRY, 0.0)
+
+    def _find_retryable(self) -> p.TelemetryVerdict | None:
+        if self._core.phase is not Phase.SERVING or self._planned.departure is not None:
             return None
-        for verdict in self._suspects.open_verdicts.refused(core.epoch):
-            rows = self._affected_ranks(verdict)
-            decision = decide_action(verdict, self._build_context(rows), core.policy)
-            if decision.is_enforced:
-                return verdict, rows, decision
-        return None
+        refused = self._suspects.refused_verdicts()
+        return next((verdict for verdict in refused if self._decide(verdict).is_enforced), None)
 
     def retry_refused(self) -> None:
-        if (found := self._retryable_verdict) is None:
+        if (verdict := self._find_retryable()) is None:
             return
-        verdict, rows, decision = found
+        decision, ranks = self._decide(verdict), [record.rank for record in self._affected_ranks(verdict)]
         self._suspects.record_verdict(verdict, decision)
-        self._core.record_event("verdict_reconsidered", ranks=[row.rank for row in rows], reason=verdict.reason)
-        self._apply(decision, replace(verdict, at=self._core.now), rows)
+        self._core.record_event("verdict_reconsidered", ranks=ranks, reason=verdict.reason)
+        self._apply(decision, replace(verdict, at=self._core.now))
 
     def _affected_ranks(self, verdict: p.TelemetryVerdict) -> list[RankRecord]:
         if verdict.of_host:
-            host, gpus = gpu_node(verdict.subject), self._capacity.gpus
-            return [row for row in self._core.ranks.in_states(*ALIVE_STATES) if gpus.rank_node(row.rank) == host]
-        return [row for identity in verdict.ranks if (row := self._core.ranks.current(*identity))]
+            node, gpus = gpu_node(verdict.subject), self._capacity.gpus
+            return [
+                record for record in self._core.ranks.in_states(*ALIVE_STATES) if gpus.rank_node(record.rank) == node
+            ]
+        return [record for identity in verdict.ranks if (record := self._core.ranks.current(*identity))]
 
-    def _build_context(self, rows: list[RankRecord]) -> VerdictContext:
-        phase, departure = self._core.phase, self._planned.departure
-        return VerdictContext(
-            num_affected=len(rows),
-            num_affected_members=sum(row.state in MEMBER_STATES for row in rows),
-            group_size=len(self._core.ranks.members),
-            serving=phase in COMPUTING_PHASES,
-            stopping=phase is Phase.STOPPING,
-            may_drain=phase is Phase.SERVING and departure is None,
-            already_leaving=departure is not None
-            and departure.forced
-            and {row.identity for row in rows} <= departure.ranks,
+    def _decide(self, verdict: p.TelemetryVerdict) -> Decision:
+        core, departure, records = self._core, self._planned.departure, self._affected_ranks(verdict)
+        identities = {record.identity for record in records}
+        context = VerdictContext(
+            num_affected=len(records),
+            num_affected_members=sum(record.state in MEMBER_STATES for record in records),
+            group_size=len(core.ranks.members),
+            serving=core.phase in COMPUTING_PHASES,
+            stopping=core.phase is Phase.STOPPING,
+            may_drain=core.phase is Phase.SERVING and departure is None,
+            already_leaving=departure is not None and departure.forced and identities <= departure.ranks,
             automation_enabled=self._capacity.automation_enabled,
         )
+        return decide_action(verdict, context, core.policy)
 
-    def _apply(self, decision: Decision, verdict: p.TelemetryVerdict, rows: list[RankRecord]) -> None:
+    def _apply(self, decision: Decision, verdict: p.TelemetryVerdict) -> None:
+        records = self._affected_ranks(verdict)
         match decision.action:
             case VerdictAction.DRAIN:
-                self._drain(verdict, rows)
+                self._drain(verdict, records)
             case VerdictAction.EXCLUDE:
-                reasons = {row.rank: verdict.reason for row in rows}
+                reasons = {record.rank: verdict.reason for record in records}
                 self._coordinator.exclude_ranks(reasons, kill=True, detected_at=verdict.at, permanent=verdict.about_gpu)
             case VerdictAction.FENCE:
-                cause = "; ".join(f"rank {row.rank}: {verdict.reason}" for row in rows)
+                cause = "; ".join(f"rank {record.rank}: {verdict.reason}" for record in records)
                 self._faults.fence_now(Fault(verdict.at, None, cause))
             case VerdictAction.REFUSE:
-                self._suspects.record_refusal(verdict, rows, decision.refusal_reason)
+                self._suspects.record_refusal(verdict, records, decision.refusal_reason)
 
-    def _drain(self, verdict: p.TelemetryVerdict, rows: Iterable[RankRecord]) -> None:
-        """A GPU is going bad: what still works on it moves away first."""
-        core = self._core
-        members = [row for row in rows if row.state in SERVING_STATES]
-        if others := {row.rank: verdict.reason for row in rows if row.state not in SERVING_STATES}:
+    def _drain(self, verdict: p.TelemetryVerdict, records: list[RankRecord]) -> None:
+        """Drain the serving ranks of a failing GPU, and exclude its other ranks immediately."""
+        if others := {record.rank: verdict.reason for record in records if record.state not in SERVING_STATES}:
             self._coordinator.exclude_ranks(others, kill=True, permanent=True)
-        ranks = frozenset(row.identity for row in members)
+        members = [record for record in records if record.state in SERVING_STATES]
+        ranks = frozenset(record.identity for record in members)
         departure = Departure(ranks, verdict.reason, RankState.EXCLUDED, forced=True, verdict=verdict)
-        self._planned.start_departure(members, departure, core.now + core.policy.drain_timeout_s)
+        self._planned.start_departure(members, departure)

@@ -1,11 +1,8 @@
-"""Why members are suspect: a fault that one has reported in this epoch, or a doubt of the watchdog. Pure.
-
-What to do about a verdict of the watchdog. Pure.
-"""
+"""The decision on each watchdog verdict, and tracking of the ranks that remain suspect."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -17,19 +14,17 @@ from elastic_daemon.controller.state import STEPPING_PHASES, ControllerState
 
 
 class VerdictAction(StrEnum):
-    """What is done."""
-
     REPORT = "show"
-    EXCLUDE = "exclude"  # the ranks are given up
-    DRAIN = "drain"  # they leave in order
-    FENCE = "fence"  # the group regroups: who does not answer the fence is given up, by its own silence
+    EXCLUDE = "exclude"
+    DRAIN = "drain"
+    FENCE = "fence"  # regroup, and exclude only the ranks that do not respond
     REFUSE = "refuse"
 
 
 @dataclass(frozen=True)
 class Decision:
     action: VerdictAction
-    refusal_reason: str = ""  # of a refusal
+    refusal_reason: str = ""
 
     @property
     def is_enforced(self) -> bool:
@@ -38,124 +33,95 @@ class Decision:
 
 @dataclass(frozen=True)
 class VerdictContext:
-    """`concerned`: current ranks that the verdict is about, `members` of them in the group of `group` ranks.
+    """The parts of the controller's state that a decision depends on."""
 
-    `may_drain`: ranks can leave in order now. `leaving`: those concerned do already, within bounded time. `automatic`:
-    verdicts are acted on.
-    """
-
-    num_affected: int
-    num_affected_members: int
+    num_affected: int  # live ranks that the verdict concerns
+    num_affected_members: int  # those of them that are in the group
     group_size: int
     serving: bool
     stopping: bool
-    may_drain: bool = False
-    already_leaving: bool = False
+    may_drain: bool = False  # a departure can start now
+    already_leaving: bool = False  # the affected ranks are in a forced departure
     automation_enabled: bool = True
 
 
 def decide_action(verdict: TelemetryVerdict, context: VerdictContext, policy: Policy) -> Decision:
-    """Telemetry may be wrong, and a process that has died is not: so it never takes away the last place of an expert.
+    """Decide how to respond to a verdict. Telemetry can be wrong, so it never removes ranks that the group needs.
 
-    A rank that hangs where none can be spared is fenced instead. The group stands still with it anyway, and whether it
-    answers is proof of what the watchdog only infers.
+    An indispensable rank that seems hung is fenced instead. The group is stalled anyway, and the rank's response shows
+    whether the watchdog was right.
     """
     if not verdict.act or not verdict.verdict.acts or not context.num_affected:
         return Decision(VerdictAction.REPORT)
     if context.already_leaving and verdict.verdict is VerdictKind.DRAIN:
         return Decision(VerdictAction.REPORT)
-    if context.stopping and verdict.verdict is VerdictKind.DRAIN:  # they still work, and leave soon anyway
+    if context.stopping and verdict.verdict is VerdictKind.DRAIN:  # the ranks still work, and will exit soon
         return Decision(VerdictAction.REFUSE, "the daemon is stopping")
     if not context.automation_enabled:
         return Decision(VerdictAction.REFUSE, "automation is off")
-    left = context.group_size - context.num_affected_members
-    if not context.num_affected_members or left * policy.slots >= policy.experts:
-        in_order = verdict.verdict is VerdictKind.DRAIN and context.num_affected_members and context.may_drain
-        return Decision(VerdictAction.DRAIN if in_order else VerdictAction.EXCLUDE)
+    remaining = context.group_size - context.num_affected_members
+    if not context.num_affected_members or policy.can_hold_experts(remaining):
+        graceful = verdict.verdict is VerdictKind.DRAIN and context.num_affected_members and context.may_drain
+        return Decision(VerdictAction.DRAIN if graceful else VerdictAction.EXCLUDE)
     if verdict.verdict is VerdictKind.RESTART_RANK and context.serving:
         return Decision(VerdictAction.FENCE)
-    return Decision(
-        VerdictAction.REFUSE, f"{policy.min_ranks} ranks are needed to hold every expert, and {left} would be left"
-    )
-
-
-class SuspectTracker:
-    def __init__(self, core: ControllerState) -> None:
-        self._core = core
-        self.open_verdicts = OpenVerdicts()
-        self.fault: Fault | None = None  # the first one reported in this epoch
-
-    def record_verdict(self, verdict: TelemetryVerdict, decision: Decision) -> None:
-        """A verdict that is not acted on is shown until the watchdog takes it back."""
-        core = self._core
-        self.open_verdicts.update(verdict, decision, core.epoch if core.phase in STEPPING_PHASES else None)
-        self.update_rank_states()
-
-    def record_refusal(self, verdict: TelemetryVerdict, rows: Iterable[RankRecord], why: str) -> None:
-        ranks, told = [row.rank for row in rows], verdict.verdict.value
-        self._core.record_event("verdict_refused", ranks=ranks, verdict=told, reason=verdict.reason, why=why)
-
-    def update_rank_states(self) -> None:
-        """Members that the watchdog doubts are `suspect`, and are not any more when it does not."""
-        ranks, now = self._core.ranks, self._core.now
-        self.open_verdicts.prune(self._core.is_current)
-        for row in ranks.in_states(RankState.ACTIVE, RankState.SUSPECT):
-            doubt = self.open_verdicts.reason_for(row.identity)
-            if doubt is not None and (row.state, row.reason) != (RankState.SUSPECT, doubt):
-                ranks.transition(row.rank, RankState.SUSPECT, now, doubt)
-            elif doubt is None and row.state is RankState.SUSPECT and self.fault is None:
-                ranks.transition(row.rank, RankState.ACTIVE, now)
+    return Decision(VerdictAction.REFUSE, policy.too_few_ranks_reason(remaining))
 
 
 @dataclass(frozen=True)
 class _OpenVerdict:
-    """`refused`: it is to be acted on, and was not in `epoch`. `kept`: that, or the watchdog holds it back."""
-
     verdict: TelemetryVerdict
     reason: str
-    refused: bool
-    unenforced: bool
-    epoch: int | None
-
-    @property
-    def ranks(self) -> tuple[Identity, ...]:
-        return self.verdict.ranks
+    refused: bool  # by the controller
+    withheld: bool  # by the watchdog, whose reason explains why
+    epoch: int | None  # in which it arrived; None if the ranks were not stepping
 
 
-class OpenVerdicts:
-    """Ranks that the watchdog has something against, by what it has it against: a GPU or the rank itself."""
+class SuspectTracker:
+    """Tracks why members are suspect: a fault in this epoch, or a verdict that was not enforced."""
 
-    def __init__(self) -> None:
-        self._by_subject: dict[str, _OpenVerdict] = {}
+    def __init__(self, core: ControllerState) -> None:
+        self._core = core
+        self._open: dict[str, _OpenVerdict] = {}  # by subject
+        self.fault: Fault | None = None  # the first one of this epoch
 
-    def update(self, verdict: TelemetryVerdict, decision: Decision, epoch: int | None) -> None:
-        """The newest word on a subject replaces what was said before. `epoch`: in which ranks step, None if they do
-        not."""
-        self._by_subject.pop(verdict.subject, None)
-        if verdict.verdict is VerdictKind.OK or decision.is_enforced:
-            return
-        refused = decision.action is VerdictAction.REFUSE
-        held = verdict.verdict.acts and not verdict.act  # by the watchdog, whose reason says why
-        reason = f"{verdict.reason}; kept: {decision.refusal_reason}" if refused else verdict.reason
-        self._by_subject[verdict.subject] = _OpenVerdict(verdict, reason, refused, refused or held, epoch)
+    def record_verdict(self, verdict: TelemetryVerdict, decision: Decision) -> None:
+        """Replace the previous verdict on the subject. One that is not enforced stays open until it is replaced."""
+        core = self._core
+        self._open.pop(verdict.subject, None)
+        if verdict.verdict is not VerdictKind.OK and not decision.is_enforced:
+            refused = decision.action is VerdictAction.REFUSE
+            reason = f"{verdict.reason}; not enforced: {decision.refusal_reason}" if refused else verdict.reason
+            withheld = verdict.verdict.acts and not verdict.act
+            epoch = core.epoch if core.phase in STEPPING_PHASES else None
+            self._open[verdict.subject] = _OpenVerdict(verdict, reason, refused, withheld, epoch)
+        self.update_rank_states()
 
-    def prune(self, is_current: Callable[[Identity], bool]) -> None:
-        """Let go of what is about ranks of the past only."""
-        self._by_subject = {
-            subject: doubt for subject, doubt in self._by_subject.items() if any(map(is_current, doubt.ranks))
-        }
+    def record_refusal(self, verdict: TelemetryVerdict, records: Iterable[RankRecord], why: str) -> None:
+        ranks, kind = [record.rank for record in records], verdict.verdict.value
+        self._core.record_event("verdict_refused", ranks=ranks, verdict=kind, reason=verdict.reason, why=why)
+
+    def update_rank_states(self) -> None:
+        """Drop verdicts on old incarnations, and move members between the states `active` and `suspect`."""
+        core = self._core
+        self._open = {key: item for key, item in self._open.items() if any(map(core.is_current, item.verdict.ranks))}
+        for record in core.ranks.in_states(RankState.ACTIVE, RankState.SUSPECT):
+            reason = self.reason_for(record.identity)
+            if reason is not None and (record.state, record.reason) != (RankState.SUSPECT, reason):
+                core.ranks.transition(record.rank, RankState.SUSPECT, core.now, reason)
+            elif reason is None and record.state is RankState.SUSPECT and self.fault is None:
+                core.ranks.transition(record.rank, RankState.ACTIVE, core.now)
 
     def reason_for(self, identity: Identity) -> str | None:
-        """Why this rank is in doubt."""
-        return "; ".join(doubt.reason for doubt in self._by_subject.values() if identity in doubt.ranks) or None
+        """Return the reasons of the open verdicts on a rank."""
+        return "; ".join(item.reason for item in self._open.values() if identity in item.verdict.ranks) or None
 
-    def refused(self, epoch: int) -> tuple[TelemetryVerdict, ...]:
-        """What was refused and still holds in `epoch`. A GPU stays bad; a rank that has met the others since does not
-        hang any more."""
-        doubts = (doubt for doubt in self._by_subject.values() if doubt.refused)
-        return tuple(doubt.verdict for doubt in doubts if doubt.verdict.about_gpu or doubt.epoch == epoch)
+    def refused_verdicts(self) -> list[TelemetryVerdict]:
+        """Return the refused verdicts that still apply. A GPU stays bad, but a rank that regrouped is not hung."""
+        refused = (item for item in self._open.values() if item.refused)
+        return [item.verdict for item in refused if item.verdict.about_gpu or item.epoch == self._core.epoch]
 
-    @property
-    def unenforced(self) -> tuple[tuple[tuple[Identity, ...], str], ...]:
-        """Ranks that are kept against a verdict, and why: it was refused here, or held back by the watchdog."""
-        return tuple((doubt.ranks, doubt.reason) for doubt in self._by_subject.values() if doubt.unenforced)
+    def unenforced_reasons(self) -> list[tuple[int, str]]:
+        """Return (rank, reason) for each live rank that stays despite a verdict to remove it."""
+        items = (item for item in self._open.values() if item.refused or item.withheld)
+        return [(rank[0], item.reason) for item in items for rank in item.verdict.ranks if self._core.is_current(rank)]

@@ -1,15 +1,11 @@
-"""Which expert copies live where: coverage, safety, and the loads that restore both.
+"""Expert placement: which rank holds which expert, and the loads that restore coverage, redundancy and balance.
 
-Pure: plain data in, plain data out, no I/O, no clock, no randomness. The daemon computes a plan once and sends it to
-every rank; any process that computed it from the same input would get the same plan.
+All functions are pure and deterministic, so every process computes the same plan from the same input.
 
-Terms. A *rank* is a logical id, stable for life, so the ids in use need not be dense (survivors may be 0, 2, 5). Every
-rank has S *slots* per MoE layer; a slot holds one expert id or `EMPTY`. *Dense index* = position of a rank among the
-ascending ids, which is its communicator rank; physical expert id = dense index * S + slot. *Copies* of an expert are
-counted in distinct ranks: a second copy within one rank does not outlive that rank. E experts, N ranks.
-
-`model` has the data and what can be read off it, `start` the first placement, `moves` the changes to one that runs.
-They decide with `spread` (copies, ranks, hosts) and `balance` (load) on `tables`, and `order` makes that a plan.
+Shapes use E for experts per layer, N for ranks, and S for *slots* per rank and layer. A slot holds an expert id or
+`EMPTY`. Rank ids need not be contiguous (survivors may be 0, 2, 5). A rank's *dense index* is its position among them,
+which is its rank in the communicator, and a physical expert id is dense index * S + slot. An expert's *copies* are
+counted in distinct ranks, because a second copy on the same rank is lost along with the first.
 """
 
 from elastic_daemon.placement.balance import balancedness

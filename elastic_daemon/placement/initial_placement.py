@@ -1,4 +1,4 @@
-"""The first placement."""
+"""The placement that a new group starts with."""
 
 from __future__ import annotations
 
@@ -12,12 +12,10 @@ from elastic_daemon.placement.moves import respread
 
 
 def initial(experts: int, layers: int, ranks: Sequence[int], slots: int, hosts: Hosts | None = None) -> Placement:
-    """A fresh placement that fills every slot.
+    """Return a placement that fills every slot, or raise NotEnoughSlots if N * S < E.
 
-    Numbers of copies differ by at most one, copies of one expert are on distinct ranks (beyond one full set per rank,
-    S > E, the rest are duplicates), and the experts of a rank have their other copies on many ranks, not on one
-    mirror. With `hosts` no expert has several copies on one host alone, if that is possible (see `respread`). Raises
-    NotEnoughSlots when N * S < E.
+    The experts' copy counts differ by at most one, and a rank holds duplicates only if S > E. A rank shares its experts
+    with many other ranks instead of one mirror. With `hosts`, copies are spread across nodes as in `respread`.
     """
     require_positive(experts=experts, layers=layers, slots=slots)
     members = sorted(set(ranks))
@@ -25,39 +23,39 @@ def initial(experts: int, layers: int, ranks: Sequence[int], slots: int, hosts: 
         raise PlacementError(f"ranks must be distinct, got {list(ranks)}")
     require_slots(experts, len(members), slots)
     pattern = _layer_pattern(experts, len(members), slots)
-    # One pattern for all layers, turned by one rank and one expert per layer: what is uneven in it (the experts with
-    # one copy more, the partners met once more) hits other experts and ranks in other layers.
+    # Each layer rotates the pattern by one rank and one expert, so that its irregularities (experts with an extra copy,
+    # ranks that share an extra expert) fall on different experts and ranks.
     table = np.stack([np.sort((np.roll(pattern, layer, axis=0) + layer) % experts) for layer in range(layers)], axis=1)
     placement = Placement(experts, dict(zip(_interleave_by_node(members, hosts or {}), table, strict=True)))
     return respread(placement, members, hosts=hosts).placement if hosts else placement
 
 
 def _interleave_by_node(members: Sequence[int], hosts: Hosts) -> list[int]:
-    """Ranks in turn from each host: neighbours, which share experts first, are on different ones."""
-    seen: Counter[str] = Counter()
-    order: list[tuple[int, int]] = []
+    """Order the ranks round-robin by node, because neighbors are the first to share experts."""
+    counts: Counter[str] = Counter()
+    positions = {}
     for rank in members:
-        host = hosts.get(rank, "")
-        order.append((seen[host], rank))
-        seen[host] += 1
-    return [rank for _, rank in sorted(order)] if len(seen) > 1 else list(members)
+        node = hosts.get(rank, "")
+        positions[rank] = counts[node]
+        counts[node] += 1
+    return sorted(members, key=positions.__getitem__)
 
 
 def _layer_pattern(experts: int, ranks: int, slots: int) -> IntArray:
-    """One layer of `initial`, [N, S]."""
-    if slots >= experts:  # a full set on every rank, then duplicates, from where the previous rank's left off
+    """Return the placement of one layer, [N, S]."""
+    if slots >= experts:  # every rank gets all experts, then duplicates that continue where the previous rank's ended
         return (np.arange(slots) + np.arange(ranks)[:, None] * (slots - experts)) % experts
 
-    room = np.full(ranks, slots)
+    free = np.full(ranks, slots)
     shared = np.zeros((ranks, ranks), dtype=np.int64)  # number of experts that two ranks both hold
     held: list[list[int]] = [[] for _ in range(ranks)]
 
-    def holders_for(number: int) -> IntArray:
-        # Always ranks with most room left (so that no expert ever finds too few with room); among those, the one that
-        # shares least with the holders so far.
+    def choose_holders(count: int) -> IntArray:
+        # Take the ranks with the most free slots, so that later experts always find enough ranks. Among those, take the
+        # one that shares the fewest experts with the holders so far.
         holders: list[int] = []
-        for _ in range(number):
-            key = room * (ranks * experts) - shared[holders].sum(axis=0)
+        for _ in range(count):
+            key = free * (ranks * experts) - shared[holders].sum(axis=0)
             key[holders] = -1
             holders.append(int(key.argmax()))
         return np.array(holders)
@@ -65,20 +63,20 @@ def _layer_pattern(experts: int, ranks: int, slots: int) -> IntArray:
     def place(expert: int, holders: IntArray) -> None:
         for rank in holders:
             held[rank].append(expert)
-        room[holders] -= 1
+        free[holders] -= 1
         shared[np.ix_(holders, holders)] += 1
 
     quota = np.diff(np.arange(experts + 1) * (ranks * slots) // experts)  # copies of each expert, in total N * S
     rest: list[int] = []
-    for number in np.unique(quota)[::-1].tolist():  # the harder to spread first
-        group = np.flatnonzero(quota == number)
-        # N experts take one choice of holders, turned by 0..N-1: all ranks fill alike and meet alike.
+    for count in np.unique(quota)[::-1].tolist():  # experts with more copies are harder to spread, so they go first
+        group = np.flatnonzero(quota == count)
+        # N experts use the same holders, rotated by 0..N-1, so that all ranks fill up and overlap equally.
         turns = len(group) // ranks
         for cycle in group[: turns * ranks].reshape(turns, ranks):
-            holders = holders_for(number)
+            holders = choose_holders(count)
             for turn, expert in enumerate(cycle.tolist()):
                 place(expert, (holders + turn) % ranks)
         rest += group[turns * ranks :].tolist()
     for expert in rest:
-        place(expert, holders_for(quota[expert]))
+        place(expert, choose_holders(quota[expert]))
     return np.array(held)

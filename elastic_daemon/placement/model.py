@@ -1,4 +1,4 @@
-"""The data: a placement, a plan, and what can be read off them."""
+"""The placement and plan types, and functions that compute their capacity and redundancy."""
 
 from __future__ import annotations
 
@@ -14,41 +14,34 @@ import numpy.typing as npt
 IntArray = npt.NDArray[np.int64]
 FloatArray = npt.NDArray[np.float64]
 Load = npt.ArrayLike  # tokens per expert, [layers, E]
-Imbalances = npt.ArrayLike  # what the hottest rank has over the mean load, as a share of that, [layers]
-Hosts = Mapping[int, str]  # rank -> name of the host it is on
+Imbalances = npt.ArrayLike  # the fraction by which the busiest rank exceeds the mean load, [layers]
+Hosts = Mapping[int, str]  # rank -> node name
 HostCopies = Collection[tuple[int, int]]  # (layer, expert) pairs that also have a copy in host memory
 
 EMPTY: Final = -1
 
 
 class PlacementError(ValueError):
-    """Input that describes no possible placement."""
+    """The input describes no valid placement."""
 
 
 class NotEnoughSlots(PlacementError):
-    """The ranks cannot hold one copy of every expert: serving would mean wrong answers.
-
-    `needed` and `available` count slots per layer over all ranks.
-    """
+    """The ranks cannot hold every expert. `needed` and `available` count the slots per layer over all ranks."""
 
     def __init__(self, needed: int, available: int, ranks: int) -> None:
         self.needed = needed
         self.available = available
-        if ranks == 0:
-            have = "no rank is left"
-        elif ranks == 1:
-            have = f"1 rank has only {available}"
-        else:
-            have = f"{ranks} ranks have only {available}"
-        super().__init__(f"{needed} experts need {needed} slots per layer, but {have}")
+        subject = "1 rank has" if ranks == 1 else f"{ranks} ranks have"
+        detail = f"{subject} only {available}" if ranks else "no rank is left"
+        super().__init__(f"{needed} experts need {needed} slots per layer, but {detail}")
 
 
 @dataclass(frozen=True, eq=False)
 class Placement:
-    """What every slot of every rank holds. Immutable, compared by value.
+    """The expert in every slot of every rank. It is immutable, and compared by value.
 
-    `experts` is E, the number of logical experts per layer; `columns` maps rank -> int array [layers, S].
-    Raises PlacementError unless all columns have one shape and hold ids in 0..E-1 or EMPTY.
+    `experts` is E, and `columns` has each rank's local expert map, [layers, S]. Raises PlacementError unless all maps
+    have the same shape, and contain only `EMPTY` and ids from 0 to E - 1.
     """
 
     experts: int
@@ -57,17 +50,17 @@ class Placement:
     def __post_init__(self) -> None:
         require_positive(experts=self.experts)
         columns = {int(rank): _freeze_expert_map(rank, self.columns[rank]) for rank in sorted(self.columns)}
-        shapes = {column.shape for column in columns.values()}
+        shapes = {expert_map.shape for expert_map in columns.values()}
         if len(shapes) != 1:
-            raise PlacementError(f"columns must share one shape [layers, slots], got {sorted(shapes) or 'no ranks'}")
-        for rank, column in columns.items():
-            if column.min() < EMPTY or column.max() >= self.experts:
-                raise PlacementError(f"rank {rank} holds ids outside {EMPTY}..{self.experts - 1}")
+            raise PlacementError(f"expert maps must have one shape [layers, slots], got {sorted(shapes) or 'no ranks'}")
+        for rank, expert_map in columns.items():
+            if expert_map.min() < EMPTY or expert_map.max() >= self.experts:
+                raise PlacementError(f"rank {rank} holds expert ids outside {EMPTY}..{self.experts - 1}")
         object.__setattr__(self, "columns", columns)
 
     @property
     def ranks(self) -> tuple[int, ...]:
-        """Logical ids, ascending: the communicator order."""
+        """The rank ids in ascending order, which is the communicator's order."""
         return tuple(self.columns)
 
     @property
@@ -83,38 +76,38 @@ class Placement:
         return next(iter(self.columns.values())).shape
 
     def physical_to_logical(self) -> IntArray:
-        """The table the engine wants: [layers, N * S], physical expert id -> logical expert id or EMPTY."""
+        """Return vLLM's table from physical to logical expert id (or `EMPTY`), [layers, N * S]."""
         return np.concatenate(list(self.columns.values()), axis=1)
 
     def restricted(self, ranks: Iterable[int]) -> Placement:
-        """Only these ranks' columns. Raises PlacementError for a rank that is not here, or when none is left."""
+        """Return the placement of only these ranks. Raise PlacementError if one is unknown, or none is given."""
         kept = set(ranks)
         if unknown := sorted(kept - set(self.ranks)):
-            raise PlacementError(f"ranks {unknown} hold nothing here; known are {list(self.ranks)}")
+            raise PlacementError(f"ranks {unknown} are not in the placement, which has {list(self.ranks)}")
         return Placement(self.experts, {rank: self.columns[rank] for rank in kept})
 
     def without(self, ranks: Iterable[int]) -> Placement:
-        """All columns but these; ranks that are not here are gone already. Raises PlacementError if none is left."""
+        """Return the placement without these ranks, ignoring unknown ones. Raise PlacementError if none remains."""
         return self.restricted(set(self.ranks) - set(ranks))
 
     def with_columns(self, columns: Mapping[int, IntArray]) -> Placement:
-        """These columns ([layers, S] each) added, or put in place of what their ranks held."""
+        """Return the placement with these expert maps added or replaced."""
         return Placement(self.experts, {**self.columns, **columns})
 
     def empty_column(self) -> IntArray:
-        """The column of a rank that holds nothing yet, [layers, S]."""
+        """Return an expert map with only empty slots, [layers, S]."""
         return np.full(self._shape, EMPTY, dtype=np.int64)
 
     def after(self, loads: Iterable[SlotLoad]) -> Placement:
-        """What is where once these loads are done, in order; say, the part of a plan that a failure left done.
+        """Return the placement after executing these loads in order, such as the finished part of a plan.
 
-        Raises PlacementError when a slot does not hold what its load evicts: the plan was made for other tables.
+        Raise PlacementError if a slot does not hold the expert that its load evicts.
         """
-        columns = {rank: column.copy() for rank, column in self.columns.items()}
+        columns = {rank: expert_map.copy() for rank, expert_map in self.columns.items()}
         for load in loads:
-            found = columns[load.rank][load.layer, load.slot] if load.rank in columns else None
-            if found != load.evicts:
-                raise PlacementError(f"{load} finds {found} in its slot")
+            actual = columns[load.rank][load.layer, load.slot] if load.rank in columns else None
+            if actual != load.evicts:
+                raise PlacementError(f"{load} does not match the placement, whose slot holds {actual}")
             columns[load.rank][load.layer, load.slot] = load.expert
         return Placement(self.experts, columns)
 
@@ -122,22 +115,22 @@ class Placement:
         if not isinstance(other, Placement):
             return NotImplemented
         same_keys = self.experts == other.experts and self.ranks == other.ranks
-        return same_keys and all(np.array_equal(column, other.columns[r]) for r, column in self.columns.items())
+        return same_keys and all(np.array_equal(self.columns[rank], other.columns[rank]) for rank in self.columns)
 
     def __hash__(self) -> int:
         return hash((self.experts, self.ranks, self.physical_to_logical().tobytes()))
 
 
 class Source(StrEnum):
-    """Where the bytes of a load come from, fastest first."""
+    """The sources of an expert's weights, fastest first."""
 
-    PEER = "peer"  # a live rank's GPU; `transfers` says whose
+    PEER = "peer"  # a live rank, which `plan_transfers` chooses
     HOST = "host"  # host memory
-    CHECKPOINT = "checkpoint"  # the expert's slices on disk
+    CHECKPOINT = "checkpoint"
 
 
 class SlotLoad(NamedTuple):
-    """Put `expert` into one slot, over `evicts` (an expert id, or EMPTY)."""
+    """A load of `expert` into one slot, replacing `evicts` (an expert id or `EMPTY`)."""
 
     rank: int
     layer: int
@@ -149,14 +142,14 @@ class SlotLoad(NamedTuple):
 
 @dataclass(frozen=True)
 class RepairPlan:
-    """Loads to execute in this order, and the placement they lead to."""
+    """The loads to execute, in order, and the resulting placement."""
 
     placement: Placement
     loads: tuple[SlotLoad, ...]
 
 
 def slots_per_rank(experts: int, ranks: int, survive_losses: int) -> int:
-    """Slots per layer so that any `ranks - survive_losses` ranks can hold every expert: ceil(E / (N - K))."""
+    """Return the slots per layer with which any `ranks - survive_losses` ranks can hold every expert."""
     require_positive(experts=experts, ranks=ranks)
     if not 0 <= survive_losses < ranks:
         raise PlacementError(f"{ranks} ranks can survive 0 to {ranks - 1} losses, not {survive_losses}")
@@ -164,45 +157,45 @@ def slots_per_rank(experts: int, ranks: int, survive_losses: int) -> int:
 
 
 def evenly_shared(slots: int, shards: int) -> int:
-    """Rounded up, so that each of a rank's `shards` processes has as many."""
+    """Round `slots` up to a multiple of the TP size `shards`."""
     return -(-slots // shards) * shards
 
 
 def minimum_ranks(experts: int, slots: int) -> int:
-    """Fewest ranks with `slots` slots each that hold every expert: ceil(E / S)."""
+    """Return the smallest number of ranks with `slots` slots each that can hold every expert."""
     require_positive(experts=experts, slots=slots)
     return -(-experts // slots)
 
 
 def survivable_losses(experts: int, ranks: int, slots: int) -> int:
-    """How many more ranks may go while every expert still finds a slot; -1 when already too few are left."""
+    """Return how many ranks can fail while every expert still has a slot, or -1 if there are too few already."""
     return max(ranks - minimum_ranks(experts, slots), -1)
 
 
 def copies(placement: Placement) -> IntArray:
-    """Number of distinct ranks that hold each expert, [layers, E]."""
+    """Return the number of distinct ranks that hold each expert, [layers, E]."""
     return np.asarray((count_held_slots(placement) > 0).sum(axis=1), dtype=np.int64)
 
 
 def missing(placement: Placement) -> tuple[tuple[int, int], ...]:
-    """(layer, expert) pairs that no rank holds, ascending."""
+    """Return the (layer, expert) pairs that no rank holds, in ascending order."""
     return tuple((int(layer), int(expert)) for layer, expert in np.argwhere(copies(placement) == 0))
 
 
 def single_copies(placement: Placement) -> list[tuple[int, int, int, int]]:
-    """(rank, layer, slot, expert) of each expert that one rank alone holds, by layer and expert; of its first slot."""
+    """Return (rank, layer, first slot, expert) for each expert that only one rank holds, by layer and expert."""
     table, ranks = stack_expert_maps(placement), np.array(placement.ranks)
-    alone = copies(placement)[np.arange(placement.layers)[:, None, None], table] == 1
-    layer, index, slot = np.nonzero(alone & (table != EMPTY))
+    is_single = copies(placement)[np.arange(placement.layers)[:, None, None], table] == 1
+    layer, index, slot = np.nonzero(is_single & (table != EMPTY))
     expert = table[layer, index, slot]
     _, first = np.unique(layer * placement.experts + expert, return_index=True)
     return list(zip(*(part[first].tolist() for part in (ranks[index], layer, slot, expert)), strict=True))
 
 
 def expert_safety(placement: Placement, host_copies: HostCopies | None = None) -> int:
-    """How many further rank losses, whichever they are, need no disk read; -1 when some expert needs one already.
+    """Return how many ranks, in any combination, can fail without a checkpoint read, or -1 if one is needed already.
 
-    An expert with a copy in host memory is safe against any number, so the answer is at most N - 1.
+    An expert in host memory survives any loss. The result is at most N - 1.
     """
     holders = copies(placement)
     layers, experts = np.fromiter(chain.from_iterable(host_copies or ()), dtype=np.int64).reshape(-1, 2).T
@@ -211,17 +204,17 @@ def expert_safety(placement: Placement, host_copies: HostCopies | None = None) -
 
 
 def placement_from_table(table: IntArray, experts: int, ranks: int) -> Placement:
-    """That of vLLM's table [layers, N * S], on dense ranks."""
+    """Convert vLLM's table [layers, N * S] to a placement on ranks 0 to N - 1."""
     return Placement(experts, dict(enumerate(np.split(table, ranks, axis=1))))
 
 
 def stack_expert_maps(placement: Placement) -> IntArray:
-    """A writable copy of all columns, [layers, N, S]."""
+    """Return a writable copy of all expert maps, [layers, N, S]."""
     return np.stack(list(placement.columns.values()), axis=1)
 
 
 def count_held_slots(placement: Placement) -> IntArray:
-    """How many slots of each rank hold each expert, [layers, N, E]."""
+    """Return how many slots of each rank hold each expert, [layers, N, E]."""
     table = stack_expert_maps(placement)
     held = np.zeros((*table.shape[:2], placement.experts), dtype=np.int64)
     layer, rank, slot = np.nonzero(table != EMPTY)
@@ -241,13 +234,13 @@ def require_positive(**values: int) -> None:
 
 
 def _freeze_expert_map(rank: int, expert_map: npt.ArrayLike) -> IntArray:
-    """A read-only copy of a rank's column; refuses what is not a non-empty [layers, slots] of integers."""
+    """Return a read-only copy of an expert map, which must be a non-empty 2-D array of integers."""
     try:
         array = np.array(expert_map)
     except ValueError as error:  # rows of different lengths
         raise PlacementError(f"rank {rank}: {error}") from error
     if rank < 0 or array.ndim != 2 or array.size == 0 or array.dtype.kind not in "iu":
-        raise PlacementError(f"rank {rank}: want integers [layers, slots], got {array.dtype} {list(array.shape)}")
+        raise PlacementError(f"rank {rank}: expected integers [layers, slots], got {array.dtype} {list(array.shape)}")
     array = array.astype(np.int64)
     array.flags.writeable = False
     return array

@@ -1,7 +1,4 @@
-"""Changes to a placement that runs: repair after a loss, evacuation before one, respread after either, or a gain.
-
-From one table to another: which loads, in which order, from where.
-"""
+"""Plans that change a running placement: repair after a loss, evacuation before a departure, and respread."""
 
 from __future__ import annotations
 
@@ -33,16 +30,106 @@ from elastic_daemon.placement.model import (
 from elastic_daemon.placement.redundancy import add_copies, clear_duplicates, fill_empty_slots, spread_across_nodes
 from elastic_daemon.placement.tables import PlacementTables
 
+Index = int | IntArray
+
+
+def repair(placement: Placement, survivors: Iterable[int], host_copies: HostCopies | None = None) -> RepairPlan:
+    """Plan the fewest loads after which `survivors` hold every expert: one for each missing (layer, expert).
+
+    A missing expert takes an empty slot, else a duplicate within a rank, else a slot of the expert with the most
+    copies, but never a last copy. Loads are spread over the ranks. Their source is `HOST` for pairs in `host_copies`,
+    else `CHECKPOINT`.
+
+    Raise NotEnoughSlots if the survivors have fewer than E slots, or PlacementError if one is not in the placement.
+    """
+    kept = set(survivors)
+    require_slots(placement.experts, len(kept), placement.slots_per_rank)
+    planner = _RepairPlanner(placement.restricted(kept))
+    while (lost := planner.copies[:, :-1] == 0).any():
+        layers = np.flatnonzero(lost.any(axis=1))
+        planner.place_missing(layers, lost[layers].argmax(axis=1))
+    planner.balance_loads()
+    return planner.to_plan(host_copies)
+
+
+def evacuate(placement: Placement, leaving: Iterable[int]) -> RepairPlan:
+    """Plan the fewest loads after which the remaining ranks hold every expert. The leaving ranks are unchanged.
+
+    This is `repair`, except that the source is `PEER` for every expert that a rank still holds.
+    """
+    plan = repair(placement, set(placement.ranks) - set(leaving))
+    held = copies(placement)
+    loads = (load._replace(source=Source.PEER) if held[load.layer, load.expert] else load for load in plan.loads)
+    return RepairPlan(placement.with_columns(plan.placement.columns), tuple(loads))
+
+
+def respread(
+    placement: Placement,
+    ranks: Iterable[int],
+    host_copies: HostCopies | None = None,
+    load: Load | None = None,
+    hosts: Hosts | None = None,
+    excesses: Imbalances | None = None,
+) -> RepairPlan:
+    """Plan the loads that maximize `expert_safety` on `ranks`, with min(N, N * S // E) copies of every expert.
+
+    New ranks start empty. Afterwards no slot is empty, and a rank holds duplicates only if S > E. A copy moves only to
+    raise the minimum, fill a slot, reach a second node or improve the balance. The group can serve between the loads;
+    see `plan_transition`.
+
+    Args:
+        load: Tokens per expert, [layers, E]. Extra slots go to the hottest experts, and each layer's busiest rank is
+            relieved. Without it, nothing moves for balance.
+        hosts: Each rank's node. An expert's copies then span at least two nodes if possible, so that with two copies
+            of everything, the loss of a node needs no checkpoint read.
+        excesses: Each layer's imbalance under the routes in use, which a change must improve on.
+
+    Raises:
+        NotEnoughSlots: N * S < E.
+        PlacementError: `load` is invalid.
+    """
+    members = set(ranks)
+    require_slots(placement.experts, len(members), placement.slots_per_rank)
+    tokens = None if load is None else validate_load(load, placement.layers, placement.experts)
+    new = members - set(placement.ranks)
+    start = placement.with_columns({rank: placement.empty_column() for rank in new}).restricted(members)
+    tables = PlacementTables(start, hosts)
+    min_copies = min(len(members), len(members) * placement.slots_per_rank // placement.experts)
+    clear_duplicates(tables)
+    add_copies(tables, min_copies)
+    fill_empty_slots(tables, tokens)
+    spread_across_nodes(tables, min_copies)
+    target = tables.table if tokens is None else balance_layers(tables, tokens, min_copies, excesses)
+    return plan_transition(start, target, host_copies)
+
+
+def rebalance(
+    load: Load,
+    physical_to_logical: IntArray,
+    ranks: int,
+    hosts: Hosts | None = None,
+    excesses: Imbalances | None = None,
+) -> IntArray:
+    """Run `respread` on vLLM's table [layers, N * S], and return the new table. This is the policy for vLLM's EPLB.
+
+    Raise PlacementError if the table cannot be split over `ranks`.
+    """
+    tokens, table = np.asarray(load), np.asarray(physical_to_logical)
+    if table.ndim != 2 or tokens.ndim != 2 or ranks < 1 or table.shape[1] % ranks:
+        raise PlacementError(f"{list(table.shape)} slots and load {list(tokens.shape)} do not fit {ranks} ranks")
+    placement = placement_from_table(table, tokens.shape[1], ranks)
+    plan = respread(placement, placement.ranks, load=tokens, hosts=hosts, excesses=excesses)
+    return plan.placement.physical_to_logical()
+
 
 def plan_transition(start: Placement, target: IntArray, host_copies: HostCopies | None = None) -> RepairPlan:
-    """Loads that change `start` into `target` [layers, N, S], layer by layer.
+    """Plan the loads that change `start` into `target` [layers, N, S], layer by layer.
 
-    What stays on a rank keeps its slot. Executed in order, no load overwrites the last live copy of an expert. A peer
-    holds what it sends when its layer begins, so that a layer can also be executed as one exchange. Where slots trade
-    single copies in a circle, one of these waits in a slot to spare meanwhile; where there is none, the circle stays
-    as it was.
+    An expert that stays on its rank keeps its slot. Executed in order, no load overwrites an expert's last live copy.
+    A `PEER` source holds the expert when the layer begins, so a layer can also be executed as one exchange. If single
+    copies trade places in a cycle, one of them waits in a spare slot. Without a spare slot, the cycle is not executed.
     """
-    copied = frozenset(host_copies or ())
+    in_host = frozenset(host_copies or ())
     slots = start.slots_per_rank
     old = stack_expert_maps(start)
     rows = zip(old.reshape(len(old), -1).tolist(), target.reshape(len(old), -1).tolist(), strict=True)
@@ -50,49 +137,50 @@ def plan_transition(start: Placement, target: IntArray, host_copies: HostCopies 
     table = []
     for layer, (before, after) in enumerate(rows):
         _pin_unmoved_experts(before, after, slots)
-        steps = _LayerLoadOrder(before, after, slots)
-        steps.run()
+        order = _LayerLoadOrder(before, after, slots)
+        order.run()
         held = set(before)
-        for at, expert, evicts in steps.loads:
-            source = Source.PEER if expert in held else Source.HOST if (layer, expert) in copied else Source.CHECKPOINT
+        for at, expert, evicts in order.loads:
+            source = Source.PEER if expert in held else Source.HOST if (layer, expert) in in_host else Source.CHECKPOINT
             loads.append(SlotLoad(start.ranks[at // slots], layer, at % slots, expert, evicts, source))
-        table.append(steps.current)
-    columns = np.array(table, dtype=np.int64).reshape(old.shape)
-    ranks = {rank: columns[:, index] for index, rank in enumerate(start.ranks)}
-    return RepairPlan(Placement(start.experts, ranks), tuple(loads))
+        table.append(order.current)
+    return RepairPlan(_with_table(start, np.array(table, dtype=np.int64).reshape(old.shape)), tuple(loads))
+
+
+def _with_table(placement: Placement, table: IntArray) -> Placement:
+    return Placement(placement.experts, {rank: table[:, index] for index, rank in enumerate(placement.ranks)})
 
 
 def _pin_unmoved_experts(before: list[int], after: list[int], slots: int) -> None:
-    """Sort what each rank holds afterwards, so that an expert that stays there stays in its slot."""
+    """Reorder `after` within each rank, so that an expert that stays on the rank keeps its slot."""
     for first in range(0, len(before), slots):
         if before[first : first + slots] == after[first : first + slots]:
             continue
         for at in range(first, first + slots):
             expert = before[at]
-            while after[at] != expert and expert != EMPTY:  # each exchange settles `at`, or there is none
-                found = next((i for i in range(first, first + slots) if after[i] == expert != before[i]), None)
-                if found is None:
-                    break
-                after[found], after[at] = after[at], expert
+            if after[at] != expert != EMPTY:
+                other = next((i for i in range(first, first + slots) if after[i] == expert != before[i]), None)
+                if other is not None:
+                    after[other], after[at] = after[at], expert
 
 
 class _LayerLoadOrder:
-    """The order within one layer. Slots are numbered over all ranks: dense index * S + slot."""
+    """Orders one layer's loads so that none overwrites a last copy. Slots are physical expert ids here."""
 
     def __init__(self, before: list[int], after: list[int], slots: int) -> None:
         self.before = before
         self.after = after
         self.current = list(before)
-        self.slots = slots  # of one rank
+        self.slots = slots  # per rank
         self.live_copies = Counter(before)
-        self.blocked: dict[int, list[int]] = {}  # slots that hold the last copy of an expert, by it
+        self.blocked: dict[int, list[int]] = {}  # by expert: the pending slots that hold its last copy
         self.ready = deque(at for at, (old, new) in enumerate(zip(before, after, strict=True)) if old != new)
-        self.settled: list[int] | None = None  # slots that hold what they are to hold, and no last copy
-        self.loads: list[tuple[int, int, int]] = []  # (slot, expert, what it overwrites)
+        self.settled: list[int] | None = None  # finished slots whose expert has another copy
+        self.loads: list[tuple[int, int, int]] = []  # (slot, expert, evicted expert)
 
     def run(self) -> None:
         self._run_ready()
-        while self.blocked:  # all of these hold the only copy of what another of these is to hold
+        while self.blocked:  # a cycle: each blocked slot holds the only copy of an expert that another one needs
             at = next(iter(self.blocked.values()))[0]
             if not self._break_cycle(self.before[at]):
                 return
@@ -115,183 +203,87 @@ class _LayerLoadOrder:
         self.ready.extend(self.blocked.pop(expert, ()))
 
     def _break_cycle(self, expert: int) -> bool:
-        """Give `single` a second copy. False: no slot can be spared for it."""
-        (goes_to,) = (at for slots in self.blocked.values() for at in slots if self.after[at] == expert)
+        """Give the expert a second copy in a spare slot. Return False if there is none."""
+        (destination,) = (at for slots in self.blocked.values() for at in slots if self.after[at] == expert)
         if self.settled is None:
-            rows = enumerate(zip(self.current, self.after, strict=True))
-            self.settled = [at for at, (now, new) in rows if now == new != EMPTY and self.live_copies[now] > 1]
+            pairs = enumerate(zip(self.current, self.after, strict=True))
+            self.settled = [at for at, (held, new) in pairs if held == new != EMPTY and self.live_copies[held] > 1]
         spare = [
             at for at in self.settled if self.live_copies[self.current[at]] > 1 and self.current[at] == self.after[at]
         ]
         if not spare:
             return False
-        rank = goes_to // self.slots
-        beside = [at for at in spare if at // self.slots == rank and self.current[at] == self.before[at]]
-        at = (beside or spare)[0]
-        held = self.current[at]
-        if beside:  # it goes to that rank in any case, so it can stay: the two slots change roles
-            self.after[at], self.after[goes_to] = expert, held
+        rank = destination // self.slots
+        same_rank = [at for at in spare if at // self.slots == rank and self.current[at] == self.before[at]]
+        at = (same_rank or spare)[0]
+        displaced = self.current[at]
+        self._load(at, expert)
+        if same_rank:  # the expert is now on its target rank, so the two slots can swap roles
+            self.after[at], self.after[destination] = expert, displaced
             self.settled.remove(at)
-            self._load(at, expert)
         else:
-            self._load(at, expert)
             self._run_ready()
-            self._load(at, held)
+            self._load(at, displaced)
         return True
 
 
-Index = int | IntArray
-
-
-def repair(placement: Placement, survivors: Iterable[int], host_copies: HostCopies | None = None) -> RepairPlan:
-    """The fewest loads after which `survivors` hold every expert: one for each (layer, expert) that none of them has.
-
-    No load when tables alone suffice. A lost expert replaces the expert with most copies (before that, a duplicate
-    within its rank or nothing), never a last copy, on the rank with fewest loads so far. Source is HOST for pairs in
-    `host_copies`, else CHECKPOINT. Raises NotEnoughSlots when the survivors' slots are fewer than E, PlacementError
-    for a survivor that the placement does not know.
-    """
-    kept = set(survivors)
-    require_slots(placement.experts, len(kept), placement.slots_per_rank)
-    edit = _RepairPlanner(placement.restricted(kept))
-    while (lost := edit.copies[:, :-1] == 0).any():
-        layers = np.flatnonzero(lost.any(axis=1))
-        edit.place_missing(layers, lost[layers].argmax(axis=1))
-    _balance_repair_loads(edit)
-    return edit.to_plan(host_copies)
-
-
-def evacuate(placement: Placement, leaving: Iterable[int]) -> RepairPlan:
-    """The fewest loads after which the ranks that stay hold every expert. The leaving ones keep what they hold.
-
-    As `repair`, but the source is PEER: a leaving rank, which still lives. CHECKPOINT only for what nobody holds.
-    Raises NotEnoughSlots when the slots of those that stay are fewer than E.
-    """
-    plan = repair(placement, set(placement.ranks) - set(leaving))
-    held = copies(placement)
-    loads = (load._replace(source=Source.PEER) if held[load.layer, load.expert] else load for load in plan.loads)
-    return RepairPlan(placement.with_columns(plan.placement.columns), tuple(loads))
-
-
-def respread(
-    placement: Placement,
-    ranks: Iterable[int],
-    host_copies: HostCopies | None = None,
-    load: Load | None = None,
-    hosts: Hosts | None = None,
-    excesses: Imbalances | None = None,
-) -> RepairPlan:
-    """Loads after which `expert_safety` on `ranks` is as high as slots allow: min(N, N * S // E) copies of everything.
-
-    Ranks that the placement does not know start empty; no slot stays empty, or holds what its rank has already. Few
-    moves: a copy moves only where it raises the minimum, fills a slot, comes to a second host or is worth it for
-    balance.
-
-    `load` [layers, E]: tokens per expert; slots beyond the guaranteed copies go to the hottest experts, and the
-    hottest rank of each layer is relieved (`balance`). None: nothing is known, and nothing moves for balance.
-    `excesses`: those of this load by the routes that ranks use; a layer has to become better than that.
-    `hosts`: the host of each rank, all on one without it; no expert with several copies has them all on one host, if
-    that is possible, so that with two copies of everything the loss of a whole host needs no disk read.
-
-    Executed in order, no load overwrites the last live copy of an expert, so that the group can serve in between; see
-    `plan_transition` for what else holds of the order. Source is PEER for what a live rank has. Raises NotEnoughSlots
-    when N * S < E, PlacementError for a load of another shape.
-    """
-    members = set(ranks)
-    require_slots(placement.experts, len(members), placement.slots_per_rank)
-    tokens = None if load is None else validate_load(load, placement.layers, placement.experts)
-    new = members - set(placement.ranks)
-    start = placement.with_columns({rank: placement.empty_column() for rank in new}).restricted(members)
-    tables = PlacementTables(start, hosts)
-    goal = min(len(members), len(members) * placement.slots_per_rank // placement.experts)
-    clear_duplicates(tables)
-    add_copies(tables, goal)
-    fill_empty_slots(tables, tokens)
-    spread_across_nodes(tables, goal)
-    target = tables.table if tokens is None else balance_layers(tables, tokens, goal, excesses)
-    return plan_transition(start, target, host_copies)
-
-
-def rebalance(
-    load: Load,
-    physical_to_logical: IntArray,
-    ranks: int,
-    hosts: Hosts | None = None,
-    excesses: Imbalances | None = None,
-) -> IntArray:
-    """The table [layers, N * S] to change to, for `load` [layers, E]: `respread` over N dense ranks.
-
-    To be used as the policy of vLLM's expert load balancer. Raises PlacementError if the table cannot be split over
-    `ranks`.
-    """
-    tokens, table = np.asarray(load), np.asarray(physical_to_logical)
-    if table.ndim != 2 or tokens.ndim != 2 or ranks < 1 or table.shape[1] % ranks:
-        raise PlacementError(f"{list(table.shape)} slots and load {list(tokens.shape)} do not fit {ranks} ranks")
-    placement = placement_from_table(table, tokens.shape[1], ranks)
-    return respread(
-        placement, placement.ranks, load=tokens, hosts=hosts, excesses=excesses
-    ).placement.physical_to_logical()
-
-
-def _balance_repair_loads(planner: _RepairPlanner) -> None:
-    """Move loads from busy ranks to less busy ones that hold another copy of what was evicted.
-
-    Sound for repairs only: their loads read from no rank, so none depends on the place of another.
-    """
-    received, moved = planner.loads_per_rank, True
-    while moved:  # ends: each move lowers the sum of squared loads
-        moved, fewest = False, min(received)
-        for number, (layer, index, slot, expert, evicts) in enumerate(planner.loads):
-            if received[index] - fewest < 2 or evicts == EMPTY or planner.held[layer, index, evicts]:
-                continue  # in the last two cases it cost no copy here, and would there
-            other = min(np.flatnonzero(planner.held[layer, :, evicts]).tolist(), key=received.__getitem__)
-            if received[index] - received[other] < 2:
-                continue
-            place = int((planner.table[layer, other] == evicts).argmax())
-            planner.put(layer, index, slot, evicts)
-            planner.put(layer, other, place, expert)
-            received[index] -= 1
-            received[other] += 1
-            planner.loads[number] = layer, other, place, expert, evicts
-            moved = True
-
-
 class _RepairPlanner:
-    """A placement under repair, and the loads so far. Ranks are dense indices in here.
+    """A placement under repair, with dense rank indices.
 
-    Clients wait for it, and a large model loses thousands of experts: so all layers are repaired side by side.
+    Clients wait for the plan, and a large model loses thousands of experts, so it works on all layers at once.
     """
 
     def __init__(self, start: Placement) -> None:
         self.start = start
         self.table = stack_expert_maps(start)  # [layers, N, S]
         layers, ranks, _ = self.table.shape
-        # The next two have one more expert, the last, which stands for EMPTY.
-        self.held = np.zeros((layers, ranks, start.experts + 1), dtype=np.int16)  # slots of each rank that hold each
+        # As in `PlacementTables`, but with an extra last expert that counts the `EMPTY` slots.
+        self.held = np.zeros((layers, ranks, start.experts + 1), dtype=np.int16)
         np.add.at(self.held, (np.arange(layers)[:, None, None], np.arange(ranks)[:, None], self.table), np.int16(1))
         self.copies: IntArray = (self.held > 0).sum(axis=1)  # [layers, E + 1]
-        self.loads_per_rank = [0] * ranks  # loads per rank
-        self.loads: list[tuple[int, int, int, int, int]] = []  # layer, rank, slot, expert, what it evicts
+        self.loads_per_rank = [0] * ranks
+        self.loads: list[tuple[int, int, int, int, int]] = []  # (layer, rank, slot, expert, evicted expert)
 
     def place_missing(self, layers: IntArray, experts: IntArray) -> None:
-        """Bring an expert that nobody has to each of these layers, into the slot that is missed least; among equals, to
-        the rank with fewest loads so far."""
+        """Put one expert per layer into the most expendable slot. Ties go to the rank with the fewest loads."""
         table, (_, ranks, width) = self.table[layers], self.held.shape
-        # Flat indices: several times as fast. Where the slot is empty they are of anything.
-        spare = self.copies.take(table + layers[:, None, None] * width)
+        # Flat indices are several times faster. Empty slots yield arbitrary values, which are overwritten below.
+        scores = self.copies.take(table + layers[:, None, None] * width)
         rows = (layers[:, None] * ranks + np.arange(ranks)) * width
-        spare[self.held.take(table + rows[:, :, None]) > 1] = ranks + 1  # a duplicate within its rank
-        spare[table == EMPTY] = ranks + 2
-        best, chosen = spare.max(axis=2), []
-        for equals in (best == best.max(axis=1, keepdims=True)).tolist():
-            chosen.append(min(compress(range(ranks), equals), key=self.loads_per_rank.__getitem__))
+        scores[self.held.take(table + rows[:, :, None]) > 1] = ranks + 1  # a duplicate within its rank
+        scores[table == EMPTY] = ranks + 2
+        best, chosen = scores.max(axis=2), []
+        for is_best in (best == best.max(axis=1, keepdims=True)).tolist():
+            chosen.append(min(compress(range(ranks), is_best), key=self.loads_per_rank.__getitem__))
             self.loads_per_rank[chosen[-1]] += 1
-        slots = spare[np.arange(len(layers)), chosen].argmax(axis=1)
+        slots = scores[np.arange(len(layers)), chosen].argmax(axis=1)
         evicts = self.put(layers, np.array(chosen), slots, experts)
         self.loads += zip(layers.tolist(), chosen, slots.tolist(), experts.tolist(), evicts.tolist(), strict=True)
 
+    def balance_loads(self) -> None:
+        """Move loads from busy ranks to less busy ones that hold another copy of the evicted expert.
+
+        This is only valid for a repair, whose loads read from no rank and are therefore independent.
+        """
+        counts, moved = self.loads_per_rank, True
+        while moved:  # terminates, because each move lowers the sum of the squared counts
+            moved, fewest = False, min(counts)
+            for position, (layer, index, slot, expert, evicts) in enumerate(self.loads):
+                if counts[index] - fewest < 2 or evicts == EMPTY or self.held[layer, index, evicts]:
+                    continue  # in the last two cases, the load costs no copy here, but would on another rank
+                other = min(np.flatnonzero(self.held[layer, :, evicts]).tolist(), key=counts.__getitem__)
+                if counts[index] - counts[other] < 2:
+                    continue
+                other_slot = int((self.table[layer, other] == evicts).argmax())
+                self.put(layer, index, slot, evicts)
+                self.put(layer, other, other_slot, expert)
+                counts[index] -= 1
+                counts[other] += 1
+                self.loads[position] = layer, other, other_slot, expert, evicts
+                moved = True
+
     def put(self, layer: Index, index: Index, slot: Index, expert: Index) -> IntArray:
-        """Change the tables alone, in each layer once at most; returns what the slots held."""
+        """Overwrite at most one slot per layer without recording a load, and return the previous contents."""
         before: IntArray = self.table[layer, index, slot]
         self.table[layer, index, slot] = expert
         self.held[layer, index, before] -= 1
@@ -301,17 +293,9 @@ class _RepairPlanner:
         return before
 
     def to_plan(self, host_copies: HostCopies | None) -> RepairPlan:
-        ranks, copied = self.start.ranks, frozenset(host_copies or ())
-        loads = (
-            SlotLoad(
-                ranks[index],
-                layer,
-                slot,
-                expert,
-                evicts,
-                Source.HOST if (layer, expert) in copied else Source.CHECKPOINT,
-            )
-            for layer, index, slot, expert, evicts in sorted(self.loads, key=itemgetter(0, 3))
-        )
-        columns = {rank: self.table[:, index] for index, rank in enumerate(ranks)}
-        return RepairPlan(Placement(self.start.experts, columns), tuple(loads))
+        ranks, in_host = self.start.ranks, frozenset(host_copies or ())
+        loads = []
+        for layer, index, slot, expert, evicts in sorted(self.loads, key=itemgetter(0, 3)):
+            source = Source.HOST if (layer, expert) in in_host else Source.CHECKPOINT
+            loads.append(SlotLoad(ranks[index], layer, slot, expert, evicts, source))
+        return RepairPlan(_with_table(self.start, self.table), tuple(loads))

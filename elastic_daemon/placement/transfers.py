@@ -1,4 +1,4 @@
-"""Who hands which expert to whom, when a layer changes from one table to another."""
+"""The peer-to-peer transfers that change a layer from one expert table to another."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from elastic_daemon.placement.model import EMPTY, IntArray, PlacementError
 
 
 class Transfer(NamedTuple):
-    """What `sender` has in `slot` goes into `slots` of `receiver`, which may be the same. Ranks are dense indices."""
+    """A copy from the `sender`'s `slot` to `slots` of the `receiver`. Both are dense indices, and may be equal."""
 
     sender: int
     slot: int
@@ -21,43 +21,44 @@ class Transfer(NamedTuple):
 
 
 def plan_transfers(old: IntArray, new: IntArray, hosts: Sequence[int]) -> list[Transfer]:
-    """From the row `old` [N * S] of a layer to `new`, in the same order for whoever asks. `hosts`: of each rank.
+    """Return the transfers that change a layer's table [N * S] from `old` to `new`, in the same order on every rank.
 
-    A rank gets an expert once, none that it has, and from its own host if it can. The group waits for the rank that
-    sends most, so the holder that has sent least sends next. Raises PlacementError for an expert that nobody holds.
+    `hosts` has each rank's node. A rank receives only experts that it lacks, each once, and from its own node if
+    possible. The group waits for the busiest sender, so the holder that has sent the least goes next. Raise
+    PlacementError if no rank holds a needed expert.
     """
     size = len(old) // len(hosts)
     changed = np.flatnonzero((old != new) & (new != EMPTY))
-    wanted: dict[tuple[int, int], list[int]] = defaultdict(list)
-    for place, expert in zip(changed.tolist(), new[changed].tolist(), strict=True):
-        wanted[expert, place // size].append(place % size)
-    asked = {expert for expert, _ in wanted}
-    holders: dict[int, dict[int, int]] = defaultdict(dict)
-    for place, expert in enumerate(old.tolist()):
-        if expert in asked:
-            holders[expert].setdefault(place // size, place % size)
+    wanted: dict[tuple[int, int], list[int]] = defaultdict(list)  # (expert, receiver) -> slots
+    for physical, expert in zip(changed.tolist(), new[changed].tolist(), strict=True):
+        wanted[expert, physical // size].append(physical % size)
+    needed = {expert for expert, _ in wanted}
+    holders: dict[int, dict[int, int]] = defaultdict(dict)  # expert -> rank -> slot
+    for physical, expert in enumerate(old.tolist()):
+        if expert in needed:
+            holders[expert].setdefault(physical // size, physical % size)
 
-    sent, found = [0] * len(hosts), []
-    for expert, receiver in sorted(wanted, key=lambda want: len(holders[want[0]])):  # first where there is no choice
+    sent, transfers = [0] * len(hosts), []
+    for expert, receiver in sorted(wanted, key=lambda key: len(holders[key[0]])):  # the fewest possible senders first
         if not (held := holders[expert]):
-            raise PlacementError(f"no rank holds expert {expert}, which rank {receiver} is to get")
-        near = [rank for rank in held if hosts[rank] == hosts[receiver]]
-        sender = receiver if receiver in held else min(near or held, key=sent.__getitem__)
+            raise PlacementError(f"no rank holds expert {expert}, which rank {receiver} needs")
+        same_node = [rank for rank in held if hosts[rank] == hosts[receiver]]
+        sender = receiver if receiver in held else min(same_node or held, key=sent.__getitem__)
         sent[sender] += sender != receiver
-        found.append(Transfer(sender, held[sender], receiver, tuple(wanted[expert, receiver])))
-    return found
+        transfers.append(Transfer(sender, held[sender], receiver, tuple(wanted[expert, receiver])))
+    return transfers
 
 
 def take_concurrent_layers(layers: Iterable[Sequence[Transfer]]) -> Iterator[Sequence[Transfer]]:
-    """The transfers of the first layers, as far as no rank sends in two of them, and none receives in two.
+    """Yield the transfers of consecutive layers, until a rank would send in two of them or receive in two.
 
-    A link carries both ways at once, and a layer often has one sender: together they take as long as the longest.
+    Links are full duplex, and a layer often has one sender, so these layers together take as long as the slowest.
     """
     senders: set[int] = set()
     receivers: set[int] = set()
-    for planned in layers:
-        if any(one.sender in senders or one.receiver in receivers for one in planned):
+    for transfers in layers:
+        if any(transfer.sender in senders or transfer.receiver in receivers for transfer in transfers):
             return
-        senders.update(one.sender for one in planned)
-        receivers.update(one.receiver for one in planned)
-        yield planned
+        senders.update(transfer.sender for transfer in transfers)
+        receivers.update(transfer.receiver for transfer in transfers)
+        yield transfers

@@ -1,7 +1,4 @@
-"""What the controller hears (events), what it asks for (actions), and what it reports.
-
-Plain frozen data; times are monotonic seconds, durations are seconds.
-"""
+"""The controller's events, actions and reports: frozen dataclasses with all times in monotonic seconds."""
 
 from elastic_daemon.controller.protocol.actions import (
     Action,
@@ -28,9 +25,11 @@ from elastic_daemon.controller.protocol.actions import (
     StoreTarget,
 )
 from elastic_daemon.controller.protocol.base import (
+    ControllerSnapshot,
     ExpertMap,
     Identity,
     Layout,
+    RankSnapshot,
     Tokens,
 )
 from elastic_daemon.controller.protocol.events import (
@@ -87,7 +86,6 @@ from elastic_daemon.controller.protocol.reports import (
     RecoveryReport,
     RequestCounts,
 )
-from elastic_daemon.controller.protocol.snapshot import ControllerSnapshot, RankSnapshot
 
 # Names from version 0.1.0.
 Bequeath = SaveSnapshot

@@ -1,4 +1,4 @@
-"""What the controller asks for; ranks are told some of it as it is: `elastic_daemon/wire/rank_messages.py`."""
+"""Actions: the controller's output, which the supervisor executes. Those with a `wire_tag` go to a rank unchanged."""
 
 from __future__ import annotations
 
@@ -7,51 +7,47 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from elastic_daemon.controller.membership import Status
-from elastic_daemon.controller.protocol.base import Identity, Tokens
+from elastic_daemon.controller.protocol.base import ControllerSnapshot, Identity, Tokens
 from elastic_daemon.controller.protocol.reports import OperationReport, RecoveryReport
-from elastic_daemon.controller.protocol.snapshot import ControllerSnapshot
 from elastic_daemon.placement import Placement, SlotLoad
 
 
 @dataclass(frozen=True)
 class SaveSnapshot:
-    """Keep this for the next controller, before anything else is done: comes first, whenever it has changed."""
+    """Save the snapshot for the next supervisor. This action precedes all that depend on it."""
 
     legacy: ControllerSnapshot
 
 
 @dataclass(frozen=True)
 class StartRank:
-    """`members`: who is planned to be in the group, for the initial placement of this rank's experts.
-
-    `gpus`: the UUIDs of its GPUs, one for each of its processes; none where GPUs are not known.
-    """
+    """Start a rank's process."""
 
     rank: int
     incarnation: int
-    members: tuple[int, ...]
+    members: tuple[int, ...]  # the planned group, which determines the rank's initial experts
     slots: int
-    gpus: tuple[str, ...] = ()
+    gpus: tuple[str, ...] = ()  # one UUID per TP shard; empty if the GPUs are unknown
 
     @property
     def gpu(self) -> str | None:
-        """That of its engine core."""
+        """The GPU of the engine core."""
         return next(iter(self.gpus), None)
 
 
 @dataclass(frozen=True)
 class KillRank:
-    """Kill without waiting: the controller already counts it as dead. `doubtful`: its stacks are worth a look first."""
+    """Kill a rank without waiting for its exit: the controller already considers it dead."""
 
     rank: int
     incarnation: int
     reason: str
-    doubtful: bool = True
+    doubtful: bool = True  # dump its stack traces first
 
 
 @dataclass(frozen=True)
 class Fence:
-    """Stop: what belongs to an epoch before this one is void."""
+    """Abort all work from epochs before `epoch`, and park."""
 
     wire_tag = "Fence"
     rank: int
@@ -60,11 +56,10 @@ class Fence:
 
 @dataclass(frozen=True)
 class Regroup:
-    """Build the group of this epoch, and load what is missing.
+    """Load missing experts, and connect the group of `members`.
 
-    `placement`: what each of the `members` holds then; `loads`: the slots that this rank has to load, and from where.
-    `hosts`: a number for that of each member; empty: there is one. `tokens`: of the last `LoadCounted`, by which
-    copies are chosen to serve.
+    `placement` is the result, and `loads` lists the slots that this rank must load. `hosts` has each member's node
+    number, or is empty on a single node. `tokens` is from the last `LoadCounted`, and selects the serving replicas.
     """
 
     wire_tag = "Regroup"
@@ -79,7 +74,7 @@ class Regroup:
 
 @dataclass(frozen=True)
 class Quiesce:
-    """Stop together with the other members, between two steps of `epoch`, and wait for the fence."""
+    """Stop after the same step as the other members, and wait for the fence."""
 
     wire_tag = "Quiesce"
     rank: int
@@ -88,7 +83,7 @@ class Quiesce:
 
 @dataclass(frozen=True)
 class Resume:
-    """Step: all members have regrouped."""
+    """Continue stepping: all members have regrouped."""
 
     wire_tag = "Resume"
     rank: int
@@ -97,9 +92,9 @@ class Resume:
 
 @dataclass(frozen=True)
 class Respread:
-    """Move experts, while the group serves, until it holds them as in `placement`. Sent to every member.
+    """Move experts to `placement` while serving. Sent to every member.
 
-    `serial`: the number of this move. `balancing`: it is for the load alone.
+    `serial` identifies the move. `balancing` is true if its only purpose is load balancing.
     """
 
     wire_tag = "Respread"
@@ -112,7 +107,7 @@ class Respread:
 
 @dataclass(frozen=True)
 class StoreExperts:
-    """Copy these `experts`, (layer, slot, expert), from this rank's slots to host memory, while it serves."""
+    """Copy `experts`, given as (layer, slot, expert), to host memory while serving."""
 
     wire_tag = "StoreExperts"
     rank: int
@@ -122,47 +117,47 @@ class StoreExperts:
 
 @dataclass(frozen=True)
 class StartFrontend:
-    pass
+    """Start the front end's process."""
 
 
 @dataclass(frozen=True)
 class KillFrontend:
-    """It did not become ready in time. Repeated until its exit is reported."""
+    """Kill a front end that did not become ready in time. Repeated until its exit is reported."""
 
     reason: str
 
 
 @dataclass(frozen=True)
 class MembershipSnapshot:
-    """The membership, as the front end needs it."""
+    """The front end's view of the group."""
 
     epoch: int
     status: Status
     reason: str
     active: tuple[Identity, ...]
-    excluded: tuple[Identity, ...]  # so far in this recovery
-    hold: bool = True  # while not serving: hold requests; False once the hold timeout has passed: refuse them (503)
-    draining: tuple[Identity, ...] = ()  # of the active ones: move their requests to the others, send them none
-    finishing: bool = False  # the daemon stops, and the group steps on
-    left_s: float | None = None  # the daemon stops: how long the requests that the front end has may still take
-    patience_s: float = 0.0  # for so long answers may go on where they are, on `draining`, while others have no room
+    excluded: tuple[Identity, ...]  # lost so far in this recovery
+    hold: bool = True  # while not serving, hold requests instead of failing them with a 503
+    draining: tuple[Identity, ...] = ()  # active ranks whose requests must move, and that get no new ones
+    finishing: bool = False  # the daemon is stopping, and the group still computes the remaining requests
+    left_s: float | None = None  # during a shutdown, the time that the remaining requests have
+    patience_s: float = 0.0  # how long requests may stay on draining ranks while the others have no capacity
 
     @property
     def serving(self) -> bool:
-        """Whether the requests that the front end has may go to ranks."""
+        """True if accepted requests may be sent to ranks."""
         return self.finishing or self.status in (Status.OK, Status.DEGRADED)
 
 
 @dataclass(frozen=True)
 class Publish:
-    """For the front end.
+    """Send the membership to the front end.
 
-    ok, degraded: put the requests of ranks that are not in `active` onto ones that are, open, then answer
-    FrontendSynced(epoch); with `draining`, also FrontendMoved when nothing is left on those. Anything else: hold what
-    comes in, or without `hold` end it, and deliver nothing more from `excluded`.
+    If the status is `ok` or `degraded`, the front end replays the requests of inactive ranks, releases held requests,
+    and responds with `FrontendSynced`. It also sends `FrontendMoved` once the `draining` ranks have no requests.
+    Otherwise it holds new requests (or fails them, without `hold`), and discards the output of `excluded` ranks.
 
-    With `left_s`: take nothing new, and say DrainComplete when the last request has ended. While `finishing`, those
-    that it has are served as under ok, also those that no rank has yet.
+    With `left_s`, it rejects new requests, and sends `DrainComplete` after the last one has finished. While
+    `finishing`, it serves all accepted requests, including those that have no rank yet.
     """
 
     membership: MembershipSnapshot
@@ -170,7 +165,7 @@ class Publish:
 
 @dataclass(frozen=True)
 class RecordEvent:
-    """For `/events` and the log."""
+    """Write an event to `/events` and the log."""
 
     name: str
     fields: Mapping[str, Any] = field(default_factory=dict)
@@ -178,19 +173,14 @@ class RecordEvent:
 
 @dataclass(frozen=True)
 class PlanSpread:
-    """Work out where copies of experts should be, beside all else: with hundreds of ranks it takes long. Answered by
-    `SpreadPlanned` with the same `number`.
+    """Plan a respread in the background, because that is slow with hundreds of ranks."""
 
-    `host_copies`: (layer, expert) in host memory. `hosts`: of each rank, None: there is one. `tokens` and
-    `excesses`: as in `LoadCounted`, if they are known.
-    """
-
-    number: int
+    number: int  # returned in `SpreadPlanned`
     placement: Placement
-    host_copies: frozenset[tuple[int, int]]
-    hosts: Mapping[int, str] | None
-    tokens: Tokens | None = None
-    excesses: tuple[float, ...] | None = None
+    host_copies: frozenset[tuple[int, int]]  # (layer, expert)
+    hosts: Mapping[int, str] | None  # each rank's node; None on a single node
+    tokens: Tokens | None = None  # see `LoadCounted`
+    excesses: tuple[float, ...] | None = None  # see `LoadCounted`
 
 
 @dataclass(frozen=True)
@@ -205,26 +195,26 @@ class OperationChanged:
 
 @dataclass(frozen=True)
 class StoreTarget:
-    """Remember over restarts that an operator wants so many ranks."""
+    """Persist the number of ranks that an operator has requested."""
 
     target: int
 
 
 @dataclass(frozen=True)
 class StoreBarred:
-    """Remember over restarts which GPUs are barred, and why: all of them."""
+    """Persist all barred GPUs, with the reasons."""
 
     barred: Mapping[str, str]
 
 
 @dataclass(frozen=True)
 class StopAll:
-    """End the front end and every rank process, whatever they are doing."""
+    """Terminate the front end and all ranks."""
 
 
 @dataclass(frozen=True)
 class Exit:
-    """The last action ever: 0 stopped, 3 start-up impossible, 4 the front end keeps dying."""
+    """Exit with one of the statuses in `shutdown.py`. This is always the last action."""
 
     code: int
     reason: str

@@ -1,20 +1,56 @@
-"""What events, actions and reports have in common."""
+"""Types shared by events and actions, and the controller snapshot for supervisor failover."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-ExpertMap = tuple[tuple[int, ...], ...]  # expert ids by layer and slot: what a rank really holds
-Tokens = tuple[tuple[int, ...], ...]  # by layer and expert: how many were routed there
+ExpertMap = tuple[tuple[int, ...], ...]  # a rank's expert ids, by layer and slot
+Tokens = tuple[tuple[int, ...], ...]  # routed tokens, by layer and expert
 Identity = tuple[int, int]  # (rank, incarnation)
 
 
 @dataclass(frozen=True)
 class Layout:
-    """How a rank exchanges tokens, and keeps the weights of experts that can move. All need the same `digest`.
+    """A rank's token format and expert weight layout."""
 
-    `kernels`: the same in words, with the names of its kernels and its device.
-    """
+    digest: str  # must be equal on all ranks
+    kernels: str  # a readable description, with the names of the kernels and the device
 
-    digest: str
-    kernels: str
+
+@dataclass(frozen=True)
+class RankSnapshot:
+    """A rank whose process was alive when the snapshot was saved."""
+
+    rank: int
+    incarnation: int
+    starts: int
+    gpus: tuple[str, ...]  # empty if unknown
+    ready: bool  # it has finished starting, and responds to a fence
+    layout: Layout | None = None
+    newcomer: bool = False  # it has not been in a serving group yet
+    began: float | None = None  # its start time, while it is starting
+
+
+@dataclass(frozen=True)
+class ControllerSnapshot:
+    """The state that the next supervisor cannot get from the surviving processes. It is stored as JSON."""
+
+    epoch: int  # the highest ever used
+    incarnation: int  # the highest ever used
+    ranks: tuple[RankSnapshot, ...]
+    absent: dict[int, str]  # wanted ranks without a process, with the reasons
+    wanted: tuple[int, ...]  # the ranks that should serve, ignoring an unfinished operation
+    left_out: dict[int, str]  # ranks that stay down until an operator releases them, with the reasons
+    ordered: tuple[int, ...]  # ranks to start even if automatic restarts are off
+    automatic: bool  # verdicts are enforced, and lost ranks are restarted
+    layers: int | None  # the number of MoE layers, once known
+    gpus: tuple[str, ...] | None  # UUIDs by index, once known
+    served: bool  # the endpoint has served at some time
+    stop_by: float | None  # the deadline of a requested shutdown
+    ended: tuple[int, str] | None  # the exit status and reason, once the daemon is exiting
+    loading: tuple[int, ...] = ()  # ranks that are loading experts, and may respond late to a fence
+    closed: bool = False  # the shutdown has begun, and new requests are rejected
+    tokens: Tokens | None = None  # the last measured expert load
+    start_s: float = 0.0  # the duration of the last rank start; timeouts depend on it
+    connect_s: float = 0.0  # the time that the last group took to connect; timeouts depend on it
+    places: dict[int, tuple[str, ...]] = field(default_factory=dict)  # GPUs reserved for absent ranks

@@ -1,7 +1,6 @@
-"""What the controller hears.
+"""Events: the controller's input. Those with a `wire_tag` come from a rank or the front end unchanged.
 
-Whatever a rank says carries its incarnation, and its epoch where it belongs to one: the controller drops what an old
-process or an old epoch says.
+Rank events carry an incarnation, and an epoch where one applies, so that the controller can discard stale ones.
 """
 
 from __future__ import annotations
@@ -16,8 +15,7 @@ from elastic_daemon.placement import Placement
 
 @dataclass(frozen=True)
 class RankReading:
-    """It reads weights or compiles kernels, at its start or for a regroup, and has got on lately. Said every five
-    seconds at the most."""
+    """The rank has made progress reading weights or compiling, at startup or in a regroup. Sent at most every 5 s."""
 
     wire_tag = "RankReading"
     rank: int
@@ -26,7 +24,7 @@ class RankReading:
 
 @dataclass(frozen=True)
 class RankLoaded:
-    """It has read its weights, and prepares its device: what it hangs in from here on is no storage."""
+    """The rank has read its weights and is preparing its device, so storage cannot explain a later hang."""
 
     wire_tag = "RankLoaded"
     rank: int
@@ -35,11 +33,10 @@ class RankLoaded:
 
 @dataclass(frozen=True)
 class RankReady:
-    """Constructed alone, weights loaded, parked.
+    """The rank has loaded its weights and is parked outside the group.
 
-    `layers`: how many have experts. `column`: the experts that its slots hold. `gpu`: the UUID of the GPU that it found
-    itself on, None on CPU. `layout`: how it exchanges tokens, and how its experts lie if they ever move; None where
-    one process has them all for good.
+    `layers` is the number of MoE layers, `column` the local expert map, and `gpu` its GPU's UUID (None on CPU).
+    `layout` identifies its token format and weight layout, and is None if one process always holds all experts.
     """
 
     wire_tag = "RankReady"
@@ -53,20 +50,17 @@ class RankReady:
 
 @dataclass(frozen=True)
 class RankExited:
-    """Its process is dead, or dying and beyond recall; the operating system says so.
-
-    `by_device`: how it ended speaks against its GPU.
-    """
+    """The operating system reports that a rank's process has exited or is exiting."""
 
     rank: int
     incarnation: int
     status: str
-    by_device: bool = False
+    by_device: bool = False  # the exit points to a GPU fault
 
 
 @dataclass(frozen=True)
 class HostLost:
-    """A host is dead, or cut off, and all of its `ranks` with it."""
+    """A node has died or is unreachable, and its ranks are lost."""
 
     ranks: tuple[Identity, ...]
     status: str
@@ -74,11 +68,10 @@ class HostLost:
 
 @dataclass(frozen=True)
 class RankFailed:
-    """It cannot go on, says why (`error`), and waits to be killed; or it could not even be forked.
+    """The rank has hit a fatal `error` and waits to be killed, or could not be forked.
 
-    `by_device`: the error speaks against its GPU, and not against files, memory or whatever else it needs.
-    `refused`: it is about what the daemon was told to serve, and every rank will say the same. `shard`: number of the
-    process that has met it.
+    `by_device` is true if the error points to its GPU. `refused` is true if the model or configuration is unsupported,
+    so that every rank will fail in the same way. `shard` is the TP shard that had the error.
     """
 
     wire_tag = "RankFailed"
@@ -92,7 +85,7 @@ class RankFailed:
 
 @dataclass(frozen=True)
 class RankFault:
-    """A collective failed in it, with this `error`, and it parked itself; no process died as far as it knows."""
+    """A collective failed with `error`, and the rank has parked. It knows of no process exit."""
 
     wire_tag = "RankFault"
     rank: int
@@ -103,7 +96,7 @@ class RankFault:
 
 @dataclass(frozen=True)
 class RankQuiesced:
-    """Its last step of this epoch has ended, and so has that of all other members: the fence voids nothing."""
+    """All members have finished the epoch's last step, so a fence aborts no work."""
 
     wire_tag = "RankQuiesced"
     rank: int
@@ -113,7 +106,7 @@ class RankQuiesced:
 
 @dataclass(frozen=True)
 class RankBusy:
-    """It may need so many `seconds` before it answers this epoch's fence: for a long prompt, to compile or to load."""
+    """The rank may need up to `seconds` to respond to the fence, because of a long prompt, compilation or loading."""
 
     wire_tag = "RankBusy"
     rank: int
@@ -124,7 +117,7 @@ class RankBusy:
 
 @dataclass(frozen=True)
 class RankFenced:
-    """Out of its collectives, stepping no more, until it is told to regroup. `column`: what its slots really hold."""
+    """The rank has left its collectives and is parked until `Regroup`. `column` is its actual local expert map."""
 
     wire_tag = "RankFenced"
     rank: int
@@ -135,10 +128,10 @@ class RankFenced:
 
 @dataclass(frozen=True)
 class RankRegrouped:
-    """Group built, experts in place; waits for Resume. `seconds` has the keys 'group' and 'repair'.
+    """The rank has loaded its experts and connected to the group, and waits for `Resume`.
 
-    `loaded`: source (`host`, `checkpoint`) -> bytes and seconds, of the experts that were loaded for it. `unusable`:
-    (layer, expert) of copies in host memory that were missing or damaged; those came from the checkpoint.
+    `seconds` has the keys `group` and `repair`. `loaded` maps each source (`host`, `checkpoint`) to bytes and seconds.
+    `unusable` lists the (layer, expert) host copies that were missing or corrupt, and were read from the checkpoint.
     """
 
     wire_tag = "RankRegrouped"
@@ -152,7 +145,7 @@ class RankRegrouped:
 
 @dataclass(frozen=True)
 class RegroupFailed:
-    """A member did not come; `error` says more."""
+    """The rank could not connect to all members, because of `error`."""
 
     wire_tag = "RegroupFailed"
     rank: int
@@ -163,9 +156,9 @@ class RegroupFailed:
 
 @dataclass(frozen=True)
 class RankRespread:
-    """Its part of respread `serial` is done, while it served: `column` is what it holds now.
+    """The rank has finished its part of respread `serial`, and `column` is its new local expert map.
 
-    `seconds`: for which steps had to wait. `bytes`: received.
+    It received `bytes`, which delayed its steps by `seconds`.
     """
 
     wire_tag = "RankRespread"
@@ -180,9 +173,9 @@ class RankRespread:
 
 @dataclass(frozen=True)
 class RankStored:
-    """Copies of `experts`, (layer, expert), are complete in host memory, where they outlive this rank.
+    """The rank has copied `experts`, given as (layer, expert), to host memory, where they outlive it.
 
-    `seconds` and `bytes`: what that took. One `StoreExperts` may be answered in several parts.
+    That took `seconds`, for `bytes`. One `StoreExperts` may get several responses.
     """
 
     wire_tag = "RankStored"
@@ -196,9 +189,11 @@ class RankStored:
 
 @dataclass(frozen=True)
 class LoadCounted:
-    """It is time to balance, says the first member. `tokens`: of each expert in each layer, lately and in the whole
-    group. `excesses`: the share by which the hottest rank of each layer is over the mean with them; None where ranks
-    balance by themselves."""
+    """The first member reports the group's recent expert load, for load balancing.
+
+    `tokens` has the counts by layer and expert. `excesses` has each layer's imbalance (the fraction by which the
+    busiest rank exceeds the mean), or is None if the ranks rebalance by themselves.
+    """
 
     wire_tag = "LoadCounted"
     rank: int
@@ -210,7 +205,7 @@ class LoadCounted:
 
 @dataclass(frozen=True)
 class ExpertMapChanged:
-    """Load balancing has moved experts within a step: `column` is what this rank holds now."""
+    """Load balancing has moved experts within a step, and `column` is the rank's new local expert map."""
 
     wire_tag = "ExpertMapChanged"
     rank: int
@@ -221,25 +216,24 @@ class ExpertMapChanged:
 
 @dataclass(frozen=True)
 class FrontendReady:
-    """It accepts connections."""
+    """The front end accepts connections."""
 
     wire_tag = "FrontendReady"
 
 
 @dataclass(frozen=True)
 class FrontendExited:
-    """Reported before the next front end is started, so there is only ever one to speak of."""
+    """The front end has exited. This is reported before the next one starts, so it needs no incarnation."""
 
     status: str
 
 
 @dataclass(frozen=True)
 class FrontendSynced:
-    """Every request has found its place in this epoch. Said once for each.
+    """The front end has assigned every request to a rank of this epoch. Sent once per epoch.
 
-    `kept`: requests of ranks that live. Of those that others take over, `replayed` had delivered tokens, `restarted`
-    none. `lost`: those that were ended with an error since the last one. `delivered`: tokens it has delivered in all
-    its life.
+    `kept` counts the requests that stayed on their rank. Of those that moved, `replayed` had delivered tokens, and
+    `restarted` had none. `lost` counts failed requests since the last sync, and `delivered` all tokens since its start.
     """
 
     wire_tag = "FrontendSynced"
@@ -253,7 +247,7 @@ class FrontendSynced:
 
 @dataclass(frozen=True)
 class FrontendMoved:
-    """No request is on the `draining` incarnations any more, and none will come."""
+    """The `draining` incarnations have no requests left, and will get no more."""
 
     wire_tag = "FrontendMoved"
     epoch: int
@@ -261,7 +255,7 @@ class FrontendMoved:
 
 
 class VerdictKind(StrEnum):
-    """The watchdog's verdicts, the lightest first."""
+    """The watchdog's verdicts, in order of severity."""
 
     OK = "ok"
     SUSPECT = "suspect"
@@ -276,41 +270,34 @@ class VerdictKind(StrEnum):
 
 @dataclass(frozen=True)
 class Standstill:
-    """The watchdog has seen the group of `epoch` stand still for too long, and can blame no rank.
-
-    `patience_s`: for so much longer all ranks may be slow, or out of reach of each other, and none is given up.
-    """
+    """The watchdog reports that the whole group has stalled, and cannot identify a rank as the cause."""
 
     epoch: int
     reason: str
-    patience_s: float = 0.0
+    patience_s: float = 0.0  # how long all ranks may stay slow or disconnected before any is excluded
 
 
 @dataclass(frozen=True)
 class TelemetryVerdict:
-    """What the watchdog says about a GPU or a rank (`subject`), and so about `ranks`.
+    """A watchdog verdict. It replaces the previous verdict on the same subject."""
 
-    It replaces what was said about the same subject before. Nothing is done about it unless `act`. `at`: when it was
-    judged. `of_host`: all ranks on the host of that GPU are to go, or none.
-    """
-
-    subject: str
-    ranks: tuple[Identity, ...]
+    subject: str  # a GPU or a rank
+    ranks: tuple[Identity, ...]  # the affected ranks
     verdict: VerdictKind
-    act: bool
+    act: bool  # if false, the verdict is only reported
     reason: str
-    at: float
-    of_host: bool = False
+    at: float  # when it was issued
+    of_host: bool = False  # remove all ranks on the GPU's node, or none
 
     @property
     def about_gpu(self) -> bool:
-        """The GPU is bad, whichever process runs on it."""
+        """True if the GPU itself is bad, so that restarting its rank would not help."""
         return self.verdict in (VerdictKind.DRAIN, VerdictKind.EXCLUDE)
 
 
 @dataclass(frozen=True)
 class GpuSeen:
-    """`fit`: nothing is known against running a rank on it; else `reason` says what."""
+    """The watchdog's view of a GPU. If it is not `fit` to run a rank, `reason` explains why."""
 
     uuid: str
     fit: bool
@@ -319,21 +306,21 @@ class GpuSeen:
 
 @dataclass(frozen=True)
 class GpusSeen:
-    """All GPUs that the watchdog knows. One that is not among them is not there."""
+    """The watchdog's complete GPU list. A GPU that is not listed is considered missing."""
 
     gpus: tuple[GpuSeen, ...]
 
 
 @dataclass(frozen=True)
 class GpuReleased:
-    """An operator lets this GPU be used again."""
+    """An operator has released a GPU for use."""
 
     uuid: str
 
 
 @dataclass(frozen=True)
 class CopiesDropped:
-    """The copies in host memory of these (layer, expert) were deleted, since memory is short."""
+    """The host copies of these (layer, expert) pairs were deleted, because memory is low."""
 
     experts: tuple[tuple[int, int], ...]
     bytes: int
@@ -341,34 +328,28 @@ class CopiesDropped:
 
 @dataclass(frozen=True)
 class RuntimeDirLost:
-    """What was in the runtime directory is gone, copies of experts too; all else has been made anew.
+    """The runtime directory was deleted. Its contents have been recreated, except for the host copies of experts."""
 
-    `trouble`: why operators do not find this daemon where they look for it; None: they do.
-    """
-
-    trouble: str | None
+    trouble: str | None  # set if clients cannot reach the daemon at the usual path
 
 
 @dataclass(frozen=True)
 class ScaleCommand:
-    """Serve with `target` ranks. `retire`: who is to leave, None: whoever can best be spared.
-
-    `timeout_s` bounds the whole operation. `patient`: it doubles for as long as new ranks get on with their start.
-    """
+    """An operator requests `target` ranks."""
 
     operation: str
     target: int
-    retire: tuple[int, ...] | None
-    timeout_s: float
-    patient: bool = False
+    retire: tuple[int, ...] | None  # the ranks to remove; None lets the controller choose
+    timeout_s: float  # for the whole operation
+    patient: bool = False  # keep doubling the timeout while new ranks make progress
 
 
 class RankAction(StrEnum):
-    """What an operator can ask for one rank."""
+    """The operations on a single rank."""
 
-    DRAIN = "drain"  # move its requests and experts away, then let it go
-    EXCLUDE = "exclude"  # give it up at once
-    RELEASE = "release"  # it may come back
+    DRAIN = "drain"  # move its requests and experts away, then remove it
+    EXCLUDE = "exclude"  # remove it immediately
+    RELEASE = "release"  # allow it to restart
 
 
 @dataclass(frozen=True)
@@ -381,27 +362,27 @@ class RankCommand:
 
 @dataclass(frozen=True)
 class AutomationSwitched:
-    """Off: nothing is restored and no verdict acted on; the death of a process is still recovered from."""
+    """An operator has switched restarts and verdict enforcement on or off. Recovery from a crash is always on."""
 
     enabled: bool
 
 
 @dataclass(frozen=True)
 class StopRequested:
-    """`cause`: who wants it, where that is not an operator."""
+    """A graceful shutdown is requested."""
 
     timeout_s: float
-    cause: str | None = None
+    cause: str | None = None  # None for an operator's request
 
 
 @dataclass(frozen=True)
 class DrainComplete:
-    pass
+    """The last request has finished during a shutdown."""
 
 
 @dataclass(frozen=True)
 class SpreadPlanned:
-    """`placement`: where experts should be. `loads`: how many have to move for it."""
+    """The result of `PlanSpread`: the target placement, and the number of expert loads needed to reach it."""
 
     number: int
     placement: Placement
@@ -410,12 +391,12 @@ class SpreadPlanned:
 
 @dataclass(frozen=True)
 class Tick:
-    """Time has passed. Deadlines expire on this event only."""
+    """Time has passed. Deadlines expire only on this event."""
 
 
 @dataclass(frozen=True)
 class Stalled:
-    """The supervisor itself stood still for so long. It heard nobody, and may have left unsaid what it had decided."""
+    """The supervisor itself has stalled, so it neither received events nor executed pending actions."""
 
     seconds: float
 

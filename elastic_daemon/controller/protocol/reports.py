@@ -1,4 +1,4 @@
-"""What the controller reports: recoveries, operations, health."""
+"""The controller's reports on recoveries, operations and health."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class RecoveryKind(StrEnum):
     START = "start"
     SHRINK = "shrink"
     GROW = "grow"
-    REGROUP = "regroup"  # the same members again, after a fault without a death
+    REGROUP = "regroup"  # the same members, after a fault without a process exit
 
 
 @dataclass(frozen=True)
@@ -26,17 +26,14 @@ class RequestCounts:
 
 @dataclass(frozen=True)
 class RecoveryReport:
-    """`seconds`: detect, fence, regroup, repair, resume, total; the phases add up to the total.
-
-    `requests` is None where no front end was there to tell.
-    """
+    """The summary of a finished recovery."""
 
     epoch: int
     kind: RecoveryKind
-    ranks: tuple[int, ...]  # lost in it; those that joined, when it grew
+    ranks: tuple[int, ...]  # the lost ranks, or for a grow those that joined
     cause: str
-    seconds: Mapping[str, float]
-    requests: RequestCounts | None
+    seconds: Mapping[str, float]  # for each `RecoveryPhase`, and their sum as "total"
+    requests: RequestCounts | None  # None if no front end reported them
 
 
 class OperationKind(StrEnum):
@@ -49,10 +46,10 @@ class OperationKind(StrEnum):
 class OperationState(StrEnum):
     RUNNING = "running"
     DONE = "done"
-    INVALID = "invalid"  # it asks for what cannot be; nothing was changed
-    BUSY = "busy"  # another one is running, or no GPU is free for it; nothing was changed
-    TIMED_OUT = "timed out"  # nothing is changed
-    ROLLED_BACK = "rolled back"  # it failed, and what it had begun was undone
+    INVALID = "invalid"  # the request cannot be satisfied; nothing was changed
+    BUSY = "busy"  # another operation is running, or no GPU is free; nothing was changed
+    TIMED_OUT = "timed out"  # any changes were undone
+    ROLLED_BACK = "rolled back"  # it failed, and its changes were undone
 
     @property
     def ended(self) -> bool:
@@ -61,61 +58,50 @@ class OperationState(StrEnum):
 
 @dataclass(frozen=True)
 class OperationReport:
-    """What an operator's order has come to.
-
-    `phase`: what it is at, in words. `message`: how it ended, or why it was refused. `target` and `previous`: ranks to
-    serve with, after and before. `ranks`: that join or leave. `busy_with`: the operation in its way, when `busy`.
-    """
+    """The progress or result of an operation."""
 
     operation: str
     kind: OperationKind
     state: OperationState
     phase: str
-    message: str
-    target: int
-    previous: int
-    ranks: tuple[int, ...]
+    message: str  # the result, or the reason for a rejection
+    target: int  # the number of wanted ranks after the operation
+    previous: int  # and before it
+    ranks: tuple[int, ...]  # the ranks that join or leave
     started: float
     ended: float | None = None
-    busy_with: str | None = None
+    busy_with: str | None = None  # the id of the blocking operation
 
 
 @dataclass(frozen=True)
 class RankHealth:
-    """`gpus`: one for each of its processes, none where they are not known."""
-
     rank: int
     state: RankState
     since: float
     reason: str | None
     incarnation: int
-    gpus: tuple[str, ...] = ()
+    gpus: tuple[str, ...] = ()  # one UUID per TP shard; empty if the GPUs are unknown
 
     @property
     def gpu(self) -> str | None:
-        """That of its engine core."""
+        """The GPU of the engine core."""
         return next(iter(self.gpus), None)
 
 
 @dataclass(frozen=True)
 class HealthSnapshot:
-    """`/health`, less what only the shell knows (pids, GPUs, requests in flight, wall-clock time).
-
-    `expert_safety` and `survivable_losses` are -1 when an expert is in no rank's memory, or finds no slot;
-    `expert_safety` is None before the first placement. `doing`: one sentence on what goes on and what it waits for.
-    `frontend_ready`: whether somebody is there to accept requests, be it to hold them.
-    """
+    """The controller's part of `/health`. The supervisor adds pids, request counts and wall-clock times."""
 
     status: Status
     reason: str
-    doing: str
+    doing: str  # one sentence on the current activity and what it waits for
     epoch: int
     target: int
     active: int
-    expert_safety: int | None
-    survivable_losses: int
+    expert_safety: int | None  # -1 if an expert is not in memory; None before the first placement
+    survivable_losses: int  # -1 if there are too few slots already
     ranks: tuple[RankHealth, ...]
     last_recovery: RecoveryReport | None
     last_shrink: RecoveryReport | None
     last_grow: RecoveryReport | None
-    frontend_ready: bool
+    frontend_ready: bool  # a front end accepts requests, if only to hold them
