@@ -473,7 +473,7 @@ def import_engine() -> None:
             devices.initial_pci_addresses()
         with breakable_cudagraph_imports():
             import elastic_daemon.frontend.api_servers.process
-            import elastic_daemon.frontend.preload
+            import elastic_daemon.frontend.openai_app
             import elastic_daemon.frontend.process
             import elastic_daemon.rank.engine.core
             import elastic_daemon.rank.process
@@ -481,7 +481,7 @@ def import_engine() -> None:
             import elastic_daemon.vllm_compat.config.build
             import elastic_daemon.vllm_compat.config.rank
 
-            elastic_daemon.frontend.preload.preload_frontend_modules()
+            elastic_daemon.frontend.openai_app.preload_frontend_modules()
     except ImportError as error:
         raise missing_engine_error(error) from error
 

@@ -1,1 +1,1 @@
-"""The front-end process: vLLM's server, what a request passes before it, and the ledger of requests."""
+"""The front end: vLLM's OpenAI server, its middleware, and the request ledger."""

@@ -1,4 +1,4 @@
-"""The front end's application, built before any rank is loaded where flags can be judged in no other way."""
+"""Builds the front end's application before any rank loads, to validate flags that cannot be checked otherwise."""
 
 from __future__ import annotations
 
@@ -18,25 +18,23 @@ from elastic_daemon.vllm_compat.transient_errors import classify_startup_error
 log = structlog.get_logger(__name__)
 
 DRY_RUN_FLAGS = ("chat_template", "default_chat_template_kwargs", "reasoning_parser", "tool_call_parser", "tool_server")
-"""Flags that need more to be judged: the model's tokenizer, or another server."""
+"""Flags whose validation needs the tokenizer or another server."""
 
 DRY_RUN_TIMEOUT_S = 60
-"""Longest a rehearsal may take; what takes longer is not judged."""
 
 
 def dry_run_app(deployment: Deployment) -> None:
-    """Where flags ask for it: build the front end's application in a fork, without engines, and see what it says.
+    """Build the application in a fork, without engines, if any of `DRY_RUN_FLAGS` is set.
 
-    Raises:
-        ConfigError: with the reason for which a front end would not start.
-        StartError: likewise, if the reason may pass, such as a tool server that is not up yet.
+    Raise ConfigError if the front end could not start, or StartError if the cause may be temporary, such as a tool
+    server that is not up yet.
     """
     args = deployment.args
     if not any(getattr(args, flag) for flag in DRY_RUN_FLAGS):
         return
     try:
-        run_in_fork(partial(_run_dry_run, deployment), "rehearses the front end")
-    except RuntimeError:  # it took too long, or ended without a reason
+        run_in_fork(partial(_run_dry_run, deployment), "dry-runs the front end")
+    except RuntimeError:  # it timed out, or exited without a reason
         log.warning("flags_not_judged", flags=[to_flag(flag) for flag in DRY_RUN_FLAGS if getattr(args, flag)])
 
 

@@ -1,6 +1,6 @@
-"""The clients' side of the front end: vLLM's OpenAI server, behind what guards it.
+"""The HTTP server for clients: vLLM's OpenAI application behind our middleware.
 
-It stands in the front end's own process, or in several beside it: `api_processes.py`.
+It runs in the front-end process, or in each of several API server processes (`api_servers/`).
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ from elastic_daemon.frontend.middleware.control_proxy import ControlProxy, Servi
 from elastic_daemon.frontend.middleware.hold_gate import HoldGate
 from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics, get_request_recorder
 from elastic_daemon.frontend.middleware.json_body import JsonLimits, reuse_parsed_body
-from elastic_daemon.frontend.openai_app import fail_all_requests, fail_requests, make_app, make_llm, refresh_cache_info
+from elastic_daemon.frontend.openai_app import fail_requests, make_app, make_llm, refresh_cache_info
 from elastic_daemon.frontend.requests.admission import AdmissionLimits
 from elastic_daemon.frontend.requests.availability import NotServedError
 from elastic_daemon.settings.tls import TlsConfig, TlsError
@@ -59,33 +59,33 @@ from elastic_daemon.wire.zygote_messages import ForkFrontend
 log = structlog.get_logger(__name__)
 
 GC_THRESHOLDS = (20_000, 3, 2)
-"""After how many new objects Python looks for some that only refer to each other. With its own thresholds it does so in
-each step of hundreds of streams, where all are in use, and spends a twentieth of the time on it."""
+"""With Python's default thresholds, the garbage collector runs in every step of hundreds of streams, finds nothing, and
+takes 5 % of the time."""
 
 CERT_RELOAD_WAIT_S = 0.1
-"""So long a reload waits for the certificate, and memberships and tokens wait behind it. Then it counts when read."""
+"""How long a reload waits for the certificate, delaying memberships and tokens. After that it loads asynchronously."""
 
 
 def tune_runtime() -> None:
-    """In a process that handles each token, once it has all that it needs."""
-    enable_envs_cache()  # or vLLM looks a variable up for each token
+    """Tune a process that handles every token. Call this once startup is complete."""
+    enable_envs_cache()  # or vLLM reads an environment variable for each token
     gc.set_threshold(*GC_THRESHOLDS)
 
 
 def exit_on_output_handler_failure(llm: AsyncLLM) -> None:
-    """Once vLLM's handler of outputs has failed, it answers all requests with 500 for ever, and no probe shows that."""
+    """Exit if vLLM's output handler fails. Every request would get a 500 from then on, and no probe would show it."""
 
-    def end(handler: asyncio.Task[None]) -> None:
+    def on_done(handler: asyncio.Task[None]) -> None:
         if not handler.cancelled():
-            log.error("outputs_not_handled")  # vLLM has said why
-            os._exit(1)  # another process takes this one's place
+            log.error("outputs_not_handled")  # vLLM has logged the cause
+            os._exit(1)  # this process is then replaced
 
     assert llm.output_handler is not None
-    llm.output_handler.add_done_callback(end)
+    llm.output_handler.add_done_callback(on_done)
 
 
 async def make_app_with_retry(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
-    """vLLM asks each `--tool-server` for its tools, and one may be down by now."""
+    """Build the application, retrying while a `--tool-server` is down: vLLM fetches their tool lists."""
 
     def is_down(error: BaseException) -> bool:
         return bool(deployment.args.tool_server) and isinstance(error, Exception) and is_transient(error)
@@ -95,8 +95,8 @@ async def make_app_with_retry(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
 
 @dataclass(frozen=True)
 class AdmissionStats:
-    """`refused`: requests, since the start; `refusing`: why one that came now would be. `elsewhere`: those that wait in
-    other processes for a group to serve them."""
+    """`rejected` counts requests since startup, and `rejection_reason` is why a new one would be rejected now.
+    `held_in_api_servers` counts the requests that other processes hold until the group serves."""
 
     rejected: int
     rejection_reason: str | None
@@ -104,7 +104,7 @@ class AdmissionStats:
 
 
 class ApiServerLike(Protocol):
-    """What the front end wants of those who speak with clients."""
+    """The front end's interface to a local `ApiServer` or to an `ApiServerPool`."""
 
     @property
     def admission_stats(self) -> AdmissionStats: ...
@@ -112,7 +112,7 @@ class ApiServerLike(Protocol):
     async def prepare(self) -> None: ...
 
     async def serve(self, listeners: Sequence[socket.socket]) -> None:
-        """Until it is told to stop, and all that runs has ended."""
+        """Serve until `stop` was called and all requests have finished."""
 
     async def aclose(self) -> None: ...
 
@@ -123,21 +123,23 @@ class ApiServerLike(Protocol):
     def stopping(self) -> bool: ...
 
     def stop(self, timeout_s: float | None = None) -> None:
-        """Take nothing new. `timeout_s`: what runs then is cut off."""
+        """Stop accepting requests, and cut off those still running after `timeout_s`."""
 
     async def fail_requests(self, request_ids: Iterable[str] | None, reason: str) -> int:
-        """End these requests with a 503, or all. Returns how many that were."""
+        """Fail these requests, or all if None, with a 503. Return how many failed."""
 
     async def on_membership(self, membership: Membership) -> None:
-        """There is a supervisor, and it has said this."""
+        """Apply a membership, which also shows that a supervisor is connected."""
 
     def on_supervisor_lost(self) -> None: ...
 
     async def apply_settings(self, settings: FrontendSettings) -> None:
-        """What has changed in a reload. It holds when this returns."""
+        """Apply reloaded settings, which are in effect on return."""
 
 
 class ApiServer:
+    """A uvicorn server with the full middleware stack. It implements `ApiServerLike`."""
+
     def __init__(
         self,
         deployment: Deployment,
@@ -145,7 +147,7 @@ class ApiServer:
         client: BaseEngineClient,
         fetch_metrics: Callable[[], Awaitable[str]] | None = None,
     ) -> None:
-        """`metrics`: vLLM's, of all processes that speak with clients; None if this is the only one."""
+        """`fetch_metrics` returns vLLM's metrics of all API servers. It is None if this is the only one."""
         self._deployment, self._fork_request, self._client = deployment, fork_request, client
         self._fetch_metrics = fetch_metrics or self.render_local_metrics
         self._has_served = False
@@ -153,7 +155,7 @@ class ApiServer:
         self._cert_reload_lock = asyncio.Lock()
         self.exposition = RegistryRenderer(REGISTRY)
         self._llm: AsyncLLM
-        self._guard: AuthMiddleware
+        self._auth: AuthMiddleware
         self._admission_gate: AdmissionGate
         self._batch_gate: BatchAdmissionGate
         self._size_limits: SizeLimitMiddleware
@@ -165,36 +167,34 @@ class ApiServer:
         self._llm = make_llm(deployment, self._client)
         exit_on_output_handler_failure(self._llm)
         queue, limits = self._client.observer.queue, _admission_limits(settings)
-        served = await make_app_with_retry(deployment, self._llm)
-        reuse_parsed_body(served)
-        bounds = JsonLimits.for_model_len(deployment.config.model_config.max_model_len)
-        batches = self._batch_gate = BatchAdmissionGate(served, queue, limits, bounds)
-        gated = self._admission_gate = AdmissionGate(
-            HoldGate(batches, self._wait_until_serving, self._client.availability.is_serving), queue, limits
-        )
-        told = gated if deployment.args.disable_log_stats else OrcaLoadHeader(gated, lambda: self._client.load)
-        counted = HttpMetrics(told, served.routes, served.root_path or "", get_request_recorder())
-        self._proxy = ControlProxy(
-            self._add_tracing(counted, served),
-            self._fork_request.http_socket,
-            self._render_metrics,
-            self._serving_status,
-        )
+        openai_app = await make_app_with_retry(deployment, self._llm)
+        reuse_parsed_body(openai_app)
+        # The middleware, from the innermost to the outermost.
+        json_limits = JsonLimits.for_model_len(deployment.config.model_config.max_model_len)
+        self._batch_gate = BatchAdmissionGate(openai_app, queue, limits, json_limits)
+        app: ASGIApp = HoldGate(self._batch_gate, self._wait_until_serving, self._client.availability.is_serving)
+        app = self._admission_gate = AdmissionGate(app, queue, limits)
+        if not deployment.args.disable_log_stats:
+            app = OrcaLoadHeader(app, lambda: self._client.load)
+        app = HttpMetrics(app, openai_app.routes, openai_app.root_path or "", get_request_recorder())
+        app = self._add_tracing(app, openai_app)
+        self._proxy = ControlProxy(app, self._fork_request.http_socket, self._render_metrics, self._serving_status)
         await self._proxy.connect()
-        self._guard = AuthMiddleware(self._proxy, _access_rules(settings))
-        self._size_limits = SizeLimitMiddleware(self._guard, settings.max_body_bytes)
+        self._auth = AuthMiddleware(self._proxy, _access_rules(settings))
+        self._size_limits = SizeLimitMiddleware(self._auth, settings.max_body_bytes)
+        app = PathAliasMiddleware(ErrorCorsMiddleware(self._size_limits, vars(deployment.args)), openai_app.root_path)
         _configure_uvicorn_logging()
         self._server = EmbeddedServer(
             uvicorn.Config(
-                PathAliasMiddleware(ErrorCorsMiddleware(self._size_limits, vars(deployment.args)), served.root_path),
+                app,
                 lifespan="on",
                 log_config=None,
                 log_level="warning",
                 access_log=False,
-                workers=1,  # else $WEB_CONCURRENCY, which is meant for other servers
+                workers=1,  # ignore $WEB_CONCURRENCY, which is meant for other servers
                 timeout_keep_alive=get_keep_alive_s(),
                 http=BoundedHttpProtocol,
-                ws="none",  # no route has any
+                ws="none",
                 **(tls.uvicorn_options if tls is not None else {}),
             )
         )
@@ -214,7 +214,7 @@ class ApiServer:
         try:
             await self._client.availability.wait_until_serving()
         except NotServedError as error:
-            self._client.observer.queue.num_rejected += 1  # it is in no ledger, so nobody counts it as lost
+            self._client.observer.queue.num_rejected += 1  # it never reached the ledger, so it is not counted as lost
             return str(error)
         return None
 
@@ -226,14 +226,14 @@ class ApiServer:
         return RequestSpanMiddleware(app, {getattr(route, "path", "") for route in openai_app.routes})
 
     async def _wait_for_certificate(self) -> bool:
-        """The files may have been spoilt since the daemon's start. False: it was told to stop before they worked."""
+        """Wait until the TLS files, which may have changed since startup, are usable. Return False if stopped first."""
 
-        def goes_on(error: BaseException) -> bool:
+        def should_retry(error: BaseException) -> bool:
             return isinstance(error, TlsError) and not self.stopping
 
         try:
             if self._fork_request.tls is not None:
-                async for attempt in retry_forever(AsyncRetrying, "certificate_unreadable", goes_on):
+                async for attempt in retry_forever(AsyncRetrying, "certificate_unreadable", should_retry):
                     with attempt:
                         self._fork_request.tls.check()
         except TlsError:
@@ -243,25 +243,25 @@ class ApiServer:
     async def serve(self, listeners: Sequence[socket.socket]) -> None:
         if not await self._wait_for_certificate():
             return
-        informing = asyncio.ensure_future(self._proxy.refresh_health_loop())
+        health_task = asyncio.ensure_future(self._proxy.refresh_health_loop())
         try:
             await self._server.serve(sockets=list(listeners))
         finally:
-            informing.cancel()
+            health_task.cancel()
 
     async def aclose(self) -> None:
         await self._proxy.aclose()
         self._llm.shutdown()
 
     async def serve_connection(self, connection: socket.socket) -> None:
-        """Serve a client that another process has accepted."""
+        """Serve a connection that another process has accepted."""
         config, server, loop = self._server.config, self._server, asyncio.get_running_loop()
         protocol = cast(type[BoundedHttpProtocol], config.http_protocol_class)
         try:
             await loop.connect_accepted_socket(
                 lambda: protocol(config, server.server_state, server.lifespan.state, loop), connection, ssl=config.ssl
             )
-        except OSError:  # it has left, or cannot agree on TLS
+        except OSError:  # the client disconnected, or the TLS handshake failed
             connection.close()
 
     @property
@@ -283,7 +283,7 @@ class ApiServer:
 
     async def fail_requests(self, request_ids: Iterable[str] | None, reason: str) -> int:
         if request_ids is None:
-            return fail_all_requests(self._llm, self._client, reason)
+            request_ids = tuple(self._llm.output_processor.request_states)
         return fail_requests(self._llm, self._client, request_ids, reason)
 
     async def on_membership(self, membership: Membership) -> None:
@@ -300,32 +300,31 @@ class ApiServer:
         return AdmissionStats(self._client.observer.queue.num_rejected, self._admission_gate.rejection_reason())
 
     async def apply_settings(self, settings: FrontendSettings) -> None:
-        self._guard.rules = _access_rules(settings)
+        self._auth.rules = _access_rules(settings)
         self._client.availability.hold_timeout_s = settings.hold_timeout_s
         self._admission_gate.limits = self._batch_gate.limits = _admission_limits(settings)
         self._size_limits.max_body_bytes = settings.max_body_bytes
         configure_logging(settings.log_level)
         if self._fork_request.tls is not None:
-            self._cert_reload_tasks.add(
-                renewal := asyncio.create_task(self._reload_certificate(self._fork_request.tls))
-            )
-            renewal.add_done_callback(self._cert_reload_tasks.discard)
-            await asyncio.wait([renewal], timeout=CERT_RELOAD_WAIT_S)
+            task = asyncio.create_task(self._reload_certificate(self._fork_request.tls))
+            self._cert_reload_tasks.add(task)
+            task.add_done_callback(self._cert_reload_tasks.discard)
+            await asyncio.wait([task], timeout=CERT_RELOAD_WAIT_S)
 
     async def _reload_certificate(self, tls: TlsConfig) -> None:
         try:
-            async with self._cert_reload_lock:  # the last reading counts, and storage that hangs takes one thread only
+            async with self._cert_reload_lock:  # the last reload wins, and hung storage blocks only one thread
                 await reload_certificate_async(tls, self._server.config)
-        except (ConfigError, OSError) as error:  # it goes on with the certificate that it has
+        except (ConfigError, OSError) as error:  # keep the current certificate
             log.warning("certificate_unreadable", reason=str(error))
 
 
 def _configure_uvicorn_logging() -> None:
-    """If uvicorn saw to this, it would close the handlers of vLLM's log, and wait for one that stands still."""
+    """Configure uvicorn's logger. uvicorn's own setup would close vLLM's log handlers, and block on a stalled one."""
     handler, logger = logging.StreamHandler(), logging.getLogger("uvicorn")
     handler.setFormatter(DefaultFormatter("%(levelprefix)s %(message)s"))
     logger.handlers, logger.propagate = [handler], False
-    # By default a logging configuration silences all loggers that it does not name, uvicorn's and asyncio's too.
+    # By default, a logging config disables all loggers that it does not name, including uvicorn's and asyncio's.
     for other in tuple(logging.root.manager.loggerDict.values()):
         if isinstance(other, logging.Logger):
             other.disabled = False

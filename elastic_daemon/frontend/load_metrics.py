@@ -1,10 +1,7 @@
-"""vLLM's gauges of load, for gateways and autoscalers. Some read only the first series or the last, and would take a
-server for idle that lacks that rank. All would take one for idle whose requests have no rank. Pure.
+"""Corrects vLLM's load metrics for gateways and autoscalers.
 
-The header in which a balancer that asks for it is told the load of this server (ORCA).
-
-vLLM writes it from the gauges of the process that answers, which only the first API server has. And it names each rank
-alike, so that the last one counts, which may be lost or has never come.
+Some of them read only the first or last series of a gauge, and would consider the server idle if that rank is absent.
+All of them would miss the requests that have no rank.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ ORCA_FORMAT_HEADER, ORCA_LOAD_HEADER = b"endpoint-load-metrics-format", b"endpoi
 
 @dataclass(frozen=True)
 class GroupLoad:
-    """Of the whole group. `waiting`: requests, also those without a rank. `usage`: of its KV caches, on average."""
+    """The group's `waiting` requests, including those without a rank, and its mean `kv_cache_usage`."""
 
     wire_tag = "GroupLoad"
     waiting: int = 0
@@ -31,40 +28,43 @@ class GroupLoad:
 
 
 class OrcaLoadHeader:
-    """ASGI middleware."""
+    """ASGI middleware that adds the ORCA load header if a load balancer requests it.
+
+    vLLM's version reads the local gauges, which only the first API server has, and reports just the last rank, which
+    may be absent.
+    """
 
     def __init__(self, app: ASGIApp, get_load: Callable[[], GroupLoad]) -> None:
         self._app, self._get_load = app, get_load
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        form = next((value.upper() for name, value in scope.get("headers", ()) if name == ORCA_FORMAT_HEADER), None)
-        if form not in (b"TEXT", b"JSON"):
+        load_format = next(
+            (value.upper() for name, value in scope.get("headers", ()) if name == ORCA_FORMAT_HEADER), b""
+        )
+        if load_format not in (b"TEXT", b"JSON"):
             return await self._app(scope, receive, send)
 
-        async def with_load(message: Message) -> None:
+        async def send_with_load(message: Message) -> None:
             if message["type"] == "http.response.start":
-                message = {
-                    **message,
-                    "headers": [*message["headers"], (ORCA_LOAD_HEADER, _format_load(form, self._get_load()))],
-                }
+                header = ORCA_LOAD_HEADER, _format_load(load_format, self._get_load())
+                message = {**message, "headers": [*message["headers"], header]}
             await send(message)
 
-        others = [
-            (name, value) for name, value in scope["headers"] if name != ORCA_FORMAT_HEADER
-        ]  # or vLLM answers too
-        await self._app({**scope, "headers": others}, receive, with_load)
+        # Hide the request header, or vLLM would add its own report.
+        headers = [(name, value) for name, value in scope["headers"] if name != ORCA_FORMAT_HEADER]
+        await self._app({**scope, "headers": headers}, receive, send_with_load)
 
 
-def _format_load(report_format: bytes, load: GroupLoad) -> bytes:
-    named = {"num_requests_waiting": float(load.waiting), "kv_cache_usage_perc": load.kv_cache_usage}
-    text = ", ".join(f"named_metrics.{name}={value}" for name, value in named.items())
-    return report_format + b" " + (text if report_format == b"TEXT" else json.dumps({"named_metrics": named})).encode()
+def _format_load(load_format: bytes, load: GroupLoad) -> bytes:
+    metrics = {"num_requests_waiting": float(load.waiting), "kv_cache_usage_perc": load.kv_cache_usage}
+    text = ", ".join(f"named_metrics.{name}={value}" for name, value in metrics.items())
+    return load_format + b" " + (text if load_format == b"TEXT" else json.dumps({"named_metrics": metrics})).encode()
 
 
 LOAD_GAUGES = ("vllm:num_requests_running", "vllm:num_requests_waiting", "vllm:kv_cache_usage_perc")
 
 WAITING_GAUGES = {"vllm:num_requests_waiting": "", "vllm:num_requests_waiting_by_reason": 'reason="deferred"'}
-"""Gauges that count requests without a rank, and the label of the series that does."""
+"""The gauges that include requests without a rank, each with the label of the series that counts them."""
 
 LORA_INFO_GAUGE = "vllm:lora_requests_info"
 CACHE_INFO_GAUGE = "vllm:cache_config_info"
@@ -73,7 +73,7 @@ _ENGINE_LABEL = re.compile(r'[{,]engine="(\d+)"')
 
 
 def add_held_requests(families: Iterable[MetricFamily], held: int, ranks: Collection[int]) -> Iterator[MetricFamily]:
-    """`held` requests have no rank. They wait in the series that `sort_serving_ranks_first` puts first."""
+    """Add `held` requests without a rank to the series that `sort_serving_ranks_first` puts first."""
     engine = f'engine="{min(ranks, default=0)}"'
     for family in families:
         if held and family.is_gauge and (label := WAITING_GAUGES.get(family.header.split()[-2])) is not None:
@@ -86,43 +86,44 @@ def add_held_requests(families: Iterable[MetricFamily], held: int, ranks: Collec
 def set_lora_info(
     families: Iterable[MetricFamily], requests: Iterable[tuple[str, bool]], max_loras: int, now: float
 ) -> Iterator[MetricFamily]:
-    """`requests`: the adapter of each that has one, and whether it runs. `now`: seconds since 1970.
+    """Fill the LoRA gauge from (adapter name, is running) pairs. Its value is the Unix time `now`.
 
-    Gateways go by the newest series of this gauge. Of several API servers only the first would set it, and knows the
-    adapters of its own clients alone.
+    Gateways use this gauge's newest series. Only the first API server would set it, from its own clients' adapters.
     """
-    used = sorted(set(requests))
+    adapters = sorted(set(requests))
     labels = {
         "max_lora": str(max_loras),
-        "running_lora_adapters": ",".join(adapter for adapter, runs in used if runs),
-        "waiting_lora_adapters": ",".join(adapter for adapter, runs in used if not runs),
+        "running_lora_adapters": ",".join(name for name, running in adapters if running),
+        "waiting_lora_adapters": ",".join(name for name, running in adapters if not running),
     }
-    for family in families:
-        is_it = family.header.endswith(f" {LORA_INFO_GAUGE} gauge\n")
-        yield (
-            MetricFamily.from_values(family.header, format_sample_name(LORA_INFO_GAUGE, labels), [now])
-            if is_it
-            else family
-        )
+    return _replace_gauge(families, LORA_INFO_GAUGE, [labels], now)
 
 
 def set_cache_info(families: Iterable[MetricFamily], cache_labels: Iterable[dict[str, str]]) -> Iterator[MetricFamily]:
-    """`caches`: the labels of each member. vLLM writes this gauge once, for all ranks that there may ever be."""
+    """Fill the cache gauge with one series per current rank. vLLM writes it only once, for all possible ranks."""
+    return _replace_gauge(families, CACHE_INFO_GAUGE, cache_labels, 1.0)
+
+
+def _replace_gauge(
+    families: Iterable[MetricFamily], gauge: str, series: Iterable[dict[str, str]], value: float
+) -> Iterator[MetricFamily]:
     for family in families:
-        if family.header.endswith(f" {CACHE_INFO_GAUGE} gauge\n"):
-            names = [format_sample_name(CACHE_INFO_GAUGE, labels) for labels in cache_labels]
-            yield MetricFamily.from_values(family.header, "\n".join(names), [1.0] * len(names))
+        if family.header.endswith(f" {gauge} gauge\n"):
+            names = [format_sample_name(gauge, labels) for labels in series]
+            yield MetricFamily.from_values(family.header, "\n".join(names), [value] * len(names))
         else:
             yield family
 
 
 def sort_serving_ranks_first(text: str, ranks: Collection[int]) -> str:
-    """`text`: an exposition, in which the series of a metric stand together. Absent ranks come right after the first
-    one that serves, so that the last one serves too."""
+    """Reorder the load gauges in an exposition so that the first and last series are of serving ranks.
+
+    Absent ranks follow the lowest serving one. The series of each metric must be contiguous in `text`.
+    """
     lowest = min(ranks, default=None)
 
-    def place(line: str) -> tuple[bool, bool]:
-        rank = int(found[1]) if (found := _ENGINE_LABEL.search(line)) else -1
+    def sort_key(line: str) -> tuple[bool, bool]:
+        rank = int(match[1]) if (match := _ENGINE_LABEL.search(line)) else -1
         return rank != lowest, rank in ranks
 
     for gauge in LOAD_GAUGES:
@@ -130,5 +131,5 @@ def sort_serving_ranks_first(text: str, ranks: Collection[int]) -> str:
             continue
         end = text.find("\n", text.rfind(f"\n{gauge}{{") + 1)
         lines = text[first + 1 : end].split("\n")
-        text = "\n".join((text[:first], *sorted(lines, key=place))) + text[end:]
+        text = "\n".join((text[:first], *sorted(lines, key=sort_key))) + text[end:]
     return text

@@ -1,9 +1,11 @@
-"""vLLM's OpenAI server over our engine client, from an explicit list of its routes."""
+"""Builds vLLM's OpenAI application on our engine client, with an explicit list of routes."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
+import importlib
 import secrets
 import threading
 from argparse import Namespace
@@ -66,22 +68,42 @@ SERVED_ROUTES = frozenset(
         "/kv_event_sources",
     }
 )
-"""All that is mounted of vLLM's routes. Its health, elastic, development and /invocations routes never are."""
+"""The vLLM routes that are mounted. Its health, elastic EP, development and /invocations routes never are."""
 
 ROUTES_BY_FLAG = {"enable_tokenizer_info_endpoint": "/tokenizer_info", "enable_server_load_tracking": "/load"}
-"""Mounted too where the flag is given."""
-
 DOCS_ROUTES = frozenset({"/openapi.json", "/docs", "/docs/oauth2-redirect"})
 OFFLINE_DOCS_PATH = "/static"
-"""Of /docs with `--enable-offline-docs`."""
-
 SUPPORTED_TASKS = ("generate",)
+
+PRELOADED_MODULES = (
+    "vllm.entrypoints.anthropic.api_router",
+    "vllm.entrypoints.cohere.api_router",
+    "vllm.entrypoints.generate.generative_scoring.api_router",
+    "vllm.entrypoints.generate.structured_decisions.api_router",
+    "vllm.entrypoints.openai.chat_completion.api_router",
+    "vllm.entrypoints.openai.completion.api_router",
+    "vllm.entrypoints.openai.responses.api_router",
+    "vllm.entrypoints.scale_out.derender.serving",
+    "vllm.entrypoints.scale_out.factories",
+    "vllm.entrypoints.scale_out.render.serving",
+    "vllm.entrypoints.scale_out.token_in_token_out.serving",
+    "vllm.entrypoints.serve.utils.fingerprint",
+    "vllm.v1.structured_output.backend_lm_format_enforcer",
+)
+"""Modules that vLLM imports lazily: while building the application or, for the last one, on the first grammar."""
+
+
+def preload_frontend_modules() -> None:
+    """Import `PRELOADED_MODULES` in the zygote, because another vLLM version may be on disk by the time of a fork."""
+    for name in PRELOADED_MODULES:
+        with contextlib.suppress(ImportError):  # not every version has all; a front end reports what it misses
+            importlib.import_module(name)
 
 
 def make_llm(deployment: Deployment, client: BaseEngineClient) -> AsyncLLM:
-    request_logging.enable_info_logging(
-        request_logging.get_requested_loggers(deployment.config)
-    )  # vLLM makes no logger of statistics otherwise
+    """Create vLLM's `AsyncLLM` with `client` in place of its own engine client."""
+    # vLLM creates no stats logger unless info logging is enabled.
+    request_logging.enable_info_logging(request_logging.get_requested_loggers(deployment.config))
     make_client = staticmethod(lambda **_: client)
     with (
         patches.applied("frontend.engine_client", EngineCoreClient, make_async_mp_client=make_client),
@@ -94,18 +116,16 @@ def make_llm(deployment: Deployment, client: BaseEngineClient) -> AsyncLLM:
             usage_context=UsageContext.OPENAI_API_SERVER,
             log_requests=deployment.args.enable_log_requests,
         )
-    # Without its caches vLLM names a picture by this and a count. Ranks keep what they have encoded by name, also for
-    # other API servers, and for those that have ended: they would answer about the picture of another client.
+    # Without its caches, vLLM identifies an image by this value and a counter. Ranks cache encoder outputs by that id
+    # across all past and present API servers, so a collision would answer about another client's image.
     llm.renderer.api_process_rank = secrets.randbits(64)
     llm.input_processor.vllm_config = _config_with_max_ranks(deployment.config)
-    of_runner = () if VLLM.uses_runner_v1(deployment.config) else (validate_runner_limits,)
-    install_request_checks(llm.input_processor, (validate_transfer_params, *of_runner))
-    if (everywhere := client.shared_counts) is not None:  # --max-num-queued-reqs is for all API servers together
-        counts = SimpleNamespace(
-            set_num_requests=everywhere.set_unfinished, get_num_requests=everywhere.total_unfinished
-        )
+    runner_checks = () if VLLM.uses_runner_v1(deployment.config) else (validate_runner_limits,)
+    install_request_checks(llm.input_processor, (validate_transfer_params, *runner_checks))
+    if (counts := client.shared_counts) is not None:  # --max-num-queued-reqs applies to all API servers together
+        stats = SimpleNamespace(set_num_requests=counts.set_unfinished, get_num_requests=counts.total_unfinished)
         for owner in (llm, llm.output_processor):
-            patches.apply("frontend.shared_admission", owner, admission_stats=counts)
+            patches.apply("frontend.shared_admission", owner, admission_stats=stats)
     client.on_add_failed = lambda request_id: client.abort_nowait(
         llm.output_processor.abort_requests([request_id], internal=True)
     )
@@ -122,15 +142,15 @@ def _trace_only_with_stats(trace: Callable[..., None]) -> Callable[..., None]:
 
 
 def _config_with_max_ranks(config: VllmConfig) -> VllmConfig:
-    """vLLM refuses a request that names a rank beyond those of its configuration, and the group may grow."""
-    grown = copy.copy(config)
-    parallel = grown.parallel_config = copy.copy(config.parallel_config)
+    """Return a copy with the maximum DP size: vLLM rejects requests for higher ranks, and the group may grow."""
+    max_config = copy.copy(config)
+    parallel = max_config.parallel_config = copy.copy(config.parallel_config)
     parallel.data_parallel_size = parallel.elastic_ep_max_dp_size
-    return grown
+    return max_config
 
 
 def refresh_cache_info(llm: AsyncLLM) -> None:
-    """Again, once there are ranks: vLLM's loggers, also of plugins, were told of a KV cache before it was there."""
+    """Report the KV cache to vLLM's stat loggers and plugins again, because they were created before any rank."""
     if llm.logger_manager is None:
         return
     for metric in tuple(REGISTRY._collector_to_names):
@@ -140,11 +160,11 @@ def refresh_cache_info(llm: AsyncLLM) -> None:
 
 
 async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
-    """vLLM's application with `SERVED_ROUTES`, and those that flags add, ready to serve."""
+    """Build vLLM's application with `SERVED_ROUTES` and the enabled `ROUTES_BY_FLAG`."""
     args = deployment.args
     app = _App(title="elastic-daemon", lifespan=lifespan, **_docs_options(args))
     app.state.args = args
-    app.state.server = SimpleNamespace()  # vLLM looks it up after each unexpected error, to end it if engines are dead
+    app.state.server = SimpleNamespace()  # vLLM reads it after an unexpected error, to stop it if the engine is dead
     app.root_path = args.root_path
     attach_models_router(app)
     register_generate_api_routers(app)
@@ -174,7 +194,6 @@ async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
 
 
 def _docs_options(args: Namespace) -> dict[str, Any]:
-    """Which pages of FastAPI's are left out."""
     if args.disable_fastapi_docs:
         return {"openapi_url": None, "docs_url": None, "redoc_url": None}
     return {"docs_url": None, "redoc_url": None} if args.enable_offline_docs else {}
@@ -183,8 +202,8 @@ def _docs_options(args: Namespace) -> dict[str, Any]:
 class _App(FastAPI):
     """An application whose OpenAPI document also describes the control routes that it proxies."""
 
-    def __init__(self, **options: Any) -> None:
-        super().__init__(**options)
+    def __init__(self, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
         self._document: dict[str, Any] = {}
         self._document_lock = threading.Lock()
 
@@ -198,7 +217,7 @@ class _App(FastAPI):
 
 
 def _build_schema_in_thread(app: FastAPI, route: BaseRoute) -> BaseRoute:
-    """The document is made for its first reader. That takes seconds, in which all streams would stand still."""
+    """Build the OpenAPI document in a thread on first use. It takes seconds, which would stall all streams."""
     if not isinstance(route, Route) or route.path != app.openapi_url:
         return route
 
@@ -216,22 +235,17 @@ def _is_served(route: BaseRoute, served: Set[str]) -> bool:
     return isinstance(route, Route) and (route.path in served or route.path in DOCS_ROUTES)
 
 
-def fail_all_requests(llm: AsyncLLM, client: BaseEngineClient, reason: str) -> int:
-    """End every request in flight with `NotServedError`, also in the engines. Returns how many."""
-    return fail_requests(llm, client, tuple(llm.output_processor.request_states), reason)
-
-
 def fail_requests(llm: AsyncLLM, client: BaseEngineClient, request_ids: Iterable[str], reason: str) -> int:
-    """As above, these only, and the other choices that the client of one of them asked for. Returns how many."""
+    """Fail these requests and their sibling choices with `NotServedError`, abort them, and return how many."""
     processor = llm.output_processor
-    whole = set()
+    parent_ids = set()
     for request_id in request_ids:
         if (state := processor.request_states.get(request_id)) is not None:
             if state.queue is not None:
-                # One for each: an error keeps the frames of all who have raised it.
+                # Use a new exception each time: a shared one would keep the frames of everyone who raised it.
                 state.queue.put(NotServedError(reason))
-            whole.add(state.parent_req.request_id if state.parent_req is not None else request_id)
-    # AsyncLLM takes an error of this kind for a refusal: it would keep what it knows of the request for ever.
-    ended = processor.abort_requests(whole, internal=True)
-    client.abort_nowait(ended)
-    return len(ended)
+            parent_ids.add(state.parent_req.request_id if state.parent_req is not None else request_id)
+    # AsyncLLM treats this error as a rejection and does not abort, so the request's state would leak.
+    aborted = processor.abort_requests(parent_ids, internal=True)
+    client.abort_nowait(aborted)
+    return len(aborted)

@@ -1,8 +1,7 @@
-"""The front-end process: who is asked for tokens, and what becomes of requests when ranks come and go.
+"""The front-end process: it routes requests to ranks, and follows the supervisor's membership changes.
 
-Clients speak with vLLM's OpenAI server on the daemon's listening socket, in this process (`api_server.py`) or in
-several beside it (`api_processes.py`). Its crash costs the requests in flight, never ranks or weights: the supervisor
-then answers on the same socket and starts another.
+HTTP is served in this process (`http_server.py`) or in several API servers (`api_servers/`). A crash loses the
+requests in flight, but no ranks or weights: the supervisor answers on the same socket and starts a new front end.
 """
 
 from __future__ import annotations
@@ -56,29 +55,29 @@ TO_FRONTEND: Decoder[ToFrontend] = Decoder(ToFrontend)
 STATS_INTERVAL_S = 0.5
 
 REBALANCE_INTERVAL_S = 0.1
-"""So long a request may wait on one rank while another has room."""
+"""How long a request may wait on one rank while another has capacity."""
 
 REBALANCE_CPU_FRACTION = 0.02
-"""Or longer, where to look through thousands that wait would take more than this part of the time."""
+"""The interval grows so that scanning thousands of waiting requests takes at most this fraction of the time."""
 
 BUSY_REBALANCE_CPU_FRACTION = 0.5
-"""The same while each look moves as many as it may."""
+"""The same limit while every pass moves the maximum number of requests."""
 
 DRAIN_FAIL_MARGIN_S = 1.0
-"""So long before a drain is over, requests that have not ended are ended with an error."""
+"""Unfinished requests are failed this long before a drain times out."""
 
 
 class Frontend:
-    """Ties clients' servers, the engine client and the supervisor's instructions together."""
+    """Connects the HTTP servers, the engine client and the supervisor."""
 
     def __init__(
         self, deployment: Deployment, fork_request: ForkFrontend, launcher: ApiServerLauncher | None = None
     ) -> None:
-        """`pool`: processes that speak with clients; None: this one does."""
+        """Without a `launcher` for API servers, this process serves HTTP itself."""
         self._deployment = deployment
         self._fork_request = fork_request
         self._launcher = launcher
-        self._num_lost = 0  # requests given up since the group last served
+        self._num_lost = 0  # requests failed since the group last served
         self._ready = False
         self._drain_timer: asyncio.Future[None] | None = None
         self._client: ElasticClient
@@ -87,83 +86,74 @@ class Frontend:
 
     async def run(self) -> None:
         install_caller_runs_executor()
-        order = self._fork_request
-        reader, self._writer = await asyncio.open_unix_connection(order.control_socket, limit=MAX_LINE_BYTES)
-        self._send(FrontendHello())
+        request, settings = self._fork_request, self._fork_request.settings
+        reader = await self._connect()
         client = self._client = ElasticClient(
-            self._deployment.config, order.input_address, order.output_address, order.settings.hold_timeout_s
+            self._deployment.config, request.input_address, request.output_address, settings.hold_timeout_s
         )
-        client.ignore_rank_header = order.settings.ignore_rank_header
+        client.ignore_rank_header = settings.ignore_rank_header
         if self._deployment.config.observability_config.otlp_traces_endpoint is not None:
             from elastic_daemon.telemetry.tracing import AttemptTracer
 
             client.observer.traces = AttemptTracer()
         if self._launcher is not None:
             self._api = ApiServerPool(
-                client, self._launcher, partial(self._report_lost, reason="their API server has ended")
+                client, self._launcher, partial(self._report_lost, reason="the API server exited")
             )
         else:
-            self._api = ApiServer(self._deployment, order, client)
+            self._api = ApiServer(self._deployment, request, client)
         await self._api.prepare()
         loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGTERM, self._stop)
+        loop.add_signal_handler(signal.SIGTERM, self._api.stop)
         suppress_accept_tracebacks(loop)
-        listeners = [Listener(fileno=os.dup(listen_fd)) for listen_fd in order.listen_fds]
+        listeners = [Listener(fileno=os.dup(listen_fd)) for listen_fd in request.listen_fds]
         async with asyncio.TaskGroup() as tasks:
-            instructions = tasks.create_task(self._supervisor_loop(reader))
-            stats = tasks.create_task(self._stats_loop())
-            unsent = tasks.create_task(self._fail_unsent_loop())
-            sharing = tasks.create_task(self._rebalance_loop())
+            loops = self._supervisor_loop(reader), self._stats_loop(), self._fail_unsent_loop(), self._rebalance_loop()
+            background = list(map(tasks.create_task, loops))
             serving = tasks.create_task(self._api.serve(listeners))
-            while not self._api.started:
+            while not self._api.started and not serving.done():
                 await asyncio.sleep(0.01)
-                if serving.done():
-                    break
             tune_runtime()
             self._ready = True
             self._send(p.FrontendReady())
             await serving
-            self._send_stats()  # what was in flight half a second ago is not lost
+            self._send_stats()  # or the requests in the last periodic report would count as lost
             self._send(Drained())
-            instructions.cancel()
-            stats.cancel()
-            unsent.cancel()
-            sharing.cancel()
+            for task in background:
+                task.cancel()
         await self._api.aclose()
         if client.observer.traces is not None:
             await asyncio.to_thread(client.observer.traces.flush)
 
     def _send(self, message: FromFrontend) -> None:
-        if not self._writer.is_closing():  # else the next supervisor asks for what matters
+        if not self._writer.is_closing():  # otherwise the next supervisor requests what it needs
             self._writer.write(encode(message))
 
-    def _stop(self) -> None:
+    async def _supervisor_loop(self, reader: asyncio.StreamReader | None) -> None:
+        """Follow successive supervisors, and stop when none takes over."""
+        while reader is not None:
+            await self._receive_loop(reader)
+            reader = await self._reconnect()
         self._api.stop()
 
-    async def _supervisor_loop(self, reader: asyncio.StreamReader) -> None:
-        """One supervisor after the other, as long as there is one."""
-        await self._receive_loop(reader)
-        while (following := await self._reconnect()) is not None:
-            await self._receive_loop(following)
-        self._stop()
+    async def _connect(self) -> asyncio.StreamReader:
+        path = self._fork_request.control_socket
+        reader, self._writer = await asyncio.open_unix_connection(path, limit=MAX_LINE_BYTES)
+        self._send(FrontendHello())
+        if self._ready:
+            self._send(p.FrontendReady())
+        return reader
 
     async def _reconnect(self) -> asyncio.StreamReader | None:
-        """Of the one that has taken the place of a dead one. None: nobody has."""
+        """Connect to the next supervisor, or return None if none appears in time."""
         self._writer.close()
         self._api.on_supervisor_lost()
-        until = time.monotonic() + RECONNECT_TIMEOUT_S
-        while time.monotonic() < until:
+        deadline = time.monotonic() + RECONNECT_TIMEOUT_S
+        while time.monotonic() < deadline:
             try:
-                reader, self._writer = await asyncio.open_unix_connection(
-                    self._fork_request.control_socket, limit=MAX_LINE_BYTES
-                )
+                return await self._connect()
             except OSError:
                 await asyncio.sleep(RETRY_INTERVAL_S)
-                continue
-            self._send(FrontendHello())
-            if self._ready:
-                self._send(p.FrontendReady())
-            return reader
         return None
 
     async def _receive_loop(self, reader: asyncio.StreamReader) -> None:
@@ -177,27 +167,27 @@ class Frontend:
                     await self._api.apply_settings(message)
                     self._send(SettingsApplied())
                 case RankExitCause(incarnation=incarnation, crashed=crashed):
-                    await self._on_rank_exit(incarnation, crashed)
+                    if (culprit := self._client.on_rank_exit(incarnation, crashed)) is not None:
+                        await self._give_up((culprit,), MAX_CRASHES, "crashed")
                 case Drain(timeout_s=timeout_s):
                     self._start_drain(timeout_s)
                 case _:
                     assert_never(message)
 
     def _start_drain(self, timeout_s: float) -> None:
-        if self._drain_timer is None:  # it may be stopping already: a SIGTERM for all processes comes here too
-            self._drain_timer = asyncio.ensure_future(
-                self._fail_remaining_after(max(timeout_s - DRAIN_FAIL_MARGIN_S, timeout_s / 2))
-            )
+        if self._drain_timer is None:  # even if already stopping: a job-wide SIGTERM reaches this process too
+            delay_s = max(timeout_s - DRAIN_FAIL_MARGIN_S, timeout_s / 2)
+            self._drain_timer = asyncio.ensure_future(self._fail_remaining_after(delay_s))
         self._api.stop(timeout_s + ABORT_TIMEOUT_S)
 
     async def _fail_remaining_after(self, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
-        await self._fail_requests(None, "the daemon stops, and cannot wait longer")
+        await self._fail_requests(None, "the daemon is stopping, and the drain timed out")
 
     def _report_lost(self, count: int, reason: str) -> None:
         if count:
             self._send(RequestsLost(count, reason))
-        self._send_stats()  # if this process ends now, the supervisor takes all in its last report for lost
+        self._send_stats()  # if this process exits now, the supervisor counts all of its last report as lost
 
     async def _fail_requests(self, requests: Iterable[str] | None, reason: str) -> int:
         failed = await self._api.fail_requests(requests, reason)
@@ -218,44 +208,38 @@ class Frontend:
 
     async def _rebalance_loop(self) -> None:
         while True:
-            began = time.thread_time()
-            self._acknowledge_membership(self._client.membership, applied := self._client.rebalance())
-            spent_s = time.thread_time() - began
+            started_at = time.thread_time()
+            self._acknowledge_membership(self._client.membership, result := self._client.rebalance())
+            spent_s = time.thread_time() - started_at
             await asyncio.sleep(
                 spent_s / BUSY_REBALANCE_CPU_FRACTION
-                if applied.has_more_moves
+                if result.has_more_moves
                 else max(REBALANCE_INTERVAL_S, spent_s / REBALANCE_CPU_FRACTION)
             )
 
     async def _on_membership(self, membership: Membership) -> None:
-        applied = await self._client.apply_membership(membership)
-        if applied.given_up:
-            await self._give_up(applied.given_up, MAX_DEATHS, "died")
-        if applied.crash_culprits:
-            await self._give_up(applied.crash_culprits, MAX_CRASHES, "crashed")
+        result = await self._client.apply_membership(membership)
+        if result.given_up:
+            await self._give_up(result.given_up, MAX_DEATHS, "died")
+        if result.crash_culprits:
+            await self._give_up(result.crash_culprits, MAX_CRASHES, "crashed")
         if membership.serving:
-            self._acknowledge_membership(membership, applied)
+            self._acknowledge_membership(membership, result)
         elif not membership.hold:
             await self._fail_in_recovery(None, membership.reason)
 
-    async def _on_rank_exit(self, incarnation: int, crashed: bool) -> None:
-        """A rank has ended, and it is known how."""
-        culprit = self._client.on_rank_exit(incarnation, crashed)
-        if culprit is not None:
-            await self._give_up((culprit,), MAX_CRASHES, "crashed")
-
-    async def _give_up(self, requests: tuple[str, ...], deaths: int, how: str) -> None:
-        await self._fail_in_recovery(requests, f"given up after {deaths} ranks {how} computing it")
+    async def _give_up(self, requests: tuple[str, ...], deaths: int, verb: str) -> None:
+        await self._fail_in_recovery(requests, f"given up after {deaths} ranks {verb} computing it")
         log.warning("requests_given_up", requests=requests, deaths=deaths)
 
     def _acknowledge_membership(self, membership: Membership, result: MembershipResult) -> None:
-        if (handover := result.migration) is not None:
+        if (migration := result.migration) is not None:
             self._send(
                 p.FrontendSynced(
                     epoch=membership.epoch,
-                    kept=handover.kept,
-                    replayed=len(handover.replayed),
-                    restarted=len(handover.restarted),
+                    kept=migration.kept,
+                    replayed=len(migration.replayed),
+                    restarted=len(migration.restarted),
                     lost=self._num_lost,
                     delivered=self._client.ledger.num_delivered_tokens,
                 )
@@ -268,13 +252,13 @@ class Frontend:
             self._send(p.FrontendMoved(membership.epoch, tuple(sorted(membership.draining))))
 
     def _send_stats(self) -> None:
-        waits = self._api.admission_stats
+        admission = self._api.admission_stats
         self._send(
             FrontendStats(
-                in_flight=self._client.in_flight + waits.held_in_api_servers,
+                in_flight=self._client.in_flight + admission.held_in_api_servers,
                 in_flight_by_rank=self._client.in_flight_by_rank(),
-                refused=waits.rejected,
-                refusal_reason=waits.rejection_reason,
+                refused=admission.rejected,
+                refusal_reason=admission.rejection_reason,
                 token_gaps=tuple(round(gap, 4) for gap in self._client.observer.pop_token_gaps()),
             )
         )
@@ -294,9 +278,7 @@ async def _read_messages(reader: asyncio.StreamReader) -> AsyncIterator[ToFronte
 
 
 def run_frontend(deployment: Deployment, fork_request: ForkFrontend, launcher: ApiServerLauncher | None = None) -> None:
-    """Be the front end until told to drain. Called in a fresh fork of the zygote."""
-    configure_logging(fork_request.settings.log_level)  # a reload may have changed it since the zygote's start
+    """Run the front end in a fresh fork of the zygote, until it has drained."""
+    configure_logging(fork_request.settings.log_level)  # a reload may have changed it since the zygote started
     enable_stack_dumps()
-    uvloop.run(
-        Frontend(deployment, fork_request, launcher).run()
-    )  # as vLLM's own server: it sends tokens with less work
+    uvloop.run(Frontend(deployment, fork_request, launcher).run())  # as in vLLM: uvloop sends tokens with less CPU

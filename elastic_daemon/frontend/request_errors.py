@@ -1,4 +1,4 @@
-"""How a request ends that is given up or fails, on the routes where vLLM does not expect that, and what is logged."""
+"""Reports failed requests on the Responses and Messages routes, where vLLM does not expect a failure."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ log = structlog.get_logger(__name__)
 
 
 class _ErrorReportingResponses(OpenAIServingResponses):
-    async def responses_stream_generator(self, request: Any, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
+    async def responses_stream_generator(self, request: Any, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
         events = 0
         try:
-            async for event in super().responses_stream_generator(request, *arguments, **options):
+            async for event in super().responses_stream_generator(request, *args, **kwargs):
                 events += 1
                 yield event
         except Exception as error:
@@ -35,42 +35,41 @@ class _ErrorReportingResponses(OpenAIServingResponses):
             stored = self.response_store.get(request.request_id)
             if stored is None or stored.status != "cancelled":
                 raise
-            # By its route. Those who read it in the background would wait for ever for a last event.
+            # Cancelled through the API. Background readers would wait forever for a final event.
             yield _make_error_event(self.create_error_response("this response has been cancelled").error, events)
 
-    async def responses_background_stream_generator(self, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
-        async for event in super().responses_background_stream_generator(*arguments, **options):
+    async def responses_background_stream_generator(self, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        async for event in super().responses_background_stream_generator(*args, **kwargs):
             yield event
             if isinstance(event, ResponseErrorEvent):
                 return
 
-    async def _run_background_request(self, request: Any, *arguments: Any, **options: Any) -> None:
+    async def _run_background_request(self, request: Any, *args: Any, **kwargs: Any) -> None:
         try:
-            await super()._run_background_request(request, *arguments, **options)
+            await super()._run_background_request(request, *args, **kwargs)
         except Exception as error:
             self._record_failure(request.request_id, error)
 
     def _record_failure(self, response_id: str, error: Exception) -> Any:
-        """What a client would be told who waits for the whole response. vLLM checks parameters as late as this."""
+        """Mark the response as failed, and return the error that a non-streaming client would get.
+
+        This can be a client error, because vLLM validates some parameters this late.
+        """
         if (stored := self.response_store.get(response_id)) is not None:
             stored.status = "failed"
-        told = self.create_error_response(error).error
-        if told.code == HTTPStatus.INTERNAL_SERVER_ERROR:
+        error_info = self.create_error_response(error).error
+        if error_info.code == HTTPStatus.INTERNAL_SERVER_ERROR:
             log.error("response_failed", exc_info=error)
-        return told
+        return error_info
 
 
 def _make_error_event(error: Any, sequence_number: int) -> ResponseErrorEvent:
-    """With `error` as in other streams: OpenAI's clients raise for that, and would hand on the bare event."""
+    """Build an error event with an `error` field as in other streams. Without it, OpenAI's clients do not raise."""
     code = "server_error" if error.code >= HTTPStatus.INTERNAL_SERVER_ERROR else "invalid_request_error"
-    fields = {
-        "type": "error",
-        "code": code,
-        "message": error.message,
-        "param": error.param,
-        "sequence_number": sequence_number,
-    }
-    return ResponseErrorEvent.model_validate({**fields, "error": error.model_dump()})
+    fields = {"type": "error", "code": code, "message": error.message, "param": error.param}
+    return ResponseErrorEvent.model_validate(
+        {**fields, "sequence_number": sequence_number, "error": error.model_dump()}
+    )
 
 
 class _ErrorReportingMessages(AnthropicServingMessages):
@@ -79,7 +78,6 @@ class _ErrorReportingMessages(AnthropicServingMessages):
 
 
 async def _raise_on_error_chunk(chunks: AsyncIterator[str]) -> AsyncIterator[str]:
-    """The chunks of a chat, until one tells of an error."""
     async for chunk in chunks:
         if chunk.startswith('data: {"error"'):
             error = json.loads(chunk.removeprefix("data: "))["error"]
@@ -88,13 +86,13 @@ async def _raise_on_error_chunk(chunks: AsyncIterator[str]) -> AsyncIterator[str
 
 
 def _should_log(record: logging.LogRecord) -> bool:
-    """Not the stack of a request that was not served: an event has counted it, and thousands may end at a time."""
+    """Drop the tracebacks of `NotServedError`: an event counts these requests, and thousands may fail at once."""
     error = None if record.exc_info is None else record.exc_info[1]
-    return not str(error).startswith(NotServedError.MESSAGE_PREFIX)  # vLLM hands the words on in errors of its own
+    return not str(error).startswith(NotServedError.MESSAGE_PREFIX)  # vLLM rewraps the message in its own errors
 
 
 def install_error_reporting(state: State) -> None:
-    """`state`: of vLLM's application, with the handlers that vLLM has made."""
+    """Patch the route handlers in the `state` of vLLM's application."""
     patches.apply("frontend.responses_errors", state.openai_serving_responses, __class__=_ErrorReportingResponses)
     patches.apply("frontend.messages_errors", state.anthropic_serving_messages, __class__=_ErrorReportingMessages)
     for handler in logging.getLogger("vllm").handlers:

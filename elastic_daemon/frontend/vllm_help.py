@@ -1,4 +1,4 @@
-"""What vLLM says of the flags of its server."""
+"""Prints vLLM's help for its server flags, on behalf of the CLI, which does not import vLLM itself."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from elastic_daemon.vllm_compat.by_version import VLLM
 
 
 def print_vllm_help(flag: str) -> None:
-    """`flag`: `--help=WORD`."""
+    """Print the output of `vllm serve FLAG`, where `flag` is `--help=WORD`."""
     parser = VLLM.make_arg_parser(FlexibleArgumentParser(prog="vllm serve"))
     with contextlib.suppress(SystemExit):
         parser.parse_args([flag])

@@ -1,0 +1,1 @@
+"""API servers: separate processes that serve HTTP and detokenize for the front end."""

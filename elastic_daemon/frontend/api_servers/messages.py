@@ -1,6 +1,6 @@
-"""What the front end and the processes that speak with clients tell each other.
+"""The protocol between the front end and its API servers.
 
-A message is a kind and some frames: one with JSON, or what vLLM's own client and engines would send each other.
+A packet has a type and frames: one JSON frame, or the frames that vLLM's client and engines would exchange.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ Frame = bytes | bytearray | memoryview
 
 class PacketType(IntEnum):
     CONTROL = 0
-    """A message of those below."""
+    """One of the messages below, as JSON."""
     ADD_REQUEST = 1
-    """A request, from a client."""
+    """An `EngineCoreRequest` from an API server."""
     OUTPUTS = 2
-    """Of steps, for requests of the process that gets them."""
+    """A list of `EngineCoreOutputs` for the receiving API server's requests."""
 
 
 @dataclass(frozen=True)
 class ApiServerReady:
-    """It accepts connections."""
+    """The API server with this `pid` accepts connections."""
 
     wire_tag = "ApiServerReady"
     pid: int
@@ -39,8 +39,11 @@ class ApiServerReady:
 
 @dataclass(frozen=True)
 class ApiServerStatus:
-    """Said twice a second. `connections`: how many are open, of `taken` since the start. `held`: requests that wait for
-    a group to serve them. `refused`, `refusing`: as in `Waits`. Answered by `GroupLoad`."""
+    """A heartbeat, sent twice a second and answered by `GroupLoad`.
+
+    `connections` are open now, of `connections_received` since startup. `held` requests wait for the group to serve.
+    `rejected` and `rejection_reason` are as in `AdmissionStats`.
+    """
 
     wire_tag = "ApiServerStatus"
     connections: int
@@ -52,7 +55,7 @@ class ApiServerStatus:
 
 @dataclass(frozen=True)
 class AbortRequests:
-    """Nobody waits for these any more."""
+    """No client waits for `request_ids` any more."""
 
     wire_tag = "AbortRequests"
     request_ids: tuple[str, ...]
@@ -60,7 +63,7 @@ class AbortRequests:
 
 @dataclass(frozen=True)
 class FailRequestsReply:
-    """So many requests (`count`) have ended with an error, as `FailRequests` has asked."""
+    """The `FailRequests` with this `call_id` has failed `count` requests."""
 
     wire_tag = "FailRequestsReply"
     call_id: int
@@ -69,7 +72,7 @@ class FailRequestsReply:
 
 @dataclass(frozen=True)
 class SyncReply:
-    """All is done that it was told before this `question`."""
+    """All messages before the `Sync` with this `call_id` have been handled."""
 
     wire_tag = "SyncReply"
     call_id: int
@@ -77,7 +80,7 @@ class SyncReply:
 
 @dataclass(frozen=True)
 class GetAllMetrics:
-    """Somebody wants to know the metrics of all processes. Answered by `MetricsReply`."""
+    """Requests the aggregated metrics of all API servers. Answered by `MetricsReply`."""
 
     wire_tag = "GetAllMetrics"
     call_id: int
@@ -85,7 +88,7 @@ class GetAllMetrics:
 
 @dataclass(frozen=True)
 class MetricsReply:
-    """Of the process that says it, or of all together."""
+    """One API server's metrics, or the aggregate of all."""
 
     wire_tag = "MetricsReply"
     call_id: int
@@ -94,7 +97,7 @@ class MetricsReply:
 
 @dataclass(frozen=True)
 class FailRequests:
-    """End `requests` with an error, null: all. Answered by `FailRequestsReply`."""
+    """Fail `request_ids`, or all requests if None. Answered by `FailRequestsReply` unless `call_id` is 0."""
 
     wire_tag = "FailRequests"
     call_id: int
@@ -104,7 +107,7 @@ class FailRequests:
 
 @dataclass(frozen=True)
 class Sync:
-    """Answered by `SyncReply`."""
+    """A barrier, answered by `SyncReply`."""
 
     wire_tag = "Sync"
     call_id: int
@@ -112,7 +115,7 @@ class Sync:
 
 @dataclass(frozen=True)
 class GetLocalMetrics:
-    """Answered by `MetricsReply`."""
+    """Requests one API server's metrics. Answered by `MetricsReply`."""
 
     wire_tag = "GetLocalMetrics"
     call_id: int
@@ -120,14 +123,14 @@ class GetLocalMetrics:
 
 @dataclass(frozen=True)
 class SupervisorLost:
-    """Another one may come: a `Membership` says so."""
+    """The supervisor is gone. The next `Membership` means that another one has taken over."""
 
     wire_tag = "SupervisorLost"
 
 
 @dataclass(frozen=True)
 class StopApiServer:
-    """Take nothing new. `timeout_s`: what still runs then is cut off; null: nothing is."""
+    """Stop accepting requests, and cut off those still running after `timeout_s`, unless it is None."""
 
     wire_tag = "StopApiServer"
     timeout_s: float | None
@@ -164,12 +167,12 @@ def encode_control(message: object) -> bytes:
 
 
 async def read_packet(reader: asyncio.StreamReader) -> tuple[PacketType, list[Any]]:
-    """Raises asyncio.IncompleteReadError or ConnectionError at the end of the connection."""
+    """Read one packet. Raise asyncio.IncompleteReadError or ConnectionError when the connection closes."""
     kind, count = _HEADER.unpack(await reader.readexactly(_HEADER.size))
     lengths: tuple[Any, ...] = struct.unpack(f"<{count}I", await reader.readexactly(_FRAME_LENGTH.size * count))
-    whole = memoryview(await reader.readexactly(sum(lengths)))
+    payload = memoryview(await reader.readexactly(sum(lengths)))
     frames, start = [], 0
-    for length in lengths:  # torch wants tensors in memory that it may write to, and small ones lie in the first frame
-        frames.append(bytearray(whole[start : start + length]))
+    for length in lengths:  # copy all frames: torch needs writable memory, and small tensors are in the first frame
+        frames.append(bytearray(payload[start : start + length]))
         start += length
     return PacketType(kind), frames

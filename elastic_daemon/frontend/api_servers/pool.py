@@ -1,7 +1,7 @@
-"""Processes that speak with clients, as the front end's own one sees them: it has the ledger and asks the ranks.
+"""The front end's pool of API servers: it distributes connections to them and relays their requests and outputs.
 
-They parse requests and turn tokens into text, which is most of a front end's work. They end with the front end. If one
-of them crashes or hangs, the others go on, and a new one takes its place. With none left, the front end ends.
+API servers parse requests and detokenize, which is most of a front end's work, and die with the front end. One that
+crashes or hangs is replaced while the others keep serving. If none is left, the front end exits.
 """
 
 from __future__ import annotations
@@ -59,44 +59,38 @@ from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
 log = structlog.get_logger(__name__)
 
 ACCEPT_BATCH_SIZE = 64
-"""Connections that are accepted in one turn of the loop."""
-
 ACCEPT_RETRY_S = 1.0
-"""After an error of accept()."""
+CALL_TIMEOUT_S = 2.0
 
 DISPATCH_RETRY_S = 0.01
-"""After no process had room for a connection. A socket that is writable does not tell: the kernel also limits the
-descriptors that are on their way in all of them."""
-
-CALL_TIMEOUT_S = 2.0
-"""For a question to a process."""
+"""The retry interval when no API server can take a connection. Waiting for a writable socket is not enough, because the
+kernel also limits the total number of descriptors in flight."""
 
 METRICS_COOLDOWN_FACTOR, MAX_METRICS_COOLDOWN_S = 4, 1.0
-"""After a reading of metrics: so many times what it took, and so long at most."""
+"""The pause after collecting metrics, as a multiple of the collection time, and its maximum."""
 
 
 class ApiServerPool:
-    """Several processes that speak with clients, as one `Api`."""
+    """Presents several API server processes as one `ApiServerLike`."""
 
     def __init__(
         self, client: ElasticClient, launcher: ApiServerLauncher, on_requests_lost: Callable[[int], None]
     ) -> None:
-        """`lose`: to be told how many requests have been lost with a process."""
+        """`on_requests_lost` receives the number of requests that were lost with an API server."""
         self._client, self._launcher, self._on_requests_lost = client, launcher, on_requests_lost
-        self._processes = [ApiServerHandle(number, ends) for number, ends in enumerate(launcher.initial_sockets)]
-        """Those that take connections."""
+        self._processes = [ApiServerHandle(index, sockets) for index, sockets in enumerate(launcher.initial_sockets)]
+        """The API servers that take connections."""
         self._state_messages: dict[type, ToApiServer] = {}
-        """The last message of each kind that a new process has to know, too."""
+        """The latest broadcast of each type, which a new API server needs too."""
         self._restarter = ApiServerRestarter(
             launcher.fork, self._state_messages, self._on_message, self._processes.append
         )
         self._rejected_by_exited = 0
         self._metrics_from_exited: tuple[MetricFamily, ...] = ()
-        """They still count: Prometheus takes a counter that falls for one that began anew."""
+        """These still count, because Prometheus treats a decreasing counter as a reset."""
         self._metrics_waiters: list[tuple[ApiServerHandle, int]] = []
         self._metrics_lock = asyncio.Lock()
         self._process_by_request: dict[str, ApiServerHandle] = {}
-        """Who asked, by request."""
         self._add_tasks: dict[str, asyncio.Task[None]] = {}
         self._call_ids = itertools.count(1)
         self._pending_calls: dict[int, asyncio.Future[Any]] = {}
@@ -111,7 +105,7 @@ class ApiServerPool:
 
     async def serve(self, listeners: Sequence[socket.socket]) -> None:
         async with asyncio.TaskGroup() as tasks:
-            hearing = [tasks.create_task(self._supervise(process)) for process in self._processes]
+            supervising = [tasks.create_task(self._supervise(process)) for process in self._processes]
             forwarding = tasks.create_task(self._forward_outputs_loop())
             for process in self._processes:
                 await process.ready.wait()
@@ -122,10 +116,10 @@ class ApiServerPool:
             if self.stopping:
                 self.stop()
             self.started = True
-            watching = tasks.create_task(self._kill_hung_loop())
-            await asyncio.wait(hearing)
+            hang_checks = tasks.create_task(self._kill_hung_loop())
+            await asyncio.wait(supervising)
             forwarding.cancel()
-            watching.cancel()
+            hang_checks.cancel()
 
     async def _kill_hung_loop(self) -> None:
         loop = asyncio.get_running_loop()
@@ -148,7 +142,7 @@ class ApiServerPool:
                 connection, _ = listener.accept()
             except BlockingIOError:
                 return
-            except OSError:  # the listener has said why
+            except OSError:  # the listener has logged the error
                 loop.remove_reader(listener.fileno())
                 loop.call_later(ACCEPT_RETRY_S, self._listen, listener)
                 return
@@ -159,25 +153,25 @@ class ApiServerPool:
             connection.close()
 
     def _dispatch_connection(self, connection: socket.socket) -> bool:
-        """To the process that has fewest, of those with room. To one that has long said nothing only if all have."""
-        heard = self._responsive_processes() or self._processes
-        return any(process.pass_connection(connection) for process in sorted(heard, key=lambda one: one.connections))
+        """Pass a connection to the responsive API server with the fewest, or to any if none is responsive."""
+        candidates = sorted(self._responsive_processes() or self._processes, key=lambda process: process.connections)
+        return any(process.pass_connection(connection) for process in candidates)
 
     async def _retry_dispatch(self, connection: socket.socket, listener: socket.socket) -> None:
-        """Further clients wait in the listener's queue meanwhile."""
+        """Retry until an API server takes the connection. Further clients wait in the listen backlog."""
         with connection:
             while not self.stopping and not self._dispatch_connection(connection):
                 await asyncio.sleep(DISPATCH_RETRY_S)
         self._listen(listener)
 
     async def _supervise(self, process: ApiServerHandle) -> None:
-        """Hear it, and each one that takes its place, until all stop."""
+        """Serve an API server and its replacements until the pool stops."""
         while True:
             await self._receive_loop(process)
             self._on_process_exit(process)
-            if self.stopping or (new := await self._restarter.restart(process.index)) is None:
+            if self.stopping or (replacement := await self._restarter.restart(process.index)) is None:
                 return
-            process = new
+            process = replacement
 
     async def _receive_loop(self, process: ApiServerHandle) -> None:
         while True:
@@ -193,15 +187,14 @@ class ApiServerPool:
                 self._on_message(process, message)
 
     def _on_process_exit(self, process: ApiServerHandle) -> None:
-        """It has crashed, or has had its last client in a stop. Raises SystemExit if none is left, unless all stop."""
+        """Clean up after an API server. Unless stopping, raise SystemExit if it was the last or startup is not over."""
         self._processes.remove(process)
         self._launcher.shared_counts.reset(process.index)
-        self._metrics_from_exited = merge_families(
-            (self._metrics_from_exited, (one for one in process.metrics if not one.is_gauge))
-        )
+        counters = (family for family in process.metrics if not family.is_gauge)
+        self._metrics_from_exited = merge_families((self._metrics_from_exited, counters))
         self._rejected_by_exited += process.status.rejected
         process.close()
-        requests = [request_id for request_id, asked in self._process_by_request.items() if asked is process]
+        requests = [request_id for request_id, owner in self._process_by_request.items() if owner is process]
         self._abort(requests)
         lost = len(requests) + process.status.held
         if self.stopping and not lost:
@@ -223,25 +216,24 @@ class ApiServerPool:
                 process.send_message(replace(load, waiting=load.waiting + self.admission_stats.held_in_api_servers))
             case AbortRequests(requests):
                 self._abort(requests)
-            case FailRequestsReply(question, answer):
-                self._resolve_call(question, answer)
-            case MetricsReply(question, families):
+            case FailRequestsReply(call_id, count):
+                self._resolve_call(call_id, count)
+            case MetricsReply(call_id, families):
                 process.metrics = process.received_metric_names.expand(families)
-                self._resolve_call(question)
-            case SyncReply(question):
-                self._resolve_call(question)
-            case GetAllMetrics(question):
-                self._metrics_waiters.append((process, question))
+                self._resolve_call(call_id)
+            case SyncReply(call_id):
+                self._resolve_call(call_id)
+            case GetAllMetrics(call_id):
+                self._metrics_waiters.append((process, call_id))
                 self._tasks.spawn(self._reply_metrics())
             case _:
                 assert_never(message)
 
-    def _abort(self, requests: Iterable[str]) -> None:
-        """Nobody waits for them any more."""
+    def _abort(self, requests: Sequence[str]) -> None:
         for request_id in requests:
             self._process_by_request.pop(request_id, None)
-            if (adding := self._add_tasks.pop(request_id, None)) is not None:
-                adding.cancel()
+            if (task := self._add_tasks.pop(request_id, None)) is not None:
+                task.cancel()
         self._client.abort_nowait(list(requests))
 
     async def _add_request(self, process: ApiServerHandle, request: EngineCoreRequest) -> None:
@@ -252,7 +244,7 @@ class ApiServerPool:
             reason = error.reason
         except (GracefulHTTPError, ValueError) as error:
             reason = str(error)
-        except Exception as error:  # its client is in another process, and would wait for ever
+        except Exception as error:  # the client is in another process, and would wait forever
             log.error("request_not_added", request=request_id, exc_info=error)
             reason = describe_send_failure(error)
         self._add_tasks.pop(request_id, None)
@@ -261,85 +253,84 @@ class ApiServerPool:
             process.send_message(FailRequests(0, (request_id,), reason))
 
     async def _forward_outputs_loop(self) -> None:
-        """Outputs, to who has asked for them: in one message, those of all ranks that are there.
+        """Forward outputs to their API servers, batching all available steps into one packet per server.
 
-        With many ranks and processes each has a token or two for each, and a message costs more than these.
+        With many ranks and servers, a step has only a token or two for each server, and a packet costs more than that.
         """
         client = self._client
         while True:
-            shares: dict[ApiServerHandle, list[EngineCoreOutputs]] = defaultdict(list)
-            self._split_outputs(await client.get_output_async(), shares)
+            by_process: dict[ApiServerHandle, list[EngineCoreOutputs]] = defaultdict(list)
+            self._split_outputs(await client.get_output_async(), by_process)
             while not client.outputs_queue.empty():
-                self._split_outputs(await client.get_output_async(), shares)
-            for process, some in shares.items():
-                process.send(encode_packet(PacketType.OUTPUTS, self._encoder.encode(some)))
+                self._split_outputs(await client.get_output_async(), by_process)
+            for process, steps in by_process.items():
+                process.send(encode_packet(PacketType.OUTPUTS, self._encoder.encode(steps)))
 
     def _split_outputs(
         self, step: EngineCoreOutputs, by_process: dict[ApiServerHandle, list[EngineCoreOutputs]]
     ) -> None:
-        """The first process also gets what the rank says of itself."""
+        """Append each API server's part of `step` to `by_process`. The first one also gets the scheduler stats."""
         if not self._processes:  # all have stopped
             return
         first = self._processes[0]
-        theirs: dict[ApiServerHandle, list[EngineCoreOutput]] = defaultdict(list)
+        parts: dict[ApiServerHandle, list[EngineCoreOutput]] = defaultdict(list)
         if step.scheduler_stats is not None:
-            theirs[first] = []
+            parts[first] = []
         for output in step.outputs:
-            asked = self._process_by_request.get if output.finish_reason is None else self._process_by_request.pop
-            if (process := asked(output.request_id, None)) is not None:
-                theirs[process].append(output)
-        for process, some in theirs.items():
-            share = EngineCoreOutputs(
+            lookup = self._process_by_request.get if output.finish_reason is None else self._process_by_request.pop
+            if (process := lookup(output.request_id, None)) is not None:
+                parts[process].append(output)
+        for process, outputs in parts.items():
+            part = EngineCoreOutputs(
                 engine_index=step.engine_index,
-                outputs=some,
+                outputs=outputs,
                 scheduler_stats=step.scheduler_stats if process is first else None,
                 timestamp=step.timestamp,
                 weight_version=step.weight_version,
-                **VLLM.output_subset_fields(some, step),
+                **VLLM.output_subset_fields(outputs, step),
             )
-            by_process[process].append(share)
+            by_process[process].append(part)
 
     async def _call(self, calls: Iterable[tuple[ApiServerHandle, Callable[[int], ToApiServer]]]) -> list[Any]:
-        """Each process its own question, of which this makes the message. An exception stands for an answer that has
-        not come in time."""
+        """Send each API server the message built from a new call id. Return the results, or exceptions on timeout."""
 
-        async def one(process: ApiServerHandle, message: Callable[[int], ToApiServer]) -> Any:
-            question = next(self._call_ids)
-            answer = self._pending_calls[question] = asyncio.get_running_loop().create_future()
+        async def call(process: ApiServerHandle, make_message: Callable[[int], ToApiServer]) -> Any:
+            call_id = next(self._call_ids)
+            future = self._pending_calls[call_id] = asyncio.get_running_loop().create_future()
             try:
-                process.send_message(message(question))
+                process.send_message(make_message(call_id))
                 async with asyncio.timeout(CALL_TIMEOUT_S):
-                    return await answer
+                    return await future
             finally:
-                del self._pending_calls[question]
+                del self._pending_calls[call_id]
 
-        return await asyncio.gather(*(one(*each) for each in calls), return_exceptions=True)
+        return await asyncio.gather(*itertools.starmap(call, calls), return_exceptions=True)
 
     def _resolve_call(self, call_id: int, result: Any = None) -> None:
-        if (asked := self._pending_calls.get(call_id)) is not None and not asked.done():
-            asked.set_result(result)
+        if (future := self._pending_calls.get(call_id)) is not None and not future.done():
+            future.set_result(result)
 
     async def _reply_metrics(self) -> None:
-        """One reading for all who have asked before it begins. A router may ask each port many times in a second, and
-        no stream of a process goes on while it reads: so a rest follows."""
+        """Collect metrics once for all current waiters, then pause.
+
+        A router may scrape each port many times a second, and an API server's streams stall during a collection.
+        """
         async with self._metrics_lock:
-            askers, self._metrics_waiters = self._metrics_waiters, []
-            if not askers:
+            waiters, self._metrics_waiters = self._metrics_waiters, []
+            if not waiters:
                 return
-            began = time.monotonic()
+            started_at = time.monotonic()
             await self._call((process, GetLocalMetrics) for process in self._responsive_processes())
             total = self._aggregate_metrics()
-            for process, question in askers:
-                process.send_message(MetricsReply(question, process.sent_metric_names.compress(total)))
-            await asyncio.sleep(min(MAX_METRICS_COOLDOWN_S, METRICS_COOLDOWN_FACTOR * (time.monotonic() - began)))
+            for process, call_id in waiters:
+                process.send_message(MetricsReply(call_id, process.sent_metric_names.compress(total)))
+            await asyncio.sleep(min(MAX_METRICS_COOLDOWN_S, METRICS_COOLDOWN_FACTOR * (time.monotonic() - started_at)))
 
     def _aggregate_metrics(self) -> tuple[MetricFamily, ...]:
-        """What the processes have last told, and what only the ledger knows."""
+        """Merge the API servers' latest metrics, and add those that only the front end knows."""
         client = self._client
-        total: Iterable[MetricFamily] = merge_families(
-            (*(one.metrics for one in self._processes), self._metrics_from_exited)
-        )
-        total = set_cache_info(total, client.cache_config_labels())
+        merged = merge_families((*(process.metrics for process in self._processes), self._metrics_from_exited))
+        total = set_cache_info(merged, client.cache_config_labels())
         if (lora := client.vllm_config.lora_config) is not None:
             requests = (
                 (adapter.lora_name, entry.owner is not None and bool(entry.output_token_ids))
@@ -347,23 +338,18 @@ class ApiServerPool:
                 if (adapter := entry.request.lora_request) is not None
             )
             total = set_lora_info(total, requests, lora.max_loras, time.time())
-        return tuple(
-            add_held_requests(
-                total, client.num_held + self.admission_stats.held_in_api_servers, client.membership.ranks.values()
-            )
-        )
+        held = client.num_held + self.admission_stats.held_in_api_servers
+        return tuple(add_held_requests(total, held, client.membership.ranks.values()))
 
     async def fail_requests(self, request_ids: Iterable[str] | None, reason: str) -> int:
-        wanted: dict[ApiServerHandle, tuple[str, ...] | None] = dict.fromkeys(self._processes)
+        targets: dict[ApiServerHandle, tuple[str, ...] | None] = dict.fromkeys(self._processes)
         if request_ids is not None:
-            some = [(self._process_by_request.get(request_id), request_id) for request_id in request_ids]
-            wanted = {
-                process: own
-                for process in self._processes
-                if (own := tuple(rid for one, rid in some if one is process))
-            }
+            by_process = defaultdict(list)
+            for request_id in request_ids:
+                by_process[self._process_by_request.get(request_id)].append(request_id)
+            targets = {process: tuple(by_process[process]) for process in self._processes if process in by_process}
         counts = await self._call(
-            (process, partial(FailRequests, request_ids=own, reason=reason)) for process, own in wanted.items()
+            (process, partial(FailRequests, request_ids=ids, reason=reason)) for process, ids in targets.items()
         )
         return sum(count for count in counts if isinstance(count, int))
 
@@ -381,7 +367,7 @@ class ApiServerPool:
         await self._call((process, Sync) for process in self._responsive_processes())
 
     def _responsive_processes(self) -> list[ApiServerHandle]:
-        """One that hangs would make each question late, and the membership behind it, until it is killed."""
+        """Skip hung API servers, which would delay every call, and the membership behind it, until they are killed."""
         return [process for process in self._processes if process.hang_detector.silent_s <= CALL_TIMEOUT_S]
 
     def stop(self, timeout_s: float | None = None) -> None:
@@ -401,11 +387,11 @@ class ApiServerPool:
 
     @property
     def admission_stats(self) -> AdmissionStats:
-        seen = [process.status for process in self._processes]
-        reasons = [one.rejection_reason for one in seen if one.rejection_reason is not None]
-        refusing = reasons[0] if seen and len(reasons) == len(seen) else None
-        refused = self._rejected_by_exited + sum(one.rejected for one in seen)
-        return AdmissionStats(refused, refusing, sum(one.held for one in seen))
+        statuses = [process.status for process in self._processes]
+        reasons = [status.rejection_reason for status in statuses]
+        reason = reasons[0] if reasons and None not in reasons else None  # only if all API servers reject
+        rejected = self._rejected_by_exited + sum(status.rejected for status in statuses)
+        return AdmissionStats(rejected, reason, sum(status.held for status in statuses))
 
     async def aclose(self) -> None:
         for process in self._processes:

@@ -1,4 +1,4 @@
-"""A process that speaks with clients, beside the front end's own one: see `api_processes.py`."""
+"""An API server process: it serves the HTTP connections that the front end passes to it (see `pool.py`)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import signal
 import socket
 from typing import assert_never
 
-import structlog
 import uvloop
 
 from elastic_daemon.concurrency import BackgroundTasks
@@ -47,8 +46,6 @@ from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
 from elastic_daemon.wire.zygote_messages import ForkFrontend
 from watchdog.system.threads import install_caller_runs_executor
 
-log = structlog.get_logger(__name__)
-
 STATUS_INTERVAL_S = 0.5
 
 
@@ -60,12 +57,8 @@ class ApiServerProcess:
         sockets: ApiServerSockets,
         shared_counts: SharedRequestCounts,
     ) -> None:
-        self._deployment, self._fork_request, self._sockets, self._shared_counts = (
-            deployment,
-            fork_request,
-            sockets,
-            shared_counts,
-        )
+        self._deployment, self._fork_request = deployment, fork_request
+        self._sockets, self._shared_counts = sockets, shared_counts
         self._connections_received = 0
         self._call_ids = itertools.count(1)
         self._pending_calls: dict[int, asyncio.Future[tuple[MetricFamily, ...]]] = {}
@@ -77,26 +70,26 @@ class ApiServerProcess:
 
     async def run(self) -> None:
         install_caller_runs_executor()
-        loop, order = asyncio.get_running_loop(), self._fork_request
-        loop.add_signal_handler(signal.SIGTERM, lambda: None)  # the front end says when to stop
+        loop, request = asyncio.get_running_loop(), self._fork_request
+        loop.add_signal_handler(signal.SIGTERM, lambda: None)  # the front end decides when to stop
         reader, self._writer = await asyncio.open_connection(sock=self._sockets.messages, limit=MAX_LINE_BYTES)
         self._client = ApiServerEngineClient(
-            self._deployment.config, order.settings.hold_timeout_s, self._shared_counts, self._writer.write
+            self._deployment.config, request.settings.hold_timeout_s, self._shared_counts, self._writer.write
         )
-        api = self._api = ApiServer(self._deployment, order, self._client, self._fetch_all_metrics)
+        api = self._api = ApiServer(self._deployment, request, self._client, self._fetch_all_metrics)
         await api.prepare()
         async with asyncio.TaskGroup() as tasks:
             serving = tasks.create_task(api.serve(()))
             while not api.started and not serving.done():
                 await asyncio.sleep(0.01)
-            others = tasks.create_task(self._receive_loop(reader)), tasks.create_task(self._status_loop())
+            background = tasks.create_task(self._receive_loop(reader)), tasks.create_task(self._status_loop())
             self._sockets.connections.setblocking(False)
             loop.add_reader(self._sockets.connections.fileno(), self._receive_connections)
             tune_runtime()
             self._send(ApiServerReady(os.getpid()))
             await serving
-            for other in others:
-                other.cancel()
+            for task in background:
+                task.cancel()
         self._send_status()
         with contextlib.suppress(ConnectionError):
             await self._writer.drain()
@@ -109,15 +102,15 @@ class ApiServerProcess:
     def _receive_connections(self) -> None:
         while True:
             try:
-                said, found, _, _ = socket.recv_fds(self._sockets.connections, 1, 1, socket.MSG_CMSG_CLOEXEC)
+                data, fds, _, _ = socket.recv_fds(self._sockets.connections, 1, 1, socket.MSG_CMSG_CLOEXEC)
             except BlockingIOError:
                 return
-            if not said:  # the front end has died
+            if not data:  # the front end has died
                 asyncio.get_running_loop().remove_reader(self._sockets.connections.fileno())
                 return
             self._connections_received += 1
-            for descriptor in found:
-                connection = socket.socket(fileno=descriptor)
+            for fd in fds:
+                connection = socket.socket(fileno=fd)
                 connection.setblocking(False)
                 self._tasks.spawn(self._api.serve_connection(connection))
 
@@ -126,7 +119,7 @@ class ApiServerProcess:
             try:
                 kind, frames = await read_packet(reader)
             except (asyncio.IncompleteReadError, ConnectionError):
-                os._exit(1)  # the front end has died. An exception would have uvicorn fill the log with tracebacks
+                os._exit(1)  # the front end has died; an exception would make uvicorn flood the log with tracebacks
             if kind is PacketType.OUTPUTS:
                 self._client.on_outputs(frames)
             elif (message := TO_API_SERVER.decode(frames[0])) is not None:
@@ -139,40 +132,38 @@ class ApiServerProcess:
                 await self._api.on_membership(message)
             case FrontendSettings():
                 await self._api.apply_settings(message)
-            case Sync(question):
-                self._send(SyncReply(question))
-            case FailRequests(question, requests, reason):
+            case Sync(call_id):
+                self._send(SyncReply(call_id))
+            case FailRequests(call_id, requests, reason):
                 failed = await self._api.fail_requests(requests, reason)
-                if question:
-                    self._send(FailRequestsReply(question, failed))
-            case GetLocalMetrics(question):
-                self._send(MetricsReply(question, self._sent_metric_names.compress(self._api.exposition.collect())))
-            case MetricsReply(question, families):
-                whole = self._received_metric_names.expand(families)
-                if (asked := self._pending_calls.pop(question, None)) is not None and not asked.done():
-                    asked.set_result(whole)
+                if call_id:
+                    self._send(FailRequestsReply(call_id, failed))
+            case GetLocalMetrics(call_id):
+                self._send(MetricsReply(call_id, self._sent_metric_names.compress(self._api.exposition.collect())))
+            case MetricsReply(call_id, families):
+                expanded = self._received_metric_names.expand(families)
+                if (future := self._pending_calls.pop(call_id, None)) is not None and not future.done():
+                    future.set_result(expanded)
             case GroupLoad():
                 self._client.reported_load = message
             case SupervisorLost():
                 self._api.on_supervisor_lost()
-            case StopApiServer(within_s):
+            case StopApiServer(timeout_s):
                 self._receive_connections()
-                self._api.stop(within_s)
+                self._api.stop(timeout_s)
             case _:
                 assert_never(message)
 
     async def _fetch_all_metrics(self) -> str:
-        question = next(self._call_ids)
-        answer = self._pending_calls[question] = asyncio.get_running_loop().create_future()
-        self._send(GetAllMetrics(question))
-        return await asyncio.to_thread(format_families, await answer)  # thousands of lines, and streams go on
+        call_id = next(self._call_ids)
+        future = self._pending_calls[call_id] = asyncio.get_running_loop().create_future()
+        self._send(GetAllMetrics(call_id))
+        return await asyncio.to_thread(format_families, await future)  # thousands of lines would stall the streams
 
     def _send_status(self) -> None:
-        waits, held = self._api.admission_stats, self._client.availability.num_held
+        stats, held, connections = self._api.admission_stats, self._client.availability.num_held, self._api.connections
         self._send(
-            ApiServerStatus(
-                self._api.connections, self._connections_received, held, waits.rejected, waits.rejection_reason
-            )
+            ApiServerStatus(connections, self._connections_received, held, stats.rejected, stats.rejection_reason)
         )
 
     async def _status_loop(self) -> None:
@@ -184,7 +175,7 @@ class ApiServerProcess:
 def run_api_server(
     deployment: Deployment, fork_request: ForkFrontend, sockets: ApiServerSockets, shared_counts: SharedRequestCounts
 ) -> None:
-    """Speak with clients until the front end says stop. Called in a fresh fork of the zygote."""
+    """Run an API server in a fresh fork of a zygote, until the front end stops it."""
     configure_logging(fork_request.settings.log_level)
     enable_stack_dumps()
     uvloop.run(ApiServerProcess(deployment, fork_request, sockets, shared_counts).run())

@@ -1,6 +1,6 @@
-"""The process that forks API servers in place of those that have ended, and how the front end asks it to.
+"""The API zygote, which forks replacement API servers at the front end's request.
 
-The front end has threads, and cannot fork. The daemon's zygote speaks with the supervisor alone, which need not know.
+The front end cannot fork because it has threads, and the main zygote takes requests only from the supervisor.
 """
 
 from __future__ import annotations
@@ -25,58 +25,56 @@ _SERVER_INDEX = struct.Struct("<I")
 
 
 class ApiServerSockets(NamedTuple):
-    """Of two sockets to an API server: for messages, and for connections of clients."""
+    """One end of the two socket pairs between the front end and an API server."""
 
     messages: socket.socket
     connections: socket.socket
 
 
 def create_socket_pairs() -> tuple[ApiServerSockets, ApiServerSockets]:
-    """For the front end, and for an API server."""
-    words, connections = socket.socketpair(), socket.socketpair()
-    return ApiServerSockets(words[0], connections[0]), ApiServerSockets(words[1], connections[1])
+    """Return the front end's ends and the API server's ends."""
+    messages, connections = socket.socketpair(), socket.socketpair()
+    return ApiServerSockets(messages[0], connections[0]), ApiServerSockets(messages[1], connections[1])
 
 
 @dataclass(frozen=True)
 class ApiServerLauncher:
-    """The API servers of a front end. `first`: to those that were forked with it. `zygote`: to `run_api_zygote`."""
+    """The front end's sockets to the API servers that were forked with it, and to the API zygote."""
 
     initial_sockets: tuple[ApiServerSockets, ...]
     shared_counts: SharedRequestCounts
     zygote_socket: socket.socket
 
     def fork(self, index: int) -> ApiServerSockets:
-        """To a new one. If it cannot be forked, they are closed from the other side. Raises OSError."""
-        ours, theirs = create_socket_pairs()
-        with theirs.messages, theirs.connections, contextlib.ExitStack() as unless_sent:
-            for end in ours:
-                unless_sent.enter_context(end)
+        """Request a new API server and return its sockets, or raise OSError. If the fork fails, they reach EOF."""
+        frontend_ends, server_ends = create_socket_pairs()
+        with server_ends.messages, server_ends.connections, contextlib.ExitStack() as on_failure:
+            for sock in frontend_ends:
+                on_failure.enter_context(sock)
             self.zygote_socket.setblocking(False)
-            socket.send_fds(self.zygote_socket, [_SERVER_INDEX.pack(index)], [end.fileno() for end in theirs])
-            unless_sent.pop_all()
-        return ours
+            socket.send_fds(self.zygote_socket, [_SERVER_INDEX.pack(index)], [sock.fileno() for sock in server_ends])
+            on_failure.pop_all()
+        return frontend_ends
 
 
 def run_api_zygote(frontend_socket: socket.socket, fork: Callable[[int, ApiServerSockets], int]) -> None:
-    """Until the front end has ended. `fork` returns the pid of an API server with this number, or raises StartError."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # its children end with it, and have answers to finish
-    reaper = Reaper()
+    """Serve fork requests until the front end exits. `fork` returns the new pid, or raises StartError."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # its children would die with it, and have requests to finish
+    reaper, num_fds = Reaper(), len(ApiServerSockets._fields)
     pids: dict[int, int] = {}
     while True:
-        said, found, _, _ = socket.recv_fds(
-            frontend_socket, _SERVER_INDEX.size, len(ApiServerSockets._fields), socket.MSG_CMSG_CLOEXEC
-        )
-        if not said:
+        data, fds, _, _ = socket.recv_fds(frontend_socket, _SERVER_INDEX.size, num_fds, socket.MSG_CMSG_CLOEXEC)
+        if not data:
             return
-        (number,) = _SERVER_INDEX.unpack(said)
+        (index,) = _SERVER_INDEX.unpack(data)
         reaper.reap_stuck()
-        if number in pids:  # it has ended, or hangs in its start
-            reaper.kill_and_reap([pids.pop(number)])
-        with contextlib.ExitStack() as sockets:
-            theirs = [sockets.enter_context(socket.socket(fileno=descriptor)) for descriptor in found]
-            if len(theirs) < len(ApiServerSockets._fields):  # the kernel drops those that exceed a limit
+        if index in pids:  # the previous server has exited, or hangs during startup
+            reaper.kill_and_reap([pids.pop(index)])
+        with contextlib.ExitStack() as stack:
+            sockets = [stack.enter_context(socket.socket(fileno=fd)) for fd in fds]
+            if len(sockets) < num_fds:  # the kernel drops descriptors beyond the limit
                 continue
             try:
-                pids[number] = fork(number, ApiServerSockets(*theirs))
+                pids[index] = fork(index, ApiServerSockets(*sockets))
             except StartError as error:
                 log.warning("api_server_not_forked", error=str(error))

@@ -1,0 +1,1 @@
+"""The engine clients that replace vLLM's own, so that ranks can come and go."""

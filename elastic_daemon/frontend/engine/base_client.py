@@ -1,5 +1,4 @@
-"""What both of our clients of the engines have: vLLM's own, without its engines, which holds requests while nothing is
-served."""
+"""The base of both engine clients: vLLM's `AsyncMPClient` without engine management, and with request holding."""
 
 from __future__ import annotations
 
@@ -24,13 +23,12 @@ from elastic_daemon.frontend.requests.observer import RequestObserver
 from elastic_daemon.wire.frontend_messages import Membership
 
 PER_RANK_CACHE_LABELS = ("block_size", "kv_cache_size_tokens", "kv_cache_max_concurrency")
-"""What a rank says of its own KV cache, by the names of vLLM's labels."""
+"""The labels of vLLM's cache gauge that can differ between ranks."""
 
 
 def decode_ready_response(ready: str) -> dict[str, Any]:
-    """What a rank has said of itself, from its entry in `Membership.ready`."""
-    said: dict[str, Any] = msgspec.msgpack.decode(base64.b64decode(ready))
-    return said
+    """Decode a rank's entry in `Membership.ready_responses`."""
+    return msgspec.msgpack.decode(base64.b64decode(ready), type=dict)
 
 
 class BaseEngineClient(AsyncMPClient):
@@ -41,8 +39,7 @@ class BaseEngineClient(AsyncMPClient):
         context: zmq.Context[Any],
         shared_counts: SharedRequestCounts | None = None,
     ) -> None:
-        """`waiting`: as `Queue` wants it."""
-        # Not MPClient.__init__: it starts engines, waits for a fixed set of them and ends with the first that dies.
+        # Skip MPClient.__init__: it starts a fixed set of engines, waits for them, and fails when the first one dies.
         self.vllm_config = config
         self._renderer = None
         self._effective_attention_block_sizes: set[int | None] = set()
@@ -67,7 +64,7 @@ class BaseEngineClient(AsyncMPClient):
 
     @property
     def num_held(self) -> int:
-        """Requests that wait here, and on no rank."""
+        """The number of requests that wait here without a rank."""
         return self.availability.num_held
 
     @property
@@ -75,16 +72,15 @@ class BaseEngineClient(AsyncMPClient):
         raise NotImplementedError
 
     def _set_membership(self, membership: Membership) -> None:
-        """Go by it from now on, and by what its new ranks say of themselves."""
         for incarnation in membership.ranks.keys() - self._membership.ranks.keys():
-            self._kv_cache_groups = []  # or vLLM 0.36 wants them alike: a rank on fewer GPUs may have other blocks
+            self._kv_cache_groups = []  # vLLM 0.36 requires equal groups, but a rank on fewer GPUs may differ
             self._apply_ready_response(base64.b64decode(membership.ready_responses[incarnation]))
         self._membership = membership
         self.availability.on_membership(membership)
         self.observer.queue.dequeue_rate.set_serving(membership.serving, time.monotonic())
 
     async def _queue_until_serving(self, request_id: str) -> None:
-        """Raises NotServed."""
+        """Queue a request and wait until the group serves. Raise NotServedError if it does not."""
         self.observer.queue.add(request_id)
         try:
             await self.availability.wait_until_serving()
@@ -103,34 +99,32 @@ class BaseEngineClient(AsyncMPClient):
         raise NotImplementedError
 
     def abort_nowait(self, request_ids: list[str]) -> None:
-        """Nobody waits for these any more."""
+        """Abort requests without waiting for the engines."""
         raise NotImplementedError
 
     async def add_lora_async(self, lora_request: LoRARequest) -> bool:
-        """Called as the application is made, which may be before there are ranks. Each has all adapters in memory."""
+        """Do nothing: every rank has all adapters in memory. vLLM calls this at startup, possibly before any rank."""
         return True
 
     def get_kv_event_sources(self) -> dict[int, Any]:
-        """Of the members, by their numbers. vLLM goes by the places in which ranks have started, and forgets none."""
-        members = self._membership
-        sources = {
-            rank: decode_ready_response(members.ready_responses[incarnation]).get("kv_events_config")
-            for incarnation, rank in members.ranks.items()
-        }
+        """Return the current ranks' KV event configs. vLLM keys them by startup position, and never removes any."""
+        sources = {rank: ready.get("kv_events_config") for rank, ready in self._decode_ready_responses().items()}
         return {rank: source for rank, source in sources.items() if source is not None}
 
     def cache_config_labels(self) -> Iterator[dict[str, str]]:
-        """The members' KV caches, as labels. As in vLLM, `num_gpu_blocks` is of all together; its own sum has those of
-        all ranks that there ever were."""
-        members = self._membership
-        said = {
-            rank: decode_ready_response(members.ready_responses[incarnation])
-            for incarnation, rank in members.ranks.items()
-        }
-        alike = self.vllm_config.cache_config.metrics_info()
-        alike["num_gpu_blocks"] = str(sum(own["num_gpu_blocks"] for own in said.values()))
-        for rank, own in sorted(said.items()):
-            yield alike | {name: str(own.get(name)) for name in PER_RANK_CACHE_LABELS} | {"engine": str(rank)}
+        """Yield the cache gauge's labels for each current rank.
+
+        As in vLLM, `num_gpu_blocks` is the total of all ranks, but vLLM's own sum includes ranks that have died.
+        """
+        responses = self._decode_ready_responses()
+        common = self.vllm_config.cache_config.metrics_info()
+        common["num_gpu_blocks"] = str(sum(ready["num_gpu_blocks"] for ready in responses.values()))
+        for rank, ready in sorted(responses.items()):
+            yield common | {name: str(ready.get(name)) for name in PER_RANK_CACHE_LABELS} | {"engine": str(rank)}
+
+    def _decode_ready_responses(self) -> dict[int, dict[str, Any]]:
+        ranks, responses = self._membership.ranks, self._membership.ready_responses
+        return {rank: decode_ready_response(responses[incarnation]) for incarnation, rank in ranks.items()}
 
     async def get_supported_tasks_async(self) -> tuple[str, ...]:
         return ("generate",)

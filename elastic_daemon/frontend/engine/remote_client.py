@@ -1,7 +1,4 @@
-"""What vLLM's server takes for the client of the engines, in a process that only speaks with clients.
-
-The front end's process has the real one, and the ledger of requests: it is sent requests, and sends tokens.
-"""
+"""The engine client of an API server process. It forwards requests to the front end, which has the ledger."""
 
 from __future__ import annotations
 
@@ -31,7 +28,7 @@ class ApiServerEngineClient(BaseEngineClient):
         shared_counts: SharedRequestCounts,
         send: Callable[[bytes], None],
     ) -> None:
-        """`waiting`: of all processes like this one. `send`: to the front end's."""
+        """`send` writes a packet to the front end."""
         super().__init__(config, hold_timeout_s, zmq.Context(), shared_counts)
         self._send = send
         self.reported_load = GroupLoad()
@@ -47,15 +44,14 @@ class ApiServerEngineClient(BaseEngineClient):
             self.availability.start_serving()
 
     def on_outputs(self, frames: Sequence[Frame]) -> None:
-        """Outputs of steps."""
         queue, now = self.observer.queue, time.monotonic()
         for step in self._decoder.decode(frames):
-            for output in step.outputs if queue.is_awaiting_first_token else ():  # the first may be the last
+            for output in step.outputs if queue.is_awaiting_first_token else ():  # even a request's final output
                 queue.on_first_token(output.request_id, now)
             self.outputs_queue.put_nowait(step)
 
     def _ensure_output_queue_task(self) -> None:
-        """`take` is called for what comes."""
+        """Do nothing: outputs arrive through `on_outputs`."""
 
     async def _add_request(self, request: EngineCoreRequest) -> None:
         if request.abort_immediately:
@@ -72,5 +68,5 @@ class ApiServerEngineClient(BaseEngineClient):
             self._send(encode_control(AbortRequests(tuple(request_ids))))
 
     async def call_utility_async(self, method: str, *args: Any) -> Any:
-        """No route that is served does this."""
-        raise NotServedError(f"{method}: give --api-server-count 1")
+        """Reject utility calls, which no mounted route makes."""
+        raise NotServedError(f"{method} requires --api-server-count 1")

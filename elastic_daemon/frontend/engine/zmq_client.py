@@ -1,21 +1,19 @@
-"""Speaks vLLM's ZMQ protocol to engine cores that others start, in place of vLLM's client, engine manager and
-coordinator.
+"""vLLM's ZMQ protocol to externally started engine cores, replacing vLLM's client, engine manager and DP coordinator.
 
-Identities are incarnations, not ranks: what a dead process still has in a socket buffer is never taken for its
-replacement's.
+ZMQ identities are incarnations, not ranks, so a dead process's buffered messages never pass for its replacement's.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import time
 from collections.abc import Callable
 from typing import Any
 
 import structlog
 import zmq
 import zmq.asyncio
-from tenacity import AsyncRetrying, retry_if_exception, stop_after_delay, wait_fixed
 from vllm.config import VllmConfig
 from vllm.utils.network_utils import make_zmq_socket
 from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequestType
@@ -31,13 +29,14 @@ from elastic_daemon.wire.frontend_messages import Membership
 log = structlog.get_logger(__name__)
 
 NO_ENGINE_INDEX = -1
-"""An engine index that no incarnation has: START_DP_WAVE then excludes nobody."""
+"""An engine index that matches no incarnation, so that START_DP_WAVE excludes no engine."""
 
 CONNECT_TIMEOUT_S = 5.0
+CONNECT_RETRY_S = 0.005
 
 
 class ZmqEngineClient(BaseEngineClient):
-    """Has the sockets, the waves and the calls to engines. It knows nothing of requests."""
+    """Handles the sockets, DP waves and utility calls. Subclasses track the requests."""
 
     def __init__(self, config: VllmConfig, input_address: str, output_address: str, hold_timeout_s: float) -> None:
         context = zmq.Context(io_threads=2)
@@ -57,7 +56,7 @@ class ZmqEngineClient(BaseEngineClient):
         self._pending_utility_calls: dict[int, set[int]] = {}
         self._call_ids = itertools.count(1)
         self._background_tasks = BackgroundTasks(lambda _: None)
-        """A send that may have to wait for its receiver must not hold up everybody's outputs."""
+        """For sends that may block on one receiver, which must not delay all outputs."""
         self._engine_status: dict[Any, Any] = {}
 
     def _set_membership(self, membership: Membership) -> None:
@@ -66,24 +65,24 @@ class ZmqEngineClient(BaseEngineClient):
         self.core_engines = [encode_zmq_identity(incarnation) for incarnation in membership.ranks]
         if self.core_engines:
             self.core_engine = self.core_engines[0]
-        for incarnation in gone:
+        for incarnation in gone:  # a utility call to a dead engine would never return, so fail it here
             for call_id in self._pending_utility_calls.pop(incarnation, set()):
                 if (future := self.utility_results.pop(call_id, None)) is not None and not future.done():
-                    future.set_exception(NotServedError("the rank that was asked has died"))
+                    future.set_exception(NotServedError("the rank died during the call"))
 
     def _reset_waves(self, epoch: int) -> None:
-        """Engines begin an epoch awake."""
+        """Reset the wave state for a new epoch, which engines begin awake."""
         self.current_wave = first_wave(epoch)
         self.engines_running = True
 
     async def _wake_engines(self, owner: int) -> None:
-        """It has been sent a request."""
+        """Wake sleeping engines after `owner` was sent a request."""
         if not self.engines_running:
-            # The request wakes a lone rank, whose first step would only share the GIL with one more message.
+            # The request itself wakes a single rank, and another message would only compete for its GIL.
             await self._start_wave(owner if len(self._membership.ranks) == 1 else NO_ENGINE_INDEX)
 
     async def _start_wave(self, exclude_engine: int) -> None:
-        """Wake sleeping engines: all take part in each step of the one that has work."""
+        """Wake the engines, because all of them take part in every step."""
         self.engines_running = True
         for incarnation in tuple(self._membership.ranks):
             if incarnation != exclude_engine:
@@ -98,40 +97,25 @@ class ZmqEngineClient(BaseEngineClient):
         incarnation: int,
         is_still_needed: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Send to one engine. One that cannot be reached and is no member any more is none of our business.
+        """Send a message to one engine, retrying while it is a member that has not connected yet.
 
-        `wanted` is asked before each try: an ADD that had to wait must not follow its own ABORT.
+        `is_still_needed` is checked before each try, so that a delayed ADD cannot follow its own ABORT.
         """
         parts = (encode_zmq_identity(incarnation), kind.value, *self.encoder.encode(message))
-        try:  # as a rule it is there, and what tries again is dear
-            if is_still_needed():
+        deadline = None
+        while is_still_needed():
+            try:
                 await self.input_socket.send_multipart(parts, copy=False)
-            return
-        except zmq.ZMQError as error:
-            if not self._is_unreachable(error):
-                raise
-        try:
-            async for attempt in AsyncRetrying(
-                retry=retry_if_exception(
-                    lambda error: self._is_unreachable(error) and incarnation in self._membership.ranks
-                ),
-                stop=stop_after_delay(CONNECT_TIMEOUT_S),
-                wait=wait_fixed(0.005),
-                reraise=True,
-            ):
-                with attempt:
-                    if not is_still_needed():
-                        return
-                    await self.input_socket.send_multipart(parts, copy=False)
-        except zmq.ZMQError as error:
-            if not self._is_unreachable(error):
-                raise
-            # Its requests stay in the ledger: the supervisor sees a process without connection die or hang.
-            log.warning("engine_unreachable", incarnation=incarnation, message=kind.name)
-
-    @staticmethod
-    def _is_unreachable(error: BaseException) -> bool:
-        return isinstance(error, zmq.ZMQError) and error.errno == zmq.EHOSTUNREACH
+                return
+            except zmq.ZMQError as error:
+                if error.errno != zmq.EHOSTUNREACH:
+                    raise
+            deadline = deadline or time.monotonic() + CONNECT_TIMEOUT_S
+            if incarnation not in self._membership.ranks or time.monotonic() >= deadline:
+                # Its requests stay in the ledger. The supervisor will see an unconnected rank die or hang.
+                log.warning("engine_unreachable", incarnation=incarnation, message=kind.name)
+                return
+            await asyncio.sleep(CONNECT_RETRY_S)
 
     def _abort_in_background(self, attempt_ids: list[str], incarnation: int) -> None:
         self._background_tasks.spawn(self._send_to_engine(EngineCoreRequestType.ABORT, attempt_ids, incarnation))
@@ -142,7 +126,7 @@ class ZmqEngineClient(BaseEngineClient):
             self._background_tasks.spawn(self._discard_ready_messages())
 
     async def _discard_ready_messages(self) -> None:
-        """Each rank sends one as it connects. ZMQ keeps the buffers of a dead one until that is read."""
+        """Read the message that each rank sends on connecting. ZMQ keeps a dead rank's buffers until it is read."""
         while not self.input_socket.closed:
             await self.input_socket.recv_multipart()
 
@@ -153,14 +137,14 @@ class ZmqEngineClient(BaseEngineClient):
             while True:
                 frames = await output_socket.recv_multipart(copy=False)
                 self._on_engine_outputs(self.decoder.decode(frames))
-        except Exception as error:  # whatever it is, AsyncLLM's handler of outputs must hear of it
+        except Exception as error:  # AsyncLLM's output handler must see every error
             self.outputs_queue.put_nowait(error)
 
     def _on_engine_outputs(self, outputs: EngineCoreOutputs) -> None:
         incarnation = outputs.engine_index
         rank = self._membership.ranks.get(incarnation)
         if rank is None:
-            return  # a message of a dead or fenced process, late
+            return  # a late message from a dead or fenced process
         if outputs.utility_output is not None:
             call_id = outputs.utility_output.call_id
             self._pending_utility_calls.get(incarnation, set()).discard(call_id)
@@ -176,11 +160,11 @@ class ZmqEngineClient(BaseEngineClient):
         self._on_step_outputs(outputs, incarnation, rank)
 
     def _on_step_outputs(self, outputs: EngineCoreOutputs, incarnation: int, rank: int) -> None:
-        """A member has sent tokens, or how it is."""
+        """Handle a member's tokens or scheduler stats."""
         raise NotImplementedError
 
     async def call_utility_async(self, method: str, *args: Any) -> Any:
-        """Ask all engines; the first answer counts, as in vLLM's load-balancing client."""
+        """Call all engines and return the first one's result, as vLLM's load-balancing client does."""
         await self.availability.wait_until_serving()
         return (await self.call_utility_all_async(method, *args))[0]
 

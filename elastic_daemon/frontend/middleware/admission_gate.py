@@ -1,16 +1,14 @@
-"""The door of the front end: requests for inference that would wait too long get 503 before they wait at all.
-
-Parameters that a body has once, and that vLLM works on again for each of its prompts or choices. Pure.
-"""
+"""ASGI middleware that rejects inference requests that would wait too long, or are too expensive to process."""
 
 from __future__ import annotations
 
 import time
 from typing import Any
 
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from elastic_daemon.api.error_responses import bad_request, too_large, unavailable
+from elastic_daemon.frontend.middleware.hold_gate import replay_messages
 from elastic_daemon.frontend.middleware.json_body import PARSED_BODY_KEY, JsonLimits, JsonScanner, parse_json
 from elastic_daemon.frontend.requests.admission import (
     AdmissionLimits,
@@ -20,68 +18,61 @@ from elastic_daemon.frontend.requests.admission import (
 )
 
 MAX_BAD_WORDS_CHARS = 1 << 20
-"""vLLM makes tokens of bad words before it counts them, twice for each prompt, while all clients wait."""
+"""vLLM tokenizes bad words before it limits them, twice per prompt, while all clients wait."""
 
 MAX_PER_CHOICE_TOTAL = 1 << 25
-"""Tokens and characters. Each choice takes its own copy of them to a rank."""
+"""The limit on tokens and characters in `PER_CHOICE_PARAMS`, of which every choice sends its own copy to a rank."""
 
 PER_CHOICE_PARAMS = ("allowed_token_ids", "logit_bias", "stop_token_ids", "stop", "bad_words")
 
 
 def find_oversized_params(content: Any) -> str | None:
-    """What there is too much of in the JSON of a request. None: it may be served."""
+    """Describe the parameters that are too large once repeated per prompt or choice, or return None."""
     if not isinstance(content, dict):
         return None
     if _param_size(content.get("bad_words")) * count_prompts(content) > MAX_BAD_WORDS_CHARS:
         return f"bad_words have more than {MAX_BAD_WORDS_CHARS} characters, counted once for each prompt"
     sizes = {name: size for name in PER_CHOICE_PARAMS if (size := _param_size(content.get(name)))}
     if sum(sizes.values()) * count_engine_requests(content) > MAX_PER_CHOICE_TOTAL:
-        names = " and ".join(sizes)
-        return (
-            f"{names}: more than {MAX_PER_CHOICE_TOTAL} tokens or characters, counted once for each choice "
-            "of each prompt"
-        )
+        return f"{' and '.join(sizes)}: more than {MAX_PER_CHOICE_TOTAL} tokens or characters, summed over all choices"
     return None
 
 
 def _param_size(value: Any) -> int:
     if isinstance(value, list):
-        return sum(len(one) if isinstance(one, str) else 1 for one in value)
+        return sum(len(item) if isinstance(item, str) else 1 for item in value)
     return len(value) if isinstance(value, str | dict) else 0
 
 
 class AdmissionGate:
-    """ASGI middleware that refuses requests for inference which would wait too long, before they wait at all."""
+    """Rejects an inference request with a 503 up front if it would wait too long. `limits` may be replaced."""
 
     def __init__(self, app: ASGIApp, queue: AdmissionQueue, limits: AdmissionLimits) -> None:
         self._app = app
         self._queue = queue
         self.limits = limits
-        """May be replaced while it serves."""
 
     def rejection_reason(self) -> str | None:
-        """Why a request for inference that came now would be refused here."""
         return self._queue.rejection_reason(self.limits, time.monotonic())
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http" or scope["method"] != "POST":
             return await self._app(scope, receive, send)
-        seconds = self._queue.check_admission(self.limits, time.monotonic())
-        if seconds is not None:
-            message = f"{self._queue.total_waiting} requests wait already: come again in {seconds} s"
-            return await unavailable(message, seconds)(scope, receive, send)
-        over = self._queue.start_http_request(time.monotonic())
+        if (retry_s := self._queue.check_admission(self.limits, time.monotonic())) is not None:
+            message = f"{self._queue.total_waiting} requests are already waiting: retry in {retry_s} s"
+            return await unavailable(message, retry_s)(scope, receive, send)
+        finish = self._queue.start_http_request(time.monotonic())
         try:
             await self._app(scope, receive, send)
         finally:
-            over()
+            finish()
 
 
 class BatchAdmissionGate:
-    """ASGI middleware, within the gate, that refuses an HTTP request whose prompts and choices would not all find room.
+    """Rejects a request unless all its prompts and choices fit in the queue. `limits` may be replaced.
 
-    It reads the body, so it stands behind whatever holds requests back: what is held should not fill the memory. A body
-    with more in it than `bounds` is refused while it comes in: to parse it would hold up all other clients.
+    It reads the body, so it comes after the hold gate: held requests must not fill the memory. A body that exceeds
+    `json_limits` is rejected while it arrives, because parsing it would stall all other clients.
     """
 
     def __init__(
@@ -90,7 +81,6 @@ class BatchAdmissionGate:
         self._app = app
         self._queue = queue
         self.limits = limits
-        """May be replaced while it serves."""
         self._json_limits = json_limits or JsonLimits()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
@@ -99,50 +89,46 @@ class BatchAdmissionGate:
         try:
             body = await _read_body(receive, self._json_limits.for_path(scope["path"]))
         except _BodyTooComplexError as error:
-            message = f"the body takes too long to read: {error}; send several requests instead"
+            message = f"the request body is too expensive to parse: {error}; split it into several requests"
             return await too_large(message)(scope, receive, send)
         if body is None:
-            return  # the client has left
+            return  # the client has disconnected
         try:
             content = parse_json(body)
-        except (ValueError, RecursionError):  # whoever answers says what is wrong with it
+        except (ValueError, RecursionError):  # the route reports the error
             content = None
         else:
             scope = {**scope, PARSED_BODY_KEY: content}
-        requests = count_engine_requests(content)
-        if requests > (most := self.limits.max_waiting):
-            message = f"this makes {requests} requests, one for each choice of each prompt: at most {most} can wait"
+        count = count_engine_requests(content)
+        if count > (limit := self.limits.max_waiting):
+            message = f"the prompts and choices add up to {count} requests, but at most {limit} can wait"
             return await bad_request(message)(scope, receive, send)
         if (excess := find_oversized_params(content)) is not None:
-            return await bad_request(f"{excess}: shorten them, or send several requests")(scope, receive, send)
-        seconds = self._queue.reserve_batch(requests, self.limits, time.monotonic())
-        if seconds is not None:
+            return await bad_request(f"{excess}; shorten them, or split the request")(scope, receive, send)
+        if (retry_s := self._queue.reserve_batch(count, self.limits, time.monotonic())) is not None:
             others = self._queue.total_waiting - 1
-            message = f"{others} requests wait already, and this makes {requests}: come again in {seconds} s"
-            return await unavailable(message, seconds)(scope, receive, send)
+            message = f"{others} requests are already waiting, and this one adds {count}: retry in {retry_s} s"
+            return await unavailable(message, retry_s)(scope, receive, send)
         del content
-        whole: list[Message] = [{"type": "http.request", "body": body, "more_body": False}]
-
-        async def again() -> Message:
-            return whole.pop() if whole else await receive()
-
-        await self._app(scope, again, send)
+        await self._app(
+            scope, replay_messages([{"type": "http.request", "body": body, "more_body": False}], receive), send
+        )
 
 
 class _BodyTooComplexError(Exception):
-    """The message says of what."""
+    """A request body exceeds the `JsonLimits`."""
 
 
 async def _read_body(receive: Receive, json_limits: JsonLimits) -> bytes | None:
-    """All of a body; None if the connection ends first. Raises _TooMuch."""
-    shape, pieces, more = JsonScanner(), [], True
+    """Return the whole body, or None if the client disconnects. Raise _BodyTooComplexError at the first violation."""
+    scanner, chunks, more = JsonScanner(), [], True
     while more:
         message = await receive()
         if message["type"] == "http.disconnect":
             return None
-        pieces.append(piece := bytes(message.get("body", b"")))
-        shape.feed(piece)
-        if (excess := shape.find_violation(json_limits)) is not None:
-            raise _BodyTooComplexError(excess)
+        chunks.append(chunk := bytes(message.get("body", b"")))
+        scanner.feed(chunk)
+        if (violation := scanner.find_violation(json_limits)) is not None:
+            raise _BodyTooComplexError(violation)
         more = message.get("more_body", False)
-    return b"".join(pieces)
+    return b"".join(chunks)

@@ -1,7 +1,4 @@
-"""How the front end hands control routes on to the supervisor.
-
-What the front end tells probes while the supervisor hangs or is being replaced. Ranks serve on meanwhile. Pure.
-"""
+"""Proxies control routes to the supervisor, and answers probes itself while the supervisor hangs or is replaced."""
 
 from __future__ import annotations
 
@@ -15,9 +12,9 @@ from typing import Any
 
 import httpx
 import structlog
-from starlette.requests import ClientDisconnect
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, Response
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from elastic_daemon.api.error_responses import unavailable
 from elastic_daemon.api.paths import LIVENESS_TIMEOUT_S, PROBE_PATHS, SAFE_METHODS, is_control_path
@@ -27,12 +24,45 @@ from elastic_daemon.controller.membership import Status
 from elastic_daemon.telemetry.metrics import METRICS_CONTENT_TYPE
 from elastic_daemon.wire.frontend_messages import Membership
 
+log = structlog.get_logger(__name__)
+
 UNRESPONSIVE_REASON = "the supervisor does not answer"
+
+HOP_BY_HOP_HEADERS = frozenset(
+    {b"connection", b"keep-alive", b"te", b"trailer", b"transfer-encoding", b"upgrade"}
+    | {b"proxy-authenticate", b"proxy-authorization", b"proxy-connection"}
+)
+"""These apply to one connection only, as do the headers that `Connection` names (RFC 9110, 7.6.1)."""
+
+DROPPED_REQUEST_HEADERS = HOP_BY_HOP_HEADERS | {b"content-length", b"expect"}  # the body has already been read
+DROPPED_RESPONSE_HEADERS = HOP_BY_HOP_HEADERS | {b"date", b"server"}  # the front end's server adds its own
+KEEPALIVE_EXPIRY_S = 5.0
+HEALTH_REFRESH_S = 5.0
+
+FAILOVER_TIMEOUT_S = 10.0
+"""How long a request waits for a new supervisor."""
+
+EXIT_DETECTION_S = 0.1
+"""A supervisor's death is known within this time after its connection breaks."""
+
+PROBE_MAX_POLLS, POLL_INTERVAL_S = 7, 0.1
+"""A probe's wait for the supervisor, within Kubernetes's default timeout of 1 s. It is counted in polls, so that a
+stall of this process does not count against the supervisor."""
+
+MAX_CONCURRENT_PROBES = 8
+"""The limit per path. httpx scans all pairs of its connections for each request, so hundreds of them would stall all
+clients for seconds."""
+
+SCRAPE_MAX_POLLS = 50
+"""The wait of `/metrics`, counted from the start of the silence. A scrape without an alert's series resets it."""
+
+SCRAPE_TIMEOUT_HEADER = "x-prometheus-scrape-timeout-seconds"
+"""Only scrapes with this header wait that long. Gateways omit it, and treat a server with late gauges as full."""
 
 
 @dataclass(frozen=True)
 class ServingStatus:
-    """What the front end knows by itself. `refusing`: why it would refuse a request that came now."""
+    """The front end's own view of its status. `rejection_reason` is why it would reject a new request."""
 
     membership: Membership
     rejection_reason: str | None = None
@@ -42,82 +72,26 @@ class ServingStatus:
 def build_fallback_probe(
     path: str, serving_status: ServingStatus, cached_health: bytes, unresponsive_s: float
 ) -> tuple[dict[str, Any], bool]:
-    """The body for a probe, and whether all is well. `health`: the last body of `/health` that the supervisor gave."""
+    """Return a probe's body and whether it passes. `cached_health` is the supervisor's last `/health` body."""
     if path == "/livez":
         return {"turning": unresponsive_s < LIVENESS_TIMEOUT_S}, unresponsive_s < LIVENESS_TIMEOUT_S
-    last = json.loads(cached_health)
-    status = _infer_status(serving_status, last.get("status"))
-    reason = (
-        UNRESPONSIVE_REASON
-        if serving_status.membership.serving
-        else f"{UNRESPONSIVE_REASON}; {serving_status.membership.reason}"
-    )
+    health, membership = json.loads(cached_health), serving_status.membership
+    status = _infer_status(serving_status, health.get("status"))
+    reason = UNRESPONSIVE_REASON if membership.serving else f"{UNRESPONSIVE_REASON}; {membership.reason}"
     if path == "/readyz":
         unready = serving_status.rejection_reason if status in HEALTHY_STATUSES else reason
         return {"ready": unready is None, "status": status.value, "reason": unready}, unready is None
-    doing = f"waiting for the supervisor for {unresponsive_s:.0f} s; ranks are shown as it last saw them"
-    return {**last, "status": status.value, "reason": reason, "doing": doing}, status in HEALTHY_STATUSES
+    doing = f"waiting for the supervisor for {unresponsive_s:.0f} s; ranks are shown in their last known state"
+    return {**health, "status": status.value, "reason": reason, "doing": doing}, status in HEALTHY_STATUSES
 
 
 def _infer_status(serving_status: ServingStatus, last_status: str | None) -> Status:
-    """Requests are held in a recovery and for lack of ranks alike: only the supervisor has told these apart."""
+    """Infer the status. A hold can mean a recovery or too few ranks, and only `last_status` distinguishes them."""
     if serving_status.stopping:
         return Status.STOPPING
     if serving_status.membership.serving or (serving_status.membership.hold and last_status in HEALTHY_STATUSES):
         return Status.RECOVERING
     return Status.STARTING if last_status == Status.STARTING else Status.UNAVAILABLE
-
-
-log = structlog.get_logger(__name__)
-
-HOP_BY_HOP_HEADERS = frozenset(
-    {
-        b"connection",
-        b"keep-alive",
-        b"proxy-authenticate",
-        b"proxy-authorization",
-        b"proxy-connection",
-        b"te",
-        b"trailer",
-        b"transfer-encoding",
-        b"upgrade",
-    }
-)
-"""They belong to one connection, and so does whatever `Connection` names (RFC 9110, 7.6.1)."""
-
-DROPPED_REQUEST_HEADERS = HOP_BY_HOP_HEADERS | {b"content-length", b"expect"}
-"""The body that goes on has a length of its own, and is here already."""
-
-DROPPED_RESPONSE_HEADERS = HOP_BY_HOP_HEADERS | {b"date", b"server"}
-"""The front end's server adds its own."""
-
-FAILOVER_TIMEOUT_S = 10.0
-"""So long a request waits for the supervisor that follows one that has died."""
-
-EXIT_DETECTION_S = 0.1
-"""Within this time of a broken connection it is known whether the supervisor has died."""
-
-KEEPALIVE_EXPIRY_S = 5.0
-"""How long a connection that is not needed stays, but for the one that lasts."""
-
-PROBE_MAX_POLLS, POLL_INTERVAL_S = 7, 0.1
-"""So often and so long a probe waits for the supervisor: by default Kubernetes gives it a second. In pieces, since a
-stall of this process says nothing about the other."""
-
-MAX_CONCURRENT_PROBES = 8
-"""Of each path; others wait for their turn. For each request httpx goes through all pairs of its connections, so that
-hundreds of them would hold up every client for seconds."""
-
-SCRAPE_MAX_POLLS = 50
-"""The same for `/metrics`, since the silence began. Alerts begin anew after a scrape that lacks their series."""
-
-SCRAPE_TIMEOUT_HEADER = "x-prometheus-scrape-timeout-seconds"
-"""Only who sends this header waits that long. Gateways do not, and take a server whose gauges are late for full."""
-
-HEALTH_REFRESH_S = 5.0
-"""So old the body of `/health` may be when the supervisor falls silent."""
-
-Headers = list[tuple[bytes, bytes]]
 
 
 class ControlProxy:
@@ -142,35 +116,35 @@ class ControlProxy:
         self._connected.set()
 
     def on_supervisor_lost(self) -> None:
-        """It has died: requests wait for the next one."""
+        """Make requests wait for the next supervisor."""
         self._connected.clear()
         self._disconnected.set()
 
     async def on_supervisor_connected(self) -> None:
-        """Said for each, once it can say how things are."""
+        """Release waiting requests. Call this once a supervisor can report its state."""
         if not self._connected.is_set():
             self._disconnected.clear()
             self._connected.set()
             await self.connect()
 
     async def connect(self) -> None:
-        """Open the connection that lasts: probes have it when no other can be made.
+        """Open the persistent connection, which probes use when a new connection fails.
 
-        A new one needs a file in the runtime directory, and a descriptor. Neither says anything about the supervisor.
+        A deleted socket file or a descriptor shortage can cause that, and neither means that the supervisor is down.
         """
         with contextlib.suppress(httpx.TransportError):
             await self._persistent_client.get("/livez")
 
     async def refresh_health_loop(self) -> None:
-        """For the time when the supervisor cannot be asked. Until it is cancelled."""
+        """Keep the cached `/health` body fresh, until cancelled."""
         while True:
             with contextlib.suppress(httpx.TransportError):
                 self._record_response(await self._persistent_client.get("/health"))
             await asyncio.sleep(HEALTH_REFRESH_S)
 
     async def aclose(self) -> None:
-        for asking in self._late_probes:
-            asking.cancel()
+        for probe in self._late_probes:
+            probe.cancel()
         await self._client.aclose()
         await self._persistent_client.aclose()
 
@@ -178,50 +152,42 @@ class ControlProxy:
         if scope["type"] != "http" or not is_control_path(scope["path"]):
             return await self._app(scope, receive, send)
         try:
-            asked = self._build_request(scope, await _read_body(receive))
+            request = _build_request(scope, await _read_body(scope, receive))
         except ClientDisconnect:
             return
         is_probe = scope["path"] in PROBE_PATHS and scope["method"] in SAFE_METHODS
         try:
             async with self._probe_semaphores[scope["path"]] if is_probe else contextlib.nullcontext():
-                answer = await (self._forward_probe(asked) if is_probe else self._forward(asked))
+                response = await (self._forward_probe(request) if is_probe else self._forward(request))
         except httpx.TransportError as error:
-            return await unavailable(f"the supervisor does not answer: {error}")(scope, receive, send)
-        if answer is None:
+            return await unavailable(f"{UNRESPONSIVE_REASON}: {error}")(scope, receive, send)
+        if response is None:
             return await (await self._fallback_response(scope["path"]))(scope, receive, send)
         try:
             if scope["path"] == "/metrics":
-                text = await self._render_metrics() + (await answer.aread()).decode()
-                await Response(text, answer.status_code, media_type=METRICS_CONTENT_TYPE)(scope, receive, send)
+                text = await self._render_metrics() + (await response.aread()).decode()
+                await Response(text, response.status_code, media_type=METRICS_CONTENT_TYPE)(scope, receive, send)
             else:
-                await _relay_response(answer, receive, send)
+                await _relay_response(response, receive, send)
         finally:
-            await answer.aclose()
-
-    def _build_request(self, scope: Scope, body: bytes) -> httpx.Request:
-        target = scope["path"].encode() + (b"?" + scope["query_string"] if scope["query_string"] else b"")
-        url = httpx.URL("http://supervisor").copy_with(raw_path=target)
-        return httpx.Request(
-            scope["method"], url, headers=filter_headers(DROPPED_REQUEST_HEADERS, scope["headers"]), content=body
-        )
+            await response.aclose()
 
     async def _forward_probe(self, request: httpx.Request) -> httpx.Response | None:
-        """None: the supervisor is late with this probe, or still with an earlier one."""
-        began, looks = time.monotonic(), 0 if self._late_probes else PROBE_MAX_POLLS
+        """Forward a probe. Return None if the supervisor is late with this one, or still with an earlier one."""
+        started_at, polls = time.monotonic(), 0 if self._late_probes else PROBE_MAX_POLLS
         if request.url.path == "/metrics" and SCRAPE_TIMEOUT_HEADER in request.headers:
-            looks = max(
-                looks, SCRAPE_MAX_POLLS - round((began - (self._unresponsive_since or began)) / POLL_INTERVAL_S)
-            )
-        if not looks:
+            silent_s = started_at - (self._unresponsive_since or started_at)
+            polls = max(polls, SCRAPE_MAX_POLLS - round(silent_s / POLL_INTERVAL_S))
+        if not polls:
             return None
-        asking = asyncio.ensure_future(self._forward(request))
-        asking.add_done_callback(self._on_probe_done)
-        for _ in range(looks):
-            await asyncio.wait((asking,), timeout=POLL_INTERVAL_S)
-            if asking.done():
-                return asking.result()
-        self._late_probes.add(asking)  # not cancelled: that would close its connection, which may be the one that lasts
-        self._unresponsive_since = self._unresponsive_since or began
+        probe = asyncio.ensure_future(self._forward(request))
+        probe.add_done_callback(self._on_probe_done)
+        for _ in range(polls):
+            await asyncio.wait((probe,), timeout=POLL_INTERVAL_S)
+            if probe.done():
+                return probe.result()
+        self._late_probes.add(probe)  # cancelling it would close its connection, which may be the persistent one
+        self._unresponsive_since = self._unresponsive_since or started_at
         return None
 
     def _on_probe_done(self, probe: asyncio.Future[httpx.Response]) -> None:
@@ -238,19 +204,19 @@ class ControlProxy:
         if path == "/metrics":
             return Response(await self._render_metrics(), media_type=METRICS_CONTENT_TYPE)
         silent_s = time.monotonic() - self._unresponsive_since if self._unresponsive_since else 0.0
-        body, is_well = build_fallback_probe(path, self._get_status(), self._cached_health, silent_s)
-        return JSONResponse(body, 200 if is_well else 503)
+        body, healthy = build_fallback_probe(path, self._get_status(), self._cached_health, silent_s)
+        return JSONResponse(body, 200 if healthy else 503)
 
     async def _forward(self, request: httpx.Request) -> httpx.Response:
         while True:
             if not await _wait_for_event(self._connected, FAILOVER_TIMEOUT_S):
-                raise httpx.ConnectError("it has died, and no other has taken its place")
+                raise httpx.ConnectError("it has died, and no new supervisor has taken over")
             try:
                 return await _read_unless_streaming(await self._forward_once(request))
             except httpx.TransportError as error:
-                # An order may have been heard before the connection broke: it is not given twice.
-                again = isinstance(error, httpx.ConnectError) or request.method in ("GET", "HEAD")
-                if not again or not await _wait_for_event(self._disconnected, EXIT_DETECTION_S):
+                # An operation may have been received before the connection broke, so it is never sent twice.
+                retriable = isinstance(error, httpx.ConnectError) or request.method in ("GET", "HEAD")
+                if not retriable or not await _wait_for_event(self._disconnected, EXIT_DETECTION_S):
                     raise
 
     async def _forward_once(self, request: httpx.Request) -> httpx.Response:
@@ -259,11 +225,18 @@ class ControlProxy:
         except httpx.ConnectError:
             if request.url.path not in PROBE_PATHS:
                 raise
-            return await self._persistent_client.send(request)  # read to its end: the next probe needs the connection
+            return await self._persistent_client.send(request)  # read it fully: the next probe needs the connection
+
+
+def _build_request(scope: Scope, body: bytes) -> httpx.Request:
+    target = scope["path"].encode() + (b"?" + scope["query_string"] if scope["query_string"] else b"")
+    url = httpx.URL("http://supervisor").copy_with(raw_path=target)
+    headers = filter_headers(DROPPED_REQUEST_HEADERS, scope["headers"])
+    return httpx.Request(scope["method"], url, headers=headers, content=body)
 
 
 async def _read_unless_streaming(response: httpx.Response) -> httpx.Response:
-    """Read, unless it is a stream: once a client has its beginning, the next supervisor cannot be asked instead."""
+    """Buffer a non-streaming response: once the client has received a part, a retry is no longer possible."""
     if "content-length" in response.headers:
         try:
             await response.aread()
@@ -280,42 +253,38 @@ async def _wait_for_event(event: asyncio.Event, timeout_s: float) -> bool:
 
 
 def _make_client(socket_path: str, limits: httpx.Limits) -> httpx.AsyncClient:
-    transport = httpx.AsyncHTTPTransport(uds=socket_path, limits=limits, verify=False)  # no TLS there
+    transport = httpx.AsyncHTTPTransport(uds=socket_path, limits=limits, verify=False)  # the socket has no TLS
     return httpx.AsyncClient(transport=transport, base_url="http://supervisor", timeout=None)
 
 
-def filter_headers(dropped: frozenset[bytes], headers: Iterable[tuple[bytes, bytes]]) -> Headers:
-    """Headers that may go on to the next connection: none of `names`, nor what `Connection` names."""
-    found = [(name.lower(), value) for name, value in headers]
-    named = {part.strip().lower() for name, value in found if name == b"connection" for part in value.split(b",")}
-    return [(name, value) for name, value in found if name not in dropped and name not in named]
+def filter_headers(dropped: frozenset[bytes], headers: Iterable[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+    """Return the headers to forward: all but the `dropped` ones and those that `Connection` names."""
+    lowered = [(name.lower(), value) for name, value in headers]
+    named = {part.strip().lower() for name, value in lowered if name == b"connection" for part in value.split(b",")}
+    return [(name, value) for name, value in lowered if name not in dropped and name not in named]
 
 
-async def _read_body(receive: Receive) -> bytes:
-    """As much of it as the supervisor needs to see that it is too large. Raises ClientDisconnect."""
+async def _read_body(scope: Scope, receive: Receive) -> bytes:
+    """Read the body, or just enough for the supervisor to reject it as too large. Raise ClientDisconnect."""
     body = b""
-    while len(body) <= MAX_BODY_BYTES:
-        message = await receive()
-        if message["type"] == "http.disconnect":
-            raise ClientDisconnect
-        body += message.get("body", b"")
-        if not message.get("more_body", False):
+    async for chunk in Request(scope, receive).stream():
+        if len(body := body + chunk) > MAX_BODY_BYTES:
             break
     return body
 
 
 async def _relay_response(response: httpx.Response, receive: Receive, send: Send) -> None:
-    """Hand the answer on as it comes, for as long as the client is there."""
-    writing = asyncio.ensure_future(_send_response(response, send))
-    leaving = asyncio.ensure_future(_wait_for_disconnect(receive))
+    """Stream the response to the client until it is complete or the client disconnects."""
+    sending = asyncio.ensure_future(_send_response(response, send))
+    disconnect = asyncio.ensure_future(_wait_for_disconnect(receive))
     try:
-        await asyncio.wait((writing, leaving), return_when=asyncio.FIRST_COMPLETED)
-        if writing.done():
-            writing.result()
+        await asyncio.wait((sending, disconnect), return_when=asyncio.FIRST_COMPLETED)
+        if sending.done():
+            sending.result()
     finally:
-        for task in (writing, leaving):
-            task.cancel()
-        await asyncio.gather(writing, leaving, return_exceptions=True)
+        sending.cancel()
+        disconnect.cancel()
+        await asyncio.gather(sending, disconnect, return_exceptions=True)
 
 
 async def _send_response(response: httpx.Response, send: Send) -> None:
@@ -327,7 +296,7 @@ async def _send_response(response: httpx.Response, send: Send) -> None:
 
 
 async def _iter_chunks(response: httpx.Response) -> AsyncIterator[bytes]:
-    """A stream that the supervisor breaks off ends."""
+    """Yield the body. If the supervisor breaks off a stream, finish it normally."""
     if response.is_stream_consumed:
         yield response.content
         return
@@ -339,6 +308,5 @@ async def _iter_chunks(response: httpx.Response) -> AsyncIterator[bytes]:
 
 
 async def _wait_for_disconnect(receive: Receive) -> None:
-    message: Message = {"type": ""}
-    while message["type"] != "http.disconnect":
-        message = await receive()
+    while (await receive())["type"] != "http.disconnect":
+        pass

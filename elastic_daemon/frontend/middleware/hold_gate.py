@@ -1,4 +1,4 @@
-"""Where requests for inference wait while nothing is served, before a response has begun."""
+"""ASGI middleware that holds inference requests while the group is not serving."""
 
 from __future__ import annotations
 
@@ -12,17 +12,27 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from elastic_daemon.api.error_responses import unavailable
 
 MAX_HELD_BYTES = 64 << 20
-"""Of bodies, for all requests that wait."""
+"""The limit on buffered body bytes, for all held requests together."""
 
 ARRIVAL_TIME: ContextVar[float] = ContextVar("ARRIVAL_TIME")
-"""When the request that is being answered came here, by `time.monotonic`."""
+"""The `time.monotonic` at which the current request reached the gate."""
+
+
+def replay_messages(messages: list[Message], receive: Receive) -> Receive:
+    """Return an ASGI `receive` that first consumes `messages`, which were already read."""
+    messages.reverse()
+
+    async def replay() -> Message:
+        return messages.pop() if messages else await receive()
+
+    return replay
 
 
 class HoldGate:
-    """ASGI middleware that holds requests for inference while nothing is served.
+    """Holds a request before its response starts, so that it can still get a 503 and not just a stream error.
 
-    A stream that has begun can only end in an error event; held here, a request still gets its 503. One whose client
-    has left waits no longer. That is seen behind the end of its body only, so bodies are read as long as there is room.
+    A request stops waiting when its client disconnects. ASGI reports that only after the body, so bodies are read
+    meanwhile, up to `MAX_HELD_BYTES`.
     """
 
     def __init__(
@@ -31,8 +41,7 @@ class HoldGate:
         wait_until_serving: Callable[[], Awaitable[str | None]],
         is_serving: Callable[[], bool] = lambda: False,
     ) -> None:
-        """`wait`: until requests are served. Returns why they will not be, or None. `is_serving`: whether there is
-        nothing to wait for, as far as that is known at once."""
+        """`wait_until_serving` returns None, or why requests will not be served. `is_serving` is a fast pre-check."""
         self._app = app
         self._wait_until_serving = wait_until_serving
         self._is_serving = is_serving
@@ -43,7 +52,7 @@ class HoldGate:
         if scope["type"] != "http" or scope["method"] != "POST" or self._is_serving():
             return await self._app(scope, receive, send)
         waiting = asyncio.ensure_future(self._wait_until_serving())
-        await asyncio.sleep(0)  # as a rule there is nothing to wait for
+        await asyncio.sleep(0)  # usually there is nothing to wait for
         messages: list[Message] = []
         try:
             if not waiting.done() and await self._client_disconnects(waiting, receive, messages):
@@ -54,27 +63,21 @@ class HoldGate:
             self._held_bytes -= sum(map(_body_size, messages))
         if reason is not None:
             return await unavailable(reason)(scope, receive, send)
-        messages.reverse()
-
-        async def again() -> Message:
-            return messages.pop() if messages else await receive()
-
-        await self._app(scope, again, send)
+        await self._app(scope, replay_messages(messages, receive), send)
 
     async def _client_disconnects(
         self, waiting: asyncio.Future[str | None], receive: Receive, messages: list[Message]
     ) -> bool:
-        """Whether the client leaves before the wait is over. What it sends meanwhile is put into `messages`."""
+        """Return whether the client disconnects before `waiting` is done, and append what it sends to `messages`."""
         while self._held_bytes < MAX_HELD_BYTES:
-            coming = asyncio.ensure_future(receive())
+            receiving = asyncio.ensure_future(receive())
             try:
-                await asyncio.wait((waiting, coming), return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait((waiting, receiving), return_when=asyncio.FIRST_COMPLETED)
             finally:
-                if not coming.done():
-                    coming.cancel()
-            if coming.cancelled() or not coming.done():
+                receiving.cancel()  # no effect if it is done
+            if receiving.cancelled() or not receiving.done():
                 return False
-            message = coming.result()
+            message = receiving.result()
             if message["type"] == "http.disconnect":
                 return True
             messages.append(message)

@@ -1,4 +1,4 @@
-"""The metrics `http_…` that vLLM's server has, by which operators watch the share of errors."""
+"""The `http_*` metrics of vLLM's server, from which operators compute error rates."""
 
 from __future__ import annotations
 
@@ -19,23 +19,21 @@ UNMATCHED_ROUTE = "none"
 
 @functools.cache
 def get_request_recorder() -> Callable[[Info], None]:
-    """What counts a request in the metrics of this process."""
-    count = default()
-    assert count is not None, "nobody else registers them"
-    return count
+    """Return the function that records a request in this process's metrics."""
+    recorder = default()
+    assert recorder is not None, "the HTTP metrics are registered only here"
+    return recorder
 
 
 class HttpMetrics:
-    """ASGI middleware before the gates, whose refusals count too.
+    """ASGI middleware that records requests outside the gates, so that their rejections count too.
 
-    The library's own has to stand behind them, within the application. And it takes a client that has left without an
-    answer for an error of the server.
+    The library's own middleware must be inside the application, and counts a client disconnect as a server error.
     """
 
     def __init__(
         self, app: ASGIApp, routes: Iterable[BaseRoute], root_path: str, record: Callable[[Info], None]
     ) -> None:
-        """`root`: what may stand before the path of a route."""
         self._app = app
         self._routes = [route for route in routes if isinstance(route, Route)]
         self._root_path = root_path
@@ -44,26 +42,26 @@ class HttpMetrics:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http" or (handler := self._route_label(scope["path"])) in EXCLUDED_ROUTES:
             return await self._app(scope, receive, send)
-        began = time.monotonic()
-        answer: Response | None = None
+        started_at = time.monotonic()
+        response: Response | None = None
 
-        async def watched(message: Message) -> None:
-            nonlocal answer
+        async def send_and_observe(message: Message) -> None:
+            nonlocal response
             if message["type"] == "http.response.start":
-                answer = Response(status_code=message["status"], headers=Headers(raw=list(message["headers"])))
+                response = Response(status_code=message["status"], headers=Headers(raw=list(message["headers"])))
             await send(message)
 
         try:
-            await self._app(scope, receive, watched)
+            await self._app(scope, receive, send_and_observe)
         except Exception:
-            answer = answer or Response(status_code=500)
+            response = response or Response(status_code=500)
             raise
         finally:
-            if answer is not None:
-                status = f"{answer.status_code // 100}xx"
-                self._record(Info(Request(scope), answer, scope["method"], handler, status, time.monotonic() - began))
+            if response is not None:
+                status, duration_s = f"{response.status_code // 100}xx", time.monotonic() - started_at
+                self._record(Info(Request(scope), response, scope["method"], handler, status, duration_s))
 
     def _route_label(self, path: str) -> str:
-        """Never the path itself: clients would make series without end."""
+        """Return the route's template and never the path, with which clients could create unlimited series."""
         paths = path, path.removeprefix(self._root_path)
         return next((route.path for route in self._routes if any(map(route.path_regex.match, paths))), UNMATCHED_ROUTE)

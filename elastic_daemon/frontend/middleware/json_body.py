@@ -1,7 +1,4 @@
-"""The JSON of a request's body, parsed once for all who want to know what is in it.
-
-How much a JSON body has in it, told without parsing it: to parse what is too much would hold up everybody. Pure.
-"""
+"""JSON request bodies: limits that are checked without parsing, and a single parse shared with FastAPI's routes."""
 
 from __future__ import annotations
 
@@ -20,19 +17,19 @@ from starlette.responses import Response
 
 from elastic_daemon import patches
 
+PARSED_BODY_KEY = "elastic.json"
+"""The ASGI scope key of the parsed body."""
+
 MAX_DEPTH = 128
-
 MAX_STRINGS = 1 << 18
-
 MAX_CONTAINERS = 1 << 15
-
 MAX_VALUES = 1 << 21
 
 MAX_RESPONSES_CONTAINERS = 1 << 13
-"""Each item of a conversation is compared with some thirty kinds: 0.1 to 0.3 ms."""
+"""On /v1/responses, each conversation item is validated against about 30 types, which takes 0.1 to 0.3 ms."""
 
 MAX_TOKENIZE_BYTES = 2 << 20
-"""One thread makes tokens of all texts, a megabyte or two in a second. Prompts are bounded by the model's context."""
+"""A single thread tokenizes all texts, at 1 to 2 MB/s. Prompts on other routes are limited by the context length."""
 
 _BRACKETS = b"[]{}"
 _NON_BRACKETS = bytes(set(range(256)) - set(_BRACKETS))
@@ -41,41 +38,38 @@ _DEPTH_DELTA: Final[Mapping[int, int]] = {ord("["): 1, ord("{"): 1, ord("]"): -1
 
 @dataclass(frozen=True)
 class JsonLimits:
-    """What one body may have. Each of these takes time of its own to read: a number least, an object most."""
+    """The limits for one body. They differ by parsing cost: numbers are cheapest, and objects most expensive."""
 
     values: int = MAX_VALUES
     strings: int = MAX_STRINGS
     containers: int = MAX_CONTAINERS
     depth: int = MAX_DEPTH
     max_bytes: int | None = None
-    """In bytes, where it is bounded further than all bodies are."""
+    """A route's own size limit, in addition to the general one."""
     max_model_len: int = 0
-    """Tokens of the model. A conversation that fits cannot be sent as several requests, so bounds grow with it."""
+    """Limits grow with the context length, because a conversation that fits cannot be split into several requests."""
 
     @classmethod
     def for_model_len(cls, max_model_len: int) -> JsonLimits:
         return cls(values=max(MAX_VALUES, 2 * max_model_len), max_model_len=max_model_len)
 
     def for_path(self, path: str) -> JsonLimits:
-        """Those of the routes where a part takes longer than elsewhere. `--root-path` may stand before them."""
+        """Return the stricter limits of expensive routes. `path` may start with `--root-path`."""
         if path.endswith("/v1/responses"):
-            return replace(
-                self, containers=min(self.containers, max(MAX_RESPONSES_CONTAINERS, self.max_model_len // 16))
-            )
-        return (
-            replace(self, max_bytes=max(MAX_TOKENIZE_BYTES, 8 * self.max_model_len))
-            if path.endswith("/tokenize")
-            else self
-        )
+            limit = max(MAX_RESPONSES_CONTAINERS, self.max_model_len // 16)
+            return replace(self, containers=min(self.containers, limit))
+        if path.endswith("/tokenize"):
+            return replace(self, max_bytes=max(MAX_TOKENIZE_BYTES, 8 * self.max_model_len))
+        return self
 
 
 class JsonScanner:
-    """Counts while the body comes in, in pieces of any length. What is no JSON has some shape too."""
+    """Measures a body's structure as it arrives, in chunks of any size. It also accepts invalid JSON."""
 
     def __init__(self) -> None:
         self.size = self.commas = self.quotes = self.containers = self.depth = self.max_depth = 0
         self._in_string = self._escaped = False
-        self._prefix: bytes | None = b""  # until there is enough of it to tell the encoding
+        self._prefix: bytes | None = b""  # buffered until the encoding can be detected
         self._decoder: codecs.IncrementalDecoder | None = None
 
     def feed(self, chunk: bytes) -> None:
@@ -102,7 +96,7 @@ class JsonScanner:
         self._track_depth(structure.translate(None, _NON_BRACKETS))
 
     def _strip_escapes(self, chunk: bytes) -> bytes:
-        """Without escaped quotes. A backslash that ends the piece escapes what begins the next one."""
+        """Remove escaped quotes. A trailing backslash escapes the first byte of the next chunk."""
         if self._escaped:
             chunk = chunk[1:]
         self._escaped = (len(chunk) - len(chunk.rstrip(b"\\"))) % 2 == 1
@@ -114,42 +108,38 @@ class JsonScanner:
         self.depth, self.max_depth = depths[-1], max(self.max_depth, *depths)
 
     def find_violation(self, limits: JsonLimits) -> str | None:
-        """What there is too much of. None: it may be read."""
-        texts, values = self.quotes // 2, self.commas + self.containers
+        """Describe the limit that the body exceeds so far, or return None."""
+        strings, values = self.quotes // 2, self.commas + self.containers
         if limits.max_bytes is not None and self.size > limits.max_bytes:
             return f"it has more than {limits.max_bytes} bytes"
         if self.max_depth > limits.depth:
             return f"lists and objects are nested more than {limits.depth} deep"
         if self.containers > limits.containers:
             return f"it has more than {limits.containers} lists and objects"
-        if texts > limits.strings:
-            return f"it has more than {limits.strings} texts, names included"
+        if strings > limits.strings:
+            return f"it has more than {limits.strings} strings, including keys"
         return f"it has more than {limits.values} values" if values > limits.values else None
 
 
-PARSED_BODY_KEY = "elastic.json"
-"""Where an ASGI scope has it."""
-
-
 def parse_json(body: bytes) -> Any:
-    """What `json.loads` makes of it, in a fifth of the time. Raises ValueError or RecursionError."""
+    """Parse like `json.loads`, in a fifth of the time. Raise ValueError or RecursionError."""
     try:
         return msgspec.json.decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):  # it is strict: NaN, a byte order mark and others are refused
+    except (msgspec.DecodeError, UnicodeDecodeError):  # msgspec is stricter: it rejects NaN and a BOM, for example
         return json.loads(body)
 
 
 def reuse_parsed_body(app: FastAPI) -> None:
-    """Let the routes of `app` take the body as parsed before, where it was."""
+    """Make the routes of `app` use the body in `PARSED_BODY_KEY`, if it is there."""
     for route in app.routes:
         if isinstance(route, APIRoute) and route.body_field is not None:
             patches.apply("http.parse_body_once", route, app=request_response(_wrap_handler(route.get_route_handler())))
 
 
 def _wrap_handler(handler: Callable[[Request], Awaitable[Response]]) -> Callable[[Request], Awaitable[Response]]:
-    async def answer(request: Request) -> Response:
+    async def handle(request: Request) -> Response:
         if PARSED_BODY_KEY in request.scope:
             request._json = request.scope.pop(PARSED_BODY_KEY)
         return await handler(request)
 
-    return answer
+    return handle

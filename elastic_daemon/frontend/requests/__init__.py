@@ -1,0 +1,1 @@
+"""Request state and policy: the ledger, admission, routing, rebalancing and validation."""

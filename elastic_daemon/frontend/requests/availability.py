@@ -1,4 +1,4 @@
-"""Whether requests are served now, and for how long a new one waits for that."""
+"""Tracks whether the group is serving, and holds new requests while it is not."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from elastic_daemon.wire.frontend_messages import Membership
 
 
 class NotServedError(GracefulHTTPError):
-    """A request could not be served within the hold timeout, or was given up. vLLM's handlers make a 503 of it."""
+    """A request timed out while held, or was given up. vLLM's exception handlers turn this into a 503."""
 
     MESSAGE_PREFIX = "this request could not be served: "
 
@@ -21,23 +21,22 @@ class NotServedError(GracefulHTTPError):
 
 
 def describe_send_failure(error: Exception) -> str:
-    """The reason for a client. The words of an unexpected error are for the log alone."""
-    return f"the daemon could not hand the request to a rank ({type(error).__name__}): its log says more"
+    """Return the reason that a client gets. An unexpected error's message goes only to the log."""
+    return f"the request could not be sent to a rank ({type(error).__name__}); see the daemon's log"
 
 
 class Availability:
-    """As the last `Membership` has it."""
+    """The serving state according to the latest `Membership`. `hold_timeout_s` may be replaced."""
 
     def __init__(self, hold_timeout_s: float) -> None:
         self.hold_timeout_s = hold_timeout_s
-        """May be replaced while it serves."""
         self.num_held = 0
         self._serving = False
-        self._hold_released = asyncio.Event()  # it serves, or holds no longer
+        self._hold_released = asyncio.Event()  # set while serving, or when requests are no longer held
         self._hold, self._reason = True, "starting"
 
     def on_membership(self, membership: Membership) -> None:
-        """`begin` says when it serves."""
+        """Apply a membership. Serving begins only with `start_serving`."""
         self._hold, self._reason = membership.hold, membership.reason
         self._serving = self._serving and membership.serving
         if self._serving or not (self._hold or membership.serving):
@@ -53,17 +52,13 @@ class Availability:
         return self._serving
 
     async def wait_until_serving(self) -> None:
-        """Hold a new request while the group regroups or lacks capacity, for at most the hold timeout.
-
-        Raises:
-            NotServed: the time is over, or the supervisor has given up holding.
-        """
+        """Wait until the group serves. Raise NotServedError on timeout, or if the supervisor lifts the hold."""
         if self.is_serving():
             return
         self.num_held += 1
         try:
             async with asyncio.timeout(self.hold_timeout_s):
-                while not self._hold_released.is_set():  # again after each wait: it may have been cleared since
+                while not self._hold_released.is_set():  # it may be cleared again before this task wakes
                     await self._hold_released.wait()
             if not self._serving:
                 raise NotServedError(self._reason)

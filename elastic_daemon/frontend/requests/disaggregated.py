@@ -1,7 +1,7 @@
-"""Prompts that another server has prefilled: which of its blocks a request may have read.
+"""Disaggregated prefill: decides whether a request may read KV blocks from a prefill server.
 
-That server gives blocks away once somebody has read them, or nobody has asked for them for a while, and tells nobody.
-So only one attempt of one request may read them, and only soon. All others compute their prompts.
+The prefill server silently frees blocks once they were read or their lease has expired. So only one attempt of one
+request may read them, and only within the lease. All others recompute the prompt.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from elastic_daemon.vllm_compat.resume_request import without_remote_blocks
 log = structlog.get_logger(__name__)
 
 CLAIM_TTL_S = 120.0
-"""How long blocks that were to be read are known. Whoever asks for them again does so at once, as a rule."""
+"""How long claimed blocks are remembered. A duplicate request normally follows at once."""
 
 MIN_IMAGE_TOKENS = 4
-"""So many placeholders in a row has the smallest picture. A text may well speak of one."""
+"""The smallest image has this many consecutive placeholders. A single one can occur in plain text."""
 
 ParallelSize = Annotated[int, msgspec.Meta(ge=1, le=1024)]
 
 
 class KVTransferParams(msgspec.Struct, frozen=True):
-    """What vLLM reads of `kv_transfer_params`. An engine that finds something else there ends."""
+    """The fields of `kv_transfer_params` that vLLM reads. Other values in them would crash an engine."""
 
     remote_engine_id: str
     remote_request_id: str
@@ -54,8 +54,11 @@ class InvalidTransferParamsError(GracefulHTTPError):
 
 
 class RemotePrefillGuard:
-    """Judges each request before a rank gets it. `lease_s`: how long blocks are there for certain. `prefills`: whether
-    other servers may read those of our ranks. `placeholders`: tokens that stand for a part of a picture."""
+    """Validates each request's `kv_transfer_params` before a rank receives it.
+
+    `lease_s` is how long remote blocks are guaranteed to exist. `is_producer` is whether other servers may read our
+    blocks. `placeholder_ids` are the multimodal placeholder tokens.
+    """
 
     def __init__(
         self, lease_s: float, *, is_producer: bool = False, placeholder_ids: frozenset[int] = frozenset()
@@ -64,23 +67,21 @@ class RemotePrefillGuard:
         self._claimed: dict[tuple[str, str], float] = {}
 
     def validate(self, request: EngineCoreRequest) -> None:
-        """Raises BadTransfer."""
+        """Raise InvalidTransferParamsError, or drop remote blocks that are unsafe to read."""
         transfer = _get_transfer_params(request)
         if transfer.get("do_remote_decode") and not self._is_producer:
-            raise InvalidTransferParamsError(
-                "do_remote_decode: this server has the role kv_consumer, and prefills for no other one"
-            )
+            raise InvalidTransferParamsError("do_remote_decode is not supported by a server with the role kv_consumer")
         if transfer.get("do_remote_prefill") and self._lacks_mm_inputs(request, transfer):
             raise InvalidTransferParamsError(
-                "the prompt stands for pictures or sounds that this request does not have: send them to the server "
-                "that decodes too, since it computes the prompt again after a fault"
+                "the prompt has multimodal placeholders, but the request has no multimodal inputs. Send them to the "
+                "decode server too, because it recomputes the prompt after a fault"
             )
         if transfer.get("do_remote_prefill") and (reason := self._try_claim(transfer)):
             log.warning("remote_blocks_given_up", request=request.request_id, reason=reason)
             request.sampling_params = without_remote_blocks(request.sampling_params)
 
     def claim_for_release(self, request: EngineCoreRequest) -> bool:
-        """Whether a request that was refused leaves blocks, which a rank can have freed."""
+        """Claim a rejected request's blocks, and return whether a rank should have them freed."""
         try:
             return self._try_claim(_get_transfer_params(request)) is None
         except InvalidTransferParamsError:
@@ -99,9 +100,9 @@ class RemotePrefillGuard:
         )
 
     def _try_claim(self, transfer: Mapping[str, Any]) -> str | None:
-        """Why these blocks must not be read. None: they may be, once."""
+        """Claim the blocks for a single read. Return None on success, or why they must not be read."""
         if not transfer.get("remote_block_ids"):
-            return "it names none"
+            return "the request names no remote blocks"
         try:
             blocks = msgspec.convert(transfer, KVTransferParams)
         except msgspec.ValidationError as error:
@@ -109,12 +110,12 @@ class RemotePrefillGuard:
         now = time.monotonic()
         while self._claimed and (oldest := next(iter(self._claimed.items())))[1] < now - CLAIM_TTL_S:
             del self._claimed[oldest[0]]
-        name = blocks.remote_engine_id, blocks.remote_request_id
+        key = blocks.remote_engine_id, blocks.remote_request_id
         if now - ARRIVAL_TIME.get(now) > self._lease_s:
-            return "it waited for too long"
-        if name in self._claimed:
-            return "another one has them"
-        self._claimed[name] = now
+            return "the request waited longer than the lease"
+        if key in self._claimed:
+            return "another request has claimed the blocks"
+        self._claimed[key] = now
         return None
 
 
@@ -122,5 +123,5 @@ def _get_transfer_params(request: EngineCoreRequest) -> Mapping[str, Any]:
     params = request.sampling_params
     transfer = ((params.extra_args if params is not None else None) or {}).get("kv_transfer_params") or {}
     if not isinstance(transfer, Mapping):
-        raise InvalidTransferParamsError("it has to be an object")
+        raise InvalidTransferParamsError("the value must be an object")
     return transfer

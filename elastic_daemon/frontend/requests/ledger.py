@@ -1,17 +1,14 @@
-"""The ledger of in-flight requests: who owns each, and which tokens its client already has.
+"""The request ledger: the owner of each request in flight, and the tokens that its client has received.
 
-Pure: no engine, no clock. A token enters the ledger before it goes to the client, so whatever a client has seen is
-here, and a request can go on elsewhere from exactly that point. What arrives from a rank that does not own the request
-any more is dropped: its tokens would be delivered twice.
+The ledger has no I/O and no clock. A token is recorded before it goes to the client, so a request can be replayed from
+exactly that point. Outputs from a former owner are dropped, because their tokens would be delivered twice.
 
-Each time a request gets an owner is an attempt, with an id of its own that the engines know it by. A rank that is given
-a request which it had before, and may not have dropped yet, could not tell the two apart otherwise, and neither could
-we.
+Each assignment to an owner is an attempt with its own id. A request may return to a rank that has not yet dropped its
+earlier attempt, and neither side could otherwise distinguish the two.
 
-A request may be what ends the ranks that compute it. A rank that crashes makes all its requests suspects, until each
-has got its next token somewhere else. They are tried few at a time on each rank, so that the next crashes tell which of
-them it was. That one is given up. A rank that was killed from outside makes nobody a suspect, nor does one whose GPU
-has failed.
+A poison request crashes the ranks that compute it. After a crash, all of the rank's requests are suspects until they
+get tokens elsewhere. Only a few suspects run on each rank at a time, so that further crashes isolate the culprit, which
+is given up. An external kill or a GPU failure creates no suspects.
 """
 
 from __future__ import annotations
@@ -30,61 +27,51 @@ from elastic_daemon.frontend.requests.routing import RankLoads
 from elastic_daemon.wire.engine_ids import retry_attempt_id
 
 R = TypeVar("R")
-"""The engine's request type; the ledger only keeps it for a later attempt."""
+"""The engine's request type, which the ledger only stores for later attempts."""
 
 MAX_DEATHS = 5
-"""Owners in a row that may die on a request before it gets a token, however they die. Deaths that have nothing to do
-with a request do not come so often between two of its tokens."""
+"""A request is given up when this many owners in a row die, for any reason, before it gets a token. Unrelated deaths do
+not occur that often between two tokens."""
 
 MAX_CRASHES = 2
-"""Owners in a row that may crash on a request before it gets a token, when no other request was on all of them."""
+"""A request is given up when this many owners in a row crash, and no other request was on all of them."""
 
 TOKENS_TO_CLEAR_SUSPICION = 2
-"""So many tokens from one owner clear a request of the crashes before: one of its prefill, one of a step after it."""
+"""This many tokens from one owner clear a suspect: one from the prefill, and one from a decode step."""
 
 ISOLATION_ROUNDS = 4
-"""With many suspects several are tried at once: so few that this many rounds are enough for all."""
+"""Each rank runs just enough suspects at once to try all of them in this many rounds."""
 
 _QUEUE_KEY = attrgetter("queue_key")
 
 
 @dataclass(slots=True)
 class LedgerEntry(Generic[R]):
-    """One request.
-
-    `owner` is the incarnation that computes it, None while it waits for one. `attempt_id`: what the owner calls it.
-    `deaths`: owners that have died since it last got a token. `crashes`: owners that have crashed since one gave it
-    `TOKENS_TO_CLEAR_SUSPICION`. `last_dead_owner`: the last owner that died, while it is not known how.
-    `last_crashed_owner`: the last one that crashed. `num_resumed_tokens`: tokens that it had when it came to its owner.
-    `last_token_time`: when its client last got tokens. `flows`: its owner has begun to give it tokens, and nothing is
-    to be noted of the next ones but themselves. `prompt`: its length. `owed`: its part of its owner's backlog. `stays`:
-    it waits for room where it is. `priority`: the lowest goes first, where ranks schedule by it. `adapter`: 0 for none.
-    `number`: of its admission. `turn`: its place in its owner's queue, empty once it is taken to have a seat.
-
-    `output` is no list: all ranks together may hold a hundred million tokens, which would take gigabytes, and seconds
-    whenever Python looks for garbage.
-    """
+    """One request in flight."""
 
     request_id: str
     request: R
     owner: int | None
+    """The incarnation that computes the request, or None for an orphan."""
     attempt_id: str
     num_prompt_tokens: int = 0
     output_token_ids: array[int] = field(default_factory=lambda: array("i"))
+    """Not a list: up to 100 million tokens in total would take gigabytes, and seconds per garbage collection."""
     num_prefill_tokens: int = 0
+    """The request's part of its owner's prefill backlog, which is 0 once that owner has delivered a token."""
     attempts: int = 1
-    deaths: int = 0
-    crashes: int = 0
-    last_dead_owner: int | None = None
+    deaths: int = 0  # of owners, since the last token
+    crashes: int = 0  # of owners, since suspicion was last cleared
+    last_dead_owner: int | None = None  # set until it is known whether that owner crashed
     last_crashed_owner: int | None = None
-    num_resumed_tokens: int = 0
+    num_resumed_tokens: int = 0  # output tokens at the start of this attempt
     last_token_time: float = 0.0
-    fast_path: bool = False
-    pinned: bool = False
-    priority: int = 0
-    lora_id: int = 0
+    fast_path: bool = False  # further tokens need no bookkeeping besides being appended
+    pinned: bool = False  # exempt from rebalancing
+    priority: int = 0  # lowest first, under priority scheduling
+    lora_id: int = 0  # 0 without an adapter
     admission_index: int = 0
-    queue_key: tuple[int, ...] = ()
+    queue_key: tuple[int, ...] = ()  # the position in the owner's queue; empty once presumed scheduled
 
     @property
     def num_tokens(self) -> int:
@@ -93,7 +80,7 @@ class LedgerEntry(Generic[R]):
 
 @dataclass(frozen=True)
 class MigrationSummary:
-    """What a change of membership did to the requests in flight. Those `given_up` have left the ledger."""
+    """The effect of a rank loss on the requests in flight. Those `given_up` have left the ledger."""
 
     kept: int
     replayed: tuple[str, ...]
@@ -111,16 +98,16 @@ class Ledger(Generic[R]):
     def __init__(self) -> None:
         self._entries: dict[str, LedgerEntry[R]] = {}
         self.attempts: dict[str, LedgerEntry[R]] = {}
-        """By attempt id, those under way. To be read where a call for each token is too dear."""
+        """The active attempts by id. Public, because a method call per token would be too slow."""
         self.loads = RankLoads()
-        self._queues: defaultdict[int, list[LedgerEntry[R]]] = defaultdict(list)  # by owner, in turn
+        self._queues: defaultdict[int, list[LedgerEntry[R]]] = defaultdict(list)  # by owner, sorted by `queue_key`
         self._admission_counter = count()
-        self._finished_tokens = 0  # of requests that are here no more
-        self._num_suspects = 0  # requests, when the last crash became known
+        self._finished_tokens = 0  # of removed requests
+        self._num_suspects = 0  # as of the last crash
 
     @property
     def num_delivered_tokens(self) -> int:
-        """Tokens of all requests so far."""
+        """The total number of tokens delivered since startup."""
         return self._finished_tokens + sum(len(entry.output_token_ids) for entry in self._entries.values())
 
     def __len__(self) -> int:
@@ -130,19 +117,18 @@ class Ledger(Generic[R]):
         return request_id in self._entries
 
     def __iter__(self) -> Iterator[str]:
-        """The ids of all requests, oldest first."""
+        """Iterate over a snapshot of the request ids, oldest first."""
         return iter(tuple(self._entries))
 
     @property
     def entries(self) -> Iterable[LedgerEntry[R]]:
-        """Oldest first."""
+        """All entries, oldest first."""
         return self._entries.values()
 
     def get(self, request_id: str) -> LedgerEntry[R] | None:
         return self._entries.get(request_id)
 
     def count_owned(self, incarnation: int) -> int:
-        """Requests that this incarnation owns."""
         return self.loads[incarnation].requests
 
     def admit(
@@ -155,9 +141,9 @@ class Ledger(Generic[R]):
         priority: int = 0,
         lora_id: int = 0,
     ) -> None:
-        """Raises ValueError when a request of this id is in flight already."""
+        """Add a request. Raise ValueError if its id is already in flight."""
         if request_id in self._entries or request_id in self.attempts:
-            raise ValueError(f"request {request_id} is in flight already")
+            raise ValueError(f"request {request_id} is already in flight")
         entry = self._entries[request_id] = LedgerEntry(
             request_id, request, None, request_id, num_prompt_tokens, pinned=pinned, priority=priority, lora_id=lora_id
         )
@@ -170,42 +156,44 @@ class Ledger(Generic[R]):
     def _assign(self, entry: LedgerEntry[R], owner: int) -> None:
         entry.owner, entry.num_prefill_tokens = owner, entry.num_tokens
         self.attempts[entry.attempt_id] = entry
-        self.loads[owner].requests += 1
-        self._update_backlog(entry, owner, 1)
-        if entry.lora_id:
-            self.loads[owner].update_lora_counts(
-                entry.lora_id, 1, not entry.num_prefill_tokens, entry.num_prefill_tokens
-            )
+        self._update_load(entry, owner, 1)
 
     def _unassign(self, entry: LedgerEntry[R]) -> None:
         assert entry.owner is not None
         del self.attempts[entry.attempt_id]
-        self.loads[entry.owner].requests -= 1
-        self._update_backlog(entry, entry.owner, -1)
-        if entry.lora_id:
-            self.loads[entry.owner].update_lora_counts(
-                entry.lora_id, -1, 0 if entry.num_prefill_tokens else -1, -entry.num_prefill_tokens
-            )
+        self._update_load(entry, entry.owner, -1)
         self._dequeue(entry, entry.owner)
 
-    def mark_scheduled(self, owner: int) -> None:
-        """Note which requests a rank has begun to compute. It does not say so, but takes them in turn.
+    def _update_load(self, entry: LedgerEntry[R], owner: int, sign: int) -> None:
+        load, backlog = self.loads[owner], entry.num_prefill_tokens
+        load.requests += sign
+        self._update_backlog(entry, owner, sign)
+        if entry.lora_id:
+            load.update_lora_counts(entry.lora_id, sign, 0 if backlog else sign, sign * backlog)
 
-        To be called before it gets another: however urgent that is, it passes only those that still wait.
+    def _update_backlog(self, entry: LedgerEntry[R], owner: int, sign: int) -> None:
+        load = self.loads[owner]
+        load.prefill_backlog += sign * entry.num_prefill_tokens
+        if entry.num_prefill_tokens and entry.num_resumed_tokens:
+            load.resumed_prefills += sign
+            load.resumed_tokens += sign * entry.num_prefill_tokens
+        elif entry.num_prefill_tokens:
+            load.new_prefills += sign
+
+    def mark_scheduled(self, owner: int) -> None:
+        """Dequeue the requests that a rank has presumably scheduled. It does not report them, but goes in queue order.
+
+        Call this before assigning another request, which can overtake only those that are still waiting.
         """
-        queue, burden = self._queues[owner], self.loads[owner]
-        if queue and (seated := len(queue) - burden.waiting) > 0:
-            for entry in list(islice((one for one in queue if one.lora_id not in burden.blocked_loras), seated)):
+        queue, load = self._queues[owner], self.loads[owner]
+        if queue and (scheduled := len(queue) - load.waiting) > 0:
+            for entry in list(islice((entry for entry in queue if entry.lora_id not in load.blocked_loras), scheduled)):
                 self._dequeue(entry, owner)
 
     def _enqueue(self, entry: LedgerEntry[R], owner: int) -> None:
-        """As ranks order theirs: answers that have begun lead, the short ones first."""
-        entry.queue_key = (
-            entry.priority,
-            not entry.output_token_ids,
-            entry.num_tokens if entry.output_token_ids else 0,
-            entry.admission_index,
-        )
+        """Queue a request in the rank's own order: by priority, then resumed requests first, shortest first."""
+        resumed = bool(entry.output_token_ids)
+        entry.queue_key = entry.priority, not resumed, entry.num_tokens if resumed else 0, entry.admission_index
         insort(self._queues[owner], entry, key=_QUEUE_KEY)
 
     def _dequeue(self, entry: LedgerEntry[R], owner: int) -> None:
@@ -214,25 +202,15 @@ class Ledger(Generic[R]):
             del queue[bisect_left(queue, entry.queue_key, key=_QUEUE_KEY)]
             entry.queue_key = ()
 
-    def _update_backlog(self, entry: LedgerEntry[R], owner: int, sign: int) -> None:
-        burden = self.loads[owner]
-        burden.prefill_backlog += sign * entry.num_prefill_tokens
-        if entry.num_prefill_tokens and entry.num_resumed_tokens:
-            burden.resumed_prefills += sign
-            burden.resumed_tokens += sign * entry.num_prefill_tokens
-        elif entry.num_prefill_tokens:
-            burden.new_prefills += sign
-
     def is_attempt_active(self, attempt_id: str) -> bool:
-        """False once its request has ended, or was taken away from the owner of this attempt."""
         return attempt_id in self.attempts
 
     def record_tokens(
         self, attempt_id: str, incarnation: int, tokens: Sequence[int], finished: bool
     ) -> LedgerEntry[R] | None:
-        """Record tokens of a step. Returns their request. None: not from its owner, drop them.
+        """Record a step's tokens and return the entry, or None if they are not from its owner and must be dropped.
 
-        While an entry `flows`, its owner's tokens may be put into `output` without this.
+        While an entry has `fast_path` set, the caller may append to `output_token_ids` directly.
         """
         entry = self.attempts.get(attempt_id)
         if entry is None or entry.owner != incarnation:
@@ -244,9 +222,8 @@ class Ledger(Generic[R]):
             if entry.lora_id and entry.num_prefill_tokens:
                 self.loads[incarnation].update_lora_counts(entry.lora_id, 0, 1, -entry.num_prefill_tokens)
             entry.deaths = entry.num_prefill_tokens = 0
-        if (entry.crashes or entry.last_dead_owner is not None) and len(
-            entry.output_token_ids
-        ) - entry.num_resumed_tokens >= TOKENS_TO_CLEAR_SUSPICION:
+        is_suspect = entry.crashes or entry.last_dead_owner is not None
+        if is_suspect and len(entry.output_token_ids) - entry.num_resumed_tokens >= TOKENS_TO_CLEAR_SUSPICION:
             entry.crashes, entry.last_dead_owner = 0, None
         entry.fast_path = bool(tokens) and not entry.crashes and entry.last_dead_owner is None
         if finished:
@@ -254,7 +231,7 @@ class Ledger(Generic[R]):
         return entry
 
     def remove(self, request_id: str) -> LedgerEntry[R] | None:
-        """The request ended: finished, aborted, or its client is gone. Returns its entry, None if there is none."""
+        """Remove a finished or aborted request, and return its entry if it exists."""
         entry = self._entries.pop(request_id, None)
         if entry is not None:
             self._finished_tokens += len(entry.output_token_ids)
@@ -263,20 +240,17 @@ class Ledger(Generic[R]):
         return entry
 
     def on_group_change(self) -> dict[str, float]:
-        """What any request gets next comes from another group. Returns when each got its last tokens, if it has any."""
+        """Take all requests off the fast path, so that their token gaps are measured, and return `last_token_times`."""
         for entry in self._entries.values():
             entry.fast_path = False
         return self.last_token_times(self._entries)
 
     def last_token_times(self, request_ids: Iterable[str]) -> dict[str, float]:
-        """When the clients of these got their last tokens, if they have any."""
+        """Return when each of these requests last got a token, omitting those without tokens."""
         return {rid: entry.last_token_time for rid in request_ids if (entry := self._entries[rid]).output_token_ids}
 
     def orphan_requests(self, incarnations: Iterable[int]) -> MigrationSummary:
-        """These incarnations are dead: take all requests away from them.
-
-        A request that none of its last `MAX_DEATHS` owners has survived is given up.
-        """
+        """Orphan the requests of dead incarnations, and give up those that have reached `MAX_DEATHS`."""
         gone = set(incarnations)
         orphans = {rid: entry for rid, entry in self._entries.items() if entry.owner in gone}
         for entry in orphans.values():
@@ -296,25 +270,24 @@ class Ledger(Generic[R]):
         return MigrationSummary(kept, replayed, restarted, given_up)
 
     def attribute_crash(self, incarnation: int, crashed: bool) -> str | None:
-        """It is known now how this dead incarnation ended: by a crash of its own, or killed from outside.
+        """Record whether a dead incarnation crashed or was killed. A later call may retract a crash.
 
-        A crash may be taken back by a later call. Returns the request that it crashed on, if that is certain. The
-        caller has to end it.
+        Return the request that caused the crash, if that is certain. The caller must fail it.
         """
-        fallen = {rid: entry for rid, entry in self._entries.items() if entry.last_dead_owner == incarnation}
-        for entry in fallen.values():
+        affected = {rid: entry for rid, entry in self._entries.items() if entry.last_dead_owner == incarnation}
+        for entry in affected.values():
             entry.last_dead_owner = None
             if crashed:
                 entry.crashes, entry.last_crashed_owner = entry.crashes + 1, incarnation
-        if crashed:
-            self._num_suspects = sum(entry.crashes > 0 for entry in self._entries.values())
-        else:
+        if not crashed:
             self._clear_suspicion(incarnation)
-        most = max((entry.crashes for entry in fallen.values()), default=0)
-        if not crashed or most < MAX_CRASHES:
             return None
-        suspects = [rid for rid, entry in fallen.items() if entry.crashes == most]
-        cleared = fallen if len(suspects) > 1 else self._entries
+        self._num_suspects = sum(entry.crashes > 0 for entry in self._entries.values())
+        max_crashes = max((entry.crashes for entry in affected.values()), default=0)
+        if max_crashes < MAX_CRASHES:
+            return None
+        suspects = [rid for rid, entry in affected.items() if entry.crashes == max_crashes]
+        cleared = affected if len(suspects) > 1 else self._entries
         for request_id in cleared.keys() - set(suspects):
             cleared[request_id].crashes = 0
         return suspects[0] if len(suspects) == 1 else None
@@ -325,30 +298,28 @@ class Ledger(Generic[R]):
                 entry.crashes, entry.last_crashed_owner = entry.crashes - 1, None
 
     def withdraw(self, incarnation: int, keep_decoding: bool = False) -> tuple[str, ...]:
-        """Take all requests away from an incarnation that lives. `keep_decoding`: it keeps those that it has given a
-        token. Returns the ids of the attempts that it is to drop."""
-        taken = [
-            entry
-            for entry in self.entries
-            if entry.owner == incarnation and (entry.num_prefill_tokens or not keep_decoding)
-        ]
-        for entry in taken:
+        """Orphan a live incarnation's requests, and return the attempt ids that it must abort.
+
+        With `keep_decoding`, it keeps the requests for which it has delivered a token.
+        """
+        owned = (entry for entry in self.entries if entry.owner == incarnation)
+        withdrawn = [entry for entry in owned if entry.num_prefill_tokens or not keep_decoding]
+        for entry in withdrawn:
             self._orphan(entry)
-        return tuple(entry.attempt_id for entry in taken)
+        return tuple(entry.attempt_id for entry in withdrawn)
 
     def _orphan(self, entry: LedgerEntry[R]) -> None:
-        """It has no owner afterwards, whatever the last one still sends."""
         self._unassign(entry)
         entry.owner, entry.fast_path, entry.pinned = None, False, False
 
     def move(self, entry: LedgerEntry[R], owner: int) -> None:
-        """From an incarnation that lives to one that has room for it."""
+        """Move a request from a live incarnation to `owner`, and pin it there."""
         self._orphan(entry)
         self.mark_scheduled(owner)
         self.start_attempt(entry.request_id, owner).pinned = True
 
     def orphans(self) -> list[str]:
-        """Requests that wait for a new owner, oldest first."""
+        """Return the requests without an owner, oldest first."""
         return [rid for rid, entry in self._entries.items() if entry.owner is None]
 
     @property
@@ -356,41 +327,41 @@ class Ledger(Generic[R]):
         return len(self._entries) > len(self.attempts)
 
     def assign_orphans(self, targets: Sequence[int]) -> list[str]:
-        """Give orphans to `takers`, the least burdened first. Returns those that have an owner now, each in its turn.
+        """Assign orphans to the least loaded `targets`, and return the assigned ids in sending order.
 
-        Answers that have begun get their places first, and the longest of them before the others, which then even the
-        work out. They are computed the other way round, so that most clients wait least.
-
-        Suspects may have to wait until others have got a token, and until it is known how their last owner died.
+        Resumed requests are placed first, longest first, so that short ones even out the load. They are sent shortest
+        first, which minimizes the wait for most clients. A suspect stays an orphan while other suspects occupy the
+        ranks, or until it is known whether its last owner crashed.
         """
         suspects = [entry for entry in self._entries.values() if entry.crashes]
-        tried = Counter(entry.owner for entry in suspects)
-        at_once = math.ceil(self._num_suspects / (ISOLATION_ROUNDS * len(targets)))
+        suspects_by_owner = Counter(entry.owner for entry in suspects)
+        max_suspects = math.ceil(self._num_suspects / (ISOLATION_ROUNDS * len(targets)))
         if any(entry.crashes >= MAX_CRASHES for entry in suspects):
-            at_once = 1
-        for taker in targets:
-            self.mark_scheduled(taker)
+            max_suspects = 1
+        for target in targets:
+            self.mark_scheduled(target)
         orphans = [self._entries[request_id] for request_id in self.orphans()]
         for entry in sorted(orphans, key=lambda entry: (not entry.output_token_ids, -entry.num_tokens)):
-            able: Sequence[int] = targets
-            if entry.crashes:
-                able = [taker for taker in targets if tried[taker] < at_once] if entry.last_dead_owner is None else ()
-            if able:
-                owner = self.loads.pick_least_loaded(
-                    able, entry.num_tokens, bool(entry.output_token_ids), entry.lora_id
-                )
-                tried[owner] += entry.crashes > 0
+            if entry.crashes and entry.last_dead_owner is not None:
+                continue
+            eligible = (
+                [rank for rank in targets if suspects_by_owner[rank] < max_suspects] if entry.crashes else targets
+            )
+            if eligible:
+                resumed = bool(entry.output_token_ids)
+                owner = self.loads.pick_least_loaded(eligible, entry.num_tokens, resumed, entry.lora_id)
+                suspects_by_owner[owner] += entry.crashes > 0
                 self.start_attempt(entry.request_id, owner)
         orphans.sort(key=lambda entry: entry.num_tokens if entry.output_token_ids else math.inf)
         return [entry.request_id for entry in orphans if entry.owner is not None]
 
     def start_attempt(self, request_id: str, owner: int) -> LedgerEntry[R]:
-        """Give an orphan to `owner`, as a new attempt."""
+        """Assign an orphan to `owner` as a new attempt."""
         entry = self._entries[request_id]
         assert entry.owner is None, "only an orphan can be adopted"
         entry.num_resumed_tokens = len(entry.output_token_ids)
         entry.attempts += 1
         entry.attempt_id = retry_attempt_id(request_id, entry.attempts)
         self._assign(entry, owner)
-        self._enqueue(entry, owner)  # also where there is a seat: those adopted next may be sent before it
+        self._enqueue(entry, owner)  # even with a free batch slot: requests assigned later may be sent earlier
         return entry

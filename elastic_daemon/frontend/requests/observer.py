@@ -1,4 +1,4 @@
-"""What is seen of requests on their way, beside where they run: how they queue, how long clients wait, their spans."""
+"""Observes request progress for the admission queue, the token gap metric and traces."""
 
 from __future__ import annotations
 
@@ -16,31 +16,28 @@ if TYPE_CHECKING:
 
 class RequestObserver:
     def __init__(self, shared_counts: SharedRequestCounts | None = None) -> None:
-        """`waiting`: as `AdmissionQueue` wants it."""
         self.queue = AdmissionQueue(shared_counts)
         self.traces: AttemptTracer | None = None
-        """Spans of attempts; None where no traces are wanted."""
         self._gaps = TokenGapTracker()
         self._closed_gaps: list[float] = []
 
     def pop_token_gaps(self) -> list[float]:
-        """Seconds that clients have waited for their next token across a change of the group, since the last call."""
+        """Return the token gaps across interruptions that were measured since the last call, in seconds."""
         gaps, self._closed_gaps = self._closed_gaps, []
         return gaps
 
     def on_attempt_start(self, request_id: str, request: EngineCoreRequest, rank: int, epoch: int, tokens: int) -> None:
-        """An attempt goes to `rank`; the client has `tokens` already."""
+        """Record an attempt on `rank` that resumes after `tokens` delivered tokens."""
         if self.traces is not None:
             self.traces.begin(request_id, rank, epoch, tokens, request.trace_headers)
 
     def on_attempts_end(self, request_ids: Iterable[str], reason: str) -> None:
-        """Attempts have ended, and others may follow."""
+        """Record interrupted attempts of requests that may continue elsewhere."""
         if self.traces is not None:
             self.traces.interrupt(request_ids, reason)
 
     def on_interruption(self, last_token_times: Mapping[str, float]) -> None:
-        """What these requests get next comes from another group, or from another rank. `told`: when they last got
-        tokens."""
+        """Start measuring token gaps for requests that continue in another group or on another rank."""
         self._gaps.start_gaps(last_token_times)
 
     def on_output(self, output: EngineCoreOutput, now: float) -> None:
@@ -53,7 +50,6 @@ class RequestObserver:
             self.on_requests_end((request_id,), str(output.finish_reason))
 
     def on_requests_end(self, request_ids: Collection[str], reason: str) -> None:
-        """Requests have ended, however far they got."""
         self.queue.remove(request_ids)
         for request_id in request_ids:
             self._gaps.remove(request_id)

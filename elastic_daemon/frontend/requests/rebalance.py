@@ -1,9 +1,8 @@
-"""Ranks that give their requests up. Pure: no clock.
+"""Moves requests to ranks with free capacity, for load balancing and for drains.
 
-Requests change to a rank that has room for them. Pure.
-
-A request gets its rank when it comes, and may then wait there while another rank has nothing to do: one that has just
-joined, above all. And an answer that leaves a draining rank for a full one would stand still until another has ended.
+A request is routed on arrival, and may then wait while another rank is idle, especially one that has just joined. Ranks
+do not report which requests are waiting; the front end infers it from batch slots, LoRA slots, KV cache use and
+delivered tokens. A drain also waits for capacity, because a stream that moves to a full rank would stall.
 """
 
 from __future__ import annotations
@@ -19,15 +18,15 @@ from elastic_daemon.frontend.requests.routing import RankLoad
 from elastic_daemon.wire.frontend_messages import Membership
 
 PREEMPTION_LAG_S = 1.0
-"""An answer that is so far behind the others of its rank has given its blocks up."""
+"""A request whose last token is this much older than its rank's latest is presumed preempted."""
 
 MAX_MOVES_PER_PASS = 256
-"""In one look, since no client gets a token meanwhile. A rank that joins may have room for thousands."""
+"""No client gets a token during a pass, and a new rank may have capacity for thousands of requests."""
 
 
 @dataclass(frozen=True)
 class RequestMove:
-    """A request has another owner. The one before, `left`, is to drop what it knows as `attempt_id`."""
+    """A request has moved, and `previous_owner` must abort `attempt_id`."""
 
     request_id: str
     attempt_id: str
@@ -35,41 +34,43 @@ class RequestMove:
 
 
 def rebalance_waiting(ledger: Ledger[Any], targets: Sequence[int]) -> list[RequestMove]:
-    """Move what waits for room on one of `takers` to another that has some: answers that have begun, then the oldest.
+    """Move waiting requests to `targets` with free capacity: by priority, then resumed ones first, then oldest first.
 
-    Each moves once at most, since room is an estimate.
+    Each request moves at most once, because capacity is only an estimate.
     """
-    queues = [taker for taker in targets if ledger.loads[taker].waiting]
-    roomy = [taker for taker in targets if ledger.loads[taker].free_tokens] if queues else []
-    if not roomy:
+    sources = [target for target in targets if ledger.loads[target].waiting]
+    destinations = [target for target in targets if ledger.loads[target].free_tokens] if sources else []
+    if not destinations:
         return []
-    for taker in queues:
-        ledger.mark_scheduled(taker)
-    owned: dict[int | None, list[LedgerEntry[Any]]] = {taker: [] for taker in queues}
+    for source in sources:
+        ledger.mark_scheduled(source)
+    owned: dict[int | None, list[LedgerEntry[Any]]] = {source: [] for source in sources}
     for entry in ledger.entries:
         if entry.owner in owned:
             owned[entry.owner].append(entry)
-    most = max(ledger.loads[taker].free_tokens for taker in roomy)
-    waiting = (entry for taker in queues for entry in _find_waiting(owned[taker], ledger.loads[taker]))
-    free = {entry.request_id for entry in waiting if not entry.pinned and entry.num_tokens <= most}
-    if not free:
+    max_free = max(ledger.loads[target].free_tokens for target in destinations)
+    waiting = (entry for source in sources for entry in _find_waiting(owned[source], ledger.loads[source]))
+    movable = {entry.request_id for entry in waiting if not entry.pinned and entry.num_tokens <= max_free}
+    if not movable:
         return []
-    in_turn = sorted((entry for entry in ledger.entries if entry.request_id in free), key=_priority_key)
+    candidates = sorted((entry for entry in ledger.entries if entry.request_id in movable), key=_priority_key)
 
-    def waits_still(entry: LedgerEntry[Any]) -> bool:
-        """Those that have left before it may have made room."""
+    def is_still_waiting(entry: LedgerEntry[Any]) -> bool:
+        """Check again, because earlier moves may have freed capacity on the entry's rank."""
         assert entry.owner is not None
-        burden = ledger.loads[entry.owner]
-        return entry.lora_id in burden.blocked_loras or burden.unscheduled > 0
+        load = ledger.loads[entry.owner]
+        return entry.lora_id in load.blocked_loras or load.unscheduled > 0
 
-    return list(_move_to_free_ranks(ledger, filter(waits_still, in_turn), roomy))
+    return list(_move_to_free_ranks(ledger, filter(is_still_waiting, candidates), destinations))
 
 
 def migrate_from_draining(ledger: Ledger[Any], draining: Collection[int], targets: Sequence[int]) -> list[RequestMove]:
-    """Move answers off `draining` ranks as far as `takers` have room. The longest get their places first, and are sent
-    last, as after a loss."""
-    begun = (entry for entry in ledger.entries if entry.owner in draining and entry.output_token_ids)
-    return list(_move_to_free_ranks(ledger, sorted(begun, key=lambda entry: -entry.num_tokens), targets))[::-1]
+    """Move decoding requests off `draining` ranks while `targets` have capacity.
+
+    As after a rank loss, the longest are placed first and sent last.
+    """
+    decoding = (entry for entry in ledger.entries if entry.owner in draining and entry.output_token_ids)
+    return list(_move_to_free_ranks(ledger, sorted(decoding, key=lambda entry: -entry.num_tokens), targets))[::-1]
 
 
 def _priority_key(entry: LedgerEntry[Any]) -> tuple[int, bool]:
@@ -77,59 +78,56 @@ def _priority_key(entry: LedgerEntry[Any]) -> tuple[int, bool]:
 
 
 def _find_waiting(entries: Sequence[LedgerEntry[Any]], load: RankLoad) -> list[LedgerEntry[Any]]:
-    """Those of a rank's requests that it is not computing: all without a slot, and the last in turn of the others."""
-    behind = max(entry.last_token_time for entry in entries) - PREEMPTION_LAG_S
-    silent = [entry for entry in entries if entry.num_prefill_tokens or entry.last_token_time < behind]
-    lacks_cache, count = load.is_kv_cache_full, load.unscheduled
+    """Infer a rank's waiting requests: all without a LoRA slot, and the tail of the queue among the others."""
+    preempted_before = max(entry.last_token_time for entry in entries) - PREEMPTION_LAG_S
+    silent = [entry for entry in entries if entry.num_prefill_tokens or entry.last_token_time < preempted_before]
+    is_cache_full, count = load.is_kv_cache_full, load.unscheduled
 
-    def place(entry: LedgerEntry[Any]) -> tuple[bool, tuple[int, ...]]:
-        """A preempted answer leads the queue, and is computed again as soon as there are blocks."""
-        return bool(entry.queue_key) if entry.num_prefill_tokens else lacks_cache, entry.queue_key or _priority_key(
-            entry
-        )
+    def queue_position(entry: LedgerEntry[Any]) -> tuple[bool, tuple[int, ...]]:
+        """A preempted request is at the head of the queue, and runs again as soon as there are free blocks."""
+        is_queued = bool(entry.queue_key) if entry.num_prefill_tokens else is_cache_full
+        return is_queued, entry.queue_key or _priority_key(entry)
 
-    in_turn = sorted((entry for entry in silent if entry.lora_id not in load.blocked_loras), key=place)
-    return [entry for entry in silent if entry.lora_id in load.blocked_loras] + (in_turn[-count:] if count else [])
+    queue = sorted((entry for entry in silent if entry.lora_id not in load.blocked_loras), key=queue_position)
+    return [entry for entry in silent if entry.lora_id in load.blocked_loras] + (queue[-count:] if count else [])
 
 
 def _move_to_free_ranks(
     ledger: Ledger[Any], entries: Iterable[LedgerEntry[Any]], targets: Sequence[int]
 ) -> Iterator[RequestMove]:
-    burdens = ledger.loads
-    rooms = {taker: burdens[taker].free_tokens for taker in targets}
-    most, left = max(rooms.values()), MAX_MOVES_PER_PASS
-    tried = {entry.owner for entry in ledger.entries if entry.crashes}
+    loads = ledger.loads
+    free = {target: loads[target].free_tokens for target in targets}
+    max_free, moves_left = max(free.values()), MAX_MOVES_PER_PASS
+    with_suspects = {entry.owner for entry in ledger.entries if entry.crashes}
 
-    @cache  # until the next move: thousands may wait for a slot that no rank has
-    def open_to(adapter: int, begun: bool) -> list[int]:
-        return [
-            one for one, room in rooms.items() if room and not (adapter and burdens[one].lora_penalty(adapter, begun))
-        ]
+    @cache  # until the next move: thousands of requests may wait for a LoRA slot that no rank has
+    def accepting(lora_id: int, resumed: bool) -> list[int]:
+        return [rank for rank in free if free[rank] and not (lora_id and loads[rank].lora_penalty(lora_id, resumed))]
 
     for entry in entries:
-        if not most or not left:
+        if not max_free or not moves_left:
             break
-        if (tokens := entry.num_tokens) > most:
+        if (tokens := entry.num_tokens) > max_free:
             continue
-        able = open_to(entry.lora_id, bool(entry.output_token_ids))
-        able = [one for one in able if one != entry.owner and rooms[one] >= tokens]
-        if entry.crashes:  # a suspect goes where there is no other, or the next crash would tell less
-            able = [one for one in able if one not in tried]
-        if able:
+        eligible = accepting(entry.lora_id, bool(entry.output_token_ids))
+        eligible = [rank for rank in eligible if rank != entry.owner and free[rank] >= tokens]
+        if entry.crashes:  # keep suspects apart, so that the next crash identifies the culprit
+            eligible = [rank for rank in eligible if rank not in with_suspects]
+        if eligible:
             assert entry.owner is not None
             yield RequestMove(entry.request_id, entry.attempt_id, entry.owner)
-            ledger.move(entry, owner := burdens.pick_least_loaded(able, tokens))
+            ledger.move(entry, owner := loads.pick_least_loaded(eligible, tokens))
             if entry.crashes:
-                tried.add(owner)
-            rooms[owner] = burdens[owner].free_tokens
-            most, left = max(rooms.values()), left - 1
-            open_to.cache_clear()
+                with_suspects.add(owner)
+            free[owner] = loads[owner].free_tokens
+            max_free, moves_left = max(free.values()), moves_left - 1
+            accepting.cache_clear()
 
 
 @dataclass(frozen=True)
 class DrainState:
-    """Of these `incarnations`. `until` then an answer goes on where it is while no other rank has room for it. `moved`:
-    requests so far, by incarnation."""
+    """A drain in progress. Until `deadline`, a decoding request stays unless another rank has capacity for it.
+    `moved` counts the requests moved so far, by incarnation."""
 
     incarnations: frozenset[int]
     deadline: float
@@ -137,14 +135,14 @@ class DrainState:
 
 
 def update_drain(previous: DrainState | None, membership: Membership, now: float, immediate: bool) -> DrainState | None:
-    """What is under way by this membership. None if nobody drains, or nobody could take their requests.
+    """Return the drain state for `membership`, or None if no rank drains or none could take the requests.
 
-    `immediate`: the group has changed. What has to follow a loss waits for the drain.
+    `immediate` skips the grace period after a group change, because the actions that follow a loss wait for the drain.
     """
     draining = membership.draining
     if not draining or draining.issuperset(membership.ranks):
         return None
-    until = now if immediate else now + membership.drain_grace_s
+    deadline = now if immediate else now + membership.drain_grace_s
     if previous is None or previous.incarnations != draining:
-        return DrainState(draining, until)
-    return DrainState(draining, min(until, previous.deadline), previous.moved)
+        return DrainState(draining, deadline)
+    return DrainState(draining, min(deadline, previous.deadline), previous.moved)

@@ -1,10 +1,4 @@
-"""Requests that vLLM accepts, and that would end an engine or harm others, are refused before anything is kept.
-
-Requests that vLLM accepts and its model runner V2 has no room for.
-
-The runner finds that in the middle of a step, and raises. The request would end its rank, and then the one that takes
-it over.
-"""
+"""Rejects requests that vLLM would accept, but that would crash an engine or harm other requests."""
 
 from __future__ import annotations
 
@@ -24,38 +18,40 @@ from elastic_daemon import patches
 from elastic_daemon.vllm_compat.tensor_checks import find_invalid_value
 
 MAX_ALLOWED_TOKEN_IDS, MAX_LOGIT_BIAS_TOKENS, MAX_STOP_TOKEN_IDS = 1024, 1024, 128
-"""Of one request, in the runner's tables. The module that has these numbers imports its kernels."""
+"""The per-request limits of model runner V2's tables. They are copied because their module imports kernels."""
 
 SEED_RANGE = 1 << 64
 
+TRANSFER_PARAMS = ("kv_transfer_params", "ec_transfer_params")
+"""Request fields that vLLM stores with `vllm_xargs`, through which a client can set them to any value."""
+
 
 def validate_runner_limits(params: SamplingParams) -> None:
-    """Raises VLLMValidationError, with the parameter that is too long."""
+    """Raise VLLMValidationError for a parameter that exceeds model runner V2's tables.
+
+    The runner would raise in the middle of a step, crashing the rank and then the one that replays the request.
+    """
     stops = params.all_stop_token_ids if params.min_tokens else ()
     bad_tokens = sum(map(len, params.bad_words_token_ids or ()))
-    for name, counted, tokens, most in (
+    for name, unit, count, limit in (
         ("allowed_token_ids", "tokens", len(params.allowed_token_ids or ()), MAX_ALLOWED_TOKEN_IDS),
         ("logit_bias", "tokens", len(params.logit_bias or ()), MAX_LOGIT_BIAS_TOKENS),
-        ("stop_token_ids", "tokens with those of the model, for min_tokens", len(stops), MAX_STOP_TOKEN_IDS),
-        ("bad_words", "tokens in all their spellings", bad_tokens, envs.VLLM_MAX_BAD_WORDS_TOTAL_TOKENS),
+        ("stop_token_ids", "tokens including the model's, with min_tokens set", len(stops), MAX_STOP_TOKEN_IDS),
+        ("bad_words", "tokens across all spellings", bad_tokens, envs.VLLM_MAX_BAD_WORDS_TOTAL_TOKENS),
     ):
-        if tokens > most:
-            raise VLLMValidationError(f"{name} has {tokens} {counted}, and at most {most} are served", parameter=name)
+        if count > limit:
+            raise VLLMValidationError(f"{name} has {count} {unit}, but the limit is {limit}", parameter=name)
 
 
 def wrap_seed(params: SamplingParams | None) -> None:
-    """Of one choice. vLLM has added its number to the client's seed, and the runner keeps 64 bits with a sign."""
+    """Wrap a seed into the runner's signed 64 bits. It can overflow when vLLM adds the choice index."""
     if params is not None and params.seed is not None:
         params.seed = (params.seed + SEED_RANGE // 2) % SEED_RANGE - SEED_RANGE // 2
 
 
-TRANSFER_PARAMS = ("kv_transfer_params", "ec_transfer_params")
-"""Fields of a request that vLLM keeps among its `vllm_xargs`, where a client may write anything under these names."""
-
-
 def install_request_checks(processor: Any, checks: Sequence[Callable[[SamplingParams], None]]) -> None:
-    """vLLM's input processor gives a request its id when it has read all of it. `checks`: of its parameters."""
-    give_id, dtype = processor.assign_request_id, processor.model_config.dtype
+    """Validate requests in the input processor's `assign_request_id`, which sees each fully processed request."""
+    original, dtype = processor.assign_request_id, processor.model_config.dtype
     checked = WeakIdKeyDictionary()
 
     def assign_request_id(request: EngineCoreRequest) -> None:
@@ -64,47 +60,46 @@ def install_request_checks(processor: Any, checks: Sequence[Callable[[SamplingPa
             for check in checks:
                 check(request.sampling_params)
         validate_encodable(request)
-        give_id(request)
+        original(request)
         if request.request_id == request.external_req_id:
-            # By VLLM_DISABLE_REQUEST_ID_RANDOMIZATION. Clients repeat ids, and all API servers share one ledger.
+            # VLLM_DISABLE_REQUEST_ID_RANDOMIZATION is set, but clients reuse ids and all API servers share one ledger.
             request.request_id += f"-{random_uuid():.8}"
 
     patches.apply("frontend.request_checks", processor, assign_request_id=assign_request_id)
 
 
 def validate_transfer_params(params: SamplingParams) -> None:
-    """Raises VLLMValidationError."""
     for name in TRANSFER_PARAMS:
         if not isinstance((params.extra_args or {}).get(name), Mapping | None):
-            raise VLLMValidationError(f"{name} has to be an object, and a field of the request", parameter="vllm_xargs")
+            raise VLLMValidationError(f"{name} must be an object at the request's top level", parameter="vllm_xargs")
 
 
 def validate_encodable(request: EngineCoreRequest) -> None:
-    """JSON has room for more than a message to a rank. Raises VLLMValidationError."""
-    written = msgspec.structs.replace(request, prompt_token_ids=None, prompt_is_token_ids=None, mm_features=None)
+    """Raise VLLMValidationError for values that JSON allows but msgpack cannot send to a rank."""
+    stripped = msgspec.structs.replace(request, prompt_token_ids=None, prompt_is_token_ids=None, mm_features=None)
     try:
-        msgspec.msgpack.encode(written, enc_hook=lambda _: None)
+        msgspec.msgpack.encode(stripped, enc_hook=lambda _: None)
     except UnicodeEncodeError as error:
-        half = ascii(error.object[error.start])
-        raise VLLMValidationError(f"a parameter has {half}, half of a surrogate pair: send whole characters") from error
+        surrogate = ascii(error.object[error.start])
+        raise VLLMValidationError(f"a parameter contains {surrogate}, which is half of a surrogate pair") from error
     except OverflowError as error:
-        raise VLLMValidationError("a parameter has an integer of more than 64 bits") from error
+        raise VLLMValidationError("a parameter contains an integer of more than 64 bits") from error
 
 
 def validate_finite(request: EngineCoreRequest, dtype: torch.dtype, checked: WeakIdKeyDictionary) -> None:
-    """Of embeddings, and of what vLLM has made of pictures and sounds. Raises VLLMValidationError.
+    """Raise VLLMValidationError for invalid values in prompt embeddings or processed multimodal inputs.
 
-    `checked`: tensors that have passed. vLLM's cache brings the same ones with each turn of a chat, and each beam.
+    `checked` remembers valid tensors, because vLLM's cache returns the same ones for every chat turn and beam.
     """
-    if request.prompt_embeds is not None and (flaw := find_invalid_value(request.prompt_embeds, dtype)):
-        raise VLLMValidationError(f"prompt_embeds have {flaw}", parameter="prompt_embeds")
+    if request.prompt_embeds is not None and (invalid := find_invalid_value(request.prompt_embeds, dtype)):
+        raise VLLMValidationError(f"prompt_embeds contain {invalid}", parameter="prompt_embeds")
     for number, feature in enumerate(request.mm_features or (), start=1):
         for name, field in (feature.data or {}).items():
             for tensor in _iter_tensors(field.data):
-                if tensor not in checked and (flaw := find_invalid_value(tensor, dtype)):
+                if tensor not in checked and (invalid := find_invalid_value(tensor, dtype)):
                     raise VLLMValidationError(
-                        f"input {number} of the prompt ({feature.modality}) gives {name} with {flaw}: "
-                        "check it, and the request's mm_processor_kwargs"
+                        f"multimodal input {number} ({feature.modality}) produces {name} with {invalid}: "
+                        "check the input and the request's mm_processor_kwargs"
                     )
                 checked[tensor] = True
 
@@ -113,5 +108,5 @@ def _iter_tensors(nested: object) -> Iterator[torch.Tensor]:
     if isinstance(nested, torch.Tensor):
         yield nested
     elif isinstance(nested, list | tuple):
-        for one in nested:
-            yield from _iter_tensors(one)
+        for item in nested:
+            yield from _iter_tensors(item)
