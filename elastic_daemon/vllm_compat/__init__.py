@@ -1,1 +1,1 @@
-"""What ranks, front end and zygote share of vLLM: its configuration, and the list of what is relied on."""
+"""The vLLM integration that ranks, the front end and the zygote share: flags, versions, checkpoints, KV connectors."""

@@ -1,7 +1,7 @@
-"""vLLM's second way to split CUDA graphs: without a compiler, at places in its own code that break a capture.
+"""Import support for vLLM's breakable CUDA graphs, which split a capture at marked layers instead of by compiling.
 
-It decides at the import of attention and the like whether they can do so, from a variable that it sets itself once it
-knows the model. Here they are imported before any model is known.
+vLLM decides at import time whether a layer can break a capture, from a variable that it sets once it knows the model.
+The zygote imports those layers before any model is known.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ BREAKABLE_CUDAGRAPH_ENV = "VLLM_USE_BREAKABLE_CUDAGRAPH"
 
 @contextmanager
 def breakable_cudagraph_imports() -> Iterator[None]:
-    """What is imported meanwhile can break a capture. Without such a capture it runs as it would otherwise."""
-    given = os.environ.get(BREAKABLE_CUDAGRAPH_ENV)
+    """Make layers imported in this context breakable. Outside a breakable capture they behave as usual."""
+    previous = os.environ.get(BREAKABLE_CUDAGRAPH_ENV)
     os.environ[BREAKABLE_CUDAGRAPH_ENV] = "1"
     try:
         yield
     finally:
-        if given is None:
+        if previous is None:
             del os.environ[BREAKABLE_CUDAGRAPH_ENV]
         else:
-            os.environ[BREAKABLE_CUDAGRAPH_ENV] = given
+            os.environ[BREAKABLE_CUDAGRAPH_ENV] = previous

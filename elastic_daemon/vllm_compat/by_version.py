@@ -1,6 +1,6 @@
-"""All that the daemon does otherwise with one version of vLLM than with another. Nothing else looks at the version.
+"""One adapter class per supported vLLM version. All version-dependent behavior lives here or in a patch.
 
-`VLLM` is the one that is installed. `versions.py` says which there are.
+`VLLM` is the adapter for the installed version. `versions.py` lists the supported versions.
 """
 
 from __future__ import annotations
@@ -26,123 +26,123 @@ from elastic_daemon import patches
 from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36, base_version
 
 DEFAULT_GPU_MEMORY_UTILIZATION = 0.92
-"""Of the memory of a GPU, where the KV cache is sized before the warm-up: vLLM's own default."""
+"""vLLM's own default when the KV cache is sized before the warm-up."""
 
 
 class Vllm032:
-    """The last one that has model runner V1, and a build for CPUs."""
+    """vLLM 0.32: the last version with model runner V1 and a CPU build."""
 
     cli_args_module = "vllm.entrypoints.launchers.cli_args"
-    """The module of vLLM that has the flags of its server."""
     has_runner_v1 = True
     has_per_request_grammar_backend = False
-    """Else by the one that the first request of all asked for."""
+    """If false, the first structured-output request selects the backend for all others."""
     full_graph_capture_mode = CUDAGraphMode.NONE
-    """What a model is told while a whole step is captured. Sparse attention takes shortcuts in other steps."""
+    """The mode that a model sees during a full-graph capture. Sparse attention takes shortcuts in other modes."""
     preemption_stats_attr = "log_stats"
-    """The attribute of the scheduler that says whether it does."""
+    """The scheduler attribute that enables preemption statistics."""
     batch_variant_layers = "routers and quantized layers"
-    """Whose kernels on a GPU go by the size of a step, also where batches are to be invariant."""
+    """Layers whose GPU kernels depend on the batch size even with batch invariance on."""
     needs_scheduler_fixes = True
     """True if the scheduler has the bugs that `patches.scheduler.Scheduler032` fixes."""
     lora_bypassing_layers: tuple[str, ...] = ("wo_a", "fused_wkv_wgate")
-    """Whose weights DeepSeek-V4 hands to kernels itself, which know no adapters."""
+    """DeepSeek-V4 passes the weights of these layers directly to kernels that ignore LoRA."""
     scaled_down_models_tested = False
-    """Whether the twins of published models have survived on a GPU. They prove tensor parallelism there, blocks from
-    other servers, and DeepSeek-V4's format."""
+    """True if the scaled-down models passed the GPU tests of TP, remote KV blocks and DeepSeek-V4's weight format."""
 
     def __init__(self) -> None:
-        found = importlib.import_module(self.cli_args_module)
-        self.make_arg_parser = found.make_arg_parser
-        self.validate_parsed_serve_args = found.validate_parsed_serve_args
+        cli_args = importlib.import_module(self.cli_args_module)
+        self.make_arg_parser = cli_args.make_arg_parser
+        self.validate_parsed_serve_args = cli_args.validate_parsed_serve_args
 
     def set_memory_defaults(self, args: Namespace) -> None:
-        """Have the KV cache sized before a rank warms up: later groups need what it leaves."""
+        """Size the KV cache before the warm-up, because later process groups need the remaining memory."""
 
     def get_user_cudagraph_mode(self, compilation: CompilationConfig) -> CUDAGraphMode | None:
-        """By the user, before vLLM chooses one."""
+        """Return the mode that the user set, before vLLM picks a default."""
         return compilation.cudagraph_mode
 
     def allow_per_rank_loras(self) -> None:
-        """Each has those on its device that its own requests name. Ranks need not agree: no adapter changes experts."""
+        """Let each rank load only the adapters of its own requests. This is safe because no adapter changes experts."""
 
     def shard_attention_by_heads(self, args: Namespace) -> None:
-        """Among the processes of a rank, also for long prompts."""
+        """Make a TP rank shard attention by heads, even for long prompts."""
 
     def on_expert_parallel_enabled(self, parallel: ParallelConfig) -> None:
-        """It is switched on after vLLM has derived other settings from it."""
+        """Update the settings that vLLM derived before the daemon enabled expert parallelism."""
 
     def uses_breakable_cudagraphs(self, _: CompilationConfig) -> bool:
-        """Whether graphs are split at places in vLLM's code, and not by its compiler."""
+        """Return True if graphs are split at marked layers instead of by the compiler."""
         return bool(is_breakable_cudagraph_enabled())
 
     def uses_runner_v1(self, config: VllmConfig) -> bool:
-        """On a GPU."""
+        """Return True if a GPU rank uses model runner V1."""
         return not config.use_v2_model_runner
 
     def enable_lora_embeddings(self, _: LoRAConfig) -> None:
-        """Let adapters change the embedding and the head, as this version always does."""
+        """Let adapters change the embedding and the LM head, as 0.32 always does."""
 
     def sort_caches_for_block_copy(self, caches: list[torch.Tensor]) -> None:
-        """Put a runner's caches in order. For a hit within a block (`--prefix-match-unit`) vLLM copies that block, but
-        of caches at one address only in the first. That of a recurrent layer has only the beginning of each block."""
+        """Sort the largest cache first, so that a partial prefix hit (`--prefix-match-unit`) copies a whole block.
+
+        Among caches that share an address vLLM copies only the first, and a recurrent layer's covers part of a block.
+        """
         caches.sort(key=lambda cache: cache.nbytes, reverse=True)
 
     def prepare_capture(self, prepare: Any, step: Any, *, warmup: bool) -> Any:
-        """A step of this size that is ready to be captured, as vLLM's runner prepares it."""
+        """Prepare a dummy step for capture with the model runner's `prepare` function."""
         return prepare(step, warmup=warmup)
 
     def to_wire_request(self, request: EngineCoreRequest) -> EngineCoreRequest:
-        """A request as an engine can read it."""
+        """Convert a request to the form that the engine core decodes."""
         return request
 
     def output_subset_fields(self, subset: Sequence[EngineCoreOutput], step: EngineCoreOutputs) -> dict[str, Any]:
-        """The fields that a message needs beside `some` of the outputs of `step`, which keep their order."""
+        """Return the extra fields for a message that carries an ordered `subset` of the outputs of `step`."""
         return {}
 
     def get_state_checkpoint_blocks(self, step: SchedulerOutput) -> list[int]:
-        """Blocks of no request, to which this step writes states of recurrent layers from within a prompt."""
+        """Return the blocks, owned by no request, to which this step writes mid-prompt recurrent states."""
         return []
 
     def clear_previous_step(self, scheduler: Scheduler) -> None:
-        """No request goes on from it."""
+        """Make the scheduler treat no request as continuing from the previous step."""
         scheduler.prev_step_scheduled_req_ids.clear()
 
     def clear_output_placeholders(self, request: Request) -> None:
-        """No step in flight samples for it."""
+        """Record that no step in flight samples a token for this request."""
         request.num_output_placeholders = 0
 
     def refresh_prefix_cache_limit(self, request: Request) -> None:
-        """They have changed, and with them how much of the prefix cache it may read."""
+        """Recompute how much of the prefix cache a request may read after its sampling parameters changed."""
         request.skip_reading_prefix_cache = request.get_skip_reading_prefix_cache()
 
     def single_worker_offload_config(self, parallel: Any) -> Any:
-        """What the connector that offloads blocks knows of the processes of a rank, as if there were one."""
+        """Return the offloading connector's parallel config as if the rank had a single worker."""
         return replace(parallel, world_size=1)
 
     def get_offload_jobs(self, connector_scheduler: Any) -> dict[int, Any]:
-        """Its moves that are under way, by number."""
+        """Return the transfers in flight by job id."""
         return connector_scheduler._jobs
 
     def get_offload_context(self, state: Any) -> Any:
-        """What its manager is told of a request, from what it has noted of that."""
+        """Return the request context that the offloading manager expects."""
         return state.req_context
 
     def fail_offload_store(self, manager: Any, job: Any, context: Any) -> None:
-        """The blocks of this move will never be in host memory."""
+        """Record that this job's blocks will never reach host memory."""
         manager.complete_store(job.keys, context, success=False)
 
     def clear_pending_kv_loads(self, scheduler: Scheduler) -> None:
-        """No request waits for blocks from host memory any more."""
+        """Record that no request waits for offloaded blocks any more."""
         scheduler.finished_recving_kv_req_ids.clear()
         scheduler.failed_recving_kv_req_ids.clear()
 
     def clear_failed_kv_loads(self, connector_worker: Any) -> None:
-        """Of the worker's half of the connector that offloads blocks: it tells of none that it has met so far."""
+        """Make the offloading connector's worker forget the failed loads that it has not reported yet."""
 
 
 class Vllm035(Vllm032):
-    """For GPUs only."""
+    """vLLM 0.35, supported on GPUs only."""
 
     cli_args_module = "vllm.entrypoints.common.cli_args"
     has_runner_v1 = False
@@ -155,7 +155,7 @@ class Vllm035(Vllm032):
     scaled_down_models_tested = True
 
     def set_memory_defaults(self, args: Namespace) -> None:
-        # By default it would take what is free after the warm-up, but for half a gigabyte.
+        # By default vLLM takes all memory that is free after the warm-up, except 0.5 GB.
         args.enable_extensible_kv_cache = False
         if args.gpu_memory_utilization is None:
             args.gpu_memory_utilization = DEFAULT_GPU_MEMORY_UTILIZATION
@@ -164,7 +164,7 @@ class Vllm035(Vllm032):
         args.attention_config.sparse_mla_shard_q = False
 
     def on_expert_parallel_enabled(self, parallel: ParallelConfig) -> None:
-        parallel.dbo_schedule = "dispatch-combine-overlap"  # not used, but a copy of the other one would be invalid
+        parallel.dbo_schedule = "dispatch-combine-overlap"  # Unused, but the default fails validation in a copy.
 
     def uses_breakable_cudagraphs(self, compilation: CompilationConfig) -> bool:
         return bool(is_breakable_cudagraph_enabled(compilation))
@@ -173,7 +173,7 @@ class Vllm035(Vllm032):
         return False
 
     def enable_lora_embeddings(self, lora_config: LoRAConfig) -> None:
-        lora_config.enable_embedding_modules = True  # or it serves an adapter without these parts
+        lora_config.enable_embedding_modules = True  # Otherwise vLLM silently drops these parts of an adapter.
         patches.apply("lora.allow_prompt_logprobs", LoRAConfig, validate_prompt_logprobs=lambda *_: None)
 
     def sort_caches_for_block_copy(self, _: list[torch.Tensor]) -> None:
@@ -219,7 +219,7 @@ class Vllm035(Vllm032):
 
 
 class Vllm036(Vllm035):
-    """For GPUs only."""
+    """vLLM 0.36, supported on GPUs only."""
 
     scaled_down_models_tested = False
 
@@ -235,12 +235,12 @@ class Vllm036(Vllm035):
         )
 
     def output_subset_fields(self, subset: Sequence[EngineCoreOutput], step: EngineCoreOutputs) -> dict[str, Any]:
-        # The logprobs of all outputs lie in one table, and an output finds its rows by its place in the message.
+        # All logprobs are packed in one table, and an output finds its rows by its index in the message.
         table = step.packed_logprobs
         if table is not None and len(subset) != len(step.outputs):
-            places = {id(output): place for place, output in enumerate(step.outputs)}
+            indices = {id(output): index for index, output in enumerate(step.outputs)}
             rows = np.diff([*table.cu_num_generated_tokens, len(table.logprobs)]).tolist()
-            kept = (places[id(output)] for output in subset)
+            kept = (indices[id(output)] for output in subset)
             table = table.gather_requests([(new, old, rows[old]) for new, old in enumerate(kept)], len(subset))
         return {"packed_logprobs": table}
 

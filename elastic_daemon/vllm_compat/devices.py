@@ -1,8 +1,7 @@
-"""The GPUs of this host as NVML counts them, for the zygote and its forks. It waits for a GPU that hangs.
+"""Assign a GPU to each rank, and enumerate the node's GPUs for the zygote and its forks.
 
-A GPU that is lost either keeps its index and cannot be opened, or is left out, and the indices close up.
-
-Which device a rank uses, and what the driver calls it.
+The NVML calls here block on a hung GPU. A lost GPU either keeps its index and fails to open, or disappears and shifts
+the indices of the others.
 """
 
 from __future__ import annotations
@@ -25,31 +24,31 @@ DEVICE_ORDER_ENV = "CUDA_DEVICE_ORDER"
 NCCL_CHANNELS_ENV = "NCCL_MAX_NCHANNELS"
 
 NCCL_CHANNELS_PER_GPU = 32
-"""For all processes on one GPU. Each channel keeps a multiprocessor while it waits for peers, and NCCL takes up to 64:
-under MPS those that come first would leave none for the last, and all would wait for ever."""
+"""The budget for all processes on one GPU. Each channel occupies an SM while it waits for peers, and NCCL uses up to
+64. Under MPS the first processes would leave no SM for the last, and all would deadlock."""
 
 
 def choose_device(uuid: str | None, index: int, visible: str | None) -> tuple[int, dict[str, str]]:
-    """The index of a fork's device, and the variables it needs before it first touches CUDA. Pure.
+    """Return a rank's device index, and the variables to set before it initializes CUDA.
 
-    Each process counts GPUs anew, so that an index means another GPU once one is gone: a rank sees its own GPU alone,
-    by UUID. `index` serves where no UUID is known; `visible`: CUDA_VISIBLE_DEVICES as it is.
+    Indices shift when a GPU disappears, so a rank sees only its own GPU, selected by UUID. `index` is the fallback if
+    no UUID is known. `visible` is the current value of CUDA_VISIBLE_DEVICES.
     """
     if uuid is not None:
         return 0, {VISIBLE_DEVICES_ENV: uuid}
     names = [name.strip() for name in (visible or "").split(",")]
     if index < len(names) and names[index].startswith(("GPU-", "MIG-")):
         return 0, {VISIBLE_DEVICES_ENV: names[index]}
-    return index, {DEVICE_ORDER_ENV: "PCI_BUS_ID"}  # as NVML counts; CUDA's own default is the fastest first
+    return index, {DEVICE_ORDER_ENV: "PCI_BUS_ID"}  # NVML's order. CUDA's default is fastest first.
 
 
 def nccl_channel_env(processes: int) -> dict[str, str]:
-    """The variables for each of so many on one GPU."""
+    """Return the variables for each of `processes` processes that share a GPU."""
     return {NCCL_CHANNELS_ENV: str(max(1, NCCL_CHANNELS_PER_GPU // processes))} if processes > 1 else {}
 
 
 def get_device_uuid(device: torch.device) -> str | None:
-    """As NVML calls the GPU, None on CPU. Initializes CUDA."""
+    """Return the GPU's UUID in NVML's format, or None on CPU. This initializes CUDA."""
     if device.type != "cuda":
         return None
     import torch
@@ -59,12 +58,12 @@ def get_device_uuid(device: torch.device) -> str | None:
 
 
 MAX_NVML_REFCOUNT = 10_000
-"""NVML does not tell how many it has, and a driver may take a shutdown too many for no error."""
+"""NVML does not expose its reference count, and a driver may accept an extra shutdown without an error."""
 
 
 @dataclass(frozen=True)
 class GpuInfo:
-    """`slot`: its address on the bus. `handle`: good for as long as NVML stays initialized."""
+    """A GPU as NVML reports it. `handle` is valid while NVML stays initialized."""
 
     uuid: str
     pci_address: str | None
@@ -74,7 +73,7 @@ class GpuInfo:
 
 @contextlib.contextmanager
 def enumerate_gpus() -> Iterator[list[GpuInfo | None]]:
-    """By index; None: it does not answer. There are none where NVML as a whole does not."""
+    """Yield the GPUs by index, with None for one that fails to respond. The list is empty if NVML itself fails."""
     with contextlib.ExitStack() as stack:
         try:
             nv.nvmlInit()
@@ -87,15 +86,15 @@ def enumerate_gpus() -> Iterator[list[GpuInfo | None]]:
 
 @functools.cache
 def initial_pci_addresses() -> tuple[str | None, ...]:
-    """By index, at the first call. The zygote makes that, so that all ranks of a host have the same."""
+    """Return the PCI addresses by index. The zygote makes the first call, so all ranks of a node see the same."""
     with enumerate_gpus() as gpus:
         return tuple(gpu.pci_address if gpu else None for gpu in gpus)
 
 
 def shutdown_nvml() -> None:
-    """Shut NVML down as often as it was initialized, which torch does whenever it counts GPUs.
+    """Release all references to NVML, which torch initializes each time it counts GPUs.
 
-    Else this process would hold them against a reset, and its forks would never see one that has been replaced.
+    Otherwise this process would block a GPU reset, and its forks would never see a replacement GPU.
     """
     with contextlib.suppress(nv.NVMLError):
         nv.nvmlInit()

@@ -1,38 +1,37 @@
-"""What vLLM's parser and configuration complain of, in one line. Pure."""
+"""Reduce errors from vLLM's parser and configuration to one line."""
 
 from __future__ import annotations
 
 import re
 
 PYDANTIC_HEADER = re.compile(r"\d+ validation errors? for \w+$")
-"""Heads a report: below it stand, ever further to the right, where it is wrong, what is wrong, and a link."""
+"""Starts a pydantic report. Below it come the location, the error and a link, each indented further."""
 
 PYDANTIC_INPUT_SUFFIX = re.compile(r" \[type=\w+, input_value=.*", re.DOTALL)
 ARGPARSE_ERROR_MARKER = ": error: "
-"""Between the name of a program and what argparse has to say, behind the usage."""
+"""Separates argparse's usage text and program name from its message."""
 
 KV_CACHE_TOO_SMALL_PATTERN = re.compile(r"max seq len \((\d+)\)(?:.*maximum model length is (\d+))?")
-"""Of a KV cache that has no room for one request."""
 
 UNWRITABLE_PATTERN = re.compile("PermissionError|Permission denied|Read-only file system")
 
 
 def summarize_message(text: str) -> str:
-    """Of a message with any number of lines; empty if it says nothing."""
+    """Return a one-line summary of a message, or an empty string if the message is blank."""
     lines = [line for line in text.rpartition(ARGPARSE_ERROR_MARKER)[2].splitlines() if line.strip()]
     if not lines:
         return ""
     if not PYDANTIC_HEADER.search(lines[0]):
         return lines[0].strip()
-    found, place = [], ""
+    errors, location = [], ""
     for line in lines[1:]:
         indent = len(line) - len(line.lstrip())
         if indent == 0:
-            place = f"{line}: "
+            location = f"{line}: "
         elif indent == 2:
-            found.append(place + PYDANTIC_INPUT_SUFFIX.sub("", line.strip()).removeprefix("Value error, "))
-            place = ""
-    return PYDANTIC_HEADER.sub("", lines[0]) + "; ".join(found or lines[1:2])
+            errors.append(location + PYDANTIC_INPUT_SUFFIX.sub("", line.strip()).removeprefix("Value error, "))
+            location = ""
+    return PYDANTIC_HEADER.sub("", lines[0]) + "; ".join(errors or lines[1:2])
 
 
 def summarize_error(error: Exception) -> str:
@@ -40,19 +39,20 @@ def summarize_error(error: Exception) -> str:
 
 
 def hub_cache_hint(message: str) -> str:
-    """To be added to one about a model of the hub."""
-    return (
-        "; set HF_HOME to a folder on a disk that this user can write to" if UNWRITABLE_PATTERN.search(message) else ""
-    )
+    """Return a suffix for an error about a Hugging Face Hub model whose cache is not writable."""
+    return "; set HF_HOME to a directory that this user can write to" if UNWRITABLE_PATTERN.search(message) else ""
 
 
 def describe_kv_cache_too_small(error: Exception, cache_bytes: int) -> str | None:
-    """Of a KV cache whose size is given; None if that is not the trouble. vLLM names a flag that has no effect then."""
-    if (found := KV_CACHE_TOO_SMALL_PATTERN.search(str(error))) is None:
+    """Explain that a fixed-size KV cache cannot hold one request, or return None for any other error.
+
+    vLLM's own message suggests a flag that has no effect on a fixed-size cache.
+    """
+    if (match := KV_CACHE_TOO_SMALL_PATTERN.search(str(error))) is None:
         return None
-    tokens, fitting = found.groups()
-    shorter = f"--max-model-len {fitting} or less" if fitting else "a smaller --max-model-len"
+    tokens, max_fitting = match.groups()
+    shorter = f"--max-model-len {max_fitting} or less" if max_fitting else "a smaller --max-model-len"
     return (
-        f"a request of {tokens} tokens does not fit into the {cache_bytes >> 20} MiB of KV cache that a rank has: give "
-        f"{shorter}, or a larger --kv-cache-memory-bytes"
+        f"a request of {tokens} tokens does not fit in a rank's {cache_bytes >> 20} MiB of KV cache: set {shorter}, "
+        "or a larger --kv-cache-memory-bytes"
     )

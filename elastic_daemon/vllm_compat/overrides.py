@@ -1,4 +1,4 @@
-"""Parts of vLLM's configuration that are something else for a while."""
+"""Temporary overrides of configuration values."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import Any
 
 @contextlib.contextmanager
 def override_attrs(target: object, **values: Any) -> Iterator[None]:
-    """`config` has these values meanwhile, and its own ones again afterwards. For code, use `patches.applied`."""
-    own = {name: getattr(target, name) for name in values}
+    """Set attributes of `target`, and restore them on exit. To replace code, use `patches.applied`."""
+    original = {name: getattr(target, name) for name in values}
     _set_attrs(target, values)
     try:
         yield
     finally:
-        _set_attrs(target, own)
+        _set_attrs(target, original)
 
 
 def _set_attrs(target: object, values: Mapping[str, Any]) -> None:

@@ -1,4 +1,4 @@
-"""What a rank is told before it exists, and how core and worker of a rank share one process."""
+"""A rank's start parameters, and the executor that runs its engine core and worker in one process."""
 
 from __future__ import annotations
 
@@ -20,34 +20,30 @@ from elastic_daemon.vllm_compat.lora import LoRAAdapter
 
 @dataclass(frozen=True)
 class RankPlan:
-    """Where a rank will be, and which expert slots it fills at its start.
-
-    `gpu`: index of its device among those that its process sees, 0 on CPU. `checkpoint`: what it has to find where the
-    model is; None where that is a commit of the hub. `on_progress`: called for each tensor and kernel of its start,
-    and as loads of experts get on.
-    `adapters`: those that it serves beside the model. `shard`: which of the rank's `shards` processes this is.
-    `followers`: descriptors by which the first of them, which has the engine core, tells the others what to do.
-    `on_failure`: called with the `Failure` of one of these, in a thread of its own. `incarnation`: the number of
-    this start among those of all ranks, from 1.
-    """
+    """The start parameters of one process of a rank."""
 
     rank: int
     members: tuple[int, ...]
     slots: int
     scratch_dir: str
     device_index: int = 0
+    """The index among the devices visible to this process; 0 on CPU."""
     checkpoint: CheckpointIdentity | None = None
+    """The files that the rank must find; None for a Hub commit, which cannot change."""
     on_progress: Callable[[], None] = lambda: None
+    """Called for each tensor and kernel during startup, and during expert loads."""
     adapters: tuple[LoRAAdapter, ...] = field(default=(), repr=False)
     shard: int = 0
     shards: int = 1
+    """The TP size. Shard 0 runs the engine core."""
     tp_worker_fds: tuple[int, ...] = ()
+    """The sockets over which shard 0 sends commands to the TP workers."""
     on_failure: Callable[[Any], None] = lambda failure: None
+    """Called on a separate thread with the `Failure` of a TP worker."""
     incarnation: int = 1
 
     @property
     def slots_per_shard(self) -> int:
-        """Of the rank's slots, those of this process."""
         return self.slots // self.shards
 
     @property
@@ -56,22 +52,24 @@ class RankPlan:
 
 
 class AdditionalConfig(dict[str, Any]):
-    """vLLM's `additional_config`, by which a plan reaches all parts of a rank. Flags such as `--gdn-prefill-backend`
-    travel in it too, and layers look for them only in a dictionary."""
+    """vLLM's `additional_config`, extended to carry the plan to every component of a rank.
+
+    It must remain a dict, because layers look up flags such as `--gdn-prefill-backend` in it.
+    """
 
     def __init__(self, plan: RankPlan, options: Mapping[str, Any]) -> None:
-        super().__init__(options, elastic=True)  # so that ranks share no compiled code with stock vLLM
+        super().__init__(options, elastic=True)  # Keeps the compile cache separate from stock vLLM's.
         self.plan = plan
 
     def compute_hash(self) -> str:
-        """For vLLM's cache of compiled code, which ranks share. The planned size is in its key by other fields.
+        """Return the compile cache key, which excludes the plan so that ranks share compiled code.
 
-        Without this method a copy of the configuration would get a plain dictionary.
+        Without this method, copying the config would turn this object into a plain dict.
         """
         return repr(sorted(self.items()))
 
     def compile_factors(self) -> str:
-        """What vLLM 0.35 asks for in its place."""
+        """Return the compile cache key, under the name that vLLM 0.35 uses."""
         return self.compute_hash()
 
 
@@ -86,30 +84,25 @@ def get_rank_plan(config: VllmConfig) -> RankPlan:
 
 
 def verify_checkpoint_file(path: str) -> None:
-    """Raises CheckpointChanged when a file of the checkpoint is not the one that this rank has loaded.
+    """Raise CheckpointChangedError if this file differs from the one the rank loaded. Draft models are not checked.
 
-    That of a model which only drafts tokens may be any.
-
-    To be called before and after it is read. Needs the current vLLM config to be set.
+    Call this before and after each read, with the current vLLM config set.
     """
     additional = get_current_vllm_config().additional_config
-    known = additional.plan.checkpoint if isinstance(additional, AdditionalConfig) else None
-    if known is not None and os.path.dirname(path) == known.directory:
-        known.verify_file(path)
+    identity = additional.plan.checkpoint if isinstance(additional, AdditionalConfig) else None
+    if identity is not None and os.path.dirname(path) == identity.directory:
+        identity.verify_file(path)
 
 
 class LocalExecutor(UniProcExecutor):
-    """Core and worker in one process. The rank's own torch group meets in a file: nothing listens on TCP.
-
-    `before_step`: called with what a step is to compute, before it does.
-    """
+    """Runs the engine core and the worker in one process. Rendezvous uses a file, so no TCP port is opened."""
 
     before_step: Callable[[SchedulerOutput], None] | None = None
 
     def __init__(self, vllm_config: VllmConfig) -> None:
         try:
             super().__init__(vllm_config)
-        except DistStoreError as error:  # it names no file
+        except DistStoreError as error:  # Its message does not name the file.
             directory = os.path.realpath(get_rank_plan(vllm_config).scratch_dir)
             raise StartError(f"cannot write to {directory} in the runtime directory: {error}") from error
 

@@ -1,6 +1,6 @@
-"""Lines of vLLM's log that a flag or a variable asks for.
+"""Enable the vLLM loggers that a flag or an environment variable requests.
 
-The daemon has vLLM log errors only, unless VLLM_LOGGING_LEVEL says more. These would cost their work and never show.
+The daemon limits vLLM to errors unless VLLM_LOGGING_LEVEL is set, which would hide this output.
 """
 
 from __future__ import annotations
@@ -28,11 +28,10 @@ LOGGER_BY_ENV_VAR = {
 
 
 def get_requested_loggers(config: VllmConfig) -> Iterator[str]:
-    """Names of loggers."""
-    observed = config.observability_config
-    if observed.enable_logging_iteration_details or observed.cudagraph_metrics:
+    observability = config.observability_config
+    if observability.enable_logging_iteration_details or observability.cudagraph_metrics:
         yield STATS_LOGGER
-    if observed.jit_monitor_verbose:
+    if observability.jit_monitor_verbose:
         yield JIT_LOGGER
     if config.parallel_config.eplb_config.log_balancedness:
         yield EPLB_LOGGER
@@ -42,7 +41,7 @@ def get_requested_loggers(config: VllmConfig) -> Iterator[str]:
 
 
 def enable_info_logging(names: Iterable[str]) -> None:
-    """From level INFO on, in this process."""
+    """Lower the level of these loggers to INFO in this process."""
     for name in names:
         for handler in logging.getLogger("vllm").handlers:
             handler.setLevel(min(handler.level, logging.INFO))

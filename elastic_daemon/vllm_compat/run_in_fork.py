@@ -1,4 +1,4 @@
-"""Work that the zygote leaves to a fork, since it would leave threads behind, or a GPU in use."""
+"""Run a function in a fork, so that it leaves no threads or CUDA context in the zygote."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ POLL_INTERVAL_S = 1.0
 
 
 def run_in_fork(fn: Callable[[], T], description: str, on_poll: Callable[[], None] = lambda: None) -> T:
-    """What `body` returns. `does`: what the process does, for messages. `look` is called now and then meanwhile, and
-    ends the fork by raising.
+    """Return the result of `fn`. An ElasticError from it is re-raised, and any other error becomes a RuntimeError.
 
-    Raises the ElasticError that `body` has raised, or RuntimeError with anything else.
+    `description` completes "the process that ..." in errors. `on_poll` runs every second, and kills the fork by
+    raising.
     """
     reader, writer = os.pipe()
     parent = os.getpid()
@@ -32,31 +32,31 @@ def run_in_fork(fn: Callable[[], T], description: str, on_poll: Callable[[], Non
         with os.fdopen(reader, "rb") as pipe:
             while not wait_readable(pipe, POLL_INTERVAL_S):
                 on_poll()
-            said = pipe.read()
+            reply = pipe.read()
     except BaseException:
         os.kill(pid, signal.SIGKILL)
         raise
     finally:
         _, status = os.waitpid(pid, 0)
-    if not said:
-        raise RuntimeError(f"the process that {description} ended with status {status}")
-    found: T
-    found, error = pickle.loads(said)
+    if not reply:
+        raise RuntimeError(f"the process that {description} exited with status {status}")
+    result: T
+    result, error = pickle.loads(reply)
     if error is not None:
         raise error
-    return found
+    return result
 
 
 def _child_main(fn: Callable[[], object], parent_pid: int, write_fd: int) -> NoReturn:
     try:
         die_with_parent(parent_pid)
         try:
-            said = pickle.dumps((fn(), None))
+            reply = pickle.dumps((fn(), None))
         except ElasticError as error:
-            said = pickle.dumps((None, error))
+            reply = pickle.dumps((None, error))
         except BaseException:
-            said = pickle.dumps((None, RuntimeError(traceback.format_exc())))
+            reply = pickle.dumps((None, RuntimeError(traceback.format_exc())))
         with os.fdopen(write_fd, "wb") as pipe:
-            pipe.write(said)
+            pipe.write(reply)
     finally:
         os._exit(0)

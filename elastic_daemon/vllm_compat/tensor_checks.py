@@ -1,7 +1,7 @@
-"""Numbers from outside that the model must not compute with.
+"""Reject user-supplied tensors that would produce NaN in the model.
 
-A NaN in the KV cache outlives its request. Attention kernels pass over the rest of a block by a factor of zero, so
-whoever gets that block next is answered with nonsense, and nobody is told.
+A NaN in the KV cache outlives its request. Attention kernels mask the rest of a block by multiplying with zero, so the
+next request to use that block silently gets corrupt output.
 """
 
 from __future__ import annotations
@@ -9,16 +9,16 @@ from __future__ import annotations
 import torch
 
 MAX_ABS_VALUE = 1e15
-"""Norms add up the squares of thousands of such numbers, and float32 still holds the sum."""
+"""Norms sum the squares of thousands of values, and that sum must fit in float32."""
 
 
 def find_invalid_value(tensor: torch.Tensor, dtype: torch.dtype) -> str | None:
-    """What it has that a model of this `dtype` would turn into NaN. None: nothing."""
+    """Describe a value that a model of this `dtype` would turn into NaN, or return None."""
     if not tensor.is_floating_point() or not tensor.numel():
         return None
-    most = min(MAX_ABS_VALUE, torch.finfo(dtype).max)
-    plain = tensor.detach() if tensor.itemsize > 1 else tensor.detach().float()  # torch compares none of eight bits
-    for end in map(float, torch.aminmax(plain)):
-        if not abs(end) <= most:
-            return f"the value {end:g}, where all have to lie between {-most:g} and {most:g}"
+    limit = min(MAX_ABS_VALUE, torch.finfo(dtype).max)
+    values = tensor.detach() if tensor.itemsize > 1 else tensor.detach().float()  # torch cannot compare FP8.
+    for extreme in map(float, torch.aminmax(values)):
+        if not abs(extreme) <= limit:
+            return f"the value {extreme:g}, outside the range {-limit:g} to {limit:g}"
     return None

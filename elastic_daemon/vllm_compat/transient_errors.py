@@ -1,5 +1,4 @@
-"""Whether an error at the start comes from the host or the network, and may pass. Others are about the settings or the
-model, and come again."""
+"""Separate transient startup errors (the node or the network) from permanent ones (the settings or the model)."""
 
 from __future__ import annotations
 
@@ -19,31 +18,32 @@ TRANSIENT_ERRNOS: Final = frozenset(
     {errno.EAGAIN, errno.EDQUOT, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC, errno.ESTALE}
     | NETWORK_DOWN_ERRNOS
 )
-"""Not a file, program or library that is missing."""
+"""ENOENT is absent on purpose: a missing file, program or library is permanent."""
 
 TRANSIENT_MESSAGES: Final = ("can't start new thread", "DefaultCPUAllocator", "unable to open file", "unable to mmap")
-"""What Python and torch say in a RuntimeError."""
+"""Fragments of RuntimeError messages from Python and torch."""
 
 
 def is_transient(error: BaseException) -> bool:
-    """Also if it was wrapped, as compilers and libraries of HTTP do."""
+    """Return True if the error, or any error that it wraps, is transient."""
     return any(
-        isinstance(one, MemoryError | torch.OutOfMemoryError | torch.AcceleratorError | ConnectionError | TimeoutError)
-        or (isinstance(one, OSError) and one.errno in TRANSIENT_ERRNOS)
-        or (isinstance(one, socket.gaierror) and one.errno == socket.EAI_AGAIN)
-        or (isinstance(one, RuntimeError) and any(words in str(one) for words in TRANSIENT_MESSAGES))
-        or _is_server_unavailable(one)
-        for one in _iter_error_chain(error, set())
-        if not isinstance(one, OfflineModeIsEnabled)  # a ConnectionError, but of the user's choice
+        isinstance(link, MemoryError | torch.OutOfMemoryError | torch.AcceleratorError | ConnectionError | TimeoutError)
+        or (isinstance(link, OSError) and link.errno in TRANSIENT_ERRNOS)
+        or (isinstance(link, socket.gaierror) and link.errno == socket.EAI_AGAIN)
+        or (isinstance(link, RuntimeError) and any(fragment in str(link) for fragment in TRANSIENT_MESSAGES))
+        or is_server_unavailable(link)
+        for link in _iter_error_chain(error, set())
+        if not isinstance(link, OfflineModeIsEnabled)  # A ConnectionError, but the user chose offline mode.
     )
 
 
 def classify_startup_error(error: BaseException) -> type[ElasticError]:
-    """What to raise for it: nobody starts the daemon again after a ConfigError."""
+    """Return the exception type to raise. systemd does not restart the daemon after a ConfigError."""
     return StartError if is_transient(error) else ConfigError
 
 
-def _is_server_unavailable(error: BaseException) -> bool:
+def is_server_unavailable(error: BaseException) -> bool:
+    """Return True for an HTTP error with status 429 or 5xx."""
     status = getattr(getattr(error, "response", None), "status_code", None)
     return isinstance(status, int) and (
         status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.TOO_MANY_REQUESTS
@@ -51,16 +51,16 @@ def _is_server_unavailable(error: BaseException) -> bool:
 
 
 def _iter_error_chain(error: object, seen: set[int]) -> Iterator[BaseException]:
-    """The error, what it was raised from, what it holds, and so on."""
+    """Yield the error and, recursively, its cause and the errors that it contains."""
     if not isinstance(error, BaseException) or id(error) in seen:
         return
     seen.add(id(error))
     yield error
-    # httpcore cuts the chain, and has the socket's error only as an argument.
-    inner = [error.__cause__ or (None if error.__suppress_context__ else error.__context__), *error.args]
+    # httpcore breaks the chain and keeps the socket error only as an argument.
+    children = [error.__cause__ or (None if error.__suppress_context__ else error.__context__), *error.args]
     if isinstance(error, BaseExceptionGroup):
-        inner += error.exceptions
+        children += error.exceptions
     if isinstance(error, ValidationError):
-        inner += [one.get("ctx", {}).get("error") for one in error.errors()]
-    for one in inner:
-        yield from _iter_error_chain(one, seen)
+        children += [detail.get("ctx", {}).get("error") for detail in error.errors()]
+    for child in children:
+        yield from _iter_error_chain(child, seen)

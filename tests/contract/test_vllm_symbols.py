@@ -1,4 +1,4 @@
-"""What the daemon relies on in vLLM without it being public. A failure here names what a new vLLM has changed."""
+"""The private parts of vLLM that the daemon relies on. A failure here shows what a new vLLM has changed."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ VERSION = vllm.__version__
 
 
 def resolve(symbol: str) -> Any:
-    """The object of a dotted name. Members of classes come as they are stored, unbound."""
+    """Return the object with a dotted name. Class members are returned unbound."""
     parts = symbol.split(".")
     for length in range(len(parts), 0, -1):
         try:
@@ -62,12 +62,12 @@ def resolve(symbol: str) -> Any:
 def syntax(function: Any) -> ast.AST:
     try:
         return ast.parse(textwrap.dedent(inspect.getsource(inspect.unwrap(function))))
-    except OSError:  # made by a decorator, as the constructors of dataclasses are
+    except OSError:  # Generated code, such as a dataclass constructor.
         return ast.Module([], [])
 
 
 def assigned_to_self(function: Any) -> set[str]:
-    """Names that the source of a method assigns to attributes of `self`."""
+    """Return the attributes of `self` that a method assigns."""
     tree = syntax(function)
     targets = [
         target
@@ -87,7 +87,7 @@ def assigned_to_self(function: Any) -> set[str]:
 
 
 def instance_attributes(cls: type) -> set[str]:
-    """Members of a class and of its instances: declared, annotated, or set by one of its methods."""
+    """Return the class and instance attributes of a class."""
     names = set(dir(cls))
     for base in cls.__mro__:
         if base.__module__.startswith("vllm"):
@@ -113,12 +113,12 @@ def test_another_version_is_refused_in_one_line(
     assert version in text and "0.32.0" in text and "\n" not in text
 
 
-def test_a_build_for_one_device_is_fine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_version_suffix_is_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(vllm, "__version__", "0.32.0+cpu")
     check_version()
 
 
-def test_the_latest_one_is_taken_for_gpus_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_latest_version_is_accepted_only_on_gpus(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(vllm, "__version__", "0.35.0+cu130")
     check_version()
     check_version("cuda")
@@ -126,10 +126,10 @@ def test_the_latest_one_is_taken_for_gpus_alone(monkeypatch: pytest.MonkeyPatch)
         check_version("cpu")
 
 
-def test_a_version_that_no_gpu_has_run_is_an_experiment(monkeypatch):
+def test_version_untested_on_gpus_needs_experimental(monkeypatch):
     monkeypatch.setattr(vllm, "__version__", "0.36.0+cu130")
     check_version("cuda")
-    with pytest.raises(ConfigError, match=r"vLLM 0\.36\.0 is not proven on GPUs: .* --experimental"):
+    with pytest.raises(ConfigError, match=r"vLLM 0\.36\.0 .* --experimental"):
         check_version_tested(experimental=False)
     with structlog.testing.capture_logs() as logs:
         check_version_tested(experimental=True)
@@ -166,7 +166,7 @@ def is_private(name: str) -> bool:
 
 
 def private_names(path: Path) -> Iterator[str]:
-    """Private names that a module imports from vLLM or reads from a vLLM module that it imported."""
+    """Yield the private vLLM names that a module imports or reads."""
     tree = ast.parse(path.read_text())
     modules: set[str] = set()
     for node in ast.walk(tree):
@@ -181,24 +181,24 @@ def private_names(path: Path) -> Iterator[str]:
 def test_private_names_that_are_used_are_listed() -> None:
     listed = {relied_on.symbol.rpartition(".")[2] for relied_on in RELIED_ON}
     used = {name for path in (ROOT / "elastic_daemon").rglob("*.py") for name in private_names(path)}
-    assert used, "the scan finds nothing: it is broken"
+    assert used, "the scan is broken"
     assert used <= listed, "add them to tests/contract/vllm_symbols/"
 
 
-def test_our_engine_core_sets_all_that_the_replaced_constructor_sets() -> None:
+def test_engine_core_sets_every_attribute_of_the_replaced_constructor() -> None:
     wanted = assigned_to_self(DPEngineCoreProc.__init__)
     assert {"step_counter", "current_wave"} <= wanted
     assert wanted <= assigned_to_self(ElasticEngineCore.__init__)
 
 
-def test_our_client_sets_all_that_the_replaced_constructors_set() -> None:
+def test_client_sets_every_attribute_of_the_replaced_constructors() -> None:
     wanted = assigned_to_self(MPClient.__init__) | assigned_to_self(AsyncMPClient.__init__)
     assert {"ctx", "resources", "outputs_queue"} <= wanted
     ours = (BaseEngineClient.__init__, ZmqEngineClient.__init__, ZmqEngineClient._set_membership)
     assert wanted <= set().union(*map(assigned_to_self, ours))
 
 
-def test_our_group_sets_all_that_the_replaced_constructor_sets() -> None:
+def test_group_sets_every_attribute_of_the_replaced_constructor() -> None:
     wanted = assigned_to_self(EpochGroup.__mro__[1].__init__)
     assert {"world_size", "rank_in_group"} <= wanted
     only_to_rebuild_or_send = {"group_ranks", "torch_distributed_backend", "use_device_communicator", "_pending_isends"}
@@ -210,7 +210,7 @@ class Interrupted(Exception):
     pass
 
 
-def test_busy_loop_hands_faults_to_the_sentinel_and_goes_on_when_it_has_resumed() -> None:
+def test_busy_loop_passes_faults_to_the_sentinel_and_resumes() -> None:
     seen: list[Any] = []
 
     class Sentinel:
@@ -237,7 +237,7 @@ def test_busy_loop_hands_faults_to_the_sentinel_and_goes_on_when_it_has_resumed(
     assert [str(error) for error in seen] == ["first", "second"]
 
 
-def test_busy_loop_ends_with_what_the_sentinel_raises() -> None:
+def test_busy_loop_propagates_errors_from_the_sentinel() -> None:
     def on_fault(error: Exception) -> None:
         raise error
 
@@ -275,7 +275,7 @@ def test_output_of_a_resumed_request_survives_the_wire() -> None:
     assert get_resume_tokens(received.sampling_params) == [7, 8, 9]
     assert received.sampling_params.extra_args["own"] == [1]
     assert (received.sampling_params.max_tokens, received.sampling_params.seed) == (9, 3)
-    assert params.extra_args == {"own": [1]}, "the caller's own parameters stay as they are"
+    assert params.extra_args == {"own": [1]}, "the original parameters changed"
 
 
 def test_a_fresh_request_has_no_output() -> None:
@@ -359,7 +359,7 @@ def test_experts_are_applied_with_keywords() -> None:
 
 
 @pytest.mark.parametrize("name", ["dispatch", "combine"])
-def test_groups_hand_their_arguments_on_by_position(name: str) -> None:
+def test_groups_forward_their_arguments_by_position(name: str) -> None:
     theirs = list(inspect.signature(getattr(EpochGroup, name)).parameters)
     ours = list(inspect.signature(getattr(EpochCommunicator, name)).parameters)
     assert ours[: len(theirs)] == theirs

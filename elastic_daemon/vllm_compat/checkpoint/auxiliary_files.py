@@ -1,4 +1,7 @@
-"""Files beside the checkpoint that change answers, and that each new process, and each host, reads by itself."""
+"""Detect changes to the files outside the checkpoint that affect output, such as a separate tokenizer.
+
+Every new process, on every node, reads these files again.
+"""
 
 from __future__ import annotations
 
@@ -27,63 +30,62 @@ MAX_RETRY_DELAY_S = 2.0
 RetryingT = TypeVar("RetryingT", bound=BaseRetrying)
 
 PATH_FLAGS = ("hf_config_path", "tokenizer", "generation_config", "reasoning_parser_plugin")
-"""Not `tool_parser_plugin`: the zygote has imported it, and no fork reads it again, as ranks do that for reasoning."""
+"""`tool_parser_plugin` is absent because only the zygote imports it. Ranks import the reasoning plugin again."""
 
 
 @dataclass(frozen=True)
 class AuxiliaryFiles:
-    """By flag: a file or a directory, and a digest of what it has, which compares between hosts."""
+    """The path that each flag names, and a digest of its content that is comparable across nodes."""
 
     paths: Mapping[str, str]
     digests: Mapping[str, str]
 
     @classmethod
     def from_args(cls, args: Namespace) -> AuxiliaryFiles:
-        """Raises StartError."""
+        """Compute the digests, or raise StartError."""
         paths = {flag: path for flag, path in _iter_flag_paths(args) if os.path.exists(path)}
         return cls(paths, {flag: _digest(flag, path) for flag, path in paths.items()})
 
     def verify(self) -> None:
-        """Raises StartError unless all are as they were."""
+        """Raise StartError if any file has changed."""
         for flag, path in self.paths.items():
             if _digest(flag, path) != self.digests[flag]:
                 raise StartError(
-                    f"{flag} {path} is not what this daemon serves with: put it back, or restart the daemon to take "
-                    "what is there now"
+                    f"{flag} {path} has changed since the daemon started: restore it, or restart the daemon to use "
+                    "the new content"
                 )
 
 
 def retry_forever(
     retrying_type: type[RetryingT], event: str, is_retryable: Callable[[BaseException], bool]
 ) -> RetryingT:
-    """How a new front end waits for what was there at the daemon's start. It logs `event` once for each new reason.
+    """Return a retry policy for a new front end that waits for its files. It logs `event` once per distinct reason.
 
-    One that ended instead would do so again and again, and then the daemon would end, with all its ranks.
+    A front end that exited instead would crash-loop, and finally take down the daemon with all its ranks.
     """
-    said = None
+    last_reason = None
 
-    def tell(attempt: RetryCallState) -> None:
-        nonlocal said
+    def log_new_reason(attempt: RetryCallState) -> None:
+        nonlocal last_reason
         assert attempt.outcome is not None
         error = attempt.outcome.exception()
         reason = str(error) if isinstance(error, ElasticError) else f"{type(error).__name__}: {error}"
-        if reason != said:
-            log.warning(event, reason=(said := reason))
+        if reason != last_reason:
+            log.warning(event, reason=(last_reason := reason))
 
-    return retrying_type(
-        retry=retry_if_exception(is_retryable), wait=wait_exponential(0.1, MAX_RETRY_DELAY_S), before_sleep=tell
-    )
+    backoff = wait_exponential(0.1, MAX_RETRY_DELAY_S)
+    return retrying_type(retry=retry_if_exception(is_retryable), wait=backoff, before_sleep=log_new_reason)
 
 
 def retry_until_readable(verify: Callable[[], None]) -> None:
-    """Call it until its files can be read. Raises what else it raises, as for files that have changed."""
+    """Call `verify` until its files are readable. Other errors, such as a changed file, propagate."""
     retry_forever(Retrying, "files_awaited", lambda error: isinstance(error.__cause__, OSError))(verify)
 
 
 def _iter_flag_paths(args: Namespace) -> Iterator[tuple[str, str]]:
     for name in PATH_FLAGS:
         if (path := getattr(args, name, None)) and path != args.model:
-            # vLLM goes on with the directory that a link to the tokenizer has led to.
+            # vLLM resolves a symlink to the tokenizer once, and keeps the target.
             yield f"--{name.replace('_', '-')}", os.path.realpath(path) if name == "tokenizer" else str(path)
     for processor in getattr(args, "logits_processors", None) or ():
         if path := find_module_file(str(processor)):
@@ -91,22 +93,21 @@ def _iter_flag_paths(args: Namespace) -> Iterator[tuple[str, str]]:
 
 
 def find_module_file(qualified_name: str) -> str | None:
-    """Of `package.module:Class`. Nothing is imported: a package may touch a GPU, and no fork could after that."""
+    """Locate the file of `package.module:Class` without importing it, since an import may initialize CUDA."""
     if not re.fullmatch(r"\w+(\.\w+)*:[\w.]+", qualified_name):
         return None
     top, *parts = qualified_name.partition(":")[0].split(".")
-    found = importlib.util.find_spec(top)
+    spec = importlib.util.find_spec(top)
     for part in parts:
-        found = PathFinder.find_spec(part, list(found.submodule_search_locations or ())) if found else None
-    return found.origin if found else None
+        spec = PathFinder.find_spec(part, list(spec.submodule_search_locations or ())) if spec else None
+    return spec.origin if spec else None
 
 
 def _digest(flag: str, path: str) -> str:
     try:
         if os.path.isdir(path):
-            content = repr(
-                [(name, file.digest) for name, file in identify_checkpoint(path, METADATA_FILES).files.items()]
-            ).encode()
+            files = identify_checkpoint(path, METADATA_FILES).files
+            content = repr([(name, file.digest) for name, file in files.items()]).encode()
         else:
             content = Path(path).read_bytes()
     except OSError as error:

@@ -1,7 +1,6 @@
-"""Whether the weights of a model are whole, before ranks read them.
+"""Detect missing and truncated weight files before any rank starts.
 
-A download that was cut short leaves a file out, or the end of one. Ranks would find that out one by one, after minutes
-where models are large, and try again.
+Otherwise each rank would discover an interrupted download on its own, minutes later for a large model, and retry.
 """
 
 from __future__ import annotations
@@ -17,48 +16,45 @@ from elastic_daemon.model_size.file_identity import MAX_LISTED_FILES
 from elastic_daemon.model_size.safetensors_io import MAX_HEADER_BYTES, read_safetensors_header
 
 LFS_POINTER_PREFIX: Final = b"version https://git-lfs"
-"""How the file begins that Git has in the place of a large one."""
 
 SAFETENSORS_LOAD_FORMATS: Final = ("auto", "hf", "safetensors", "mistral")
-"""Those in which a rank may read safetensors files with vLLM's own loader."""
+"""The load formats with which vLLM's default loader may read safetensors files."""
 
 INDEX_GLOB: Final = "*.safetensors.index.json"
 
 
 def check_checkpoint_complete(model: str, load_config: Any) -> None:
-    """Raises StartError that names the files to fetch again, of a model on this host; ConfigError if it has none.
-
-    `load_config`: vLLM's LoadConfig, which says what is read.
-    """
+    """Raise StartError naming the damaged files of a local model, or ConfigError if it has no weights."""
     if load_config.load_format not in SAFETENSORS_LOAD_FORMATS or not os.path.isdir(model):
         return
     if damaged := find_damaged_files(Path(model), lambda: find_weights(model, None, load_config)[1]):
         more = [f"and {len(damaged) - MAX_LISTED_FILES} more"] if len(damaged) > MAX_LISTED_FILES else []
-        what = ", ".join([*damaged[:MAX_LISTED_FILES], *more])
-        raise StartError(f"the checkpoint in {model} is not whole: {what}; fetch it again")
+        listing = ", ".join([*damaged[:MAX_LISTED_FILES], *more])
+        raise StartError(f"the checkpoint in {model} is incomplete: {listing}; download it again")
 
 
 def find_weights(model: str, revision: str | None, load_config: Any) -> tuple[str, Collection[str]]:
-    """The directory that vLLM's loader reads, and the safetensors files that it takes there. It downloads them where
-    `model` is of the hub."""
+    """Return the directory and the safetensors files that vLLM's loader reads. This downloads a Hub model."""
     from vllm.model_executor.model_loader.default_loader import DefaultModelLoader
 
-    directory, found, is_safetensors, _ = DefaultModelLoader(load_config)._prepare_weights(
+    directory, files, is_safetensors, _ = DefaultModelLoader(load_config)._prepare_weights(
         model, None, revision, fall_back_to_pt=False, allow_patterns_overrides=None
     )
-    return directory, found if is_safetensors else ()
+    return directory, files if is_safetensors else ()
 
 
 def find_damaged_files(directory: Path, list_files: Callable[[], Iterable[str]]) -> list[str]:
-    """In words. `files`: the weights that are read. It raises FileNotFoundError where an index names others too, and
-    RuntimeError where there are none."""
+    """Describe each damaged weight file.
+
+    `list_files` raises FileNotFoundError if the index names a missing file, and RuntimeError if there are no weights.
+    """
     try:
-        found = sorted(list_files())
+        paths = sorted(list_files())
     except FileNotFoundError:
-        return [f"{name} is missing" for name in _find_missing_files(directory)] or ["files of its index are missing"]
+        return [f"{name} is missing" for name in _find_missing_files(directory)] or ["indexed files are missing"]
     except RuntimeError as error:
         raise ConfigError(f"the checkpoint in {directory} has no weights") from error
-    return [f"{os.path.basename(path)} {what}" for path in found if (what := _describe_damage(path))]
+    return [f"{os.path.basename(path)} {damage}" for path in paths if (damage := _describe_damage(path))]
 
 
 def _find_missing_files(directory: Path) -> list[str]:
@@ -69,18 +65,18 @@ def _find_missing_files(directory: Path) -> list[str]:
 
 
 def _describe_damage(path: str) -> str | None:
-    """What is wrong with a safetensors file, by its size and header."""
+    """Check a safetensors file's size against its header."""
     with open(path, "rb") as file:
         size = os.fstat(file.fileno()).st_size
-        begin = file.read(len(LFS_POINTER_PREFIX))
-    if begin == LFS_POINTER_PREFIX:
-        return "is a pointer of Git LFS (git lfs pull)"
-    start = 8 + int.from_bytes(begin[:8], "little")
-    if size < start <= 8 + MAX_HEADER_BYTES:
-        return "is cut off"
+        prefix = file.read(len(LFS_POINTER_PREFIX))
+    if prefix == LFS_POINTER_PREFIX:
+        return "is a Git LFS pointer (run git lfs pull)"
+    data_start = 8 + int.from_bytes(prefix[:8], "little")
+    if size < data_start <= 8 + MAX_HEADER_BYTES:
+        return "is truncated"
     try:
         extents = [tensor.extent for tensor in read_safetensors_header(path).values()]
     except ValueError:
-        return "is no safetensors file"
-    whole = max((extent.offset + extent.size for extent in extents), default=start)
-    return None if size == whole else f"has {size} bytes instead of {whole}"
+        return "is not a safetensors file"
+    expected = max((extent.offset + extent.size for extent in extents), default=data_start)
+    return None if size == expected else f"has {size} bytes instead of {expected}"

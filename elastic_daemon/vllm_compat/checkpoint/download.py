@@ -1,14 +1,10 @@
-"""A start while the model hub is down, such as after a reboot: the cache has the commit that was served last.
+"""Download a Hugging Face Hub model once, before any rank starts, and read it from the local cache afterwards.
 
-vLLM would end with an error, or wait for ever. With `HF_HUB_OFFLINE` it takes a directory in place of the repository,
-which other hosts would not know for the same model.
+vLLM contacts the Hub in every process that loads a model, even if it is cached, and waits without a timeout. A Hub
+outage would then keep lost ranks and front ends from restarting.
 
-A model of the hub is downloaded once, before any rank starts, and read from this host from then on.
-
-vLLM asks the hub in each process that reads a model, also where the cache has all of it, and waits for the answer
-without a limit. While the hub is silent no lost rank would come back, and no front end.
-
-A download from the hub, which may take hours, and tells how far it is.
+If the Hub is down at startup, the daemon serves the cached commit. Setting `HF_HUB_OFFLINE` early would not do: vLLM
+would replace the repository name with a local directory, which other nodes would not recognize as the same model.
 """
 
 from __future__ import annotations
@@ -20,7 +16,6 @@ import time
 from argparse import Namespace
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -48,6 +43,7 @@ from elastic_daemon.vllm_compat.checkpoint.completeness import (
 from elastic_daemon.vllm_compat.error_messages import summarize_error
 from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.run_in_fork import run_in_fork
+from elastic_daemon.vllm_compat.transient_errors import is_server_unavailable
 from elastic_daemon.wire.zygote_messages import DownloadProgress
 
 log = structlog.get_logger(__name__)
@@ -57,11 +53,12 @@ T = TypeVar("T")
 DOWNLOAD_ATTEMPTS: Final = 3
 DOWNLOAD_RETRY_DELAY_S: Final = 2.0
 PROGRESS_LOG_INTERVAL_S: Final = 10.0
+HUB_TIMEOUT_S: Final = 15.0
 
 
 @dataclass(frozen=True)
 class HubSource:
-    """`cache`: where its files go; None: the usual place."""
+    """A repository at a commit. `cache_dir` None means the default Hub cache."""
 
     repository: str
     commit: str | None
@@ -76,32 +73,31 @@ class HubSource:
 def download_with_retry(
     source: HubSource, fetch: Callable[[], T], stall_timeout_s: float, on_progress: Callable[[DownloadProgress], None]
 ) -> T:
-    """What `body` returns, which downloads. It runs in a fork: the hub's library starts threads, and may wait for ever.
+    """Run `fetch` in a fork, because huggingface_hub starts threads and may block forever.
 
-    Raises StartError when it has failed, or stood still for `stall_timeout_s`, in each attempt.
+    Raises StartError if every attempt fails or stalls for `stall_timeout_s`.
     """
 
-    def explained() -> T:
+    def fetch_or_summarize() -> T:
         try:
             return fetch()
-        except Exception as error:  # of the hub, the network or the disk
+        except Exception as error:  # The Hub, the network or the disk.
             raise StartError(summarize_error(error)) from error
 
     def attempt() -> T:
         try:
-            return run_in_fork(explained, "downloads", _DownloadMonitor(source, stall_timeout_s, on_progress).poll)
+            monitor = _DownloadMonitor(source, stall_timeout_s, on_progress)
+            return run_in_fork(fetch_or_summarize, "downloads the model", monitor.poll)
         except (StartError, RuntimeError) as error:
             log.warning("download_failed", repository=source.repository, reason=str(error))
             raise StartError(f"{source.repository} could not be downloaded to {source.repo_dir}: {error}") from error
 
-    again = retry_if_exception_type(StartError)
-    return Retrying(
-        stop=stop_after_attempt(DOWNLOAD_ATTEMPTS), wait=wait_fixed(DOWNLOAD_RETRY_DELAY_S), retry=again, reraise=True
-    )(attempt)
+    stop, wait = stop_after_attempt(DOWNLOAD_ATTEMPTS), wait_fixed(DOWNLOAD_RETRY_DELAY_S)
+    return Retrying(stop=stop, wait=wait, retry=retry_if_exception_type(StartError), reraise=True)(attempt)
 
 
 class _DownloadMonitor:
-    """By what arrives in the cache: another program may download it, while this one waits for the lock."""
+    """Measures progress by the bytes in the cache, since another program may hold the lock and do the download."""
 
     def __init__(
         self, source: HubSource, stall_timeout_s: float, on_progress: Callable[[DownloadProgress], None]
@@ -114,18 +110,20 @@ class _DownloadMonitor:
         self._next_log_at = 0.0
 
     def poll(self) -> None:
-        """Raises StartError."""
+        """Report progress, or raise StartError if the download has stalled."""
         now, done = time.monotonic(), self._downloaded_bytes()
         if done == self._done_bytes:
             if now - self._changed_at > self._stall_timeout_s:
-                raise StartError(f"nothing has arrived for {self._stall_timeout_s:g} s (--start-timeout)")
+                raise StartError(f"no data received for {self._stall_timeout_s:g} s (--start-timeout)")
             return
         self._done_bytes, self._changed_at = done, now
-        news = DownloadProgress(self._source.repository, done, self._total_bytes())
-        self._on_progress(news)
+        progress = DownloadProgress(self._source.repository, done, self._total_bytes())
+        self._on_progress(progress)
         if now >= self._next_log_at:
             self._next_log_at = now + PROGRESS_LOG_INTERVAL_S
-            log.info("downloading", repository=news.repository, bytes=done, total_bytes=news.total_bytes or None)
+            log.info(
+                "downloading", repository=progress.repository, bytes=done, total_bytes=progress.total_bytes or None
+            )
 
     def _downloaded_bytes(self) -> int:
         growing = (size for path, size in self._partial_files().items() if size != self._stale_partials.get(path))
@@ -144,15 +142,15 @@ class _DownloadMonitor:
 def _file_sizes(paths: Iterable[Path]) -> dict[Path, int]:
     sizes = {}
     for path in paths:
-        with contextlib.suppress(FileNotFoundError):  # it is complete by now
-            status = path.stat()
-            sizes[path] = min(status.st_size, status.st_blocks * 512 or status.st_size)  # it may have holes
+        with contextlib.suppress(FileNotFoundError):  # A partial file is renamed when it completes.
+            stat = path.stat()
+            sizes[path] = min(stat.st_size, stat.st_blocks * 512 or stat.st_size)  # The file may be sparse.
     return sizes
 
 
 @dataclass(frozen=True)
 class _Snapshot:
-    """`directory` can stand for the repository that `config` names in its `field`, for as long as it has `files`."""
+    """A local `directory` that can replace the repository in `config.<field>` as long as its `files` exist."""
 
     config: ModelConfig
     field: str
@@ -161,16 +159,14 @@ class _Snapshot:
 
 
 class HubSnapshots:
-    """Of the models of a deployment. Raises StartError where one cannot be downloaded."""
+    """The local snapshots of a deployment's models and tokenizers. A failed download raises StartError."""
 
     def __init__(self, stall_timeout_s: float, on_progress: Callable[[DownloadProgress], None]) -> None:
-        """`stall_timeout_s`: for how long a download may stand still. `tell` hears how far it is."""
         self._stall_timeout_s, self._on_progress = stall_timeout_s, on_progress
         self._snapshots: list[_Snapshot] = []
 
     def add_model(self, config: ModelConfig, load_config: LoadConfig) -> str:
-        """Returns the directory of its weights, empty if it is not known. Raises as `check_checkpoint_complete` does,
-        too."""
+        """Download and check the model. Return the directory of its weights, or "" if that is unknown."""
         if os.path.isdir(config.model):
             check_checkpoint_complete(config.model, load_config)
             return str(config.model)
@@ -179,18 +175,20 @@ class HubSnapshots:
         source = HubSource(config.model, config.revision, load_config.download_dir)
 
         def fetch() -> tuple[str, str]:
-            texts = _download_metadata(source, config)
-            with override_attrs(load_config, ignore_patterns=_ignore_patterns(source, texts, load_config)):
-                return texts, find_weights(source.repository, source.commit, load_config)[0]
+            metadata_dir = _download_metadata(source, config)
+            with override_attrs(load_config, ignore_patterns=_ignore_patterns(source, metadata_dir, load_config)):
+                return metadata_dir, find_weights(source.repository, source.commit, load_config)[0]
 
-        texts, weights = download_with_retry(source, fetch, self._stall_timeout_s, self._on_progress)
+        metadata_dir, weights = download_with_retry(source, fetch, self._stall_timeout_s, self._on_progress)
         check_checkpoint_complete(weights, load_config)
-        self._add(config, "model", texts)
+        self._add(config, "model", metadata_dir)
         return weights
 
     def add_tokenizer(self, config: ModelConfig, load_config: LoadConfig) -> str:
-        """After its model: vLLM chooses a tokenizer by the weights that lie beside it. Returns its place on this host,
-        empty if processes will not read it from there."""
+        """Download the tokenizer. Return its local path, or "" if processes will not read it from there.
+
+        Call this after `add_model`, because vLLM selects the tokenizer by the weight files next to it.
+        """
         if os.path.exists(config.tokenizer):
             return str(config.tokenizer)
         if config.skip_tokenizer_init or envs.VLLM_USE_MODELSCOPE:
@@ -206,13 +204,10 @@ class HubSnapshots:
         )
 
     def use_local_paths(self) -> None:
-        """Have the configurations name directories, in a process that is about to read them.
-
-        If somebody has cleaned the cache, vLLM downloads the same commit again.
-        """
+        """Point the configs at the local snapshots. If the cache was cleaned, vLLM downloads the same commit again."""
         for snapshot in self._snapshots:
             if missing := [str(file) for file in snapshot.files if not file.exists()]:
-                log.warning("snapshot_gone", missing=missing[0], hint="it comes from the hub again")
+                log.warning("snapshot_gone", missing=missing[0], hint="it will be downloaded again")
             else:
                 setattr(snapshot.config, snapshot.field, snapshot.directory)
 
@@ -220,58 +215,57 @@ class HubSnapshots:
         if directory and config.code_revision is None:
             self._snapshots.append(_Snapshot(config, field, directory, tuple(Path(directory).iterdir())))
             return directory
-        reason = "--code-revision names other files" if directory else f"no directory here can stand for the {field}"
-        hint = "a process that starts again needs the hub, unless you serve a directory"
+        reason = (
+            "--code-revision selects other files" if directory else f"the {field} has no equivalent local directory"
+        )
+        hint = "restarting a process requires the Hub, unless you serve a local directory"
         log.warning("no_snapshot", repository=getattr(config, field), reason=reason, hint=hint)
         return ""
 
 
 def _download_metadata(source: HubSource, config: ModelConfig) -> str:
-    """The directory with all but the weights; empty if they cannot be had."""
-    found: str = get_non_weight_snapshot_path(source.repository, source.commit, source.cache_dir, config.hf_token)
-    return "" if found == source.repository else found
+    """Download everything except the weights. Return the directory, or "" on failure."""
+    path: str = get_non_weight_snapshot_path(source.repository, source.commit, source.cache_dir, config.hf_token)
+    return "" if path == source.repository else path
 
 
 def _ignore_patterns(source: HubSource, metadata_dir: str, load_config: LoadConfig) -> list[str]:
-    """Patterns of files that are not downloaded. Some repositories have all weights twice, and vLLM goes by their index
-    on the branch `main` only."""
-    given = load_config.ignore_patterns
-    ignored = [given] if isinstance(given, str) else list(given)
+    """Return the files to skip. Some repositories hold two copies of the weights, and vLLM uses the index to pick one
+    only on the `main` branch."""
+    patterns = load_config.ignore_patterns
+    ignored = [patterns] if isinstance(patterns, str) else list(patterns)
     if metadata_dir and (indexed := indexed_files(Path(metadata_dir))):
-        found = list_filtered_repo_files(source.repository, [WEIGHT_FILES], source.commit)
-        preferred = load_config.load_format in ("auto", "mistral")  # Mistral's files, which have an index of their own
-        others = (name for name in found if name not in indexed and not (preferred and name.startswith("consolidated")))
+        names = list_filtered_repo_files(source.repository, [WEIGHT_FILES], source.commit)
+        mistral = load_config.load_format in ("auto", "mistral")  # Mistral's files have their own index.
+        others = (name for name in names if name not in indexed and not (mistral and name.startswith("consolidated")))
         ignored += map(glob.escape, others)
     return ignored
 
 
 def _has_same_tokenizer(directory: str, config: ModelConfig) -> bool:
-    """Some are chosen by the name of their repository, or by its list of files."""
+    """Check that the directory gives the same tokenizer class. vLLM selects some by repository name or file list."""
     try:
-        named = cached_tokenizer_from_config(config)
+        from_hub = cached_tokenizer_from_config(config)
         with override_attrs(config, tokenizer=directory):
-            return type(cached_tokenizer_from_config(config)).__name__ == type(named).__name__
-    except Exception as error:  # its code may raise anything. That is no fault of the download, and ranks tell of it
+            return type(cached_tokenizer_from_config(config)).__name__ == type(from_hub).__name__
+    except Exception as error:  # Tokenizer code can raise anything. It is not a download error, and ranks report it.
         log.debug("tokenizer_not_compared", reason=str(error))
         return False
 
 
-HUB_TIMEOUT_S: Final = 15.0
-
-
 class _CacheOnlyHfApi(HfApi):
-    """Offline vLLM sees no files at all, and by these it tells the format of a model and of its tokenizer."""
+    """Lists files from the cache. vLLM detects model and tokenizer formats from this list, which is empty offline."""
 
     def list_repo_files(self, repo_id: str, *, revision: str | None = None, **_: Any) -> list[str]:
         try:
             return [file.path for file in get_cached_repo_tree(repo_id, revision=revision)]
-        except CachedRepoTreeNotFoundError:  # an older library has filled the cache, or none has
+        except CachedRepoTreeNotFoundError:  # The cache is empty, or an older huggingface_hub filled it.
             config = try_to_load_from_cache(repo_id, "config.json", revision=revision)
             return os.listdir(os.path.dirname(config)) if isinstance(config, str) else []
 
 
 def use_cache_if_hub_down(args: Namespace) -> None:
-    """For this process and its forks. Raises StartError if the cache does not know the model either."""
+    """Use the cache in this process and its forks if the Hub is down. Raise StartError if the model is not cached."""
     if os.path.exists(args.model) or constants.HF_HUB_OFFLINE or envs.VLLM_USE_MODELSCOPE:
         return
     if not (reason := _probe_hub(args)):
@@ -279,24 +273,22 @@ def use_cache_if_hub_down(args: Namespace) -> None:
     cache = _CacheOnlyHfApi()
     if not cache.list_repo_files(args.model, revision=args.revision):
         raise StartError(
-            f"{args.model} is no directory, the hub cannot be asked for it ({reason}), and the cache in "
-            f"{constants.HF_HUB_CACHE} does not have it"
+            f"{args.model} is not a directory, the Hub is unreachable ({reason}), and the model is not cached in "
+            f"{constants.HF_HUB_CACHE}"
         )
-    log.warning("model_hub_down", repository=args.model, reason=reason, hint="the model comes from the cache")
+    log.warning("model_hub_down", repository=args.model, reason=reason, hint="serving the cached model")
     patches.apply("config.hub_outage", constants, HF_HUB_OFFLINE=True)
     patches.apply("config.hub_outage", repo_utils, _hf_api=cache)
 
 
 def _probe_hub(args: Namespace) -> str:
-    """Empty if the hub answers, be it with a refusal: vLLM tells of that."""
+    """Return why the Hub is unavailable, or "" if it responds. vLLM reports a refusal itself."""
     try:
         repo_utils.hf_api().model_info(args.model, revision=args.revision, timeout=HUB_TIMEOUT_S, token=args.hf_token)
     except HFValidationError:
         return ""
     except HfHubHTTPError as error:
-        status = error.response.status_code
-        is_down = status >= HTTPStatus.INTERNAL_SERVER_ERROR or status == HTTPStatus.TOO_MANY_REQUESTS
-        return f"status {status}" if is_down else ""
-    except Exception as error:  # of whichever library of HTTP this version has
+        return f"status {error.response.status_code}" if is_server_unavailable(error) else ""
+    except Exception as error:  # The HTTP client depends on the version of huggingface_hub.
         return summarize_error(error)
     return ""

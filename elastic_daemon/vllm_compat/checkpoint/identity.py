@@ -1,14 +1,8 @@
-"""All processes read the checkpoint that the daemon was started with, wherever links and branches lead later.
+"""Pin the checkpoint that the daemon started with, and detect any later change to it.
 
-Whether checkpoints on several hosts are the same, without reading all of them: copies differ in their dates.
-
-Of each tensor a few kilobytes are read. Another training changes all weights of a tensor at least a little.
-
-Which checkpoint this daemon serves, so that whoever reads it later can tell whether it is still the same one.
-
-A path is no identity: a link may be turned to another directory, and files may be written anew. Ranks that hold weights
-of two checkpoints answer wrongly, and nothing else tells. So the identity is taken once, when the daemon starts, and
-whoever reads the checkpoint after that compares: a rank that comes back, a repair, a verification, a new front end.
+A path is not an identity: a symlink can be retargeted and files can be overwritten. Ranks with weights from two
+checkpoints produce wrong output without any error. So the identity is recorded once at startup, and every later reader
+(a restarted rank, a repair, a verification, a new front end) compares against it.
 """
 
 from __future__ import annotations
@@ -34,55 +28,56 @@ from elastic_daemon.model_size.file_identity import (
 )
 from elastic_daemon.model_size.safetensors_io import Extent, read_ahead, read_safetensors_header
 
+SAMPLE_BYTES: Final = 4096
+
 
 class CheckpointChangedError(StartError):
-    """What is there now is not what the daemon serves, or is not there."""
+    """The checkpoint on disk is missing or differs from the one being served."""
 
 
 @dataclass(frozen=True)
 class CheckpointIdentity:
-    """`directory` has no links in it. `files`: those that a model is made of."""
+    """A checkpoint's resolved directory, and the identity of each model file in it."""
 
     directory: str
     files: FileIdentities
 
     def verify_metadata(self) -> None:
-        """As `verify_all`, of all but the weights."""
+        """Verify all files except the weights."""
         self._verify(METADATA_FILES)
 
     def verify_all(self) -> None:
-        """Raises CheckpointChanged unless all files are as they were."""
+        """Raise CheckpointChangedError if any file has changed."""
         self._verify((WEIGHT_FILES, *METADATA_FILES))
 
     def verify_file(self, path: str) -> None:
-        """Raises CheckpointChanged unless this file is as it was. Takes microseconds: before and after each read."""
+        """Verify one file. This takes microseconds, so it can run before and after each read."""
         name = os.path.basename(path)
         known = self.files.get(name)
         try:
-            found = identify_file(path, known)
+            current = identify_file(path, known)
         except OSError as error:
             raise CheckpointChangedError(describe_read_error(path, error)) from error
-        if found is not known and (
-            what := describe_mismatch(self.directory, {name: known} if known else {}, {name: found})
-        ):
-            raise CheckpointChangedError(what)
+        expected = {name: known} if known else {}
+        if current is not known and (mismatch := describe_mismatch(self.directory, expected, {name: current})):
+            raise CheckpointChangedError(mismatch)
 
     def _verify(self, patterns: tuple[str, ...]) -> None:
-        found = identify_checkpoint(self.directory, patterns)
-        if found.directory != self.directory:
+        current = identify_checkpoint(self.directory, patterns)
+        if current.directory != self.directory:
             raise CheckpointChangedError(
-                f"the checkpoint in {self.directory} is not the one that this daemon serves: it leads to "
-                f"{found.directory} now; put it back, or restart the daemon to serve what is there now"
+                f"the checkpoint in {self.directory} is not the one that this daemon serves: it now links to "
+                f"{current.directory}; restore it, or restart the daemon to serve the new one"
             )
         expected = {name: file for name, file in self.files.items() if matches_any(name, patterns)}
-        if what := describe_mismatch(self.directory, expected, found.files):
-            raise CheckpointChangedError(what)
+        if mismatch := describe_mismatch(self.directory, expected, current.files):
+            raise CheckpointChangedError(mismatch)
 
 
 def identify_checkpoint(
     directory: str, patterns: Iterable[str] = (WEIGHT_FILES, *METADATA_FILES)
 ) -> CheckpointIdentity:
-    """What is there now. Raises CheckpointChanged when it cannot be read."""
+    """Return the identity of the files on disk. Raise CheckpointChangedError if they cannot be read."""
     try:
         resolved = os.path.realpath(directory, strict=True)
         return CheckpointIdentity(resolved, identify_files(resolved, patterns))
@@ -90,11 +85,11 @@ def identify_checkpoint(
         raise CheckpointChangedError(describe_read_error(directory, error)) from error
 
 
-SAMPLE_BYTES: Final = 4096
-
-
 def compute_content_digest(directory: str) -> str:
-    """The same for copies, and for nothing else. Raises CheckpointChanged when it cannot be read."""
+    """Return a digest for comparing copies of a checkpoint across nodes, where modification times differ.
+
+    It samples a few kilobytes of each tensor, since further training changes all of a tensor's weights slightly.
+    """
     digest = hashlib.sha256()
     for name, file in identify_checkpoint(directory).files.items():
         digest.update(f"{name} {file.size} {file.digest}\n".encode())
@@ -107,9 +102,9 @@ def compute_content_digest(directory: str) -> str:
 
 
 def _hash_samples(path: str, digest: hashlib._Hash) -> None:
-    """The storage is asked for all at once: a large model has a hundred thousand tensors, and one round trip after the
-    other would outlast the wait for further hosts."""
-    tensors = sorted((one.extent for one in read_safetensors_header(path).values()), key=lambda one: one.offset)
+    """Hash the middle of each tensor. The reads are issued at once: with 100,000 tensors, sequential round trips to
+    network storage would exceed the timeout for joining nodes."""
+    tensors = sorted((info.extent for info in read_safetensors_header(path).values()), key=lambda extent: extent.offset)
     read_ahead(samples := [_middle_extent(tensor) for tensor in tensors])
     with open(path, "rb", buffering=0) as file:
         for sample in samples:
@@ -122,7 +117,7 @@ def _middle_extent(tensor: Extent) -> Extent:
 
 
 def identify_from_args(arguments: Sequence[str]) -> CheckpointIdentity | None:
-    """What lies where vLLM's flags say, before vLLM reads it; None: no directory of this host."""
+    """Identify the `--model` directory before vLLM reads it. Return None if the model is not a local directory."""
     model = ""
     for flag, value in zip(arguments, [*arguments[1:], ""], strict=True):
         if flag == "--model":
@@ -133,9 +128,9 @@ def identify_from_args(arguments: Sequence[str]) -> CheckpointIdentity | None:
 
 
 def set_revision(args: Namespace, commit: str) -> None:
-    """Have vLLM's flags name this commit of the model. Other repositories would take its revision for theirs."""
+    """Pin the model to a Hub commit, without applying that commit to a tokenizer from another repository."""
     if args.hf_config_path not in (None, args.model):
-        return  # it has no flag for a revision of its own
+        return  # That repository has no revision flag of its own.
     if args.tokenizer not in (None, args.model):
         args.tokenizer_revision = args.tokenizer_revision or args.revision or "main"
     elif args.tokenizer_revision == args.revision:
@@ -144,10 +139,9 @@ def set_revision(args: Namespace, commit: str) -> None:
 
 
 def pin_model(config: Any, expected: CheckpointIdentity | None) -> CheckpointIdentity | None:
-    """Have `config`, vLLM's ModelConfig, name what is there now: a directory without links, or a commit of the hub.
+    """Pin a ModelConfig to a resolved directory or a Hub commit. Return the directory's identity, or None.
 
-    Returns the identity of the directory; None for a model of the hub, where a commit is one. `named`: what was there
-    before `config` was made. Raises CheckpointChanged when something else is there by now.
+    `expected` is the identity from before `config` was built. Raises CheckpointChangedError if it no longer matches.
     """
     model, tokenizer = config.model, config.tokenizer
     if not os.path.isdir(model):
@@ -166,26 +160,24 @@ def pin_model(config: Any, expected: CheckpointIdentity | None) -> CheckpointIde
 
 
 def pin_draft_model(config: Any, target_config: Any | None) -> None:
-    """The same for the ModelConfig of the model that drafts tokens, often a part of the other one.
+    """Pin the draft model's ModelConfig. `target_config` is None if the draft model has its own revision.
 
-    `serving`: that one, unless the drafts have a revision of their own.
-    Nobody compares it later: whatever it drafts, the model that serves has the last word.
+    The draft model is never verified later, because the target model checks every draft token.
     """
     if os.path.isdir(config.model):
         config.model = os.path.realpath(config.model)
-    elif (
-        target_config is not None and config.model == target_config.model
-    ):  # vLLM would follow the branch, on each host anew
+    elif target_config is not None and config.model == target_config.model:
+        # vLLM would resolve the branch again on each node.
         config.revision = target_config.revision
     else:
         config.revision = _resolve_commit(config.model, config.revision) or config.revision
 
 
 def _resolve_commit(repository: str, revision: str | None) -> str | None:
-    """Of the configuration that was read. If the hub has not told vLLM, it lies in the cache under that name."""
+    """Return the commit of the config that vLLM read. If it is unresolved, the cache directory's name gives it."""
     from huggingface_hub import ResolvedRevision, try_to_load_from_cache
 
     if isinstance(revision, ResolvedRevision):
         return str(revision.resolved)
-    found = try_to_load_from_cache(repository, "config.json", revision=revision)
-    return Path(found).parent.name if isinstance(found, str) else None
+    path = try_to_load_from_cache(repository, "config.json", revision=revision)
+    return Path(path).parent.name if isinstance(path, str) else None

@@ -1,4 +1,4 @@
-"""What `VLLM_BATCH_INVARIANT=1` asks of a configuration: a token is computed alike in every step and in every group."""
+"""Configure `VLLM_BATCH_INVARIANT=1`, so that a token's result depends on neither the batch nor the group."""
 
 from __future__ import annotations
 
@@ -17,34 +17,29 @@ log = structlog.get_logger(__name__)
 BATCH_INVARIANT_ENV = "VLLM_BATCH_INVARIANT"
 INVARIANT_HEAD_SIZE = 128
 DETERMINISTIC_INDUCTOR_CONFIG = {"deterministic": True, "benchmark_combo_kernel": False}
-"""For torch's compiler. Else each rank finds by its own timing which norms share a kernel, and how that adds."""
+"""Otherwise each rank's compiler decides by timing which norms to fuse, which changes the order of summation."""
 
 
 def configure_batch_invariance(config: VllmConfig, device: str) -> None:
-    """Raises ConfigError for what might give other tokens all the same. On GPUs ranks ask vLLM's kernels."""
+    """Select invariant kernels. On CPU, raise ConfigError if there are none; GPU ranks check their kernels later."""
     if not envs.VLLM_BATCH_INVARIANT:
         return
     if device == "cpu":
         _check_cpu_kernels(config)
         return
     if VLLM.batch_variant_layers:
-        reason = (
-            f"this vLLM chooses the kernels of some {VLLM.batch_variant_layers} by the size of a step; 0.35 does not"
-        )
+        reason = f"this vLLM selects the kernels of some {VLLM.batch_variant_layers} by batch size; 0.35 does not"
         log.warning("tokens_may_differ", reason=reason)
-    pictures = config.model_config.multimodal_config
-    if pictures is not None and pictures.mm_encoder_attn_dtype and not pictures.mm_encoder_fp8_scale_path:
-        reason = "each rank scales its encoder's attention by the pictures before; give --mm-encoder-fp8-scale-path"
+    mm_config = config.model_config.multimodal_config
+    if mm_config is not None and mm_config.mm_encoder_attn_dtype and not mm_config.mm_encoder_fp8_scale_path:
+        reason = "each rank derives its encoder's FP8 scales from earlier images; set --mm-encoder-fp8-scale-path"
         log.warning("tokens_may_differ", reason=reason)
     if getattr(config.model_config.hf_text_config, "kv_source_layer_ids", ()):
-        reason = (
-            f"some layers would see only the end of an answer that moves, and {BATCH_INVARIANT_ENV} asks "
-            "for equal tokens"
-        )
+        reason = f"some layers would see only the end of a replayed request, which breaks {BATCH_INVARIANT_ENV}"
         _disable_option(config.cache_config, "swa_bounded_replay", reason)
     _select_attention_backend(config)
     config.compilation_config.inductor_compile_config.update(DETERMINISTIC_INDUCTOR_CONFIG)
-    reason = f"each rank would choose kernels by its own timing, and {BATCH_INVARIANT_ENV} asks for equal sums"
+    reason = f"each rank would select kernels by timing, which breaks {BATCH_INVARIANT_ENV}"
     _disable_option(config.kernel_config, "enable_flashinfer_autotune", reason)
 
 
@@ -55,48 +50,43 @@ def _disable_option(section: object, option: str, reason: str) -> None:
 
 
 def flash_attention_variance_cause(head_size: int, window: int | None, cache_dtype: str) -> str:
-    """With what FlashAttention 3 may add a token's keys in other tiles in a prompt than in decoding. Empty: nothing.
+    """Return the feature that makes FlashAttention 3 tile prefill and decode differently, or "" if there is none.
 
-    The output of a request that moves is a prompt. Tiles go by the longest query of a step (issues 51902 and 54035 of
-    vLLM), and in a window they begin with that of their first query.
+    This matters because a replay prefills tokens that were first decoded. Tiles depend on the longest query of the step
+    (vLLM issues 51902 and 54035), and with a sliding window they start at the window of their first query.
     """
-    varying = {
+    causes = {
         "a sliding window": bool(window),
-        "a KV cache in FP8": cache_dtype.startswith("fp8"),
-        f"heads of {head_size}": head_size != INVARIANT_HEAD_SIZE,
+        "an FP8 KV cache": cache_dtype.startswith("fp8"),
+        f"head size {head_size}": head_size != INVARIANT_HEAD_SIZE,
     }
-    return next((what for what, given in varying.items() if given), "")
+    return next((cause for cause, present in causes.items() if present), "")
 
 
 def _select_attention_backend(config: VllmConfig) -> None:
-    """Triton's tiles lie in the same places in all steps. Ranks say it if a layer has FlashAttention all the same."""
+    """Prefer Triton attention, whose tiles are fixed. Ranks log a warning if a layer still uses FlashAttention."""
     model, attention = config.model_config, config.attention_config
     if model.use_mla or attention.backend is not None:
         return
     cache = config.cache_config.cache_dtype
-    if what := flash_attention_variance_cause(model.get_head_size(), model.get_sliding_window(), cache):
+    if cause := flash_attention_variance_cause(model.get_head_size(), model.get_sliding_window(), cache):
         attention.backend = AttentionBackendEnum.TRITON_ATTN
         log.info(
             "flag_replaced",
             flag="--attention-backend auto",
             instead=attention.backend.name,
-            reason=f"with {what}, FlashAttention may round prompts in another way than output",
+            reason=f"with {cause}, FlashAttention may round differently in prefill and decode",
         )
 
 
 def _check_cpu_kernels(config: VllmConfig) -> None:
-    varying = {
-        "recurrent layers": config.model_config.is_hybrid,
-        "LoRA adapters": config.lora_config is not None,
-    }
-    if what := next((what for what, given in varying.items() if given), ""):
+    if config.model_config.is_hybrid or config.lora_config is not None:
+        feature = "recurrent layers" if config.model_config.is_hybrid else "LoRA adapters"
         raise ConfigError(
-            f"{BATCH_INVARIANT_ENV}=1: on CPU the kernels for {what} are not proven to round alike in all "
-            "steps; unset it, and "
-            "take --dtype float32 to make changed tokens rare"
+            f"{BATCH_INVARIANT_ENV}=1: the CPU kernels for {feature} are not known to be batch-invariant; unset it, "
+            "and use --dtype float32 to make changed tokens rare"
         )
     if amx.uses_amx_mla(config):
         raise ConfigError(
-            f"{BATCH_INVARIANT_ENV}=1: latent attention with AMX is not proven to round alike in all steps; add "
-            f"{amx.CPU_MLA_FLAG}"
+            f"{BATCH_INVARIANT_ENV}=1: MLA with AMX is not known to be batch-invariant; add {amx.CPU_MLA_FLAG}"
         )

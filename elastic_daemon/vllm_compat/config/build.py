@@ -1,7 +1,4 @@
-"""From vLLM flags to a configuration for ranks and front end.
-
-vLLM looks at the class of a model in a process of its own, since a look may start the GPU. Here it is a fork.
-"""
+"""Turn vLLM flags into the validated configuration that ranks and the front end share."""
 
 from __future__ import annotations
 
@@ -22,6 +19,7 @@ import structlog
 import torch
 from vllm import envs
 from vllm.config import VllmConfig
+from vllm.engine.arg_utils import AsyncEngineArgs
 from vllm.model_executor.models import registry
 from vllm.platforms import current_platform
 from vllm.usage.usage_lib import UsageContext
@@ -41,96 +39,51 @@ from elastic_daemon.settings.vllm_flags import (
     find_unsupported_flags,
 )
 from elastic_daemon.telemetry.trace_settings import resolve_traces_endpoint
-from elastic_daemon.vllm_compat import amx
-from elastic_daemon.vllm_compat import multimodal as pictures
+from elastic_daemon.vllm_compat import amx, multimodal
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.checkpoint.download import use_cache_if_hub_down
 from elastic_daemon.vllm_compat.checkpoint.identity import set_revision
-from elastic_daemon.vllm_compat.config import batch_invariance, tensor_parallel
-from elastic_daemon.vllm_compat.config import defaults as retired_options
-from elastic_daemon.vllm_compat.config import defaults as whole_requests
-from elastic_daemon.vllm_compat.config import feature_checks as expert_kernels
-from elastic_daemon.vllm_compat.config import feature_checks as implied
-from elastic_daemon.vllm_compat.config import feature_checks as survivors
-from elastic_daemon.vllm_compat.config import memory_check as memory_forecast
-from elastic_daemon.vllm_compat.config import speculative as speculation
-from elastic_daemon.vllm_compat.config.cuda_graphs import (
-    configure_cuda_graphs,
-    configure_tp_graphs,
-    ensure_piecewise_graphs,
-)
-from elastic_daemon.vllm_compat.config.defaults import (
-    pin_triton_cache_dir,
-    resolve_api_server_count,
-    select_engine_args_class,
+from elastic_daemon.vllm_compat.config import (
+    batch_invariance,
+    cuda_graphs,
+    defaults,
+    feature_checks,
+    memory_check,
+    speculative,
+    tensor_parallel,
 )
 from elastic_daemon.vllm_compat.config.server_flags import validate_server_flags
 from elastic_daemon.vllm_compat.error_messages import hub_cache_hint, summarize_error, summarize_message
-from elastic_daemon.vllm_compat.kv_transfer import connectors as kv_connectors
+from elastic_daemon.vllm_compat.flag_warnings import warn_ignored, warn_replaced
+from elastic_daemon.vllm_compat.kv_transfer import connectors
 from elastic_daemon.vllm_compat.lora import LoRAAdapter, load_lora_adapters
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor
 from elastic_daemon.vllm_compat.run_in_fork import run_in_fork
 from elastic_daemon.vllm_compat.transient_errors import classify_startup_error, is_transient
 from elastic_daemon.vllm_compat.versions import V0_35, check_version, check_version_tested
 
-T = TypeVar("T")
-
-
-@contextmanager
-def inspect_models_in_fork() -> Iterator[None]:
-    """Meanwhile. This process must not have used a GPU.
-
-    Raises StartError at the end if a fork could not be made, was killed or ran short of something. vLLM swallows that,
-    and blames the model or takes another class for it.
-    """
-    mishaps: list[Exception] = []
-
-    def look(body: Callable[[], T]) -> T:
-        try:
-            return run_in_fork(partial(_run_and_classify_errors, body), "looked at the model")
-        except (OSError, RuntimeError, StartError) as error:
-            mishaps.append(error)
-            raise
-
-    try:
-        with patches.applied("config.inspect_in_fork", registry, _run_in_subprocess=look):
-            yield
-    finally:
-        if mishaps:
-            raise StartError(f"vLLM cannot look at the model now: {summarize_error(mishaps[0])}") from mishaps[0]
-
-
-def _run_and_classify_errors(fn: Callable[[], T]) -> T:
-    """In the fork, since what an error was raised from stays there."""
-    try:
-        return fn()
-    except Exception as error:
-        if is_transient(error):
-            raise StartError(summarize_error(error)) from error
-        raise ConfigError(traceback.format_exc()) from error
-
-
 log = structlog.get_logger(__name__)
 
+T = TypeVar("T")
+
 CPU_KV_CACHE_BYTES = 256 << 20
-"""Default KV cache of a CPU rank. vLLM's own default takes most of the machine's memory, for each rank."""
+"""The default for a CPU rank. vLLM's own default would give each rank most of the node's memory."""
 
 SHARED_GPU_KV_CACHE_BYTES = 1 << 30
-"""Default KV cache of a rank that shares its GPU: what is free cannot be measured while others allocate."""
+"""The default for a rank that shares its GPU, where free memory cannot be measured while other ranks allocate."""
 
 AUTO_MAX_MODEL_LEN = -1
-"""What vLLM makes of `--max-model-len auto`."""
 
 TESTED_QUANT_FORMATS = frozenset(
     {"auto_awq", "auto_gptq", "compressed-tensors", "fp8", "gpt_oss_mxfp4", "modelopt_fp4", "mxfp4"}
 )
-"""What vLLM calls the formats of weights whose experts `bench.gpu.formats` has moved on a GPU."""
+"""The quantization methods whose experts `bench.gpu.formats` has moved on a GPU."""
 SCALED_DOWN_QUANT_FORMATS = frozenset({"deepseek_v4_fp8"})
-"""Those that only a twin of a published model has."""
+"""Methods tested only with a scaled-down model."""
 
 DP_SYNC_INTERVAL = 4
-"""Steps between two agreements of the engines where `--dp-sync-interval` is not given; vLLM's 16 would keep a rank that
-is to join or leave waiting for as many. One costs an all-reduce of eight numbers among hosts."""
+"""The default of `--dp-sync-interval`. A rank that joins or leaves waits up to this many steps; vLLM's default is 16.
+Each sync costs a CPU all-reduce of eight numbers."""
 
 WORKER_CLASSES = {
     "cpu": "elastic_daemon.rank.worker.cpu.ElasticCPUWorker",
@@ -140,7 +93,7 @@ WORKER_CLASSES = {
 
 @dataclass(frozen=True)
 class Deployment:
-    """A validated deployment: what the supervisor needs to know about a model without importing vLLM."""
+    """A validated deployment: the vLLM config, and the facts about it that the supervisor needs."""
 
     args: Namespace
     config: VllmConfig
@@ -150,21 +103,19 @@ class Deployment:
     ranks_per_gpu: int
     """0 without GPUs."""
     tp_size: int = 1
-    """Processes of each rank."""
     adapters: tuple[LoRAAdapter, ...] = field(default=(), repr=False)
     untested_quantization: str = ""
-    """Their format, if nobody has proven that experts in it can move."""
+    """The quantization method, if moving experts is untested with it."""
     api_server_count: int = 1
-    """Processes that speak with clients."""
 
     @property
     def valid_tp_sizes(self) -> tuple[int, ...]:
-        """Over so many GPUs a rank that is alone can be split."""
-        possible = valid_tp_sizes(self.config.model_config.hf_text_config.to_dict(), self.tp_size)
-        return tuple(width for width in possible if self.slots % width == 0)
+        """The TP sizes at which a single rank can run."""
+        sizes = valid_tp_sizes(self.config.model_config.hf_text_config.to_dict(), self.tp_size)
+        return tuple(size for size in sizes if self.slots % size == 0)
 
     def device_index(self, rank: int, shard: int = 0) -> int:
-        """Index of a process's device, among those that all see, where its GPU is not known by UUID."""
+        """Return the index of a process's GPU, for when its UUID is unknown."""
         return (rank * self.tp_size + shard) // self.ranks_per_gpu if self.ranks_per_gpu else 0
 
 
@@ -180,226 +131,276 @@ def build_deployment(
     single_node: bool = True,
     commit: str = "",
 ) -> Deployment:
-    """Parse vLLM flags, refuse what cannot work, and size the expert slots for `ranks`; `max_ranks` may come to serve.
-    `experimental`: do not refuse what is only not proven. `single_node`: all ranks are on this one. `commit`: of a
-    model of the hub, in place of its branch.
+    """Parse vLLM flags, refuse what cannot be served correctly, and size the expert slots for `ranks`.
+
+    `max_ranks` is the largest size that the group may grow to. `experimental` accepts untested features. `commit` pins
+    a Hub model.
 
     Raises:
-        ConfigError: with one line that names the flag or model and what to do.
-        StartError: the model or an adapter cannot be had now, for a reason that may pass.
+        ConfigError: with one line that names the flag or model and the fix.
+        StartError: the model or an adapter is temporarily unavailable.
     """
+    max_ranks = max_ranks or ranks
+    _check_platform(device, experimental=experimental)
+    args = parse_vllm_flags(arguments)
+    engine_args_class = defaults.select_engine_args_class(args, ranks)
+    _validate_flags(args, ranks, device)
+    if commit:
+        set_revision(args, commit)
+    _apply_defaults(args, device, ranks_per_gpu)
+
+    redundant, tp_size = args.eplb_config.num_redundant_experts, args.tensor_parallel_size
+    # A single process that never gets a peer moves no experts, so it keeps all of vLLM's fast paths.
+    single_process = max_ranks == 1 and not redundant and tp_size == 1
+    _adjust_feature_args(args, device, single_process=single_process, experimental=experimental)
+    jit_warmup = args.kernel_config.enable_jit_warmup
+    config = _create_engine_config(args, engine_args_class)
+
+    _check_model_type(args, config)
+    feature_checks.check_supported_features(config, single_process=single_process)
+    feature_checks.keep_hybrid_kv_cache_for_conv(config)
+    untested_format = _check_quantization(config, device, experimental=experimental)
+    speculative.check_speculative_config(config, max_ranks, experimental=experimental)
+    defaults.fit_batch_to_max_model_len(config)
+    connectors.install_kv_connector(config, device)
+    adapters = load_lora_adapters(args, config.lora_config, config.model_config)
+    tensor_parallel.check_tp_config(config, max_ranks, experimental=experimental)
+    multimodal.configure_multimodal(config)
+    batch_invariance.configure_batch_invariance(config, device)
+    if device == "cpu":
+        amx.check_amx_config(config)
+
+    experts = config.model_config.get_num_experts()
+    slots = evenly_shared(resolve_expert_slots(experts, ranks, survive_losses, redundant), tp_size)
+    if device == "cuda":
+        get_usable_bytes = partial(_usable_gpu_bytes, config, ranks_per_gpu)
+        memory_check.warn_if_memory_short(config, ranks, survive_losses, slots, get_usable_bytes)
+        if max_ranks > 1:
+            feature_checks.warn_about_fault_isolation(config, ranks_per_gpu)
+    _apply_elastic_config(config, ranks, max_ranks, slots * ranks - experts, device)
+    if not single_process:
+        config.parallel_config.enable_eplb = True  # Set after validation, because vLLM refuses EPLB on CPU.
+        cuda_graphs.configure_cuda_graphs(config, single_node=single_node)
+        if device == "cuda" and args.enforce_eager:
+            # vLLM skips the warm-up in eager mode, so all ranks would wait while a new rank loads its kernels.
+            config.kernel_config.enable_jit_warmup = jit_warmup
+    name = args.served_model_name[0] if args.served_model_name else args.model
+    per_gpu = 0 if device == "cpu" else ranks_per_gpu
+    servers = defaults.resolve_api_server_count(args, config, ranks)
+    return Deployment(args, config, name, experts, slots, per_gpu, tp_size, adapters, untested_format, servers)
+
+
+def _check_platform(device: str, *, experimental: bool) -> None:
+    """Check the vLLM version, the device and the environment, and prepare this process to be forked."""
     check_version(device)
     if not current_platform.device_type:
-        raise ConfigError(f"--device {device}: vLLM finds nothing to compute on: see whether `nvidia-smi` lists GPUs")
+        raise ConfigError(f"--device {device}: vLLM found no device; check that `nvidia-smi` lists GPUs")
     if current_platform.device_type != device:
         raise ConfigError(
-            f"--device {device}: the vLLM in this environment, or this machine, serves on "
-            f"{current_platform.device_type}; install the build for {device}, or change --device"
+            f"--device {device}: the installed vLLM runs on {current_platform.device_type} on this machine; install "
+            f"the build for {device}, or change --device"
         )
     if device == "cuda":
         check_version_tested(experimental=experimental)
         _avoid_cuda_init()
-        pin_triton_cache_dir()
-    retired_options.drop_removed_env_vars()
+        defaults.pin_triton_cache_dir()
+    defaults.drop_removed_env_vars()
     _validate_vllm_env()
-    args = parse_vllm_flags(arguments)
+
+
+def _validate_flags(args: Namespace, ranks: int, device: str) -> None:
+    """Refuse unsupported flags, and reset ignored ones so that vLLM does not act on them."""
     if args.model_tag is not None:
-        raise ConfigError(f"unexpected argument {args.model_tag!r} among the flags for vLLM: no flag takes it")
-    defaults = vars(parse_vllm_flags([]))
-    if ours := find_misplaced_security_flags(vars(args), defaults):
-        raise ConfigError(f"{', '.join(ours)}: {REASON_DAEMON_FLAG}")
+        raise ConfigError(f"unexpected argument {args.model_tag!r} among the vLLM flags: no flag takes it")
+    default_values = vars(parse_vllm_flags([]))
+    if misplaced := find_misplaced_security_flags(vars(args), default_values):
+        raise ConfigError(f"{', '.join(misplaced)}: {REASON_DAEMON_FLAG}")
     if args.data_parallel_size_local == ranks:
-        args.data_parallel_size_local = None  # all of them are local
-    arguments_of_engine = select_engine_args_class(args, ranks)
+        args.data_parallel_size_local = None  # All ranks are local, which is the default.
     args.skip_tokenizer_init = args.skip_tokenizer_init or args.tokens_only
-    idle = find_ignored_flags(vars(args), defaults)
-    for name in idle:  # else vLLM would act on them
+    ignored = find_ignored_flags(vars(args), default_values)
+    for name in ignored:
         delattr(args, name)
-    vars(args).update((name, defaults[name]) for name in idle if name in defaults)
+    vars(args).update((name, default_values[name]) for name in ignored if name in default_values)
     if problems := find_unsupported_flags(vars(args), device):
         raise ConfigError("; ".join(problems))
-    for name, why in idle.items():
-        log.warning("flag_without_effect", flag=to_flag(name), reason=why)
+    for name, reason in ignored.items():
+        warn_ignored(to_flag(name), reason)
     validate_server_flags(args)
     check_model_location(args.model)
-    if commit:
-        set_revision(args, commit)
-    args.use_tqdm_on_load = False  # four progress bars at once, in a log
+
+
+def _apply_defaults(args: Namespace, device: str, ranks_per_gpu: int) -> None:
+    args.use_tqdm_on_load = False  # Every rank would draw a progress bar in the log.
     args.otlp_traces_endpoint = args.otlp_traces_endpoint or resolve_traces_endpoint(os.environ)
     VLLM.set_memory_defaults(args)
     VLLM.allow_per_rank_loras()
     if device == "cpu":
         args.kv_cache_memory_bytes = args.kv_cache_memory_bytes or CPU_KV_CACHE_BYTES
+        args.enforce_eager = True
     elif ranks_per_gpu > 1:
         args.kv_cache_memory_bytes = args.kv_cache_memory_bytes or SHARED_GPU_KV_CACHE_BYTES
         args.gpu_memory_utilization /= ranks_per_gpu
     if args.max_model_len == AUTO_MAX_MODEL_LEN and args.kv_cache_memory_bytes is None:
         raise ConfigError(
-            "--max-model-len auto: each rank would fit it to its own free memory, and a request could be too long for "
-            "the rank that takes it over; give a number, or --kv-cache-memory-bytes, which makes all ranks equal"
+            "--max-model-len auto: each rank would derive it from its own free memory, so a request could be too long "
+            "for the rank that replays it; give a number, or set --kv-cache-memory-bytes to make all ranks equal"
         )
-    if device == "cpu":
-        args.enforce_eager = True
-    kv_connectors.adjust_kv_transfer_args(args, device, experimental=experimental)
-    speculation.adjust_speculative_args(args, device)
+
+
+def _adjust_feature_args(args: Namespace, device: str, *, single_process: bool, experimental: bool) -> None:
+    """Make the changes that must precede vLLM's own validation."""
+    connectors.adjust_kv_transfer_args(args, device, experimental=experimental)
+    speculative.adjust_speculative_args(args, device)
     tensor_parallel.adjust_tp_args(args, device)
-    expert_kernels.replace_unsupported_moe_backends(args)
-    redundant = args.eplb_config.num_redundant_experts
-    shards = args.tensor_parallel_size
-    alone = (max_ranks or ranks) == 1 and not redundant and shards == 1
-    implied.check_eplb_config(args.eplb_config, single_process=alone)
-    implied.check_engram_config(args.engram_config)
-    if not alone:
-        implied.force_fp8_quant_kernel(args.compilation_config)
-    if not args.enforce_eager and not alone:
-        keep_graphs = ensure_piecewise_graphs if shards == 1 else configure_tp_graphs
-        keep_graphs(args.compilation_config)
-    warms_up = args.kernel_config.enable_jit_warmup
-    args.eplb_config.num_redundant_experts = 0  # vLLM checks it against balancing that it believes CPUs cannot do
-    args.enable_eplb = args.enable_expert_parallel = False  # always on here, likewise
+    feature_checks.replace_unsupported_moe_backends(args)
+    feature_checks.check_eplb_config(args.eplb_config, single_process=single_process)
+    feature_checks.check_engram_config(args.engram_config)
+    if not single_process:
+        feature_checks.force_fp8_quant_kernel(args.compilation_config)
+        if not args.enforce_eager and args.tensor_parallel_size == 1:
+            cuda_graphs.ensure_piecewise_graphs(args.compilation_config)
+        elif not args.enforce_eager:
+            cuda_graphs.configure_tp_graphs(args.compilation_config)
+
+
+def _create_engine_config(args: Namespace, engine_args_class: type[AsyncEngineArgs]) -> VllmConfig:
+    # vLLM's validation refuses EPLB on CPU, so expert parallelism is enabled afterwards.
+    args.eplb_config.num_redundant_experts = 0
+    args.enable_eplb = args.enable_expert_parallel = False
     try:
         with inspect_models_in_fork():
-            engine_args = arguments_of_engine.from_cli_args(args)
-            use_cache_if_hub_down(args)  # only now, or vLLM would have put a directory in place of the repository
-            config = engine_args.create_engine_config(UsageContext.OPENAI_API_SERVER)
+            engine_args = engine_args_class.from_cli_args(args)
+            use_cache_if_hub_down(args)  # Any earlier, and vLLM would replace the repository with a directory.
+            return engine_args.create_engine_config(UsageContext.OPENAI_API_SERVER)
     except StartError:
         raise
-    except Exception as error:  # by vLLM, transformers, pydantic, of any kind
-        said = summarize_error(error)
-        hint = pictures.torchvision_hint(said) or ("" if os.path.exists(args.model) else hub_cache_hint(said))
-        raise classify_startup_error(error)(f"model {args.model} cannot be served: {said}{hint}") from error
-    if (runner := config.model_config.runner_type) != "generate":
-        raise ConfigError(f"{args.model} is a {runner} model, and only the routes of generating models are served")
+    except Exception as error:  # vLLM, transformers and pydantic raise many types.
+        summary = summarize_error(error)
+        hint = multimodal.torchvision_hint(summary) or ("" if os.path.exists(args.model) else hub_cache_hint(summary))
+        raise classify_startup_error(error)(f"model {args.model} cannot be served: {summary}{hint}") from error
+
+
+@contextmanager
+def inspect_models_in_fork() -> Iterator[None]:
+    """Make vLLM inspect model classes in a fork instead of a new interpreter. CUDA must not be initialized yet.
+
+    Raises StartError on exit if a fork failed, was killed or ran out of resources. vLLM swallows such errors, and then
+    blames the model or falls back to another class.
+    """
+    failures: list[Exception] = []
+
+    def inspect(fn: Callable[[], T]) -> T:
+        try:
+            return run_in_fork(partial(_run_and_classify_errors, fn), "inspects the model")
+        except (OSError, RuntimeError, StartError) as error:
+            failures.append(error)
+            raise
+
+    try:
+        with patches.applied("config.inspect_in_fork", registry, _run_in_subprocess=inspect):
+            yield
+    finally:
+        if failures:
+            raise StartError(f"vLLM could not inspect the model: {summarize_error(failures[0])}") from failures[0]
+
+
+def _run_and_classify_errors(fn: Callable[[], T]) -> T:
+    """Classify errors inside the fork, because their causes are lost in pickling."""
+    try:
+        return fn()
+    except Exception as error:
+        if is_transient(error):
+            raise StartError(summarize_error(error)) from error
+        raise ConfigError(traceback.format_exc()) from error
+
+
+def _check_model_type(args: Namespace, config: VllmConfig) -> None:
+    model = config.model_config
+    if model.runner_type != "generate":
+        raise ConfigError(f"{args.model} is a {model.runner_type} model; only generative models are supported")
     if args.mm_encoder_only:
-        if config.model_config.multimodal_config is not None:
-            raise ConfigError("--mm-encoder-only is not supported: such a server has no experts, and says nothing")
-        log.warning("flag_without_effect", flag="--mm-encoder-only", reason="the model has no encoder")
-    experts = config.model_config.get_num_experts()
-    if not config.model_config.is_moe or experts < 2:
-        raise ConfigError(f"{args.model} is a dense model to vLLM: without experts there is nothing to shrink")
-    implied.check_supported_features(config, single_process=alone)
-    implied.keep_hybrid_kv_cache_for_conv(config)
-    unproven = _untested_quantization(config, device)
-    if unproven and not experimental:
-        others = f"a checkpoint in one of {', '.join(sorted(TESTED_QUANT_FORMATS))}"
-        instead = f"vLLM {V0_35}, with which it is" if unproven in SCALED_DOWN_QUANT_FORMATS else others
-        raise ConfigError(
-            f"the model's weights are quantized ({unproven}) in a format that is not proven on GPUs: use {instead}, or "
-            "take this one as it is with --experimental"
-        )
-    speculation.check_speculative_config(config, max_ranks or ranks, experimental=experimental)
-    whole_requests.fit_batch_to_max_model_len(config)
-    kv_connectors.install_kv_connector(config, device)
-    adapters = load_lora_adapters(args, config.lora_config, config.model_config)
-    tensor_parallel.check_tp_config(config, max_ranks or ranks, experimental=experimental)
-    pictures.configure_multimodal(config)
-    batch_invariance.configure_batch_invariance(config, device)
-    if device == "cpu":
-        amx.check_amx_config(config)
-    slots = evenly_shared(resolve_expert_slots(experts, ranks, survive_losses, redundant), shards)
-    if device == "cuda":
-        memory_forecast.warn_if_memory_short(
-            config, ranks, survive_losses, slots, partial(_usable_gpu_bytes, config, ranks_per_gpu)
-        )
-        if (max_ranks or ranks) > 1:
-            survivors.warn_about_fault_isolation(config, ranks_per_gpu)
-    _apply_elastic_config(config, ranks, max_ranks or ranks, slots * ranks - experts, device)
-    if not alone:
-        _enable_eplb(config, single_node=single_node)
-        if device == "cuda" and args.enforce_eager:
-            # vLLM leaves the warm-up out then. All ranks would wait while one that has joined loads its kernels.
-            config.kernel_config.enable_jit_warmup = warms_up
-    name = args.served_model_name[0] if args.served_model_name else args.model
-    own_gpus = 0 if device == "cpu" else ranks_per_gpu
-    servers = resolve_api_server_count(args, config, ranks)
-    return Deployment(args, config, name, experts, slots, own_gpus, shards, adapters, unproven, servers)
+        if model.multimodal_config is not None:
+            raise ConfigError("--mm-encoder-only is not supported: an encoder has no experts and generates no tokens")
+        warn_ignored("--mm-encoder-only", "the model has no encoder")
+    if not model.is_moe or model.get_num_experts() < 2:
+        raise ConfigError(f"{args.model} is a dense model; only Mixture-of-Experts models are supported")
 
 
 def _validate_vllm_env() -> None:
-    """vLLM would not name the one that it cannot read, and reads some only after all weights are loaded."""
+    """Parse vLLM's environment variables now. vLLM reads some only after loading, and does not name an invalid one."""
     for name in sorted(os.environ.keys() & dir(envs)):
         try:
             getattr(envs, name)
         except ValueError as error:
-            hint = "; a switch is 1 or 0" if os.environ[name].lower() in ("true", "false") else ""
+            hint = "; use 1 or 0" if os.environ[name].lower() in ("true", "false") else ""
             raise ConfigError(f"{name}: vLLM cannot read its value ({summarize_error(error)}){hint}") from error
-    heeded = envs.VLLM_CONFIGURE_LOGGING and not envs.VLLM_LOGGING_CONFIG_PATH
-    if heeded and envs.VLLM_LOGGING_LEVEL not in logging.getLevelNamesMapping():
+    level_is_used = envs.VLLM_CONFIGURE_LOGGING and not envs.VLLM_LOGGING_CONFIG_PATH
+    if level_is_used and envs.VLLM_LOGGING_LEVEL not in logging.getLevelNamesMapping():
         raise ConfigError("VLLM_LOGGING_LEVEL: expected debug, info, warning, error or critical")
 
 
 def _avoid_cuda_init() -> None:
-    """FlashInfer asks CUDA what each GPU can do as soon as it is imported, and forks could not use the GPUs then. The
-    driver's library knows it, too."""
+    """Answer compute capability queries from NVML. FlashInfer would initialize CUDA on import, which breaks forks."""
 
     def capability(device: Any = None) -> tuple[int, int]:
         index = device if isinstance(device, int) else torch.device(device or "cuda").index
-        found = current_platform.get_device_capability(index or 0)
-        return (found.major, found.minor) if found is not None else (0, 0)
+        result = current_platform.get_device_capability(index or 0)
+        return (result.major, result.minor) if result is not None else (0, 0)
 
     patches.apply("cuda.device_capability", torch.cuda, get_device_capability=capability)
     major, minor = capability()
-    if major:  # CuTe DSL asks the driver itself, unless it is told. From Hopper on it takes all that a chip has.
+    if major:  # CuTe DSL queries the driver unless this is set. From Hopper on, it targets the "a" variant.
         os.environ.setdefault("CUTE_DSL_ARCH", f"sm_{major}{minor}{'a' if major >= 9 else ''}")
 
 
 def _usable_gpu_bytes(config: VllmConfig, ranks_per_gpu: int) -> float:
-    """Bytes that vLLM may use of a GPU for one rank. A KV cache of a given size takes no heed of the share."""
+    """Return the GPU memory available to one rank. A fixed-size KV cache ignores `--gpu-memory-utilization`."""
     cache, total = config.cache_config, current_platform.get_device_total_memory()
     if cache.kv_cache_memory_bytes:
         return total / ranks_per_gpu - cache.kv_cache_memory_bytes
     return total * cache.gpu_memory_utilization
 
 
-def _enable_eplb(config: VllmConfig, *, single_node: bool) -> None:
-    """Let experts move, and run their layers between graphs: what a rank needs that has peers, or may get some.
-
-    One that never has any computes all by itself, in vLLM's own way: whole graphs, and no table to look experts up in.
-    """
-    # Set after validation: vLLM refuses load balancing on CPU.
-    config.parallel_config.enable_eplb = True
-    configure_cuda_graphs(config, single_node=single_node)
+def _check_quantization(config: VllmConfig, device: str, *, experimental: bool) -> str:
+    """Refuse an untested quantization method, or return it if `experimental` permits it."""
+    if (method := _untested_quantization(config, device)) and not experimental:
+        tested = f"a checkpoint in one of {', '.join(sorted(TESTED_QUANT_FORMATS))}"
+        raise ConfigError(
+            f"the model's weights are quantized ({method}) in a format that is not tested on GPUs: use "
+            f"{f'vLLM {V0_35}' if method in SCALED_DOWN_QUANT_FORMATS else tested}, or add --experimental"
+        )
+    return method
 
 
 def _untested_quantization(config: VllmConfig, device: str) -> str:
-    """What vLLM calls the format of the model's weights, if nobody has proven that experts in it can move.
-
-    Raises ConfigError for weights that cannot be served.
-    """
+    """Return the quantization method if it is untested, and "" otherwise. Raise ConfigError if it cannot work."""
     if (method := config.model_config.quantization) is None:
         return ""
     if device == "cpu":
-        raise ConfigError(
-            f"the model's weights are quantized ({method}): that its experts can be repaired is not proven on CPU"
-        )
+        raise ConfigError(f"the model's weights are quantized ({method}), and repairing them is not tested on CPU")
     if config.model_config.model_arch_config.quantization_config is None:
         raise ConfigError(
-            f"--quantization {method}: vLLM would quantize the weights while it loads them, and an expert that is "
-            "loaded again might come out different; use a checkpoint that is quantized already"
+            f"--quantization {method}: vLLM would quantize the weights while loading, so a reloaded expert could "
+            "differ from the original; use a pre-quantized checkpoint"
         )
-    return (
-        ""
-        if method in TESTED_QUANT_FORMATS or (method in SCALED_DOWN_QUANT_FORMATS and VLLM.scaled_down_models_tested)
-        else method
-    )
+    if method in TESTED_QUANT_FORMATS or (method in SCALED_DOWN_QUANT_FORMATS and VLLM.scaled_down_models_tested):
+        return ""
+    return str(method)
 
 
 def resolve_expert_slots(experts: int, ranks: int, survive_losses: int, redundant: int) -> int:
-    """Expert slots per rank: from the losses to survive, or from vLLM's number of redundant experts where it is set."""
+    """Return the expert slots per rank, from `num_redundant_experts` if it is set and from `survive_losses` if not."""
     if redundant:
         slots = math.ceil((experts + redundant) / ranks)
-        if (even := slots * ranks - experts) != redundant:
-            log.warning(
-                "flag_replaced",
-                flag=f"--eplb-config num_redundant_experts {redundant}",
-                instead=even,
-                reason=f"{ranks} ranks have as many expert slots each",
-            )
+        if (rounded := slots * ranks - experts) != redundant:
+            reason = f"all {ranks} ranks have the same number of expert slots"
+            warn_replaced(f"--eplb-config num_redundant_experts {redundant}", rounded, reason)
         if ranks > 1 and slots * (ranks - 1) < experts:
             log.warning(
                 "no_loss_survivable",
-                reason=f"num_redundant_experts {redundant} leaves the others no room for the experts of a lost rank",
-                hint=f"{slots_per_rank(experts, ranks, 1) * ranks - experts} are the fewest that survive a loss",
+                reason=f"num_redundant_experts {redundant} leaves too few slots for the experts of a lost rank",
+                hint=f"surviving one loss takes at least {slots_per_rank(experts, ranks, 1) * ranks - experts}",
             )
         return slots
     try:
@@ -409,23 +410,23 @@ def resolve_expert_slots(experts: int, ranks: int, survive_losses: int, redundan
 
 
 def parse_vllm_flags(arguments: Sequence[str]) -> Namespace:
-    """vLLM's own flags, with our defaults where they differ. Raises ConfigError, with what its parser says."""
+    """Parse with vLLM's parser and the daemon's defaults. Raise ConfigError with the parser's message."""
     parser = VLLM.make_arg_parser(FlexibleArgumentParser(prog="elastic-daemon serve"))
     parser.set_defaults(dp_sync_interval=DP_SYNC_INTERVAL)
-    retired_options.accept_removed_flags(parser)
+    defaults.accept_removed_flags(parser)
     messages = io.StringIO()
     try:
         with redirect_stderr(messages), redirect_stdout(messages):
             return parser.parse_args(list(arguments))
     except SystemExit as error:
-        said = summarize_message(messages.getvalue()) or "bad flags"
-        raise ConfigError(said + _suggest_flag(said, parser)) from error
-    except Exception as error:  # the parsers of single flags raise what they like
+        summary = summarize_message(messages.getvalue()) or "invalid flags"
+        raise ConfigError(summary + _suggest_flag(summary, parser)) from error
+    except Exception as error:  # The converters of individual flags raise many types.
         raise classify_startup_error(error)(summarize_error(error)) from error
 
 
 def _suggest_flag(message: str, parser: FlexibleArgumentParser) -> str:
-    """What an unknown flag is probably a slip for, be it one of the daemon's or of vLLM's."""
+    """Suggest the daemon or vLLM flags that are closest to the unrecognized ones."""
     _, unrecognized, rest = message.partition("unrecognized arguments: ")
     if not unrecognized:
         return ""
@@ -436,17 +437,17 @@ def _suggest_flag(message: str, parser: FlexibleArgumentParser) -> str:
 
 
 def _apply_elastic_config(config: VllmConfig, ranks: int, max_ranks: int, redundant: int, device: str) -> None:
-    # Set after validation: vLLM reserves ports for groups that the daemon builds.
+    # Set after validation, or vLLM would reserve ports for groups that the daemon builds itself.
     parallel = config.parallel_config
     parallel.data_parallel_size = ranks
     parallel.elastic_ep_max_dp_size = max_ranks
     parallel.enable_expert_parallel = True
     VLLM.on_expert_parallel_enabled(parallel)
     parallel.eplb_config.num_redundant_experts = redundant
-    parallel.eplb_config.communicator = "torch_nccl"  # never made: ours takes its place
+    parallel.eplb_config.communicator = "torch_nccl"  # Never created: the daemon's communicator replaces it.
     parallel.all2all_backend = "allgather_reducescatter"
-    parallel.disable_nccl_for_dp_synchronization = True  # what hosts agree on stays off the device
+    parallel.disable_nccl_for_dp_synchronization = True
     parallel.worker_cls = WORKER_CLASSES[device]
     parallel.distributed_executor_backend = LocalExecutor
-    kind = "ElasticAsyncScheduler" if config.scheduler_config.async_scheduling else "ElasticScheduler"
-    config.scheduler_config.scheduler_cls = f"elastic_daemon.rank.engine.scheduler.{kind}"
+    scheduler = "ElasticAsyncScheduler" if config.scheduler_config.async_scheduling else "ElasticScheduler"
+    config.scheduler_config.scheduler_cls = f"elastic_daemon.rank.engine.scheduler.{scheduler}"

@@ -1,7 +1,7 @@
-"""Which CUDA graphs a rank has that may get peers.
+"""Choose the CUDA graph mode of a rank that may have peers.
 
-Graphs of what lies between two expert layers outlive a change of the group, and a rank captures them before it has one.
-Graphs with expert layers in them hold the collectives of their group, and are captured in each epoch anew
+Piecewise graphs that end before each MoE layer survive a regroup, and a rank captures them before it joins. Graphs that
+include MoE layers contain the group's collectives, so they are captured again in every epoch
 (`rank/cuda_graphs/manager.py`).
 """
 
@@ -9,59 +9,49 @@ from __future__ import annotations
 
 import os
 
-import structlog
 from vllm.config import CompilationConfig, CompilationMode, CUDAGraphMode, VllmConfig
 
-from elastic_daemon.vllm_compat.breakable_graphs import BREAKABLE_CUDAGRAPH_ENV as BREAKABLE
+from elastic_daemon.vllm_compat.breakable_graphs import BREAKABLE_CUDAGRAPH_ENV
 from elastic_daemon.vllm_compat.by_version import VLLM
-
-log = structlog.get_logger(__name__)
+from elastic_daemon.vllm_compat.flag_warnings import warn_replaced
 
 MOE_OPS = ("vllm::moe_forward", "vllm::moe_forward_shared")
-"""What an expert layer is in a compiled model, dispatch and combine included."""
+"""The custom ops of an MoE layer in a compiled model, including dispatch and combine."""
 
 
 def ensure_piecewise_graphs(compilation: CompilationConfig) -> None:
-    """Steps with prompts need them, and so does each step until its group has served for a while."""
-    if (mode := compilation.cudagraph_mode) in (CUDAGraphMode.FULL, CUDAGraphMode.FULL_DECODE_ONLY):
-        compilation.cudagraph_mode = CUDAGraphMode.FULL_AND_PIECEWISE
-        log.warning(
-            "flag_replaced",
-            flag=f"--compilation-config cudagraph_mode {mode.name}",
-            instead=compilation.cudagraph_mode.name,
-            reason="a full graph holds the collectives of its group, and ends with it",
-        )
+    """Keep piecewise graphs on. Prefill needs them, and so does decode until a new group has captured full graphs."""
+    if compilation.cudagraph_mode in (CUDAGraphMode.FULL, CUDAGraphMode.FULL_DECODE_ONLY):
+        reason = "a full graph contains its group's collectives, so a regroup invalidates it"
+        _replace_mode(compilation, CUDAGraphMode.FULL_AND_PIECEWISE, reason)
 
 
 def configure_tp_graphs(compilation: CompilationConfig) -> None:
-    """Of a rank of several processes, which exchange something in each piece of a step. Whole steps are graphs, and
-    pieces if they are asked for. These are captured where vLLM's code breaks a capture: nothing is compiled."""
+    """Choose the mode of a TP rank, where every piece of a step contains a collective.
+
+    Nothing is compiled. Decode uses full graphs, and piecewise graphs are breakable ones, used only on request.
+    """
     compilation.mode = CompilationMode.NONE
     if (mode := VLLM.get_user_cudagraph_mode(compilation)) is None or mode == CUDAGraphMode.FULL:
         compilation.cudagraph_mode = CUDAGraphMode.FULL_DECODE_ONLY
     elif mode.has_piecewise_cudagraphs():
         compilation.cudagraph_mode = CUDAGraphMode.FULL_AND_PIECEWISE
-        os.environ[BREAKABLE] = "1"
+        os.environ[BREAKABLE_CUDAGRAPH_ENV] = "1"
     if mode is not None and mode != compilation.cudagraph_mode:
-        log.warning(
-            "flag_replaced",
-            flag=f"--compilation-config cudagraph_mode {mode.name}",
-            instead=compilation.cudagraph_mode.name,
-            reason="the processes of a rank exchange something in each part of a step",
-        )
+        reason = "every piece of a step contains a TP collective"
+        warn_replaced(f"--compilation-config cudagraph_mode {mode.name}", compilation.cudagraph_mode.name, reason)
 
 
 def configure_cuda_graphs(config: VllmConfig, *, single_node: bool = True) -> None:
-    """Have CUDA graphs hold no collective, unless a rank can capture single steps: then all of them may."""
+    """Keep collectives out of CUDA graphs, unless the rank can capture graphs again while it serves."""
     compilation = config.compilation_config
+    blocker = _full_graph_blocker(config, single_node=single_node)
     if config.parallel_config.tensor_parallel_size > 1:
-        if compilation.cudagraph_mode != CUDAGraphMode.NONE and (
-            why := _full_graph_blocker(config, single_node=single_node)
-        ):
-            _enforce_eager(config, why)
+        if compilation.cudagraph_mode != CUDAGraphMode.NONE and blocker:
+            _enforce_eager(config, blocker)
         return
     if compilation.cudagraph_mode == CUDAGraphMode.FULL_AND_PIECEWISE:
-        if _full_graph_blocker(config, single_node=single_node):
+        if blocker:
             compilation.cudagraph_mode = CUDAGraphMode.PIECEWISE
         elif compilation.splitting_ops and not VLLM.uses_breakable_cudagraphs(compilation):
             return
@@ -69,7 +59,7 @@ def configure_cuda_graphs(config: VllmConfig, *, single_node: bool = True) -> No
 
 
 def piecewise_graphs_have_collectives(config: VllmConfig) -> bool:
-    """Whether graphs that are not whole steps have expert layers in them, or what processes of a rank exchange."""
+    """Return True if piecewise graphs contain MoE layers or TP collectives."""
     compilation = config.compilation_config
     if config.parallel_config.tensor_parallel_size > 1:
         return bool(compilation.cudagraph_mode.has_piecewise_cudagraphs())
@@ -81,34 +71,30 @@ def piecewise_graphs_have_collectives(config: VllmConfig) -> bool:
 
 
 def split_graphs_at_moe(compilation: CompilationConfig) -> None:
-    """Have graphs of pieces end before each expert layer, or have none.
+    """End piecewise graphs before each MoE layer, or disable graphs if that is impossible.
 
-    Where vLLM splits graphs without a compiler, expert layers break the capture (`rank/cuda_graphs/static_outputs.py`).
+    With breakable graphs, the MoE layers break the capture themselves (`rank/cuda_graphs/static_outputs.py`).
     """
     if VLLM.uses_breakable_cudagraphs(compilation):
         return
     if compilation.splitting_ops:
         compilation.splitting_ops += [op for op in MOE_OPS if op not in compilation.splitting_ops]
     elif compilation.cudagraph_mode not in (None, CUDAGraphMode.NONE):
-        log.warning(
-            "flag_replaced",
-            flag=f"--compilation-config cudagraph_mode {compilation.cudagraph_mode.name}",
-            instead=CUDAGraphMode.NONE.name,
-            reason="vLLM does not compile this model, or not with these settings, so that a graph would hold the "
-            "collectives of its group, and end with it",
+        reason = (
+            "vLLM does not compile this model with these settings, so a graph would contain the group's collectives"
         )
-        compilation.cudagraph_mode = CUDAGraphMode.NONE
+        _replace_mode(compilation, CUDAGraphMode.NONE, reason)
 
 
-def _enforce_eager(config: VllmConfig, reason: str) -> None:
-    """As vLLM does it with the flag, after the rest of the configuration is made. Kernels are still warmed up."""
-    log.warning(
-        "flag_replaced",
-        flag="--no-enforce-eager",
-        instead="--enforce-eager",
-        reason="the processes of a rank exchange something in each part of a step, and whole steps cannot be captured: "
-        + reason,
-    )
+def _replace_mode(compilation: CompilationConfig, mode: CUDAGraphMode, reason: str) -> None:
+    warn_replaced(f"--compilation-config cudagraph_mode {compilation.cudagraph_mode.name}", mode.name, reason)
+    compilation.cudagraph_mode = mode
+
+
+def _enforce_eager(config: VllmConfig, blocker: str) -> None:
+    """Apply `--enforce-eager` to a finished config. Kernels are still warmed up."""
+    reason = f"every piece of a step contains a TP collective, and full graphs are unavailable: {blocker}"
+    warn_replaced("--no-enforce-eager", "--enforce-eager", reason)
     compilation = config.compilation_config
     config.model_config.enforce_eager = True
     compilation.cudagraph_mode = CUDAGraphMode.NONE
@@ -116,12 +102,12 @@ def _enforce_eager(config: VllmConfig, reason: str) -> None:
 
 
 def _full_graph_blocker(config: VllmConfig, *, single_node: bool) -> str:
-    """Why a rank cannot capture single steps, or might run another one than its peers; empty if it can."""
+    """Return why a rank cannot capture full graphs in step with its peers, or "" if it can."""
     if not single_node:
-        return "ranks are on several hosts"
+        return "ranks run on several nodes"
     if config.lora_config is not None:
-        return "adapters differ from rank to rank"
+        return "LoRA adapters differ between ranks"
     if VLLM.uses_runner_v1(config):
-        drafts = config.speculative_config is not None
-        return f"vLLM's first model runner has none{', which --speculative-config needs' if drafts else ''}"
+        suffix = ", and --speculative-config needs that runner" if config.speculative_config is not None else ""
+        return f"model runner V1 does not support them{suffix}"
     return ""

@@ -1,21 +1,4 @@
-"""Options that vLLM has given up because it now always does what they asked for.
-
-Commands that are published for older versions have them still, and so do units that were written for these.
-
-Without chunked prefill a request is read in one step, and one that has moved with its answer so far.
-
-Before 0.36 vLLM only asks that `--max-num-batched-tokens` holds the longest. But some ways to draft take a part of each
-step, and `--max-num-scheduled-tokens` may be less. A request that no step has room for would block the queue for good.
-
-Some of vLLM's ways to exchange tokens come with small steps. The daemon has its own way, and keeps the steps.
-
-Commands with such a backend are mostly for many GPUs, and say nothing of `--max-num-batched-tokens`. With the usual
-default their expert kernels would take 32 times the scratch memory: 30 GB of each GPU for DeepSeek-V3 on 16.
-
-Where Triton keeps what it has compiled, so that a rank which starts again finds it there.
-
-How many processes speak with clients.
-"""
+"""Defaults that differ from vLLM's, and tolerance for flags that newer vLLM versions have removed."""
 
 from __future__ import annotations
 
@@ -26,7 +9,6 @@ from argparse import SUPPRESS, Action, ArgumentParser, Namespace
 from types import SimpleNamespace
 from typing import Any, Final
 
-import structlog
 from vllm import envs
 from vllm.config import ParallelConfig, SchedulerConfig, VllmConfig
 from vllm.engine.arg_utils import AsyncEngineArgs
@@ -34,144 +16,142 @@ from vllm.engine.arg_utils import AsyncEngineArgs
 from elastic_daemon.settings.resolve import to_flag
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.speculative import V2_RUNNER_ENV
+from elastic_daemon.vllm_compat.flag_warnings import warn_ignored, warn_replaced
 from elastic_daemon.vllm_compat.kv_transfer.connectors import uses_remote_kv
 
-log = structlog.get_logger(__name__)
-
 CPUS_PER_API_SERVER = 4
-"""That a host has for each, unless more are asked for: ranks and the front end need some too."""
+"""The default number of API servers leaves CPU cores for the ranks and the front end."""
+
+TRITON_CACHE_ENV = "TRITON_CACHE_DIR"
+
+# Published commands and existing units still use these removed options, so they are ignored rather than refused.
+REMOVED_PASSES: Final = {"fuse_minimax_qk_norm": "the model always does this in this version of vLLM"}
+NO_CASCADE_REASON: Final = "this version of vLLM has no cascade attention"
+REMOVED_FLAGS: Final = {
+    "--disable-cascade-attn": (0, NO_CASCADE_REASON),
+    "--no-disable-cascade-attn": (0, NO_CASCADE_REASON),
+    "--mamba-cache-mode": (1, "this version of vLLM derives it from --enable-prefix-caching"),
+}
+"""Each flag's number of arguments, and why it has no effect."""
 
 
 def resolve_api_server_count(args: Namespace, config: VllmConfig, ranks: int) -> int:
-    """As `--api-server-count` has it, else one for each rank on GPUs, where nothing needs a single one.
+    """Return `--api-server-count`, which defaults to one per rank on GPUs, or 1 if a feature needs a single server.
 
-    On a CPU ranks take what processors there are, and one process is faster than they.
+    On CPU the default is 1: the ranks need the cores, and one server keeps up with them.
     """
-    wanted: int | None = args.api_server_count
-    if wanted is None:
-        gpus = config.device_config.device_type != "cpu"
-        count = min(ranks, len(os.sched_getaffinity(0)) // CPUS_PER_API_SERVER) if gpus else 1
+    requested: int | None = args.api_server_count
+    if requested is None:
+        on_gpus = config.device_config.device_type != "cpu"
+        count = min(ranks, len(os.sched_getaffinity(0)) // CPUS_PER_API_SERVER) if on_gpus else 1
     else:
-        count = wanted
+        count = requested
     if count > 1 and (reason := _single_server_reason(args, config)) is not None:
-        if wanted is not None:
-            log.warning("flag_replaced", flag=f"--api-server-count {wanted}", instead=1, reason=reason)
+        if requested is not None:
+            warn_replaced(f"--api-server-count {requested}", 1, reason)
         return 1
     return max(1, count)
 
 
 def _single_server_reason(args: Namespace, config: VllmConfig) -> str | None:
-    """Why one process has to have all requests. None: it need not."""
     if args.enable_server_load_tracking:
         return "--enable-server-load-tracking counts the requests of one process"
     if envs.VLLM_ENABLE_RESPONSES_API_STORE:
-        return "VLLM_ENABLE_RESPONSES_API_STORE keeps answers in one process"
+        return "VLLM_ENABLE_RESPONSES_API_STORE stores responses in one process"
     if uses_remote_kv(config.kv_transfer_config):
-        return "one process has to know which blocks of other servers have been read"
+        return "one process must track which remote KV blocks have been read"
     if config.observability_config.otlp_traces_endpoint is not None:
-        return "one process puts the traces of requests together"
-    media = config.model_config.multimodal_config
-    if media is not None and (media.mm_ipc_gpu_memory_gb or media.use_gpu_video_backend()):
-        return "ranks leave room on their GPUs for one process that decodes videos there"
+        return "one process assembles the request traces"
+    mm_config = config.model_config.multimodal_config
+    if mm_config is not None and (mm_config.mm_ipc_gpu_memory_gb or mm_config.use_gpu_video_backend()):
+        return "ranks reserve GPU memory for only one process that decodes video"
     return None
 
 
-TRITON_CACHE_ENV = "TRITON_CACHE_DIR"
-
-
 def pin_triton_cache_dir() -> None:
-    """Triton's own, unless the user has named another.
+    """Set Triton's cache directory to its default, unless the user has set it.
 
-    Without the variable, torch sets it when it compiles a model, and not when it loads one that was compiled before.
-    The first rank that came back would compile all kernels again, some of them while clients wait.
+    If the variable is unset, torch sets it when it compiles a model but not when it loads a compiled one. The first
+    restarted rank would then recompile all kernels, some of them while clients wait.
     """
     if TRITON_CACHE_ENV not in os.environ:
-        from triton import knobs  # vLLM's build for CPUs comes without
+        from triton import knobs  # vLLM's CPU build does not install Triton.
 
         os.environ[TRITON_CACHE_ENV] = knobs.cache.dir
 
 
 class _SmallBatchEngineArgs(AsyncEngineArgs):
     def get_batch_defaults(self, world_size: int) -> tuple[dict[Any, int], dict[Any, int]]:
-        usual, requests = super().get_batch_defaults(world_size)
+        default_tokens, default_seqs = super().get_batch_defaults(world_size)
         tokens = max(SchedulerConfig.DEFAULT_MAX_NUM_BATCHED_TOKENS_FOR_BATCHED_DP, self.max_num_seqs or 0)
-        return dict.fromkeys(usual, tokens), requests
+        return dict.fromkeys(default_tokens, tokens), default_seqs
 
 
 def select_engine_args_class(args: Namespace, ranks: int) -> type[AsyncEngineArgs]:
-    """What makes a configuration of these flags. `args` still has the backend that was given."""
-    asked = SimpleNamespace(all2all_backend=args.all2all_backend, enable_expert_parallel=True, data_parallel_size=ranks)
-    return _SmallBatchEngineArgs if ParallelConfig.use_batched_dp_moe.fget(asked) else AsyncEngineArgs
+    """Keep the small default batch that some all-to-all backends imply, although the daemon replaces the backend.
+
+    Commands for those backends rarely set `--max-num-batched-tokens`. With the usual default, the MoE workspace would
+    be 32 times as large: 30 GB per GPU for DeepSeek-V3 on 16 GPUs. Call this before `args.all2all_backend` is reset.
+    """
+    stock = SimpleNamespace(all2all_backend=args.all2all_backend, enable_expert_parallel=True, data_parallel_size=ranks)
+    return _SmallBatchEngineArgs if ParallelConfig.use_batched_dp_moe.fget(stock) else AsyncEngineArgs
 
 
 def fit_batch_to_max_model_len(config: VllmConfig) -> None:
-    """Let steps be as large as the longest request needs them."""
+    """Without chunked prefill, raise the token budget so that the longest replayed request fits in one step.
+
+    Before 0.36, vLLM checks only `--max-num-batched-tokens` and ignores draft tokens and `--max-num-scheduled-tokens`.
+    A request that fits in no step would block the queue forever.
+    """
     scheduler, speculative = config.scheduler_config, config.speculative_config
     if scheduler.enable_chunked_prefill:
         return
-    longest = config.model_config.max_model_len - 1  # with one more it has ended
+    longest = config.model_config.max_model_len - 1  # With one more token, the request is finished.
     drafts = 0 if speculative is None else speculative.max_num_new_slots_for_drafting
-    for name, least in (("max_num_scheduled_tokens", longest), ("max_num_batched_tokens", longest + drafts)):
-        if (given := getattr(scheduler, name)) is not None and given < least:
-            log.warning(
-                "flag_replaced",
-                flag=f"{to_flag(name)} {given}",
-                instead=least,
-                reason="without chunked prefill the longest request, and its drafts, have to fit one step",
-            )
-            setattr(scheduler, name, least)
-            config._set_compile_ranges()  # the last one ends with the largest step
-
-
-REMOVED_PASSES: Final = {"fuse_minimax_qk_norm": "the model does that by itself in this version of vLLM"}
-"""Of `--compilation-config pass_config`, and why each is needed no more."""
-
-NO_CASCADE_REASON: Final = "this version of vLLM has no cascade attention"
-REMOVED_FLAGS: Final = {
-    "--disable-cascade-attn": (0, NO_CASCADE_REASON),
-    "--no-disable-cascade-attn": (0, NO_CASCADE_REASON),
-    "--mamba-cache-mode": (1, "in this version of vLLM that follows from --enable-prefix-caching"),
-}
-"""How many values each takes, and why it does nothing where vLLM lacks it."""
+    for name, minimum in (("max_num_scheduled_tokens", longest), ("max_num_batched_tokens", longest + drafts)):
+        if (value := getattr(scheduler, name)) is not None and value < minimum:
+            reason = "without chunked prefill, the longest request and its draft tokens must fit in one step"
+            warn_replaced(f"{to_flag(name)} {value}", minimum, reason)
+            setattr(scheduler, name, minimum)
+            config._set_compile_ranges()  # The last range ends at the token budget.
 
 
 class _RemovedFlagAction(Action):
     def __call__(self, *_: Any, **__: Any) -> None:
-        log.warning("flag_without_effect", flag=self.option_strings[0], reason=self.const)
+        warn_ignored(self.option_strings[0], self.const)
 
 
 def drop_removed_env_vars() -> None:
-    """Those for which vLLM would refuse to start."""
+    """Unset the variables with which this vLLM version would refuse to start."""
     if not VLLM.has_runner_v1 and os.environ.pop(V2_RUNNER_ENV, None) is not None:
-        log.warning("flag_without_effect", flag=V2_RUNNER_ENV, reason="this version of vLLM has one model runner")
+        warn_ignored(V2_RUNNER_ENV, "this version of vLLM has one model runner")
 
 
 def accept_removed_flags(parser: ArgumentParser) -> None:
-    """Have the parser of vLLM's flags take them, however they are spelled."""
-    for flag, (values, why) in REMOVED_FLAGS.items():
+    """Make vLLM's parser accept and ignore the removed flags and compilation passes."""
+    for flag, (nargs, reason) in REMOVED_FLAGS.items():
         if flag not in parser._option_string_actions:
             parser.add_argument(
-                flag, action=_RemovedFlagAction, nargs=values, const=why, default=SUPPRESS, help=SUPPRESS
+                flag, action=_RemovedFlagAction, nargs=nargs, const=reason, default=SUPPRESS, help=SUPPRESS
             )
     action = parser._option_string_actions["--compilation-config"]
     convert: Any = action.type
 
     @functools.wraps(convert)
-    def without_retired(text: str) -> Any:
+    def convert_without_removed(text: str) -> Any:
         return convert(_strip_removed_passes(text))
 
-    action.type = without_retired
+    action.type = convert_without_removed
 
 
 def _strip_removed_passes(text: str) -> str:
     try:
         config = json.loads(text)
         passes = config["pass_config"]
-        retired = [name for name in REMOVED_PASSES if name in passes]
+        removed = [name for name in REMOVED_PASSES if name in passes]
     except (ValueError, KeyError, TypeError):
-        return text  # whatever it is, vLLM says what it thinks of it
-    for name in retired:
+        return text  # vLLM reports invalid values itself.
+    for name in removed:
         del passes[name]
-        flag = f"--compilation-config pass_config.{name}"
-        log.warning("flag_without_effect", flag=flag, reason=REMOVED_PASSES[name])
-    return json.dumps(config) if retired else text
+        warn_ignored(f"--compilation-config pass_config.{name}", REMOVED_PASSES[name])
+    return json.dumps(config) if removed else text

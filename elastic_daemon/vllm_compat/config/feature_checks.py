@@ -1,12 +1,6 @@
-"""What a model or an option within a flag leads to, where the table of flags cannot see it.
+"""Refuse or override the model features and nested options that would break a recovery.
 
-Setups on GPUs in which the loss of one rank may end or hold up others. They serve well until then, so the start
-says it.
-
-Kernels of experts that exchange tokens between ranks by themselves, through memory that all of them share.
-
-No rank could leave such an exchange after a loss. The daemon lets vLLM choose other kernels, and exchanges tokens
-between them. Neither does it take kernels that need such an exchange before them.
+`settings/vllm_flags.py` handles the flags that can be judged by their value alone.
 """
 
 from __future__ import annotations
@@ -24,211 +18,197 @@ from vllm.platforms import current_platform
 
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.vllm_compat.flag_warnings import warn_ignored, warn_replaced
 
 log = structlog.get_logger(__name__)
 
 FUSED_ALL2ALL_BACKENDS: Final = MEGA_MOE_BACKENDS | {"aiter_mega_moe"}
 AUTO_BACKEND: Final = "auto"
-FUSED_ALL2ALL_REASON: Final = "these kernels exchange tokens by themselves, and could not leave that after a loss"
-BATCHED_TRITON_BACKEND, TRITON_BACKEND = "batched_triton", "triton"
-BATCHED_BACKEND_REASON: Final = (
-    "these kernels take tokens in a batch for each expert, and the daemon does not exchange them so"
-)
-
-
-def replace_unsupported_moe_backends(args: Namespace) -> None:
-    """Before vLLM makes its configuration."""
-    args.moe_backend = _supported_moe_backend("--moe-backend", args.moe_backend)
-    args.kernel_config.moe_backend = _supported_moe_backend(
-        "--kernel-config moe_backend", args.kernel_config.moe_backend
-    )
-    if getattr(args.kernel_config, "monokernel", False):  # since vLLM 0.35
-        args.kernel_config.monokernel = False
-        log.warning("flag_replaced", flag="--kernel-config monokernel", instead=False, reason=FUSED_ALL2ALL_REASON)
-    if isinstance(drafting := args.speculative_config, dict) and drafting.get("moe_backend"):
-        flag = "--speculative-config moe_backend"
-        args.speculative_config = drafting | {"moe_backend": _supported_moe_backend(flag, drafting["moe_backend"])}
-
-
-def _supported_moe_backend(flag: str, backend: str) -> str:
-    if backend == BATCHED_TRITON_BACKEND:
-        log.warning("flag_replaced", flag=f"{flag} {backend}", instead=TRITON_BACKEND, reason=BATCHED_BACKEND_REASON)
-        return TRITON_BACKEND
-    if backend not in FUSED_ALL2ALL_BACKENDS:
-        return backend
-    log.warning("flag_replaced", flag=f"{flag} {backend}", instead=AUTO_BACKEND, reason=FUSED_ALL2ALL_REASON)
-    return AUTO_BACKEND
-
+FUSED_ALL2ALL_REASON: Final = "these kernels run their own all-to-all, which cannot be aborted after a rank is lost"
 
 MPS_PIPE_DIR_ENV: Final = "CUDA_MPS_PIPE_DIRECTORY"
 DEFAULT_MPS_PIPE_DIR: Final = "/tmp/nvidia-mps"
 
 COMPRESSED_ATTENTION_KEYS: Final = ("compress_ratios", "compress_rates")
-"""What checkpoints call it, and what transformers makes of that."""
+"""The key in checkpoints, and the one that transformers converts it to."""
 NO_FLASHMLA_CAPABILITY: Final = 120
-"""The family of GPUs on which vLLM takes FlashInfer for compressed attention by itself."""
+"""On this GPU family, vLLM defaults to FlashInfer for compressed attention."""
 
 FENCE_BLOCKING_ENV_VARS: Final = {
-    "CUDA_LAUNCH_BLOCKING": "a rank waits for a lost peer within NCCL, whose communicator is then aborted under it",
-    "CUDA_DEVICE_MAX_CONNECTIONS": "streams share a queue, so a fence may wait some ms for each collective of a graph",
+    "CUDA_LAUNCH_BLOCKING": "a rank waits for a lost peer inside NCCL while its communicator is being aborted",
+    "CUDA_DEVICE_MAX_CONNECTIONS": "streams share a queue, so a fence may wait milliseconds per collective in a graph",
 }
-"""What these do if they are 1. Neither is forced: one is for debugging, and kernels may rely on the other's order."""
+"""The effect of setting each to 1. Neither is overridden: one is for debugging, and kernels may rely on the other."""
+
+STATEFUL_LAYER_TYPES = frozenset({"conv", "hybrid", "hybrid_sliding", "linear_attention", "mamba"})
+"""The transformers layer types that keep per-sequence state besides keys and values."""
+
+CUSTOM_TRANSFER_REASON = "the daemon uses its own expert transfer, which survives the loss of a peer"
+IGNORED_EPLB_OPTIONS = {
+    "policy": "the daemon uses its own policy, which keeps replicas for recovery",
+    "communicator": CUSTOM_TRANSFER_REASON,
+    "enable_migration_batching": CUSTOM_TRANSFER_REASON,
+}
+
+DISABLE_FP8_QUANT_OP = "-quant_fp8"
+BLACKWELL_CAPABILITY = 100
+"""From this compute capability on, DeepGEMM packs scales as exponents and traps on NaN."""
+
+
+def replace_unsupported_moe_backends(args: Namespace) -> None:
+    """Replace the MoE kernels that exchange tokens themselves, or that need an all-to-all the daemon lacks."""
+    args.moe_backend = _supported_moe_backend("--moe-backend", args.moe_backend)
+    kernels = args.kernel_config
+    kernels.moe_backend = _supported_moe_backend("--kernel-config moe_backend", kernels.moe_backend)
+    if getattr(kernels, "monokernel", False):  # Since vLLM 0.35.
+        kernels.monokernel = False
+        warn_replaced("--kernel-config monokernel", False, FUSED_ALL2ALL_REASON)
+    if isinstance(spec := args.speculative_config, dict) and spec.get("moe_backend"):
+        backend = _supported_moe_backend("--speculative-config moe_backend", spec["moe_backend"])
+        args.speculative_config = spec | {"moe_backend": backend}
+
+
+def _supported_moe_backend(flag: str, backend: str) -> str:
+    if backend == "batched_triton":
+        reason = "these kernels need tokens batched per expert, which the daemon's dispatch does not produce"
+        warn_replaced(f"{flag} {backend}", "triton", reason)
+        return "triton"
+    if backend not in FUSED_ALL2ALL_BACKENDS:
+        return backend
+    warn_replaced(f"{flag} {backend}", AUTO_BACKEND, FUSED_ALL2ALL_REASON)
+    return AUTO_BACKEND
 
 
 def warn_about_fault_isolation(config: VllmConfig, ranks_per_gpu: int) -> None:
-    """Of ranks that may have peers."""
+    """Warn about GPU setups that serve normally until the loss of one rank hangs or crashes the others."""
     for name, effect in FENCE_BLOCKING_ENV_VARS.items():
         if os.environ.get(name) == "1":
             log.warning("recovery_may_hang", reason=f"with {name}=1 {effect}", hint=f"unset {name}")
     if ranks_per_gpu > 1 and (control := _find_mps_socket(os.environ)):
         log.warning(
             "survivors_may_end",
-            reason=f"MPS listens at {control}, and ranks that share a GPU by it die together",
-            hint="before a drill, end it with `echo quit | nvidia-cuda-mps-control` and start the daemon again",
+            reason=f"MPS is listening at {control}, and ranks that share a GPU through MPS crash together",
+            hint="before a drill, stop it with `echo quit | nvidia-cuda-mps-control` and restart the daemon",
         )
     if any(getattr(config.model_config.hf_text_config, option, None) for option in COMPRESSED_ATTENTION_KEYS):
         _warn_about_compressed_attention(getattr(config.attention_config.backend, "name", ""))
 
 
 def _find_mps_socket(environment: Mapping[str, str]) -> Path | None:
-    """CUDA goes through MPS whenever it finds this socket, also if nobody has asked for that."""
+    """Return the MPS control socket. CUDA uses MPS whenever it exists, without being asked to."""
     control = Path(environment.get(MPS_PIPE_DIR_ENV) or DEFAULT_MPS_PIPE_DIR, "control")
     return control if os.path.exists(control) else None
 
 
 def _warn_about_compressed_attention(backend: str) -> None:
-    """As DeepSeek-V4 has it. The best of scores that are NaN are no places in the cache, and the code for FlashInfer
-    looks them up all the same (issue 49896 of vLLM). For another name than these two vLLM takes its default."""
+    """Warn about DeepSeek-V4's attention on FlashInfer, where the top-k of NaN scores gives invalid cache indices that
+    are then dereferenced (vLLM issue 49896)."""
     by_default = current_platform.is_device_capability_family(NO_FLASHMLA_CAPABILITY)
     if backend.startswith("FLASHINFER_MLA_SPARSE_DSV4") or by_default:
         log.warning(
             "survivors_may_end",
-            reason="with FlashInfer's attention for this model, a prompt in a step that is cut may cause an illegal "
-            "memory access",
-            hint="these GPUs have no other: drill with long prompts" if by_default else "leave out --attention-backend",
+            reason="with FlashInfer attention for this model, a prefill in an aborted step may cause an illegal memory "
+            "access",
+            hint="these GPUs have no other backend: drill with long prompts"
+            if by_default
+            else "remove --attention-backend",
         )
-
-
-STATEFUL_LAYER_TYPES = frozenset({"conv", "hybrid", "hybrid_sliding", "linear_attention", "mamba"})
-"""What transformers calls layers that remember more of a sequence than keys and values."""
-
-CUSTOM_TRANSFER_REASON = "experts move in a way that survives the loss of a peer"
-IGNORED_EPLB_OPTIONS = {
-    "policy": "the daemon's own policy keeps copies of experts for a loss",
-    "communicator": CUSTOM_TRANSFER_REASON,
-    "enable_migration_batching": CUSTOM_TRANSFER_REASON,
-}
-"""Options of `--eplb-config`, and why they change nothing."""
-
-DISABLE_FP8_QUANT_OP = "-quant_fp8"
-BLACKWELL_CAPABILITY = 100
-"""The compute capability from which DeepGEMM packs scales into their exponents, and traps on one that is no number."""
 
 
 def check_supported_features(config: VllmConfig, *, single_process: bool) -> None:
-    """Of vLLM's configuration, before the daemon puts its parts in. `alone`: one process, which never gets a peer.
-
-    Raises ConfigError for what would be wrong, at once or after a loss.
-    """
+    """Raise ConfigError for features that would give wrong output, immediately or after a loss."""
     if (scheduler := config.scheduler_config.scheduler_cls) is not None:
         raise ConfigError(
-            f"{config.model_config.model} needs a scheduler of its own ({str(scheduler).rpartition('.')[2]}), and the "
-            "daemon's can only take back steps of models that write from left to right"
+            f"{config.model_config.model} needs its own scheduler ({str(scheduler).rpartition('.')[2]}); the daemon's "
+            "scheduler can roll back steps only for autoregressive models"
         )
     _reject_stateful_transformers_backend(config.model_config)
     if config.aux_output_config.enabled:
-        raise ConfigError("--aux-output-config is not supported: the record of a void step cannot be taken back yet")
+        raise ConfigError("--aux-output-config is not supported: the output of an aborted step cannot be rolled back")
     if config.attention_config.hisparse_config is not None:
         raise ConfigError(
-            "--attention-config hisparse_config is not supported: what a step that is cut has written to host memory "
-            "would stay there"
+            "--attention-config hisparse_config is not supported: an aborted step's writes would stay in host memory"
         )
     if single_process:
         return
     offload = config.offload_config
     if offload.offload_backend != "uva" and offload.prefetch.offload_group_size:
         raise ConfigError(
-            "--offload-group-size is not supported with experts that move: each step would fetch from host memory "
-            "those that a slot had at the start; see `elastic-daemon plan` for what fits the GPUs"
+            "--offload-group-size is not supported when experts can move: each step would prefetch a slot's original "
+            "expert from host memory; run `elastic-daemon plan` to see what fits on the GPUs"
         )
     for option in ("embedding_across_dp", "peer_group_size"):
         if getattr(config.engram_config, option, None):
             raise ConfigError(
-                f"--engram-config {option} is not supported: a lost rank would take its part of the table along; "
-                "leave it out, and each rank has all of it"
+                f"--engram-config {option} is not supported: a lost rank's shard of the table could not be restored; "
+                "remove it to give each rank the whole table"
             )
 
 
 def check_eplb_config(eplb_config: EPLBConfig, *, single_process: bool) -> None:
-    """Before vLLM makes its configuration. It has some of these options only since 0.36. Raises ConfigError."""
+    """Refuse or ignore `--eplb-config` options before vLLM validates them. Some exist only since vLLM 0.36."""
     for option, reason in IGNORED_EPLB_OPTIONS.items():
         if getattr(eplb_config, option, None) not in (None, False, "default"):
-            log.warning("flag_without_effect", flag=f"--eplb-config {option}", reason=reason)
+            warn_ignored(f"--eplb-config {option}", reason)
     if getattr(eplb_config, "draft_num_redundant_experts", None) is not None:
-        eplb_config.draft_num_redundant_experts = None  # vLLM would refuse it: it is not told yet that experts move
-        log.warning(
-            "flag_without_effect",
-            flag="--eplb-config draft_num_redundant_experts",
-            reason="a model that drafts has as many expert slots as the one that serves",
-        )
+        eplb_config.draft_num_redundant_experts = None  # vLLM would refuse it, because EPLB is not enabled yet.
+        reason = "the draft model has as many expert slots as the target model"
+        warn_ignored("--eplb-config draft_num_redundant_experts", reason)
     if getattr(eplb_config, "initial_placement", None) is not None:
         raise ConfigError(
-            "--eplb-config initial_placement is not supported: the daemon places experts so that a loss leaves all of "
-            "them; leave it out"
+            "--eplb-config initial_placement is not supported: the daemon places experts so that they survive a loss; "
+            "remove it"
         )
     if not single_process and not getattr(eplb_config, "rebalance", True):
         raise ConfigError(
-            "--eplb-config rebalance false is not supported: vLLM would have no way to move experts after a loss; with "
-            "a very large step_interval they move for nothing else"
+            "--eplb-config rebalance false is not supported: experts could not move after a loss; set a very large "
+            "step_interval to stop them from moving otherwise"
         )
 
 
 def check_engram_config(engram: EngramConfig | None) -> None:
-    """Before vLLM makes its configuration, where it would miss the ranks that the daemon has. Raises ConfigError."""
+    """Refuse a shared Engram table before vLLM's validation, which would complain about the number of ranks instead."""
     if engram is not None and engram.dp_shared_memory:
         raise ConfigError(
-            "--engram-config dp_shared_memory is not supported: vLLM shares the table among the ranks of a start, and "
-            "none that joins later could have it; leave it out, and each rank has its own"
+            "--engram-config dp_shared_memory is not supported: only the initial ranks could share the table, not "
+            "ranks that join later; remove it to give each rank its own"
         )
 
 
 def force_fp8_quant_kernel(compilation: CompilationConfig) -> None:
-    """Before vLLM makes its configuration, of ranks that may have peers. Left to itself it takes its kernel for FP8 in
-    blocks, which passes over NaN. The code in its place makes scales of NaN from the rubbish of a void step."""
+    """Keep vLLM's default block-FP8 quantization kernel, which skips NaN.
+
+    Its fallback would compute NaN scales from the garbage activations of an aborted step.
+    """
     if DISABLE_FP8_QUANT_OP in compilation.custom_ops and current_platform.has_device_capability(BLACKWELL_CAPABILITY):
         compilation.custom_ops = [op for op in compilation.custom_ops if op != DISABLE_FP8_QUANT_OP]
-        log.warning(
-            "flag_replaced",
-            flag=f"--compilation-config custom_ops {DISABLE_FP8_QUANT_OP}",
-            instead="auto",
-            reason="on these GPUs a step that is cut could else end the ranks that are left, in DeepGEMM",
-        )
+        reason = "on these GPUs an aborted step could otherwise crash the surviving ranks in DeepGEMM"
+        warn_replaced(f"--compilation-config custom_ops {DISABLE_FP8_QUANT_OP}", "auto", reason)
 
 
 def keep_hybrid_kv_cache_for_conv(config: VllmConfig) -> None:
-    """Some keep their last inputs in the KV cache, as a short sliding window. By that window the scheduler knows that a
-    hit on them has to wait until they are written, and this flag would make full attention of it."""
+    """Keep the hybrid KV cache manager for models that store convolution inputs as a short sliding window.
+
+    The window tells the scheduler to delay a prefix hit until those inputs are written. Without the manager, it would
+    look like full attention.
+    """
     scheduler = config.scheduler_config
-    convolves = getattr(config.model_config.hf_text_config, "sconv_kernel_size", None)
+    has_conv = getattr(config.model_config.hf_text_config, "sconv_kernel_size", None)
     has_early_hits = config.cache_config.enable_prefix_caching and patches.is_needed("scheduler.unwritten_blocks")
-    if convolves and has_early_hits and scheduler.disable_hybrid_kv_cache_manager:
+    if has_conv and has_early_hits and scheduler.disable_hybrid_kv_cache_manager:
         scheduler.disable_hybrid_kv_cache_manager = False
-        log.warning(
-            "flag_replaced",
-            flag="--disable-hybrid-kv-cache-manager",
-            instead="--no-disable-hybrid-kv-cache-manager",
-            reason="requests that begin alike in one step could else read inputs of convolutions that are not written",
-        )
+        reason = "requests that share a prefix in one step could otherwise read unwritten convolution inputs"
+        warn_replaced("--disable-hybrid-kv-cache-manager", "--no-disable-hybrid-kv-cache-manager", reason)
 
 
 def _reject_stateful_transformers_backend(model: ModelConfig) -> None:
-    """vLLM gives the code of transformers all tokens of a step as one sequence, and parts them in attention alone.
+    """Refuse stateful layers on the transformers backend, which sees all tokens of a step as one sequence.
 
-    A convolution then reads the end of another client's prompt, and has forgotten its own by the next step.
+    A convolution would read the end of another client's prompt, and lose its own state between steps.
     """
-    kinds = STATEFUL_LAYER_TYPES.intersection(getattr(model.hf_text_config, "layer_types", None) or ())
-    if kinds and model.using_transformers_backend():
+    layer_types = STATEFUL_LAYER_TYPES.intersection(getattr(model.hf_text_config, "layer_types", None) or ())
+    if layer_types and model.using_transformers_backend():
         raise ConfigError(
-            f"{model.model} would run by the code of transformers, where its layers with a state ({min(kinds)}) mix "
-            "the requests of a step: take a vLLM that has code of its own for it, without --model-impl transformers"
+            f"{model.model} would run on the transformers backend, where its stateful layers ({min(layer_types)}) mix "
+            "up the requests of a batch: use a vLLM with native support for it, without --model-impl transformers"
         )

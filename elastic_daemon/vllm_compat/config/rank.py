@@ -1,10 +1,4 @@
-"""The configuration of one rank.
-
-What all ranks must have alike, and does not follow from flags alone: mostly the sizes and types of collectives.
-
-Each host configures vLLM by its own GPU, environment and installation. Ranks that differ in one of these would exchange
-different things: on GPUs they hang, or compute rubbish.
-"""
+"""Derive one rank's `VllmConfig`, and list the values that must be equal on all ranks."""
 
 from __future__ import annotations
 
@@ -17,18 +11,27 @@ from vllm import envs
 from vllm.config import CUDAGraphMode, ParallelConfig, VllmConfig
 
 from elastic_daemon import patches
-from elastic_daemon.vllm_compat import multimodal as pictures
+from elastic_daemon.vllm_compat import multimodal
 from elastic_daemon.vllm_compat.by_version import VLLM
-from elastic_daemon.vllm_compat.kv_transfer import connectors as kv_connectors
+from elastic_daemon.vllm_compat.kv_transfer import connectors
 from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.rank_plan import RankPlan, set_rank_plan
 from elastic_daemon.vllm_compat.versions import get_vllm_version
 
+TP_DRIVER_WORKER_CLASSES = {
+    "cpu": "elastic_daemon.rank.worker.cpu.TPDriverCPUWorker",
+    "cuda": "elastic_daemon.rank.worker.gpu.TPDriverGPUWorker",
+}
+
 
 def get_required_config(config: VllmConfig) -> tuple[tuple[str, str], ...]:
-    """By the name under which an operator makes them equal, and their values."""
+    """Return the values that all nodes must agree on, each under the name of the setting that controls it.
+
+    Each node derives them from its own GPUs, environment and installation. They determine the sizes and types of
+    collectives, so ranks that disagree would hang or compute garbage.
+    """
     scheduler, compilation = config.scheduler_config, config.compilation_config
-    found: dict[str, object] = {
+    values: dict[str, object] = {
         "the version of vLLM": get_vllm_version(),
         "VLLM_BATCH_INVARIANT": int(envs.VLLM_BATCH_INVARIANT),
         "--dtype": str(config.model_config.dtype).removeprefix("torch."),
@@ -36,45 +39,41 @@ def get_required_config(config: VllmConfig) -> tuple[tuple[str, str], ...]:
         "--max-num-batched-tokens": scheduler.max_num_batched_tokens,
         "--max-num-seqs": scheduler.max_num_seqs,
     }
-    if config.speculative_config is not None:  # by default it is in the configuration of the model that drafts
-        found["--speculative-config.num_speculative_tokens"] = config.speculative_config.num_speculative_tokens
-    if (mark := config.watermark_config) is not None:  # it may come from a file. So few bits give no key away
-        found["a digest of the key of --watermark-config"] = hashlib.sha256(b"%d" % mark.key).hexdigest()[:4]
+    if config.speculative_config is not None:  # The default comes from the draft model's config.
+        values["--speculative-config.num_speculative_tokens"] = config.speculative_config.num_speculative_tokens
+    if (watermark := config.watermark_config) is not None:  # The key may come from a file. 16 bits do not leak it.
+        values["a digest of the key of --watermark-config"] = hashlib.sha256(b"%d" % watermark.key).hexdigest()[:4]
     if config.device_config.device_type != "cpu":
-        found["VLLM_USE_V2_MODEL_RUNNER"] = int(not VLLM.uses_runner_v1(config))
-        found["--compilation-config.cudagraph_mode"] = compilation.cudagraph_mode.name
-        if compilation.cudagraph_mode != CUDAGraphMode.NONE:  # each rank pads a step to the next of its own sizes
-            found["--cudagraph-capture-sizes"] = " ".join(map(str, compilation.cudagraph_capture_sizes))
-    return tuple((name, str(value)) for name, value in found.items())
-
-
-TP_DRIVER_WORKER_CLASSES = {
-    "cpu": "elastic_daemon.rank.worker.cpu.TPDriverCPUWorker",
-    "cuda": "elastic_daemon.rank.worker.gpu.TPDriverGPUWorker",
-}
-"""Of the first process of a rank that has several."""
+        values["VLLM_USE_V2_MODEL_RUNNER"] = int(not VLLM.uses_runner_v1(config))
+        values["--compilation-config.cudagraph_mode"] = compilation.cudagraph_mode.name
+        if compilation.cudagraph_mode != CUDAGraphMode.NONE:  # Each rank pads a step to its own next capture size.
+            values["--cudagraph-capture-sizes"] = " ".join(map(str, compilation.cudagraph_capture_sizes))
+    return tuple((name, str(value)) for name, value in values.items())
 
 
 class RankConfig(VllmConfig):
-    """Code of models makes copies of it, as for the language model within one that reads pictures. Each is validated
-    again, and shares its parts with the original."""
+    """A config whose copies pass vLLM's validation and keep the daemon's settings.
+
+    Model code copies the config, for example for the language model inside a multimodal one. Each copy is validated
+    again, and shares its sections with the original.
+    """
 
     def __init__(self, **fields: Any) -> None:
         parallel, transfer = fields["parallel_config"], fields.get("kv_transfer_config")
         kernels = fields["kernel_config"]
-        with contextlib.ExitStack() as meanwhile:
-            # vLLM believes that neither a CPU nor a rank without peers can balance experts.
-            meanwhile.enter_context(override_attrs(parallel, enable_eplb=False))
-            meanwhile.enter_context(override_attrs(parallel.eplb_config, num_redundant_experts=0))
-            # It would leave out the warm-up of an eager rank.
-            meanwhile.enter_context(override_attrs(kernels, enable_jit_warmup=kernels.enable_jit_warmup))
-            if transfer is not None:  # it would put its own connector in place of ours
-                meanwhile.enter_context(override_attrs(transfer, kv_connector=transfer.kv_connector))
+        with contextlib.ExitStack() as stack:
+            # Validation refuses EPLB on CPU and on a single rank.
+            stack.enter_context(override_attrs(parallel, enable_eplb=False))
+            stack.enter_context(override_attrs(parallel.eplb_config, num_redundant_experts=0))
+            # It also disables the warm-up in eager mode and resets the connector, so these are restored on exit.
+            stack.enter_context(override_attrs(kernels, enable_jit_warmup=kernels.enable_jit_warmup))
+            if transfer is not None:
+                stack.enter_context(override_attrs(transfer, kv_connector=transfer.kv_connector))
             super().__init__(**fields)
 
 
 class RankParallelConfig(ParallelConfig):
-    """The same of this part. vLLM 0.36 makes a copy of it to name the cache of FlashInfer's tuning."""
+    """Like `RankConfig`, for the parallel config, which vLLM 0.36 copies to name FlashInfer's autotuning cache."""
 
     def __init__(self, **fields: Any) -> None:
         with override_attrs(fields["eplb_config"], num_redundant_experts=0, communicator=None):
@@ -83,21 +82,21 @@ class RankParallelConfig(ParallelConfig):
 
 
 def build_rank_config(config: VllmConfig, plan: RankPlan) -> VllmConfig:
-    """Independent of that of all others."""
-    own = copy.deepcopy(config)
-    patches.apply("config.rank_classes", own, __class__=RankConfig)
-    patches.apply("config.rank_classes", own.parallel_config, __class__=RankParallelConfig)
-    set_rank_plan(own, plan)
-    kv_connectors.assign_engine_id(own)
-    pictures.disable_mm_processor_cache(own)
-    pictures.keep_computed_mm_inputs(config)
+    """Return an independent copy of the deployment's config for one rank."""
+    rank_config = copy.deepcopy(config)
+    parallel = rank_config.parallel_config
+    patches.apply("config.rank_classes", rank_config, __class__=RankConfig)
+    patches.apply("config.rank_classes", parallel, __class__=RankParallelConfig)
+    set_rank_plan(rank_config, plan)
+    connectors.assign_engine_id(rank_config)
+    multimodal.disable_mm_processor_cache(rank_config)
+    multimodal.keep_computed_mm_inputs(config)
     if plan.tp_worker_fds:
-        own.parallel_config.worker_cls = TP_DRIVER_WORKER_CLASSES[own.device_config.device_type]
-    own.parallel_config.tensor_parallel_size = own.parallel_config.world_size = plan.shards  # perhaps fewer than usual
-    own.parallel_config.data_parallel_rank = plan.position
-    own.parallel_config.data_parallel_index = plan.position
-    own.parallel_config.data_parallel_rank_local = plan.device_index
-    own.parallel_config.data_parallel_size = len(plan.members)
-    physical = plan.slots * len(plan.members)
-    own.parallel_config.eplb_config.num_redundant_experts = physical - own.model_config.get_num_experts()
-    return own
+        parallel.worker_cls = TP_DRIVER_WORKER_CLASSES[rank_config.device_config.device_type]
+    parallel.tensor_parallel_size = parallel.world_size = plan.shards  # May be smaller than configured.
+    parallel.data_parallel_rank = parallel.data_parallel_index = plan.position
+    parallel.data_parallel_rank_local = plan.device_index
+    parallel.data_parallel_size = len(plan.members)
+    physical_experts = plan.slots * len(plan.members)
+    parallel.eplb_config.num_redundant_experts = physical_experts - rank_config.model_config.get_num_experts()
+    return rank_config

@@ -1,4 +1,4 @@
-"""Flags of vLLM's server, judged before any rank is loaded: the front end, which lives by them, starts much later."""
+"""Validate the API server's flags before any rank loads, rather than minutes later when the front end starts."""
 
 from __future__ import annotations
 
@@ -28,16 +28,13 @@ log = structlog.get_logger(__name__)
 ENDPOINT_PLUGIN_GROUP = "vllm.endpoint_plugins"
 
 JINJA_CHARS = "{}\n"
-"""What vLLM tells a template from the path of one by."""
+"""vLLM treats a value with any of these characters as a template, and any other as a path."""
 
 
 def validate_server_flags(args: Namespace) -> None:
-    """Import the plugins, read the chat template, and refuse what the front end could not start with.
+    """Import the plugins and read the chat template. Raise ConfigError if the front end could not start with them.
 
-    `args` has the template itself from then on: a front end that is started again later needs no file.
-
-    Raises:
-        ConfigError: with one line that names the flag.
+    `args.chat_template` is replaced by the template's text, so that a restarted front end does not need the file.
     """
     for flag in ("tool_parser_plugin", "reasoning_parser_plugin"):
         if plugin := getattr(args, flag):
@@ -55,11 +52,11 @@ def validate_server_flags(args: Namespace) -> None:
     _check_parser("--reasoning-parser", reasoning, ReasoningParserManager.list_registered())
     for name in envs.VLLM_PLUGINS or ():
         if entry_points(group=ENDPOINT_PLUGIN_GROUP, name=name):
-            log.warning("plugin_not_loaded", plugin=name, reason="the routes of endpoint plugins are not served")
+            log.warning("plugin_not_loaded", plugin=name, reason="endpoint plugins are not supported")
 
 
 def _import_plugin(label: str, plugin: str) -> None:
-    """vLLM's own import would log what is wrong, and go on without the plugin."""
+    """Import a parser plugin. vLLM's own import only logs a failure and continues without the plugin."""
     try:
         if Path(plugin).is_file():
             import_from_path(Path(plugin).stem, plugin)
@@ -70,7 +67,7 @@ def _import_plugin(label: str, plugin: str) -> None:
         if plugin == missing or plugin.startswith(f"{missing}."):
             raise ConfigError(f"{label}: neither a file nor a module that can be imported") from error
         raise ConfigError(f"{label}: it needs the module {missing}, which is not installed") from error
-    except Exception as error:  # whatever the code of the user raises
+    except Exception as error:  # User code can raise anything.
         raise ConfigError(f"{label}: {type(error).__name__}: {error}") from error
 
 
@@ -78,26 +75,27 @@ def _check_parser(flag: str, name: str | None, known: Collection[str]) -> None:
     if not name or name in known:
         return
     close = get_close_matches(name, known, 1)
-    hint = f"did you mean {close[0]}?" if close else f"there are {', '.join(known)}"
+    hint = f"did you mean {close[0]}?" if close else f"choose from {', '.join(known)}"
     raise ConfigError(f"{flag} {name}: no such parser; {hint}")
 
 
 def _load_chat_template(value: str) -> str:
-    """The text of a template that is given as a file, by the name of one that vLLM brings, or as it is."""
-    text, named = value, "--chat-template"
-    if not any(mark in value for mark in JINJA_CHARS):
-        path = found if (found := expand_user_path(value)).exists() else CHAT_TEMPLATES_DIR / value
-        named = f"--chat-template {value}"
+    """Return the text of a template given as a path, as the name of a template bundled with vLLM, or inline."""
+    text, label = value, "--chat-template"
+    if not any(char in value for char in JINJA_CHARS):
+        path = local if (local := expand_user_path(value)).exists() else CHAT_TEMPLATES_DIR / value
+        label = f"--chat-template {value}"
         try:
             text = read_text(path)
         except FileNotFoundError as error:
-            raise ConfigError(f"{named}: there is no such file, and vLLM brings no template of this name") from error
+            raise ConfigError(f"{label}: no such file, and vLLM has no template of this name") from error
         except OSError as error:
-            raise ConfigError(f"{named}: {error.strerror}") from error
+            raise ConfigError(f"{label}: {error.strerror}") from error
         except TextFileError as error:
-            raise ConfigError(f"{named}: {error}") from error
+            raise ConfigError(f"{label}: {error}") from error
     try:
         chat_template_utils._compile_jinja_template(text)
     except jinja2.TemplateSyntaxError as error:
-        raise ConfigError(f"{named}: line {error.lineno}: {error.message}") from error
-    return text if any(mark in text for mark in JINJA_CHARS) else text + "{##}"
+        raise ConfigError(f"{label}: line {error.lineno}: {error.message}") from error
+    # An empty Jinja comment keeps vLLM from mistaking the text for a path.
+    return text if any(char in text for char in JINJA_CHARS) else text + "{##}"

@@ -1,0 +1,1 @@
+"""KV connectors (CPU offloading and NIXL) that stay correct across an aborted step."""

@@ -1,18 +1,15 @@
-"""Blocks of the KV cache that one server computes, and another one reads by NIXL. Ranks may be on either side.
+"""vLLM's NixlConnector, made safe across aborted steps and long stalls. A rank can be the producer or the consumer.
 
-A rank reads them beside its steps, into blocks that no step touches before they are complete. So a fault that cuts a
-step need not stop a read. What it may cut off is what the two halves of vLLM's connector tell each other with each
-step: which reads are to begin, and which have ended. Here the worker's half tells again what was not heard, and hears
-what it was not told.
+Reads go into blocks that no step uses until they are complete, so an aborted step need not cancel them. It can,
+however, lose the messages that the connector's scheduler and worker exchange with each step: which reads to start and
+which have finished. The worker side resends both.
 
-The other server keeps the blocks of a request for a while, and longer if it hears that somebody still wants them. It
-does not say when it gives them to another request. A rank that stands still for long, as it does while too few others
-are there, cannot know whose blocks it would read then. It computes them itself.
+The producer holds a request's blocks under a lease that heartbeats renew, and reuses them without notice. A consumer
+that stalled for long, for example while too few ranks were left, cannot trust them and recomputes the prompt.
 
-Where others read the blocks of a rank, a cut step changes nothing either: only requests that have ended lend theirs,
-until each is read, or its time is over.
+A producer is unaffected by aborts, because it lends only the blocks of finished requests.
 
-Imported only where it is asked for: vLLM's module loads NIXL.
+Import this module only when the connector is configured: it loads NIXL.
 """
 
 from __future__ import annotations
@@ -49,17 +46,17 @@ from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 log = structlog.get_logger(__name__)
 
 RESULT_FIELDS: Final = ("finished_sending", "finished_recving", "failed_recving", "invalid_block_ids")
-"""What the worker's half tells the other one with each step."""
+"""The results that the worker side reports to the scheduler side with each step."""
 
 LISTENER_RETRY_S: Final = 1.0
-"""Well within the 5 s for which another server waits for an answer."""
+"""Well within the 5 s that a peer waits for a handshake."""
 
 Lease = tuple[str, str]
-"""Another server, and its name for a request whose blocks it keeps."""
+"""A producer's engine id and its id for the request."""
 
 
 def check_port_free(host: str, port: int) -> None:
-    """vLLM would wait for ever where it cannot listen. Raises StartError."""
+    """Raise StartError if the port is in use. vLLM would hang instead."""
     family, kind, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     with socket.socket(family, kind) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -67,24 +64,23 @@ def check_port_free(host: str, port: int) -> None:
             probe.bind(address)
         except OSError as error:
             raise StartError(
-                f"NixlConnector cannot listen on {host}:{port}: {error.strerror}; each rank needs a port, counted from "
-                "VLLM_NIXL_SIDE_CHANNEL_PORT"
+                f"NixlConnector cannot listen on {host}:{port}: {error.strerror}; each rank needs one port, starting "
+                "at VLLM_NIXL_SIDE_CHANNEL_PORT"
             ) from error
 
 
 def get_connector_worker() -> ElasticNixlWorker:
-    """The worker's half, for the scheduler's."""
     worker = get_kv_transfer_group().connector_worker
     assert isinstance(worker, ElasticNixlWorker)
     return worker
 
 
 class ElasticNixlConnector(NixlBaseConnector):
-    """One half belongs to the scheduler, the other to the worker, and both are in the process of the rank."""
+    """The connector. Its scheduler side and its worker side both run in the rank's process."""
 
     loads_survive_abort = True
     supports_transfer_polling = False
-    """Else the model runner would hold back word of reads, and bring it when it has been told again."""
+    """With polling, the model runner would buffer results and deliver them again after they were resent."""
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
@@ -99,12 +95,12 @@ class ElasticNixlConnector(NixlBaseConnector):
         self.connector_worker.start_load_kv(self._connector_metadata)
 
     def on_steps_aborted(self) -> None:
-        """Called in the scheduler's half: the steps in flight are cut. What they began to read comes all the same."""
+        """Called on the scheduler side when the steps in flight are aborted. Their reads still complete."""
         get_connector_worker().recover_aborted_steps()
 
 
 NixlConnector = ElasticNixlConnector
-"""By this name vLLM knows what it must look at in its configuration."""
+"""vLLM's config validation recognizes the connector by this name."""
 
 
 class ElasticNixlScheduler(NixlPullConnectorScheduler):
@@ -112,11 +108,11 @@ class ElasticNixlScheduler(NixlPullConnectorScheduler):
         super().__init__(vllm_config, engine_id, kv_cache_config)
         self._safe_lease_s = safe_lease_s(vllm_config.kv_transfer_config)
         self._is_producer = vllm_config.kv_transfer_config.is_kv_producer
-        # vLLM counts from the position in the group, which changes with it.
+        # vLLM offsets the port by the position in the group, which changes with every regroup.
         self.side_channel_port = envs.VLLM_NIXL_SIDE_CHANNEL_PORT + get_rank_plan(vllm_config).rank
 
     def set_xfer_handshake_metadata(self, metadata: Any) -> None:
-        """Called once, to have others find the blocks of this rank. Raises StartError."""
+        """Start the handshake listener, only on a producer. Raises StartError if its port is in use."""
         if self._is_producer:
             check_port_free(self.side_channel_host, self.side_channel_port)
             super().set_xfer_handshake_metadata(metadata)
@@ -129,12 +125,12 @@ class ElasticNixlScheduler(NixlPullConnectorScheduler):
         host: str,
         port: int,
     ) -> None:
-        """vLLM's thread ends at the first question that it has no answer to. No server could meet this rank again."""
-        # A client may name more processes than a rank has. An empty answer has the other server give up at once.
-        answers = ChainMap(encoded_data, defaultdict(bytes))
+        """Keep the listener alive. vLLM's exits at the first invalid query, which would block all later handshakes."""
+        # A client may claim a larger TP size than the rank has. An empty reply makes the peer give up immediately.
+        replies = ChainMap(encoded_data, defaultdict(bytes))
         while not stop_event.is_set():
             try:
-                super()._nixl_handshake_listener(answers, ready_event, stop_event, host, port)
+                super()._nixl_handshake_listener(replies, ready_event, stop_event, host, port)
             except Exception as error:
                 log.warning("remote_blocks_listener_failed", port=port, error=f"{type(error).__name__}: {error}")
                 stop_event.wait(LISTENER_RETRY_S)
@@ -152,13 +148,15 @@ class ElasticNixlScheduler(NixlPullConnectorScheduler):
     def get_num_new_matched_tokens(self, request: Request, num_computed_tokens: int) -> tuple[int, bool]:
         lease = self._heartbeat_req_engine.get(request.request_id)
         if lease is not None and get_connector_worker().lease_age_s(lease) > self._safe_lease_s:
-            log.warning("remote_blocks_given_up", request=request.request_id, reason="nobody asked for them in time")
+            log.warning(
+                "remote_blocks_given_up", request=request.request_id, reason="the lease was not renewed in time"
+            )
             request.kv_transfer_params["do_remote_prefill"] = False
             self._stop_heartbeat(request.request_id)
         if not (request.kv_transfer_params or {}).get("do_remote_prefill"):
-            return 0, False  # vLLM would wait for blocks of the server that decodes, and never read them
-        found: tuple[int, bool] = super().get_num_new_matched_tokens(request, num_computed_tokens)
-        return found
+            return 0, False  # vLLM would wait for blocks from the decode server and never read them.
+        matched: tuple[int, bool] = super().get_num_new_matched_tokens(request, num_computed_tokens)
+        return matched
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> NixlConnectorMetadata:
         metadata = super().build_connector_meta(scheduler_output)
@@ -173,23 +171,22 @@ class ElasticNixlScheduler(NixlPullConnectorScheduler):
 class ElasticNixlWorker(NixlPullConnectorWorker):
     def __init__(self, vllm_config: VllmConfig, engine_id: str, kv_cache_config: KVCacheConfig) -> None:
         if vllm_config.device_config.device_type == "cpu":
-            # NIXL would keep a processor busy for as long as the rank lives, and vLLM would bind this thread, which
-            # computes, to the last one. What NIXL is to do happens when a step asks for it.
-            processors = os.sched_getaffinity(0)
-            quiet = functools.partial(base_worker.nixl_agent_config, enable_prog_thread=False)
-            with patches.applied("kv_transfer.no_nixl_progress_thread", base_worker, nixl_agent_config=quiet):
+            # NIXL's progress thread would spin on a core, and vLLM would pin this compute thread to the last core.
+            # Without that thread, transfers progress when a step polls them.
+            affinity = os.sched_getaffinity(0)
+            agent_config = functools.partial(base_worker.nixl_agent_config, enable_prog_thread=False)
+            with patches.applied("kv_transfer.no_nixl_progress_thread", base_worker, nixl_agent_config=agent_config):
                 super().__init__(vllm_config, engine_id, kv_cache_config)
-            os.sched_setaffinity(0, processors)
+            os.sched_setaffinity(0, affinity)
         else:
             super().__init__(vllm_config, engine_id, kv_cache_config)
-        # Its one thread starts now: a step that got none for the first meeting would end the rank.
+        # Start the executor's thread now. Failing to start it during a step would crash the rank.
         self._handshake_initiation_executor.submit(int)
         self._max_lease_age_s = 2 * safe_lease_s(vllm_config.kv_transfer_config)
         self.lease_renewed_at: dict[Lease, float] = {}
-        """When the other server last heard of each request that is to be read. Nobody has told it of the request's
-        arrival, but it has just computed the blocks then."""
+        """The time of each lease's last heartbeat, initially the request's arrival, just after its prefill."""
         self.pending_metadata: list[NixlConnectorMetadata] = []
-        """Of steps that have not begun: what this half has not been told yet."""
+        """Metadata of scheduled steps that have not reached the worker yet."""
         self._unacked: dict[str, set[Any]] = {name: set() for name in RESULT_FIELDS}
         self._to_resend: dict[str, set[Any]] = {name: set() for name in RESULT_FIELDS}
 
@@ -199,7 +196,7 @@ class ElasticNixlWorker(NixlPullConnectorWorker):
         super().start_load_kv(metadata)
 
     def recover_aborted_steps(self) -> None:
-        """The steps in flight are cut: none tells this half what was planned, or hands on what it has told last."""
+        """Start the reads that the aborted steps would have started, and resend their unacknowledged results."""
         for metadata in tuple(self.pending_metadata):
             self.start_load_kv(metadata)
         for name in RESULT_FIELDS:
@@ -214,38 +211,38 @@ class ElasticNixlWorker(NixlPullConnectorWorker):
         return self.lease_age_s((meta.remote.engine_id, meta.remote.request_id)) > self._max_lease_age_s
 
     def _send_heartbeats(self, metadata: NixlConnectorMetadata) -> None:
-        """Only here is a server asked: a step may take long to get so far, and vLLM skips those that it has not met."""
-        for server, wanted in metadata.heartbeat_by_engine.items():
-            if server in self._remote_agents:
-                for lease in ((server, name) for name in wanted.req_ids):
+        """Renew leases here, where heartbeats are actually sent. vLLM skips producers without a finished handshake."""
+        for engine_id, heartbeat in metadata.heartbeat_by_engine.items():
+            if engine_id in self._remote_agents:
+                for lease in ((engine_id, req_id) for req_id in heartbeat.req_ids):
                     if self.lease_age_s(lease) <= self._max_lease_age_s:
                         self.lease_renewed_at[lease] = time.monotonic()
         super()._send_heartbeats(metadata)
 
     def _pop_done_transfers(self, transfers: dict[str, list[int]]) -> tuple[set[str], set[str]]:
-        """A read may have stood still with the rank, and got the blocks of another request afterwards."""
+        """Fail reads that finish after their lease may have expired: they may hold another request's blocks."""
         done, failed = super()._pop_done_transfers(transfers)
         for req_id in done - failed:
             if self._lease_may_have_expired(self._recving_metadata[req_id]):
-                log.warning("remote_blocks_given_up", request=req_id, reason="the read ended too late")
+                log.warning("remote_blocks_given_up", request=req_id, reason="the read finished after the lease")
                 failed.add(req_id)
         return done, failed
 
     def _reap_expired_send_leases(self, done_sending: set[str]) -> None:
-        """Who has asked for blocks while this rank stood still relies on them. vLLM 0.35 would free them first."""
+        """Process the heartbeats that arrived during a stall before expiring leases. vLLM 0.35 frees blocks first."""
         if self._reqs_to_send:
             done_sending |= self._get_new_notifs()
         super()._reap_expired_send_leases(done_sending)
 
     def _read_blocks_for_req(self, req_id: str, meta: ReqMeta) -> None:
-        """Called as soon as a request has its blocks, and again when this rank has met the other server for it.
+        """Start a read, and fall back to a local prefill on any error.
 
-        What cannot be read is computed here. Blocks that do not fit, as a client may name them, would end the rank.
+        Clients supply the remote block ids, and invalid ones would otherwise crash the rank.
         """
         try:
             self._check_block_size(meta)
             if meta.awaiting_kvs and self._lease_may_have_expired(meta):
-                raise TimeoutError("it took too long to meet the other server, or to begin the read")
+                raise TimeoutError("the lease may have expired before the read could start")
             super()._read_blocks_for_req(req_id, meta)
         except Exception as error:
             log.warning("remote_blocks_given_up", request=req_id, reason=f"{type(error).__name__}: {error}")
@@ -253,34 +250,34 @@ class ElasticNixlWorker(NixlPullConnectorWorker):
             self._release_remote_blocks(meta)
 
     def _release_remote_blocks(self, meta: ReqMeta) -> None:
-        """The other server need not keep what nobody reads, as far as it can be told."""
+        """Notify the producer, best effort, that it can free the blocks."""
         for agent in self._remote_agents.get(meta.remote.engine_id, {}).values():
-            with contextlib.suppress(Exception):  # of NIXL, of any kind
+            with contextlib.suppress(Exception):  # NIXL raises many types.
                 self.nixl_wrapper.send_notif(agent, notif_msg=f"{meta.remote.request_id}:1".encode())
 
     def _check_block_size(self, meta: ReqMeta) -> None:
-        """On CPU the kernels order what is in a block by its size, which vLLM overlooks: every token would be wrong."""
+        """On CPU the layout of a block depends on its size. vLLM misses this, and every token would be wrong."""
         if self.device_type == "cpu" and meta.awaiting_kvs and meta.remote.engine_id in self._remote_agents:
-            theirs = self.transfer_topo.get_engine_info(meta.remote.engine_id).remote_block_size
-            if theirs != self.block_size:
+            remote_size = self.transfer_topo.get_engine_info(meta.remote.engine_id).remote_block_size
+            if remote_size != self.block_size:
                 raise ValueError(
-                    f"its blocks are for {theirs} tokens, and ours for {self.block_size}: give both servers the same "
-                    "--block-size"
+                    f"the remote block size is {remote_size} and the local one {self.block_size}: give both servers "
+                    "the same --block-size"
                 )
 
     def get_transfer_results(self) -> KVConnectorTransferResults:
-        found = super().get_transfer_results()
+        results = super().get_transfer_results()
         return KVConnectorTransferResults(
-            *(self._report_results(name, getattr(found, name)) for name in RESULT_FIELDS[:3])
+            *(self._report_results(name, getattr(results, name)) for name in RESULT_FIELDS[:3])
         )
 
     def get_block_ids_with_load_errors(self) -> set[int]:
         return self._report_results("invalid_block_ids", super().get_block_ids_with_load_errors())
 
     def _report_results(self, name: str, new: set[Any]) -> set[Any]:
-        told, self._to_resend[name] = new | self._to_resend[name], set()
-        self._unacked[name] |= told
-        return told
+        reported, self._to_resend[name] = new | self._to_resend[name], set()
+        self._unacked[name] |= reported
+        return reported
 
     def acknowledge(self, output: KVConnectorOutput) -> None:
         for name in RESULT_FIELDS:

@@ -1,4 +1,4 @@
-"""Blocks of the KV cache that a rank offloads to host memory, by vLLM's connector, and how moves are taken back."""
+"""vLLM's OffloadingConnector, extended to cancel its transfers when a step is aborted."""
 
 from __future__ import annotations
 
@@ -20,17 +20,18 @@ from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
 from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
+from elastic_daemon.vllm_compat.flag_warnings import warn_ignored
 
 log = structlog.get_logger(__name__)
 
 CPU_BYTES_KEY: Final = "cpu_bytes_to_use"
 
 IGNORED_OPTIONS: Final = {
-    "sync_load_budget_bytes": "blocks that are loaded within a step would count as complete if a fault cuts it",
-    "async_init": "a rank sets its memory up before it joins: a fault could cut the one step that says it is ready",
-    "store_trigger": "blocks are kept when they are computed: to keep them later is not tried with steps that are cut",
+    "sync_load_budget_bytes": "blocks loaded within a step would count as complete even if the step is aborted",
+    "async_init": "a rank allocates its memory before it joins, since the step that reports readiness could be aborted",
+    "store_trigger": "blocks are stored when they are computed; storing them later is not tested with aborted steps",
 }
-"""Options of vLLM's connector that only save time, and why they are not followed."""
+"""Connector options that only affect speed, and why each is ignored."""
 
 CPU_SPEC_CONFIG: Final = {
     "spec_name": "HostCopySpec",
@@ -38,12 +39,11 @@ CPU_SPEC_CONFIG: Final = {
 }
 
 SHM_DIR: Final = "/dev/shm"
-"""Where vLLM keeps blocks of GPUs."""
+"""vLLM keeps the offloaded blocks of GPU ranks here."""
 
 
 class PerShardOffloadingSpec(CPUOffloadingSpec):
-    """Each process of a rank keeps its part of the blocks in memory of its own, as a rank of one process does. vLLM
-    would have them meet at one file, over a group that they do not have yet."""
+    """Gives each TP worker private memory for its shard. vLLM would share one file over a group that is not up yet."""
 
     def __init__(self, config: OffloadingConfig) -> None:
         shards, extra = config.parallel.world_size, config.extra_config
@@ -54,52 +54,52 @@ class PerShardOffloadingSpec(CPUOffloadingSpec):
 
 
 class ElasticOffloadingConnector(OffloadingConnector):
-    """One half belongs to the scheduler, and one to each worker of the rank."""
+    """The connector. One instance belongs to the scheduler, and one to each worker of the rank."""
 
     loads_survive_abort = False
     supports_transfer_polling = False
-    """Else the model runner would hold back word of moves, also of those that are taken back."""
+    """With polling, the model runner would buffer results, including those of cancelled transfers."""
     drop_on_tp_workers: Callable[[set[int]], None] | None = None
-    """Has the other processes of the rank do as `drop_transfers`."""
+    """Calls `drop_transfers` on the other TP workers."""
 
     def on_steps_aborted(self) -> None:
-        """Called in the scheduler's half: all that is under way is as if it had never begun. Complete blocks stay."""
-        books, manager = self.scheduler, self.scheduler.manager
-        jobs = VLLM.get_offload_jobs(books)
+        """Cancel all transfers in flight, and keep the completed blocks. Called on the scheduler side."""
+        scheduler, manager = self.scheduler, self.scheduler.manager
+        jobs = VLLM.get_offload_jobs(scheduler)
         drop_transfers(set(jobs))
         if self.drop_on_tp_workers is not None:
             self.drop_on_tp_workers(set(jobs))
         for job in jobs.values():
-            context = VLLM.get_offload_context(books._req_status[job.req_id])
+            context = VLLM.get_offload_context(scheduler._req_status[job.req_id])
             if job.is_store:
                 VLLM.fail_offload_store(manager, job, context)
             else:
                 manager.complete_load(job.keys, context)
-        jobs.clear()  # no worker will speak of them
+        jobs.clear()  # No worker will report them.
         with patches.applied("kv_transfer.keep_offloaded_blocks", manager, reset_cache=lambda: None):
-            books.reset_cache()  # the rest of what vLLM does when it forgets all
-        books._current_batch_jobs_to_flush.clear()
+            scheduler.reset_cache()  # Resets the per-request state; the patch keeps the blocks.
+        scheduler._current_batch_jobs_to_flush.clear()
 
 
 def drop_transfers(job_ids: set[int]) -> None:
-    """Have the worker of this process begin no move that waits, and let the others end. `jobs`: all of them."""
-    moves = get_kv_transfer_group().connector_worker
-    moves._unsubmitted_store_jobs.clear()
-    moves._load_jobs.clear()
-    VLLM.clear_failed_kv_loads(moves)
-    moves.worker.wait(job_ids)
-    moves.worker.get_finished()
-    moves._connector_worker_meta = OffloadingWorkerMetadata()
+    """Discard this worker's queued transfers and wait for the running ones. `job_ids` must list all of them."""
+    worker = get_kv_transfer_group().connector_worker
+    worker._unsubmitted_store_jobs.clear()
+    worker._load_jobs.clear()
+    VLLM.clear_failed_kv_loads(worker)
+    worker.worker.wait(job_ids)
+    worker.worker.get_finished()
+    worker._connector_worker_meta = OffloadingWorkerMetadata()
 
 
 def install_offloading_connector(transfer: KVTransferConfig, device: str) -> None:
-    """Have ranks use the connector that can be taken back. Raises ConfigError."""
+    """Select `ElasticOffloadingConnector`. Raises ConfigError if the blocks do not fit in shared memory."""
     transfer.kv_connector = ElasticOffloadingConnector.__name__
     transfer.kv_connector_module_path = __name__
     extra = transfer.kv_connector_extra_config
     for option, reason in IGNORED_OPTIONS.items():
         if extra.pop(option, None):
-            log.warning("flag_without_effect", flag=f"--kv-transfer-config {option}", reason=reason)
+            warn_ignored(f"--kv-transfer-config {option}", reason)
     patches.apply(
         "kv_transfer.engine_id_per_process", kv_transfer_state, _sync_engine_id_across_tp=lambda vllm_config: None
     )
@@ -111,29 +111,29 @@ def install_offloading_connector(transfer: KVTransferConfig, device: str) -> Non
 
 
 def _check_shm_capacity(needed_bytes: int) -> None:
-    """Of one rank: how many are on this host is not known here. Raises ConfigError."""
+    """Check that one rank's blocks fit. The number of ranks on this node is not known here."""
     free = shutil.disk_usage(SHM_DIR).free
     if needed_bytes > free:
         raise ConfigError(
-            f"the KV cache in host memory: each rank needs {needed_bytes / 2**30:.1f} GiB in {SHM_DIR}, which has "
-            f"{free / 2**30:.1f}: ask for less, or mount it larger (`--shm-size` of a container)"
+            f"KV cache offloading: each rank needs {needed_bytes / 2**30:.1f} GiB in {SHM_DIR}, which has "
+            f"{free / 2**30:.1f} GiB free; request less, or enlarge it (`--shm-size` in a container)"
         )
 
 
 def warn_if_shm_shared(config: VllmConfig, runtime_dir: str) -> None:
-    """Where copies of experts are kept. Most are made after a loss, in the room that the rank has left. They give way
-    when the file system is nearly full, but vLLM wants all room for a rank's blocks before it takes any."""
+    """Warn if host copies of experts share a file system with the offloaded blocks.
+
+    Copies grow after a loss into the space that the lost rank freed. They are evicted when the file system is nearly
+    full, but vLLM requires all of a returning rank's space to be free before it allocates any.
+    """
     transfer, has_peers = config.kv_transfer_config, config.parallel_config.elastic_ep_max_dp_size > 1
-    if (
-        has_peers
-        and transfer is not None
-        and transfer.get_from_extra_config("spec_name", "") == PerShardOffloadingSpec.__name__
-    ):
+    spec_name = transfer.get_from_extra_config("spec_name", "") if transfer is not None else ""
+    if has_peers and spec_name == PerShardOffloadingSpec.__name__:
         with contextlib.suppress(OSError):
             if os.stat(runtime_dir).st_dev == os.stat(SHM_DIR).st_dev:
                 log.warning(
                     "rank_may_not_return",
-                    reason=f"the runtime directory is in {SHM_DIR}: while a rank is away, copies of experts may "
-                    "take the room of its KV cache in host memory",
-                    hint="give a --runtime-dir on another tmpfs, such as /run, or --host-expert-copies off",
+                    reason=f"the runtime directory is in {SHM_DIR}: while a rank is down, host copies of experts may "
+                    "take the space of its offloaded KV cache",
+                    hint="set --runtime-dir to another tmpfs, such as /run, or --host-expert-copies off",
                 )

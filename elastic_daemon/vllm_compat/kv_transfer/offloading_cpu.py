@@ -1,4 +1,4 @@
-"""Blocks of the KV cache offloaded by a rank on CPU: vLLM has copies to and from GPUs only."""
+"""KV cache offloading for CPU ranks. vLLM implements the copies only for GPUs."""
 
 from __future__ import annotations
 
@@ -18,21 +18,23 @@ from elastic_daemon.vllm_compat.kv_transfer.offloading import PerShardOffloading
 
 
 class HostCopySpec(PerShardOffloadingSpec):
-    """vLLM's books of what is offloaded, with copies of our own."""
+    """vLLM's offloading spec with a worker that copies within host memory."""
 
     def get_worker(self, kv_caches: CanonicalKVCaches) -> OffloadingWorker:
         if self.blocks_per_chunk != 1:
-            raise ValueError("on CPU blocks are offloaded one by one: leave out block_size and blocks_per_chunk")
+            raise ValueError("CPU ranks offload one block at a time: remove block_size and blocks_per_chunk")
         return HostCopyWorker(kv_caches, self.num_chunks)
 
 
 class HostCopyWorker(OffloadingWorker):
-    """Each copy is complete when it has been asked for."""
+    """Copies blocks synchronously."""
 
     def __init__(self, kv_caches: CanonicalKVCaches, chunks: int) -> None:
         self._refs = kv_caches.group_data_refs
-        self._cache = [one.tensor.view(torch.int8) for one in kv_caches.tensors]
-        self._offloaded = [torch.empty((chunks, one.page_size_bytes), dtype=torch.int8) for one in kv_caches.tensors]
+        self._cache = [cache.tensor.view(torch.int8) for cache in kv_caches.tensors]
+        self._offloaded = [
+            torch.empty((chunks, cache.page_size_bytes), dtype=torch.int8) for cache in kv_caches.tensors
+        ]
         self._finished: list[TransferResult] = []
 
     def submit_store(self, job_id: int, src_spec: GPULoadStoreSpec, dst_spec: LoadStoreSpec) -> bool:
@@ -43,35 +45,35 @@ class HostCopyWorker(OffloadingWorker):
 
     def _copy(self, job_id: int, cache_spec: GPULoadStoreSpec, offload_spec: LoadStoreSpec, *, store: bool) -> bool:
         copied = 0
-        for tensor, size, ours, theirs in self._iter_copies(cache_spec, offload_spec):
-            cache, away = self._cache[tensor], self._offloaded[tensor]
+        for index, size, blocks, chunks in self._iter_copies(cache_spec, offload_spec):
+            cache, offloaded = self._cache[index], self._offloaded[index]
             if store:
-                away[theirs, :size] = cache[ours, :size]
+                offloaded[chunks, :size] = cache[blocks, :size]
             else:
-                cache[ours, :size] = away[theirs, :size]
-            copied += size * len(ours)
+                cache[blocks, :size] = offloaded[chunks, :size]
+            copied += size * len(blocks)
         self._finished.append(TransferResult(job_id, True, copied, 0.0))
         return True
 
     def _iter_copies(
         self, cache_spec: GPULoadStoreSpec, offload_spec: LoadStoreSpec
     ) -> Iterator[tuple[int, int, torch.Tensor, torch.Tensor]]:
-        """Number of a tensor, bytes of a block in it, blocks in the cache, and the places where they are kept."""
+        """Yield each tensor's index, its page size, the cache block ids and the matching offload chunk ids."""
         assert isinstance(offload_spec, BlockIDsLoadStoreSpec)
-        ours, theirs = torch.from_numpy(cache_spec.block_ids).long(), torch.from_numpy(offload_spec.block_ids).long()
-        begin = 0
-        for refs, blocks in zip(self._refs, cache_spec.group_sizes, strict=True):
-            end = begin + blocks
+        blocks, chunks = torch.from_numpy(cache_spec.block_ids).long(), torch.from_numpy(offload_spec.block_ids).long()
+        start = 0
+        for refs, count in zip(self._refs, cache_spec.group_sizes, strict=True):
+            end = start + count
             for ref in refs:
-                yield ref.tensor_idx, ref.page_size_bytes, ours[begin:end], theirs[begin:end]
-            begin = end
+                yield ref.tensor_idx, ref.page_size_bytes, blocks[start:end], chunks[start:end]
+            start = end
 
     def get_finished(self) -> list[TransferResult]:
         done, self._finished = self._finished, []
         return done
 
     def wait(self, job_ids: set[int]) -> None:
-        """None is under way."""
+        """Do nothing: no copy is ever in flight."""
 
     def make_compute_wait(self, job_ids: set[int]) -> None:
-        """Likewise."""
+        """Do nothing: no copy is ever in flight."""

@@ -1,4 +1,4 @@
-"""With `VLLM_BATCH_INVARIANT=1` no bit of a logprob depends on the step, the group, or where the experts are."""
+"""With `VLLM_BATCH_INVARIANT=1`, logprobs are bitwise independent of the batch, the group and the expert placement."""
 
 import os
 from types import SimpleNamespace
@@ -27,7 +27,7 @@ REFUSED = {
 SERVED = [name for name, family in FAMILIES.items() if not family.refused and name not in REFUSED]
 ALL = [f"{name}:{shards}" for name in SERVED for shards in (1, 2)]
 COMPARED = ALL if "ALL_FAMILIES" in os.environ else ["qwen2_moe:1", "gpt_oss:1", "glm4_moe:2", "deepseek_v3:2"]
-"""A sigmoid for a shared expert; windows and sinks; shards that each have all tokens; latent attention."""
+"""These cover a gated shared expert, sliding windows with sinks, shards that each see all tokens, and MLA."""
 
 
 @pytest.fixture(scope="module")
@@ -40,23 +40,23 @@ def answers(tmp_path_factory):
 @pytest.mark.parametrize("asked", COMPARED)
 @pytest.mark.slow
 @pytest.mark.ci
-def test_a_survivor_goes_on_with_the_same_bits(answers, asked):
+def test_survivor_continues_with_identical_logprobs(answers, asked):
     survivor = answers[asked]["processes"][0]
     assert "error" not in survivor, survivor
-    assert survivor["alone"] == [said[TAKEN_OVER_AT:] for said in survivor["together"]]
+    assert survivor["alone"] == [pattern[TAKEN_OVER_AT:] for pattern in survivor["together"]]
 
 
 @pytest.mark.parametrize("family", REFUSED)
-def test_kernels_that_may_round_by_the_step_are_refused(answers, family):
-    refusal = f"ConfigError: VLLM_BATCH_INVARIANT=1: on CPU the kernels for {REFUSED[family]} are not proven"
-    assert answers[f"{family}:1"]["processes"][0]["error"].startswith(refusal)
+def test_batch_variant_kernels_are_refused(answers, family):
+    error = answers[f"{family}:1"]["processes"][0]["error"]
+    assert error.startswith("ConfigError: VLLM_BATCH_INVARIANT=1: ") and REFUSED[family] in error
 
 
 @pytest.mark.parametrize(
-    ("adapters", "backend", "said"),
+    ("adapters", "backend", "pattern"),
     [(True, "CPU_MLA", "kernels for LoRA adapters"), (None, "AMX_MLA", "add --attention-backend CPU_MLA")],
 )
-def test_so_are_adapters_and_latent_attention_with_amx(monkeypatch, adapters, backend, said):
+def test_lora_and_amx_mla_are_refused(monkeypatch, adapters, backend, pattern):
     monkeypatch.setenv(BATCH_INVARIANT_ENV, "1")
     monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: True)
     config = SimpleNamespace(
@@ -64,13 +64,13 @@ def test_so_are_adapters_and_latent_attention_with_amx(monkeypatch, adapters, ba
         attention_config=AttentionConfig(backend=backend),
         lora_config=adapters,
     )
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=pattern):
         configure_batch_invariance(config, "cpu")
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
-def test_a_wide_linear_layer_computes_a_row_alike_among_any_others(dtype, undo_patches):
-    """Layers of the families above are too narrow for oneDNN to split their sums."""
+def test_wide_linear_layer_is_batch_invariant(dtype, undo_patches):
+    """The layers of the families above are too narrow for oneDNN to split their sums."""
     torch.manual_seed(0)
     layer, rows = (
         torch.nn.Linear(4096, 1024, dtype=dtype).requires_grad_(False),
@@ -80,37 +80,37 @@ def test_a_wide_linear_layer_computes_a_row_alike_among_any_others(dtype, undo_p
     dispatch_cpu_unquantized_gemm(layer, remove_weight=False)
     patches.wrap("invariance.cpu_gemm", utils, cpu_unquantized_gemm=blocked_gemm)
 
-    def multiply(some):
-        return utils.cpu_unquantized_gemm(layer, some, layer.weight, layer.bias)
+    def multiply(subset):
+        return utils.cpu_unquantized_gemm(layer, subset, layer.weight, layer.bias)
 
     together = multiply(rows)
     torch.testing.assert_close(together, expected, atol=0.02, rtol=0.02)
     for size in (1, 3, BLOCK_ROWS + 1):
-        assert torch.equal(torch.cat([multiply(some) for some in rows.split(size)]), together)
+        assert torch.equal(torch.cat([multiply(subset) for subset in rows.split(size)]), together)
     assert torch.equal(multiply(rows.view(7, 7, -1)), together.view(7, 7, -1))
     assert multiply(rows[:0]).shape == (0, 1024)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])
-def test_heads_compute_a_token_alike_among_any_others(dtype):
+def test_per_head_matmul_is_batch_invariant(dtype):
     torch.manual_seed(0)
     tokens, weights = torch.randn(3 * BLOCK_ROWS + 1, 4, 512).to(dtype), torch.randn(4, 512, 128).to(dtype)
 
-    def multiply(some):
-        out = some.new_empty(len(some), 4, 128)
-        blocked_bmm(some.transpose(0, 1), weights, out=out.transpose(0, 1))
+    def multiply(subset):
+        out = subset.new_empty(len(subset), 4, 128)
+        blocked_bmm(subset.transpose(0, 1), weights, out=out.transpose(0, 1))
         return out
 
     together = multiply(tokens)
     torch.testing.assert_close(together, torch.einsum("thi,hio->tho", tokens, weights), atol=0.02, rtol=0.02)
     for size in (1, 3, BLOCK_ROWS + 1):
-        assert torch.equal(torch.cat([multiply(some) for some in tokens.split(size)]), together)
+        assert torch.equal(torch.cat([multiply(subset) for subset in tokens.split(size)]), together)
     unsized = blocked_bmm(tokens.transpose(0, 1), weights, out=tokens.new_empty(0))
     assert torch.equal(unsized.transpose(0, 1), together)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32, torch.float64])
-def test_the_sigmoid_is_that_of_torch_but_the_same_in_every_place(dtype):
+def test_sigmoid_matches_torch_and_is_position_independent(dtype):
     numbers = torch.cat([torch.linspace(-20, 20, 999), torch.tensor([-torch.inf, -200, 200, torch.inf])]).to(dtype)
     torch.testing.assert_close(sigmoid(numbers), torch.sigmoid(numbers))
     assert torch.equal(sigmoid(numbers), torch.cat([sigmoid(one) for one in numbers.split(1)]))

@@ -1,4 +1,4 @@
-"""What vLLM's connector asks of NIXL, within one process: reads copy memory when the test lets them end."""
+"""An in-process fake of NIXL. A read copies memory when the test lets it complete."""
 
 from __future__ import annotations
 
@@ -12,39 +12,38 @@ from typing import Any
 import numpy as np
 
 
-class Gone(Exception):
-    """What NIXL says where the other side has died."""
+class PeerGoneError(Exception):
+    """The remote agent has died."""
 
 
 @dataclass
 class Read:
-    """`pairs`: where to, where from, and how many bytes."""
+    """A pending read. `pairs` holds (destination, source, length)."""
 
     agent: str
     pairs: list[tuple[int, int, int]]
-    notice: bytes
+    notification: bytes
     state: str = "PROC"
 
 
 class Network:
-    """All agents. `chance`: of a read to end when somebody looks."""
+    """All agents. `chance` is the probability that a read completes when it is polled."""
 
-    def __init__(self, draws: random.Random, chance: float = 0.3) -> None:
-        self.random, self.chance = draws, chance
-        self.hear: dict[str, Callable[[str], None]] = {}
-        """By agent: called with each notice that it gets. Those that are missing have died."""
+    def __init__(self, rng: random.Random, chance: float = 0.3) -> None:
+        self.random, self.chance = rng, chance
+        self.handlers: dict[str, Callable[[str], None]] = {}
+        """The notification handler of each live agent."""
 
 
 class Nixl:
-    """One agent, with what vLLM calls of `nixl_agent`."""
+    """One agent, with the methods of `nixl_agent` that vLLM calls."""
 
     def __init__(self, network: Network, name: str) -> None:
         self.network, self.name = network, name
         self._numbers = itertools.count(1)
         self._lists: dict[int, tuple[str, np.ndarray[Any, Any]]] = {}
         self.reads: dict[int, Read] = {}
-        self.notices: list[bytes] = []
-        """That others have sent."""
+        self.notifications: list[bytes] = []
 
     def get_agent_metadata(self) -> bytes:
         return self.name.encode()
@@ -60,11 +59,15 @@ class Nixl:
         return np.asarray(blocks)
 
     def prep_xfer_dlist(self, agent: str, blocks: np.ndarray[Any, Any], mem_type: str = "") -> int:
-        """Rows are address, length and device of a block, or of the first of several, with their stride and count."""
+        """Each row is (address, length, device), optionally followed by a stride and a count."""
         if blocks.shape[1] == 5:
             rows = blocks.tolist()
             blocks = np.array(
-                [(at + n * stride, size, on) for at, size, on, stride, count in rows for n in range(count)]
+                [
+                    (address + n * stride, size, device)
+                    for address, size, device, stride, count in rows
+                    for n in range(count)
+                ]
             )
         number = next(self._numbers)
         self._lists[number] = agent, blocks
@@ -79,32 +82,32 @@ class Nixl:
     def remove_remote_agent(self, agent: str) -> None: ...
 
     def check_remote_metadata(self, agent: str) -> bool:
-        return agent in self.network.hear
+        return agent in self.network.handlers
 
     def make_prepped_xfer(
-        self, kind: str, own: int, own_blocks: Any, other: int, other_blocks: Any, notif_msg: bytes
+        self, kind: str, local: int, local_ids: Any, remote: int, remote_ids: Any, notif_msg: bytes
     ) -> int:
         assert kind == "READ"
-        agent, theirs = self._lists[other]
-        to, source = self._lists[own][1][own_blocks], theirs[other_blocks]
-        assert (to[:, 1] == source[:, 1]).all()
-        pairs = [(int(a[0]), int(b[0]), int(a[1])) for a, b in zip(to, source, strict=True)]
+        agent, remote_blocks = self._lists[remote]
+        destination, source = self._lists[local][1][local_ids], remote_blocks[remote_ids]
+        assert (destination[:, 1] == source[:, 1]).all()
+        pairs = [(int(a[0]), int(b[0]), int(a[1])) for a, b in zip(destination, source, strict=True)]
         number = next(self._numbers)
         self.reads[number] = Read(agent, pairs, notif_msg)
         return number
 
     def transfer(self, number: int) -> None:
-        if self.reads[number].agent not in self.network.hear:
-            raise Gone
+        if self.reads[number].agent not in self.network.handlers:
+            raise PeerGoneError
 
     def check_xfer_state(self, number: int) -> str:
         read = self.reads[number]
-        if read.state == "PROC" and read.agent not in self.network.hear:
-            raise Gone
+        if read.state == "PROC" and read.agent not in self.network.handlers:
+            raise PeerGoneError
         if read.state == "PROC" and self.network.random.random() < self.network.chance:
-            for to, source, length in read.pairs:
-                ctypes.memmove(to, source, length)
-            self.send_notif(read.agent, read.notice)
+            for destination, source, length in read.pairs:
+                ctypes.memmove(destination, source, length)
+            self.send_notif(read.agent, read.notification)
             read.state = "DONE"
         return read.state
 
@@ -114,10 +117,10 @@ class Nixl:
         del self.reads[number]
 
     def send_notif(self, agent: str, notif_msg: bytes) -> None:
-        if agent not in self.network.hear:
-            raise Gone
-        self.network.hear[agent](notif_msg.decode())
+        if agent not in self.network.handlers:
+            raise PeerGoneError
+        self.network.handlers[agent](notif_msg.decode())
 
     def get_new_notifs(self) -> dict[str, list[bytes]]:
-        heard, self.notices = self.notices, []
-        return {"another": heard}
+        received, self.notifications = self.notifications, []
+        return {"another": received}

@@ -1,4 +1,4 @@
-"""What a processor with AMX changes for ranks on CPU. Most tests only say that it has that."""
+"""CPU ranks on a simulated processor with AMX."""
 
 from types import SimpleNamespace
 
@@ -12,39 +12,39 @@ from elastic_daemon.vllm_compat import amx
 pytestmark = pytest.mark.contract
 
 
-def processor(monkeypatch, *, has, granted=True):
-    asked = []
-    monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: has)
-    monkeypatch.setattr(torch.cpu, "_init_amx", lambda: asked.append(True) or granted)
-    return asked
+def fake_processor(monkeypatch, *, has_amx, granted=True):
+    requests = []
+    monkeypatch.setattr(torch.cpu, "_is_amx_tile_supported", lambda: has_amx)
+    monkeypatch.setattr(torch.cpu, "_init_amx", lambda: requests.append(True) or granted)
+    return requests
 
 
-def config(dtype, backend=None, latent=True):
-    model = SimpleNamespace(use_mla=latent, dtype=dtype)
+def config(dtype, backend=None, mla=True):
+    model = SimpleNamespace(use_mla=mla, dtype=dtype)
     return SimpleNamespace(model_config=model, attention_config=AttentionConfig(backend=backend))
 
 
-@pytest.mark.parametrize("has", [True, False])
-def test_linux_is_asked_where_there_is_something_to_ask_for(monkeypatch, has):
-    asked = processor(monkeypatch, has=has)
+@pytest.mark.parametrize("has_amx", [True, False])
+def test_permission_is_requested_only_with_amx(monkeypatch, has_amx):
+    requests = fake_processor(monkeypatch, has_amx=has_amx)
     amx.enable_amx(torch.bfloat16)
-    assert bool(asked) == has
+    assert bool(requests) == has_amx
 
 
-def test_a_refusal_leaves_float32(monkeypatch):
-    processor(monkeypatch, has=True, granted=False)
+def test_denied_permission_allows_only_float32(monkeypatch):
+    fake_processor(monkeypatch, has_amx=True, granted=False)
     amx.enable_amx(torch.float32)
-    with pytest.raises(ConfigError, match="take --dtype float32"):
+    with pytest.raises(ConfigError, match="--dtype float32"):
         amx.enable_amx(torch.bfloat16)
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float16"])
-def test_latent_attention_in_another_dtype_is_refused_with_the_way_out(monkeypatch, dtype):
-    wanted = getattr(torch, dtype)
-    processor(monkeypatch, has=True)
+def test_mla_in_another_dtype_is_refused_with_a_hint(monkeypatch, dtype):
+    torch_dtype = getattr(torch, dtype)
+    fake_processor(monkeypatch, has_amx=True)
     with pytest.raises(ConfigError, match=f"--dtype {dtype}: .* add --attention-backend CPU_MLA"):
-        amx.check_amx_config(config(wanted))
-    for fine in (config(wanted, "CPU_MLA"), config(wanted, latent=False), config(torch.bfloat16)):
-        amx.check_amx_config(fine)
-    processor(monkeypatch, has=False)
-    amx.check_amx_config(config(wanted))
+        amx.check_amx_config(config(torch_dtype))
+    for valid in (config(torch_dtype, "CPU_MLA"), config(torch_dtype, mla=False), config(torch.bfloat16)):
+        amx.check_amx_config(valid)
+    fake_processor(monkeypatch, has_amx=False)
+    amx.check_amx_config(config(torch_dtype))

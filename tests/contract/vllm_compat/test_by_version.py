@@ -1,4 +1,4 @@
-"""What is done otherwise with later versions of vLLM, as far as it shows without them. Symbols: test_vllm_source.py."""
+"""The adapters for newer vLLM versions, as far as they can be tested without those versions installed."""
 
 from __future__ import annotations
 
@@ -20,83 +20,83 @@ from vllm.v1.fault_tolerance import fault_tolerant_wrapper
 from elastic_daemon.rank.distributed.epoch_groups import EpochGroup, WarmupProcessGroup
 from elastic_daemon.rank.engine.core import ElasticFaultSentinel
 from elastic_daemon.vllm_compat.by_version import DEFAULT_GPU_MEMORY_UTILIZATION, VLLM, Vllm032, Vllm035, Vllm036
-from elastic_daemon.vllm_compat.config import tensor_parallel as sharded
+from elastic_daemon.vllm_compat.config import tensor_parallel
 from elastic_daemon.vllm_compat.rank_plan import AdditionalConfig, RankPlan
 from tests.contract.frontend.fake_engines import request
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
-LATER: Vllm035 = object.__new__(Vllm035)
-"""Without the modules that only that version has."""
+NEWER: Vllm035 = object.__new__(Vllm035)
+"""Created without `__init__`, which imports modules of that version."""
 
 
-@pytest.mark.parametrize("later", [Vllm035, Vllm036])
-def test_all_do_the_same_things(later) -> None:
-    methods = {name for name, _ in inspect.getmembers(later) if not name.startswith("_")}
+@pytest.mark.parametrize("newer", [Vllm035, Vllm036])
+def test_all_adapters_have_the_same_interface(newer) -> None:
+    methods = {name for name, _ in inspect.getmembers(newer) if not name.startswith("_")}
     assert methods == {name for name, _ in inspect.getmembers(Vllm032) if not name.startswith("_")}
     for name in methods:
-        ours, theirs = getattr(later, name), getattr(Vllm032, name)
+        ours, theirs = getattr(newer, name), getattr(Vllm032, name)
         if callable(ours):
             assert len(inspect.signature(ours).parameters) == len(inspect.signature(theirs).parameters), name
 
 
-@pytest.mark.parametrize(("given", "taken"), [(None, DEFAULT_GPU_MEMORY_UTILIZATION), (0.5, 0.5)])
-def test_the_kv_cache_leaves_room_for_groups_to_come(given: float | None, taken: float) -> None:
-    """By default vLLM 0.35 would size it after the warm-up, and take what is free by then."""
+@pytest.mark.parametrize(("given", "expected"), [(None, DEFAULT_GPU_MEMORY_UTILIZATION), (0.5, 0.5)])
+def test_kv_cache_is_sized_before_the_warmup(given: float | None, expected: float) -> None:
+    """By default vLLM 0.35 takes all memory that is free after the warm-up, leaving none for later groups."""
     args = Namespace(enable_extensible_kv_cache=None, gpu_memory_utilization=given)
-    LATER.set_memory_defaults(args)
-    assert (args.enable_extensible_kv_cache, args.gpu_memory_utilization) == (False, taken)
+    NEWER.set_memory_defaults(args)
+    assert (args.enable_extensible_kv_cache, args.gpu_memory_utilization) == (False, expected)
 
 
-def test_the_share_of_memory_is_vllms_own_default() -> None:
+def test_default_memory_utilization_matches_vllm() -> None:
     default = vllm_config.CacheConfig().gpu_memory_utilization
     assert DEFAULT_GPU_MEMORY_UTILIZATION == (default or vllm_config.CacheConfig.DEFAULT_GPU_MEMORY_UTILIZATION)
 
 
-def test_an_engine_gets_the_prompt_as_an_array_and_the_ledger_keeps_it() -> None:
-    kept = request("r")
-    sent = LATER.to_wire_request(kept)
+def test_wire_request_has_an_array_and_the_original_is_unchanged() -> None:
+    original = request("r")
+    sent = NEWER.to_wire_request(original)
     assert isinstance(sent.prompt_token_ids, np.ndarray)
     assert (sent.prompt_token_ids.dtype, sent.prompt_token_ids.tolist()) == (np.int32, [1, 2, 3])
-    assert (sent.request_id, kept.prompt_token_ids) == ("r", [1, 2, 3])
-    kept.prompt_token_ids = None
-    assert LATER.to_wire_request(kept) is kept
+    assert (sent.request_id, original.prompt_token_ids) == ("r", [1, 2, 3])
+    original.prompt_token_ids = None
+    assert NEWER.to_wire_request(original) is original
 
 
-def test_ranks_agree_on_a_step_through_the_group_of_the_epoch() -> None:
+def test_dp_sync_uses_the_epoch_group() -> None:
     group = EpochGroup("dp", 0, 1, torch.device("cpu"))
     group.bind(WarmupProcessGroup(3, 1), WarmupProcessGroup(3, 1))
-    told = torch.tensor([[1, 2], [3, 4]], dtype=torch.int32)
-    assert group.cpu_all_reduce_(told) is told
-    assert told.tolist() == [[3, 6], [9, 12]]
+    values = torch.tensor([[1, 2], [3, 4]], dtype=torch.int32)
+    assert group.cpu_all_reduce_(values) is values
+    assert values.tolist() == [[3, 6], [9, 12]]
 
 
-def test_the_plan_of_a_rank_changes_no_compiled_code() -> None:
+def test_rank_plan_does_not_change_the_compile_cache_key() -> None:
     plans = [RankPlan(rank, (0, 1), 4, f"/{rank}", on_progress=lambda: None) for rank in (0, 1)]
     assert len({json.dumps(AdditionalConfig(plan, {}).compile_factors()) for plan in plans}) == 1
 
 
-def test_parking_has_what_vllm_asks_a_sentinel_for() -> None:
+def test_sentinel_has_every_member_that_vllm_uses() -> None:
     source = inspect.getsource(core) + inspect.getsource(inspect.getmodule(fault_tolerant_wrapper) or core)
-    asked = set(re.findall(r"self\.ft_sentinel\.(\w+)", source))
-    assert {"on_fault", "resumed"} <= asked
-    refused = {"handle_command"}  # orders of vLLM's own fault tolerance, which the start refuses
-    refused |= {"pause_requested"}  # asked after such an order
-    assert asked - refused <= set(dir(ElasticFaultSentinel(SimpleNamespace())))  # type: ignore[arg-type]
+    used = set(re.findall(r"self\.ft_sentinel\.(\w+)", source))
+    assert {"on_fault", "resumed"} <= used
+    refused = {"handle_command"}  # Commands of vLLM's own fault tolerance, which is refused at startup.
+    refused |= {"pause_requested"}  # Only used after such a command.
+    assert used - refused <= set(dir(ElasticFaultSentinel(SimpleNamespace())))  # type: ignore[arg-type]
 
 
-def test_architectures_that_were_compared_are_known_by_vllms_names():
-    """Under another name one would be refused with tensor parallelism."""
-    known = {sharded.ARCH_ALIASES.get(name, name) for name in ModelRegistry.get_supported_archs()}
-    proven = (
-        sharded.TESTED_ARCHS
-        | sharded.TESTED_MULTIMODAL_ARCHS
-        | sharded.TESTED_GPU_ARCHS
-        | sharded.TESTED_SINGLE_RANK_GPU_ARCHS
+def test_tested_architectures_use_vllms_names():
+    """Under any other name, an architecture would be refused with tensor parallelism."""
+    known = {tensor_parallel.ARCH_ALIASES.get(name, name) for name in ModelRegistry.get_supported_archs()}
+    tested = (
+        tensor_parallel.TESTED_ARCHS
+        | tensor_parallel.TESTED_MULTIMODAL_ARCHS
+        | tensor_parallel.TESTED_GPU_ARCHS
+        | tensor_parallel.TESTED_SINGLE_RANK_GPU_ARCHS
     )
-    assert proven - known == set()
+    assert tested - known == set()
 
 
-def test_what_is_installed_is_one_of_them() -> None:
-    found: Any = type(VLLM)
-    assert found in (Vllm032, Vllm035, Vllm036)
+def test_installed_version_has_an_adapter() -> None:
+    adapter: Any = type(VLLM)
+    assert adapter in (Vllm032, Vllm035, Vllm036)

@@ -1,4 +1,4 @@
-"""The files that are judged are those that vLLM's loader reads, and no others."""
+"""The completeness check covers exactly the files that vLLM's loader reads."""
 
 from __future__ import annotations
 
@@ -25,42 +25,42 @@ def model(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def judge(model: str | Path, load_format: str = "auto") -> None:
+def check(model: str | Path, load_format: str = "auto") -> None:
     check_checkpoint_complete(str(model), LoadConfig(load_format=load_format))
 
 
-def test_files_that_the_index_does_not_name_may_be_anything(model: Path) -> None:
+def test_files_outside_the_index_are_ignored(model: Path) -> None:
     (model / "model-3.safetensors").write_bytes(b"half of another download")
-    judge(model)
+    check(model)
 
 
-def test_what_is_missing_or_cut_off_is_named(model: Path) -> None:
+def test_missing_and_truncated_files_are_named(model: Path) -> None:
     (model / "model-1.safetensors").write_bytes(b"")
-    with pytest.raises(StartError, match=r"is not whole: model-1\.safetensors is cut off; fetch it again"):
-        judge(model)
+    with pytest.raises(StartError, match=r"model-1\.safetensors is truncated"):
+        check(model)
     (model / "model-2.safetensors").unlink()
-    with pytest.raises(StartError, match=r"is not whole: model-2\.safetensors is missing; fetch it again"):
-        judge(model)
+    with pytest.raises(StartError, match=r"model-2\.safetensors is missing"):
+        check(model)
 
 
 def test_a_model_without_weights_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="has no weights"):
-        judge(tmp_path)
+        check(tmp_path)
 
 
-def test_what_others_load_is_left_to_them(tmp_path: Path) -> None:
-    judge(tmp_path, "runai_streamer")
-    judge("somebody/a-model")
+def test_other_loaders_and_hub_models_are_not_checked(tmp_path: Path) -> None:
+    check(tmp_path, "runai_streamer")
+    check("somebody/a-model")
 
 
 @pytest.mark.parametrize("load_format", ["auto", "hf", "safetensors", "mistral"])
-@pytest.mark.parametrize("gone", [(), (INDEX_FILE,), (MISTRAL_INDEX_FILE,), (INDEX_FILE, MISTRAL_INDEX_FILE)])
-def test_who_has_no_vllm_finds_the_same_files(model: Path, load_format: str, gone: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("missing", [(), (INDEX_FILE,), (MISTRAL_INDEX_FILE,), (INDEX_FILE, MISTRAL_INDEX_FILE)])
+def test_file_list_without_vllm_matches_vllms_loader(model: Path, load_format: str, missing: tuple[str, ...]) -> None:
     (model / "model-3.safetensors").touch()
     for name in ("consolidated-1.safetensors", "consolidated-2.safetensors"):
         (model / name).touch()
     (model / MISTRAL_INDEX_FILE).write_text(json.dumps({"weight_map": {"a": "consolidated-1.safetensors"}}))
-    for name in gone:
+    for name in missing:
         (model / name).unlink()
     _, files = find_weights(str(model), None, LoadConfig(load_format=load_format))
     assert vllm_weight_files(model, load_format) == sorted(map(Path, files))

@@ -1,4 +1,4 @@
-"""What is relied on in vLLM where a rank sees its GPU by UUID."""
+"""vLLM's behavior when a rank selects its GPU by UUID."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.contract
 
 
 def test_a_gpu_may_be_visible_by_uuid() -> None:
-    """Read, not imported: the module needs the build for CUDA."""
+    """The source is parsed, because importing it needs the CUDA build."""
     source = Path(vllm.__file__).with_name("platforms") / "cuda.py"
     [function] = [
         member
@@ -30,10 +30,12 @@ def test_a_gpu_may_be_visible_by_uuid() -> None:
 
 
 @pytest.mark.parametrize(("device", "index"), [(None, 0), (1, 1), ("cuda:1", 1), (torch.device("cuda", 1), 1)])
-def test_what_a_gpu_can_do_is_known_without_cuda(monkeypatch: pytest.MonkeyPatch, device: Any, index: int) -> None:
+def test_capability_is_known_without_initializing_cuda(
+    monkeypatch: pytest.MonkeyPatch, device: Any, index: int
+) -> None:
     driver = SimpleNamespace(get_device_capability=lambda index: SimpleNamespace(major=9, minor=index))
     monkeypatch.setattr(build, "current_platform", driver)
-    monkeypatch.setattr(torch.cuda, "get_device_capability", None)  # and its own again afterwards
+    monkeypatch.setattr(torch.cuda, "get_device_capability", None)  # Restores the original afterwards.
     monkeypatch.setattr(build, "os", SimpleNamespace(environ={}))
     build._avoid_cuda_init()
     assert build.os.environ == {"CUTE_DSL_ARCH": "sm_90a"}

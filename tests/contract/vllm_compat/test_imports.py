@@ -1,4 +1,4 @@
-"""Which parts of the project import vLLM, and which import each other."""
+"""Which packages may import vLLM and each other."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.contract
 
 
 def imported(path: Path) -> set[str]:
-    """Top-level packages that a file imports, anywhere in it."""
+    """Return the top-level packages that a file imports anywhere."""
     names: set[str] = set()
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
@@ -28,12 +28,12 @@ def imported(path: Path) -> set[str]:
 def test_only_the_engine_and_the_front_end_import_vllm() -> None:
     package = ROOT / "elastic_daemon"
     importers = {path.relative_to(package) for path in package.rglob("*.py") if "vllm" in imported(path)}
-    assert importers, "the scan finds nothing: it is broken"
+    assert importers, "the scan is broken"
     others = {str(path) for path in importers if path.parts[0] not in ("frontend", "patches", "rank", "vllm_compat")}
     assert others == set()
 
 
-def test_the_watchdog_knows_nothing_of_the_daemon() -> None:
+def test_watchdog_does_not_import_the_daemon() -> None:
     files = list((ROOT / "watchdog").rglob("*.py"))
     assert files
     assert {path.name for path in files if {"elastic_daemon", "vllm"} & imported(path)} == set()
@@ -44,5 +44,5 @@ def test_the_watchdog_knows_nothing_of_the_daemon() -> None:
 )
 def test_importing_the_supervisor_does_not_import_vllm(module: str) -> None:
     script = f"import sys, {module}; print(sorted({{'vllm', 'torch'}} & sys.modules.keys()))"
-    ended = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)
-    assert ended.stdout.strip() == "[]"
+    result = subprocess.run([sys.executable, "-c", script], cwd=ROOT, capture_output=True, text=True, check=True)
+    assert result.stdout.strip() == "[]"

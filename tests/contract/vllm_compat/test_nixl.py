@@ -1,4 +1,4 @@
-"""Blocks that other servers have computed are read while steps are cut and these servers die, without NIXL itself."""
+"""Remote KV blocks stay correct while steps are aborted and prefill servers die. NIXL itself is faked."""
 
 from __future__ import annotations
 
@@ -33,33 +33,33 @@ from elastic_daemon.vllm_compat.kv_transfer import connectors, nixl
 from elastic_daemon.vllm_compat.rank_plan import RankPlan, set_rank_plan
 from tests.contract.rank.engine.moving_blocks import World, held
 from tests.contract.rank.engine.scheduler_parts import attention, cache
-from tests.contract.vllm_compat.fake_nixl import Gone, Network, Nixl
+from tests.contract.vllm_compat.fake_nixl import Network, Nixl, PeerGoneError
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 BLOCK, BLOCKS = 32, 24
 
-GIVEN_AWAY = 0x77
-"""What is in blocks of another server that belong to some other request by now."""
+REUSED = 0x77
+"""The content of remote blocks that have been reused for another request."""
 
 
 def memory() -> torch.Tensor:
-    """As a layer of attention has it: [blocks, heads, tokens, what is kept of each]."""
+    """Return one attention layer's cache: [blocks, heads, tokens, head size]."""
     return torch.zeros((BLOCKS, 1, BLOCK, 16), dtype=torch.float32)
 
 
 @dataclass
-class Prefill:
-    """A server that keeps the blocks of each prompt until it hears that they have been read."""
+class PrefillServer:
+    """Keeps each prompt's blocks until it is notified that they were read."""
 
     name: str
-    described: NixlAgentMetadata
+    metadata: NixlAgentMetadata
     memory: torch.Tensor
     kept: dict[str, list[int]] = field(default_factory=dict)
 
-    def hear(self, notice: str) -> None:
-        if not notice.startswith("HB:"):
-            self.memory[self.kept.pop(notice.removesuffix(":1"))] = GIVEN_AWAY
+    def on_notification(self, notification: str) -> None:
+        if not notification.startswith("HB:"):
+            self.memory[self.kept.pop(notification.removesuffix(":1"))] = REUSED
 
     def prefill(self, request_id: str, prompt: list[int]) -> dict[str, Any]:
         taken = set(itertools.chain(*self.kept.values()))
@@ -71,22 +71,22 @@ class Prefill:
         return {"do_remote_prefill": True, "remote_block_ids": [blocks], "remote_port": 1, "tp_size": 1, **where}
 
 
-class Meetings:
-    """In place of the thread in which vLLM meets other servers: the test says when they have met."""
+class ManualExecutor:
+    """Replaces vLLM's handshake thread, so that the test decides when a handshake completes."""
 
     def __init__(self) -> None:
-        self.due: list[tuple[Future[Any], Any, tuple[Any, ...]]] = []
+        self.pending: list[tuple[Future[Any], Any, tuple[Any, ...]]] = []
 
-    def submit(self, meet: Any, *arguments: Any) -> Future[Any]:
+    def submit(self, handshake: Any, *arguments: Any) -> Future[Any]:
         future: Future[Any] = Future()
-        self.due.append((future, meet, arguments))
+        self.pending.append((future, handshake, arguments))
         return future
 
     def run(self) -> None:
-        future, meet, arguments = self.due.pop(0)
+        future, handshake, arguments = self.pending.pop(0)
         try:
-            future.set_result(meet(*arguments))
-        except Gone as error:
+            future.set_result(handshake(*arguments))
+        except PeerGoneError as error:
             future.set_exception(error)
 
     def shutdown(self, wait: bool) -> None: ...
@@ -118,55 +118,55 @@ class ConnectedWorld(World):
         monkeypatch.setattr(nixl, "get_kv_transfer_group", lambda: self.worker)
 
 
-class ReadingWorld(ConnectedWorld):
+class ConsumerWorld(ConnectedWorld):
     def __init__(self, kind: type[ElasticScheduler], monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
         super().__init__(kind, monkeypatch, seed, "kv_consumer")
-        self.meetings = self.worker.connector_worker._handshake_initiation_executor = Meetings()
-        self.worker.connector_worker._nixl_handshake = self.meet
+        self.handshakes = self.worker.connector_worker._handshake_initiation_executor = ManualExecutor()
+        self.worker.connector_worker._nixl_handshake = self.handshake
         self.servers = [self.server(*self.settings, f"server {number}") for number in range(6)]
         self.asked = 0
 
-    def server(self, config: VllmConfig, kept: Any, name: str) -> Prefill:
+    def server(self, config: VllmConfig, kept: Any, name: str) -> PrefillServer:
         worker = NixlPullConnectorWorker(config, name, kept)
         blocks = memory()
         worker.register_kv_caches({"layer": blocks})
-        described = msgspec.msgpack.decode(worker.xfer_handshake_metadata.agent_metadata_bytes, type=NixlAgentMetadata)
-        server = Prefill(name, described, blocks)
-        self.network.hear[described.agent_metadata.decode()] = server.hear
+        metadata = msgspec.msgpack.decode(worker.xfer_handshake_metadata.agent_metadata_bytes, type=NixlAgentMetadata)
+        server = PrefillServer(name, metadata, blocks)
+        self.network.handlers[metadata.agent_metadata.decode()] = server.on_notification
         return server
 
-    def meet(self, host: str, *_: Any) -> tuple[dict[tuple[int, int], str], float]:
-        described = next(server.described for server in self.servers if server.name == host)
-        if described.agent_metadata.decode() not in self.network.hear:
-            raise Gone
-        return {(0, 0): self.worker.connector_worker.add_remote_agent(described)}, 0.0
+    def handshake(self, host: str, *_: Any) -> tuple[dict[tuple[int, int], str], float]:
+        metadata = next(server.metadata for server in self.servers if server.name == host)
+        if metadata.agent_metadata.decode() not in self.network.handlers:
+            raise PeerGoneError
+        return {(0, 0): self.worker.connector_worker.add_remote_agent(metadata)}, 0.0
 
     def extra(self, prompt: list[int]) -> dict[str, Any] | None:
         if self.random.random() < 0.2:
             return None
         self.asked += 1
         server = self.random.choice(self.servers[: 1 + self.asked // 8])
-        if server.described.agent_metadata.decode() not in self.network.hear:
+        if server.metadata.agent_metadata.decode() not in self.network.handlers:
             return None
         return {"kv_transfer_params": server.prefill(f"prompt {self.asked}", prompt)}
 
     def cut(self) -> None:
-        """Now and then with the death of a server, whatever is read from it."""
-        if self.asked > 20 and self.random.random() < 0.1 and len(self.network.hear) > 3:
-            server = next(one for one in self.servers if one.described.agent_metadata.decode() in self.network.hear)
-            del self.network.hear[server.described.agent_metadata.decode()]
-            server.memory[:] = GIVEN_AWAY
+        """Abort the steps in flight, and sometimes kill a server that is being read from."""
+        if self.asked > 20 and self.random.random() < 0.1 and len(self.network.handlers) > 3:
+            server = next(one for one in self.servers if one.metadata.agent_metadata.decode() in self.network.handlers)
+            del self.network.handlers[server.metadata.agent_metadata.decode()]
+            server.memory[:] = REUSED
             server.kept.clear()
         super().cut()
 
     def compute(self, *arguments: Any, **options: Any) -> Any:
-        if self.meetings.due and self.random.random() < 0.2:
-            self.meetings.run()
+        if self.handshakes.pending and self.random.random() < 0.2:
+            self.handshakes.run()
         return super().compute(*arguments, **options)
 
 
-class LendingWorld(ConnectedWorld):
-    """Others read what requests leave behind, some time after these have ended."""
+class ProducerWorld(ConnectedWorld):
+    """Other servers read the blocks of finished requests after a random delay."""
 
     def __init__(self, kind: type[ElasticScheduler], monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
         super().__init__(kind, monkeypatch, seed, "kv_producer")
@@ -187,41 +187,41 @@ class LendingWorld(ConnectedWorld):
             name, (blocks,) = lent["remote_request_id"], lent["remote_block_ids"]
             for at in range(lent["remote_num_tokens"]):
                 assert self.cache[blocks[at // BLOCK], at % BLOCK] == held(self.truth[name][: at + 1])
-            self.worker.connector_worker.nixl_wrapper.notices.append(f"{name}:1".encode())
+            self.worker.connector_worker.nixl_wrapper.notifications.append(f"{name}:1".encode())
             self.read += 1
         return super().compute(*arguments, **options)
 
 
 @pytest.mark.parametrize(("kind", "in_flight"), [(ElasticScheduler, 1), (ElasticAsyncScheduler, 2)])
 @pytest.mark.parametrize("seed", range(3))
-def test_what_others_read_is_right_whatever_was_cut(
+def test_produced_blocks_are_correct_across_aborts(
     kind: type[ElasticScheduler], in_flight: int, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world = LendingWorld(kind, monkeypatch, seed)
+    world = ProducerWorld(kind, monkeypatch, seed)
     world.live(in_flight)
     assert world.read > 10
 
 
 @pytest.mark.parametrize(("kind", "in_flight"), [(ElasticScheduler, 1), (ElasticAsyncScheduler, 2)])
 @pytest.mark.parametrize("seed", range(6))
-def test_what_a_request_reads_is_right_whatever_was_cut(
+def test_consumed_blocks_are_correct_across_aborts(
     kind: type[ElasticScheduler], in_flight: int, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world = ReadingWorld(kind, monkeypatch, seed)
+    world = ConsumerWorld(kind, monkeypatch, seed)
     world.live(in_flight)
     assert world.loaded > 20
-    assert not [server.kept for server in world.servers if server.kept], "each has heard that it may free its blocks"
+    assert not [server.kept for server in world.servers if server.kept], "a server was not notified to free its blocks"
 
 
-def test_blocks_that_may_belong_to_another_request_are_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    """More requests than run at once: the last ones are looked at when the other server has been asked for them."""
-    world = ReadingWorld(ElasticScheduler, monkeypatch, seed=1)
+def test_blocks_with_an_expired_lease_are_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    """There are more requests than batch slots, so the last ones are scheduled after a heartbeat has been sent."""
+    world = ConsumerWorld(ElasticScheduler, monkeypatch, seed=1)
     world.late_s = 60
     for number in range(7):
         world.ask(f"r{number}")
     assert world.asked >= 5
     for server in world.servers:
-        server.memory[:] = GIVEN_AWAY
+        server.memory[:] = REUSED
     while world.scheduler.has_unfinished_requests():
         world.plan()
         world.complete()
@@ -229,18 +229,18 @@ def test_blocks_that_may_belong_to_another_request_are_not_read(monkeypatch: pyt
     assert all(list(request.all_token_ids) == world.truth[name] for name, request in world.requests.items())
 
 
-class SlowWorld(ReadingWorld):
-    """One request of one server, and a clock that the test sets."""
+class SlowWorld(ConsumerWorld):
+    """One request from one server, with a manual clock."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, *, met: bool = True) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, *, connected: bool = True) -> None:
         super().__init__(ElasticScheduler, monkeypatch, seed=1)
         self.now = 0.0
         monkeypatch.setattr(nixl, "time", SimpleNamespace(monotonic=lambda: self.now, time=time.time))
         self.network.chance = 0
         self.ask("r0")
-        if met:
+        if connected:
             self.worker.connector_worker._ensure_handshake(self.servers[0].name, self.servers[0].name, 1, 1)
-            self.meetings.run()
+            self.handshakes.run()
 
     def extra(self, prompt: list[int]) -> dict[str, Any]:
         return {"kv_transfer_params": self.servers[0].prefill("prompt", prompt)}
@@ -249,7 +249,7 @@ class SlowWorld(ReadingWorld):
         return World.compute(self, *arguments, **options)
 
     def step_for(self, duration_s: int) -> None:
-        """In steps of 5 s, each of which is to ask for the blocks."""
+        """Advance in steps of 5 s, each of which sends a heartbeat."""
         for _ in range(duration_s // 5):
             self.now += 5
             self.scheduler.connector.connector_scheduler._last_heartbeat_time = -math.inf
@@ -257,12 +257,12 @@ class SlowWorld(ReadingWorld):
             self.complete()
 
     def finish(self) -> int:
-        """Returns how many prompts the rank has computed itself."""
+        """Finish the request, and return the number of prompts that were recomputed locally."""
         self.network.chance = 1
         with structlog.testing.capture_logs() as logs:
             while self.scheduler.has_unfinished_requests():
-                while self.meetings.due:
-                    self.meetings.run()
+                while self.handshakes.pending:
+                    self.handshakes.run()
                 if not self.steps:
                     self.plan()
                 self.complete()
@@ -270,28 +270,28 @@ class SlowWorld(ReadingWorld):
         return [line["event"] for line in logs].count("remote_blocks_given_up")
 
 
-@pytest.mark.parametrize("begun", [False, True], ids=["planned", "begun"])
-def test_a_read_does_not_count_after_a_long_standstill(begun: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("started", [False, True], ids=["planned", "begun"])
+def test_read_is_discarded_after_a_long_stall(started: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     world = SlowWorld(monkeypatch)
     world.plan()
-    if begun:
+    if started:
         world.complete()
     world.now += 31
-    world.servers[0].memory[:] = GIVEN_AWAY
+    world.servers[0].memory[:] = REUSED
     assert world.finish() == 1
 
 
-def test_a_server_that_is_not_met_yet_is_not_asked(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One thread meets all servers, and each dead one holds it for 5 s."""
-    world = SlowWorld(monkeypatch, met=False)
+def test_lease_is_not_renewed_before_the_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
+    """One thread does all handshakes, and each dead server blocks it for 5 s."""
+    world = SlowWorld(monkeypatch, connected=False)
     world.scheduler.set_pause_state(PauseState.PAUSED_NEW)
     world.step_for(35)
     world.scheduler.set_pause_state(PauseState.UNPAUSED)
-    world.servers[0].memory[:] = GIVEN_AWAY
+    world.servers[0].memory[:] = REUSED
     assert world.finish() == 1
 
 
-def test_a_read_may_take_long_while_the_other_server_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_read_succeeds_while_heartbeats_continue(monkeypatch: pytest.MonkeyPatch) -> None:
     world = SlowWorld(monkeypatch)
     world.step_for(60)
     assert world.finish() == 0
@@ -299,9 +299,9 @@ def test_a_read_may_take_long_while_the_other_server_is_asked(monkeypatch: pytes
     assert not world.worker.connector_worker.lease_renewed_at
 
 
-def test_blocks_stay_that_were_asked_for_while_the_rank_stood_still(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever has asked takes them for kept, and would read those of another request."""
-    world = LendingWorld(ElasticScheduler, monkeypatch, seed=1)
+def test_producer_keeps_blocks_renewed_during_a_stall(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The consumer considers the lease renewed, and would otherwise read another request's blocks."""
+    world = ProducerWorld(ElasticScheduler, monkeypatch, seed=1)
     monkeypatch.setattr(world, "extra", lambda _: {"kv_transfer_params": {"do_remote_decode": True}})
     world.scheduler.connector.connector_scheduler._kv_lease_duration = 0
     world.ask("r0")
@@ -309,16 +309,16 @@ def test_blocks_stay_that_were_asked_for_while_the_rank_stood_still(monkeypatch:
         world.plan()
         world.complete()
     world.lent.clear()
-    world.worker.connector_worker.nixl_wrapper.notices.append(b"HB:r0")
+    world.worker.connector_worker.nixl_wrapper.notifications.append(b"HB:r0")
     world.plan()
     world.complete()
     assert "r0" in world.scheduler.requests
 
 
 @pytest.mark.parametrize("tokens", [200, "all"])
-def test_blocks_of_the_server_that_decodes_are_not_waited_for(tokens: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A proxy for `bidirectional_kv_xfer` names them with each later turn of a chat."""
-    world = LendingWorld(ElasticScheduler, monkeypatch, seed=1)
+def test_producer_does_not_wait_for_blocks_of_the_decode_server(tokens: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A proxy for `bidirectional_kv_xfer` sends their ids with each later turn of a chat."""
+    world = ProducerWorld(ElasticScheduler, monkeypatch, seed=1)
     where = {"remote_engine_id": "other", "remote_request_id": "turn", "remote_host": "other", "remote_port": 1}
     named = {"do_remote_decode": True, "remote_block_ids": [[1, 2, 3]], "remote_num_tokens": tokens, **where}
     monkeypatch.setattr(world, "extra", lambda _: {"kv_transfer_params": named})
@@ -331,26 +331,24 @@ def test_blocks_of_the_server_that_decodes_are_not_waited_for(tokens: Any, monke
 
 
 def test_blocks_of_another_size_are_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    world = ReadingWorld(ElasticScheduler, monkeypatch, seed=1)
+    world = ConsumerWorld(ElasticScheduler, monkeypatch, seed=1)
     for server in world.servers:
-        half = [length // 2 for length in server.described.block_lens]
-        server.described.block_lens = server.described.block_strides = half
-        server.described.block_size, server.described.num_blocks = BLOCK // 2, BLOCKS * 2
-        server.described.region_num_blocks = [BLOCKS * 2]
+        half = [length // 2 for length in server.metadata.block_lens]
+        server.metadata.block_lens = server.metadata.block_strides = half
+        server.metadata.block_size, server.metadata.num_blocks = BLOCK // 2, BLOCKS * 2
+        server.metadata.region_num_blocks = [BLOCKS * 2]
     world.ask("r0")
     world.ask("r1")
     with structlog.testing.capture_logs() as logs:
         while world.scheduler.has_unfinished_requests():
             world.plan()
             world.complete()
-    assert [line["reason"].partition("give")[2] for line in logs] == [
-        " both servers the same --block-size"
-    ] * world.asked
+    assert ["--block-size" in line["reason"] for line in logs] == [True] * world.asked
     assert all(list(request.all_token_ids) == world.truth[name] for name, request in world.requests.items())
-    assert not [server.kept for server in world.servers if server.kept], "they are told at once"
+    assert not [server.kept for server in world.servers if server.kept], "a server was not notified immediately"
 
 
-def test_a_port_that_is_taken_is_named() -> None:
+def test_port_in_use_is_reported() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -361,11 +359,11 @@ def test_a_port_that_is_taken_is_named() -> None:
 
 
 @pytest.mark.parametrize(
-    ("wrong", "answer"),
+    ("invalid", "answer"),
     [((GET_META_MSG, 0, 1), b""), ((GET_META_MSG, 0), None)],
-    ids=["for a process that there is not", "of another version"],
+    ids=["nonexistent TP rank", "other protocol version"],
 )
-def test_a_rank_can_be_met_after_a_wrong_question(wrong, answer, monkeypatch):
+def test_listener_survives_an_invalid_query(invalid, answer, monkeypatch):
     monkeypatch.setattr(nixl, "LISTENER_RETRY_S", 0)
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
@@ -373,20 +371,20 @@ def test_a_rank_can_be_met_after_a_wrong_question(wrong, answer, monkeypatch):
     ready, stop = threading.Event(), threading.Event()
     threading.Thread(target=listen, args=({(0, 0): b"blocks"}, ready, stop, "127.0.0.1", port), daemon=True).start()
 
-    def ask(question: tuple[Any, ...], is_answered: bool = True) -> bytes | None:
-        with zmq.Context() as context, context.socket(zmq.REQ) as asking:
-            asking.linger, asking.rcvtimeo = 0, 10_000
-            asking.connect(f"tcp://127.0.0.1:{port}")
-            asking.send(msgspec.msgpack.encode(question))
+    def ask(query: tuple[Any, ...], is_answered: bool = True) -> bytes | None:
+        with zmq.Context() as context, context.socket(zmq.REQ) as client:
+            client.linger, client.rcvtimeo = 0, 10_000
+            client.connect(f"tcp://127.0.0.1:{port}")
+            client.send(msgspec.msgpack.encode(query))
             if is_answered:
-                return asking.recv_multipart()[0]
-            assert ready.wait(10), "it does not listen again"
+                return client.recv_multipart()[0]
+            assert ready.wait(10), "the listener did not restart"
             return None
 
     try:
         assert ready.wait(10)
         ready.clear()
-        assert ask(wrong, answer is not None) == answer
+        assert ask(invalid, answer is not None) == answer
         assert ask((GET_META_MSG, 0, 0)) == b"blocks"
     finally:
         stop.set()
@@ -402,7 +400,7 @@ def test_nixl_runs_no_progress_thread_on_cpu(monkeypatch):
     assert {config.enable_prog_thread for config in configs} == {False}
 
 
-def test_a_rank_needs_no_new_thread_to_meet_a_server(monkeypatch):
+def test_handshake_starts_no_new_thread(monkeypatch):
     worker = ConnectedWorld(ElasticScheduler, monkeypatch, 0, "kv_consumer").worker.connector_worker
     monkeypatch.setattr(threading.Thread, "start", lambda _: pytest.fail("a thread was started"))
     worker._nixl_handshake = lambda *_: 1 / 0

@@ -1,4 +1,4 @@
-"""Blocks in host memory while steps are cut, and which connectors may move blocks."""
+"""Offloaded KV blocks stay correct across aborted steps, and unsafe connectors are refused."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ from tests.contract.rank.installed import has, needs
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
-BLOCK, BLOCKS, KEPT = 16, 17, 30
-"""Tokens of a block; blocks of the cache, and of host memory."""
+BLOCK, BLOCKS, HOST_BLOCKS = 16, 17, 30
+"""Tokens per block, blocks in the KV cache, and blocks in host memory."""
 
 
 class OffloadingWorld(World):
@@ -45,22 +45,22 @@ class OffloadingWorld(World):
     def __init__(
         self, kind: type[ElasticScheduler], monkeypatch: pytest.MonkeyPatch, seed: int, window: int | None
     ) -> None:
-        """`window`: how far back a second kind of layer looks."""
+        """`window` adds a sliding-window layer of that size."""
         super().__init__(seed, [256, *([] if window is None else [window])])
-        config = self.config(kind, kv_offloading_size=KEPT * 4096 / (1 << 30))
+        config = self.config(kind, kv_offloading_size=HOST_BLOCKS * 4096 / (1 << 30))
         connectors.install_kv_connector(config, "cpu")
         layers = attention(BLOCK)
         groups = [layers] if window is None else [layers, sliding(BLOCK, window)]
         blocks = config.cache_config.num_gpu_blocks = BLOCKS * len(groups)
-        kept = cache(blocks, *groups)
-        self.scheduler = kind(config, kept, StructuredOutputManager(config), BLOCK)
-        self.worker = offloading.ElasticOffloadingConnector(config, KVConnectorRole.WORKER, kept)
+        kv_cache = cache(blocks, *groups)
+        self.scheduler = kind(config, kv_cache, StructuredOutputManager(config), BLOCK)
+        self.worker = offloading.ElasticOffloadingConnector(config, KVConnectorRole.WORKER, kv_cache)
         self.cache = torch.zeros((blocks, page_bytes(layers)), dtype=torch.int8)
         tensor = CanonicalKVCacheTensor(self.cache, page_bytes(layers))
         refs = [[CanonicalKVCacheRef(0, page_bytes(layers))] for _ in groups]
         assert self.worker.connector_worker is not None
-        moves, caches = self.worker.connector_worker, CanonicalKVCaches([tensor], refs)
-        moves.worker, moves._kv_caches = HostCopyWorker(caches, KEPT), caches
+        connector_worker, caches = self.worker.connector_worker, CanonicalKVCaches([tensor], refs)
+        connector_worker.worker, connector_worker._kv_caches = HostCopyWorker(caches, HOST_BLOCKS), caches
         monkeypatch.setattr(offloading, "get_kv_transfer_group", lambda: self.worker)
 
 
@@ -69,7 +69,7 @@ class OffloadingWorld(World):
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.slow
 @pytest.mark.ci
-def test_what_a_request_reads_is_right_whatever_was_cut(
+def test_loaded_blocks_are_correct_across_aborts(
     kind: type[ElasticScheduler], in_flight: int, seed: int, window: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     world = OffloadingWorld(kind, monkeypatch, seed, window)
@@ -78,8 +78,8 @@ def test_what_a_request_reads_is_right_whatever_was_cut(
 
 
 @pytest.mark.skipif(has(V0_36), reason="this vLLM waits in time itself")
-def test_a_block_is_in_host_memory_before_it_is_cleared_for_another_request(monkeypatch: pytest.MonkeyPatch) -> None:
-    """vLLM clears new blocks where a model has caches of several types, as for sparse attention."""
+def test_block_is_offloaded_before_it_is_zeroed_for_reuse(monkeypatch: pytest.MonkeyPatch) -> None:
+    """vLLM zeroes new blocks if a model has caches of several types, as with sparse attention."""
     monkeypatch.setattr(KVCacheConfig, "has_mixed_precision_kv_cache", True)
     world = OffloadingWorld(ElasticScheduler, monkeypatch, 0, None)
     monkeypatch.setattr(kv_transfer_state, "_KV_CONNECTOR_AGENT", world.worker)
@@ -109,104 +109,107 @@ def transfer(connector: str, role: str = "kv_both", **extra: Any) -> KVTransferC
 
 
 @pytest.mark.parametrize(
-    ("asked", "why"),
+    ("requested", "pattern"),
     [
         (transfer("OffloadingConnector", cpu_bytes_to_use=1 << 20), None),
         (transfer("SimpleCPUOffloadConnector"), None),
-        (transfer("SimpleCPUOffloadConnector", kv_offload_backend="disk", disk_path="/tmp"), "left unfinished"),
-        (transfer("OffloadingConnector", "kv_consumer"), "another server has the other half"),
-        (transfer("OffloadingConnector", spec_name="TieringOffloadingSpec"), "outlive it half written"),
+        (transfer("SimpleCPUOffloadConnector", kv_offload_backend="disk", disk_path="/tmp"), "--kv-offloading-size"),
+        (transfer("OffloadingConnector", "kv_consumer"), "kv_consumer: "),
+        (transfer("OffloadingConnector", spec_name="TieringOffloadingSpec"), "with spec_name"),
         (transfer("NixlConnector"), None),
         (transfer("NixlConnector", "kv_consumer"), None),
         (transfer("NixlConnector", "kv_producer"), None),
-        (transfer("NixlConnector", bidirectional_kv_xfer=True), "both servers read each other's blocks"),
-        (transfer("NixlPushConnector"), "other servers would write to blocks of a rank"),
-        (transfer("MoRIIOConnector", "kv_consumer"), "another server has the other half"),
-        (transfer("ExampleConnector"), "which blocks a fault has left unfinished"),
+        (transfer("NixlConnector", bidirectional_kv_xfer=True), "bidirectional_kv_xfer"),
+        (transfer("NixlPushConnector"), "NixlPushConnector: "),
+        (transfer("MoRIIOConnector", "kv_consumer"), "kv_consumer: "),
+        (transfer("ExampleConnector"), "--kv-offloading-size"),
         (
             transfer("MultiConnector", connectors=[{"kv_connector": "ExampleConnector", "kv_role": "kv_both"}]),
-            "MultiConnector: ExampleConnector: it does not tell which blocks a fault has left unfinished",
+            "MultiConnector: ExampleConnector: ",
         ),
         (transfer("Nonsense"), "Unsupported connector"),
     ],
     ids=lambda value: value.kv_connector if isinstance(value, KVTransferConfig) else None,
 )
-def test_connectors_are_taken_for_what_they_can_do(
-    asked: KVTransferConfig, why: str | None, monkeypatch: pytest.MonkeyPatch
+def test_connectors_are_accepted_by_capability(
+    requested: KVTransferConfig, pattern: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(nixl_utils, "NixlWrapper", object)  # as if it were installed
-    found = connectors.unsupported_connector_reason(connectors.replace_simple_connector(asked))
-    assert (found is None) if why is None else (found is not None and why in found)
+    monkeypatch.setattr(nixl_utils, "NixlWrapper", object)  # As if NIXL were installed.
+    reason = connectors.unsupported_connector_reason(connectors.replace_simple_connector(requested))
+    assert (reason is None) if pattern is None else (reason is not None and pattern in reason)
 
 
 @pytest.mark.parametrize(
-    ("flags", "why"),
+    ("flags", "pattern"),
     [
-        (["--kv-offloading-size", "1", "--kv-offloading-backend", "lmcache"], "in another process"),
-        (["--kv-transfer-config.kv_connector=ExampleConnector", "--kv-transfer-config.kv_role=kv_both"], "unfinished"),
+        (["--kv-offloading-size", "1", "--kv-offloading-backend", "lmcache"], "--kv-offloading-backend lmcache"),
+        (
+            ["--kv-transfer-config.kv_connector=ExampleConnector", "--kv-transfer-config.kv_role=kv_both"],
+            "ExampleConnector",
+        ),
     ],
 )
-def test_what_is_not_tried_with_it(flags: list[str], why: str) -> None:
-    with pytest.raises(ConfigError, match=why):
+def test_unsafe_offloading_flags_are_refused(flags: list[str], pattern: str) -> None:
+    with pytest.raises(ConfigError, match=pattern):
         connectors.adjust_kv_transfer_args(parse_vllm_flags(flags), "cpu")
 
 
-READS = ["--kv-transfer-config", '{"kv_connector": "NixlConnector", "kv_role": "kv_consumer"}']
+CONSUMER_FLAGS = ["--kv-transfer-config", '{"kv_connector": "NixlConnector", "kv_role": "kv_consumer"}']
 
 
-def test_gpus_prefill_for_others_only_as_an_experiment(monkeypatch):
+def test_prefill_role_on_gpus_is_experimental(monkeypatch):
     monkeypatch.setattr(nixl_utils, "NixlWrapper", object)
     monkeypatch.setattr(VLLM, "scaled_down_models_tested", True)
 
-    def settled(role, device, **options):
-        args = parse_vllm_flags([word.replace("kv_consumer", role) for word in READS])
+    def adjusted_role(role, device, **options):
+        args = parse_vllm_flags([word.replace("kv_consumer", role) for word in CONSUMER_FLAGS])
         connectors.adjust_kv_transfer_args(args, device, **options)
         return args.kv_transfer_config.kv_role
 
-    assert settled("kv_both", "cuda") == "kv_consumer"
-    assert settled("kv_both", "cpu") == settled("kv_both", "cuda", experimental=True) == "kv_both"
-    with pytest.raises(ConfigError, match="not proven to prefill on GPUs"):
-        settled("kv_producer", "cuda")
+    assert adjusted_role("kv_both", "cuda") == "kv_consumer"
+    assert adjusted_role("kv_both", "cpu") == adjusted_role("kv_both", "cuda", experimental=True) == "kv_both"
+    with pytest.raises(ConfigError, match=r"prefill on GPUs.*--experimental"):
+        adjusted_role("kv_producer", "cuda")
 
 
 @pytest.mark.parametrize(
-    ("flags", "device", "why"),
+    ("flags", "device", "pattern"),
     [
         ([], "cpu", None),
         (
             [],
             "cuda",
-            None if VLLM.scaled_down_models_tested else "not proven on GPUs with another vLLM than .*: --experimental",
+            None if VLLM.scaled_down_models_tested else "0.35.*--experimental",
         ),
-        (["--enable-lora"], "cpu", "not proven with --enable-lora: --experimental"),
-        (["--speculative-config", '{"method": "ngram"}'], "cpu", "not proven with --speculative-config"),
-        (["--tensor-parallel-size", "2"], "cpu", "meet each process of a rank"),
-        (["--kv-offloading-size", "1"], "cpu", "vLLM would forget the connector"),
+        (["--enable-lora"], "cpu", "--enable-lora.*--experimental"),
+        (["--speculative-config", '{"method": "ngram"}'], "cpu", "with --speculative-config"),
+        (["--tensor-parallel-size", "2"], "cpu", "--tensor-parallel-size"),
+        (["--kv-offloading-size", "1"], "cpu", "--kv-offloading-size with NixlConnector"),
     ],
 )
-def test_where_blocks_of_other_servers_may_be_read(
-    flags: list[str], device: str, why: str | None, monkeypatch: pytest.MonkeyPatch
+def test_feature_combinations_with_remote_kv(
+    flags: list[str], device: str, pattern: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(nixl_utils, "NixlWrapper", object)
-    args = parse_vllm_flags([*READS, *flags])
-    with pytest.raises(ConfigError, match=why) if why is not None else contextlib.nullcontext():
+    args = parse_vllm_flags([*CONSUMER_FLAGS, *flags])
+    with pytest.raises(ConfigError, match=pattern) if pattern is not None else contextlib.nullcontext():
         connectors.adjust_kv_transfer_args(args, device)
-    if "--experimental" in (why or ""):
+    if "--experimental" in (pattern or ""):
         connectors.adjust_kv_transfer_args(args, device, experimental=True)
     monkeypatch.setattr(nixl_utils, "NixlWrapper", None)
-    if why is None:
+    if pattern is None:
         with pytest.raises(ConfigError, match="pip install nixl"):
             connectors.adjust_kv_transfer_args(args, device)
 
 
 @needs(V0_36)
 def test_blocks_with_checksums_are_refused():
-    summed = KVTransferConfig(kv_connector="OffloadingConnector", kv_role="kv_both", enable_kv_checksum=True)
-    assert connectors.unsupported_connector_reason(summed).startswith("enable_kv_checksum: ")
+    with_checksum = KVTransferConfig(kv_connector="OffloadingConnector", kv_role="kv_both", enable_kv_checksum=True)
+    assert connectors.unsupported_connector_reason(with_checksum).startswith("enable_kv_checksum: ")
 
 
 @pytest.mark.parametrize("option", offloading.IGNORED_OPTIONS)
-def test_options_that_only_save_time_are_left_out(option):
+def test_speed_only_options_are_ignored(option):
     given = transfer("OffloadingConnector", **{option: 1})
     with structlog.testing.capture_logs() as logs:
         offloading.install_offloading_connector(given, "cpu")
@@ -214,15 +217,15 @@ def test_options_that_only_save_time_are_left_out(option):
     assert [line["flag"] for line in logs] == [f"--kv-transfer-config {option}"]
 
 
-def test_host_memory_that_is_not_there_is_not_promised() -> None:
-    room = shutil.disk_usage(offloading.SHM_DIR).free
-    offloading._check_shm_capacity(room // 2)
-    with pytest.raises(ConfigError, match="mount it larger"):
-        offloading._check_shm_capacity(room * 2 + 1)
+def test_offloading_size_must_fit_in_shared_memory() -> None:
+    free = shutil.disk_usage(offloading.SHM_DIR).free
+    offloading._check_shm_capacity(free // 2)
+    with pytest.raises(ConfigError, match="--shm-size"):
+        offloading._check_shm_capacity(free * 2 + 1)
 
 
 @pytest.mark.parametrize(
-    ("device", "ranks", "runtime_dir", "said"),
+    ("device", "ranks", "runtime_dir", "warnings"),
     [
         ("cuda", 2, offloading.SHM_DIR, 1),
         ("cuda", 2, "/proc", 0),
@@ -230,17 +233,17 @@ def test_host_memory_that_is_not_there_is_not_promised() -> None:
         ("cpu", 2, offloading.SHM_DIR, 0),
     ],
 )
-def test_copies_that_may_take_the_room_of_a_lost_rank_are_named(device, ranks, runtime_dir, said):
+def test_warns_when_host_copies_share_the_offloading_file_system(device, ranks, runtime_dir, warnings):
     given = transfer("OffloadingConnector")
     offloading.install_offloading_connector(given, device)
     config = SimpleNamespace(kv_transfer_config=given, parallel_config=SimpleNamespace(elastic_ep_max_dp_size=ranks))
     with structlog.testing.capture_logs() as logs:
         offloading.warn_if_shm_shared(config, runtime_dir)
-    assert [line["event"] for line in logs] == ["rank_may_not_return"] * said
+    assert [line["event"] for line in logs] == ["rank_may_not_return"] * warnings
 
 
-def test_a_connector_that_writes_files_offers_what_is_half_written(tmp_path: Path) -> None:
-    """Why vLLM's ExampleConnector is refused. Its names for files also say nothing of model or type."""
+def test_example_connector_serves_half_written_files(tmp_path: Path) -> None:
+    """This is why it is refused. Its file names also identify neither the model nor the dtype."""
     from vllm.distributed.kv_transfer.kv_connector.v1.example_connector import ExampleConnector
 
     files: Any = SimpleNamespace(_storage_path=str(tmp_path), _block_size=BLOCK, _num_hash_lookahead_tokens=0)
@@ -248,5 +251,5 @@ def test_a_connector_that_writes_files_offers_what_is_half_written(tmp_path: Pat
         setattr(files, name, getattr(ExampleConnector, name).__get__(files))
     prompt = list(range(40))
     assert not ExampleConnector._found_match_for_prompt(files, prompt, [])
-    files._generate_filename_debug("layer", torch.tensor(prompt)[: 2 * BLOCK], [])  # before it is written
+    files._generate_filename_debug("layer", torch.tensor(prompt)[: 2 * BLOCK], [])  # Not written yet.
     assert ExampleConnector._found_match_for_prompt(files, prompt, [])

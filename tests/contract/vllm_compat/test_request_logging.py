@@ -1,4 +1,4 @@
-"""The loggers that flags and variables ask for are vLLM's."""
+"""The loggers that flags and variables enable exist in vLLM."""
 
 import importlib
 
@@ -19,12 +19,12 @@ pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
         *request_logging.LOGGER_BY_ENV_VAR.values(),
     ],
 )
-def test_a_module_logs_under_that_name(name):
+def test_logger_exists(name):
     assert importlib.import_module(name).logger.name == name
 
 
-@pytest.mark.parametrize(("value", "asked"), [("", []), ("0", []), ("1", ["vllm.v1.worker.workspace"])])
-def test_a_variable_that_is_off_asks_for_nothing(monkeypatch, value, asked):
+@pytest.mark.parametrize(("value", "loggers"), [("", []), ("0", []), ("1", ["vllm.v1.worker.workspace"])])
+def test_variable_enables_its_logger_only_if_true(monkeypatch, value, loggers):
     config = VllmConfig()
     monkeypatch.setenv("VLLM_DEBUG_WORKSPACE", value)
-    assert list(request_logging.get_requested_loggers(config)) == asked
+    assert list(request_logging.get_requested_loggers(config)) == loggers

@@ -1,4 +1,4 @@
-"""No later process reads other files beside the checkpoint than the first ones did."""
+"""Later processes detect changes to the files outside the checkpoint."""
 
 import os
 from argparse import Namespace
@@ -35,30 +35,30 @@ def args(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("flag", FILES)
-def test_a_change_is_found_and_named(args, tmp_path, flag):
+def test_change_is_reported_with_its_flag(args, tmp_path, flag):
     first = AuxiliaryFiles.from_args(args)
     os.utime(FILES[flag], (1, 1))
     first.verify()
     (tmp_path / FILES[flag]).write_text("2")
-    with pytest.raises(StartError, match=f"^{flag} .* put it back"):
+    with pytest.raises(StartError, match=f"^{flag} .* has changed"):
         first.verify()
     assert [
         name for name, digest in AuxiliaryFiles.from_args(args).digests.items() if digest != first.digests[name]
     ] == [flag]
 
 
-def test_a_file_that_is_gone(args):
+def test_missing_file_is_reported(args):
     first = AuxiliaryFiles.from_args(args)
     os.remove("thoughts.py")
     with pytest.raises(StartError, match="cannot be read"):
         first.verify()
 
 
-def test_names_that_are_no_paths():
+def test_hub_names_are_not_treated_as_paths():
     assert not AuxiliaryFiles.from_args(Namespace(model="a/b", tokenizer="a/c", generation_config="auto")).paths
 
 
-def test_a_parser_of_tools_may_change_because_forks_have_it_in_memory(args, tmp_path):
+def test_tool_parser_plugin_may_change_because_forks_inherit_it(args, tmp_path):
     (plugin := tmp_path / "tools.py").write_text("1")
     args.tool_parser_plugin = str(plugin)
     first = AuxiliaryFiles.from_args(args)
@@ -67,12 +67,12 @@ def test_a_parser_of_tools_may_change_because_forks_have_it_in_memory(args, tmp_
     assert AuxiliaryFiles.from_args(args) == first
 
 
-def test_a_file_that_is_away_is_waited_for_and_another_one_is_not(args, tmp_path, monkeypatch):
+def test_missing_file_is_awaited_but_changed_file_fails(args, tmp_path, monkeypatch):
     first, file = AuxiliaryFiles.from_args(args), tmp_path / "thoughts.py"
     file.unlink()
     monkeypatch.setattr("time.sleep", lambda _: file.write_text("1"))
     retry_until_readable(first.verify)
     assert file.exists()
     file.write_text("2")
-    with pytest.raises(StartError, match="is not what this daemon serves with"):
+    with pytest.raises(StartError, match="has changed"):
         retry_until_readable(first.verify)

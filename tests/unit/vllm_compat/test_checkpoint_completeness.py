@@ -1,4 +1,4 @@
-"""What an interrupted download leaves is named, by file, before anybody reads it."""
+"""Files damaged by an interrupted download are named before any rank reads them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def weights(tmp_path: Path) -> Path:
     return tmp_path / "model.safetensors"
 
 
-def found(weights: Path) -> list[str]:
+def damage_of(weights: Path) -> list[str]:
     return find_damaged_files(weights.parent, lambda: [str(weights)])
 
 
@@ -31,31 +31,31 @@ def replace(content: bytes) -> Callable[[Path], object]:
     return lambda path: path.write_bytes(content)
 
 
-def test_whole_weights_are_taken(weights: Path) -> None:
-    assert found(weights) == []
+def test_complete_weights_pass(weights: Path) -> None:
+    assert damage_of(weights) == []
 
 
 @pytest.mark.parametrize(
-    ("spoil", "what"),
+    ("corrupt", "pattern"),
     [
         (lambda path: os.truncate(path, path.stat().st_size - 1), r"has \d+ bytes instead of \d+"),
         (lambda path: path.write_bytes(path.read_bytes() + b"x"), r"has \d+ bytes instead of \d+"),
-        (lambda path: os.truncate(path, 100), "is cut off"),
-        (replace(b""), "is cut off"),
-        (replace(b"<!DOCTYPE html><title>Log in</title>"), "is no safetensors file"),
-        (replace((2).to_bytes(8, "little") + b"[]"), "is no safetensors file"),
-        (replace(b"version https://git-lfs.github.com/spec/v1\noid sha256:12\nsize 34\n"), "is a pointer of Git LFS"),
+        (lambda path: os.truncate(path, 100), "is truncated"),
+        (replace(b""), "is truncated"),
+        (replace(b"<!DOCTYPE html><title>Log in</title>"), "is not a safetensors file"),
+        (replace((2).to_bytes(8, "little") + b"[]"), "is not a safetensors file"),
+        (replace(b"version https://git-lfs.github.com/spec/v1\noid sha256:12\nsize 34\n"), ".*git lfs pull"),
     ],
 )
-def test_damage_is_named(weights: Path, spoil: Callable[[Path], object], what: str) -> None:
-    spoil(weights)
-    [damage] = found(weights)
-    assert re.match(f"model.safetensors {what}", damage), damage
+def test_damage_is_named(weights: Path, corrupt: Callable[[Path], object], pattern: str) -> None:
+    corrupt(weights)
+    [damage] = damage_of(weights)
+    assert re.match(f"model.safetensors {pattern}", damage), damage
 
 
-def test_files_that_are_not_there_are_named(tmp_path: Path) -> None:
+def test_missing_files_are_named(tmp_path: Path) -> None:
     def files() -> list[str]:
-        raise FileNotFoundError("of vLLM's own words")
+        raise FileNotFoundError("vLLM's message")
 
     parts = {"a": "model-1.safetensors", "b": "model-2.safetensors", "c": "model-2.safetensors"}
     (tmp_path / "model.safetensors.index.json").write_text(json.dumps({"weight_map": parts}))

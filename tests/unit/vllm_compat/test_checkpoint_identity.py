@@ -1,4 +1,4 @@
-"""What was loaded is told from whatever lies there later: by a rank that comes back, a repair, a new front end."""
+"""Changes to the checkpoint after startup are detected."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ def model(tmp_path: Path) -> Path:
     return tmp_path / "v1"
 
 
-def rewritten(path: Path, content: bytes) -> None:
-    """In place, as a copy over it does it."""
+def overwrite(path: Path, content: bytes) -> None:
+    """Overwrite a file in place, as `cp` does."""
     before = path.stat()
     path.write_bytes(content)
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns + 1))
 
 
-def test_what_has_not_changed_is_the_same(model: Path) -> None:
+def test_unchanged_checkpoint_verifies(model: Path) -> None:
     checkpoint = identify_checkpoint(str(model))
     assert {"model.safetensors", "config.json", "tokenizer.json", "chat_template.jinja"} <= checkpoint.files.keys()
     (model / "README.md").write_text("other words")
@@ -46,7 +46,7 @@ def test_what_has_not_changed_is_the_same(model: Path) -> None:
     checkpoint.verify_file(str(model / "model.safetensors"))
 
 
-def test_a_link_that_is_turned_changes_nothing_for_those_who_have_its_target(tmp_path: Path, model: Path) -> None:
+def test_retargeted_symlink_does_not_affect_the_pinned_directory(tmp_path: Path, model: Path) -> None:
     shutil.copytree(model, tmp_path / "v2")
     current = tmp_path / "current"
     current.symlink_to("v1")
@@ -58,48 +58,48 @@ def test_a_link_that_is_turned_changes_nothing_for_those_who_have_its_target(tmp
     assert identify_checkpoint(str(current)) != checkpoint
 
 
-def other_weights(model: Path) -> None:
-    """Of the same shapes: length and header are as they were."""
+def flip_one_bit(model: Path) -> None:
+    """Change the weights but keep the size and the header."""
     weights = (model / "model.safetensors").read_bytes()
-    rewritten(model / "model.safetensors", weights[:-1] + bytes([weights[-1] ^ 1]))
+    overwrite(model / "model.safetensors", weights[:-1] + bytes([weights[-1] ^ 1]))
 
 
 @pytest.mark.parametrize(
-    ("change", "message", "of_texts"),
+    ("change", "message", "is_metadata"),
     [
-        (other_weights, "model.safetensors is another file", False),
-        (lambda m: (m / "model.safetensors").unlink(), "model.safetensors is gone", False),
-        (lambda m: shutil.copy(m / "model.safetensors", m / "more.safetensors"), "more.safetensors is new", False),
-        (lambda m: rewritten(m / "config.json", b"{}"), "config.json is another file", True),
-        (lambda m: (m / "added_tokens.json").write_text("{}"), "added_tokens.json is new", True),
-        (lambda m: [f.unlink() for f in m.iterdir()], r"chat_template.jinja is gone, .*, and \d more", True),
-        (shutil.rmtree, r"cannot be read: .*/v1: No such file or directory", True),
+        (flip_one_bit, r"model\.safetensors ", False),
+        (lambda m: (m / "model.safetensors").unlink(), r"model\.safetensors ", False),
+        (lambda m: shutil.copy(m / "model.safetensors", m / "more.safetensors"), r"more\.safetensors ", False),
+        (lambda m: overwrite(m / "config.json", b"{}"), r"config\.json ", True),
+        (lambda m: (m / "added_tokens.json").write_text("{}"), r"added_tokens\.json ", True),
+        (lambda m: [f.unlink() for f in m.iterdir()], r"chat_template\.jinja .* \d more", True),
+        (shutil.rmtree, r"/v1: No such file or directory", True),
     ],
     ids=["weights", "no weights", "more weights", "config", "tokenizer", "emptied", "away"],
 )
-def test_what_has_changed_is_named(model: Path, change: Callable[[Path], object], message: str, of_texts: bool) -> None:
+def test_changed_file_is_named(model: Path, change: Callable[[Path], object], message: str, is_metadata: bool) -> None:
     checkpoint = identify_checkpoint(str(model))
     change(model)
     with pytest.raises(CheckpointChangedError, match=message):
         checkpoint.verify_all()
-    if of_texts:
+    if is_metadata:
         with pytest.raises(CheckpointChangedError, match=message):
             checkpoint.verify_metadata()
     else:
         checkpoint.verify_metadata()
 
 
-def test_a_single_file_is_compared_where_it_is_read(model: Path) -> None:
+def test_single_file_is_verified(model: Path) -> None:
     checkpoint, weights = identify_checkpoint(str(model)), model / "model.safetensors"
-    other_weights(model)
-    with pytest.raises(CheckpointChangedError, match=r"model\.safetensors is another file, .* or restart"):
+    flip_one_bit(model)
+    with pytest.raises(CheckpointChangedError, match=r"model\.safetensors .*restart"):
         checkpoint.verify_file(str(weights))
     weights.unlink()
-    with pytest.raises(CheckpointChangedError, match=r"cannot be read: .*No such file"):
+    with pytest.raises(CheckpointChangedError, match="No such file"):
         checkpoint.verify_file(str(weights))
 
 
-def test_texts_may_have_any_date(model: Path) -> None:
+def test_metadata_files_may_have_any_mtime(model: Path) -> None:
     checkpoint = identify_checkpoint(str(model))
     for name in ("config.json", "tokenizer.json"):
         os.utime(model / name, (1, 1))
@@ -108,7 +108,7 @@ def test_texts_may_have_any_date(model: Path) -> None:
 
 
 @pytest.mark.parametrize("cut_ns", [123_456_700, 123_456_000, 123_000_000, 0])
-def test_the_date_of_weights_may_lose_digits(model: Path, cut_ns: int) -> None:
+def test_mtime_of_weights_may_lose_precision(model: Path, cut_ns: int) -> None:
     weights, second_ns = model / "model.safetensors", 1_700_000_000 * 10**9
     os.utime(weights, ns=(0, second_ns + 123_456_789))
     checkpoint = identify_checkpoint(str(model))
@@ -120,25 +120,26 @@ def test_the_date_of_weights_may_lose_digits(model: Path, cut_ns: int) -> None:
         checkpoint.verify_file(str(weights))
 
 
-def test_the_advice_for_weights_with_a_new_date_works(model: Path) -> None:
+def test_suggested_command_for_a_changed_mtime_works(model: Path) -> None:
     model = model.rename(model.with_name("it's a model"))
     checkpoint, weights = identify_checkpoint(str(model)), model / "model.safetensors"
-    for require in (checkpoint.verify_all, lambda: checkpoint.verify_file(str(weights))):
+    for verify in (checkpoint.verify_all, lambda: checkpoint.verify_file(str(weights))):
         os.utime(weights, (1, 1))
-        with pytest.raises(CheckpointChangedError, match="if its bytes are surely the same") as caught:
-            require()
+        with pytest.raises(CheckpointChangedError, match="`touch ") as caught:
+            verify()
         subprocess.run(["sh", "-c", str(caught.value).split("`")[1]], check=True, env={**os.environ, "TZ": "XYZ-9"})
-        require()
+        verify()
 
 
-def test_no_date_is_offered_for_weights_with_another_header(model: Path) -> None:
+def test_no_command_is_suggested_if_the_header_changed(model: Path) -> None:
     checkpoint, weights = identify_checkpoint(str(model)), model / "model.safetensors"
-    rewritten(weights, weights.read_bytes().replace(b"weight", b"wEight", 1))
-    with pytest.raises(CheckpointChangedError, match="is another file; put it back"):
+    overwrite(weights, weights.read_bytes().replace(b"weight", b"wEight", 1))
+    with pytest.raises(CheckpointChangedError, match=r"model\.safetensors") as caught:
         checkpoint.verify_file(str(weights))
+    assert "touch" not in str(caught.value)
 
 
-def test_of_two_hundred_files_only_the_headers_are_read(tmp_path, monkeypatch):
+def test_verification_reads_only_the_headers(tmp_path, monkeypatch):
     header = json.dumps({f"model.layers.{n}.weight": {"dtype": "F32", "shape": [1]} for n in range(1000)}).encode()
     for number in range(200):
         with (tmp_path / f"model-{number:05}.safetensors").open("wb") as file:

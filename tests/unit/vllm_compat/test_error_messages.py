@@ -1,4 +1,4 @@
-"""One line of what vLLM says, with what is wrong and where."""
+"""vLLM's errors are reduced to one line with the location and the reason."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LINK = "    For further information visit https://errors.pydantic.dev/2.14/v/enu
 
 
 @pytest.mark.parametrize(
-    ("said", "told"),
+    ("message", "summary"),
     [
         ("", ""),
         (f"{USAGE}serve: error: unrecognized arguments: --c\n", "unrecognized arguments: --c"),
@@ -31,11 +31,11 @@ LINK = "    For further information visit https://errors.pydantic.dev/2.14/v/enu
         ("the first line\nand more", "the first line"),
     ],
 )
-def test_it_names_place_and_reason(said: str, told: str) -> None:
-    assert summarize_message(said) == told
+def test_summary_has_location_and_reason(message: str, summary: str) -> None:
+    assert summarize_message(message) == summary
 
 
-def test_a_cache_that_cannot_be_written_has_a_hint() -> None:
+def test_unwritable_cache_gets_a_hint() -> None:
     assert "HF_HOME" in hub_cache_hint("PermissionError at /.cache when downloading acme/model.")
     assert "HF_HOME" in hub_cache_hint("[Errno 30] Read-only file system: '/.cache'")
     assert not hub_cache_hint("acme/model is not a valid model identifier")

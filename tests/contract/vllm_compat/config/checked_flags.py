@@ -1,6 +1,6 @@
-"""Configures a deployment with each of the lists of flags in argv[1], and prints what is said of each. All is JSON.
+"""Build a deployment for each list of flags in argv[1] (JSON), and print the results as JSON.
 
-A process of its own: the last part of it is a fork, which a process with threads should not have.
+This runs in its own process because the dry run forks, which is unsafe in a process with threads.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ if __name__ == "__main__":
     from elastic_daemon.settings.schema import Settings
     from elastic_daemon.vllm_compat.config.build import build_deployment
 
-    answers = []
+    results = []
     for flags in json.loads(sys.argv[1]):
         arguments = Settings(engine_flags=flags).vllm_flags
         try:
             dry_run_app(build_deployment(arguments, 2, 1, "cpu"))
-            answers.append("ok")
+            results.append("ok")
         except ConfigError as error:
-            answers.append(str(error))
+            results.append(str(error))
         except StartError as error:
-            answers.append(f"for now, {error}")
-    print(json.dumps(answers))
+            results.append(f"transient: {error}")
+    print(json.dumps(results))

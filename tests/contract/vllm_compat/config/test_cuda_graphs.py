@@ -1,4 +1,4 @@
-"""CUDA graphs of ranks whose group may change."""
+"""CUDA graph modes of ranks whose group may change."""
 
 from __future__ import annotations
 
@@ -24,20 +24,19 @@ from elastic_daemon.vllm_compat.config.cuda_graphs import (
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 
-def of_ranks(processes: int, compilation: Any, adapters: Any = None) -> Any:
-    """What is looked at in a configuration of vLLM, for ranks of so many processes."""
+def fake_config(tp_size: int, compilation: Any, adapters: Any = None) -> Any:
     return SimpleNamespace(
         compilation_config=compilation,
         lora_config=adapters,
         speculative_config=None,
-        parallel_config=SimpleNamespace(tensor_parallel_size=processes),
+        parallel_config=SimpleNamespace(tensor_parallel_size=tp_size),
         model_config=SimpleNamespace(enforce_eager=False),
         kernel_config=SimpleNamespace(enable_jit_warmup=True),
     )
 
 
 @pytest.mark.parametrize(
-    ("given", "taken", "said"),
+    ("given", "expected", "warns"),
     [
         (None, None, False),
         ("NONE", "NONE", False),
@@ -47,17 +46,17 @@ def of_ranks(processes: int, compilation: Any, adapters: Any = None) -> Any:
         ("FULL_AND_PIECEWISE", "FULL_AND_PIECEWISE", False),
     ],
 )
-def test_graphs_that_outlive_a_group_are_always_there(given: str | None, taken: str | None, said: bool) -> None:
+def test_piecewise_graphs_are_always_enabled(given: str | None, expected: str | None, warns: bool) -> None:
     arguments = [] if given is None else [f"--compilation-config.cudagraph_mode={given}"]
     compilation = parse_vllm_flags(arguments).compilation_config
     with structlog.testing.capture_logs() as logs:
         ensure_piecewise_graphs(compilation)
-    assert VLLM.get_user_cudagraph_mode(compilation) == (taken and CUDAGraphMode[taken])
-    assert [line["event"] for line in logs] == ["flag_replaced"] * said
+    assert VLLM.get_user_cudagraph_mode(compilation) == (expected and CUDAGraphMode[expected])
+    assert [line["event"] for line in logs] == ["flag_replaced"] * warns
 
 
 @pytest.mark.parametrize(
-    ("split_at", "asked", "taken", "said"),
+    ("split_at", "requested", "expected", "warns"),
     [
         (["vllm::unified_attention_with_output"], "PIECEWISE", "PIECEWISE", False),
         ([], "PIECEWISE", "NONE", True),
@@ -65,38 +64,42 @@ def test_graphs_that_outlive_a_group_are_always_there(given: str | None, taken: 
         ([], "NONE", "NONE", False),
     ],
 )
-def test_no_graph_holds_an_expert_layer(split_at: list[str] | None, asked: str, taken: str, said: bool) -> None:
-    compilation = parse_vllm_flags([f"--compilation-config.cudagraph_mode={asked}"]).compilation_config
+def test_graphs_are_split_at_moe_layers_or_disabled(
+    split_at: list[str] | None, requested: str, expected: str, warns: bool
+) -> None:
+    compilation = parse_vllm_flags([f"--compilation-config.cudagraph_mode={requested}"]).compilation_config
     compilation.splitting_ops = split_at
     with structlog.testing.capture_logs() as logs:
         split_graphs_at_moe(compilation)
-    assert compilation.cudagraph_mode.name == taken
-    assert taken == "NONE" or set(MOE_OPS) <= set(compilation.splitting_ops or [])
-    assert [line["event"] for line in logs] == ["flag_replaced"] * said
+    assert compilation.cudagraph_mode.name == expected
+    assert expected == "NONE" or set(MOE_OPS) <= set(compilation.splitting_ops or [])
+    assert [line["event"] for line in logs] == ["flag_replaced"] * warns
 
 
-def test_graphs_that_expert_layers_break_stay(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_breakable_graphs_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("VLLM_USE_BREAKABLE_CUDAGRAPH", "1")
     compilation = parse_vllm_flags(["--compilation-config.cudagraph_mode=PIECEWISE"]).compilation_config
     split_graphs_at_moe(compilation)
     assert compilation.cudagraph_mode.name == "PIECEWISE"
 
 
-@pytest.mark.parametrize(("one_host", "mode"), [(False, "PIECEWISE"), (True, "FULL_AND_PIECEWISE")])
-def test_pieces_hold_collectives_within_a_host(monkeypatch: pytest.MonkeyPatch, one_host: bool, mode: str) -> None:
+@pytest.mark.parametrize(("single_node", "mode"), [(False, "PIECEWISE"), (True, "FULL_AND_PIECEWISE")])
+def test_piecewise_graphs_contain_collectives_only_on_a_single_node(
+    monkeypatch: pytest.MonkeyPatch, single_node: bool, mode: str
+) -> None:
     monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: False)
     compilation = parse_vllm_flags(["--compilation-config.cudagraph_mode=FULL_AND_PIECEWISE"]).compilation_config
     compilation.splitting_ops = ["vllm::unified_attention_with_output"]
-    config = of_ranks(1, compilation)
+    config = fake_config(1, compilation)
     with structlog.testing.capture_logs() as logs:
-        configure_cuda_graphs(config, single_node=one_host)
+        configure_cuda_graphs(config, single_node=single_node)
     assert compilation.cudagraph_mode.name == mode
-    assert piecewise_graphs_have_collectives(config) == one_host
+    assert piecewise_graphs_have_collectives(config) == single_node
     assert not logs
 
 
 @pytest.mark.parametrize(
-    ("given", "taken", "said"),
+    ("given", "expected", "warns"),
     [
         (None, "FULL_DECODE_ONLY", False),
         ("NONE", "NONE", False),
@@ -104,43 +107,43 @@ def test_pieces_hold_collectives_within_a_host(monkeypatch: pytest.MonkeyPatch, 
         ("FULL", "FULL_DECODE_ONLY", True),
     ],
 )
-def test_ranks_of_several_processes_have_graphs_of_whole_steps(
-    monkeypatch: pytest.MonkeyPatch, given: str | None, taken: str, said: bool
+def test_tp_ranks_use_full_decode_graphs(
+    monkeypatch: pytest.MonkeyPatch, given: str | None, expected: str, warns: bool
 ) -> None:
     monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: False)
     arguments = [] if given is None else [f"--compilation-config.cudagraph_mode={given}"]
     compilation = parse_vllm_flags(arguments).compilation_config
     with structlog.testing.capture_logs() as logs:
         configure_tp_graphs(compilation)
-        configure_cuda_graphs(of_ranks(2, compilation))
-    assert compilation.cudagraph_mode.name == taken
+        configure_cuda_graphs(fake_config(2, compilation))
+    assert compilation.cudagraph_mode.name == expected
     assert compilation.mode == CompilationMode.NONE
-    assert [line["event"] for line in logs] == ["flag_replaced"] * said
+    assert [line["event"] for line in logs] == ["flag_replaced"] * warns
 
 
 @pytest.mark.parametrize(
-    ("runner_v1", "adapters", "one_host"), [(True, None, True), (False, "some", True), (False, None, False)]
+    ("runner_v1", "adapters", "single_node"), [(True, None, True), (False, "some", True), (False, None, False)]
 )
-def test_ranks_of_several_processes_run_eagerly_where_no_whole_step_is_captured(
-    monkeypatch: pytest.MonkeyPatch, runner_v1: bool, adapters: str | None, one_host: bool
+def test_tp_ranks_run_eagerly_without_full_graphs(
+    monkeypatch: pytest.MonkeyPatch, runner_v1: bool, adapters: str | None, single_node: bool
 ) -> None:
     monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: runner_v1)
     compilation = parse_vllm_flags([]).compilation_config
     configure_tp_graphs(compilation)
-    config = of_ranks(2, compilation, adapters)
+    config = fake_config(2, compilation, adapters)
     with structlog.testing.capture_logs() as logs:
-        configure_cuda_graphs(config, single_node=one_host)
+        configure_cuda_graphs(config, single_node=single_node)
     assert (compilation.cudagraph_mode, config.model_config.enforce_eager) == (CUDAGraphMode.NONE, True)
     assert config.kernel_config.enable_jit_warmup
     assert [line["event"] for line in logs] == ["flag_replaced"]
 
 
 @pytest.mark.parametrize("given", ["PIECEWISE", "FULL_AND_PIECEWISE"])
-def test_ranks_of_several_processes_have_graphs_of_pieces_if_asked(monkeypatch: pytest.MonkeyPatch, given: str) -> None:
+def test_tp_ranks_use_piecewise_graphs_on_request(monkeypatch: pytest.MonkeyPatch, given: str) -> None:
     monkeypatch.setattr(type(VLLM), "uses_runner_v1", lambda self, config: False)
     monkeypatch.setenv(BREAKABLE_CUDAGRAPH_ENV, "0")
     compilation = parse_vllm_flags([f"--compilation-config.cudagraph_mode={given}"]).compilation_config
-    config = of_ranks(2, compilation)
+    config = fake_config(2, compilation)
     configure_tp_graphs(compilation)
     configure_cuda_graphs(config)
     assert compilation.cudagraph_mode.name == "FULL_AND_PIECEWISE"

@@ -1,4 +1,4 @@
-"""Kernels of experts that would hold ranks together are not used."""
+"""MoE kernels that cannot be aborted after a loss are replaced."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from elastic_daemon.vllm_compat.config.build import parse_vllm_flags
 
 pytestmark = pytest.mark.contract
 
-DRAFTING = '{"method":"mtp","num_speculative_tokens":1,"moe_backend":"%s"}'
+SPECULATIVE_CONFIG = '{"method":"mtp","num_speculative_tokens":1,"moe_backend":"%s"}'
 
 
 @pytest.mark.parametrize(
@@ -22,15 +22,15 @@ DRAFTING = '{"method":"mtp","num_speculative_tokens":1,"moe_backend":"%s"}'
         ("--moe-backend", "marlin", False),
         ("--kernel-config.moe_backend", "aiter_mega_moe", True),
         ("--kernel-config.moe_backend", "triton", False),
-        ("--speculative-config", DRAFTING % "deep_gemm_mega_moe", True),
-        ("--speculative-config", DRAFTING % "triton", False),
+        ("--speculative-config", SPECULATIVE_CONFIG % "deep_gemm_mega_moe", True),
+        ("--speculative-config", SPECULATIVE_CONFIG % "triton", False),
     ],
 )
-def test_kernels_that_exchange_tokens_themselves_are_replaced(flag: str, value: str, replaced: bool) -> None:
-    args, asked = parse_vllm_flags([flag, value]), parse_vllm_flags([flag, value])
+def test_kernels_with_their_own_all2all_are_replaced(flag: str, value: str, replaced: bool) -> None:
+    args, original = parse_vllm_flags([flag, value]), parse_vllm_flags([flag, value])
     with structlog.testing.capture_logs() as logs:
         feature_checks.replace_unsupported_moe_backends(args)
     assert [line["flag"].partition(" ")[0] for line in logs] == [flag.partition(".")[0]] * replaced
     chosen = {args.moe_backend, args.kernel_config.moe_backend, (args.speculative_config or {}).get("moe_backend")}
     assert not chosen & feature_checks.FUSED_ALL2ALL_BACKENDS
-    assert (vars(args) == vars(asked)) != replaced
+    assert (vars(args) == vars(original)) != replaced

@@ -1,4 +1,4 @@
-"""Setups on GPUs in which the loss of one rank may end others."""
+"""Warnings about GPU setups in which the loss of one rank may crash or hang others."""
 
 from types import SimpleNamespace
 
@@ -24,12 +24,12 @@ def hints(ranks_per_gpu=1, backend=None, model=PLAIN, event="survivors_may_end")
     return [line["hint"] for line in logs if line["event"] == event]
 
 
-@pytest.mark.parametrize(("listens", "ranks_per_gpu", "said"), [(True, 2, 1), (True, 1, 0), (False, 2, 0)])
-def test_ranks_that_share_a_gpu_by_mps_are_named(monkeypatch, tmp_path, listens, ranks_per_gpu, said):
+@pytest.mark.parametrize(("listens", "ranks_per_gpu", "warnings"), [(True, 2, 1), (True, 1, 0), (False, 2, 0)])
+def test_warns_when_ranks_share_a_gpu_through_mps(monkeypatch, tmp_path, listens, ranks_per_gpu, warnings):
     monkeypatch.setenv(feature_checks.MPS_PIPE_DIR_ENV, str(tmp_path))
     if listens:
         (tmp_path / "control").touch()
-    assert ["mps" in hint for hint in hints(ranks_per_gpu)] == [True] * said
+    assert ["mps" in hint for hint in hints(ranks_per_gpu)] == [True] * warnings
 
 
 @pytest.mark.parametrize(
@@ -40,16 +40,16 @@ def test_ranks_that_share_a_gpu_by_mps_are_named(monkeypatch, tmp_path, listens,
         (120, None, COMPRESSED, "drill"),
         (120, None, PLAIN, None),
         (100, None, COMPRESSED, None),
-        (90, "FLASHINFER_MLA", COMPRESSED, None),  # as a published command has it: vLLM takes FlashMLA
+        (90, "FLASHINFER_MLA", COMPRESSED, None),  # From a published command. vLLM selects FlashMLA.
     ],
 )
-def test_compressed_attention_by_flashinfer_is_named(monkeypatch, family, backend, model, hint):
+def test_warns_about_compressed_attention_on_flashinfer(monkeypatch, family, backend, model, hint):
     monkeypatch.setattr(feature_checks, "current_platform", SimpleNamespace(is_device_capability_family=family.__eq__))
-    assert [hint in said for said in hints(backend=backend, model=model)] == [True] * bool(hint)
+    assert [hint in text for text in hints(backend=backend, model=model)] == [True] * bool(hint)
 
 
 @pytest.mark.parametrize(
-    ("name", "value", "said"),
+    ("name", "value", "warnings"),
     [
         ("CUDA_LAUNCH_BLOCKING", "1", 1),
         ("CUDA_LAUNCH_BLOCKING", "0", 0),
@@ -57,6 +57,6 @@ def test_compressed_attention_by_flashinfer_is_named(monkeypatch, family, backen
         ("CUDA_DEVICE_MAX_CONNECTIONS", "16", 0),
     ],
 )
-def test_variables_of_cuda_that_hold_up_a_fence_are_named(monkeypatch, name, value, said):
+def test_warns_about_cuda_variables_that_block_a_fence(monkeypatch, name, value, warnings):
     monkeypatch.setattr(feature_checks, "os", SimpleNamespace(environ={name: value}))
-    assert hints(event="recovery_may_hang") == [f"unset {name}"] * said
+    assert hints(event="recovery_may_hang") == [f"unset {name}"] * warnings

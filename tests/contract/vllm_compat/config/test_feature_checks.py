@@ -1,4 +1,4 @@
-"""Models, and options within flags, that the daemon would serve wrongly."""
+"""Models and nested options that the daemon refuses or overrides."""
 
 import json
 import shutil
@@ -31,39 +31,39 @@ def configured(*flags, model=BUNDLED_MODEL, ranks=2):
 
 
 @on_runner_v2
-def test_a_model_that_denoises_blocks_of_tokens_is_refused(tmp_path):
+def test_diffusion_model_is_refused(tmp_path):
     model = shutil.copytree(BUNDLED_MODEL, tmp_path / "model")
     config = json.loads((model / "config.json").read_text())
     (model / "config.json").write_text(json.dumps(config | {"canvas_length": 8}))
-    with pytest.raises(ConfigError, match=r"needs a scheduler of its own \(Diffusion"):
+    with pytest.raises(ConfigError, match=r"scheduler \(Diffusion"):
         configured("--diffusion-config", '{"canvas_length": 8}', model=model)
 
 
 @on_runner_v2
-def test_a_refused_flag_is_refused_within_another_one():
+def test_refused_feature_is_also_refused_as_a_nested_option():
     with pytest.raises(ConfigError, match="--aux-output-config is not supported"):
         configured("--aux-output-config", '{"enable_return_routed_experts": true}')
 
 
-def test_weights_are_fetched_for_each_step_only_where_experts_stay():
+def test_weight_prefetching_is_allowed_only_for_a_single_rank():
     flags = ("--offload-group-size", "2")
     assert configured(*flags, ranks=1).offload_config.prefetch.offload_group_size == 2
-    with pytest.raises(ConfigError, match="--offload-group-size is not supported with experts that move"):
+    with pytest.raises(ConfigError, match="--offload-group-size is not supported"):
         configured(*flags)
 
 
 @needs(V0_36)
-def test_vllm_neither_places_experts_nor_holds_them_still():
+def test_eplb_placement_options_are_refused():
     with pytest.raises(ConfigError, match="initial_placement is not supported"):
         configured("--enable-eplb", "--eplb-config", '{"initial_placement": "plan.npz"}')
-    still = ("--eplb-config", '{"rebalance": false}')
+    frozen = ("--eplb-config", '{"rebalance": false}')
     with pytest.raises(ConfigError, match="rebalance false is not supported"):
-        configured(*still)
-    assert not configured(*still, ranks=1).parallel_config.enable_eplb
+        configured(*frozen)
+    assert not configured(*frozen, ranks=1).parallel_config.enable_eplb
 
 
-def test_no_cache_is_written_to_host_memory_within_steps():
-    """vLLM 0.36 adds the connectors for that by itself."""
+def test_hisparse_is_refused():
+    """vLLM 0.36 adds its connectors implicitly."""
     config = configured()
     config.scheduler_config.scheduler_cls = None
     config.attention_config.hisparse_config = HiSparseConfig()
@@ -71,13 +71,13 @@ def test_no_cache_is_written_to_host_memory_within_steps():
         feature_checks.check_supported_features(config, single_process=True)
 
 
-def test_a_table_in_shared_memory_is_refused_for_what_it_is():
-    """vLLM would ask for more than one rank, of a daemon that has two."""
-    with pytest.raises(ConfigError, match="dp_shared_memory is not supported: vLLM shares"):
+def test_engram_shared_memory_is_refused_by_the_daemon():
+    """vLLM's own error would ask for more than one rank, although the daemon has two."""
+    with pytest.raises(ConfigError, match="dp_shared_memory is not supported"):
         configured("--engram-config", '{"dp_shared_memory": true}')
 
 
-def test_no_table_is_spread_over_ranks():
+def test_engram_table_across_ranks_is_refused():
     config = configured()
     config.scheduler_config.scheduler_cls = None
     config.engram_config = EngramConfig()
@@ -87,28 +87,26 @@ def test_no_table_is_spread_over_ranks():
         feature_checks.check_supported_features(config, single_process=False)
 
 
-def test_the_code_of_transformers_serves_no_layer_with_a_state(tmp_path):
+def test_transformers_backend_refuses_stateful_layers(tmp_path):
     ZayaConfig(num_hidden_layers=2, architectures=["ZayaForCausalLM"]).save_pretrained(tmp_path)
     shutil.copy(BUNDLED_MODEL / "model.safetensors", with_tokenizer(tmp_path))
-    with pytest.raises(ConfigError, match=r"layers with a state \(hybrid\) mix the requests"):
+    with pytest.raises(ConfigError, match=r"\(hybrid\).*--model-impl transformers"):
         configured("--model-impl", "transformers", "--max-model-len", "64", model=tmp_path, ranks=1)
     assert configured("--model-impl", "transformers").model_config.using_transformers_backend()
 
 
 @pytest.mark.parametrize(
-    ("options", "moot"),
+    ("options", "ignored"),
     [({"window_size": 10, "policy": "default"}, []), ({"communicator": "nixl"}, ["--eplb-config communicator"])],
 )
-def test_the_log_names_options_of_balancing_that_change_nothing(options, moot):
+def test_ignored_eplb_options_are_logged(options, ignored):
     with structlog.testing.capture_logs() as logs:
         configured("--eplb-config", json.dumps(options))
-    assert [line["flag"] for line in logs if line["event"] == "flag_without_effect"] == moot
+    assert [line["flag"] for line in logs if line["event"] == "flag_without_effect"] == ignored
 
 
 @pytest.mark.parametrize(("capability", "ranks", "stays_off"), [(100, 2, False), (90, 2, True), (100, 1, True)])
-def test_the_kernel_for_fp8_is_left_to_vllm_where_rubbish_would_end_a_survivor(
-    monkeypatch, capability, ranks, stays_off
-):
+def test_fp8_quant_kernel_is_forced_on_blackwell_with_peers(monkeypatch, capability, ranks, stays_off):
     monkeypatch.setattr(feature_checks, "current_platform", SimpleNamespace(has_device_capability=capability.__ge__))
     with structlog.testing.capture_logs() as logs:
         config = configured("--compilation-config", '{"custom_ops": ["-quant_fp8", "-rms_norm"]}', ranks=ranks)
@@ -121,7 +119,7 @@ def test_the_kernel_for_fp8_is_left_to_vllm_where_rubbish_would_end_a_survivor(
     ("options", "hits", "at_risk"),
     [({"sconv_kernel_size": 4}, True, True), ({"sconv_kernel_size": 4}, False, False), ({}, True, False)],
 )
-def test_inputs_of_convolutions_stay_in_a_window(options, hits, at_risk):
+def test_hybrid_kv_cache_is_kept_for_convolutions(options, hits, at_risk):
     flags = ("--hf-overrides", json.dumps(options), f"--{'' if hits else 'no-'}enable-prefix-caching")
     with structlog.testing.capture_logs() as logs:
         config = configured("--disable-hybrid-kv-cache-manager", *flags)
@@ -130,35 +128,35 @@ def test_inputs_of_convolutions_stay_in_a_window(options, hits, at_risk):
     assert sum(line.get("flag") == "--disable-hybrid-kv-cache-manager" for line in logs) == replaced
 
 
-def test_vllm_does_not_see_redundant_experts_of_drafts():
-    """0.35, which has the option, would ask for --enable-eplb even where that is given."""
-    balancing = SimpleNamespace(draft_num_redundant_experts=0)
+def test_draft_redundant_experts_option_is_cleared():
+    """vLLM 0.35 would demand --enable-eplb for it, even if that flag is given."""
+    eplb_config = SimpleNamespace(draft_num_redundant_experts=0)
     with structlog.testing.capture_logs() as logs:
-        feature_checks.check_eplb_config(balancing, single_process=False)
-    assert balancing.draft_num_redundant_experts is None
+        feature_checks.check_eplb_config(eplb_config, single_process=False)
+    assert eplb_config.draft_num_redundant_experts is None
     assert [line["flag"] for line in logs] == ["--eplb-config draft_num_redundant_experts"]
 
 
-def test_hosts_with_other_keys_of_a_watermark_differ_and_show_none():
+def test_watermark_keys_are_compared_without_being_revealed():
     config = configured()
 
-    def said(key):
-        config.watermark_config = WatermarkConfig(key=key)  # as a flag it takes a model runner that CPUs may lack
+    def required(key):
+        config.watermark_config = WatermarkConfig(key=key)  # The flag would need a runner that CPUs may lack.
         return set(get_required_config(config))
 
-    first = said(1 << 63)
-    [(name, value)] = first - said((1 << 63) + 1)
+    first = required(1 << 63)
+    [(name, value)] = first - required((1 << 63) + 1)
     assert "--watermark-config" in name
-    assert len(value) <= 4, "so many keys have this digest that it gives none away"
+    assert len(value) <= 4, "a longer digest could reveal the key"
 
 
 @needs(V0_35)
-def test_hosts_compare_the_key_in_a_file_of_theirs(tmp_path):
-    def said(**mark):
-        return get_required_config(configured("--watermark-config", json.dumps(mark)))
+def test_watermark_key_file_is_compared_by_content(tmp_path):
+    def required(**watermark):
+        return get_required_config(configured("--watermark-config", json.dumps(watermark)))
 
     file = tmp_path / "key"
     file.write_text("7\n")
-    first = said(key_file=str(file))
+    first = required(key_file=str(file))
     file.write_text("8\n")
-    assert first != said(key_file=str(file)) == said(key=8)
+    assert first != required(key_file=str(file)) == required(key=8)

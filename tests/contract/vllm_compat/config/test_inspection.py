@@ -1,4 +1,4 @@
-"""vLLM looks at models in forks of the daemon's process."""
+"""vLLM inspects model classes in a fork."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from elastic_daemon.vllm_compat.config import build
 pytestmark = pytest.mark.contract
 
 
-def test_no_other_program_looks_at_a_model(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    monkeypatch.setenv("VLLM_CACHE_ROOT", str(tmp_path))  # where it would find what it saw before
+def test_inspection_starts_no_interpreter(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setenv("VLLM_CACHE_ROOT", str(tmp_path))  # An empty inspection cache.
     monkeypatch.setattr(registry, "_SUBPROCESS_COMMAND", ["false"])
     model = registry.ModelRegistry.models["Qwen3MoeForCausalLM"]
     with build.inspect_models_in_fork():
-        found = model.inspect_model_cls()
-    assert found.architecture == "Qwen3MoeForCausalLM"
-    assert list(tmp_path.rglob("*.json"))  # and it keeps this for the next time
+        info = model.inspect_model_cls()
+    assert info.architecture == "Qwen3MoeForCausalLM"
+    assert list(tmp_path.rglob("*.json"))  # The result is cached.
 
 
-def test_it_is_another_process() -> None:
+def test_inspection_runs_in_another_process() -> None:
     with build.inspect_models_in_fork():
         assert registry._run_in_subprocess(os.getpid) != os.getpid()
 
@@ -36,7 +36,7 @@ def fail() -> None:
     raise ValueError("no such class")
 
 
-def test_what_is_wrong_with_a_class_is_said() -> None:
+def test_error_of_a_model_class_is_reported() -> None:
     with pytest.raises(ConfigError, match="ValueError: no such class"), build.inspect_models_in_fork():
         registry._run_in_subprocess(fail)
 
@@ -46,13 +46,13 @@ def fail_to_read() -> None:
 
 
 @pytest.mark.parametrize(
-    ("body", "said"),
+    ("fn", "pattern"),
     [
         (fail_to_read, "no library"),
         (lambda: os._exit(3), "status 768"),
         (lambda: os.kill(os.getpid(), signal.SIGKILL), "status 9"),
     ],
 )
-def test_a_mishap_is_said_though_vllm_swallows_it(body, said):
-    with pytest.raises(StartError, match=said), build.inspect_models_in_fork(), suppress(Exception):
-        registry._run_in_subprocess(body)
+def test_fork_failure_is_raised_although_vllm_swallows_it(fn, pattern):
+    with pytest.raises(StartError, match=pattern), build.inspect_models_in_fork(), suppress(Exception):
+        registry._run_in_subprocess(fn)

@@ -1,4 +1,4 @@
-"""A rank that loads a compiled model finds Triton's kernels where the one that has compiled it left them."""
+"""A restarted rank finds the Triton kernels that an earlier rank compiled."""
 
 import os
 
@@ -10,16 +10,16 @@ from elastic_daemon.vllm_compat.config.defaults import TRITON_CACHE_ENV, pin_tri
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 
-def test_torch_and_triton_agree_on_the_place(monkeypatch, tmp_path):
+def test_torch_and_triton_use_the_same_cache_dir(monkeypatch, tmp_path):
     knobs = pytest.importorskip("triton.knobs", reason="Triton comes with vLLM's build for CUDA")
     monkeypatch.setattr(os, "environ", {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path)})
-    own = knobs.cache.dir
-    assert triton_cache_dir(0) != own, "torch no longer has a place of its own"
+    default = knobs.cache.dir
+    assert triton_cache_dir(0) != default, "torch now uses Triton's default"
     pin_triton_cache_dir()
-    assert triton_cache_dir(0) == own
+    assert triton_cache_dir(0) == default
 
 
-def test_a_place_that_the_user_has_named_stays(monkeypatch, tmp_path):
+def test_user_cache_dir_is_kept(monkeypatch, tmp_path):
     monkeypatch.setenv(TRITON_CACHE_ENV, str(tmp_path))
     pin_triton_cache_dir()
     assert triton_cache_dir(0) == str(tmp_path)

@@ -1,4 +1,4 @@
-"""Code of models may copy the configuration of a rank, which vLLM validates again then."""
+"""A rank's config survives being copied by model code, which validates it again."""
 
 from __future__ import annotations
 
@@ -37,19 +37,19 @@ def shared_parts(config):
     ("flags", "members", "shards"),
     [
         pytest.param((), (0, 1), 1, id="with a peer"),
-        pytest.param((), (0,), 1, id="before it has one"),
-        pytest.param(("--tensor-parallel-size", "2"), (0, 1), 2, id="of two processes"),
-        pytest.param(("--tensor-parallel-size", "2"), (0,), 1, id="on fewer than usual"),
-        pytest.param(("--kv-offloading-size", "1"), (0, 1), 1, id="with our connector"),
+        pytest.param((), (0,), 1, id="no peer yet"),
+        pytest.param(("--tensor-parallel-size", "2"), (0, 1), 2, id="TP 2"),
+        pytest.param(("--tensor-parallel-size", "2"), (0,), 1, id="reduced TP size"),
+        pytest.param(("--kv-offloading-size", "1"), (0, 1), 1, id="with offloading"),
     ],
 )
-def test_a_copy_is_taken_and_changes_nothing(flags, members, shards, tmp_path):
+def test_copy_is_valid_and_changes_nothing(flags, members, shards, tmp_path):
     deployment = build_deployment(["--model", str(BUNDLED_MODEL), *flags], 2, 1, "cpu")
     config = build_rank_config(deployment.config, RankPlan(0, members, deployment.slots, str(tmp_path), shards=shards))
-    config.kernel_config.enable_jit_warmup = True  # as on a GPU, also where it is eager
+    config.kernel_config.enable_jit_warmup = True  # As on a GPU, even in eager mode.
     before = shared_parts(config)
-    of_language_model = config.with_hf_config(config.model_config.hf_config)
-    for copy in (of_language_model, replace(of_language_model), replace(config)):
+    language_config = config.with_hf_config(config.model_config.hf_config)
+    for copy in (language_config, replace(language_config), replace(config)):
         assert copy.parallel_config.enable_eplb
         assert shared_parts(copy) == before
         assert get_rank_plan(copy) is get_rank_plan(config)
@@ -63,19 +63,19 @@ def config_with(*flags):
     return build_rank_config(deployment.config, RankPlan(0, (0, 1), deployment.slots, ""))
 
 
-def test_a_runner_that_is_told_of_a_request_once_gets_the_pictures_that_are_computed():
-    """As after a change of the group. It has to encode them if the request loses its blocks."""
-    config, picture = config_with(), MultiModalKwargsItem.dummy()
-    feature = MultiModalFeatureSpec(picture, "image", "name", PlaceholderRange(offset=0, length=2))
+def test_runner_v1_receives_images_whose_tokens_are_computed():
+    """After a regroup, the runner must encode them again if the request is preempted."""
+    config, image = config_with(), MultiModalKwargsItem.dummy()
+    feature = MultiModalFeatureSpec(image, "image", "name", PlaceholderRange(offset=0, length=2))
     request = Request("r", [1, 1, 2, 3], SamplingParams(), None, mm_features=[feature])
     request.num_computed_tokens = 3
-    (told,) = NewRequestData.from_request(request, ([1],), request.prompt_token_ids).mm_features
-    assert told.data is (picture if VLLM.uses_runner_v1(config) else None)
+    (sent,) = NewRequestData.from_request(request, ([1],), request.prompt_token_ids).mm_features
+    assert sent.data is (image if VLLM.uses_runner_v1(config) else None)
 
 
 @needs(V0_36)
-async def test_there_may_be_more_adapters_than_a_device_holds():
-    """vLLM would have all ranks hold the same ones for good."""
+async def test_there_may_be_more_adapters_than_max_loras():
+    """By default vLLM would pin the same adapters on all ranks."""
     from vllm.lora.dp_manager import create_dp_lora_manager
 
     config = replace(config_with("--enable-lora", "--max-loras", "1", "--max-cpu-loras", "2"))
@@ -85,25 +85,27 @@ async def test_there_may_be_more_adapters_than_a_device_holds():
         assert await adapters.add_lora(LoRARequest(str(number), number, "memory"))
 
 
-def test_layers_find_the_flags_that_travel_beside_the_plan():
-    chosen, usual = config_with("--gdn-prefill-backend", "triton"), config_with()
+def test_additional_config_keeps_gdn_flags():
+    chosen, default = config_with("--gdn-prefill-backend", "triton"), config_with()
     assert _resolve_gdn_prefill_backend(replace(chosen))[0] == "triton"
-    assert _resolve_gdn_prefill_backend(replace(usual))[0] == "auto"
-    assert chosen.additional_config.compute_hash() != usual.additional_config.compute_hash()
+    assert _resolve_gdn_prefill_backend(replace(default))[0] == "auto"
+    assert chosen.additional_config.compute_hash() != default.additional_config.compute_hash()
 
 
-def test_layers_of_kimi_find_their_kernels_there_too():
-    beside = replace(config_with("--kda-prefill-backend", "triton", "--kda-decode-backend", "native")).additional_config
-    assert (beside.get("kda_prefill_backend"), beside.get("kda_decode_backend")) == ("triton", "native")
+def test_additional_config_keeps_kda_flags():
+    additional = replace(
+        config_with("--kda-prefill-backend", "triton", "--kda-decode-backend", "native")
+    ).additional_config
+    assert (additional.get("kda_prefill_backend"), additional.get("kda_decode_backend")) == ("triton", "native")
 
 
 @pytest.mark.skipif(VLLM.has_runner_v1, reason="came with vLLM 0.35")
-def test_no_layer_is_asked_for_a_kernel_of_whole_steps():
+def test_monokernel_is_disabled():
     config = replace(config_with("--kernel-config", '{"monokernel": true}'))
     assert "decode_backend" not in config.additional_config
 
 
-def test_a_rank_names_the_directory_where_it_cannot_write(tmp_path, monkeypatch):
+def test_unwritable_scratch_dir_is_named(tmp_path, monkeypatch):
     monkeypatch.setattr(UniProcExecutor, "__init__", lambda *_: FileStore(str(tmp_path), 1).set("key", "value"))
     (tmp_path / "descriptor").symlink_to(tmp_path)
     set_rank_plan(config := SimpleNamespace(additional_config={}), RankPlan(0, (0,), 1, str(tmp_path / "descriptor")))

@@ -1,4 +1,4 @@
-"""What is said of speculative decoding before anything is loaded."""
+"""Startup checks of speculative decoding."""
 
 from __future__ import annotations
 
@@ -39,50 +39,50 @@ def configured(adapters: object = None, **fields: Any) -> Any:
 
 
 @pytest.mark.parametrize("method", SUPPORTED_METHODS)
-def test_methods_whose_drafts_can_be_taken_back(method: str) -> None:
+def test_supported_methods_pass(method: str) -> None:
     check_speculative_config(configured(method=method), 4)
 
 
-def test_without_drafts_nothing_is_said() -> None:
+def test_config_without_speculation_passes() -> None:
     check_speculative_config(SimpleNamespace(speculative_config=None), 4)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(
-    ("fields", "said"),
+    ("fields", "pattern"),
     [
         ({"method": "suffix"}, "method 'suffix' is not supported"),
         ({"method": "medusa"}, "method 'medusa' is not supported"),
-        ({"rejection_sample_method": "synthetic"}, "accepts drafts at random"),
-        ({"rejection_sample_method": "fly"}, "that the model would not have said"),
-        ({"enable_adaptive_verification": True}, "measures while it starts"),
-        ({"adapters": "some"}, "with --enable-lora is not proven on GPUs"),
+        ({"rejection_sample_method": "synthetic"}, "rejection_sample_method 'synthetic'"),
+        ({"rejection_sample_method": "fly"}, "rejection_sample_method 'fly'"),
+        ({"enable_adaptive_verification": True}, "enable_adaptive_verification"),
+        ({"adapters": "some"}, "with --enable-lora .*--experimental"),
     ],
 )
-def test_others_are_refused(fields: dict[str, Any], said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_unsupported_settings_are_refused(fields: dict[str, Any], pattern: str) -> None:
+    with pytest.raises(ConfigError, match=pattern):
         check_speculative_config(configured(**fields), 1)
 
 
 @pytest.mark.parametrize(
-    ("device", "runner_v1", "method", "said"),
+    ("device", "runner_v1", "method", "pattern"),
     [
         ("cpu", True, "mtp", "on CPU"),
-        ("cuda", True, "ngram", "the text would be wrong"),
+        ("cuda", True, "ngram", "'ngram'.*0.35"),
         ("cuda", True, "mtp", None),
         ("cuda", False, "ngram", None),
     ],
 )
-def test_recurrent_layers_have_to_take_drafts_back(monkeypatch, device, runner_v1, method, said):
+def test_recurrent_layers_must_roll_back_draft_tokens(monkeypatch, device, runner_v1, method, pattern):
     monkeypatch.setattr(VLLM, "has_runner_v1", runner_v1)
     config = configured(method=method)
     config.model_config.is_hybrid, config.device_config.device_type = True, device
-    with pytest.raises(ConfigError, match=said) if said else contextlib.nullcontext():
+    with pytest.raises(ConfigError, match=pattern) if pattern else contextlib.nullcontext():
         check_speculative_config(config, 2)
 
 
 @pytest.mark.parametrize(("ranks", "replaced"), [(1, False), (2, True)])
-def test_ranks_draft_alike(ranks: int, replaced: bool) -> None:
-    """vLLM sees to it where it knows of several ranks, and it is told of one."""
+def test_all_ranks_draft_the_same_number_of_tokens(ranks: int, replaced: bool) -> None:
+    """vLLM enforces this with data parallelism, but it validates the config as a single rank."""
     config = configured(num_speculative_tokens_per_batch_size=[(1, 8, 3)])
     with structlog.testing.capture_logs() as logs:
         check_speculative_config(config, ranks)
@@ -90,13 +90,13 @@ def test_ranks_draft_alike(ranks: int, replaced: bool) -> None:
     assert [line["event"] for line in logs] == ["flag_replaced"] * replaced
 
 
-def test_experts_of_a_head_cannot_be_held_still() -> None:
+def test_draft_enable_eplb_is_ignored() -> None:
     with structlog.testing.capture_logs() as logs:
         check_speculative_config(configured(draft_enable_eplb=False), 2)
     assert [line["event"] for line in logs] == ["flag_without_effect"]
 
 
-def test_with_runner_v2_alone_steps_overlap_as_ever(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_async_scheduling_is_kept_without_runner_v1(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(VLLM, "has_runner_v1", False)
     monkeypatch.delenv(V2_RUNNER_ENV, raising=False)
     args = parse_vllm_flags([*FLAGS, "--async-scheduling"])
@@ -106,19 +106,19 @@ def test_with_runner_v2_alone_steps_overlap_as_ever(monkeypatch: pytest.MonkeyPa
 
 
 @needs_runner_v1
-@pytest.mark.parametrize("asked", [None, "--async-scheduling", "--no-async-scheduling"])
-def test_on_gpus_one_step_at_a_time(monkeypatch: pytest.MonkeyPatch, asked: str | None) -> None:
+@pytest.mark.parametrize("flag", [None, "--async-scheduling", "--no-async-scheduling"])
+def test_runner_v1_disables_async_scheduling_on_gpus(monkeypatch: pytest.MonkeyPatch, flag: str | None) -> None:
     monkeypatch.delenv(V2_RUNNER_ENV, raising=False)
-    args = parse_vllm_flags([*FLAGS, *([asked] if asked else [])])
+    args = parse_vllm_flags([*FLAGS, *([flag] if flag else [])])
     with structlog.testing.capture_logs() as logs:
         adjust_speculative_args(args, "cuda")
     assert args.async_scheduling is False
     assert os.environ[V2_RUNNER_ENV] == "0"
-    assert [line["event"] for line in logs] == ["flag_replaced"] * (asked == "--async-scheduling")
+    assert [line["event"] for line in logs] == ["flag_replaced"] * (flag == "--async-scheduling")
 
 
 @needs_runner_v1
-def test_the_other_runner_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_runner_v2_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(V2_RUNNER_ENV, "1")
     with pytest.raises(ConfigError, match=f"{V2_RUNNER_ENV}=1"):
         adjust_speculative_args(parse_vllm_flags(FLAGS), "cuda")

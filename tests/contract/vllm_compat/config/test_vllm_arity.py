@@ -1,4 +1,4 @@
-"""How many words the flags of vLLM take, and what its parser makes of those that `serve` hands on."""
+"""The daemon's tables of flag arities match vLLM's parser, and forwarded flags keep their meaning."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.contract.rank.installed import LATER_FLAGS
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
-TAKEN = {None: (1, 1), 0: (0, 0), "?": (0, 1), "+": (1, sys.maxsize)}
+ARITY_BY_NARGS = {None: (1, 1), 0: (0, 0), "?": (0, 1), "+": (1, sys.maxsize)}
 
 
 @pytest.fixture(scope="module")
@@ -40,13 +40,15 @@ def flags() -> dict[str, argparse.Action]:
     return VLLM.make_arg_parser(FlexibleArgumentParser())._option_string_actions
 
 
-def test_each_flag_and_each_abbreviation_takes_what_vllms_parser_gives_it(flags: dict[str, argparse.Action]) -> None:
-    """But for those that the daemon reads itself."""
+def test_arity_of_every_flag_and_abbreviation_matches_vllm(flags: dict[str, argparse.Action]) -> None:
+    """Flags that the daemon reads itself are excluded."""
     wrong = {}
     for flag in (flag for flag, action in flags.items() if action.dest not in DAEMON_FLAGS):
         for end in range(2, len(flag) + 1):
-            meant = {id(flags[it]) for it in flags if it.startswith(flag[:end])}
-            if (end == len(flag) or len(meant) == 1) and flag_arity(flag[:end]) != TAKEN[flags[flag].nargs]:
+            candidates = {id(flags[option]) for option in flags if option.startswith(flag[:end])}
+            if (end == len(flag) or len(candidates) == 1) and flag_arity(flag[:end]) != ARITY_BY_NARGS[
+                flags[flag].nargs
+            ]:
                 wrong[flag[:end]] = flags[flag].nargs
     assert not wrong
 
@@ -59,7 +61,7 @@ def test_the_tables_name_flags_of_vllm(flags: dict[str, argparse.Action]) -> Non
     )
 
 
-def test_short_names_of_flags_that_the_daemon_reads(flags: dict[str, argparse.Action]) -> None:
+def test_short_forms_of_daemon_flags_match_vllm(flags: dict[str, argparse.Action]) -> None:
     short = {flag: max(action.option_strings, key=len) for flag, action in flags.items() if flag[1] != "-"}
     assert SHORT_FLAGS == {flag: full for flag, full in short.items() if full[2:].replace("-", "_") in DAEMON_FLAGS}
 
@@ -81,14 +83,14 @@ def test_short_names_of_flags_that_the_daemon_reads(flags: dict[str, argparse.Ac
     ],
 )
 def test_flags_mean_what_they_mean_to_vllm(line: str, expected: dict[str, Any]) -> None:
-    read = parse_serve_argv(shlex.split(line), daemon_flags(make_parser(), "serve"))
-    args = parse_vllm_flags(read.flags)
-    assert (read.model, args.model_tag) == ("M", None)
+    parsed = parse_serve_argv(shlex.split(line), daemon_flags(make_parser(), "serve"))
+    args = parse_vllm_flags(parsed.flags)
+    assert (parsed.model, args.model_tag) == ("M", None)
     for name, value in expected.items():
-        found: Any = args
+        actual: Any = args
         for part in name.split("."):
-            found = getattr(found, part)
-        assert found == value
+            actual = getattr(actual, part)
+        assert actual == value
 
 
 @pytest.mark.parametrize(
@@ -103,7 +105,7 @@ def test_flags_mean_what_they_mean_to_vllm(line: str, expected: dict[str, Any]) 
     ],
     ids=" ".join,
 )
-def test_what_is_read_early_is_what_vllm_reads(
+def test_early_parsing_agrees_with_vllm(
     words: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -112,12 +114,12 @@ def test_what_is_read_early_is_what_vllm_reads(
     assert size > 1 and peek_flag(words, "--tensor-parallel-size", "-tp") == str(size)
 
 
-def test_which_switches_have_no_opposite(flags):
+def test_non_negatable_flags_match_vllm(flags):
     named = {flag for flag in BOOLEAN_FLAGS & flags.keys() if flag.startswith("--")}
     assert NON_NEGATABLE_FLAGS == {flag for flag in named if f"--no-{flag[2:]}" not in flags}
 
 
-def test_the_file_of_vllm_means_what_it_means_to_vllm(tmp_path):
+def test_vllm_config_file_is_read_as_vllm_reads_it(tmp_path):
     (file := tmp_path / "v.yaml").write_text(
         """
         max-model-len: 4k
@@ -140,16 +142,16 @@ def test_the_file_of_vllm_means_what_it_means_to_vllm(tmp_path):
     assert (ours["max_model_len"], ours["eplb_config"].window_size) == (4000, 7)
 
 
-def test_no_flag_of_vllm_passes_for_a_slip_in_a_file(flags: dict[str, argparse.Action]) -> None:
+def test_no_vllm_flag_is_mistaken_for_a_typo(flags: dict[str, argparse.Action]) -> None:
     for name in (flag[2:].replace("-", "_") for flag in flags if flag.startswith("--")):
         assert to_vllm_key(name, "v.yaml:1") == f"vllm.{name}"
 
 
-def test_no_other_flag_passes_for_one_that_is_read_early(flags: dict[str, argparse.Action]) -> None:
+def test_no_other_flag_is_mistaken_for_an_early_flag(flags: dict[str, argparse.Action]) -> None:
     parser = serve_multinode._make_multinode_parser()
     for flag in ("--model", "--tensor-parallel-size", "--load-format", "--root-path", "--hf-token"):
         parser.add_argument(flag)
     others = [flag for flag in flags if flag not in parser._option_string_actions and flag != "--config"]
     assert not partition_flags(others, parser._option_string_actions)[0]
-    others.remove("-dp")  # `serve` has taken it from the command line
+    others.remove("-dp")  # `serve` has already removed it.
     assert preparse_flags(parser, others)[1] == others

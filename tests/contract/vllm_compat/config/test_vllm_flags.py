@@ -1,4 +1,4 @@
-"""The table of refused flags against vLLM's own parser."""
+"""The daemon's tables of supported, ignored and refused flags match vLLM's parser."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from elastic_daemon.settings.reference import MASK, SECRET_ENGINE_FLAGS, mask_fl
 from elastic_daemon.settings.vllm_flags import (
     DAEMON_FLAGS,
     IGNORED_FLAGS,
+    REASON_DAEMON_FLAG,
     SUPPORTED_SERVER_FLAGS,
     UNSUPPORTED_BY_DEVICE,
     UNSUPPORTED_FLAGS,
@@ -55,7 +56,7 @@ def test_vllm_has_the_flag(parser: argparse.ArgumentParser, refusal: Unsupported
 
 
 @pytest.mark.parametrize(
-    ("redundant", "slots", "said"),
+    ("redundant", "slots", "events"),
     [
         (32, 36, ["no_loss_survivable"]),
         (2, 33, ["flag_replaced", "no_loss_survivable"]),
@@ -63,34 +64,39 @@ def test_vllm_has_the_flag(parser: argparse.ArgumentParser, refusal: Unsupported
         (41, 38, ["flag_replaced"]),
     ],
 )
-def test_redundant_experts_fill_the_slots_of_all_ranks(redundant: int, slots: int, said: list[str]) -> None:
+def test_redundant_experts_fill_the_slots_of_all_ranks(redundant: int, slots: int, events: list[str]) -> None:
     with structlog.testing.capture_logs() as logs:
         assert resolve_expert_slots(256, 8, survive_losses=2, redundant=redundant) == slots
-    assert [line["event"] for line in logs] == said
+    assert [line["event"] for line in logs] == events
 
 
-def test_more_losses_than_can_be_survived_are_refused() -> None:
-    with pytest.raises(ConfigError, match=r"--survive-losses 4: .*can survive 0 to 3 losses"):
+def test_too_many_survive_losses_is_refused() -> None:
+    with pytest.raises(ConfigError, match=r"--survive-losses 4: .*0 to 3"):
         resolve_expert_slots(16, 4, survive_losses=4, redundant=0)
 
 
 @pytest.mark.parametrize("flag", sorted(DAEMON_FLAGS))
-def test_vllm_has_the_flags_that_we_read(parser: argparse.ArgumentParser, flag: str) -> None:
+def test_vllm_has_the_daemon_flags(parser: argparse.ArgumentParser, flag: str) -> None:
     assert flag in options(parser)
 
 
-def test_each_flag_of_vllms_server_is_judged(parser: argparse.ArgumentParser) -> None:
-    """The daemon has a server of its own: what it does not honour must be refused, or concern nothing here."""
-    judged = [*DAEMON_FLAGS, *SUPPORTED_SERVER_FLAGS, *IGNORED_FLAGS, *(refusal.flag for refusal in UNSUPPORTED_FLAGS)]
-    assert len(judged) == len(set(judged)), "each in one table"
+def test_every_server_flag_is_classified(parser: argparse.ArgumentParser) -> None:
+    """The daemon has its own server, so each flag must be supported, ignored or refused."""
+    classified = [
+        *DAEMON_FLAGS,
+        *SUPPORTED_SERVER_FLAGS,
+        *IGNORED_FLAGS,
+        *(refusal.flag for refusal in UNSUPPORTED_FLAGS),
+    ]
+    assert len(classified) == len(set(classified)), "a flag is in two tables"
     assert {
         field.name for field in dataclasses.fields(importlib.import_module(VLLM.cli_args_module).FrontendArgs)
-    } <= set(judged)
+    } <= set(classified)
     assert {*SUPPORTED_SERVER_FLAGS, *IGNORED_FLAGS} - LATER_FLAGS <= options(parser).keys()
     assert not LATER_FLAGS & options(parser).keys()
 
 
-GOES_BY_FLAGS = (
+FLAG_READERS = (
     "entrypoints/launchers/api_server/app_state.py",
     f"{VLLM.cli_args_module.removeprefix('vllm.').replace('.', '/')}.py",
     "entrypoints/generate/api_router.py",
@@ -100,20 +106,20 @@ GOES_BY_FLAGS = (
     "entrypoints/serve/tokenize/api_router.py",
     "entrypoints/mcp/tool_server.py",
 )
-"""What runs here of vLLM's server."""
+"""The parts of vLLM's server that the daemon runs."""
 
 
-def test_flags_are_honoured_by_code_that_runs_here() -> None:
+def test_supported_flags_are_read_by_code_that_runs() -> None:
     root = Path(vllm.__file__).parent
-    files = [path for pattern in GOES_BY_FLAGS for path in root.glob(pattern)]
+    files = [path for pattern in FLAG_READERS for path in root.glob(pattern)]
     ours = [Path(str(module.__file__)) for module in (dry_run, openai_app, server_flags)]
     source = "".join(path.read_text(encoding="utf-8") for path in (*files, *ours))
     source = source.partition("class BaseFrontendArgs")[0] + source.partition("def resolve_default_chat")[2]
-    honoured = SUPPORTED_SERVER_FLAGS - LATER_FLAGS
-    assert not [name for name in honoured if not re.search(rf'args[.,] ?"?{name}\b|"{name}"', source)]
+    supported = SUPPORTED_SERVER_FLAGS - LATER_FLAGS
+    assert not [name for name in supported if not re.search(rf'args[.,] ?"?{name}\b|"{name}"', source)]
 
 
-def test_what_changes_nothing_is_known_with_its_reason(parser: argparse.ArgumentParser) -> None:
+def test_ignored_flags_are_found(parser: argparse.ArgumentParser) -> None:
     defaults = vars(parser.parse_args([]))
     assert find_ignored_flags(defaults, defaults) == {}
     given = vars(parser.parse_args(["--disable-uvicorn-access-log", "--all2all-backend", "mori_low_latency"]))
@@ -127,13 +133,13 @@ def test_what_changes_nothing_is_known_with_its_reason(parser: argparse.Argument
 
 
 @pytest.mark.parametrize("flag", ["--distributed-timeout-seconds", "--cpu-distributed-timeout-seconds"])
-def test_who_gives_vllms_groups_more_time_is_told_what_counts_here(parser: argparse.ArgumentParser, flag: str) -> None:
-    (why,) = find_ignored_flags(vars(parser.parse_args([flag, "1800"])), vars(parser.parse_args([]))).values()
-    assert "--start-timeout" in why
+def test_distributed_timeouts_point_to_start_timeout(parser: argparse.ArgumentParser, flag: str) -> None:
+    (reason,) = find_ignored_flags(vars(parser.parse_args([flag, "1800"])), vars(parser.parse_args([]))).values()
+    assert "--start-timeout" in reason
 
 
 @pytest.mark.parametrize("arguments", [["--api-ke", "x"], ["-dp", "8"], ["--host=0.0.0.0"], ["--port", "1"]])
-def test_flags_of_the_daemon_do_not_get_lost_among_vllms(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
+def test_daemon_flags_among_vllm_flags_are_detected(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     defaults = vars(parser.parse_args([]))
     assert find_misplaced_security_flags(defaults, defaults) == []
     given = vars(parser.parse_args(arguments))
@@ -143,8 +149,8 @@ def test_flags_of_the_daemon_do_not_get_lost_among_vllms(parser: argparse.Argume
             {},
         )
     else:
-        (why,) = find_ignored_flags(given, defaults).values()
-        assert why.startswith("the daemon reads this itself") and not find_misplaced_security_flags(given, defaults)
+        (reason,) = find_ignored_flags(given, defaults).values()
+        assert reason == REASON_DAEMON_FLAG and not find_misplaced_security_flags(given, defaults)
 
 
 @pytest.mark.parametrize("device", ["cpu", "cuda"])
@@ -182,7 +188,7 @@ def test_defaults_are_never_refused(parser: argparse.ArgumentParser, device: str
     ],
     ids=lambda arguments: arguments[0],
 )
-def test_refused_as_a_person_would_write_it(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
+def test_unsupported_flags_are_refused_by_name(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     (text,) = find_unsupported_flags(vars(parser.parse_args(arguments)), "cpu")
     assert text.startswith(f"{arguments[0].partition('=')[0]} ")
 
@@ -194,13 +200,13 @@ def test_refused_as_a_person_would_write_it(parser: argparse.ArgumentParser, arg
         ["--kv-transfer-config", '{"kv_connector": "OffloadingConnector", "kv_role": "kv_both"}'],
     ],
 )
-def test_blocks_may_leave_a_rank(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
+def test_kv_transfer_flags_pass(parser: argparse.ArgumentParser, arguments: list[str]) -> None:
     values = vars(parser.parse_args(arguments))
     assert find_unsupported_flags(values, "cpu") == find_unsupported_flags(values, "cuda") == []
 
 
 @pytest.mark.parametrize("flag", ["--tensor-parallel-size", "-tp"])
-def test_a_rank_may_have_several_devices(parser: argparse.ArgumentParser, flag: str) -> None:
+def test_tensor_parallel_size_passes(parser: argparse.ArgumentParser, flag: str) -> None:
     values = vars(parser.parse_args([flag, "2"]))
     assert find_unsupported_flags(values, "cpu") == find_unsupported_flags(values, "cuda") == []
 
@@ -222,43 +228,43 @@ def test_other_flags_pass(parser: argparse.ArgumentParser, arguments: list[str])
     assert find_unsupported_flags(vars(parser.parse_args(arguments)), "cpu") == []
 
 
-def test_the_format_of_weights_may_be_said_on_gpus(parser: argparse.ArgumentParser) -> None:
+def test_quantization_flag_passes_only_on_gpus(parser: argparse.ArgumentParser) -> None:
     values = vars(parser.parse_args(["--quantization", "awq"]))
     assert find_unsupported_flags(values, "cuda") == []
     assert find_unsupported_flags(values, "cpu")
 
 
-def test_load_formats_are_vllms(parser: argparse.ArgumentParser) -> None:
+def test_unsupported_load_formats_exist_in_vllm(parser: argparse.ArgumentParser) -> None:
     for name in UNSUPPORTED_LOAD_FORMATS:
         assert parser.parse_args(["--load-format", name]).load_format == name
 
 
 @pytest.mark.parametrize(("arguments", "steps"), [([], DP_SYNC_INTERVAL), (["--dp-sync-interval", "16"], 16)])
-def test_engines_agree_more_often_than_vllm_has_them_unless_told(arguments: list[str], steps: int) -> None:
+def test_dp_sync_interval_default_can_be_overridden(arguments: list[str], steps: int) -> None:
     assert parse_vllm_flags(arguments).dp_sync_interval == steps
 
 
 @pytest.mark.parametrize("flag", sorted(SECRET_ENGINE_FLAGS))
-def test_no_abbreviation_of_a_secret_flag_is_a_flag_of_its_own(parser: argparse.ArgumentParser, flag: str) -> None:
-    """`mask_flags` hides what any of them is given. The parser does take those that are not ambiguous."""
+def test_abbreviations_of_secret_flags_are_masked(parser: argparse.ArgumentParser, flag: str) -> None:
+    """The parser accepts unambiguous abbreviations, so `mask_flags` must hide their values too."""
     known = {option for spellings in options(parser).values() for option in spellings}
     full = "--" + flag.replace("_", "-")
-    taken = 0
+    accepted = 0
     for end in range(3, len(full)):
         short = full[:end]
         assert short not in known
         assert mask_flags([short, "x"]) == [short, MASK]
         if [option for option in known if option.startswith(short)] == [full]:
             assert getattr(parser.parse_args([short, "x"]), flag) in ("x", ["x"])
-            taken += 1
-    assert taken
+            accepted += 1
+    assert accepted
 
 
 @pytest.mark.parametrize(
-    ("slip", "meant"),
+    ("typo", "suggestion"),
     [("--survive-loses", "--survive-losses"), ("--max-model-length", "--max-model-len"), ("--zz", "")],
 )
-def test_a_slip_is_told_with_what_was_meant(slip: str, meant: str) -> None:
+def test_typo_gets_a_suggestion(typo: str, suggestion: str) -> None:
     with pytest.raises(ConfigError) as error:
-        parse_vllm_flags([f"{slip}=1"])
-    assert str(error.value).endswith(f"{slip}=1" + (f"; did you mean {meant}?" if meant else ""))
+        parse_vllm_flags([f"{typo}=1"])
+    assert str(error.value).endswith(f"{typo}=1" + (f"; did you mean {suggestion}?" if suggestion else ""))

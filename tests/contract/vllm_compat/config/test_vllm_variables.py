@@ -1,4 +1,4 @@
-"""Variables that vLLM's own server reads, in code that does not run here: each has its place in our table."""
+"""The daemon's table covers every environment variable that the replaced parts of vLLM's server read."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ REPLACED = (
     "entrypoints/serve/utils/api_utils.py",
     "entrypoints/generate/api_router.py",
 )
-"""What starts vLLM's server and puts it together: the daemon does that itself."""
-OF_GROUPS = ("VLLM_DP_", "VLLM_ELASTIC_EP_", "VLLM_ENGINE_READY_", "VLLM_EXECUTE_MODEL_")
-"""Beginnings of those that say who belongs to a group of engines, and how long its processes are waited for."""
+"""vLLM's server setup, which the daemon replaces."""
+GROUP_PREFIXES = ("VLLM_DP_", "VLLM_ELASTIC_EP_", "VLLM_ENGINE_READY_", "VLLM_EXECUTE_MODEL_")
+"""Prefixes of the variables for engine group membership and timeouts."""
 
 
-def read_in(path: Path) -> Iterator[str]:
+def variables_read_in(path: Path) -> Iterator[str]:
     for node in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "envs":
             yield node.attr
@@ -45,27 +45,27 @@ def read_in(path: Path) -> Iterator[str]:
             yield str(node.value)
 
 
-def test_each_variable_of_vllms_server_is_judged() -> None:
+def test_every_server_variable_is_classified() -> None:
     found: set[str] = set()
     for pattern in REPLACED:
         paths = list(ROOT.glob(pattern))
         assert paths, f"{pattern}: vLLM has moved it"
-        found |= {name for path in paths for name in read_in(path)}
-    assert "VLLM_API_KEY" in found, "the scan finds nothing: it is broken"
-    found |= {name for name in envs.environment_variables if name.startswith(OF_GROUPS)}
+        found |= {name for path in paths for name in variables_read_in(path)}
+    assert "VLLM_API_KEY" in found, "the scan is broken"
+    found |= {name for name in envs.environment_variables if name.startswith(GROUP_PREFIXES)}
     found |= {"VLLM_DISABLE_REQUEST_ID_RANDOMIZATION"} & envs.environment_variables.keys()
-    gone = set() if VLLM.has_runner_v1 else {"VLLM_DISABLE_LOG_LOGO"}
-    assert {variable.name for variable in VLLM_SERVER_ENV_VARS} - gone == found
+    removed = set() if VLLM.has_runner_v1 else {"VLLM_DISABLE_LOG_LOGO"}
+    assert {variable.name for variable in VLLM_SERVER_ENV_VARS} - removed == found
 
 
 @pytest.mark.parametrize("name", ["VLLM_BATCH_INVARIANT", "VLLM_USE_DEEP_GEMM"])
-def test_a_value_that_vllm_cannot_read_is_refused_by_its_name(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_value_is_refused_with_the_variable_name(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(name, "true")
     with pytest.raises(ConfigError, match=f"^{name}: .*'true'.*1 or 0"):
         build_deployment(["--model", str(BUNDLED_MODEL)], 2, 1, "cpu")
 
 
-def test_an_unknown_level_of_the_log_is_not_blamed_on_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_logging_level_is_not_blamed_on_the_model(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("VLLM_LOGGING_LEVEL", "loud")
     with pytest.raises(ConfigError, match=r"^VLLM_LOGGING_LEVEL: expected debug"):
         build_deployment(["--model", str(BUNDLED_MODEL)], 2, 1, "cpu")
