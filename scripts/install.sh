@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# Puts the daemon and its systemd units below a prefix, or takes them away again.
+# Installs or removes the daemon and its systemd units under a prefix.
 #
 #   scripts/install.sh install|uninstall
 #
-# PREFIX      where it goes (/usr/local)
-# SYSCONFDIR  where elastic-daemon/elastic-daemon.toml is (/etc)
-# DESTDIR     a root to stage into, for packagers; no file names it
-# VENV        an environment that has the daemon; without it, one for NVIDIA GPUs is made, with PyPI's packages, in
+# PREFIX      installation prefix (/usr/local)
+# SYSCONFDIR  parent of elastic-daemon/elastic-daemon.toml (/etc)
+# DESTDIR     staging root for packagers; no installed file refers to it
+# VENV        an existing environment with the daemon; by default, one for NVIDIA GPUs is created in
 #             PREFIX/lib/elastic-daemon/venv
-# PYTHON      the Python to make it with (python3)
-# SYSTEMD     the version of systemd that is to run the services (that of this machine)
+# PYTHON      the Python that creates it (python3)
+# SYSTEMD     the systemd version of the target (default: this machine's)
 #
-# It copies files and starts nothing: what is left to do is printed.
+# This only copies files. It prints the remaining steps.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
@@ -33,10 +33,10 @@ LEFTOVERS="$PREFIX/lib/elastic-daemon/end-leftovers"
 UNITS=(elastic-daemon.service elastic-watchdog.service elastic-gpu-nodes.service elastic-agent.service)
 RELOAD="$UNITDIR/elastic-daemon.service.d/notify-reload.conf"
 
-# All pages, what they link to, and the alert rules and dashboard that they speak of.
+# The manual, and the alert rules and dashboard that it links to.
 DOCUMENTS=(README.md LICENSE docs deploy)
 
-# Where each shell looks for what completes a program, @ being its name.
+# The completion file of each shell. @ stands for the program's name.
 declare -A COMPLETIONS=(
   [bash]=share/bash-completion/completions/@
   [zsh]=share/zsh/site-functions/_@
@@ -56,24 +56,24 @@ done
 
 put() { install -D -m "$1" "$2" "$DESTDIR$3"; }
 
-# put_rendered MODE FILE TARGET: with the paths filled in.
+# put_rendered MODE FILE TARGET: install a file with its path placeholders filled in.
 put_rendered() {
   install -d "$DESTDIR$(dirname "$3")"
   sed "s|@PREFIX@|$PREFIX|g; s|@BINDIR@|$BINDIR|g; s|@SYSCONFDIR@|$SYSCONFDIR|g" "$2" >"$DESTDIR$3"
   chmod "$1" "$DESTDIR$3"
 }
 
-# put_once MODE FILE TARGET: rendered, and not over what an operator has written.
+# put_once MODE FILE TARGET: like put_rendered, but never overwrite an operator's file.
 put_once() { [[ -e "$DESTDIR$3" ]] || put_rendered "$@"; }
 
-# Not the environment's own scripts, whose first line names the place where it was built.
+# Write a wrapper, because the shebang of the environment's own script contains the staging path.
 put_program() {
   install -d "$DESTDIR$BINDIR"
   printf '#!/bin/sh\nexec %s -I -m %s "$@"\n' "$3/bin/python" "$2" >"$DESTDIR$BINDIR/$1"
   chmod 0755 "$DESTDIR$BINDIR/$1"
 }
 
-# put_completions NAME MODULE VENV: if the program can run here and makes them.
+# put_completions NAME MODULE VENV: install shell completions, if the program can run here.
 put_completions() {
   local shell script target
   for shell in "${!COMPLETIONS[@]}"; do
@@ -85,14 +85,14 @@ put_completions() {
   done
 }
 
-# As the tree has them, so that their links hold.
+# Keep the source layout, so that relative links work.
 put_documents() {
   local file
   remove_documents
   while IFS= read -r file; do put 0644 "$file" "$DOCDIR/$file"; done < <(find "${DOCUMENTS[@]}" -type f)
 }
 
-# Folders whole: nothing of an earlier version may stay beside the new one. That had two pages at the top.
+# Remove whole directories, so that no page of an earlier version remains. deploy.md and watchdog.md are such pages.
 remove_documents() {
   local name
   for name in "${DOCUMENTS[@]}" deploy.md watchdog.md; do rm -rf "$DESTDIR$DOCDIR/$name"; done
@@ -127,27 +127,27 @@ install_all() {
   put_once 0644 systemd/elastic-daemon.toml "$CONFDIR/elastic-daemon.toml"
   put_once 0644 systemd/agent.env "$CONFDIR/agent.env"
   put_once 0600 systemd/secrets.env "$CONFDIR/secrets.env"
-  # systemd-tmpfiles gives them to the daemon's group, which may not exist yet.
+  # systemd-tmpfiles assigns these to the daemon's group, which may not exist yet.
   put_once 0640 systemd/api-keys "$CONFDIR/api-keys"
   put_once 0640 systemd/admin-key "$CONFDIR/admin-key"
   put_documents
   printf '[install] installed below %s\n' "$DESTDIR$PREFIX"
   cat <<EOT
-[install] left to do on the machine that is to serve, as root:
+[install] remaining steps, as root on the serving node:
     systemd-sysusers $SYSUSERSDIR/elastic-daemon.conf
     systemd-tmpfiles --create $TMPFILESDIR/elastic-daemon.conf
     systemctl daemon-reload
     \$EDITOR $CONFDIR/elastic-daemon.toml
     systemctl enable --now elastic-watchdog.service elastic-daemon.service
-[install] on a further host of a daemon, instead of the last two lines:
+[install] on a worker node, instead of the last two lines:
     \$EDITOR $CONFDIR/agent.env
     systemctl enable --now elastic-agent.service
 EOT
 }
 
-# Only what install puts there; configuration, state and caches stay.
+# Remove only what was installed. Configuration, state and caches stay.
 uninstall_all() {
-  local target folder
+  local target directory
   rm -f "$DESTDIR$BINDIR/elastic-daemon" "$DESTDIR$BINDIR/elastic-watchdog" "$DESTDIR$GPU_NODES" "$DESTDIR$LEFTOVERS" \
     "${UNITS[@]/#/$DESTDIR$UNITDIR/}" "$DESTDIR$SYSUSERSDIR/elastic-daemon.conf" "$DESTDIR$TMPFILESDIR/elastic-daemon.conf"
   remove_drop_in
@@ -156,8 +156,8 @@ uninstall_all() {
     rm -f "$DESTDIR$PREFIX/${target//@/elastic-daemon}" "$DESTDIR$PREFIX/${target//@/elastic-watchdog}"
   done
   if [[ -f "$DESTDIR$OWN_VENV/pyvenv.cfg" ]]; then rm -rf "$DESTDIR$OWN_VENV"; fi
-  for folder in "$DOCDIR" "$PREFIX/lib/elastic-daemon"; do
-    if [[ -d "$DESTDIR$folder" ]]; then rmdir --ignore-fail-on-non-empty "$DESTDIR$folder"; fi
+  for directory in "$DOCDIR" "$PREFIX/lib/elastic-daemon"; do
+    if [[ -d "$DESTDIR$directory" ]]; then rmdir --ignore-fail-on-non-empty "$DESTDIR$directory"; fi
   done
   printf '[install] removed; %s, /var/lib/elastic-daemon and /var/cache/elastic-daemon are kept\n' "$CONFDIR"
 }
@@ -165,5 +165,5 @@ uninstall_all() {
 case "${1:-}" in
   install) install_all ;;
   uninstall) uninstall_all ;;
-  *) fail "say install or uninstall" ;;
+  *) fail "usage: install.sh install|uninstall" ;;
 esac

@@ -4,16 +4,15 @@
 #   scripts/setup.sh                     what `make setup` runs
 #   PYTHON=python3.12 scripts/setup.sh   with another Python (3.11 to 3.13)
 #
-# A run with nothing to do ends at once. A run that was cut off is repaired by
-# the next one. Exit status: 0 ready, 1 a step failed, 2 this machine lacks
-# something (each such thing is told in one line).
+# A run with nothing to do returns immediately. An interrupted run is repaired by the next one.
+# Exit status: 0 ready, 1 a step failed, 2 a prerequisite is missing (one line for each).
 set -euo pipefail
 
 ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)"
 cd "$ROOT"
 
 TORCH_VERSION=2.13.0
-# Asked only when pip's own sources lack the CPU build of torch.
+# Used only if pip's configured indexes lack the CPU build of torch.
 TORCH_INDEX_URL="${TORCH_INDEX_URL:-https://download.pytorch.org/whl/cpu}"
 
 VENV="$ROOT/.venv"
@@ -31,7 +30,7 @@ MIN_DISK_UPDATE_KIB=$((1024 * 1024))
 MIN_TMP_KIB=$((1024 * 1024))
 MIN_GLIBC=2.31
 
-say() { printf '[setup] %s\n' "$*"; }
+info() { printf '[setup] %s\n' "$*"; }
 
 problems=0
 problem() {
@@ -41,9 +40,8 @@ problem() {
 
 # --- Python -------------------------------------------------------------------
 
-# Prints "<major>.<minor> <base interpreter>" for a usable CPython, else fails.
-# The base interpreter: a Python of a virtual environment (this one's, perhaps)
-# must not become the parent of the new one.
+# Print "<major>.<minor> <base interpreter>" for a usable CPython, or fail. The base interpreter is needed because a
+# virtual environment's Python, perhaps .venv's own, must not become the parent of the new one.
 describe_python() {
   "$1" -I -c '
 import sys
@@ -70,7 +68,7 @@ find_python() {
       return
     fi
     if [[ "${described#* }" == "$VENV"/* ]]; then
-      problem "PYTHON=$PYTHON lies in the damaged environment $VENV: name a Python outside of it"
+      problem "PYTHON=$PYTHON is inside the damaged environment $VENV: choose a Python outside it"
       return
     fi
     if ! has_venv "${described#* }"; then
@@ -80,8 +78,7 @@ find_python() {
     PY_SERIES="${described%% *}" PY="${described#* }"
     return
   fi
-  # The Python of an environment that is already here goes first, so that
-  # `make setup PYTHON=python3.12` is not undone by a later `make test`.
+  # Prefer the existing environment's Python, so that `make test` does not undo `make setup PYTHON=python3.12`.
   for candidate in "$VPY" python3.11 python3.12 python3.13 python3 python; do
     described="$(describe_python "$candidate")" || continue
     # Without its pyvenv.cfg the environment's python is its own base.
@@ -99,9 +96,8 @@ find_python() {
   fi
 }
 
-# Whether .venv is a whole environment of its own, of the wanted Python. One that
-# lost its pyvenv.cfg must never be used: its python acts as the one that it was
-# made from, and pip would change that one's packages.
+# Succeed if .venv is a complete environment of the selected Python. Without pyvenv.cfg, its python acts as the base
+# interpreter, and pip would modify the base installation.
 own_environment() {
   [[ ! -L "$VENV" && -f "$VENV/pyvenv.cfg" && -x "$VPY" ]] && "$VPY" -I -c '
 import os, sys
@@ -136,8 +132,7 @@ up_to_date() {
 
 # --- Preflight ----------------------------------------------------------------
 
-# The smallest memory limit in force, in bytes: the machine's, or a control
-# group's (both cgroup versions, this process's group and each one above it).
+# Print the smallest memory limit in bytes: physical memory, or any v1 or v2 cgroup of this process and its ancestors.
 memory_bytes() {
   local limit value id controllers path base name
   limit=$(($(awk '/^MemTotal:/ {print $2}' /proc/meminfo) * 1024))
@@ -197,17 +192,17 @@ preflight() {
   check_compiler
   memory="$(memory_bytes)"
   if ((memory < MIN_MEMORY_BYTES)); then
-    problem "only $(gib "$memory") GiB of memory (machine or control group limit): several engine processes need $(gib "$MIN_MEMORY_BYTES") GiB; use a larger machine or raise the limit"
+    problem "only $(gib "$memory") GiB of memory (machine or cgroup limit): several engine processes need $(gib "$MIN_MEMORY_BYTES") GiB; use a larger machine or raise the limit"
   fi
   want_disk=$MIN_DISK_KIB
   if [[ -d "$VENV" ]]; then want_disk=$MIN_DISK_UPDATE_KIB; fi
   disk="$(free_kib "$ROOT")"
   if [[ -n "$disk" ]] && ((disk < want_disk)); then
-    problem "only $(gib $((disk * 1024))) GiB free on the disk of $ROOT: the set-up needs $(gib $((want_disk * 1024))) GiB; free some space"
+    problem "only $(gib $((disk * 1024))) GiB free on the disk of $ROOT: the setup needs $(gib $((want_disk * 1024))) GiB; free some space"
   fi
   tmp="$(free_kib "${TMPDIR:-/tmp}")"
   if [[ -n "$tmp" ]] && ((tmp < MIN_TMP_KIB)); then
-    problem "only $(gib $((tmp * 1024))) GiB free in ${TMPDIR:-/tmp} for downloads: the set-up needs $(gib $((MIN_TMP_KIB * 1024))) GiB; free some space or set TMPDIR to another folder"
+    problem "only $(gib $((tmp * 1024))) GiB free in ${TMPDIR:-/tmp} for downloads: the setup needs $(gib $((MIN_TMP_KIB * 1024))) GiB; free some space or set TMPDIR to another directory"
   fi
 }
 
@@ -218,8 +213,8 @@ now() { printf '%s\n' "${EPOCHREALTIME/[^0-9]/}"; }
 seconds_since() { awk -v a="$1" -v b="$(now)" 'BEGIN {printf "%.1f", (b - a) / 1000000}'; }
 
 in_step=0
-# step LABEL COMMAND...: one line of progress; the output goes to the log.
-# (set -e does not act within COMMAND: a function there must chain with &&.)
+# step LABEL COMMAND...: print one line of progress, and send the output to the log. `set -e` does not apply inside
+# COMMAND, so a function there must chain its commands with &&.
 step() {
   local label="$1" start status=0
   shift
@@ -237,20 +232,20 @@ step() {
   {
     printf '[setup] the last lines of %s:\n' "$LOG"
     tail -n 20 "$LOG" | sed 's/^/    /'
-    printf '[setup] once the cause is gone, run the set-up again: it goes on from here\n'
+    printf '[setup] fix the cause and run the setup again; it resumes from here\n'
   } >&2
   exit 1
 }
 
-# A trap can run while a step's output goes to the log: 8 is the real stderr.
+# A trap can fire while a step's output is redirected to the log. Descriptor 8 is the real stderr.
 exec 8>&2
 interrupted() {
   if ((in_step)); then printf '\n' >&8; fi
-  printf '[setup] interrupted: run the set-up again to finish it\n' >&8
+  printf '[setup] interrupted: run the setup again to finish it\n' >&8
   exit 130
 }
 
-# Out of the way at one stroke first, so that a cut-off leaves no half of it.
+# Rename the old environment first, so that an interruption cannot leave half of it in place.
 make_venv() {
   rm -rf "$VENV.old" && if [[ -e "$VENV" || -L "$VENV" ]]; then mv "$VENV" "$VENV.old"; fi &&
     rm -rf "$VENV.old" && "$PY" -I -m venv "$VENV"
@@ -259,11 +254,10 @@ make_venv() {
 PIP_INSTALL=(--disable-pip-version-check --no-input install --no-deps --no-compile --progress-bar off)
 
 require_own_environment() {
-  own_environment || { printf '%s\n' "-- $VENV is not a whole environment; nothing was installed"; return 1; }
+  own_environment || { printf '%s\n' "-- $VENV is not a complete environment; nothing was installed"; return 1; }
 }
 
-# -I keeps PYTHONPATH and the user's site folder out. Byte-compiling is a step
-# of its own, since pip does it on one core only.
+# -I ignores PYTHONPATH and the user site directory. Byte-compiling is a separate step, because pip uses only one core.
 pip_install() {
   require_own_environment || return 1
   "$VPY" -I -m pip "${PIP_INSTALL[@]}" "$@"
@@ -272,36 +266,36 @@ pip_install() {
 install_torch() {
   local wanted="torch==$TORCH_VERSION+cpu"
   if pip_install "$wanted"; then return; fi
-  printf '%s\n' "-- pip's own sources lack $wanted; trying $TORCH_INDEX_URL"
+  printf '%s\n' "-- pip's indexes lack $wanted; trying $TORCH_INDEX_URL"
   if pip_install --index-url "$TORCH_INDEX_URL" "$wanted"; then return; fi
   printf '%s\n' \
-    "-- $wanted for Python $PY_SERIES was found neither by pip's own settings nor at $TORCH_INDEX_URL." \
-    "-- Check the network, set TORCH_INDEX_URL to a mirror, or take another Python with PYTHON=python3.11."
+    "-- $wanted for Python $PY_SERIES was found neither on pip's indexes nor at $TORCH_INDEX_URL." \
+    "-- Check the network, set TORCH_INDEX_URL to a mirror, or choose another Python with PYTHON=python3.11."
   return 1
 }
 
-# pip unpacks one package after the other, on one core: several of them share the list. What did not come that way comes
-# in a last run, whose error is the last word in the log.
+# pip unpacks packages serially, so several pip processes share the list. A final serial run installs whatever they
+# missed, and puts its error at the end of the log.
 install_requirements() {
   local args=() file
   require_own_environment || return 1
   for file in "${REQUIREMENTS[@]}"; do args+=(-r "$file"); done
   sed 's/ *#.*//; /^$/d' "${REQUIREMENTS[@]}" |
     xargs -d '\n' -n 16 -P "$(nproc)" "$VPY" -I -m pip "${PIP_INSTALL[@]}" --only-binary :all: ||
-    printf '%s\n' "-- once more, one after the other"
+    printf '%s\n' "-- retrying serially"
   pip_install --only-binary :all: "${args[@]}"
 }
 
 install_project() { pip_install --no-build-isolation -e .; }
 
-# The simulated NVIDIA driver: what `--device cpu` binds ranks to.
+# The simulated NVIDIA driver, whose GPUs the ranks use with `--device cpu`.
 build_simulator() { "$VPY" -I -m watchdog.simulator.build; }
 
 # Every engine process imports torch and vLLM, so both must be byte-compiled
 # even where PYTHONDONTWRITEBYTECODE is set.
 byte_compile() { "$VPY" -I scripts/venv_tool.py compile; }
 
-# Loading vLLM's compiled kernels is what shows a broken or mismatched build.
+# Loading vLLM's compiled kernels reveals a broken or mismatched build.
 verify() {
   "$VPY" -I scripts/venv_tool.py verify "${REQUIREMENTS[@]}" && "$VPY" -I -c "
 import torch
@@ -316,7 +310,7 @@ import elastic_daemon, watchdog"
 # --- Main ---------------------------------------------------------------------
 
 if up_to_date; then
-  say "up to date"
+  info "up to date"
   exit 0
 fi
 
@@ -329,10 +323,10 @@ if ((problems)); then exit 2; fi
 
 exec 9>>"$LOCK"
 if ! flock -n 9; then
-  say "another set-up is running here, waiting for it"
+  info "another setup is running here, waiting for it"
   flock 9
   if up_to_date; then
-    say "up to date"
+    info "up to date"
     exit 0
   fi
 fi
@@ -342,8 +336,7 @@ rm -f "$STAMP"
 : >"$LOG"
 
 if [[ -e "$VENV" ]]; then
-  # An environment of another Python series, of a folder that was moved, or one
-  # that was only half made or half deleted is not repaired: it is made anew.
+  # Recreate the environment if it is for another Python version, was moved, or is incomplete.
   if own_environment; then
     step "checking the environment of Python $PY_SERIES" "$VPY" -I scripts/venv_tool.py repair
   else
@@ -361,4 +354,4 @@ step "verifying versions and imports" verify
 
 stamp_value >"$STAMP.new"
 mv "$STAMP.new" "$STAMP"
-say "ready in $(seconds_since "$start_all") s: $VENV"
+info "ready in $(seconds_since "$start_all") s: $VENV"

@@ -1,8 +1,8 @@
-"""Upkeep of the virtual environment; run by scripts/setup.sh with its Python.
+"""Maintain the virtual environment. scripts/setup.sh runs this with the environment's Python.
 
-repair   makes pip install again what an interrupted run left half done
-compile  byte-compiles the installed packages and the project on all cores
-verify   compares the installed versions with pinned requirement files
+repair   make pip reinstall the packages that an interrupted run left incomplete
+compile  byte-compile the installed packages and the project on all cores
+verify   compare the installed versions with pinned requirement files
 """
 
 from __future__ import annotations
@@ -18,10 +18,9 @@ from pathlib import Path
 
 SITE = Path(sysconfig.get_paths()["purelib"])
 ROOT = Path(__file__).resolve().parent.parent
-OWN = ("elastic_daemon", "watchdog")
+PROJECT_PACKAGES = ("elastic_daemon", "watchdog")
 
-# Not imported in service or by tests (vLLM has model code of its own); some of
-# these files are not valid on every Python.
+# Neither the daemon nor the tests import these, and some are not valid on every Python version.
 NOT_COMPILED = re.compile(
     r"/tests?/|/site-packages/(pip|mypyc?|numba|graphql)/"
     r"|/torch/testing/_internal/(?!__init__|logging_tensor|common_dtype|distributed/(__init__|fake_pg))"
@@ -30,21 +29,20 @@ NOT_COMPILED = re.compile(
 
 
 def require_own_environment() -> None:
-    """Stops unless this Python is the project's environment.
+    """Exit unless this Python belongs to the project's environment.
 
-    The python of a half-deleted environment (without its pyvenv.cfg) acts as the
-    one it was made from, whose packages are nobody's to change here.
+    Without pyvenv.cfg, an environment's python acts as the base interpreter, whose packages must not be modified.
     """
-    own = ROOT / ".venv"
-    site_inside = SITE.resolve().is_relative_to(own)
-    if sys.prefix == sys.base_prefix or Path(sys.prefix).resolve() != own or not site_inside:
-        raise SystemExit(f"{sys.executable} belongs to {sys.prefix}, not to {own}: nothing was changed")
+    venv = ROOT / ".venv"
+    site_inside = SITE.resolve().is_relative_to(venv)
+    if sys.prefix == sys.base_prefix or Path(sys.prefix).resolve() != venv or not site_inside:
+        raise SystemExit(f"{sys.executable} belongs to {sys.prefix}, not to {venv}: nothing was changed")
 
 
 def is_damaged(record: Path) -> bool:
-    """Whether a file that a RECORD lists is missing or cut short.
+    """Return True if a file in a RECORD is missing or truncated.
 
-    A longer file is none of this: some machines add certificates to installed bundles.
+    A longer file is fine: some systems append certificates to installed bundles.
     """
     with record.open(newline="", encoding="utf-8") as lines:
         for row in csv.reader(lines):
@@ -60,14 +58,14 @@ def is_damaged(record: Path) -> bool:
 
 
 def repair() -> None:
-    # pip moves a package aside under such a name while it replaces it.
+    # pip renames a package like this while it replaces it.
     for leftover in SITE.glob("~*"):
         print(f"removing {leftover.name}")
         if leftover.is_dir():
             shutil.rmtree(leftover)
         else:
             leftover.unlink()
-    # Without its .dist-info a package counts as not installed: pip writes it anew.
+    # Without its .dist-info a package counts as not installed, so pip reinstalls it.
     for info in sorted(SITE.glob("*.dist-info")):
         record = info / "RECORD"
         if not record.is_file() or is_damaged(record):
@@ -76,8 +74,11 @@ def repair() -> None:
 
 
 def compile_packages() -> int:
-    folders = (SITE, *(ROOT / name for name in OWN))
-    done = [compileall.compile_dir(one, quiet=1, workers=0, rx=NOT_COMPILED, maxlevels=100) for one in folders]
+    directories = (SITE, *(ROOT / name for name in PROJECT_PACKAGES))
+    done = [
+        compileall.compile_dir(directory, quiet=1, workers=0, rx=NOT_COMPILED, maxlevels=100)
+        for directory in directories
+    ]
     return 0 if all(done) else 1
 
 
@@ -90,13 +91,13 @@ def verify(requirement_files: list[str]) -> int:
             pin, _, marker = line.split("#")[0].partition(";")
             if not pin.strip() or ("x86_64" in marker and platform.machine() != "x86_64"):
                 continue
-            package, _, wanted = pin.strip().partition("==")
+            package, _, pinned = pin.strip().partition("==")
             try:
-                found = metadata.version(package)
+                installed = metadata.version(package)
             except metadata.PackageNotFoundError:
-                found = "nothing"
-            if found != wanted:
-                print(f"{package}: {wanted} is wanted, {found} is installed")
+                installed = "nothing"
+            if installed != pinned:
+                print(f"{package}: {pinned} is pinned, but {installed} is installed")
                 failures += 1
     return 1 if failures else 0
 

@@ -1,4 +1,4 @@
-"""Python sources that are read, not imported: so they may be of a version that is not installed."""
+"""Resolve names in vLLM's source without importing it, so that the version need not be installed."""
 
 from __future__ import annotations
 
@@ -9,45 +9,45 @@ from dataclasses import dataclass
 from pathlib import Path
 
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
-LONGEST_WAY = 8
-"""Modules that a name is followed through, each of which imports it from the next."""
+MAX_IMPORT_DEPTH = 8
+"""The maximum number of re-exports that a name is followed through."""
 
 
 @dataclass(frozen=True)
-class Found:
-    """What defines a name, and the module that it stands in."""
+class Definition:
+    """A statement that defines a name, and its module."""
 
     node: ast.stmt
     module: str
 
 
 class SourceTree:
-    """The package `vllm` in a folder."""
+    """The `vllm` package in a directory."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
         self._module = functools.cache(self._parse)
 
-    def resolve(self, symbol: str) -> Found | None:
-        """What defines a dotted name: of a module, a class, or a member of one."""
+    def resolve(self, symbol: str) -> Definition | None:
+        """Return the definition of a dotted name, or None."""
         parts = symbol.split(".")
         for length in range(len(parts) - 1, 0, -1):
             if self._module(module := ".".join(parts[:length])) is None:
                 continue
-            found = self._global(module, parts[length])
+            definition = self._global(module, parts[length])
             for name in parts[length + 1 :]:
-                found = self._member(found, name) if found is not None else None
-            return found
+                definition = self._member(definition, name) if definition is not None else None
+            return definition
         return None
 
     def has(self, name: str) -> bool:
-        """Whether something of a dotted name can be imported: a module, or what one defines or imports itself."""
+        """Return True if a dotted name is a module, or a name that a module defines or imports."""
         return self._module(name) is not None or self.resolve(name) is not None
 
-    def attributes(self, found: Found) -> set[str]:
-        """Members of a class and of its instances: declared, annotated, or set by one of its methods."""
+    def attributes(self, definition: Definition) -> set[str]:
+        """Return the class and instance attributes of a class, including inherited ones."""
         names: set[str] = set()
-        for cls in self._with_bases(found):
+        for cls in self._with_bases(definition):
             for statement in _body(cls.node):
                 names.update(_defined(statement))
                 if isinstance(statement, FUNCTIONS):
@@ -55,57 +55,59 @@ class SourceTree:
         return names
 
     def _parse(self, module: str) -> tuple[Path, ast.Module] | None:
-        path = self._folder.joinpath(*module.split("."))
+        path = self._directory.joinpath(*module.split("."))
         for file in (path.with_suffix(".py"), path / "__init__.py"):
             if file.is_file():
                 return file, ast.parse(file.read_text(encoding="utf-8"))
         return None
 
-    def _global(self, module: str, name: str, way: int = LONGEST_WAY) -> Found | None:
-        """Also where the module imports it from another one of the tree."""
+    def _global(self, module: str, name: str, depth: int = MAX_IMPORT_DEPTH) -> Definition | None:
+        """Find a module-level name, following imports within the tree."""
         parsed = self._module(module)
-        if parsed is None or not way:
+        if parsed is None or not depth:
             return None
         file, tree = parsed
         for statement in _flat(tree.body):
             if name in _defined(statement):
-                return Found(statement, module)
+                return Definition(statement, module)
             if not isinstance(statement, ast.ImportFrom):
                 continue
             for alias in statement.names:
                 if (alias.asname or alias.name) == name:
                     source = _source(statement, module, is_package=file.name == "__init__.py")
-                    if found := self._global(source, alias.name, way - 1):
-                        return found
+                    if definition := self._global(source, alias.name, depth - 1):
+                        return definition
         return None
 
-    def _member(self, found: Found, name: str) -> Found | None:
-        for cls in self._with_bases(found):
+    def _member(self, definition: Definition, name: str) -> Definition | None:
+        for cls in self._with_bases(definition):
             for statement in _body(cls.node):
                 if name in _defined(statement):
-                    return Found(statement, cls.module)
+                    return Definition(statement, cls.module)
         return None
 
-    def _with_bases(self, found: Found) -> Iterator[Found]:
-        yield found
-        for base in found.node.bases if isinstance(found.node, ast.ClassDef) else ():
+    def _with_bases(self, definition: Definition) -> Iterator[Definition]:
+        yield definition
+        for base in definition.node.bases if isinstance(definition.node, ast.ClassDef) else ():
             named = base.value if isinstance(base, ast.Subscript) else base
-            if isinstance(named, ast.Name) and (parent := self._global(found.module, named.id)) is not None:
+            if isinstance(named, ast.Name) and (parent := self._global(definition.module, named.id)) is not None:
                 yield from self._with_bases(parent)
 
 
-def parameters(found: Found) -> tuple[str, ...] | None:
-    """Of a function, in order."""
-    if not isinstance(found.node, FUNCTIONS):
+def parameters(definition: Definition) -> tuple[str, ...] | None:
+    """Return a function's parameter names in order, or None if it is not a function."""
+    if not isinstance(definition.node, FUNCTIONS):
         return None
-    given = found.node.args
-    several = [given.vararg] if given.vararg else []
-    rest = [given.kwarg] if given.kwarg else []
-    return tuple(one.arg for one in (*given.posonlyargs, *given.args, *several, *given.kwonlyargs, *rest))
+    signature = definition.node.args
+    vararg = [signature.vararg] if signature.vararg else []
+    kwarg = [signature.kwarg] if signature.kwarg else []
+    return tuple(
+        param.arg for param in (*signature.posonlyargs, *signature.args, *vararg, *signature.kwonlyargs, *kwarg)
+    )
 
 
 def _flat(body: Iterable[ast.stmt]) -> Iterator[ast.stmt]:
-    """Statements of a module, also those that depend on something."""
+    """Yield a module's statements, including those inside `if` and `try`."""
     for statement in body:
         yield statement
         if isinstance(statement, ast.If | ast.Try):
@@ -120,7 +122,7 @@ def _body(node: ast.stmt) -> list[ast.stmt]:
 
 
 def _defined(statement: ast.stmt) -> set[str]:
-    """Names that a statement gives a meaning to where it stands."""
+    """Return the names that a statement binds."""
     if isinstance(statement, (*FUNCTIONS, ast.ClassDef)):
         return {statement.name}
     targets = statement.targets if isinstance(statement, ast.Assign) else [getattr(statement, "target", None)]
@@ -137,7 +139,7 @@ def _set_on_self(method: ast.stmt) -> set[str]:
 
 
 def _source(statement: ast.ImportFrom, module: str, is_package: bool) -> str:
-    """The module that a statement in `module` imports from."""
+    """Return the absolute name of the module that a statement imports from."""
     if not statement.level:
         return statement.module or ""
     package = module.split(".") if is_package else module.split(".")[:-1]

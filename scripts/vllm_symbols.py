@@ -1,8 +1,9 @@
-"""Whether a version of vLLM that need not be installed has what the daemon relies on, and what it imports.
+"""Check that a vLLM source tree has every symbol that the daemon imports or relies on.
 
-python scripts/vllm_symbols.py FOLDER    exit status 1, and a line for each symbol that is missing or has changed
+    python scripts/vllm_symbols.py DIRECTORY
 
-FOLDER holds `vllm/`, as an unpacked wheel does.
+DIRECTORY contains `vllm/`, like an unpacked wheel. Prints each missing or changed symbol, and exits with status 1 if
+there is one.
 """
 
 from __future__ import annotations
@@ -23,63 +24,63 @@ from tests.contract.vllm_symbols import PATCH_TARGETS, RELIED_ON, ReliedOn  # no
 SYMBOLS = (*RELIED_ON, *PATCH_TARGETS)
 
 WITH_0_32 = ("rank/worker/runner_v1/", "patches/runner_v1.py")
-"""What only deployments on that version import."""
+"""Modules that are imported only with vLLM 0.32."""
 
 VERSION = re.compile(r"^__version__ = .*'(.+)'", re.MULTILINE)
 
 
-def version_of(folder: Path) -> str:
-    """Of the vLLM in `folder`. Raises OSError if there is none."""
-    found = VERSION.search((folder / "vllm" / "_version.py").read_text(encoding="utf-8"))
+def version_of(directory: Path) -> str:
+    """Return the version of the vLLM in a directory, or raise OSError."""
+    found = VERSION.search((directory / "vllm" / "_version.py").read_text(encoding="utf-8"))
     if found is None:
-        raise OSError(f"{folder}/vllm/_version.py names no version")
+        raise OSError(f"{directory}/vllm/_version.py names no version")
     return found[1]
 
 
-def changes(folder: Path, version: str, listed: Iterable[ReliedOn] = SYMBOLS) -> Iterator[str]:
-    """What is relied on with this version and is not so in the sources, a line each."""
-    tree = SourceTree(folder)
-    for one in listed:
-        if not one.symbol.startswith("vllm.") or not one.holds_for(version):
+def changes(directory: Path, version: str, listed: Iterable[ReliedOn] = SYMBOLS) -> Iterator[str]:
+    """Yield one line for each symbol that is missing or has changed in this version."""
+    tree = SourceTree(directory)
+    for entry in listed:
+        if not entry.symbol.startswith("vllm.") or not entry.holds_for(version):
             continue
-        found = tree.resolve(one.symbol)
+        found = tree.resolve(entry.symbol)
         if found is None:
-            yield f"{one.symbol}: gone ({one.why})"
+            yield f"{entry.symbol}: gone ({entry.why})"
             continue
-        now = parameters(found)
-        if one.parameters is not None and now is not None and now != one.parameters:
-            yield f"{one.symbol}: takes ({', '.join(now)}), not ({', '.join(one.parameters)}) ({one.why})"
-        if missing := set(one.attributes) - (tree.attributes(found) if one.attributes else set()):
-            yield f"{one.symbol}: has no {', '.join(sorted(missing))} ({one.why})"
+        actual = parameters(found)
+        if entry.parameters is not None and actual is not None and actual != entry.parameters:
+            yield f"{entry.symbol}: takes ({', '.join(actual)}), not ({', '.join(entry.parameters)}) ({entry.why})"
+        if missing := set(entry.attributes) - (tree.attributes(found) if entry.attributes else set()):
+            yield f"{entry.symbol}: has no {', '.join(sorted(missing))} ({entry.why})"
 
 
-def moved(folder: Path, version: str, package: Path = ROOT / "elastic_daemon") -> Iterator[str]:
-    """What modules of the daemon import from vLLM whenever they are imported, and is not there, a line each."""
-    tree = SourceTree(folder)
+def moved(directory: Path, version: str, package: Path = ROOT / "elastic_daemon") -> Iterator[str]:
+    """Yield one line for each module-level import from vLLM that would fail."""
+    tree = SourceTree(directory)
     for path in sorted(package.rglob("*.py")):
-        place = path.relative_to(package).as_posix()
-        if base_version(version) != V0_32 and place.startswith(WITH_0_32):
+        relative_path = path.relative_to(package).as_posix()
+        if base_version(version) != V0_32 and relative_path.startswith(WITH_0_32):
             continue
         for statement in ast.parse(path.read_text(encoding="utf-8")).body:
             if isinstance(statement, ast.ImportFrom) and (statement.module or "").split(".")[0] == "vllm":
                 for alias in statement.names:
                     if not tree.has(name := f"{statement.module}.{alias.name}"):
-                        yield f"{name}: gone ({package.name}/{place} imports it)"
+                        yield f"{name}: gone ({package.name}/{relative_path} imports it)"
 
 
 def main(arguments: list[str]) -> int:
     if len(arguments) != 1:
         print(__doc__, file=sys.stderr)
         return 2
-    folder = Path(arguments[0])
+    directory = Path(arguments[0])
     try:
-        version = version_of(folder)
+        version = version_of(directory)
     except OSError as error:
-        print(f"no vLLM in {folder}: {error}", file=sys.stderr)
+        print(f"no vLLM in {directory}: {error}", file=sys.stderr)
         return 2
-    found = [*changes(folder, version), *moved(folder, version)]
+    found = [*changes(directory, version), *moved(directory, version)]
     print(*found, sep="\n", end="\n" if found else "")
-    checked = sum(one.holds_for(version) for one in SYMBOLS)
+    checked = sum(entry.holds_for(version) for entry in SYMBOLS)
     print(f"vLLM {version}: {checked} symbols, {len(found)} changed", file=sys.stderr)
     return 1 if found else 0
 

@@ -11,8 +11,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: "Nothing is served there, or nothing says so. /metrics answers even while the front end is down."
+          summary: "{{ $labels.instance }} is not responding"
+          description: "The scrape failed, so the daemon is down or unreachable. /metrics responds even while the front end is down."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#daemon-down"
 
       - alert: Unavailable
@@ -21,8 +21,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} serves nothing"
-          description: "The ranks left cannot hold every expert. /health says why; requests get 503 when the hold timeout is over."
+          summary: "{{ $labels.instance }} cannot serve"
+          description: "The remaining ranks cannot hold every expert. /health gives the reason. Requests get 503 after the hold timeout."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#unavailable"
 
       - alert: RecoveryStuck
@@ -32,7 +32,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has been recovering for 30 s"
-          description: "A recovery takes a fraction of a second. /health says in `doing` what it waits for."
+          description: "A recovery takes a fraction of a second. The `doing` field of /health shows what it is waiting for."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#recovery-stuck"
 
       - alert: StartStuck
@@ -42,7 +42,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has been starting for half an hour"
-          description: "/health says in `doing` what it waits for."
+          description: "The `doing` field of /health shows what it is waiting for."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#start-stuck"
 
       - alert: Degraded
@@ -51,8 +51,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} serves with fewer ranks than wanted"
-          description: "Lost ranks have not come back within 15 minutes: no usable GPU, or their starts fail. /health gives the reason of each."
+          summary: "{{ $labels.instance }} serves with fewer ranks than its target"
+          description: "Lost ranks have not rejoined within 15 minutes: no GPU is usable, or they fail to start. /health gives the reason for each."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#degraded"
 
       - alert: NoSpareCopies
@@ -61,8 +61,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }}: the next loss of a rank needs a disk read, or is not survived"
-          description: "Some expert is in the memory of one rank only, and in no host copy."
+          summary: "{{ $labels.instance }}: the next rank loss needs a disk read, or cannot be survived"
+          description: "An expert has only one replica and no host copy."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#no-spare-copies"
 
       - alert: NoLossSurvivable
@@ -71,8 +71,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }}: one more lost rank ends the service"
-          description: "The ranks that would be left have too few slots for every expert."
+          summary: "{{ $labels.instance }}: one more rank loss stops the service"
+          description: "The remaining ranks would have too few slots for all experts."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#no-loss-survivable"
 
       - alert: RequestsLost
@@ -82,7 +82,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has lost requests"
-          description: "Clients saw an error. The event requests_lost says why."
+          description: "Clients saw an error. The requests_lost event gives the reason."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#requests-lost"
 
       - alert: SlowRecovery
@@ -92,7 +92,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }}: clients waited more than a second for a token during a recovery"
-          description: "elastic_recovery_seconds says which phase took the time."
+          description: "elastic_recovery_seconds shows which phase was slow."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#slow-recovery"
 
       - alert: RecoveringOften
@@ -102,7 +102,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} has recovered more than three times in an hour"
-          description: "The same rank, GPU or request is behind it more often than not. See the events rank_excluded and rank_fault."
+          description: "One rank, GPU or request is usually the cause. See the events rank_excluded and rank_fault."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#recovering-often"
 
       - alert: WatchdogDown
@@ -111,8 +111,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }}: the GPUs or a rank are not watched"
-          description: "A dead process is still seen; a GPU that fails in silence is not."
+          summary: "{{ $labels.instance }}: the GPUs or a rank are not monitored"
+          description: "A dead process is still detected, but a silent GPU failure is not."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#watchdog-down"
 
       - alert: GpuExcluded
@@ -127,7 +127,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }}: the watchdog has judged a GPU unfit"
+          summary: "{{ $labels.instance }}: the watchdog has marked a GPU unhealthy"
           description: "Signal {{ $labels.signal }}. The event `verdict` has the evidence."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#gpu-excluded"
 
@@ -137,8 +137,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }}: the control loop turns late"
-          description: "Losses are seen and repaired later by as much. The machine has too few cores for what runs on it."
+          summary: "{{ $labels.instance }}: the control loop is lagging"
+          description: "Detection and recovery are delayed by the lag. The node has too few CPU cores for its load."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#control-loop-slow"
 
       - alert: FrontEndMissing
@@ -149,7 +149,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has no front end"
-          description: "Its ranks live, but nobody accepts requests. The daemon starts another; the log says why it ended."
+          description: "The ranks are running, but no process accepts requests. The daemon restarts the front end; the log shows why it exited."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#front-end-missing"
 
       - alert: SupervisorMissing
@@ -158,8 +158,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }}: its supervisor does not answer"
-          description: "The next loss is not repaired, and no alert that reads elastic_ metrics can fire. The log says why."
+          summary: "{{ $labels.instance }}: the supervisor is not responding"
+          description: "A rank loss would not be recovered, and no alert on elastic_ metrics can fire. See the log."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#supervisor-missing"
 
       - alert: QueueGrows
@@ -168,6 +168,6 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }}: more requests wait than are computed"
+          summary: "{{ $labels.instance }}: more requests are waiting than running"
           description: "Too few ranks for the load, or a rank is slow: compare vllm:inter_token_latency_seconds by engine."
           runbook_url: "https://github.com/elastic-ep-daemon/elastic-ep-daemon/blob/main/docs/operations.md#queue-grows"

@@ -1,4 +1,4 @@
-"""Simulated GPUs, a process that sees them through pynvml, and a disk with room."""
+"""Fixtures: simulated GPUs, a process that queries them through pynvml, and a disk with free space."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if VLLM is not None and not Path(str(VLLM.origin)).with_name("v1").joinpath("wor
 
 @pytest.fixture
 def empty_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Copies of experts are refused on a file system that is nine tenths full, as that of the tests may be."""
+    """Host copies are refused on a file system that is 90% full, which the tests' own may be."""
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1 << 40, used=0))
 
 
@@ -40,7 +40,7 @@ def undo_patches(monkeypatch):
 
 @pytest.fixture(scope="session")
 def driver_library() -> None:
-    """Compiled, if `make setup` has not done so."""
+    """Build the simulated driver if `make setup` has not."""
     build_libraries()
 
 
@@ -58,7 +58,7 @@ def child(simulator: Simulator, tmp_path: Path) -> Iterator[NvmlChild]:
 
 @pytest.fixture(scope="module")
 def shared(driver_library: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Simulator, NvmlChild]]:
-    """One child for the tests that heal what they break."""
+    """A shared child, for tests that undo the faults they inject."""
     directory = tmp_path_factory.mktemp("shared")
     with create(directory, gpus=4) as simulator, NvmlChild(driver_environment(directory)) as child:
         child(FABRIC)

@@ -1,4 +1,4 @@
-"""In place of `elastic_daemon/rank/worker/runner_v1/cpu.py` with a vLLM that has model runner V2 alone."""
+"""Replaces `elastic_daemon/rank/worker/runner_v1/cpu.py` for a vLLM that has only model runner V2."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where `scripts/newer_vllm.sh` says so, Python finds this first: the daemon takes that vLLM for a build for CPUs."""
+"""Make the daemon run a GPU-only vLLM version on CPU. `scripts/newer_vllm.sh` puts this on PYTHONPATH."""
 
 from __future__ import annotations
 
@@ -12,42 +12,42 @@ from pathlib import Path
 from types import ModuleType
 
 
-def take_all_versions(versions: ModuleType) -> None:
+def allow_all_versions_on_cpu(versions: ModuleType) -> None:
     versions.SUPPORTED_VERSIONS["cpu"] = versions.SUPPORTED_VERSIONS["cuda"]
 
 
-def need_less(forkable: ModuleType) -> None:
+def drop_missing_preloads(preload: ModuleType) -> None:
     gone = ("vllm.v1.pool.flash_maxsim",)
-    forkable.PRELOAD_MODULES = tuple(name for name in forkable.PRELOAD_MODULES if name not in gone)
+    preload.PRELOAD_MODULES = tuple(name for name in preload.PRELOAD_MODULES if name not in gone)
 
 
 def copy_by_blocks(offloading: ModuleType) -> None:
-    """Our copies on CPU take numbers of blocks, and not their addresses."""
+    """The CPU offloading worker takes block ids instead of addresses."""
     offloading.resolve_device_pointers = lambda blocks, _: blocks
 
 
-def mask_by_torch(sampling: ModuleType) -> None:
-    """The installed build lacks the kernel for top-k and top-p that later code has on CPU, and Triton's interpreter
-    fails on the one for GPUs."""
+def use_torch_top_p(sampling: ModuleType) -> None:
+    """The installed build lacks the newer CPU kernel for top-k and top-p, and Triton's interpreter fails on the GPU
+    one."""
     sampling.apply_top_k_top_p_cpu = sampling.apply_top_k_top_p_pytorch
     sampling.apply_top_k_top_p_triton = lambda logits, k, p, **_: sampling.apply_top_k_top_p_pytorch(logits, k, p)
 
 
-def leave_out_states(kernels: ModuleType) -> None:
-    """Later code has two more arguments for the kernel of Qwen's recurrent layers, and gives nothing for them."""
+def drop_state_arguments(kernels: ModuleType) -> None:
+    """Newer code passes two more arguments, both None, to the kernel of Qwen's recurrent layers."""
     signature = inspect.signature(kernels.chunk_gated_delta_rule_cpu)
 
     def older(*arguments, **options):
         given = signature.bind(*arguments, **options)
         given.apply_defaults()
-        assert all(more is None for more in given.args[12:]), "it is asked for states from within a prompt"
+        assert all(more is None for more in given.args[12:]), "mid-prompt states are not supported"
         return kernels.torch.ops._C.chunk_gated_delta_rule_cpu(*given.args[:12])
 
     kernels.chunk_gated_delta_rule_cpu = older
 
 
-def hurry(interpreter: ModuleType) -> None:
-    """Triton's interpreter would replace each function of its language for each call, and check each sum."""
+def speed_up_interpreter(interpreter: ModuleType) -> None:
+    """By default Triton's interpreter patches its language on every call and checks every sum for overflow."""
     patch, patched = interpreter._patch_lang, set()
 
     def once(kernel):
@@ -61,30 +61,30 @@ def hurry(interpreter: ModuleType) -> None:
     builder.options = replace(builder.options, sanitize_overflow=False)
 
 
-def stay_in_front(kept_sources: ModuleType) -> None:
-    """A zygote that no nursery has forked would find the daemon's modules as they are, and never ask here."""
-    keep = kept_sources.pin_sources
+def keep_finder_first(installed_code: ModuleType) -> None:
+    """Keep this finder ahead of the one that pins the daemon's sources, which would otherwise bypass it."""
+    keep = installed_code.pin_sources
 
     def keep_behind(*packages):
         keep(*packages)
         sys.meta_path.sort(key=lambda finder: not isinstance(finder, Finder))
 
-    kept_sources.pin_sources = keep_behind
+    installed_code.pin_sources = keep_behind
 
 
-CHANGED = {
-    "elastic_daemon.process.installed_code": stay_in_front,
-    "elastic_daemon.vllm_compat.versions": take_all_versions,
-    "elastic_daemon.rank.preload": need_less,
-    "triton.runtime.interpreter": hurry,
+PATCHED = {
+    "elastic_daemon.process.installed_code": keep_finder_first,
+    "elastic_daemon.vllm_compat.versions": allow_all_versions_on_cpu,
+    "elastic_daemon.rank.preload": drop_missing_preloads,
+    "triton.runtime.interpreter": speed_up_interpreter,
     "vllm.distributed.kv_transfer.kv_connector.v1.offloading.worker": copy_by_blocks,
-    "vllm.v1.sample.ops.topk_topp_sampler": mask_by_torch,
-    "vllm._cpu_ops": leave_out_states,
+    "vllm.v1.sample.ops.topk_topp_sampler": use_torch_top_p,
+    "vllm._cpu_ops": drop_state_arguments,
 }
 REPLACED = {"elastic_daemon.rank.worker.runner_v1.cpu": Path(__file__).with_name("cpu_runner.py")}
 
 
-class Changing(Loader):
+class PatchingLoader(Loader):
     def __init__(self, loader: Loader, name: str) -> None:
         self._loader, self._name = loader, name
 
@@ -93,16 +93,16 @@ class Changing(Loader):
 
     def exec_module(self, module: ModuleType) -> None:
         self._loader.exec_module(module)
-        CHANGED[self._name](module)
+        PATCHED[self._name](module)
 
 
 class Finder(MetaPathFinder):
     def find_spec(self, name, path=None, target=None):
         if name in REPLACED:
             return importlib.util.spec_from_file_location(name, REPLACED[name])
-        if name not in CHANGED or (spec := PathFinder.find_spec(name, path, target)) is None:
+        if name not in PATCHED or (spec := PathFinder.find_spec(name, path, target)) is None:
             return None
-        spec.loader = Changing(spec.loader, name)
+        spec.loader = PatchingLoader(spec.loader, name)
         return spec
 
 

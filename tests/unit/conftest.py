@@ -1,4 +1,4 @@
-"""Unit tests are there in seconds: none of them imports what needs many."""
+"""Unit tests must start in seconds, so they may not import slow packages."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ SLOW = {"torch", "transformers", "vllm"}
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Where only unit tests were collected, the imports are theirs."""
+    """Check the imports if only unit tests were collected."""
     if (
         session.items
         and all("unit" in item.path.parts for item in session.items)

@@ -1,7 +1,6 @@
-"""Tiny models that draft tokens for others.
+"""Tiny draft models for speculative decoding.
 
-python -m tests.contract.models.draft_models METHOD DIRECTORY: writes what the method needs, and prints the flags
-for it.
+`python -m tests.contract.models.draft_models METHOD DIRECTORY` writes what the method needs and prints its flags.
 """
 
 from __future__ import annotations
@@ -18,26 +17,25 @@ from transformers import Qwen3Config, Qwen3ForCausalLM
 from elastic_daemon.settings.schema import BUNDLED_MODEL
 from tests.contract.models.families import write
 
-STRENGTH = 1.0
-"""Of the numbers that a token begins with, beside what layers add to them. With 1 the next token depends mostly on the
-last one, which is all that the new layer is told: many of its drafts are right, and many are not."""
+EMBEDDING_RMS = 1.0
+"""The RMS of the embeddings, relative to what the layers add. At 1 the next token depends mostly on the last one, which
+is all that the MTP layer sees, so many of its drafts are accepted and many are not."""
 
 
 def add_prediction_layer(directory: Path) -> Path:
-    """Give the checkpoint of a family with multi-token prediction the layer for it.
-
-    A copy of the last layer, which sees the embedding of the token before, and nothing of the hidden state.
-    """
+    """Add an MTP layer to a checkpoint: a copy of the last layer that sees only the previous token's embedding."""
     config = json.loads((directory / "config.json").read_text())
     (path,) = directory.glob("*.safetensors")
     tensors = load_file(path)
     layers, width = config["num_hidden_layers"], config["hidden_size"]
     last, new = f"model.layers.{layers - 1}.", f"model.layers.{layers}."
-    tensors |= {new + name.removeprefix(last): one.clone() for name, one in tensors.items() if name.startswith(last)}
+    tensors |= {
+        new + name.removeprefix(last): tensor.clone() for name, tensor in tensors.items() if name.startswith(last)
+    }
     embedded = tensors["model.embed_tokens.weight"]
-    embedded *= STRENGTH / embedded.pow(2).mean().sqrt()
+    embedded *= EMBEDDING_RMS / embedded.pow(2).mean().sqrt()
     tensors[new + "eh_proj.weight"] = torch.cat([torch.eye(width), torch.zeros(width, width)], dim=1)
-    tensors[new + "enorm.weight"] = torch.full((width,), STRENGTH)
+    tensors[new + "enorm.weight"] = torch.full((width,), EMBEDDING_RMS)
     tensors[new + "hnorm.weight"] = torch.ones(width)
     tensors[new + "shared_head.norm.weight"] = tensors["model.norm.weight"].clone()
     tensors[new + "shared_head.head.weight"] = tensors["lm_head.weight"].clone()
@@ -48,9 +46,9 @@ def add_prediction_layer(directory: Path) -> Path:
 
 
 def write_eagle_head(directory: Path, target: Path) -> Path:
-    """A head of EAGLE-3 with random weights, one layer, for the model in `target`."""
-    served = json.loads((target / "config.json").read_text())
-    width, inner, vocabulary = served["hidden_size"], 64, served["vocab_size"]
+    """Write a one-layer EAGLE-3 head with random weights for the model in `target`."""
+    target_config = json.loads((target / "config.json").read_text())
+    width, inner, vocabulary = target_config["hidden_size"], 64, target_config["vocab_size"]
     config = {"architectures": ["LlamaForCausalLMEagle3"], "model_type": "llama", "num_hidden_layers": 1}
     config |= {"hidden_size": width, "intermediate_size": inner, "num_attention_heads": 4, "num_key_value_heads": 4}
     config |= {"vocab_size": vocabulary, "draft_vocab_size": vocabulary, "max_position_embeddings": 2048}
@@ -80,12 +78,12 @@ def write_eagle_head(directory: Path, target: Path) -> Path:
 
 
 def write_wider(directory: Path) -> Path:
-    """The bundled model with experts twice as large, which compute the same."""
+    """Write the bundled model with experts that are twice as large but compute the same."""
     shutil.copytree(BUNDLED_MODEL, directory)
     tensors = load_file(path := directory / "model.safetensors")
-    for name, one in tensors.items():
-        if ".experts." in name:  # zeros first: half of the bytes must not do
-            tensors[name] = torch.cat([torch.zeros_like(one), one], dim=int("down_proj" in name))
+    for name, tensor in tensors.items():
+        if ".experts." in name:  # Zeros come first, so loading only half the bytes gives wrong results.
+            tensors[name] = torch.cat([torch.zeros_like(tensor), tensor], dim=int("down_proj" in name))
     save_file(tensors, path, {"format": "pt"})
     config = json.loads((directory / "config.json").read_text())
     config["moe_intermediate_size"] *= 2
@@ -94,31 +92,33 @@ def write_wider(directory: Path) -> Path:
 
 
 def write_dense(directory: Path) -> Path:
-    """A deep model without experts, with random weights and the tokens of the bundled one."""
-    served = json.loads((BUNDLED_MODEL / "config.json").read_text())
+    """Write a deep dense model with random weights and the bundled model's vocabulary."""
+    target_config = json.loads((BUNDLED_MODEL / "config.json").read_text())
     sizes = {"hidden_size": 512, "intermediate_size": 1536, "num_hidden_layers": 28, "head_dim": 64}
     sizes |= {"num_attention_heads": 8, "num_key_value_heads": 2}
-    sizes |= {name: served[name] for name in ("vocab_size", "max_position_embeddings")}
+    sizes |= {name: target_config[name] for name in ("vocab_size", "max_position_embeddings")}
     Qwen3ForCausalLM(Qwen3Config(**sizes)).save_pretrained(directory)
     return directory
 
 
 def drafting_flags(method: str, directory: Path) -> tuple[str, ...]:
-    """Have two tokens drafted for the bundled model, or with `mtp` for one that can. Writes what that needs.
+    """Write a draft model and return the flags that draft two tokens with it.
 
-    `wider` is `draft_model` with larger experts than those that serve, `dense` with none, and far larger."""
-    drafting, served = {"method": method, "num_speculative_tokens": 2}, ()
+    The target is the bundled model, except for `mtp`. `wider` and `dense` are `draft_model` with larger experts than
+    the target's, and with a much larger dense model.
+    """
+    speculative, model_flags = {"method": method, "num_speculative_tokens": 2}, ()
     if method == "mtp":
-        served = ("--model", str(add_prediction_layer(write("glm4_moe", directory))), "--dtype", "float32")
+        model_flags = ("--model", str(add_prediction_layer(write("glm4_moe", directory))), "--dtype", "float32")
     elif method == "wider":
-        drafting |= {"method": "draft_model", "model": str(write_wider(directory))}
+        speculative |= {"method": "draft_model", "model": str(write_wider(directory))}
     elif method == "dense":
-        drafting |= {"method": "draft_model", "model": str(write_dense(directory))}
+        speculative |= {"method": "draft_model", "model": str(write_dense(directory))}
     elif method == "ngram":
-        drafting["prompt_lookup_max"] = 2
+        speculative["prompt_lookup_max"] = 2
     else:
-        drafting["model"] = str(write_eagle_head(directory, BUNDLED_MODEL) if method == "eagle3" else BUNDLED_MODEL)
-    return (*served, "--speculative-config", json.dumps(drafting))
+        speculative["model"] = str(write_eagle_head(directory, BUNDLED_MODEL) if method == "eagle3" else BUNDLED_MODEL)
+    return (*model_flags, "--speculative-config", json.dumps(speculative))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A tiny checkpoint with random weights of ERNIE 4.5 VL, whose layers have experts for text and others for pictures.
+"""A tiny random ERNIE 4.5 VL checkpoint, whose layers have separate text and vision experts.
 
 python -m tests.contract.models.ernie_vl DIRECTORY
 """
@@ -18,8 +18,8 @@ from elastic_daemon.settings.schema import BUNDLED_MODEL
 
 WIDTH, VISION, LAYERS, EXPERTS, VOCABULARY = 128, 64, 2, 8, 128
 INNER = (64, 32)
-"""Of an expert for text, and of one for pictures."""
-MARKS = {
+"""The intermediate sizes of a text expert and a vision expert."""
+SPECIAL_TOKENS = {
     "im_patch_id": "<|IMAGE_PLACEHOLDER|>",
     **{
         f"{kind}_{end}_token_id": f"<|{kind}_{end}|>".upper() for kind in ("image", "video") for end in ("start", "end")
@@ -28,18 +28,24 @@ MARKS = {
 CODE = {"auto_map": {"AutoConfig": "code.Config", "AutoProcessor": "code.Processor"}}
 
 
-def config(marks):
-    made = {"architectures": ["Ernie4_5_VLMoeForConditionalGeneration"], "model_type": "ernie4_5_moe_vl", **CODE}
-    made |= {"dtype": "float32", "vocab_size": VOCABULARY, "eos_token_id": 1, "tie_word_embeddings": False, **marks}
-    made |= {"hidden_size": WIDTH, "intermediate_size": WIDTH, "num_hidden_layers": LAYERS, "hidden_act": "silu"}
-    made |= {"num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 64, "rms_norm_eps": 1e-5}
-    made |= {"max_position_embeddings": 512, "freq_allocation": 4}
-    made |= {"rope_parameters": {"rope_type": "default", "rope_theta": 1e4, "mrope_section": [14, 14, 4]}}
-    made |= {"use_moe": True, "moe_num_experts": [EXPERTS] * 2, "moe_k": 2, "moe_intermediate_size": INNER}
-    made |= {"moe_layer_start_index": [0] * 2, "moe_layer_end_index": [LAYERS - 1] * 2, "moe_num_shared_experts": 0}
-    made |= {"pixel_hidden_size": VISION, "spatial_conv_size": 2, "temporal_conv_size": 2, "use_temporal_conv": False}
+def config(token_ids):
+    values = {"architectures": ["Ernie4_5_VLMoeForConditionalGeneration"], "model_type": "ernie4_5_moe_vl", **CODE}
+    values |= {
+        "dtype": "float32",
+        "vocab_size": VOCABULARY,
+        "eos_token_id": 1,
+        "tie_word_embeddings": False,
+        **token_ids,
+    }
+    values |= {"hidden_size": WIDTH, "intermediate_size": WIDTH, "num_hidden_layers": LAYERS, "hidden_act": "silu"}
+    values |= {"num_attention_heads": 2, "num_key_value_heads": 2, "head_dim": 64, "rms_norm_eps": 1e-5}
+    values |= {"max_position_embeddings": 512, "freq_allocation": 4}
+    values |= {"rope_parameters": {"rope_type": "default", "rope_theta": 1e4, "mrope_section": [14, 14, 4]}}
+    values |= {"use_moe": True, "moe_num_experts": [EXPERTS] * 2, "moe_k": 2, "moe_intermediate_size": INNER}
+    values |= {"moe_layer_start_index": [0] * 2, "moe_layer_end_index": [LAYERS - 1] * 2, "moe_num_shared_experts": 0}
+    values |= {"pixel_hidden_size": VISION, "spatial_conv_size": 2, "temporal_conv_size": 2, "use_temporal_conv": False}
     vision = {"patch_size": 14, "spatial_merge_size": 2, "in_channels": 3, "hidden_size": VISION, "embed_dim": VISION}
-    return made | {"vision_config": vision | {"depth": 0, "num_heads": 2, "mlp_ratio": 1}}
+    return values | {"vision_config": vision | {"depth": 0, "num_heads": 2, "mlp_ratio": 1}}
 
 
 def shapes():
@@ -48,7 +54,7 @@ def shapes():
     yield "vision_model.patch_embed.proj.weight", (VISION, 3 * 14 * 14)
     merged = 4 * VISION
     spatial = {"0": (merged, merged), "2": (merged, merged), "3": (merged,)}
-    biased = {f"model.resampler_model.spatial_linear.{at}": shape for at, shape in spatial.items()}
+    biased = {f"model.resampler_model.spatial_linear.{index}": shape for index, shape in spatial.items()}
     for name, shape in (biased | {"model.resampler_model.mlp": (WIDTH, merged), "vision_model.ln": (VISION,)}).items():
         yield f"{name}.weight", shape
         yield f"{name}.bias", shape[:1]
@@ -69,10 +75,12 @@ def shapes_of_layer():
 
 def write(directory: Path) -> None:
     tokenizer = AutoTokenizer.from_pretrained(BUNDLED_MODEL)
-    tokenizer.add_tokens([*MARKS.values(), "<|image@placeholder|>", "<|video@placeholder|>"], special_tokens=True)
+    tokenizer.add_tokens(
+        [*SPECIAL_TOKENS.values(), "<|image@placeholder|>", "<|video@placeholder|>"], special_tokens=True
+    )
     tokenizer.save_pretrained(directory)
-    marks = {name: tokenizer.convert_tokens_to_ids(token) for name, token in MARKS.items()}
-    (directory / "config.json").write_text(json.dumps(config(marks)))
+    token_ids = {name: tokenizer.convert_tokens_to_ids(token) for name, token in SPECIAL_TOKENS.items()}
+    (directory / "config.json").write_text(json.dumps(config(token_ids)))
     (directory / "preprocessor_config.json").write_text(json.dumps(CODE))
     shutil.copy(Path(__file__).with_name("ernie_vl_code.py"), directory / "code.py")
     torch.manual_seed(1)

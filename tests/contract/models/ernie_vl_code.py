@@ -1,4 +1,4 @@
-"""The least of the code that a checkpoint of ERNIE 4.5 VL brings along. `ernie_vl.py` puts it into one."""
+"""The minimal remote code of an ERNIE 4.5 VL checkpoint. `ernie_vl.py` copies it into the checkpoint."""
 
 from types import SimpleNamespace
 
@@ -13,13 +13,13 @@ PATCHES = SIDE // PATCH
 class Config(PretrainedConfig):
     model_type = "ernie4_5_moe_vl"
 
-    def __init__(self, vision_config=None, **others):
-        super().__init__(**others)
+    def __init__(self, vision_config=None, **kwargs):
+        super().__init__(**kwargs)
         self.vision_config = PretrainedConfig(**(vision_config or {}))
 
 
 class Processor(ProcessorMixin):
-    """Brings all pictures to one size."""
+    """Resizes all images to one size."""
 
     spatial_conv_size = temporal_conv_size = 2
     image_processor = SimpleNamespace(
@@ -37,9 +37,9 @@ class Processor(ProcessorMixin):
         return cls(AutoTokenizer.from_pretrained(path, trust_remote_code=True))
 
     def __call__(self, text, images=None, **_):
-        made = {"input_ids": self.tokenizer(text, add_special_tokens=False, return_tensors="pt")["input_ids"]}
+        features = {"input_ids": self.tokenizer(text, add_special_tokens=False, return_tensors="pt")["input_ids"]}
         if images:
             pixels = np.stack([image.resize((SIDE, SIDE)) for image in images])
-            made["images"] = torch.tensor(pixels).reshape(-1, 3 * PATCH**2)
-            made["grid_thw"] = torch.tensor([[1, PATCHES, PATCHES]] * len(images))
-        return BatchFeature(made)
+            features["images"] = torch.tensor(pixels).reshape(-1, 3 * PATCH**2)
+            features["grid_thw"] = torch.tensor([[1, PATCHES, PATCHES]] * len(images))
+        return BatchFeature(features)

@@ -1,4 +1,4 @@
-"""Tiny checkpoints with random weights of published families, written as a hub would have them.
+"""Tiny random checkpoints of published model families, in the layout of the Hub.
 
 python -m tests.contract.models.families FAMILY DIRECTORY
 """
@@ -29,14 +29,13 @@ SIZES = {
     "head_dim": 32,
     "max_position_embeddings": 2048,
 }
-"""What all have in common."""
 
 EIGHT = {"num_experts": 8, "num_experts_per_tok": 2}
 LOCAL = {"num_local_experts": 8, "num_experts_per_tok": 2}
 ROUTED = {"n_routed_experts": 8, "n_shared_experts": 1, "num_experts_per_tok": 2, "n_group": 1, "topk_group": 1}
 SMALL = {"moe_intermediate_size": 64}
 TRACED = {"num_hidden_layers": 2}
-"""Fewer for models that vLLM runs by the code of transformers: it takes 1.5 s to look at one of their layers."""
+"""For the transformers backend, where vLLM takes 1.5 s to trace each layer."""
 DENSE_FIRST = {"first_k_dense_replace": 1}
 LATENT = {
     "kv_lora_rank": 512,
@@ -45,9 +44,9 @@ LATENT = {
     "qk_rope_head_dim": 64,
     "v_head_dim": 32,
     "num_key_value_heads": 4,
-    "head_dim": 64,  # what transformers turns by positions
+    "head_dim": 64,  # transformers uses this as the rotary dimension.
 }
-"""Latent attention, of the one size that vLLM's CPU kernel has."""
+"""MLA, in the only size that vLLM's CPU kernel supports."""
 RECURRENT = {
     "linear_num_value_heads": 4,
     "linear_num_key_heads": 2,
@@ -72,12 +71,10 @@ WINDOWS = {
     "swa_num_attention_heads": 4,
     "swa_num_key_value_heads": 2,
 }
-"""Names that published checkpoints of MiMo-V2 have, and transformers does not write."""
+"""Keys that published MiMo-V2 checkpoints have, but transformers does not write."""
 
 
-NO_TORCHVISION = "its code needs torchvision; [with that](limits.md#pictures-and-videos) it is the same"
-
-PICTURES = {
+VISION_LANGUAGE = {
     "text_config": {**SIZES, **EIGHT, **SMALL, "vocab_size": 128, "norm_topk_prob": True},
     "vision_config": {"depth": 3, "hidden_size": 64, "intermediate_size": 64, "num_heads": 2, "out_hidden_size": 128}
     | {"num_position_embeddings": 64, "deepstack_visual_indexes": [0, 1]},
@@ -90,10 +87,10 @@ PICTURES = {
 
 @dataclass(frozen=True)
 class Family:
-    """`published`: as whose models it is known; `config`, `model`: classes of transformers; `own`: beside SIZES.
+    """A model family. `config` and `model` name transformers classes, and `own` extends SIZES.
 
-    On CPU: `dtype` that vLLM can compute it in; `refused`: part of what a start with it is refused with; `why`: in
-    words. `writer`: writes the checkpoint where transformers has no such model.
+    `dtype` is one that vLLM supports for it on CPU. `refused` is part of the startup error, if it cannot run on CPU.
+    `writer` writes the checkpoint if transformers has no such model.
     """
 
     published: str
@@ -102,7 +99,6 @@ class Family:
     own: dict[str, Any] = field(default_factory=dict)
     dtype: str = "float32"
     refused: str = ""
-    why: str = ""
     writer: Callable[[Path, Mapping[str, int]], None] | None = None
 
 
@@ -189,8 +185,7 @@ FAMILIES = {
         EIGHT
         | {"attn_layer_period": 2, "attn_layer_offset": 1, "expert_layer_period": 2, "expert_layer_offset": 1}
         | {"mamba_d_state": 16},
-        refused="cannot be computed on cpu",
-        why="vLLM has no CPU kernel for its recurrent layers",
+        refused="on cpu",
     ),
     "kimi_linear": Family(
         "Kimi-Linear",
@@ -198,7 +193,6 @@ FAMILIES = {
         "KimiLinearForCausalLM",
         EIGHT | SMALL | LATENT,
         refused="enable-prefix-caching",
-        why="vLLM has no CPU kernel for its recurrent layers",
     ),
     "lfm2_moe": Family(
         "LFM2 MoE",
@@ -224,7 +218,6 @@ FAMILIES = {
         "MiniMaxM2ForCausalLM",
         LOCAL | {"rotary_dim": 32, "scoring_func": "sigmoid", "use_routing_bias": True},
         refused="assert self.scoring_func",
-        why="vLLM has no CPU kernel for its router",
     ),
     "mixtral": Family("Mixtral", "MixtralConfig", "MixtralForCausalLM", LOCAL | {"sliding_window": None}),
     "nemotron_h": Family(
@@ -236,7 +229,6 @@ FAMILIES = {
         | {"moe_shared_expert_intermediate_size": 64, "hybrid_override_pattern": "*E*E", "mamba_num_heads": 4}
         | {"mamba_head_dim": 32, "ssm_state_size": 16},
         refused="is_act_and_mul=False",
-        why="vLLM has no CPU kernel for its experts",
     ),
     "olmoe": Family("OLMoE", "OlmoeConfig", "OlmoeForCausalLM", EIGHT),
     "qwen2_moe": Family(
@@ -251,16 +243,14 @@ FAMILIES = {
         "Qwen3_5MoeTextConfig",
         "Qwen3_5MoeForCausalLM",
         EIGHT | SMALL | RECURRENT,
-        refused="needs the package torchvision",
-        why=NO_TORCHVISION,
+        refused="torchvision",
     ),
     "qwen3_vl_moe": Family(
         "Qwen3-VL MoE",
         "Qwen3VLMoeConfig",
         "Qwen3VLMoeForConditionalGeneration",
-        PICTURES,
-        refused="needs the package torchvision",
-        why=NO_TORCHVISION,
+        VISION_LANGUAGE,
+        refused="torchvision",
     ),
     "step3p5": Family("Step-3.5", "", "Step3p5ForCausalLM", writer=write_step),
     "solar_open": Family("Solar Open", "SolarOpenConfig", "SolarOpenForCausalLM", ROUTED | SMALL | TRACED),
@@ -273,45 +263,45 @@ ON_GPU = frozenset(
         "qwen3_moe", "solar_open", "step3p5",
     }
 )  # fmt: skip
-"""Those that said the same on an H200, in bfloat16. The others were not compared: stock vLLM does not run them there in
-this size, or not without packages that were missing."""
+"""Families that matched stock vLLM on an H200 in bfloat16. Stock vLLM could not run the others there at this size, or
+without packages that were missing."""
 
 
 def write(family: str, directory: Path) -> Path:
     import transformers
 
-    chosen = FAMILIES[family]
+    spec = FAMILIES[family]
     tiny = json.loads((BUNDLED_MODEL / "config.json").read_text())
     vocabulary = {name: tiny[name] for name in ("vocab_size", "eos_token_id", "pad_token_id")}
-    if chosen.writer is not None:
-        chosen.writer(directory, vocabulary)
+    if spec.writer is not None:
+        spec.writer(directory, vocabulary)
         return with_tokenizer(directory)
-    config = getattr(transformers, chosen.config)(**{**vocabulary, "bos_token_id": None, **SIZES, **chosen.own})
-    save(lambda: getattr(transformers, chosen.model)(config), directory, exact=chosen.dtype == "bfloat16")
+    config = getattr(transformers, spec.config)(**{**vocabulary, "bos_token_id": None, **SIZES, **spec.own})
+    save(lambda: getattr(transformers, spec.model)(config), directory, exact=spec.dtype == "bfloat16")
     return with_tokenizer(directory)
 
 
 def save(build: Callable[[], Any], directory: Path, *, exact: bool) -> None:
-    """A checkpoint whose experts all compute something else."""
+    """Save a random checkpoint whose experts all differ."""
     torch.manual_seed(7)
     model = build().float()
     with torch.no_grad():
         for name, parameter in model.named_parameters():
             if parameter.dim() > 1:
-                parameter.mul_(2.0)  # larger than at initialisation: near-ties would make a comparison meaningless
+                parameter.mul_(2.0)  # Larger weights avoid near-ties.
             elif "bias" in name:
                 parameter.normal_(0, 0.02)
         if exact:
             add_exactly(model)
         for name, buffer in model.named_buffers():
-            if "bias" in name:  # of routers
+            if "bias" in name:  # Router biases.
                 buffer.normal_(0, 0.02)
     model.save_pretrained(directory)
 
 
 def add_exactly(model: torch.nn.Module) -> None:
-    """Have each output come from one expert, or one half of the heads. Processes that share these then add zeros to a
-    number, and round nothing that one process would not round."""
+    """Make each output depend on one expert or one half of the heads. TP workers then only add zeros, so sharding
+    changes no rounding."""
     for name, weight in model.named_parameters():
         if name.endswith("experts.down_proj"):
             for expert, down in enumerate(weight):

@@ -1,8 +1,8 @@
-"""Ranks of many model families, one after the other: `python -m ... DIRECTORY FAMILY...`.
+"""Compare a recovered rank with stock vLLM for each model family: `python -m ... DIRECTORY FAMILY...`.
 
-For each family a line of JSON: what stock vLLM says, and what a rank says that was made for a group of two, has lost
-half of its experts, has loaded them from the checkpoint once more, and serves alone. On CPU both are forks of this
-process, so that vLLM is imported once; a GPU takes no forks of a process that has used it.
+Prints one JSON line per family, with the output of stock vLLM and of a rank that was built for a group of two, lost
+half of its experts, reloaded them from the checkpoint and serves alone. On CPU both run in forks, so that vLLM is
+imported once. CUDA does not work in a fork.
 """
 
 from __future__ import annotations
@@ -49,46 +49,46 @@ def recovered(model: str) -> Any:
 
 
 class Fork:
-    """`body(model)` in a fork of this process."""
+    """Runs `fn(model)` in a fork."""
 
-    def __init__(self, body: Callable[[str], Any], model: str, log: Path) -> None:
+    def __init__(self, fn: Callable[[str], Any], model: str, log: Path) -> None:
         self._reader, writer = os.pipe()
         self.pid = os.fork()
         if self.pid == 0:
             descriptor = os.open(log, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600)
             os.dup2(descriptor, 1)
             os.dup2(descriptor, 2)
-            run_here(body, model, writer)
+            run_here(fn, model, writer)
         os.close(writer)
 
     @property
     def runs(self) -> bool:
-        """Without reaping it."""
+        """True while the fork runs. This does not reap it."""
         return os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None
 
     def answer(self) -> Any:
-        """What it returned, or the error that ended it."""
+        """Return the result, or the error that the fork raised."""
         with os.fdopen(self._reader) as pipe:
-            said = pipe.read()
+            reply = pipe.read()
         os.waitpid(self.pid, 0)
-        return json.loads(said or '{"error": "ended without a word"}')
+        return json.loads(reply or '{"error": "exited without a result"}')
 
 
 class Program(Fork):
-    """`body(model)` in a process of its own, where forks will not do."""
+    """Runs `fn(model)` in a new interpreter, for GPUs."""
 
-    def __init__(self, body: Callable[[str], Any], model: str, log: Path) -> None:
+    def __init__(self, fn: Callable[[str], Any], model: str, log: Path) -> None:
         self._reader, writer = os.pipe()
-        command = [sys.executable, "-m", __spec__.name, f"--{body.__name__}", model, str(writer)]
+        command = [sys.executable, "-m", __spec__.name, f"--{fn.__name__}", model, str(writer)]
         with log.open("wb") as output:
             self.pid = subprocess.Popen(command, stdout=output, stderr=output, pass_fds=[writer]).pid
         os.close(writer)
 
 
-def run_here(body: Callable[[str], Any], model: str, writer: int) -> None:
+def run_here(fn: Callable[[str], Any], model: str, writer: int) -> None:
     faulthandler.dump_traceback_later(LIMIT_S, exit=True)
     try:
-        answer = body(model)
+        answer = fn(model)
     except BaseException as error:
         traceback.print_exc()
         answer = {"error": f"{type(error).__name__}: {error}"}
@@ -98,30 +98,30 @@ def run_here(body: Callable[[str], Any], model: str, writer: int) -> None:
 
 
 def prepare() -> None:
-    """Do once what each fork would do, whatever its family is."""
-    torch._dynamo.config.disable = True  # it takes seconds to compile a norm
-    if DEVICE == "cpu":  # a module may use a GPU as it is imported, and forks could not any more
+    """Do the setup that all forks share."""
+    torch._dynamo.config.disable = True  # Compiling a norm takes seconds.
+    if DEVICE == "cpu":  # On GPUs an import may initialize CUDA.
         for module in (WORKER_CLASSES[DEVICE].rpartition(".")[0], *PRELOAD_MODULES):
             import_module(module)
         platform = type(current_platform)
         platform.register_triton_kernel_overrides()
         platform.register_triton_kernel_overrides = classmethod(lambda _: None)
-    parse_vllm_flags(["--model", "any"])  # it looks at all of vLLM's settings, and keeps what it found
-    # vLLM looks at a model's class in a process of its own, which imports everything once more.
-    registry._run_in_subprocess = lambda body: body()
+    parse_vllm_flags(["--model", "any"])  # Fills vLLM's cache of argument definitions.
+    # vLLM would inspect each model class in a new interpreter.
+    registry._run_in_subprocess = lambda fn: fn()
     gc.collect()
-    gc.freeze()  # or each fork would copy the heap when it collects
+    gc.freeze()  # Otherwise each fork's garbage collection copies the heap.
 
 
 def main(directory: str, *families: str) -> None:
     prepare()
     start = Fork if DEVICE == "cpu" else Program
     for family in families:
-        # In a fork, too: those of a process whose torch has computed would hang.
+        # This also runs in a fork, because forking after torch has started its threads would hang.
         start(checkpoint, str(Path(directory, family)), Path(directory, f"{family}-checkpoint.log")).answer()
         started = {
-            body.__name__: start(body, str(Path(directory, family)), Path(directory, f"{family}-{body.__name__}.log"))
-            for body in (stock, recovered)
+            fn.__name__: start(fn, str(Path(directory, family)), Path(directory, f"{family}-{fn.__name__}.log"))
+            for fn in (stock, recovered)
         }
         print(json.dumps({"family": family, **{name: fork.answer() for name, fork in started.items()}}), flush=True)
 

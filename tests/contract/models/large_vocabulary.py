@@ -1,4 +1,4 @@
-"""A tiny model with the vocabulary of a real one: Mistral AI's Tekken, of 131,072 tokens, from `mistral_common`."""
+"""A tiny model with a real vocabulary: Mistral AI's Tekken (131,072 tokens), from `mistral_common`."""
 
 import json
 import sys

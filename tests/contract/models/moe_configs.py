@@ -1,4 +1,4 @@
-"""What vLLM makes an expert kernel from, for tests of kernels without a model."""
+"""A `FusedMoEConfig` for testing expert kernels without a model."""
 
 import torch
 from vllm.model_executor.layers.fused_moe import config as moe
@@ -8,7 +8,7 @@ CHOSEN = 2
 
 
 def made_for(position, members, slots, width, inner):
-    """Of the rank at `position`. `width`: of a token; `inner`: of an expert."""
+    """Return the config of the rank at `position`, with hidden size `width` and intermediate size `inner`."""
     parallel = moe.FusedMoEParallelConfig.make_no_parallel()
     parallel.dp_size = parallel.ep_size = members
     parallel.dp_rank = parallel.ep_rank = position

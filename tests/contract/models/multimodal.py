@@ -1,6 +1,6 @@
-"""Tiny checkpoints with random weights of expert models that read pictures, with their processors. Needs torchvision.
+"""Tiny random checkpoints of multimodal MoE models, with their processors. Needs torchvision.
 
-`python -m tests.contract.models.multimodal FAMILY DIRECTORY` writes one, and prints what stock vLLM says with it.
+`python -m tests.contract.models.multimodal FAMILY DIRECTORY` writes one and prints stock vLLM's output for it.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from tests.contract.models.families import FAMILIES, SIZES
 TEMPLATE = (
     "{%- for message in messages -%}{%- if message.content is string -%}{{ message.content }}{%- else -%}"
     "{%- for part in message.content -%}{%- if part.type == 'text' -%}{{ part.text }}"
-    "{%- elif part.type == 'video' -%}VIDEO{%- elif part.type == 'audio' -%}SOUND{%- else -%}PICTURE{%- endif -%}"
+    "{%- elif part.type == 'video' -%}VIDEO{%- elif part.type == 'audio' -%}AUDIO{%- else -%}IMAGE{%- endif -%}"
     "{%- endfor -%}{%- endif -%}{%- endfor -%}"
 )
 AREA = {"shortest_edge": 64 * 64, "longest_edge": 256 * 256}
-"""Pixels of a picture, at least and at most."""
+"""The minimum and maximum pixels of an image."""
 FRAMES = {"shortest_edge": 64 * 64, "longest_edge": 4 * 256 * 256}
-"""Of all frames of a video together."""
+"""The same for all frames of a video together."""
 
 
 def _tokenizer(*tokens, **named):
@@ -42,7 +42,7 @@ def _text(family, **own):
 
 
 def _rope(*sections, **own):
-    """Positions have three parts: the frame, the row and the column."""
+    """Return M-RoPE parameters: sections for the frame, the row and the column."""
     return {"rope_parameters": {"rope_type": "default", "rope_theta": 1e4, "mrope_section": list(sections), **own}}
 
 
@@ -60,12 +60,12 @@ def _qwen(config, text, **vision):
     return config(text_config=text, vision_config=vision | {"num_position_embeddings": 64}, **ids), processor
 
 
-def _template(picture, video="", sound=""):
-    return TEMPLATE.replace("PICTURE", picture).replace("VIDEO", video).replace("SOUND", sound)
+def _template(image, video="", audio_tokens=""):
+    return TEMPLATE.replace("IMAGE", image).replace("VIDEO", video).replace("AUDIO", audio_tokens)
 
 
 def qwen3_vl():
-    """Adds features of pictures in its first layers too."""
+    """Uses DeepStack: image features also enter the first layers."""
     text = _text("qwen3_moe", **_rope(6, 5, 5, mrope_interleaved=True))
     return _qwen(transformers.Qwen3VLMoeConfig, text, deepstack_visual_indexes=[0, 1])
 
@@ -77,7 +77,7 @@ def qwen3_5():
 
 
 def qwen3_omni():
-    """Hears too. The model that writes is a part of it, the thinker."""
+    """Also accepts audio. The language model is its thinker."""
     names = {"image": "image_pad", "video": "video_pad", "vision_bos": "vision_start", "vision_eos": "vision_end"}
     names |= {"audio": "audio_pad", "audio_bos": "audio_start", "audio_eos": "audio_end"}
     tokenizer = _tokenizer(**{f"{name}_token": f"<|{token}|>" for name, token in names.items()})
@@ -92,13 +92,13 @@ def qwen3_omni():
     audio |= {"downsample_hidden_size": 32, "output_dim": 128}
     text = _text("qwen3_moe", **_rope(6, 5, 5, mrope_interleaved=True), tie_word_embeddings=False)
     thinker = {"text_config": text, "vision_config": vision, "audio_config": audio, "position_id_per_seconds": 13}
-    picture, video = (f"<|vision_start|><|{kind}_pad|><|vision_end|>" for kind in ("image", "video"))
+    image, video = (f"<|vision_start|><|{kind}_pad|><|vision_end|>" for kind in ("image", "video"))
     processor = transformers.Qwen3OmniMoeProcessor(
         transformers.Qwen2VLImageProcessor(size=AREA, patch_size=16),
         transformers.Qwen2VLVideoProcessor(size=AREA, patch_size=16),
         transformers.WhisperFeatureExtractor(feature_size=128),
         tokenizer,
-        _template(picture, video, "<|audio_start|><|audio_pad|><|audio_end|>"),
+        _template(image, video, "<|audio_start|><|audio_pad|><|audio_end|>"),
     )
     return transformers.Qwen3OmniMoeConfig(thinker_config=thinker | ids, enable_audio_output=False), processor
 
@@ -120,7 +120,7 @@ def glm4v():
 
 
 def llama4():
-    """Cuts a picture into tiles, with other tokens between them."""
+    """Splits an image into tiles with separator tokens."""
     marks = ("image", "image_start", "image_end", "patch", "tile_x_separator", "tile_y_separator")
     tokenizer = _tokenizer(*(f"<|{mark}|>" for mark in marks))
     start, end, patch = tokenizer.convert_tokens_to_ids(["<|image_start|>", "<|image_end|>", "<|patch|>"])
@@ -128,12 +128,12 @@ def llama4():
     vision |= {"image_size": 112, "vision_output_dim": 128, "projector_input_dim": 128, "projector_output_dim": 128}
     ids = {"boi_token_index": start, "eoi_token_index": end, "image_token_index": patch}
     config = transformers.Llama4Config(text_config=_text("llama4"), vision_config=vision, **ids)
-    pictures = transformers.Llama4ImageProcessor(size={"height": 112, "width": 112}, max_patches=4)
-    return config, transformers.Llama4Processor(pictures, tokenizer, chat_template=_template("<|image|>"))
+    image_processor = transformers.Llama4ImageProcessor(size={"height": 112, "width": 112}, max_patches=4)
+    return config, transformers.Llama4Processor(image_processor, tokenizer, chat_template=_template("<|image|>"))
 
 
 def gemma4():
-    """The tokens of a picture attend to each other in both directions."""
+    """Uses bidirectional attention within an image."""
     names = {"image": "<|image|>", "boi": "<|image>", "eoi": "<image|>", "video": "<|video|>"}
     names |= {"audio": "<|audio|>", "boa": "<|audio>", "eoa": "<audio|>"}
     tokenizer = _tokenizer(**{f"{name}_token": token for name, token in names.items()})
@@ -171,21 +171,21 @@ def write(family: str, directory: Path) -> Path:
 
 
 def _add_talker(path: Path) -> None:
-    """The part that speaks, which vLLM leaves out. It has other experts, in layers of the same numbers."""
+    """Add the talker, which vLLM skips. It has different experts under the same layer numbers."""
     tensors = load_file(path)
-    tensors |= {name.replace("thinker.", "talker."): -one for name, one in tensors.items() if ".experts." in name}
+    tensors |= {name.replace("thinker.", "talker."): -tensor for name, tensor in tensors.items() if ".experts." in name}
     save_file(tensors, path, {"format": "pt"})
 
 
 def _transpose_experts(path: Path) -> None:
-    """As they are published. transformers reads either way, and writes the other one."""
+    """Use the published layout. transformers reads both, but writes the other one."""
     tensors = load_file(path)
     tensors |= {name: tensor.mT.contiguous() for name, tensor in tensors.items() if ".experts." in name}
     save_file(tensors, path, {"format": "pt"})
 
 
 def stock(family: str, model: Path) -> list[list[list[float]]]:
-    """For each question, the tokens with their log-probabilities."""
+    """Return each chat's output tokens with their logprobs."""
     os.environ["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
     patch_stock_for_cpu()
     reader = multimodal_prompts.READERS[family]
@@ -200,7 +200,10 @@ def stock(family: str, model: Path) -> list[list[list[float]]]:
     )
     sampling = SamplingParams(**multimodal_prompts.SAMPLING, logprobs=0)
     answers = [answer.outputs[0] for answer in llm.chat(reader.questions(), sampling, use_tqdm=False)]
-    return [[[token, at[token].logprob] for token, at in zip(a.token_ids, a.logprobs, strict=True)] for a in answers]
+    return [
+        [[token, logprobs_at[token].logprob] for token, logprobs_at in zip(a.token_ids, a.logprobs, strict=True)]
+        for a in answers
+    ]
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What the models of `picture_models.py` are asked."""
+"""The prompts for the models in `multimodal.py`."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from bench.lib.multimodal import audio_part, image_part, text_part, video_part
 
 LENGTH = 1024
 SAMPLING = {"temperature": 0, "max_tokens": 80, "ignore_eos": True}
-"""Answers are long, so that they are still under way when a kill comes that their first tokens have set off."""
+"""Outputs are long, so that they are still running when a kill triggered by their first tokens arrives."""
 
 
 @dataclass(frozen=True)
 class Reader:
-    """`dtype`: that vLLM can compute it in on CPU."""
+    """A multimodal model. `dtype` is one that vLLM supports for it on CPU."""
 
     architecture: str
     dtype: str = "float32"
@@ -25,11 +25,11 @@ class Reader:
         return {"image": 2, "video": int(self.videos), "audio": 2 * self.sounds}
 
     def questions(self):
-        """The first two differ in nothing but their picture. Another has that of the first again."""
+        """Return the chats. The first two differ only in their image, and the fourth reuses the first image."""
         contents = [
             [image_part(1), text_part("what is it")],
             [image_part(2), text_part("what is it")],
-            [text_part("no picture")],
+            [text_part("no image")],
             [text_part("compare " * 15), image_part(3, 224, 192), text_part("with"), image_part(1)],
             [image_part(4, 64, 224)],
             [video_part(1) if self.videos else image_part(5), text_part("what happens")],

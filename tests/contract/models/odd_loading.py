@@ -1,4 +1,4 @@
-"""Repairs where a model's code does odd things to experts: `python -m ... DIRECTORY WAY...`; prints JSON."""
+"""Repair experts of a model whose loader transforms them: `python -m ... DIRECTORY WAY...`. Prints JSON."""
 
 import json
 import sys
@@ -20,7 +20,8 @@ WAYS = {
     "limits numbers in place": lambda name, tensor: (name, tensor.clamp_(max=1e4)),
     "limits those of one tensor": lambda name, tensor: (name, tensor.clamp(max=1e4) if "down" in name else tensor),
 }
-"""What becomes of a tensor of an expert. The checkpoint has no number beyond the limit, so no comparison would tell."""
+"""Transformations of an expert's tensor. No value in the checkpoint exceeds the clamp, so comparing cannot detect
+it."""
 
 
 def recovered_with(way, model):

@@ -1,8 +1,7 @@
-"""Commands that are published for large expert models, and what the daemon does with each.
+"""Published `vllm serve` commands for large MoE models, and how the daemon handles each.
 
-The flags are those of the sources, with those that Dynamo's operator adds where there are several hosts. Names of
-hosts, directories and shell variables have values here. `weights`: the format of the experts in the checkpoint, which
-no flag says.
+The flags are those of the sources, plus the ones that Dynamo's operator adds for multi-node deployments. Host names,
+directories and shell variables have concrete values here.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from vllm.distributed import nixl_utils
 
 from elastic_daemon.cli import entrypoint
 from elastic_daemon.errors import ConfigError
-from elastic_daemon.settings import sources as gpu_room
+from elastic_daemon.settings import sources as settings_sources
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.settings.vllm_flags import find_unsupported_flags
@@ -40,7 +39,7 @@ IN_BLOCKS, FP4 = "FP8 in blocks", "FP8 and FP4"
 
 @dataclass(frozen=True)
 class Published:
-    """`flags`: all behind `vllm serve`, MODEL included."""
+    """`flags` is everything after `vllm serve`. `weights` is the checkpoint's expert format, which no flag shows."""
 
     model: str
     gpus: str
@@ -49,19 +48,19 @@ class Published:
     flags: str
 
     def refused(self) -> list[str]:
-        """Flags that the daemon refuses of it on GPUs, with the vLLM of the extra `cuda`. Raises ConfigError."""
+        """Return the flags that the daemon refuses on GPUs with the `cuda` extra's vLLM. Raises ConfigError."""
         args = self._parsed()
-        found = [sentence.partition(" ")[0] for sentence in find_unsupported_flags(vars(args), "cuda")]
-        if (error := _moving_blocks(args)) is not None:
-            found.append(str(error).partition(":")[0])
-        return [f"`{one}`" for one in found]
+        flags_refused = [sentence.partition(" ")[0] for sentence in find_unsupported_flags(vars(args), "cuda")]
+        if (error := _kv_transfer_error(args)) is not None:
+            flags_refused.append(str(error).partition(":")[0])
+        return [f"`{flag}`" for flag in flags_refused]
 
     def outcome(self) -> str:
         try:
             refused = self.refused()
         except ConfigError as error:
-            what = str(error).partition("argument ")[2].partition(": ")[2] or str(error)
-            return f"vLLM 0.32 refuses it too: {what.partition(' (choose')[0].strip()}"
+            reason = str(error).partition("argument ")[2].partition(": ")[2] or str(error)
+            return f"vLLM 0.32 refuses it too: {reason.partition(' (choose')[0].strip()}"
         if refused:
             return f"refused: {', '.join(refused)}"
         return "passes, with `--hosts-key`" if self._has_hosts else "passes"
@@ -75,7 +74,7 @@ class Published:
         return self.flags.split()[0]
 
     def settings(self, directory: Path | None = None) -> Settings:
-        """Of the daemon, on the first host. `directory`: where the model lies. Raises ConfigError."""
+        """Return the head node's settings, with the models under `directory`. Raises ConfigError."""
         taken: list[SettingsSources] = []
 
         def take(sources: SettingsSources, _: object) -> int:
@@ -85,20 +84,20 @@ class Published:
         flags = shlex.split(self.flags)
         if directory is not None:
             flags = [word.replace(name, str(directory / name)) for word in flags for name in (_named(word),)]
-        said = io.StringIO()
-        with mock.patch.object(entrypoint, "run_serve", take), redirect_stderr(said):
+        stderr = io.StringIO()
+        with mock.patch.object(entrypoint, "run_serve", take), redirect_stderr(stderr):
             try:
                 key = ("--hosts-key", "hosts.pem") if self._has_hosts else ()
                 entrypoint.main(["serve", *flags, *key])
-            except SystemExit as ended:
-                if ended.code:
-                    raise ConfigError(said.getvalue()) from ended
+            except SystemExit as exited:
+                if exited.code:
+                    raise ConfigError(stderr.getvalue()) from exited
         sources = replace(taken[0], flags={**taken[0].flags, "device": "cuda"})
-        with mock.patch.object(gpu_room, "count_visible_gpus", return_value=1 if "servers" in self.gpus else 8):
+        with mock.patch.object(settings_sources, "count_visible_gpus", return_value=1 if "servers" in self.gpus else 8):
             return sources.load().settings
 
     def _parsed(self) -> Namespace:
-        """As vLLM gets them from `elastic-daemon serve`."""
+        """Return the flags as vLLM receives them from `elastic-daemon serve`."""
         settings = self.settings()
         args = parse_vllm_flags(settings.vllm_flags)
         if args.data_parallel_size_local == settings.data_parallel_size:
@@ -107,12 +106,12 @@ class Published:
 
 
 def _named(word: str) -> str:
-    """The model that a word of a command names; a text that is in none if it names none."""
+    """Return the model that an argument names, or a string that matches nothing."""
     return next((name for name in (*MODELS, *DRAFTING) if re.search(f"{re.escape(name)}(?![\\w.-])", word)), "\0")
 
 
-def _moving_blocks(args: Namespace) -> ConfigError | None:
-    """Why blocks of the KV cache cannot be moved as a command asks for, with all packages that it needs."""
+def _kv_transfer_error(args: Namespace) -> ConfigError | None:
+    """Return why the command's KV transfer is refused, assuming that its packages are installed."""
     with (
         mock.patch.object(nixl_utils, "NixlWrapper", object),
         mock.patch.object(VLLM, "scaled_down_models_tested", True),

@@ -1,10 +1,8 @@
-"""config.json of the large models that commands are published for, without what neither vLLM nor `elastic-daemon plan`
-needs to tell their sizes.
+"""The config.json of large published models, reduced to what vLLM and `elastic-daemon plan` need for sizing.
 
-The values are those of https://github.com/ai-dynamo/aiconfigurator (aic-core/src/aiconfigurator_core/model_configs, at
-095f58a51), which keeps copies of the published files. Those of MiniMax-M2 are M2.5's, which has the same shapes, and
-FP8 checkpoints of Qwen are quantized there as Qwen3-235B-A22B-FP8 is. `billions`: the number of parameters that the
-makers name. Lists of modules that are not quantized are written as patterns here.
+The values come from https://github.com/ai-dynamo/aiconfigurator (aic-core/src/aiconfigurator_core/model_configs, at
+095f58a51), which keeps copies of the published files. MiniMax-M2 uses the values of M2.5, which has the same shapes,
+and Qwen's FP8 checkpoints are quantized like Qwen3-235B-A22B-FP8. Lists of unquantized modules are written as patterns.
 """
 
 from __future__ import annotations
@@ -24,14 +22,14 @@ IN_BLOCKS: Final = {
 
 @dataclass(frozen=True)
 class PublishedModel:
-    """`files`: others beside config.json."""
+    """`billions` is the published parameter count, and `files` holds the files besides config.json."""
 
     billions: float
     config: dict[str, Any]
     files: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     def write(self, directory: Path) -> Path:
-        """Make it a directory with the model's configuration, and without weights."""
+        """Write the config files, without weights."""
         directory.mkdir(parents=True, exist_ok=True)
         for name, content in {"config.json": self.config, **self.files}.items():
             (directory / name).write_text(json.dumps(content))
@@ -415,8 +413,8 @@ EAGLE3_OF_GPT_OSS = {
     "head_dim": 64,
     "max_position_embeddings": 4096,
 }
-"""As https://github.com/sgl-project/SpecForge trains one (configs/gpt-oss-120B-eagle3.json); NVIDIA's was not to be
-had."""
+"""The config that https://github.com/sgl-project/SpecForge trains (configs/gpt-oss-120B-eagle3.json). NVIDIA's was
+unavailable."""
 
 MODELS: Final = {
     "deepseek-ai/DeepSeek-V3": PublishedModel(671, DEEPSEEK_V3),
@@ -437,4 +435,4 @@ MODELS: Final = {
 }
 
 DRAFTING: Final = {"nvidia/gpt-oss-120b-Eagle3-v3": PublishedModel(1, EAGLE3_OF_GPT_OSS)}
-"""Models that commands name for drafts."""
+"""The draft models that commands name."""

@@ -1,4 +1,4 @@
-"""How much of a GPU the models of published commands take, by the code of `elastic-daemon plan`."""
+"""The GPU memory that each published command needs, computed as `elastic-daemon plan` does."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.contract.models.published_commands import Published
 from tests.contract.models.published_models import MODELS
 
 WEIGHTS_SHARE: Final = MEMORY_UTILIZATION - 0.05
-"""Of a GPU's memory: the rest is for the KV cache and activations."""
+"""The share of GPU memory for weights. The rest is for the KV cache and activations."""
 
 GPUS: Final = {"H100": 81559 << 20, "H200": 143771 << 20, "B200": 183359 << 20}
 """Bytes, as `nvidia-smi` shows them."""
@@ -23,7 +23,7 @@ GPUS: Final = {"H100": 81559 << 20, "H200": 143771 << 20, "B200": 183359 << 20}
 
 @dataclass(frozen=True)
 class Sized:
-    """`losses`: how many ranks may go at once. `weight_bytes`: on each GPU."""
+    """`losses` is the number of survivable losses, and `weight_bytes` is per GPU."""
 
     ranks: int
     shards: int
@@ -33,12 +33,12 @@ class Sized:
 
     @property
     def smallest_gpu(self) -> str | None:
-        """Which leaves room for a KV cache."""
+        """The smallest GPU that leaves memory for a KV cache."""
         return next((name for name, size in GPUS.items() if self.weight_bytes <= size * WEIGHTS_SHARE), None)
 
 
 def size_of(published: Published, losses: int | None = None) -> Sized:
-    """`losses`: to survive, if not as many as by default."""
+    """Size a command. `losses` overrides `--survive-losses`."""
     settings = published.settings()
     args = parse_vllm_flags(settings.vllm_flags)
     model, ranks, shards = model_size(published.model_id), settings.data_parallel_size, args.tensor_parallel_size
@@ -55,7 +55,7 @@ def model_size(model_id: str) -> ModelSize:
 
 
 def in_words(published: Published) -> str:
-    """For a table: the weights on each GPU, the losses that are survived, and the GPU that this takes."""
+    """Return the table cells for weights per GPU, survivable losses and the smallest GPU."""
     if not published.outcome().startswith("passes"):
         return "| |"
     sized = size_of(published)

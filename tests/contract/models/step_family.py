@@ -1,4 +1,4 @@
-"""A tiny checkpoint of Step-3.5, of which transformers has no model. One tensor holds a matrix of all experts."""
+"""A tiny Step-3.5 checkpoint, written by hand because transformers lacks the model. Its experts are stacked."""
 
 from __future__ import annotations
 
@@ -12,45 +12,45 @@ HEADS, GROUPS, HEAD = 4, 2, 32
 
 
 def write_step(directory: Path, vocabulary: Mapping[str, int]) -> None:
-    """`vocabulary`: the size and the special tokens of the tokenizer."""
+    """`vocabulary` has the tokenizer's size and special tokens."""
     import torch
     from safetensors.torch import save_file
 
     generator = torch.Generator().manual_seed(7)
 
-    def drawn(*size: int, scale: float = 0.08) -> torch.Tensor:
+    def randn(*size: int, scale: float = 0.08) -> torch.Tensor:
         return torch.randn(*size, generator=generator) * scale
 
     def gated(inner: int) -> dict[str, torch.Tensor]:
         return {
-            "gate_proj.weight": drawn(inner, HIDDEN),
-            "up_proj.weight": drawn(inner, HIDDEN),
-            "down_proj.weight": drawn(HIDDEN, inner),
+            "gate_proj.weight": randn(inner, HIDDEN),
+            "up_proj.weight": randn(inner, HIDDEN),
+            "down_proj.weight": randn(HIDDEN, inner),
         }
 
     tensors = {
-        "model.embed_tokens.weight": drawn(vocabulary["vocab_size"], HIDDEN),
-        "lm_head.weight": drawn(vocabulary["vocab_size"], HIDDEN),
+        "model.embed_tokens.weight": randn(vocabulary["vocab_size"], HIDDEN),
+        "lm_head.weight": randn(vocabulary["vocab_size"], HIDDEN),
         "model.norm.weight": torch.zeros(HIDDEN),
     }
     for number in range(LAYERS):
         layer = {
             "input_layernorm.weight": torch.zeros(HIDDEN),
             "post_attention_layernorm.weight": torch.zeros(HIDDEN),
-            "self_attn.q_proj.weight": drawn(HEADS * HEAD, HIDDEN),
-            "self_attn.k_proj.weight": drawn(GROUPS * HEAD, HIDDEN),
-            "self_attn.v_proj.weight": drawn(GROUPS * HEAD, HIDDEN),
-            "self_attn.o_proj.weight": drawn(HIDDEN, HEADS * HEAD),
+            "self_attn.q_proj.weight": randn(HEADS * HEAD, HIDDEN),
+            "self_attn.k_proj.weight": randn(GROUPS * HEAD, HIDDEN),
+            "self_attn.v_proj.weight": randn(GROUPS * HEAD, HIDDEN),
+            "self_attn.o_proj.weight": randn(HIDDEN, HEADS * HEAD),
             "self_attn.q_norm.weight": torch.zeros(HEAD),
             "self_attn.k_norm.weight": torch.zeros(HEAD),
         }
         if number:
             layer |= {
-                "moe.gate.weight": drawn(EXPERTS, HIDDEN),
-                "moe.router_bias": drawn(EXPERTS, scale=0.02),
-                "moe.gate_proj.weight": drawn(EXPERTS, EXPERT, HIDDEN),
-                "moe.up_proj.weight": drawn(EXPERTS, EXPERT, HIDDEN),
-                "moe.down_proj.weight": drawn(EXPERTS, HIDDEN, EXPERT),
+                "moe.gate.weight": randn(EXPERTS, HIDDEN),
+                "moe.router_bias": randn(EXPERTS, scale=0.02),
+                "moe.gate_proj.weight": randn(EXPERTS, EXPERT, HIDDEN),
+                "moe.up_proj.weight": randn(EXPERTS, EXPERT, HIDDEN),
+                "moe.down_proj.weight": randn(EXPERTS, HIDDEN, EXPERT),
                 **{f"share_expert.{name}": tensor for name, tensor in gated(EXPERT).items()},
             }
         else:
@@ -78,7 +78,7 @@ def write_step(directory: Path, vocabulary: Mapping[str, int]) -> None:
         "moe_top_k": CHOSEN,
         "moe_intermediate_size": EXPERT,
         "share_expert_dim": EXPERT,
-        "moe_router_activation": "softmax",  # sigmoid as published, which vLLM's CPU router has not
+        "moe_router_activation": "softmax",  # The published sigmoid is missing from vLLM's CPU router.
         "layer_types": ["full_attention", "sliding_attention"] * (LAYERS // 2),
         "sliding_window": 64,
         **vocabulary,

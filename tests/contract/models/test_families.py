@@ -1,4 +1,4 @@
-"""Of each family: a rank that has lost experts and loaded them again says what stock vLLM says, or is refused."""
+"""For each model family, a rank that reloaded lost experts matches stock vLLM, or the model is refused."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.support import fork_server
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
 
-ALIKE = 1e-5
-"""Of log-probabilities: latent attention sums in another order when the batch is another one."""
+LOGPROB_TOLERANCE = 1e-5
+"""MLA sums in a different order when the batch changes."""
 
 
 @pytest.fixture(scope="module")
@@ -26,15 +26,15 @@ def directory(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def answers(directory: Path) -> dict[str, Any]:
-    """One process for all: most of the time of a start goes into the import of vLLM."""
-    status, said = fork_server.run("tests.contract.models.family_ranks", str(directory), *FAMILIES, timeout_s=800)
-    assert status == 0, said[-3000:]
-    found = [json.loads(line) for line in said.splitlines() if line.startswith('{"family"')]
-    return {answer["family"]: answer for answer in found}
+    """Run all families in one process, because importing vLLM dominates the startup time."""
+    status, output = fork_server.run("tests.contract.models.family_ranks", str(directory), *FAMILIES, timeout_s=800)
+    assert status == 0, output[-3000:]
+    lines = [json.loads(line) for line in output.splitlines() if line.startswith('{"family"')]
+    return {answer["family"]: answer for answer in lines}
 
 
 @pytest.mark.parametrize("family", [name for name, family in FAMILIES.items() if not family.refused])
-def test_experts_that_were_lost_are_what_they_were(answers: dict[str, Any], family: str) -> None:
+def test_reloaded_experts_match_stock_vllm(answers: dict[str, Any], family: str) -> None:
     stock, recovered = answers[family]["stock"], answers[family]["recovered"]
     assert "error" not in recovered, recovered
     assert recovered["lost"] > 0
@@ -42,22 +42,22 @@ def test_experts_that_were_lost_are_what_they_were(answers: dict[str, Any], fami
     assert recovered["by_calls"] == recovered["lost"]
     for want, got in zip(stock, recovered["said"], strict=True):
         assert [token for token, _ in got] == [token for token, _ in want]
-        assert [logprob for _, logprob in got] == pytest.approx([logprob for _, logprob in want], abs=ALIKE)
+        assert [logprob for _, logprob in got] == pytest.approx([logprob for _, logprob in want], abs=LOGPROB_TOLERANCE)
 
 
 @pytest.mark.parametrize("family", [name for name, family in FAMILIES.items() if family.refused])
-def test_what_cannot_be_recovered_is_refused(answers: dict[str, Any], family: str) -> None:
+def test_unsupported_family_is_refused(answers: dict[str, Any], family: str) -> None:
     error = answers[family]["recovered"]["error"]
     assert error.startswith("ConfigError: ")
     assert FAMILIES[family].refused in error
 
 
 @pytest.mark.parametrize("family", FAMILIES)
-def test_a_plan_knows_the_experts_before_the_download(answers, directory, family, tmp_path):
+def test_plan_sizes_experts_from_the_config_alone(answers, directory, family, tmp_path):
     stored = read_model_size(directory / family)
     shutil.copy(directory / family / "config.json", tmp_path)
     computed = read_model_size(tmp_path, other_bytes=stored.other_bytes)
     assert (computed.experts, computed.layers) == (stored.experts, stored.layers)
-    assert computed.expert_bytes == pytest.approx(stored.expert_bytes, rel=0.01)  # less their biases
+    assert computed.expert_bytes == pytest.approx(stored.expert_bytes, rel=0.01)  # The estimate omits biases.
     if "lost" in (recovered := answers[family]["recovered"]):
         assert recovered["lost"] == stored.layers * stored.experts // 2

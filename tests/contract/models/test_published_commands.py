@@ -1,4 +1,4 @@
-"""Published commands take the GPUs that they are published for, and their models fit."""
+"""Published commands use the number of GPUs that they are published for, and their models fit."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from tests.contract.models.published_sizes import GPUS, model_size, size_of
 
 pytestmark = pytest.mark.contract
 
-PASSING = [one for one in PUBLISHED if one.outcome().startswith("passes")]
+PASSING = [command for command in PUBLISHED if command.outcome().startswith("passes")]
 
 
-@pytest.mark.parametrize("published", PASSING, ids=lambda one: f"{one.model} on {one.gpus}")
-def test_a_published_command_fits_the_gpus_that_it_is_for(published: Published) -> None:
+@pytest.mark.parametrize("published", PASSING, ids=lambda command: f"{command.model} on {command.gpus}")
+def test_published_command_fits_its_gpus(published: Published) -> None:
     sized, model = size_of(published), model_size(published.model_id)
     gpus = 1 if "servers" in published.gpus else int(published.gpus.split()[0])
     assert sized.ranks * sized.shards == gpus
     assert minimum_ranks(model.experts, sized.slots) <= sized.ranks - sized.losses
-    whole = model.experts * model.layers * model.expert_bytes
-    assert sized.weight_bytes * gpus >= whole + model.other_bytes * sized.ranks
+    expert_bytes = model.experts * model.layers * model.expert_bytes
+    assert sized.weight_bytes * gpus >= expert_bytes + model.other_bytes * sized.ranks
     assert (sized.smallest_gpu or size_of(published, 0).smallest_gpu) in GPUS
 
 
-def test_most_commands_that_are_published_pass() -> None:
+def test_most_published_commands_pass() -> None:
     assert len(PASSING) >= 17

@@ -1,4 +1,4 @@
-"""How many tokens a step has, and what expert kernels need for those of all ranks."""
+"""The default token budget of a step, and the MoE workspace that it needs."""
 
 from __future__ import annotations
 
@@ -29,24 +29,26 @@ def step_tokens(ranks, *flags):
     [((), 256), (("--max-num-seqs", "512"), 512), (("--max-num-batched-tokens", "1000"), 1000)],
     ids=str,
 )
-def test_a_backend_that_is_replaced_leaves_its_small_steps(flags, tokens):
+def test_replaced_backend_keeps_its_small_token_budget(flags, tokens):
     assert step_tokens(2, *LOW_LATENCY, *flags) == tokens
 
 
-def test_other_backends_and_a_rank_alone_have_the_usual_steps():
+def test_other_backends_and_a_single_rank_keep_the_default_budget():
     assert step_tokens(2, "--all2all-backend", "deepep_high_throughput") == step_tokens(2) > 256
     assert step_tokens(1, *LOW_LATENCY) == step_tokens(1) > 256
 
 
-@pytest.mark.parametrize(("outer", "inner", "chosen"), [(7168, 2048, 8), (2880, 2880, 4), (4096, 14336, 2)])
-def test_scratch_memory_is_what_the_kernel_asks_for(outer, inner, chosen):
+@pytest.mark.parametrize(("hidden", "intermediate", "top_k"), [(7168, 2048, 8), (2880, 2880, 4), (4096, 14336, 2)])
+def test_workspace_estimate_matches_the_kernel(hidden, intermediate, top_k):
     ranks, tokens = 16, 100
     kernel = SimpleNamespace(adjust_N_for_activation=lambda width, _: width // 2)
-    shapes = TritonExperts.workspace_shapes(kernel, ranks * tokens, 2 * inner, outer, chosen, 256, 16, None, None)
-    config = {"hidden_size": outer, "moe_intermediate_size": inner, "num_experts_per_tok": chosen}
+    shapes = TritonExperts.workspace_shapes(
+        kernel, ranks * tokens, 2 * intermediate, hidden, top_k, 256, 16, None, None
+    )
+    config = {"hidden_size": hidden, "moe_intermediate_size": intermediate, "num_experts_per_tok": top_k}
     assert MoeWorkspace.from_config(config, ranks).bytes_for(tokens) == 2 * sum(map(prod, shapes))
 
 
 @pytest.mark.parametrize("model", MODELS)
-def test_it_is_known_of_every_published_model(tmp_path, model):
+def test_workspace_is_known_for_every_published_model(tmp_path, model):
     assert MoeWorkspace.from_config(load_text_config(MODELS[model].write(tmp_path)), 8)

@@ -1,10 +1,10 @@
-"""Ranks with `VLLM_BATCH_INVARIANT=1`, before and after a loss: `python -m ... SCRATCH_DIR FAMILY:PROCESSES...`.
+"""Run ranks with `VLLM_BATCH_INVARIANT=1` before and after a loss: `python -m ... SCRATCH_DIR FAMILY:TP_SIZE...`.
 
-Two ranks have half of the experts each, and answer their prompts at once. Then rank 0 is alone, with all experts in
-other slots. It gets its prompts one after the other, each with the first half of its answer, as if it took them over.
-Prints a line of JSON for each that was `asked` for, with what each process has said.
+Two ranks with half of the experts each generate for all their prompts at once. Then rank 0 runs alone, with all experts
+in different slots, and replays its prompts one at a time from the middle of their output. Prints one JSON line per
+argument, with the output of each process.
 
-They compute in float32: bfloat16 would hide most sums in another order from so few tokens.
+They use float32, because bfloat16 would hide most differences in summation order over so few tokens.
 """
 
 import os
@@ -21,7 +21,7 @@ from tests.contract.rank.tensor_parallel.tp_ranks import RANKS, Process, generat
 
 TOKENS, TAKEN_OVER_AT = 14, 6
 LONG = 1900
-"""Tokens of a prompt: more than attention takes in one tile."""
+"""The prompt length, which exceeds one attention tile."""
 FLAGS = ("--max-model-len", "2048", "--no-enable-prefix-caching")
 
 
@@ -30,7 +30,7 @@ def asked(rank):
 
 
 def shuffled(process, column, shard, shards):
-    """The rank's experts in other slots, and so in other processes. This one loads its part of them."""
+    """Move the rank's experts to other slots and shards, and load this shard's part."""
     moved = np.roll(column, 2, axis=1)
     own = np.split(moved, shards, axis=1)[shard]
     loads = [SlotLoad(0, *place, int(expert), EMPTY, Source.CHECKPOINT) for place, expert in np.ndenumerate(own)]

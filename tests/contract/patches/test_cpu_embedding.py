@@ -1,4 +1,4 @@
-"""A process of a rank on CPU finds its part of the vocabulary, and torch compiles nothing for that."""
+"""A TP worker on CPU masks its vocabulary shard without invoking torch.compile."""
 
 import pytest
 import torch

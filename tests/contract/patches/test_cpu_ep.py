@@ -1,4 +1,4 @@
-"""The two functions of vLLM's CPU backend that are replaced for expert parallelism, against slow references."""
+"""The two CPU functions that are replaced for expert parallelism, compared with slow references."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ pytestmark = pytest.mark.contract
 
 @st.composite
 def routings(draw: st.DrawFn) -> dict[str, Any]:
-    """A placement in which every expert has a copy, and tokens that choose among the experts."""
+    """Draw a placement with at least one replica of each expert, and a routing of tokens."""
     experts = draw(st.integers(1, 6))
     extra = draw(st.lists(st.integers(0, experts - 1), max_size=8))
     physical_to_logical = draw(st.permutations([*range(experts), *extra]))
@@ -48,7 +48,7 @@ def routings(draw: st.DrawFn) -> dict[str, Any]:
 
 @settings(max_examples=50)
 @given(case=routings(), record=st.booleans())
-def test_each_id_becomes_a_copy_of_the_same_expert_and_is_counted_once(case: dict[str, Any], record: bool) -> None:
+def test_each_id_maps_to_a_replica_of_its_expert_and_is_counted_once(case: dict[str, Any], record: bool) -> None:
     ids, load = case["ids"], case["load"].clone()
     unpadded = None if case["unpadded"] is None else torch.tensor(case["unpadded"], dtype=torch.int32)
     physical = map_to_physical_and_record(ids, load, case["table"], case["count"], torch.tensor(record), unpadded)
@@ -64,8 +64,8 @@ def test_each_id_becomes_a_copy_of_the_same_expert_and_is_counted_once(case: dic
 
 @settings(max_examples=20)
 @given(case=routings())
-def test_the_choice_depends_on_nothing_but_position_and_expert(case: dict[str, Any]) -> None:
-    """All ranks must choose alike for a token, also when an earlier step left other counts."""
+def test_replica_choice_depends_only_on_position_and_expert(case: dict[str, Any]) -> None:
+    """All ranks must choose the same replica for a token, whatever their load counters hold."""
     off = torch.tensor(False)
     once, again = (
         map_to_physical_and_record(case["ids"], load, case["table"], case["count"], off)
@@ -75,7 +75,7 @@ def test_the_choice_depends_on_nothing_but_position_and_expert(case: dict[str, A
 
 
 @pytest.mark.parametrize("copies", [2, 3, 4])
-def test_consecutive_tokens_spread_over_copies(copies: int) -> None:
+def test_consecutive_tokens_spread_over_replicas(copies: int) -> None:
     tokens = 600
     load = torch.zeros(copies, dtype=torch.int32)
     table, count = torch.arange(copies).unsqueeze(0), torch.tensor([copies])
@@ -85,7 +85,7 @@ def test_consecutive_tokens_spread_over_copies(copies: int) -> None:
     assert load.min() >= 0.8 * tokens / copies
 
 
-def test_replica_choice_is_that_of_the_gpu_kernel() -> None:
+def test_replica_choice_matches_the_gpu_kernel() -> None:
     tokens, copies = 50, 7
     table, count = torch.arange(copies).unsqueeze(0), torch.tensor([copies])
     ids = torch.zeros((tokens, 1), dtype=torch.int64)
@@ -95,7 +95,7 @@ def test_replica_choice_is_that_of_the_gpu_kernel() -> None:
 
 @settings(max_examples=20)
 @given(case=routings(), data=st.data())
-def test_ids_of_no_expert_stay_none_and_are_not_counted(case: dict[str, Any], data: st.DataObject) -> None:
+def test_invalid_ids_stay_invalid_and_are_not_counted(case: dict[str, Any], data: st.DataObject) -> None:
     count = case["ids"].numel()
     drawn = data.draw(st.lists(st.booleans(), min_size=count, max_size=count))
     nowhere = torch.tensor(drawn).view(case["ids"].shape)
@@ -146,7 +146,7 @@ def run_experts(w13: torch.Tensor, w2: torch.Tensor, weighted_input: bool = Fals
 def sum_of_ranks(
     ranks: int, w13: torch.Tensor, w2: torch.Tensor, x: torch.Tensor, weights: Any, ids: Any, **options: bool
 ) -> torch.Tensor:
-    """What ranks say that share the experts out among them."""
+    """Return the sum of the outputs of ranks that each hold some of the experts."""
     total = torch.zeros_like(x)
     for rank in range(ranks):
         local, expert_map, _ = determine_expert_map(ranks, rank, len(w13))
@@ -167,7 +167,7 @@ def sum_of_ranks(
 @pytest.mark.parametrize("ranks", [1, 2, 4])
 @settings(max_examples=15)
 @given(tokens=st.integers(1, 9), k=st.integers(1, 3), seed=st.integers(0, 1000))
-def test_partial_sums_of_ranks_make_the_whole(ranks: int, tokens: int, k: int, seed: int) -> None:
+def test_partial_sums_of_ranks_add_up_to_the_reference(ranks: int, tokens: int, k: int, seed: int) -> None:
     experts = 8
     random = torch.Generator().manual_seed(seed)
     w13 = torch.randn((experts, 2 * INTERMEDIATE, HIDDEN), generator=random) / 8
@@ -182,20 +182,20 @@ def test_partial_sums_of_ranks_make_the_whole(ranks: int, tokens: int, k: int, s
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 4])
-def test_partial_sums_make_the_whole_where_tokens_are_weighted_before_their_expert(ranks: int) -> None:
-    """As in Llama 4: the kernel then looks at no weight, nor at one of zero."""
+def test_partial_sums_add_up_with_router_weights_on_the_input(ranks: int) -> None:
+    """As in Llama 4, where the kernel ignores the router weights, including zeros."""
     experts, tokens = 8, 9
     w13 = torch.randn((experts, 2 * INTERMEDIATE, HIDDEN)) / 8
     w2 = torch.randn((experts, HIDDEN, INTERMEDIATE)) / 8
     x, weights = torch.randn((tokens, HIDDEN)), torch.rand((tokens, 1))
     ids = torch.randint(0, experts, (tokens, 1), dtype=torch.int32)
-    weighted = x * weights  # before the kernel makes the weights one
+    weighted = x * weights  # Before the kernel resets the weights to one.
     total = sum_of_ranks(ranks, w13, w2, weighted, weights, ids, weighted_input=True)
     whole = moe_reference(weighted, w13, w2, torch.ones_like(weights), ids)
     torch.testing.assert_close(total, whole, rtol=1e-4, atol=1e-4)
 
 
-def test_exact_sums_are_the_same_however_many_ranks_share_the_experts(monkeypatch):
+def test_exact_sums_do_not_depend_on_the_number_of_ranks(monkeypatch):
     monkeypatch.setattr(partial_sums, "exact", True)
     torch.manual_seed(0)
     experts, tokens = 8, 9
@@ -216,7 +216,7 @@ def test_exact_sums_are_the_same_however_many_ranks_share_the_experts(monkeypatc
         assert not torch.equal(rounded, alone)
 
 
-def test_a_rank_without_a_token_for_it_adds_zero() -> None:
+def test_rank_without_tokens_adds_zero() -> None:
     w13, w2 = torch.randn((2, 2 * INTERMEDIATE, HIDDEN)), torch.randn((2, HIDDEN, INTERMEDIATE))
     output = run_experts(
         w13,
@@ -231,7 +231,7 @@ def test_a_rank_without_a_token_for_it_adds_zero() -> None:
 
 
 def test_a_token_without_expert_adds_zero() -> None:
-    """Its id is -1; the last expert of the map, which -1 would index, is local here."""
+    """Its id is -1, which as an index would select the last expert of the map. That expert is local here."""
     w13, w2 = torch.randn((2, 2 * INTERMEDIATE, HIDDEN)), torch.randn((2, HIDDEN, INTERMEDIATE))
     output = run_experts(
         w13,
@@ -245,7 +245,7 @@ def test_a_token_without_expert_adds_zero() -> None:
     assert torch.equal(output, torch.zeros_like(output))
 
 
-def test_installing_twice_is_installing_once(undo_patches: None) -> None:
+def test_installation_is_idempotent(undo_patches: None) -> None:
     original = CPUUnquantizedExperts.apply
     cpu.install()
     installed = CPUUnquantizedExperts.apply
@@ -253,4 +253,4 @@ def test_installing_twice_is_installing_once(undo_patches: None) -> None:
     assert base_router.eplb_map_to_physical_and_record is map_to_physical_and_record
     assert CPUUnquantizedExperts.apply is installed is not original
     assert installed.__code__ is apply_local_experts.__code__
-    test_a_rank_without_a_token_for_it_adds_zero()
+    test_rank_without_tokens_adds_zero()

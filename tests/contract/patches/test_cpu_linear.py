@@ -1,4 +1,4 @@
-"""Linear layers on CPU take an input that is transposed, which vLLM's own do not."""
+"""Linear layers on CPU accept a transposed input, which vLLM's own reject."""
 
 import pytest
 import torch

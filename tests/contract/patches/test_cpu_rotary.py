@@ -1,4 +1,4 @@
-"""Rotary embeddings on CPU turn every head by the position of its token, however a model lays out its queries."""
+"""Rotary embeddings on CPU rotate each head by its token's position, for every layout of the queries."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TOKENS = 7
 
 @pytest.fixture
 def embedding(undo_patches: None) -> RotaryEmbedding:
-    """Of a model that is not compiled, as those of ranks on CPU."""
+    """An embedding in eager mode, as CPU ranks use it."""
     current_platform.import_kernels()
     cpu.install()
     with set_current_vllm_config(VllmConfig(compilation_config=CompilationConfig(mode=0, custom_ops=["all"]))):
@@ -27,18 +27,18 @@ def embedding(undo_patches: None) -> RotaryEmbedding:
 
 @pytest.mark.parametrize("heads", [1, 2, 4])
 @pytest.mark.parametrize("flat", [True, False])
-def test_each_head_is_turned_by_the_position_of_its_token(embedding: RotaryEmbedding, heads: int, flat: bool) -> None:
+def test_each_head_is_rotated_by_its_tokens_position(embedding: RotaryEmbedding, heads: int, flat: bool) -> None:
     positions = torch.arange(3, 3 + TOKENS)
     whole = torch.randn(TOKENS, heads, SIZE + 32)
     query, key = whole[..., 32:], torch.randn(TOKENS, 1, SIZE)
     angles = positions[:, None] * 10000.0 ** (-torch.arange(0, SIZE, 2) / SIZE)
     turns = torch.polar(torch.ones_like(angles), angles)[:, None]
 
-    def turned(tensor: torch.Tensor) -> torch.Tensor:
+    def rotated(tensor: torch.Tensor) -> torch.Tensor:
         pairs = torch.view_as_complex(tensor.reshape(TOKENS, -1, SIZE // 2, 2).contiguous())
         return torch.view_as_real(pairs * turns).flatten(-2)
 
-    expected = turned(query), turned(key)
+    expected = rotated(query), rotated(key)
     asked = [tensor.flatten(1).clone() if flat else tensor for tensor in (query, key)]
     found = embedding(positions, *asked)
     for got, want in zip(found, expected, strict=True):

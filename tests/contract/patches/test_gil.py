@@ -1,4 +1,4 @@
-"""A rank that may have peers does without the calls of torch that wait for a GPU with the GIL held."""
+"""A rank that may have peers avoids the torch calls that hold the GIL while they wait for the GPU."""
 
 import contextlib
 from types import SimpleNamespace
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.contract
 
 @pytest.fixture(autouse=True)
 def freed(monkeypatch):
-    """By which call memory was freed. torch is as before afterwards."""
+    """Record which call frees memory, and restore torch afterwards."""
     calls = []
     monkeypatch.setattr(torch.accelerator, "empty_cache", lambda: calls.append("with the GIL"))
     monkeypatch.setattr(torch.cuda, "empty_cache", lambda: calls.append("without"))
@@ -42,7 +42,7 @@ def worker_of(monkeypatch, peers):
 
 
 @pytest.mark.parametrize("peers", [True, False])
-def test_a_rank_that_is_alone_for_good_keeps_torch_as_it_is(monkeypatch, peers):
+def test_rank_without_peers_leaves_torch_unpatched(monkeypatch, peers):
     worker = worker_of(monkeypatch, peers)
     worker.init_device()
     assert inductor.use_static_triton_launcher != peers
@@ -51,14 +51,14 @@ def test_a_rank_that_is_alone_for_good_keeps_torch_as_it_is(monkeypatch, peers):
 
 def test_no_kernel_is_compiled_for_the_static_launcher():
     kernel = MagicMock(), {}, {"device_type": "none"}, None
-    with inductor.patch(strict_static_cuda_launcher=True):  # it then says why it cannot take a kernel
+    with inductor.patch(strict_static_cuda_launcher=True):  # Makes Inductor raise instead of falling back.
         with pytest.raises(Exception, match="device"):
             StaticTritonCompileResult.can_statically_launch(*kernel)
         gil.install({})
         assert StaticTritonCompileResult.can_statically_launch(*kernel) is None
 
 
-def test_none_is_taken_from_a_cache(monkeypatch):
+def test_cached_static_launcher_kernels_are_not_used(monkeypatch):
     monkeypatch.setattr(TritonBundler, "is_enabled", lambda: True)
     monkeypatch.setattr(TritonBundler, "load_autotuners", lambda kept: kept)
     bundle, key = TritonBundle([], ["static"]), inductor.save_config_portable()
@@ -69,7 +69,7 @@ def test_none_is_taken_from_a_cache(monkeypatch):
 
 
 @pytest.mark.parametrize("name", [*gil.STATIC_LAUNCHER_OPTIONS, gil.STATIC_LAUNCHER_VARIABLE, None])
-def test_who_asks_for_it_is_told(monkeypatch, name):
+def test_requesting_the_static_launcher_logs_a_warning(monkeypatch, name):
     options = {"combo_kernels": True}
     if name == gil.STATIC_LAUNCHER_VARIABLE:
         monkeypatch.setenv(name, "1")
@@ -78,11 +78,11 @@ def test_who_asks_for_it_is_told(monkeypatch, name):
     with capture_logs() as logs:
         gil.install(options)
     assert [(line["event"], name in line["flag"]) for line in logs] == [("flag_without_effect", True)] * bool(name)
-    with inductor.patch(options):  # as vLLM does
+    with inductor.patch(options):  # As vLLM does.
         assert inductor.combo_kernels and not inductor.use_static_triton_launcher
 
 
-def test_scratch_memory_grows_without_the_gil(freed):
+def test_workspace_grows_without_holding_the_gil(freed):
     gil.install({})
     manager = WorkspaceManager(torch.device("cpu"))
     for size in (1 << 10, 1 << 20):
@@ -90,7 +90,7 @@ def test_scratch_memory_grows_without_the_gil(freed):
     assert set(freed) == {"without"}
 
 
-def test_outputs_are_copied_on_the_same_stream_in_the_class_that_lets_go(monkeypatch):
+def test_outputs_are_copied_on_the_same_stream_with_a_class_that_releases_the_gil(monkeypatch):
     names = {"stream_id": 3, "device_index": 0, "device_type": 1}
     runner = SimpleNamespace(output_copy_stream=torch.Stream(**names))
     monkeypatch.setattr("elastic_daemon.rank.cuda_graphs.manager.install_cudagraph_manager", lambda: None)

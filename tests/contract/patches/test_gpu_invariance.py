@@ -1,4 +1,4 @@
-"""What a rank on a GPU makes of the layers of its model with `VLLM_BATCH_INVARIANT=1`. No kernel runs."""
+"""How a GPU rank configures its layers under `VLLM_BATCH_INVARIANT=1`. No kernel runs."""
 
 import os
 from types import SimpleNamespace
@@ -34,7 +34,7 @@ def invariant(monkeypatch):
 
 
 def bare(kind, **attributes):
-    """A layer of vLLM without weights."""
+    """Create a vLLM layer without weights."""
     layer = object.__new__(kind)
     torch.nn.Module.__init__(layer)
     vars(layer).update(attributes)
@@ -49,14 +49,14 @@ def backend_like_flash_attention():
 
 
 def prefills(backend):
-    """Of a step with a token and the longest piece of a prompt."""
+    """Count the prefills in a step with one decode and the longest prefill chunk."""
     starts = torch.tensor([0, 1, 2048])
     step = SimpleNamespace(max_query_len=2047, num_reqs=2, num_actual_tokens=2048, query_start_loc_cpu=starts)
     return split_decodes_and_prefills(step, backend.get_builder_cls().reorder_batch_threshold)[1]
 
 
 @pytest.mark.parametrize(("variable", "as_in_stock"), [("1", False), ("0", True)])
-def test_latent_attention_computes_all_tokens_in_one_way(monkeypatch, variable, as_in_stock):
+def test_mla_uses_one_path_for_prefill_and_decode(monkeypatch, variable, as_in_stock):
     monkeypatch.setenv(BATCH_INVARIANT_ENV, variable)
     backend, projection = backend_like_flash_attention(), bare(torch.nn.Linear, _use_min_latency_gemm=True)
     with capture_logs() as logs:
@@ -65,7 +65,7 @@ def test_latent_attention_computes_all_tokens_in_one_way(monkeypatch, variable, 
     assert not logs
 
 
-def test_a_rank_is_given_the_time_for_that(monkeypatch):
+def test_step_timeout_allows_for_the_slower_mla_path(monkeypatch):
     sizes = {"hidden_size": 7168, "head_size": 576, "num_attention_heads": 128, "total_num_hidden_layers": 61}
     sizes["vocab_size"] = 129280
     config = SimpleNamespace(
@@ -80,7 +80,7 @@ def test_a_rank_is_given_the_time_for_that(monkeypatch):
     assert invariant.attention_pair_s > 2 * StepCostModel.from_config(config).attention_pair_s
 
 
-def test_a_kernel_that_cannot_do_that_is_named_once():
+def test_mla_backend_without_that_path_is_logged_once():
     with capture_logs() as logs:
         prepare_gpu_model(
             CONFIG, torch.nn.Sequential(*(bare(MLAAttention, attn_backend=CPUMLABackend) for _ in range(2)))
@@ -89,14 +89,16 @@ def test_a_kernel_that_cannot_do_that_is_named_once():
     assert prefills(CPUMLABackend) == 1
 
 
-def configured(head=128, window=None, cache="auto", latent=False, backend=None, pictures=None, sources=(), replay=True):
-    """For a GPU. Also returns the log."""
+def configured(
+    head=128, window=None, cache="auto", latent=False, backend=None, mm_config=None, sources=(), replay=True
+):
+    """Return a GPU config and the log of configuring it."""
     config = SimpleNamespace(
         model_config=SimpleNamespace(
             use_mla=latent,
             get_head_size=lambda: head,
             get_sliding_window=lambda: window,
-            multimodal_config=pictures,
+            multimodal_config=mm_config,
             hf_text_config=SimpleNamespace(kv_source_layer_ids=sources),
         ),
         attention_config=AttentionConfig(backend=backend),
@@ -110,13 +112,13 @@ def configured(head=128, window=None, cache="auto", latent=False, backend=None, 
 
 
 @pytest.mark.parametrize(("sources", "replay", "named"), [((), True, 0), ([2, 8], True, 1), ([2, 8], False, 0)])
-def test_no_layer_sees_only_the_end_of_a_prompt(sources, replay, named):
+def test_bounded_replay_is_disabled(sources, replay, named):
     config, logs = configured(sources=sources, replay=replay)
     assert config.cache_config.swa_bounded_replay is (replay and not sources)
     assert sum(line.get("instead") == "--no-swa-bounded-replay" for line in logs) == named
 
 
-def test_no_rank_chooses_kernels_by_its_timing():
+def test_timing_based_kernel_selection_is_disabled():
     config, _ = configured()
     assert not config.kernel_config.enable_flashinfer_autotune
     with inductor.patch(config.compilation_config.inductor_compile_config):
@@ -124,13 +126,13 @@ def test_no_rank_chooses_kernels_by_its_timing():
 
 
 @pytest.mark.parametrize(("dtype", "scales", "named"), [(None, None, 0), ("fp8", None, 1), ("fp8", "file", 0)])
-def test_an_encoder_that_learns_its_scales_is_named(dtype, scales, named):
-    pictures = MultiModalConfig()
-    pictures.mm_encoder_attn_dtype, pictures.mm_encoder_fp8_scale_path = dtype, scales
-    assert sum("--mm-encoder-fp8-scale-path" in line["reason"] for line in configured(pictures=pictures)[1]) == named
+def test_encoder_with_dynamic_fp8_scales_is_logged(dtype, scales, named):
+    mm_config = MultiModalConfig()
+    mm_config.mm_encoder_attn_dtype, mm_config.mm_encoder_fp8_scale_path = dtype, scales
+    assert sum("--mm-encoder-fp8-scale-path" in line["reason"] for line in configured(mm_config=mm_config)[1]) == named
 
 
-def test_a_version_whose_layers_vary_is_named():
+def test_version_with_batch_variant_layers_is_logged():
     assert any(line["event"] == "tokens_may_differ" for line in configured()[1]) is bool(VLLM.batch_variant_layers)
 
 
@@ -146,12 +148,12 @@ def test_a_version_whose_layers_vary_is_named():
     ],
     ids=str,
 )
-def test_attention_has_tiles_that_do_not_go_by_the_step(model, backend):
+def test_attention_backend_has_fixed_tiles(model, backend):
     assert configured(**model)[0].attention_config.backend == AttentionConfig(backend=backend).backend
 
 
 @pytest.mark.parametrize(("version", "window", "named"), [(3, 128, 1), (3, None, 0), (2, 128, 0), (None, 128, 0)])
-def test_layers_that_have_other_tiles_all_the_same_are_named_once(version, window, named):
+def test_remaining_flash_attention_layers_are_logged_once(version, window, named):
     kernel = SimpleNamespace(vllm_flash_attn_version=version) if version else object()
     layer = {"impl": kernel, "head_size": 128, "sliding_window": window, "kv_cache_dtype": "auto"}
     with capture_logs() as logs:

@@ -1,4 +1,4 @@
-"""Model runner V2 encodes each picture by itself in the invariant mode. `make test-pictures` has V1, with a model."""
+"""Model runner V2 encodes each image separately in batch-invariant mode. `make test-multimodal` covers V1."""
 
 from types import SimpleNamespace
 
@@ -28,7 +28,7 @@ def batches_of(encode):
     return batches
 
 
-def test_pictures_of_a_step_are_encoded_one_by_one(undo_patches):
+def test_images_of_a_step_are_encoded_one_by_one(undo_patches):
     original = EncoderRunner.execute_mm_encoder
     encode_items_separately()
     assert batches_of(EncoderRunner.execute_mm_encoder) == [1, 1, 1]

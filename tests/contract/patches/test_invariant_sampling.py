@@ -1,4 +1,4 @@
-"""Which kernels mask a row for `top_p` on a GPU. None of them runs: tests/gpu/test_invariant_sampling.py has that."""
+"""Which kernels apply `top_p` to a row on a GPU. tests/gpu/test_invariant_sampling.py runs them."""
 
 from collections import defaultdict
 
@@ -27,7 +27,7 @@ class AsOnGpu(torch.Tensor):
 
 @pytest.fixture
 def ways(monkeypatch):
-    """Masks a step of so many rows, and returns for each row by which kernels, in how many slices, and with what."""
+    """Return a function that masks a batch and reports each row's kernel, slice count and arguments."""
     seen = defaultdict(list)
 
     def note(way, logits, k, p):
@@ -58,7 +58,7 @@ def ways(monkeypatch):
     return mask
 
 
-def test_vllm_chooses_by_the_size_of_the_step(ways):
+def test_stock_vllm_selects_the_kernel_by_batch_size(ways):
     assert [ways(rows, False)[0][0][0] for rows in SIZES] == [32, 16, 2, "whole", "whole"]
 
 

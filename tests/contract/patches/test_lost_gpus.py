@@ -1,4 +1,4 @@
-"""A process starts on a host that has lost a GPU: what NCCL, vLLM and torch then hear of the simulated driver."""
+"""What NCCL, vLLM and torch get from the simulated driver when a process starts on a node that has lost a GPU."""
 
 from importlib.util import find_spec
 from pathlib import Path
@@ -76,15 +76,15 @@ def rank(simulator, tmp_path):
 
 
 @pytest.mark.parametrize(("fault", "buses"), [("listed", [1, None, 3, 4]), ("to be reset", [1, 2, 3, 4])])
-def test_nccl_gets_an_answer_for_each_gpu(simulator, rank, fault, buses):
+def test_nccl_gets_a_response_for_each_gpu(simulator, rank, fault, buses):
     FAULTS[fault](simulator)
     assert rank("prepared(table)") == [buses, [pynvml.NVML_P2P_STATUS_OK]]
-    with pytest.raises(NvmlError):  # all others hear the truth
+    with pytest.raises(NvmlError):  # Other callers still get the real error.
         rank("table()")
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_so_does_the_real_one(simulator, rank, tmp_path, fault):
+def test_real_nccl_library_initializes(simulator, rank, tmp_path, fault):
     if not (find_spec("nvidia") and (package := find_spec("nvidia.nccl"))):
         pytest.skip("NCCL comes with torch's build for CUDA")
     path = str(Path(next(iter(package.submodule_search_locations)), "lib", "libnccl.so.2"))
@@ -92,31 +92,31 @@ def test_so_does_the_real_one(simulator, rank, tmp_path, fault):
     assert rank(f"prepared(nccl, {path!r})") == 0
     with NvmlChild(driver_environment(tmp_path), start=False) as plain:
         plain(RANK)
-        assert plain(f"nccl({path!r})") != 0, "this NCCL needs no stand-ins"
+        assert plain(f"nccl({path!r})") != 0, "this NCCL needs no placeholders"
 
 
-def test_gpus_keep_their_indices_when_one_goes(simulator, rank):
+def test_gpus_keep_their_indices_when_one_disappears(simulator, rank):
     rank("gpu_survey.initial_pci_addresses()")
     simulator.lose(1)
     assert rank("prepared(table)")[0] == [1, None, 3, 4]
 
 
-def test_and_when_one_comes(simulator, rank):
+def test_gpus_keep_their_indices_when_one_appears(simulator, rank):
     simulator.lose(1)
     rank("gpu_survey.initial_pci_addresses()")
     simulator.replace(1)
     assert rank("prepared(table)")[0] == [1, 3, 4, 2]
 
 
-def test_a_stand_in_talks_as_the_others_do(tmp_path):
-    """The rank of its replacement will hear that of the real GPU, and both have to choose the same way to talk."""
+def test_placeholder_reports_the_same_topology_as_other_gpus(tmp_path):
+    """The replacement's rank will see the real GPU's topology, and both sides must choose the same transport."""
     with create(tmp_path, gpus=3, nvlinks=0) as simulator, NvmlChild(driver_environment(tmp_path), start=False) as rank:
         rank(RANK)
         simulator.lose(0, listed=True)
         assert rank("prepared(table)") == [[None, 2, 3], [pynvml.NVML_P2P_STATUS_NOT_SUPPORTED]]
 
 
-def test_nothing_is_changed_on_a_whole_host(rank):
+def test_nothing_is_patched_on_a_healthy_node(rank):
     address = 'ctypes.cast(ctypes.CDLL("libnvidia-ml.so.1").nvmlDeviceGetHandleByIndex, ctypes.c_void_p).value'
     assert rank(f"prepared(lambda: {address})") == rank(address)
 
@@ -137,7 +137,7 @@ def test_indices(first, now, then):
     assert "".join(gpu.pci_address if gpu else "-" for gpu in table) == then
 
 
-def test_forks_see_a_replacement_though_torch_has_counted(simulator, rank):
+def test_forks_see_a_replacement_after_torch_has_counted_gpus(simulator, rank):
     rank("[n.nvmlInit() for _ in range(5)]")
     rank("gpu_survey.shutdown_nvml()")
     new = simulator.replace(2)
@@ -145,20 +145,20 @@ def test_forks_see_a_replacement_though_torch_has_counted(simulator, rank):
     assert rank("n.nvmlDeviceGetUUID(gpu(2))") == new
 
 
-def test_vllm_and_torch_hear_of_gpus_that_answer(simulator, tmp_path):
+def test_vllm_and_torch_see_only_responsive_gpus(simulator, tmp_path):
     uuids = [gpu.uuid for gpu in simulator.list()]
     by_index, by_uuid = "minor(theirs.nvmlDeviceGetHandleByIndex, 0, 1, 2, 3)", "minor(theirs.nvmlDeviceGetHandleByUUID"
     simulator.lose(0, listed=True)
     with NvmlChild({**driver_environment(tmp_path), "CUDA_VISIBLE_DEVICES": ",".join(uuids)}, start=False) as zygote:
         zygote(ZYGOTE, wait_s=150)
-        assert zygote("torch.cuda._device_count_nvml()") == -1, "it would ask CUDA"
+        assert zygote("torch.cuda._device_count_nvml()") == -1, "torch would fall back to CUDA"
         zygote("nvml.install()")
         assert zygote("torch.cuda._device_count_nvml()") == 3
         assert zygote("torch.cuda._raw_device_count_nvml()") == 4
         assert zygote(by_index) == [1, 1, 2, 3]
         assert zygote(f"{by_uuid}, *{uuids[1:]})") == [1, 2, 3]
 
-        simulator.lose(1, listed=True)  # while the daemon serves: a front end may start after that
+        simulator.lose(1, listed=True)  # While serving. A front end may start afterwards.
         simulator.reset_required(3)
         assert zygote(by_index) == [2, 2, 2, 2]
         assert zygote(f"{by_uuid}, {uuids[1]!r})") == [2]

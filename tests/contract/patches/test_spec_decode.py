@@ -19,7 +19,7 @@ VOCABULARY = 10
 
 
 def patched_speculator(monkeypatch, has_peers=True):
-    """The methods of this speculator return what they were given."""
+    """Return a speculator whose methods return their arguments."""
     speculative = object.__new__(SpeculativeConfig)
     vars(speculative).update(attention_backend=None, draft_model_config="draft model")
     config = MagicMock(speculative_config=speculative, parallel_config=SimpleNamespace(enable_eplb=has_peers))

@@ -1,7 +1,4 @@
-"""Every symbol of vLLM that is relied on without being public.
-
-docs/contributing.md says how a new version is taken in.
-"""
+"""Every private vLLM symbol that the daemon relies on. docs/contributing.md describes how to add a vLLM version."""
 
 from __future__ import annotations
 
@@ -42,8 +39,8 @@ RELIED_ON: tuple[ReliedOn, ...] = (
     *ADAPTERS,
     *MODEL_HUB,
 )
-"""Of all versions. tests/contract/test_vllm_symbols.py checks those of the version that is installed, and
-scripts/vllm_symbols.py those of any other."""
+"""For all versions. tests/contract/test_vllm_symbols.py checks the installed one, and scripts/vllm_symbols.py any
+other."""
 
 
 def _patch_targets() -> Iterator[ReliedOn]:

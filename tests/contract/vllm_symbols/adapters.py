@@ -1,4 +1,4 @@
-"""What is relied on of LoRA adapters."""
+"""vLLM symbols that the daemon relies on: LoRA adapters."""
 
 from __future__ import annotations
 
@@ -28,12 +28,12 @@ ADAPTERS = (
     ),
     ReliedOn(
         "vllm.config.LoRAConfig.enable_embedding_modules",
-        "is set where an adapter changes the embedding or the head",
+        "set if an adapter changes the embedding or the LM head",
         since=V0_35,
     ),
     ReliedOn(
         "vllm.config.LoRAConfig.validate_prompt_logprobs",
-        "replaced then: prompts are scored with their adapters",
+        "replaced in that case, so that prompt logprobs use the adapter",
         ("self", "params"),
         since=V0_35,
     ),
@@ -43,17 +43,19 @@ ADAPTERS = (
         ("cls", "lora_path", "max_position_embeddings"),
     ),
     ReliedOn(
-        f"{_LORA}.peft_helper.PEFTHelper.validate_legal", "says what vLLM cannot do of it", ("self", "lora_config")
+        f"{_LORA}.peft_helper.PEFTHelper.validate_legal",
+        "rejects adapter features that vLLM does not support",
+        ("self", "lora_config"),
     ),
     *since_0_35(
         ReliedOn(
-            f"{_LORA}.lora_model.LoRAModel.from_lora_tensors", "makes an adapter of tensors in memory", _OF_TENSORS
+            f"{_LORA}.lora_model.LoRAModel.from_lora_tensors", "builds an adapter from tensors in memory", _OF_TENSORS
         ),
         parameters=(*_OF_TENSORS, "expected_lora_modules", "unsupported_lora_modules", "moe_ep_spec"),
     ),
     ReliedOn(
         f"{_LORA}.lora_model.LoRAModel._should_skip_module",
-        "tells parts of a checkpoint that vLLM does not load",
+        "identifies checkpoint tensors that vLLM does not load",
         ("module_name", "skip_prefixes"),
     ),
     ReliedOn(
@@ -61,10 +63,10 @@ ADAPTERS = (
         "base of RankAdapters",
         attributes=("_adapter_manager", "lora_config", "vocab_size"),
     ),
-    ReliedOn(f"{_LORA}.worker_manager.LRUCacheWorkerLoRAManager._manager_cls", "replaced: leaves experts alone"),
+    ReliedOn(f"{_LORA}.worker_manager.LRUCacheWorkerLoRAManager._manager_cls", "replaced: excludes experts"),
     ReliedOn(
         f"{_LORA}.worker_manager.LRUCacheWorkerLoRAManager.create_lora_manager",
-        "extended: tries all adapters",
+        "extended: validates all adapters",
         ("self", "model", "vllm_config"),
     ),
     ReliedOn(
@@ -79,79 +81,79 @@ ADAPTERS = (
     ),
     ReliedOn(
         f"{_LORA}.model_manager.LoRAModelManager._create_lora_modules",
-        "extended: experts are left out of what it goes by, and layers on CPU get a slot more",
+        "extended: excludes experts, and adds a slot on CPU",
         ("self",),
     ),
-    ReliedOn(f"{_LORA}.model_manager.LoRAModelManager.lora_slots", "says how many slots it gives to layers"),
+    ReliedOn(f"{_LORA}.model_manager.LoRAModelManager.lora_slots", "the number of adapter slots per layer"),
     ReliedOn(
         "vllm.model_executor.layers.attention.mla_attention.MLAAttention",
-        "takes the weights of a layer past its adapters",
+        "bypasses the adapters when it reads a layer's weights",
         attributes=("kv_b_proj",),
     ),
     ReliedOn(
         f"{_LORA}.model_manager.LoRAModelManager._set_adapter_mapping",
-        "extended: tells the adapters of a process's own part of the tokens, too",
+        "extended: also maps adapters for a TP worker's own shard of the tokens",
         ("self", "mapping"),
     ),
     ReliedOn(
         f"{_LORA}.model_manager.LoRAModelManager",
-        "has what these kernels are made and told with",
+        "holds the arguments of the LoRA kernels",
         attributes=("lora_index_to_id", "max_num_batched_tokens", "max_num_seqs", "modules", "vocab_size"),
     ),
     ReliedOn(
         f"{_LORA}.model_manager.LoRAModelManager",
-        "names the parts of a layer that is made of several; a part may come twice",
+        "names the parts of a packed layer; a part may repeat",
         attributes=("packed_modules",),
     ),
-    ReliedOn(f"{_LORA}.lora_model.LoRAModel", "has what an adapter changes, by layer", attributes=("loras",)),
+    ReliedOn(f"{_LORA}.lora_model.LoRAModel", "holds an adapter's weights by layer", attributes=("loras",)),
     ReliedOn(
         "vllm.model_executor.models.utils.WeightsMapper",
-        "tells weights that are loaded into several parts of a layer",
+        "identifies weights that load into several parts of a layer",
         attributes=("orig_to_new_stacked",),
     ),
     ReliedOn(
         "vllm.model_executor.models.utils.WeightsMapper.apply_list",
-        "tells the layer that a tensor of the checkpoint is for",
+        "maps a checkpoint tensor to its layer",
         ("self", "values"),
     ),
     ReliedOn(
         "vllm.model_executor.models.llama4.Llama4ForCausalLM.permute_qk_weight_for_rotary",
-        "puts the rows of an adapter in the order of those of the weight",
+        "reorders an adapter's rows to match the base weight",
         ("self", "name", "loaded_weight"),
     ),
     ReliedOn(
         f"{_LORA}.layers.base_linear.BaseLinearLayerWithLoRA.set_mapping",
-        "gives a layer its kernels for adapters, whose place ours take",
+        "sets a layer's LoRA kernels, which ours replace",
         ("self", "punica_wrapper"),
     ),
     ReliedOn(
         f"{_LORA}.layers.base_linear.BaseLinearLayerWithLoRA",
-        "watched for a step: who takes its weight has to take its adapters too",
+        "traced for one step: code that reads the weight must also apply its adapters",
         attributes=("lora_b_stacked",),
     ),
-    ReliedOn(f"{_LORA}.layers.base_linear.BaseLinearLayerWithLoRA.weight", "the same"),
+    ReliedOn(f"{_LORA}.layers.base_linear.BaseLinearLayerWithLoRA.weight", "as above"),
     ReliedOn(
         f"{_LORA}.layers.LoRAMapping",
-        "says which adapter each token has",
+        "maps each token to its adapter",
         ("index_mapping", "prompt_mapping", "is_prefill", "type"),
     ),
     ReliedOn(
         f"{_LORA}.punica_wrapper.punica_base.PunicaWrapperBase.token_lora_indices",
-        "says for how many tokens these kernels know adapters",
+        "the maximum number of tokens for the LoRA kernels",
     ),
     ReliedOn(
         f"{_LORA}.punica_wrapper.punica_base.PunicaWrapperBase.add_lora_linear",
-        "extended: goes by the tokens that a layer gets",
+        "extended: uses the number of tokens that the layer receives",
         ("self", "y", "x", "lora_a_stacked", "lora_b_stacked", "scale", "output_slices", "buffer", "kwargs"),
     ),
     ReliedOn(
         f"{_LORA}.punica_wrapper.punica_base.PunicaWrapperBase.update_metadata",
-        "tells them the adapters",
+        "passes the adapter mapping to the kernels",
         ("self", "mapping", "lora_index_to_id", "max_loras", "vocab_size", "kwargs"),
     ),
     ReliedOn(
         f"{_LORA}.layers.LogitsProcessorWithLoRA",
-        "the adapted head, which gets other kernels for prompts",
+        "the LM head with adapters, which uses other kernels for prompts",
     ),
     ReliedOn(
         f"{_LORA}.punica_wrapper.punica_base.PunicaWrapperBase.add_lora_logits",
@@ -160,15 +162,15 @@ ADAPTERS = (
     ),
     ReliedOn(
         "vllm.model_executor.models.utils.sequence_parallel_chunk_impl",
-        "shares tokens out before an expert layer: equal parts, the last ones filled up",
+        "shards tokens before an MoE layer into equal, padded parts",
         ("x",),
     ),
     ReliedOn(
         "vllm.model_executor.layers.linear.QKVParallelLinear",
-        "counts keys and values for each process that has them",
+        "counts replicated KV heads",
         attributes=("head_size", "total_num_heads", "total_num_kv_heads", "v_head_size"),
     ),
-    ReliedOn(f"{_LORA}.utils._all_lora_classes", "know which layers can be adapted"),
+    ReliedOn(f"{_LORA}.utils._all_lora_classes", "the layer types that support LoRA"),
     ReliedOn(
         f"{_LORA}.utils.is_supported_lora_module",
         "as vLLM chooses the layers",
@@ -181,11 +183,13 @@ ADAPTERS = (
     ),
     ReliedOn(f"{_LORA}.utils.parse_fine_tuned_lora_name", "which layer a tensor is for", ("name", "weights_mapper")),
     ReliedOn(
-        f"{_RUNNER}.load_lora_model", "overridden: takes our adapters", ("self", "model", "vllm_config", "device")
+        f"{_RUNNER}.load_lora_model",
+        "overridden: accepts in-memory adapters",
+        ("self", "model", "vllm_config", "device"),
     ),
     ReliedOn(
         f"{_RUNNER}.maybe_dummy_run_with_lora",
-        "extended: a step without requests drops no adapter",
+        "extended: an empty step evicts no adapter",
         (
             "self",
             "lora_config",
@@ -198,7 +202,7 @@ ADAPTERS = (
     ),
     ReliedOn(
         f"{_RUNNER}.maybe_select_dummy_loras",
-        "called in its place",
+        "called instead",
         (
             "self",
             "lora_config",

@@ -1,4 +1,4 @@
-"""What is relied on of groups and collectives."""
+"""vLLM symbols that the daemon relies on: groups and collectives."""
 
 from __future__ import annotations
 
@@ -18,34 +18,40 @@ COMMUNICATION = (
     ReliedOn(f"{_GROUPS}.get_world_group", "stays local to the rank", ()),
     ReliedOn(f"{_GROUPS}.get_pcp_group", "of size one", ()),
     ReliedOn(f"{_GROUPS}.get_tp_group", "of size one, or ours", ()),
-    ReliedOn(f"{_GROUPS}._TP", "replaced where a rank has several processes"),
-    ReliedOn(f"{_GROUPS}.GroupCoordinator.all_gather", "hands its arguments on by position", ("self", "input_", "dim")),
-    ReliedOn(f"{_GROUPS}.GroupCoordinator.all_reduce", "sums where the group has members", ("self", "input_")),
+    ReliedOn(f"{_GROUPS}._TP", "replaced for TP ranks"),
+    ReliedOn(f"{_GROUPS}.GroupCoordinator.all_gather", "forwards its arguments by position", ("self", "input_", "dim")),
+    ReliedOn(
+        f"{_GROUPS}.GroupCoordinator.all_reduce",
+        "all-reduces if the group has more than one member",
+        ("self", "input_"),
+    ),
     ReliedOn(
         "vllm.config.ParallelConfig.use_sequence_parallel_moe",
-        "models ask it once whether processes of a rank share its tokens out: with TP and other ranks",
+        "models read it once to enable sequence parallelism, with both TP and DP",
     ),
     ReliedOn(
         "vllm.model_executor.models.deepseek_v2.DeepseekV2DecoderLayer",
-        "takes its part of a single token for the whole, and gets the whole",
+        "mistakes its shard of a single token for the whole, so it is given the whole",
         attributes=("use_sequence_parallel_moe",),
         until=V0_35,
     ),
     *since_0_36(
         ReliedOn(
             "vllm.model_executor.models.deepseek_v2.DeepseekV2DecoderLayer.forward",
-            "its positions tell a step of one token",
+            "its positions identify a single-token step",
             _OF_A_LAYER,
         ),
-        why="is told whether it gets a part of the tokens",
+        why="receives the sequence-parallel flag",
         parameters=(*_OF_A_LAYER, "input_is_sequence_parallel"),
     ),
     ReliedOn(
         "vllm.config.PassConfig.default_fi_allreduce_fusion_max_size_mb",
-        "replaced: models ask it before they sum in the memory of other processes",
+        "replaced: models query it before a peer-memory all-reduce",
         (),
     ),
-    ReliedOn("vllm.config.AttentionConfig", "switched off, likewise", attributes=("sparse_mla_shard_q",), since=V0_35),
+    ReliedOn(
+        "vllm.config.AttentionConfig", "disabled for the same reason", attributes=("sparse_mla_shard_q",), since=V0_35
+    ),
     ReliedOn(f"{_GROUPS}.get_ep_group", "ours", ()),
     ReliedOn(
         f"{_GROUPS}.GroupCoordinator",
@@ -68,18 +74,18 @@ COMMUNICATION = (
     ),
     ReliedOn(
         f"{_GROUPS}.GroupCoordinator.graph_capture",
-        "overridden: vLLM's wants a communicator of its own, and none of ours is in a graph",
+        "overridden: vLLM's needs its own communicator, and ours is never captured here",
         ("self", "graph_capture_context"),
     ),
-    ReliedOn(f"{_GROUPS}.GroupCoordinator.destroy", "overridden: the epoch's group owns what there is", ("self",)),
+    ReliedOn(f"{_GROUPS}.GroupCoordinator.destroy", "overridden: the epoch's group owns all resources", ("self",)),
     ReliedOn(
         f"{_GROUPS}.GroupCoordinator.dispatch",
-        "hands its arguments on by position to EpochCommunicator.dispatch",
+        "forwards its arguments by position to EpochCommunicator.dispatch",
         ("self", "hidden_states", "topk_weights", "topk_ids", "is_sequence_parallel", "extra_tensors"),
     ),
     ReliedOn(
         f"{_GROUPS}.GroupCoordinator.combine",
-        "hands its arguments on by position to EpochCommunicator.combine",
+        "forwards its arguments by position to EpochCommunicator.combine",
         ("self", "hidden_states", "is_sequence_parallel"),
     ),
     ReliedOn("vllm.forward_context.ForwardContext", "tokens of each rank", attributes=("dp_metadata",)),
@@ -88,10 +94,10 @@ COMMUNICATION = (
     ReliedOn(f"{_TORCH}.ProcessGroup.allgather", "dispatch, with parts of different sizes"),
     ReliedOn(f"{_TORCH}.ProcessGroup.reduce_scatter", "combine, with parts of different sizes"),
     ReliedOn(f"{_TORCH}.ProcessGroup.alltoall_base", "moves experts"),
-    ReliedOn("torch._foreach_copy_", "puts experts that have moved into their slots, and their tables"),
+    ReliedOn("torch._foreach_copy_", "copies transferred experts into their slots and updates the maps"),
     ReliedOn(f"{_TORCH}.ProcessGroup.allreduce", "all_reduce"),
-    ReliedOn("vllm.third_party.pynvml.nvmlDeviceGetHandleByIndex", "replaced: passes over lost GPUs", ("index",)),
-    ReliedOn("vllm.third_party.pynvml.nvmlDeviceGetHandleByUUID", "replaced: passes over lost GPUs", ("uuid",)),
-    ReliedOn("torch.cuda._raw_device_count_nvml", "replaced: passes over lost GPUs", ()),
-    ReliedOn("torch.cuda._raw_device_uuid_nvml", "replaced: passes over lost GPUs", ()),
+    ReliedOn("vllm.third_party.pynvml.nvmlDeviceGetHandleByIndex", "replaced: skips lost GPUs", ("index",)),
+    ReliedOn("vllm.third_party.pynvml.nvmlDeviceGetHandleByUUID", "replaced: skips lost GPUs", ("uuid",)),
+    ReliedOn("torch.cuda._raw_device_count_nvml", "replaced: skips lost GPUs", ()),
+    ReliedOn("torch.cuda._raw_device_uuid_nvml", "replaced: skips lost GPUs", ()),
 )

@@ -1,4 +1,4 @@
-"""What is relied on of speculative decoding."""
+"""vLLM symbols that the daemon relies on: speculative decoding."""
 
 from __future__ import annotations
 
@@ -12,32 +12,32 @@ _V2 = "vllm.v1.worker.gpu"
 _SPECULATOR = f"{_V2}.spec_decode.speculator.DraftModelSpeculator"
 
 ON_RUNNER_V1 = (
-    ReliedOn(f"{_BASE}._get_model", "replaced: its experts lie in slots as all others", ("self",)),
-    ReliedOn(f"{_BASE}._create_draft_vllm_config", "ours takes its place, without validation", ("self",)),
+    ReliedOn(f"{_BASE}._get_model", "replaced: the draft model's experts use slots too", ("self",)),
+    ReliedOn(f"{_BASE}._create_draft_vllm_config", "replaced by ours, without validation", ("self",)),
     ReliedOn(
         _BASE, "follows the group", attributes=("dp_rank", "draft_model_config", "eplb_state", "speculative_config")
     ),
     ReliedOn(
         f"{_BASE}.dummy_run",
-        "writes to no slot of the KV cache",
+        "must write to no KV slot",
         ("self", "num_tokens", "use_cudagraphs", "is_graph_capturing", "slot_mappings"),
     ),
-    ReliedOn(f"{_BASE}._get_slot_mapping", "by layer, a part of a buffer", ("self", "num_tokens", "slot_mapping")),
-    ReliedOn("vllm.v1.spec_decode.utils.PADDING_SLOT_ID", "a slot that nothing is written to"),
+    ReliedOn(f"{_BASE}._get_slot_mapping", "per-layer views of one buffer", ("self", "num_tokens", "slot_mapping")),
+    ReliedOn("vllm.v1.spec_decode.utils.PADDING_SLOT_ID", "the padding slot, which is never written"),
 )
 
 ON_RUNNER_V2 = (
     ReliedOn(_SPECULATOR, "follows the group", attributes=("dp_rank", "dp_size")),
     ReliedOn(
         f"{_SPECULATOR}.load_draft_model",
-        "wrapped: its experts lie in slots as all others",
+        "wrapped: the draft model's experts use slots too",
         ("self", "target_model", "target_attn_layer_names"),
     ),
     ReliedOn(f"{_SPECULATOR}.set_eplb_state", "gets ours", ("self", "eplb_state")),
-    ReliedOn(f"{_SPECULATOR}.init_cudagraph_manager", "is told of no graphs", ("self", "cudagraph_mode")),
-    ReliedOn(f"{_SPECULATOR}.capture", "replaced: there are none", ("self",)),
-    ReliedOn(f"{_SPECULATOR}.sample_draft", "each draft comes from here, and is kept within the vocabulary"),
-    ReliedOn(f"{_V2}.spec_decode.eagle.utils.get_model", "replaced while a head is loaded"),
+    ReliedOn(f"{_SPECULATOR}.init_cudagraph_manager", "runs without CUDA graphs", ("self", "cudagraph_mode")),
+    ReliedOn(f"{_SPECULATOR}.capture", "replaced: there are no graphs to capture", ("self",)),
+    ReliedOn(f"{_SPECULATOR}.sample_draft", "produces every draft token, which is clamped to the vocabulary"),
+    ReliedOn(f"{_V2}.spec_decode.eagle.utils.get_model", "replaced while an MTP head loads"),
     ReliedOn(
         f"{_V2}.spec_decode.standalone_ar.speculator.StandaloneARSpeculator",
         "is given our configuration",
@@ -45,12 +45,12 @@ ON_RUNNER_V2 = (
     ),
     ReliedOn(
         "vllm.config.speculative.SpeculativeConfig.apply_draft_overrides",
-        "ours takes its place, without validation",
+        "replaced by ours, without validation",
         ("self", "vllm_config"),
     ),
-    ReliedOn(f"{_V2}.async_utils.AsyncOutput", "waits for the drafts too", attributes=("copy_event",)),
+    ReliedOn(f"{_V2}.async_utils.AsyncOutput", "also waits for the draft tokens", attributes=("copy_event",)),
     ReliedOn(f"{_V2}.model_runner.GPUModelRunner", "drafts", attributes=("output_copy_stream", "speculator")),
-    ReliedOn(f"{_V2}.model_runner.GPUModelRunner.main_stream", "where it does"),
+    ReliedOn(f"{_V2}.model_runner.GPUModelRunner.main_stream", "the wait for the draft tokens"),
 )
 
 DRAFTING = (

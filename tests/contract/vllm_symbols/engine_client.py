@@ -1,4 +1,4 @@
-"""What is relied on of the front end's side of the engines."""
+"""vLLM symbols that the daemon relies on: the front end's side of the engines."""
 
 from __future__ import annotations
 
@@ -58,19 +58,25 @@ ENGINE_CLIENT = (
             ),
         )
     ),
-    ReliedOn(f"{_CLIENT}.MPClient._apply_ready_response", "takes what a rank says of its cache", ("self", "payload")),
+    ReliedOn(f"{_CLIENT}.MPClient._apply_ready_response", "applies a rank's KV cache report", ("self", "payload")),
     ReliedOn(f"{_CLIENT}.AsyncMPClient._ensure_output_queue_task", "overridden: our own receiver", ("self",)),
     ReliedOn(f"{_CLIENT}.AsyncMPClient.get_output_async", "starts the receiver and reads its queue", ("self",)),
-    ReliedOn(f"{_CLIENT}.AsyncMPClient.add_request_async", "overridden: chooses the rank", ("self", "request")),
-    ReliedOn(f"{_CLIENT}.AsyncMPClient.abort_requests_async", "overridden: asks the owners", ("self", "request_ids")),
-    ReliedOn(f"{_CLIENT}.AsyncMPClient.call_utility_async", "overridden: asks all ranks", ("self", "method", "args")),
-    ReliedOn(f"{_CLIENT}.AsyncMPClient.call_utility_all_async", "asks core_engines", ("self", "method", "args")),
+    ReliedOn(
+        f"{_CLIENT}.AsyncMPClient.add_request_async", "overridden: routes the request to a rank", ("self", "request")
+    ),
+    ReliedOn(
+        f"{_CLIENT}.AsyncMPClient.abort_requests_async",
+        "overridden: calls the ranks that own the requests",
+        ("self", "request_ids"),
+    ),
+    ReliedOn(f"{_CLIENT}.AsyncMPClient.call_utility_async", "overridden: calls all ranks", ("self", "method", "args")),
+    ReliedOn(f"{_CLIENT}.AsyncMPClient.call_utility_all_async", "calls core_engines", ("self", "method", "args")),
     ReliedOn(
         f"{_CLIENT}.AsyncMPClient._call_utility_async",
         "overridden: a dead rank's calls must fail",
         ("self", "method", "args", "engine"),
     ),
-    ReliedOn(f"{_CLIENT}.AsyncMPClient.get_supported_tasks_async", "overridden: known without asking", ("self",)),
+    ReliedOn(f"{_CLIENT}.AsyncMPClient.get_supported_tasks_async", "overridden: answered locally", ("self",)),
     ReliedOn(
         f"{_CLIENT}.BackgroundResources",
         "holds the sockets and the receiver, and closes them",
@@ -80,7 +86,7 @@ ENGINE_CLIENT = (
     *stats_renamed(
         ReliedOn(
             f"{_CLIENT}.EngineCoreClient.make_async_mp_client",
-            "patched while AsyncLLM is made: there is no hook for another client",
+            "patched while AsyncLLM is constructed: there is no hook for another client",
             (
                 "vllm_config",
                 "executor_class",
@@ -94,13 +100,13 @@ ENGINE_CLIENT = (
     ),
     ReliedOn(
         "vllm.v1.engine.EngineCoreRequest",
-        "what the ledger keeps and sends again",
+        "the request that the ledger stores and replays",
         attributes=("client_index", "current_wave", "request_id", "sampling_params"),
     ),
     ReliedOn("vllm.utils.length_from_prompt_token_ids_or_embeds", "the length of its prompt"),
     ReliedOn(
         "vllm.v1.engine.EngineCoreReadyResponse",
-        "says how much a rank has room for",
+        "reports a rank's KV cache capacity",
         attributes=(
             "block_size",
             "kv_cache_max_concurrency",
@@ -113,12 +119,12 @@ ENGINE_CLIENT = (
     ),
     ReliedOn(
         "vllm.v1.metrics.stats.SchedulerStats",
-        "says how much of it is taken; we say so for a parked rank",
+        "reports KV cache usage; we report it for a parked rank",
         attributes=("kv_cache_usage", "num_kv_fetch_reqs_by_stage", "num_running_reqs", "num_waiting_reqs"),
     ),
     ReliedOn(
         "vllm.v1.engine.EngineCoreOutput",
-        "what the ledger records, and what a client must get once",
+        "the output that the ledger records, and that a client must get exactly once",
         attributes=(
             "events",
             "finish_reason",
@@ -131,7 +137,7 @@ ENGINE_CLIENT = (
     ),
     ReliedOn(
         "vllm.v1.engine.EngineCoreOutputs",
-        "what ranks send",
+        "the message that ranks send",
         attributes=(
             "engine_index",
             "outputs",
@@ -143,13 +149,13 @@ ENGINE_CLIENT = (
     ),
     ReliedOn(
         "vllm.v1.engine.EngineCoreOutputs",
-        "has the logprobs of its outputs, by their places",
+        "holds the packed logprobs of its outputs, by index",
         attributes=("packed_logprobs",),
         since=V0_36,
     ),
     ReliedOn(
         "vllm.v1.outputs.LogprobsLists.gather_requests",
-        "takes those of some outputs",
+        "selects the logprobs of some outputs",
         ("self", "requests", "num_outputs"),
         since=V0_36,
     ),
@@ -165,22 +171,22 @@ ENGINE_CLIENT = (
     ReliedOn("vllm.exceptions.GracefulHTTPError.__init__", "a 503 with a reason", ("self", "message", "http_status")),
     ReliedOn(
         "vllm.v1.engine.output_processor.OutputProcessor",
-        "requests in flight are ended with an error; their number is told to other API servers",
+        "fails requests in flight, and reports their number to other API servers",
         attributes=("request_states", "admission_stats"),
     ),
     ReliedOn(
         "vllm.v1.engine.output_processor.OutputProcessor.abort_requests",
-        "forgets requests that were ended with an error, and says which",
+        "removes failed requests and returns their ids",
         ("self", "request_ids", "internal"),
     ),
     ReliedOn(
         "vllm.v1.engine.output_processor.OutputProcessor.do_tracing",
-        "extended: not without statistics",
+        "extended: requires statistics",
         ("self", "engine_core_output", "req_state", "iteration_stats"),
     ),
     ReliedOn(
         "vllm.v1.engine.output_processor.RequestState",
-        "its queue takes the error; choices of one client share a parent",
+        "its queue receives the error; the choices of one request share a parent",
         attributes=("queue", "parent_req"),
     ),
     ReliedOn(
@@ -190,12 +196,12 @@ ENGINE_CLIENT = (
     ),
     ReliedOn(
         "vllm.v1.engine.input_processor.InputProcessor",
-        "holds the rank that a request names against its configuration",
+        "validates a request's pinned rank against the config",
         attributes=("vllm_config",),
     ),
     ReliedOn(
         "vllm.v1.engine.input_processor.InputProcessor.assign_request_id",
-        "extended: refuses what an engine would end on, or what would harm other requests; ids never repeat",
+        "extended: rejects requests that would crash an engine or harm others; ids never repeat",
         ("request",),
     ),
 )

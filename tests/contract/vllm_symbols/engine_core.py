@@ -1,4 +1,4 @@
-"""What is relied on of engine cores, which a rank is one of."""
+"""vLLM symbols that the daemon relies on: engine cores, which a rank is one of."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from tests.contract.vllm_symbols.relied_on import ReliedOn, stats_renamed
 _CORE = "vllm.v1.engine.core"
 _SYNC = ReliedOn(
     "vllm.config.parallel.ParallelConfig.sync_dp_state",
-    "answered alike by respread.sync, which asks for more, and for no state of schedulers: ours hold no prompts",
+    "respread.sync replaces it, with more fields and without scheduler state",
 )
 _AGREED = ("dp_group", "has_unfinished", "pending_pause")
 
 ENGINE_CORE = (
     ReliedOn(
         "vllm.model_executor.models.registry._run_in_subprocess",
-        "replaced by a fork while a model is looked at",
+        "replaced by a fork during model inspection",
         ("fn",),
     ),
     *stats_renamed(
@@ -63,34 +63,36 @@ ENGINE_CORE = (
     ),
     ReliedOn(
         f"{_CORE}.DPEngineCoreProc._perform_handshakes",
-        "overridden: the addresses are known, there is nobody to shake hands with",
+        "overridden: the addresses are known, so there is no handshake",
         ("self", "handshake_address", "identity", "local_client", "vllm_config", "client_handshake_address"),
     ),
     ReliedOn(
         f"{_CORE}.DPEngineCoreProc._init_data_parallel",
-        "overridden: the group comes with the first epoch; called after both queues are made, before their first use",
+        "overridden: the first epoch supplies the group; called after both queues exist and before their first use",
         ("self", "vllm_config"),
     ),
     ReliedOn(
         f"{_CORE}.DPEngineCoreProc.process_input_sockets",
-        "overridden for another identity, and to end the rank with it; it never returns",
+        "overridden for a different identity, and to exit the rank when it fails; it never returns",
         ("self", "input_addresses", "coord_input_address", "identity", "ready_event"),
     ),
     ReliedOn(
         f"{_CORE}.DPEngineCoreProc.process_output_sockets",
-        "overridden to end at once: nothing else takes from output_queue, and all give to it by put_nowait",
+        "overridden to exit immediately: it is the only consumer of output_queue, which all fill by put_nowait",
         ("self", "output_paths", "coord_output_path", "engine_index"),
     ),
     ReliedOn(
         f"{_CORE}.DPEngineCoreProc._process_input_queue",
-        "overridden: a fence ends the step before and the wait in it; idle, it blocks in input_queue.get",
+        "overridden: a fence aborts the previous step and this wait; when idle, it blocks in input_queue.get",
         ("self",),
     ),
-    ReliedOn(f"{_CORE}.DPEngineCoreProc.has_work", "without it the main loop waits for requests: idle", ("self",)),
-    ReliedOn(f"{_CORE}.EngineCore._attach_weight_version", "also to the last steps of an epoch", ("self", "outputs")),
+    ReliedOn(f"{_CORE}.DPEngineCoreProc.has_work", "if false, the main loop is idle and waits for requests", ("self",)),
+    ReliedOn(
+        f"{_CORE}.EngineCore._attach_weight_version", "also applies to the last steps of an epoch", ("self", "outputs")
+    ),
     ReliedOn(
         f"{_CORE}.DPEngineCoreProc._process_aborts_queue",
-        "overridden: called once per step, between its output and the scheduler's taking it in",
+        "overridden: called once per step, between its output and the scheduler update",
         ("self",),
     ),
     ReliedOn(
@@ -100,7 +102,7 @@ ENGINE_CORE = (
     ),
     ReliedOn(
         f"{_CORE}.DPEngineCoreProc._initialize_kv_caches",
-        "overridden: profiles, compiles and warms up, and the heartbeat says so",
+        "overridden: the heartbeat reports profiling, compilation and warm-up",
         ("self", "vllm_config"),
     ),
     ReliedOn(
@@ -115,7 +117,7 @@ ENGINE_CORE = (
     ),
     ReliedOn(
         f"{_CORE}.DPEngineCoreProc.add_request",
-        "overridden: tells the front end that the engines must wake",
+        "overridden: notifies the front end to wake the engines",
         ("self", "request", "request_wave"),
     ),
     ReliedOn(
@@ -124,7 +126,11 @@ ENGINE_CORE = (
         ("self", "scheduler_output"),
     ),
     ReliedOn(f"{_CORE}.DPEngineCoreProc.run_busy_loop", "our main loop, wrapped for fault tolerance", ("self",)),
-    ReliedOn(f"{_CORE}.DPEngineCoreProc._make_ready_response", "what the front end learns of a rank", ("self",)),
+    ReliedOn(
+        f"{_CORE}.DPEngineCoreProc._make_ready_response",
+        "the ready response that a rank sends to the front end",
+        ("self",),
+    ),
     ReliedOn(
         f"{_CORE}.DPEngineCoreProc._has_global_unfinished_reqs",
         "replaced: called on all ranks after each step; syncs when step_counter is 1 or a multiple of dp_sync_interval",
@@ -143,10 +149,10 @@ ENGINE_CORE = (
         "called for errors that are our own",
         ("config", "scheduler_output", "scheduler_stats"),
     ),
-    ReliedOn("vllm.v1.engine.utils.EngineZmqAddresses", "made by hand", attributes=("inputs", "outputs")),
+    ReliedOn("vllm.v1.engine.utils.EngineZmqAddresses", "constructed directly", attributes=("inputs", "outputs")),
     ReliedOn(
         "vllm.v1.executor.uniproc_executor.UniProcExecutor._distributed_args",
-        "overridden: the rank's own torch group meets in a file",
+        "overridden: the rank's own torch group uses a file store",
         ("self",),
     ),
     ReliedOn(

@@ -1,4 +1,4 @@
-"""What is relied on of expert layers and the loading of their weights."""
+"""vLLM symbols that the daemon relies on: expert layers and the loading of their weights."""
 
 from __future__ import annotations
 
@@ -57,12 +57,12 @@ EXPERTS = (
     ),
     ReliedOn(
         f"{_MOE}.experts.triton_moe.TritonExperts.moe_sum",
-        "patched for batch-invariant kernels, so that no rank rounds what it adds",
+        "patched for batch invariance, so that no rank rounds its partial sum",
         ("self", "input", "output", "topk_ids", "expert_map"),
     ),
     ReliedOn(
         f"{_MOE}.modular_kernel.FusedMoEKernelModularImpl._fused_experts",
-        "wrapped in each layer, and called by keywords: all that a kernel hears of its group in a step",
+        "wrapped in each layer and called by keyword: a kernel's only per-step view of its group",
         (
             *("self", "in_dtype", "a1q", "a1q_scale", "w1", "w2", "topk_weights", "topk_ids", "activation"),
             *("global_num_experts", "local_num_experts", "expert_map", "apply_router_weight_on_input"),
@@ -71,19 +71,21 @@ EXPERTS = (
     ),
     ReliedOn(
         "vllm.v1.worker.workspace.WorkspaceManager",
-        "has the scratch memory of kernels, which is replaced when the group grows",
+        "holds the kernels' workspace, which is replaced when the group grows",
         attributes=("_current_workspaces", "_persistent_resources", "is_locked", "lock", "unlock"),
     ),
     ReliedOn(
         f"{_MOE}.moe_permute_unpermute.MoEPermuteScratch",
-        "is among its resources and replaced then, too: a dataclass that is made without rows",
+        "a resource that is replaced too: a dataclass created with no rows",
         attributes=("max_expanded_rows",),
     ),
-    ReliedOn(f"{_MOE}.moe_permute_unpermute.MoEPermuteScratch.reserve", "gives it rows", ("self", "expanded_rows")),
+    ReliedOn(
+        f"{_MOE}.moe_permute_unpermute.MoEPermuteScratch.reserve", "allocates its rows", ("self", "expanded_rows")
+    ),
     *(
         ReliedOn(
             f"{_MOE}.experts.{kernel}._get_permute_scratch",
-            "marks a kernel that takes no other number of ids than its moe_config has when this is called",
+            "marks a kernel that accepts only the expert count in its moe_config at this call",
             ("self",),
         )
         for kernel in (
@@ -94,15 +96,15 @@ EXPERTS = (
     ),
     ReliedOn(
         f"{_MOE}.experts.fused_humming_moe.HummingIndexedExperts.prepare_humming_moe_kwargs",
-        "marks the one of these that takes any number: it passes over ids beyond those that it was made for",
+        "marks the variant that accepts any expert count: it skips ids beyond its own",
     ),
     ReliedOn(
         f"{_MOE}.experts.trtllm_fp8_moe.TrtLlmFp8ExpertsModular",
-        "is told a rounded number of ids, which it hands to FlashInfer; it reads no map",
+        "receives a rounded expert count, which it passes to FlashInfer; it reads no expert map",
     ),
     ReliedOn(
         f"{_MOE}.experts.flashinfer_cutlass_moe.FlashInferExperts",
-        "is told of a second rank where it was made for one; it hands that number to FlashInfer in each step",
+        "built for one rank and later given two; it passes that number to FlashInfer in each step",
         attributes=("ep_size",),
     ),
     ReliedOn(
@@ -113,14 +115,14 @@ EXPERTS = (
     *since_0_36(
         ReliedOn(
             f"{_MOE}.all2all_utils.maybe_make_prepare_finalize",
-            "makes the dispatch of a rank that began alone",
+            "creates the dispatch of a rank that started alone",
             _OF_A_DISPATCH,
         ),
         parameters=(*_OF_A_DISPATCH, "expert_input_alignment"),
     ),
     ReliedOn(
         f"{_MOE}.modular_kernel.FusedMoEKernel",
-        "its dispatch is replaced then",
+        "its dispatch is replaced in that case",
         attributes=("fused_experts", "impl", "is_monolithic", "prepare_finalize"),
     ),
     ReliedOn(
@@ -140,16 +142,16 @@ EXPERTS = (
     ),
     ReliedOn(
         f"{_MOE}.layer.FusedMoEFactory",
-        "makes the expert layers of all models; wrapped, so that all can be balanced",
+        "creates the MoE layers of all models; wrapped to enable EPLB for all",
     ),
     ReliedOn(
         f"{_MOE}.routed_experts.RoutedExperts.get_expert_weights",
-        "says what moves with an expert: what a slot holds",
+        "lists the tensors that move with an expert",
         ("self",),
     ),
     ReliedOn(
         f"{_MOE}.routed_experts.RoutedExperts.forward_modular",
-        "shows what an expert computes, in one slot and in another; wrapped to see the memory that grows with a group",
+        "used to compare an expert's output across slots; wrapped to measure memory that grows with the group",
         ("self", "x", "topk_weights", "topk_ids", "shared_experts", "shared_experts_input"),
     ),
     ReliedOn(
@@ -159,7 +161,7 @@ EXPERTS = (
     ),
     ReliedOn(
         f"{_MOE}.routed_experts.RoutedExperts._map_global_expert_id_to_local_expert_id",
-        "shadowed on the instance while loading: says which slot an expert goes into",
+        "shadowed on the instance while loading: maps an expert to its slot",
         ("self", "expert_id"),
     ),
     ReliedOn(
@@ -182,7 +184,7 @@ EXPERTS = (
     ),
     ReliedOn(
         f"{_MOE}.expert_map_manager.ExpertMapManager",
-        "has no map in a group of one, and its update wants one",
+        "has no expert map in a group of one, but its update needs one",
         attributes=("_expert_map",),
     ),
     ReliedOn(
@@ -192,7 +194,7 @@ EXPERTS = (
     ),
     ReliedOn(
         f"{_MOE}.moe_align_block_size.moe_align_block_size",
-        "its numbers of rows are those that rehearsed steps are chosen by",
+        "its row counts determine the warm-up steps",
         (
             "topk_ids",
             "block_size",
@@ -206,7 +208,7 @@ EXPERTS = (
     ReliedOn(
         f"{_MOE}.runner.moe_runner.MoERunner._set_moe_config", "the group size of an epoch", ("self", "new_moe_config")
     ),
-    ReliedOn(f"{_MOE}.runner.moe_runner.MoERunner.update_expert_map", "where experts are, in another group", ("self",)),
+    ReliedOn(f"{_MOE}.runner.moe_runner.MoERunner.update_expert_map", "the expert map for a new group", ("self",)),
     ReliedOn(
         f"{_MOE}.runner.moe_runner._moe_forward",
         "is vllm::moe_forward in a compiled model, which is split there: dispatch and combine are never captured",
@@ -214,11 +216,11 @@ EXPERTS = (
     ReliedOn(f"{_MOE}.runner.moe_runner._moe_forward_shared", "is vllm::moe_forward_shared, likewise"),
     ReliedOn(
         f"{_MOE}.runner.moe_runner.MoERunner._forward_impl",
-        "is what both look up on the layer and call: what it returns is put where CUDA graphs read it",
+        "both ops look it up on the layer; its result is copied to where CUDA graphs read it",
     ),
     ReliedOn(
         f"{_MOE}.config.FusedMoEConfig",
-        "replaced with every epoch; experts of a token decide which steps are rehearsed",
+        "replaced in every epoch; top-k determines the warm-up steps",
         attributes=(
             "elastic_ep_max_dp_size",
             "experts_per_token",
@@ -237,7 +239,7 @@ EXPERTS = (
     ),
     ReliedOn(
         f"{_INTERFACES}.MixtureOfExperts",
-        "all that we know of a model",
+        "our only view of a model",
         attributes=(
             "expert_weights",
             "moe_layers",
@@ -249,12 +251,12 @@ EXPERTS = (
     ),
     ReliedOn(
         f"{_INTERFACES}.MixtureOfExperts.set_eplb_state",
-        "gives layers their tables",
+        "gives layers their expert maps",
         ("self", "expert_load_view", "logical_to_physical_map", "logical_replica_count"),
     ),
     ReliedOn(
         f"{_INTERFACES}.MixtureOfExperts.update_physical_experts_metadata",
-        "where it is that of the protocol, the model's code knows no expert layers to balance",
+        "if it is the protocol's default, the model does not support EPLB",
         ("self", "num_physical_experts", "num_local_physical_experts"),
     ),
     ReliedOn(f"{_INTERFACES}.get_mixture_of_experts_model", "finds the MoE part of a model", ("model",)),
@@ -268,7 +270,7 @@ EXPERTS = (
     ),
     ReliedOn(
         f"{_LOADER}.default_loader.DefaultModelLoader.get_all_weights",
-        "shadowed: the tensor that it yielded last is the one that is being loaded",
+        "shadowed: the last tensor that it yielded is the one being loaded",
         ("self", "model_config", "model"),
     ),
     ReliedOn(

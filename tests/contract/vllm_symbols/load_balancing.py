@@ -1,4 +1,4 @@
-"""What is relied on of load balancing of experts."""
+"""vLLM symbols that the daemon relies on: load balancing of experts."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LOAD_BALANCING = (
     ),
     ReliedOn(
         f"{_EPLB}.eplb_state.EplbState.build_initial_global_physical_to_logical_map",
-        "the first E physical ids are the logical ones: weight loaders ask for slots by them",
+        "the first E physical ids equal the logical ids, by which weight loaders look up slots",
         ("num_routed_experts", "num_redundant_experts"),
     ),
     ReliedOn(
@@ -44,7 +44,7 @@ LOAD_BALANCING = (
     ReliedOn(f"{_EPLB}.eplb_state.EplbState._allreduce_list", "sums loads over ranks", ("self", "tensor_list")),
     ReliedOn(
         f"{_EPLB}.eplb_state.EplbModelState",
-        "tables and counters are replaced when the group changes its size",
+        "maps and counters are replaced when the group is resized",
         attributes=(
             "communicator",
             "expert_buffer",

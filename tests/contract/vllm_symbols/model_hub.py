@@ -1,4 +1,4 @@
-"""What is relied on to download a model of the hub."""
+"""vLLM symbols that the daemon relies on: Hub downloads."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ MODEL_HUB = (
     ),
     ReliedOn(
         f"{_REPOSITORIES}.list_filtered_repo_files",
-        "tells which files of weights a commit has",
+        "lists the weight files of a commit",
         ("model_name_or_path", "allow_patterns", "revision", "repo_type", "token"),
     ),
-    ReliedOn(f"{_REPOSITORIES}._hf_api", "replaced while the hub is down: vLLM asks it for the files of a repository"),
+    ReliedOn(f"{_REPOSITORIES}._hf_api", "replaced while the Hub is down: vLLM lists a repository's files through it"),
 )

@@ -1,4 +1,4 @@
-"""What is relied on of workers and model runners."""
+"""vLLM symbols that the daemon relies on: workers and model runners."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ MODEL_RUNNER = (
     ReliedOn("vllm.utils.torch_utils.set_default_torch_dtype", "as in vLLM's loader", ("dtype",)),
     ReliedOn(
         "vllm.compilation.breakable_cudagraph.eager_break_during_capture",
-        "has expert layers end a CUDA graph; looks at VLLM_USE_BREAKABLE_CUDAGRAPH as it decorates",
+        "makes MoE layers break a CUDA graph; reads VLLM_USE_BREAKABLE_CUDAGRAPH when it decorates",
         ("fn",),
     ),
     *since_0_35(
@@ -46,7 +46,11 @@ MODEL_RUNNER = (
         ),
         parameters=("compilation_config",),
     ),
-    ReliedOn("vllm.config.ModelConfig.using_transformers_backend", "whose code computes the model", ("self",)),
+    ReliedOn(
+        "vllm.config.ModelConfig.using_transformers_backend",
+        "selects the vLLM or transformers implementation",
+        ("self",),
+    ),
     ReliedOn(
         "vllm.config.ParallelConfig",
         "rewritten with every epoch",
@@ -82,57 +86,62 @@ MODEL_RUNNER = (
     ),
     ReliedOn(
         "vllm.model_executor.layers.rotary_embedding.base.RotaryEmbedding.forward_cpu",
-        "patched on CPU, where its kernel turns few of the heads of a query with three dimensions",
+        "patched on CPU, where its kernel rotates only some heads of a 3-D query",
         ("self", "positions", "query", "key"),
     ),
     ReliedOn(
         "vllm.model_executor.layers.rotary_embedding.base.RotaryEmbedding.forward_native",
-        "takes its place there",
+        "replaces it there",
         ("self", "positions", "query", "key"),
     ),
     *since_0_35(
-        ReliedOn(f"{_MAMBA_2}.get_kv_cache_spec", "patched on CPU, whose kernel has no states from within a step"),
+        ReliedOn(f"{_MAMBA_2}.get_kv_cache_spec", "patched on CPU, whose kernel saves no mid-step states"),
         symbol=f"{_MAMBA_2}.get_cache_checkpoint_alignment",
     ),
     ReliedOn(
         "vllm.model_executor.layers.utils.cpu_unquantized_gemm",
-        "patched on CPU: for transposed inputs, and where batches are to be invariant",
+        "patched on CPU: for transposed inputs, and for batch invariance",
         ("layer", "x", "weight", "bias"),
     ),
     ReliedOn("torch.cpu._is_amx_tile_supported", "by which vLLM chooses its kernels on CPU", ()),
-    ReliedOn("torch.cpu._init_amx", "asks Linux for AMX, which those kernels do not", ()),
+    ReliedOn("torch.cpu._init_amx", "requests AMX from Linux, which those kernels do not", ()),
     ReliedOn(
         "vllm.v1.attention.backends.cpu_attn.CPUAttentionMetadataBuilder.build",
-        "patched on CPU, where batches are to be invariant",
+        "patched on CPU, for batch invariance",
         ("self", "common_prefix_len", "common_attn_metadata", "fast_build"),
     ),
     ReliedOn(
         f"{_LATENT}.MLACommonMetadataBuilder.build",
-        "and that of latent attention",
+        "the same for MLA",
         ("self", "common_prefix_len", "common_attn_metadata", "fast_build"),
     ),
-    ReliedOn(f"{_LATENT}.MLACommonMetadataBuilder.reorder_batch_threshold", "raised on GPUs: all count as decodes"),
-    ReliedOn(f"{_LATENT}.MLACommonMetadataBuilder.query_len_support", "whether its kernel for decodes can do that"),
+    ReliedOn(
+        f"{_LATENT}.MLACommonMetadataBuilder.reorder_batch_threshold",
+        "raised on GPUs, so that all requests count as decodes",
+    ),
+    ReliedOn(f"{_LATENT}.MLACommonMetadataBuilder.query_len_support", "whether the decode kernel supports that"),
     ReliedOn(f"{_LATENT}.MLAAttention", "has the kernels that were chosen", attributes=("attn_backend",)),
     ReliedOn(
         "vllm.model_executor.models.deepseek_v2.DeepSeekV2FusedQkvAProjLinear",
-        "has a kernel for small steps, which is switched off where batches are to be invariant",
+        "has a kernel for small steps, which is switched off for batch invariance",
         attributes=("_use_min_latency_gemm",),
     ),
     ReliedOn("vllm.model_executor.layers.mamba.abstract.MambaBase.mamba_type", "names the kernels of recurrent layers"),
-    ReliedOn("vllm.multimodal.utils._can_batch_mm_items", "changed where batches are to be invariant: none can"),
-    ReliedOn(f"{_RUNNER}.mm.encoder_runner.EncoderRunner.execute_mm_encoder", "wrapped: that holds while it runs"),
+    ReliedOn("vllm.multimodal.utils._can_batch_mm_items", "changed for batch invariance: no backend qualifies"),
+    ReliedOn(
+        f"{_RUNNER}.mm.encoder_runner.EncoderRunner.execute_mm_encoder", "wrapped: the change applies while it runs"
+    ),
     ReliedOn(f"{_RUNNER}.model_runner.GPUModelRunner._remove_request", "forgets a request", ("self", "req_id")),
     ReliedOn(
         f"{_RUNNER}.model_runner.GPUModelRunner.update_requests",
-        "extended: blocks are stored before it clears them",
+        "extended: blocks are offloaded before it zeroes them",
         ("self", "scheduler_output"),
     ),
     ReliedOn(f"{_RUNNER}.model_runner.GPUModelRunner._dummy_run", "a step without requests"),
     ReliedOn(f"{_RUNNER}.model_runner.GPUModelRunner.capture_model", "extended", ("self", "profile_only")),
     ReliedOn(
         f"{_RUNNER}.model_runner.GPUModelRunner.sample",
-        "extended: what the next step looks up is in the vocabulary",
+        "extended: the next step's input tokens stay within the vocabulary",
         ("self", "hidden_states", "input_batch", "grammar_output"),
     ),
     ReliedOn(f"{_RUNNER}.sample.output.SamplerOutput", "what a step has sampled", attributes=("sampled_token_ids",)),
@@ -165,12 +174,12 @@ MODEL_RUNNER = (
             ),
             ReliedOn(
                 f"{_RUNNER}.cudagraph_utils.CudaGraphManager.capture",
-                "gets what prepares a step of a size",
+                "provides the function that prepares a step for capture",
                 ("self", "create_forward_fn", "progress_bar_desc"),
             ),
             ReliedOn(
                 f"{_RUNNER}.cudagraph_utils.CudaGraphManager.dispatch",
-                "finds the graph of pieces for a step",
+                "finds the piecewise graph for a step",
                 (
                     "self",
                     "num_reqs",
@@ -205,47 +214,47 @@ MODEL_RUNNER = (
     ReliedOn(f"{_RUNNER}.states.RequestState", "names the requests", attributes=("req_id_to_index",)),
     ReliedOn(
         f"{_RUNNER}.eplb_utils.EPLBController",
-        "balances once it is told that there is a model",
+        "runs EPLB once a model is registered",
         attributes=("_has_registered_models",),
     ),
-    ReliedOn("vllm.v1.worker.gpu_worker.Worker._make_model_runner", "overridden: makes one of ours", ("self",)),
+    ReliedOn("vllm.v1.worker.gpu_worker.Worker._make_model_runner", "overridden: creates our EPLB state", ("self",)),
     ReliedOn(
         "vllm.v1.worker.gpu_worker.Worker.initialize_from_config",
-        "extended: the caches are there",
+        "extended: runs after the caches exist",
         ("self", "kv_cache_config"),
     ),
-    ReliedOn(f"{_WORKER}.utils.KVBlockZeroer.zero_block_ids", "FiniteBlocks takes its place", ("self", "block_ids")),
-    ReliedOn(f"{_WORKER}.utils.KVBlockZeroer.warmup", "FiniteBlocks takes its place", ("self", "num_kv_blocks")),
+    ReliedOn(f"{_WORKER}.utils.KVBlockZeroer.zero_block_ids", "FiniteBlocks replaces it", ("self", "block_ids")),
+    ReliedOn(f"{_WORKER}.utils.KVBlockZeroer.warmup", "FiniteBlocks replaces it", ("self", "num_kv_blocks")),
     ReliedOn(
         "vllm.v1.core.sched.output.SchedulerOutput",
-        "names blocks for a model runner to clean before the step",
+        "lists the blocks that a model runner zeroes before the step",
         attributes=("new_block_ids_to_zero",),
     ),
     ReliedOn(
         "vllm.v1.kv_cache_interface.KVCacheConfig",
-        "says whether vLLM clears blocks itself",
+        "indicates whether vLLM clears blocks itself",
         attributes=("needs_kv_cache_zeroing",),
     ),
     ReliedOn(
         "vllm.model_executor.layers.attention.attention.Attention",
-        "has the cache of a layer, what its bytes stand for, and what FlashAttention chooses its tiles by",
+        "holds a layer's cache, its dtype, and the values by which FlashAttention selects tiles",
         attributes=("head_size", "impl", "kv_cache", "kv_cache_dtype", "sliding_window"),
     ),
     ReliedOn(
         "vllm.v1.attention.backends.flash_attn.FlashAttentionImpl",
-        "says which FlashAttention a layer has",
+        "a layer's FlashAttention version",
         attributes=("vllm_flash_attn_version",),
     ),
     ReliedOn(
         f"{_MASKS}.apply_top_k_top_p_triton",
-        "wrapped where batches are to be invariant, under this name in topk_topp_sampler",
+        "wrapped for batch invariance, under this name in topk_topp_sampler",
         until=V0_35,
     ),
     ReliedOn(
         "vllm.model_executor.determinism.batch_invariant.pin_nccl_env",
-        "does nothing while a worker on a GPU enters that mode",
+        "a no-op while a GPU worker enters batch-invariant mode",
         ("pins",),
     ),
-    ReliedOn(f"{_MASKS}._SPLIT_MAX_BATCH", "with more rows, top-p has another kernel", until=V0_35),
-    ReliedOn(f"{_MASKS}._topp_split_count", "wrapped there too: its first argument is the rows", until=V0_35),
+    ReliedOn(f"{_MASKS}._SPLIT_MAX_BATCH", "above this many rows, top-p uses another kernel", until=V0_35),
+    ReliedOn(f"{_MASKS}._topp_split_count", "also wrapped there: its first argument is the rows", until=V0_35),
 )

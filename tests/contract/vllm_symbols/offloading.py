@@ -1,4 +1,4 @@
-"""What is relied on of vLLM's connector that offloads blocks of the KV cache."""
+"""vLLM symbols that the daemon relies on: vLLM's connector that offloads blocks of the KV cache."""
 
 from __future__ import annotations
 
@@ -13,32 +13,32 @@ _MOVES = f"{_CONNECTORS}.offloading.worker.OffloadingConnectorWorker"
 _KEPT = "vllm.v1.kv_offload"
 _SCHEDULER = "vllm.v1.core.sched.scheduler.Scheduler"
 _OF_A_REQUEST = ReliedOn(
-    f"{_CONNECTORS}.offloading.state.RequestOffloadState", "tells the manager of it", attributes=("req_context",)
+    f"{_CONNECTORS}.offloading.state.RequestOffloadState", "notifies the manager", attributes=("req_context",)
 )
 
 OFFLOADING = (
     ReliedOn(
         f"{_CONNECTORS}.offloading_connector.OffloadingConnector",
-        "base of ElasticOffloadingConnector, which takes back moves",
+        "base of ElasticOffloadingConnector, which cancels transfers",
         attributes=("connector_worker", "scheduler"),
     ),
     *since_0_35(
         ReliedOn(
             f"{_CONNECTORS}.offloading.scheduler.OffloadingConnectorScheduler",
-            "has the books of all moves",
+            "tracks all transfers",
             attributes=("_current_batch_jobs_to_flush", "_jobs", "_req_status", "manager"),
         ),
         attributes=("_current_batch_jobs_to_flush", "_job_statuses", "_req_status", "manager"),
     ),
     ReliedOn(
         f"{_CONNECTORS}.offloading.scheduler.OffloadingConnectorScheduler.reset_cache",
-        "forgets what is under way, and has the manager forget all, which ours does not",
+        "drops transfers in flight and resets the manager; we keep the manager's blocks",
         ("self",),
     ),
     *since_0_35(
         ReliedOn(
             f"{_CONNECTORS}.offloading.scheduler.TransferJobStatus",
-            "says what a move is about",
+            "describes a transfer",
             attributes=("is_store", "keys", "req_id"),
         ),
         symbol=f"{_CONNECTORS}.offloading.common.TransferJobStatus",
@@ -46,13 +46,13 @@ OFFLOADING = (
     ),
     ReliedOn(
         _MOVES,
-        "has moves that wait, and those that are over",
+        "holds the queued and the finished transfers",
         attributes=("_connector_worker_meta", "_load_jobs", "_unsubmitted_store_jobs", "worker"),
     ),
     *since_0_35(
         ReliedOn(
             f"{_KEPT}.cpu.manager.CPUOffloadingManager.complete_store",
-            "a block is there, or never will be",
+            "completes or fails a store",
             ("self", "keys", "req_context", "success"),
         ),
         parameters=("self", "keys", "req_context", "trigger", "success"),
@@ -63,8 +63,8 @@ OFFLOADING = (
     ReliedOn(
         f"{_KEPT}.cpu.manager.CPUOffloadingManager.complete_load", "frees blocks", ("self", "keys", "req_context")
     ),
-    ReliedOn(_MOVES, "tells of failed loads with the next step", attributes=("_failed_recving",), since=V0_35),
-    ReliedOn(_MOVES, "and of those that never began", attributes=("_rejected_loads",), since=V0_36),
+    ReliedOn(_MOVES, "reports failed loads with the next step", attributes=("_failed_recving",), since=V0_35),
+    ReliedOn(_MOVES, "reports loads that never started", attributes=("_rejected_loads",), since=V0_36),
     ReliedOn(f"{_KEPT}.cpu.spec.CPUOffloadingSpec", "keeps blocks in the memory of a rank", attributes=("num_chunks",)),
     ReliedOn(
         _SCHEDULER,
@@ -79,34 +79,38 @@ OFFLOADING = (
         ),
     ),
     ReliedOn(f"{_SCHEDULER}._drain_deferred_frees", "no step writes to these blocks any more", ("self",)),
-    ReliedOn(f"{_SCHEDULER}._free_blocks", "of a request that ended while its blocks were loaded", ("self", "request")),
-    ReliedOn(f"{_SCHEDULER}._set_kv_fetch_stage", "counts who waits for blocks", ("self", "request", "stage")),
+    ReliedOn(
+        f"{_SCHEDULER}._free_blocks", "for a request that finished while its blocks were loading", ("self", "request")
+    ),
+    ReliedOn(f"{_SCHEDULER}._set_kv_fetch_stage", "the requests that wait for blocks", ("self", "request", "stage")),
     ReliedOn(
         _SCHEDULER,
-        "counts loads, and keeps room for them",
+        "counts loads and reserves blocks for them",
         attributes=("_aborted_kv_loads", "_kv_transfer_req_ids", "_parked_reservations"),
         since=V0_35,
     ),
-    ReliedOn(f"{_SCHEDULER}._unreserve_parked", "its load is taken back", ("self", "request"), since=V0_35),
-    ReliedOn(f"{_CONNECTORS}.base.KVConnectorBase_V1.supports_transfer_polling", "ours do not", since=V0_35),
+    ReliedOn(f"{_SCHEDULER}._unreserve_parked", "cancels its load", ("self", "request"), since=V0_35),
+    ReliedOn(
+        f"{_CONNECTORS}.base.KVConnectorBase_V1.supports_transfer_polling", "disabled in our connectors", since=V0_35
+    ),
     ReliedOn(
         f"{_TRANSFER}.kv_transfer_state._sync_engine_id_across_tp",
-        "replaced: each process of a rank has its own memory",
+        "replaced: each TP worker has its own memory",
         ("vllm_config",),
     ),
     ReliedOn(
         f"{_TRANSFER}.kv_connector.utils.KVOutputAggregator.aggregate",
-        "counts the words of all processes of a rank, over several steps",
+        "aggregates the reports of all TP workers over several steps",
         ("self", "outputs", "output_rank"),
     ),
     ReliedOn(
         "vllm.v1.executor.abstract.Executor.init_kv_output_aggregator",
-        "tells of the scheduler's half",
+        "gives the scheduler side",
         ("self", "connector"),
     ),
     ReliedOn(
         "vllm.v1.worker.gpu.kv_connector.KVConnector.set_disabled",
-        "stays disabled where a step without requests is cut",
+        "stays disabled if an empty step is aborted",
         ("self", "disabled"),
     ),
 )

@@ -1,4 +1,4 @@
-"""What is relied on of quantized expert layers."""
+"""vLLM symbols that the daemon relies on: quantized expert layers."""
 
 from __future__ import annotations
 
@@ -13,50 +13,50 @@ QUANTIZATION = (
     ),
     ReliedOn(
         f"{_MOE}.fused_moe_method_base.FusedMoEMethodBase.supports_eplb",
-        "replaced on the classes that are used: experts move with all kernels that a rank proves",
+        "replaced on the classes in use: experts move with any kernel that passes a rank's startup check",
     ),
     ReliedOn(
         f"{_MOE}.experts.gpt_oss_triton_kernels_moe.OAITritonExperts._supports_parallel_config",
-        "replaced: its weights lie outside of the layer's parameters, so that vLLM has to choose another kernel",
+        "replaced: its weights are not layer parameters, so vLLM must select another kernel",
         ("moe_parallel_config",),
     ),
     ReliedOn(
         f"{_MOE}.experts.gpt_oss_triton_kernels_moe.OAITritonMxfp4ExpertsMonolithic._supports_parallel_config",
-        "the same",
+        "as above",
         ("moe_parallel_config",),
     ),
     ReliedOn(
         f"{_MOE}.config.FusedMoEParallelConfig",
-        "kernels are chosen by its sizes; without load balancing, vLLM asks no other rank for scales of activations",
+        "its sizes select the kernels; without EPLB, vLLM does not exchange activation scales",
         attributes=("dp_size", "enable_eplb", "ep_size", "use_ep"),
     ),
     ReliedOn(
         f"{_MOE}.modular_kernel.FusedMoEExperts",
-        "says whether tokens are quantized before they go to other ranks, which all have to do alike",
+        "whether tokens are quantized before dispatch, which must match on all ranks",
         attributes=("expects_unquantized_inputs", "quant_config"),
     ),
     ReliedOn(
         f"{_MOE}.config.FusedMoEQuantConfig",
-        "says how",
+        "the quantization scheme of dispatched tokens",
         attributes=(
             *("a1_gscale", "a1_scale", "block_shape", "mx_alignment", "per_act_token_quant", "quant_dtype"),
             *("use_fp8_w8a8", "weight_quant_dtype"),
         ),
     ),
-    ReliedOn("vllm.utils.deep_gemm.is_deep_gemm_e8m0_used", "says whether their scales are powers of two", ()),
+    ReliedOn("vllm.utils.deep_gemm.is_deep_gemm_e8m0_used", "indicates whether their scales are powers of two", ()),
     ReliedOn(
         f"{_MOE}.fused_moe_method_base.FusedMoEMethodBase",
-        "says whether tokens and sums travel with the padding of the weights",
+        "whether dispatch and combine include the weights' padding",
         attributes=("has_unpadded_output", "is_monolithic", "skip_forward_padding"),
     ),
     ReliedOn(
         f"{_MOE}.oracle.nvfp4.prepare_nvfp4_moe_layer_for_marlin",
-        "wrapped: it gives all experts of a rank one factor, which each gets for itself here",
+        "wrapped: it shares one scale among a rank's experts, and we need one per expert",
         ("layer", "w13", "w13_scale", "w13_scale_2", "w2", "w2_scale", "w2_scale_2", "is_act_and_mul"),
     ),
     ReliedOn(
         "vllm.model_executor.layers.quantization.fp8.make_fp8_moe_quant_config",
-        "wrapped: activations get a scale for each token where there would be one for all of a rank",
+        "wrapped: activations get per-token scales instead of one per rank",
         (
             "fp8_backend",
             "w1_scale",
@@ -76,7 +76,7 @@ QUANTIZATION = (
     ),
     ReliedOn(
         "vllm.model_executor.models.gpt_oss.GptOssModel._try_load_streamed_expert",
-        "code of models that has it takes experts one by one",
+        "models that have it load experts one by one",
         ("cls", "name", "loaded_weight", "params_dict", "loaded_params"),
     ),
 )

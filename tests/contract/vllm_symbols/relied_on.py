@@ -1,4 +1,4 @@
-"""How a symbol that is relied on is written down."""
+"""The record of a vLLM symbol that the daemon relies on."""
 
 from __future__ import annotations
 
@@ -11,11 +11,10 @@ from elastic_daemon.vllm_compat.versions import V0_32, V0_35, V0_36, base_versio
 
 @dataclass(frozen=True)
 class ReliedOn:
-    """A symbol, why it matters, and what must stay as it is.
+    """A symbol, why it matters, and what must not change.
 
-    `parameters`: names of its parameters, in order. `attributes`: instance attributes of a class that we read or set.
-    `since`, `until`: the first and the last version of vLLM that this holds for. A symbol that has changed is listed
-    once for each of its shapes.
+    `parameters` are its parameter names in order, and `attributes` are the instance attributes that the daemon uses.
+    `since` and `until` are inclusive vLLM versions. A symbol that changed has one entry per signature.
     """
 
     symbol: str
@@ -31,25 +30,25 @@ class ReliedOn:
         )
 
 
-def since_0_35(old: ReliedOn, **now: Any) -> tuple[ReliedOn, ReliedOn]:
-    """A symbol in the shape that it had until 0.32, and in that since 0.35."""
-    return replace(old, until=V0_32), replace(old, since=V0_35, **now)
+def since_0_35(old: ReliedOn, **changes: Any) -> tuple[ReliedOn, ReliedOn]:
+    """Return a symbol's entries for up to 0.32, and from 0.35 on."""
+    return replace(old, until=V0_32), replace(old, since=V0_35, **changes)
 
 
-def since_0_36(old: ReliedOn, **now: Any) -> tuple[ReliedOn, ReliedOn]:
-    """A symbol in the shape that it had until 0.35, and in that since 0.36."""
-    return replace(old, until=V0_35), replace(old, since=V0_36, **now)
+def since_0_36(old: ReliedOn, **changes: Any) -> tuple[ReliedOn, ReliedOn]:
+    """Return a symbol's entries for up to 0.35, and from 0.36 on."""
+    return replace(old, until=V0_35), replace(old, since=V0_36, **changes)
 
 
 def stats_renamed(old: ReliedOn) -> tuple[ReliedOn, ReliedOn]:
-    """A function whose parameter `log_stats` is called `collect_stats` since 0.35."""
+    """Return the entries of a function whose `log_stats` parameter became `collect_stats` in 0.35."""
     names = old.parameters or ()
     return since_0_35(old, parameters=tuple("collect_stats" if name == "log_stats" else name for name in names))
 
 
 def until_0_32(symbols: Iterable[ReliedOn]) -> Iterator[ReliedOn]:
-    """Symbols that only 0.32 is asked for."""
-    return (replace(one, until=V0_32) for one in symbols)
+    """Restrict symbols to vLLM 0.32."""
+    return (replace(symbol, until=V0_32) for symbol in symbols)
 
 
 def _numbers(version: str) -> tuple[int, ...]:

@@ -1,4 +1,4 @@
-"""What is relied on of vLLM's first model runner, and of CPUs, for which the daemon knows no other one."""
+"""vLLM symbols that the daemon relies on: model runner V1, which CPU ranks use too."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ RUNNER_V1 = (
     ),
     ReliedOn(
         f"{_WORKER}.gpu_model_runner.GPUModelRunner._execute_mm_encoder",
-        "wrapped where batches are to be invariant: encodes each picture by itself",
+        "wrapped for batch invariance: encodes each image by itself",
     ),
-    ReliedOn("vllm.v1.core.sched.output.strip_covered_mm_data", "replaced: the worker gets all pictures of a request"),
+    ReliedOn("vllm.v1.core.sched.output.strip_covered_mm_data", "replaced: the worker gets all images of a request"),
     ReliedOn(f"{_WORKER}.gpu_input_batch.CachedRequestState.__post_init__", "extended", ("self",)),
     ReliedOn(
         f"{_WORKER}.gpu_model_runner.GPUModelRunner._update_states",
@@ -30,7 +30,7 @@ RUNNER_V1 = (
     ),
     ReliedOn(
         f"{_WORKER}.gpu_model_runner.GPUModelRunner._preprocess",
-        "extended: with adapters it looks up all places, by `is_token_ids`, and writes to `inputs_embeds`",
+        "extended: with adapters it embeds all positions by `is_token_ids`, and writes to `inputs_embeds`",
         ("self", "scheduler_output", "num_input_tokens", "intermediate_tensors"),
     ),
     ReliedOn(
@@ -40,12 +40,12 @@ RUNNER_V1 = (
     ),
     ReliedOn(
         f"{_WORKER}.gpu_model_runner.GPUModelRunner._sample",
-        "extended: named tokens get their logprobs in another way",
+        "extended: requested token ids get their logprobs separately",
         ("self", "logits", "spec_decode_metadata"),
     ),
     ReliedOn(
         "vllm.v1.sample.sampler.Sampler.gather_logprobs",
-        "extended: named tokens take the place of the most likely ones, behind the one that was sampled",
+        "extended: requested token ids replace the top tokens, after the sampled one",
         ("logprobs", "num_logprobs", "token_ids"),
     ),
     ReliedOn(
@@ -55,7 +55,7 @@ RUNNER_V1 = (
     ),
     ReliedOn(
         f"{_WORKER}.gpu_model_runner.GPUModelRunner",
-        "tells which tokens will be thrown away; forgets what it has drafted",
+        "reports the tokens to discard; drops its draft tokens",
         attributes=(
             "_draft_prob_req_ids",
             "_draft_probs",
@@ -68,7 +68,7 @@ RUNNER_V1 = (
     ),
     ReliedOn(
         f"{_WORKER}.gpu_input_batch.InputBatch",
-        "forgets what a step in flight was to sample; has the generators of its rows",
+        "drops the sampling state of a step in flight; holds each row's generator",
         attributes=(
             "async_copy_ready_event",
             "generators",
@@ -95,7 +95,7 @@ RUNNER_V1 = (
     ),
     ReliedOn(
         f"{_WORKER}.cpu_model_runner.CPUModelRunner.load_model",
-        "overridden: experts of the planned column, and load balancing",
+        "overridden: loads the planned experts and enables EPLB",
         ("self", "load_dummy_weights"),
     ),
     ReliedOn(
@@ -106,12 +106,12 @@ RUNNER_V1 = (
     ReliedOn(f"{_WORKER}.cpu_worker.CPUWorker.init_device", "overridden: groups of this rank alone", ("self",)),
     ReliedOn(
         "vllm.v1.sample.sampler.batched_count_greater_than",
-        "replaced by what it compiles: not within a step",
+        "replaced by its compiled version, so that nothing compiles within a step",
         ("x", "values"),
     ),
     ReliedOn(
         "vllm.v1.sample.thinking_budget_state.ThinkingBudgetStateHolder._update_think_state",
-        "extended, in a class that takes the place of this one: goes through the output that a request brings",
+        "extended in a replacement class: replays a resumed request's output",
         ("self", "state"),
     ),
     ReliedOn(
@@ -138,7 +138,10 @@ RUNNER_V1 = (
         ("logits", "k", "p"),
     ),
     ReliedOn("vllm.v1.sample.rejection_sampler.rejection_sample", "wrapped on CPU, where it may accept a draft of -1"),
-    ReliedOn("vllm.v1.sample.rejection_sampler.generate_uniform_probs", "changed meanwhile: none is drawn for that"),
+    ReliedOn(
+        "vllm.v1.sample.rejection_sampler.generate_uniform_probs",
+        "temporarily changed: no random number is drawn for it",
+    ),
     ReliedOn(
         "vllm.v1.sample.ops.topk_topp_sampler.TopKTopPSampler.forward_cpu",
         "takes one integer from a generator for a token, or noise in float64",
@@ -149,5 +152,7 @@ RUNNER_V1 = (
         "takes exponential noise from a generator, one value for each entry of the vocabulary",
         ("probs", "generators", "use_fp64_gumbel"),
     ),
-    ReliedOn("vllm.config.ModelConfig", "what a draw for a token is", attributes=("get_vocab_size", "use_fp64_gumbel")),
+    ReliedOn(
+        "vllm.config.ModelConfig", "the random draw for one token", attributes=("get_vocab_size", "use_fp64_gumbel")
+    ),
 )

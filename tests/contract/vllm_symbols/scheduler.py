@@ -1,4 +1,4 @@
-"""What is relied on of the scheduler and its requests."""
+"""vLLM symbols that the daemon relies on: the scheduler and its requests."""
 
 from __future__ import annotations
 
@@ -9,25 +9,31 @@ _SCHED = "vllm.v1.core.sched"
 _GRAMMARS = "vllm.v1.structured_output"
 
 SCHEDULER = (
-    ReliedOn("vllm.config.SpeculativeConfig.max_num_new_slots_for_drafting", "what drafts take of a step's tokens"),
+    ReliedOn(
+        "vllm.config.SpeculativeConfig.max_num_new_slots_for_drafting",
+        "the share of a step's token budget for draft tokens",
+    ),
     ReliedOn("vllm.config.VllmConfig._set_compile_ranges", "called again for larger steps", ("self",)),
     ReliedOn(
         "vllm.v1.core.kv_cache_coordinator.partial_hash_hits_enabled",
-        "changed while a scheduler is made: such hits need spare blocks",
+        "changed during scheduler construction: partial hits need spare blocks",
     ),
     ReliedOn(
         "vllm.v1.core.kv_cache_utils.get_max_concurrency_for_kv_cache_config",
-        "tells how many blocks the longest request takes",
+        "gives how many blocks the longest request takes",
         ("vllm_config", "kv_cache_config"),
     ),
     ReliedOn(
         f"{_SCHED}.output.SchedulerOutput",
-        "names blocks that the cache offers before a step has written a state to them",
+        "lists cached blocks whose state no step has written yet",
         attributes=("mamba_prefill_checkpoints",),
         since=V0_36,
     ),
-    ReliedOn(f"{_SCHED}.scheduler.EventPublisherFactory", "changed while a scheduler is made: ranks go by number"),
-    ReliedOn("vllm.distributed.kv_events.EventPublisherFactory.create", "called in its place"),
+    ReliedOn(
+        f"{_SCHED}.scheduler.EventPublisherFactory",
+        "changed during scheduler construction: engines are identified by rank",
+    ),
+    ReliedOn("vllm.distributed.kv_events.EventPublisherFactory.create", "called instead"),
     ReliedOn(
         "vllm.v1.request.Request",
         "counts steps in flight that sample for it",
@@ -36,7 +42,7 @@ SCHEDULER = (
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler",
-        "base of ElasticScheduler, which takes back steps",
+        "base of ElasticScheduler, which rolls back steps",
         attributes=(
             "block_size",
             "finished_req_ids",
@@ -53,13 +59,13 @@ SCHEDULER = (
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler",
-        "forgets who was in a void step",
+        "cleared after an aborted step",
         attributes=("prev_step_scheduled_req_ids",),
         until=V0_32,
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler",
-        "says whether steps end with blocks of recurrent layers, and whether hits do",
+        "whether steps and prefix hits align with the blocks of recurrent layers",
         attributes=("mamba_partial_cache_hit", "need_mamba_block_aligned_split"),
         until=V0_32,
     ),
@@ -71,25 +77,25 @@ SCHEDULER = (
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler._try_schedule_encoder_inputs",
-        "wrapped: a picture that is read whole waits for room, and none waits a token before its end",
+        "wrapped: an unchunkable image waits for budget, and no request stops one token before its end",
         ("self", "request", "num_computed_tokens", "num_new_tokens", "encoder_compute_budget", "shift_computed_tokens"),
         until=V0_32,
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler",
-        "says how far a model that drafts reads ahead",
+        "the draft model's lookahead",
         attributes=("num_prefill_lookahead",),
         until=V0_32,
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler._free_encoder_inputs",
-        "wrapped: a picture is given up with its last token",
+        "wrapped: an image is freed after its last token",
         ("self", "request"),
         until=V0_32,
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler._allocate_encoder_inputs",
-        "wrapped: the step that is being planned encodes for this request",
+        "wrapped: the step being scheduled runs the encoder for this request",
         ("self", "request", "input_ids", "duplicate_input_ids"),
         until=V0_32,
     ),
@@ -101,18 +107,18 @@ SCHEDULER = (
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler._update_after_schedule",
-        "wrapped: the step is planned",
+        "wrapped: marks the step as scheduled",
         ("self", "scheduler_output"),
         until=V0_32,
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler._handle_blocked_waiting_request",
-        "extended: promotes a request whose grammar is ready, and holds back those of an adapter in the way",
+        "extended: promotes a request whose grammar is ready, and delays those that would block an adapter",
         ("self", "request"),
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler._reorder_waiting_by_cached_prefix",
-        "extended: nobody passes an answer that has moved",
+        "extended: no request overtakes a replayed one",
         ("self",),
         since=V0_35,
     ),
@@ -123,17 +129,15 @@ SCHEDULER = (
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler._free_request_blocks",
-        "overridden: a request gives up its blocks, maybe while a step in flight fills them",
+        "overridden: frees a request's blocks, possibly while a step in flight fills them",
         ("self", "request"),
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler.set_pause_state",
-        "while new requests pause, those that hold blocks are scheduled alone",
+        "while new requests are paused, only those that hold blocks are scheduled",
         ("self", "pause_state"),
     ),
-    ReliedOn(
-        f"{_SCHED}.scheduler.Scheduler.reset_encoder_cache", "forgets which pictures have been encoded", ("self",)
-    ),
+    ReliedOn(f"{_SCHED}.scheduler.Scheduler.reset_encoder_cache", "forgets which images have been encoded", ("self",)),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler.add_request",
         "extended: a request that comes with output gets it before it is scheduled",
@@ -141,7 +145,7 @@ SCHEDULER = (
     ),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler.schedule",
-        "overridden: plans a step, and update_from_output is called once for each",
+        "overridden: schedules a step; update_from_output is called once for each",
         ("self", "throttle_prefills"),
     ),
     ReliedOn(
@@ -149,22 +153,22 @@ SCHEDULER = (
         "overridden: a step is complete",
         ("self", "scheduler_output", "model_runner_output"),
     ),
-    ReliedOn(f"{_SCHED}.scheduler.Scheduler.finish_requests", "wrapped: the heartbeat says how long it may take"),
-    ReliedOn(f"{_SCHED}.request_queue.SchedulingPolicy.PRIORITY", "preempts requests that are planned already"),
+    ReliedOn(f"{_SCHED}.scheduler.Scheduler.finish_requests", "wrapped: the heartbeat reports its time budget"),
+    ReliedOn(f"{_SCHED}.request_queue.SchedulingPolicy.PRIORITY", "preempts requests that are already scheduled"),
     ReliedOn(f"{_SCHED}.async_scheduler.AsyncScheduler", "base of ElasticAsyncScheduler"),
     ReliedOn(
         "vllm.v1.core.kv_cache_manager.KVCacheManager",
-        "keeps no room from requests that go on with their blocks",
+        "reserves no blocks against requests that keep theirs",
         attributes=("watermark_blocks",),
     ),
     ReliedOn(
         "vllm.v1.core.kv_cache_manager.KVCacheManager.evict_blocks",
-        "blocks that a void step registered hold nothing",
+        "blocks that an aborted step cached are invalid",
         ("self", "block_ids"),
     ),
     ReliedOn("vllm.v1.core.kv_cache_manager.KVCacheManager.get_block_ids", "blocks that load", ("self", "request_id")),
     ReliedOn(
-        "vllm.v1.core.kv_cache_manager.KVCacheManager.get_blocks", "blocks of a void step", ("self", "request_id")
+        "vllm.v1.core.kv_cache_manager.KVCacheManager.get_blocks", "blocks of an aborted step", ("self", "request_id")
     ),
     ReliedOn(
         "vllm.v1.core.kv_cache_manager.KVCacheManager.allocate_slots",
@@ -173,7 +177,7 @@ SCHEDULER = (
     ),
     ReliedOn(
         "vllm.v1.core.kv_cache_coordinator.HybridKVCacheCoordinator",
-        "says whether there are such hits",
+        "indicates whether there are such hits",
         attributes=("enable_partial_hash_hits",),
         until=V0_35,
     ),
@@ -185,7 +189,7 @@ SCHEDULER = (
     ),
     ReliedOn(
         "vllm.v1.core.single_type_kv_cache_manager.SlidingWindowManager.get_num_skipped_tokens",
-        "tells the short window of a convolution",
+        "identifies the short window of a convolution",
         ("self", "num_computed_tokens"),
         until=V0_35,
     ),
@@ -213,13 +217,13 @@ SCHEDULER = (
     ),
     ReliedOn(
         "vllm.v1.request.Request",
-        "what starts over may read the cache where its new parameters let it",
+        "a restarted request may read the prefix cache if its new parameters allow it",
         attributes=("get_skip_reading_prefix_cache", "skip_reading_prefix_cache"),
         until=V0_32,
     ),
     ReliedOn(
         "vllm.v1.request.Request",
-        "the same",
+        "as above",
         attributes=("get_prefix_cache_hit_limit", "prefix_cache_hit_limit"),
         since=V0_35,
     ),
@@ -232,49 +236,49 @@ SCHEDULER = (
     ReliedOn("vllm.v1.request.RequestStatus.WAITING", "comes back as WAITING"),
     ReliedOn(
         "vllm.v1.request.RequestStatus.WAITING_FOR_STRUCTURED_OUTPUT_GRAMMAR",
-        "the status of a request once only: before its grammar is compiled",
+        "a request has this status only once, before its grammar is compiled",
     ),
     ReliedOn(f"{_GRAMMARS}.StructuredOutputManager", "has the threads that compile grammars", attributes=("executor",)),
     ReliedOn(
         f"{_GRAMMARS}.StructuredOutputManager",
-        "has the grammar library of the first request",
+        "holds the grammar backend of the first request",
         attributes=("backend",),
         until=V0_32,
     ),
     ReliedOn(
         f"{_GRAMMARS}.StructuredOutputManager.grammar_init",
-        "overridden: begins to compile the grammar of a request, in the library that the front end chose",
+        "overridden: starts compiling a request's grammar with the backend that the front end chose",
         ("self", "request"),
         until=V0_32,
     ),
     ReliedOn(
         f"{_GRAMMARS}.StructuredOutputManager",
-        "is given grammar libraries that have read the vocabulary",
+        "receives grammar backends that have already processed the vocabulary",
         attributes=("backends",),
         since=V0_35,
     ),
-    ReliedOn(f"{_GRAMMARS}.backend_xgrammar.XgrammarBackend", "made before any request needs it"),
-    ReliedOn(f"{_GRAMMARS}.backend_guidance.GuidanceBackend", "made before any request needs it"),
-    ReliedOn(f"{_GRAMMARS}.backend_outlines.OutlinesBackend", "leaves what it has read with the tokenizer"),
+    ReliedOn(f"{_GRAMMARS}.backend_xgrammar.XgrammarBackend", "created before any request needs it"),
+    ReliedOn(f"{_GRAMMARS}.backend_guidance.GuidanceBackend", "created before any request needs it"),
+    ReliedOn(f"{_GRAMMARS}.backend_outlines.OutlinesBackend", "caches the processed vocabulary on the tokenizer"),
     ReliedOn(
         f"{_SCHED}.scheduler.Scheduler.get_grammar_bitmask",
-        "wrapped: makes the masks of a step, in the thread that steps",
+        "wrapped: builds a step's bitmasks on the engine thread",
         ("self", "scheduler_output"),
     ),
     ReliedOn(
         f"{_GRAMMARS}.StructuredOutputManager._get_backend",
-        "has a grammar library for each name that the front end chose: nothing is to be replaced",
+        "has one grammar backend per name that the front end chose, so nothing needs replacing",
         ("self", "backend_name"),
         since=V0_35,
     ),
     ReliedOn(
         f"{_GRAMMARS}.StructuredOutputManager._get_constraint_bounds",
-        "tells whether a reasoning section ends within some tokens",
+        "indicates whether a reasoning section ends within some tokens",
         ("self", "request", "spec_tokens", "spec_tokens_committed"),
     ),
     ReliedOn(
         f"{_GRAMMARS}.StructuredOutputManager.accept_tokens",
-        "leads a grammar through the output of a resumed request",
+        "advances a grammar over the output of a resumed request",
         ("self", "request", "new_token_ids"),
     ),
     ReliedOn(
@@ -282,14 +286,14 @@ SCHEDULER = (
         "its grammar may be a future",
         attributes=("_grammar", "grammar", "params", "reasoning_ended"),
     ),
-    ReliedOn("vllm.sampling_params.StructuredOutputsParams", "names the grammar library", attributes=("_backend",)),
+    ReliedOn("vllm.sampling_params.StructuredOutputsParams", "names the grammar backend", attributes=("_backend",)),
     ReliedOn(
         "vllm.sampling_params.SamplingParams", "carries the output of a resumed request", attributes=("extra_args",)
     ),
     ReliedOn("vllm.sampling_params.SamplingParams.clone", "carries the output of a resumed request", ("self",)),
     ReliedOn(
         f"{_SCHED}.output.SchedulerOutput",
-        "an empty one makes the worker forget its requests; tells prefill from decode",
+        "an empty one makes the worker drop its requests; distinguishes prefill from decode",
         attributes=(
             "finished_req_ids",
             "kv_cache_block_copies",
@@ -302,6 +306,6 @@ SCHEDULER = (
         ),
     ),
     ReliedOn(f"{_SCHED}.output.NewRequestData", "the cost of a step", attributes=("num_computed_tokens", "req_id")),
-    ReliedOn(f"{_SCHED}.output.CachedRequestData", "the same", attributes=("num_computed_tokens", "req_ids")),
+    ReliedOn(f"{_SCHED}.output.CachedRequestData", "as above", attributes=("num_computed_tokens", "req_ids")),
     ReliedOn(f"{_SCHED}.output.SchedulerOutput.make_empty", "makes the worker forget its requests", ("cls",)),
 )

@@ -1,4 +1,4 @@
-"""What is relied on of the HTTP server."""
+"""vLLM symbols that the daemon relies on: the HTTP server."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ SERVER = (
     ReliedOn(f"{_SERVE}.openai.models.api_router.attach_router", "served routes", ("app",)),
     ReliedOn(f"{_SERVE}.serve.tokenize.api_router.attach_router", "served routes", ("app",)),
     ReliedOn(f"{_SERVE}.serve.instrumentator.basic.router", "the route /load"),
-    ReliedOn("vllm.v1.engine.core_client.MPClient.get_kv_event_sources", "overridden: by numbers of ranks", ("self",)),
+    ReliedOn("vllm.v1.engine.core_client.MPClient.get_kv_event_sources", "overridden: labels by rank", ("self",)),
     ReliedOn(f"{_SERVE}.serve.instrumentator.offline_docs.attach_router", "the page /docs without internet", ("app",)),
     ReliedOn(f"{_SERVE}.serve.middleware.x_request_id.XRequestIdMiddleware", "the header X-Request-Id"),
     *since_0_35(
-        ReliedOn(f"{_SERVE}.launchers.cli_args.validate_parsed_serve_args", "what vLLM refuses at once", ("args",)),
+        ReliedOn(f"{_SERVE}.launchers.cli_args.validate_parsed_serve_args", "vLLM's own flag validation", ("args",)),
         symbol=f"{_SERVE}.common.cli_args.validate_parsed_serve_args",
     ),
     ReliedOn(
@@ -45,23 +45,23 @@ SERVER = (
         ("chat_template",),
     ),
     ReliedOn(f"{_SERVE}.serve.exception_handling.register.init_exception_handler", "error bodies", ("app",)),
-    ReliedOn(_RESPONSES, "subclassed: a response that is given up has failed", attributes=("response_store",)),
+    ReliedOn(_RESPONSES, "subclassed: an abandoned response counts as failed", attributes=("response_store",)),
     ReliedOn(f"{_RESPONSES}.responses_stream_generator", "overridden: ends with an error event"),
     ReliedOn(f"{_RESPONSES}.responses_background_stream_generator", "overridden: ends after that event"),
-    ReliedOn(f"{_RESPONSES}.create_error_response", "called: status and words of that event"),
+    ReliedOn(f"{_RESPONSES}.create_error_response", "called: the status and message of that event"),
     ReliedOn(f"{_RESPONSES}._run_background_request", "overridden: notes that it has failed"),
     ReliedOn(
         f"{_SERVE}.anthropic.serving.AnthropicServingMessages.message_stream_converter",
-        "overridden: tells why a stream ends",
+        "overridden: reports why a stream ends",
         ("self", "generator"),
         until=V0_32,
     ),
-    ReliedOn("vllm.renderers.base.processor_cache_from_config", "changed: pictures are sent whole", ("vllm_config",)),
-    ReliedOn("vllm.multimodal.cache.processor_only_cache_from_config", "takes its place", ("vllm_config",)),
+    ReliedOn("vllm.renderers.base.processor_cache_from_config", "changed: images are sent whole", ("vllm_config",)),
+    ReliedOn("vllm.multimodal.cache.processor_only_cache_from_config", "replaces it", ("vllm_config",)),
     ReliedOn(
         "vllm.renderers.base.BaseRenderer",
-        "set: names the pictures of one process apart from those of all others",
+        "set: gives each process its own namespace of image ids",
         attributes=("api_process_rank",),
     ),
-    ReliedOn("vllm.envs.enable_envs_cache", "called once the front end serves, or a follower has its model", ()),
+    ReliedOn("vllm.envs.enable_envs_cache", "called once the front end serves, or a TP worker has its model", ()),
 )

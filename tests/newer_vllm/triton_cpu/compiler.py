@@ -1,4 +1,4 @@
-"""Nothing is compiled: kernels are interpreted."""
+"""A Triton backend that compiles nothing, because kernels are interpreted."""
 
 from triton.backends.compiler import BaseBackend
 

@@ -1,4 +1,4 @@
-"""What Triton has to know of a device on which it interprets kernels."""
+"""The minimal Triton driver that the interpreter needs."""
 
 import torch
 from triton.backends.compiler import GPUTarget

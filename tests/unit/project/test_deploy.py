@@ -1,4 +1,4 @@
-"""Alert rules, scrape configuration and dashboard: what they ask for is what a daemon exports."""
+"""The alert rules, scrape config and dashboard query only what the daemon exports."""
 
 from __future__ import annotations
 
@@ -32,7 +32,6 @@ ALERTS: list[dict[str, Any]] = [rule for group in RULES["groups"] for rule in gr
 DASHBOARD = json.loads((DEPLOY / "grafana" / "elastic-daemon.json").read_text())
 
 OF_PROMETHEUS = {"up"}
-"""Metrics that Prometheus makes itself."""
 
 BUILT_IN = {"instance", "job", "le"}
 VALUES = {
@@ -51,7 +50,7 @@ SELECTOR = re.compile(r"\b((?:elastic_|vllm:)\w+|up\b)(?:\{([^}]*)\})?")
 
 
 def samples() -> dict[str, tuple[str, set[str]]]:
-    """All samples that a daemon exports: name -> the metric, and its labels."""
+    """Map each exported sample name to its metric and labels."""
     metrics = {name: (type_, set(labels)) for name, (type_, labels) in EXPORTED.items()}
     metrics |= {name: (metric["type"], set(metric["labels"])) for name, metric in VLLM.items()}
     found = {}
@@ -65,7 +64,7 @@ SAMPLES = samples()
 
 
 def _walk(value: object) -> Iterator[str]:
-    """All expressions in a dashboard."""
+    """Yield all expressions in a dashboard."""
     if isinstance(value, dict):
         if isinstance(value.get("expr"), str):
             yield value["expr"]
@@ -80,9 +79,9 @@ EXPRESSIONS = [*(alert["expr"] for alert in ALERTS), *_walk(DASHBOARD)]
 
 
 @pytest.mark.parametrize("expression", EXPRESSIONS)
-def test_what_is_asked_for_is_exported(expression: str) -> None:
+def test_queried_metrics_are_exported(expression: str) -> None:
     found = SELECTOR.findall(expression)
-    assert found, "it asks for nothing"
+    assert found, "the expression queries no metric"
     for name, matchers in found:
         if name in OF_PROMETHEUS:
             continue
@@ -103,7 +102,7 @@ def test_expressions_are_valid(expression: str) -> None:
 
 
 @pytest.mark.parametrize("alert", ALERTS, ids=lambda alert: alert["alert"])
-def test_an_alert_says_what_it_means_and_where_to_read_on(alert: dict[str, Any]) -> None:
+def test_alert_has_a_summary_and_a_runbook_link(alert: dict[str, Any]) -> None:
     assert re.fullmatch(r"(?:[A-Z][a-z]+)+", alert["alert"])
     assert alert["labels"]["severity"] in ("critical", "warning")
     assert re.fullmatch(r"\d+[smh]", alert["for"])
@@ -118,8 +117,8 @@ def test_an_alert_says_what_it_means_and_where_to_read_on(alert: dict[str, Any])
 
 
 @pytest.mark.parametrize("alert", ALERTS, ids=lambda alert: alert["alert"])
-def test_the_first_of_a_kind_raises_an_alert_too(alert: dict[str, Any]) -> None:
-    """A series that begins at 1 has not increased: it has to be there at 0, or the alert has to ask what is new."""
+def test_first_occurrence_fires_an_alert(alert: dict[str, Any]) -> None:
+    """A series that starts at 1 has not increased. It must be exported at 0, or the alert must detect new series."""
     fresh = Metrics().render(VIEW)
     there = [sample for family in text_string_to_metric_families(fresh) for sample in family.samples]
     for name, matchers in re.findall(r"\b(?:increase|rate)\((elastic_\w+)(?:\{([^}]*)\})?\[", alert["expr"]):
@@ -131,21 +130,21 @@ def test_the_first_of_a_kind_raises_an_alert_too(alert: dict[str, Any]) -> None:
             assert found and not any(found), (name, chosen)
 
 
-def test_a_front_end_without_vllms_statistics_is_not_missing() -> None:
-    def asked_for(text: str) -> set[str]:
+def test_front_end_alert_does_not_depend_on_vllm_statistics() -> None:
+    def queried(text: str) -> set[str]:
         (expression,) = (alert["expr"] for alert in ALERTS if alert["alert"] == "FrontEndMissing")
         names = {sample.name for family in text_string_to_metric_families(text) for sample in family.samples}
         return names & set(re.findall(r"[\w:]+", expression.partition("unless")[2]))
 
-    assert asked_for(RegistryRenderer(REGISTRY).render()) >= {"python_info"}
-    assert not asked_for(Metrics().render(VIEW)), "the supervisor answers alone while there is none"
+    assert queried(RegistryRenderer(REGISTRY).render()) >= {"python_info"}
+    assert not queried(Metrics().render(VIEW)), "the supervisor serves /metrics while there is no front end"
 
 
-def test_alerts_have_names_of_their_own() -> None:
+def test_alert_names_are_unique() -> None:
     assert len({alert["alert"] for alert in ALERTS}) == len(ALERTS) >= 10
 
 
-def test_the_runbook_has_them_all() -> None:
+def test_runbook_covers_every_alert() -> None:
     operations = ROOT / "docs" / "operations.md"
     if not operations.exists():
         pytest.skip("docs/operations.md is not there yet")
@@ -154,7 +153,7 @@ def test_the_runbook_has_them_all() -> None:
     assert not {alert["annotations"]["runbook_url"].partition("#")[2] for alert in ALERTS} - anchors
 
 
-def test_what_is_to_be_scraped() -> None:
+def test_scrape_config() -> None:
     config = yaml.safe_load((DEPLOY / "prometheus" / "prometheus.yml").read_text())
     assert [(DEPLOY / "prometheus" / file).exists() for file in config["rule_files"]] == [True]
     (job,) = config["scrape_configs"]
@@ -162,7 +161,7 @@ def test_what_is_to_be_scraped() -> None:
     assert f'up{{job="{job["job_name"]}"}}' in " ".join(alert["expr"] for alert in ALERTS)
 
 
-def test_the_dashboard_holds_together() -> None:
+def test_dashboard_layout_is_consistent() -> None:
     panels = DASHBOARD["panels"]
     assert [panel["id"] for panel in panels] == list(range(1, len(panels) + 1))
     taken: set[tuple[int, int]] = set()
@@ -175,6 +174,6 @@ def test_the_dashboard_holds_together() -> None:
     assert set(re.findall(r"\$\{?(\w+)", json.dumps(panels))) <= variables
 
 
-def test_the_dashboard_leaves_no_metric_out() -> None:
+def test_dashboard_shows_every_metric() -> None:
     shown = {SAMPLES[name][0] for expression in _walk(DASHBOARD) for name, _ in SELECTOR.findall(expression)}
     assert shown >= EXPORTED.keys()

@@ -1,4 +1,4 @@
-"""The manifest for Kubernetes: by the schemas of its API, and by what daemon and agent take."""
+"""The Kubernetes manifest matches the API schemas and the flags of the daemon and the agent."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ SCHEMAS = json.loads((Path(__file__).parent / "data" / "kubernetes_schemas.json"
 TEMPLATE = OBJECTS["LeaderWorkerSet"]["spec"]["leaderWorkerTemplate"]
 LEADER, WORKER = (TEMPLATE[f"{who}Template"]["spec"] for who in ("leader", "worker"))
 GIVEN = {"POD_IP": "10.0.0.1", "LWS_LEADER_ADDRESS": "elastic-0.elastic.default"}
-"""What the cluster sets."""
+"""The variables that the cluster sets."""
 
 
 def strict(schema: Any) -> Any:
-    """A field that the schema does not know would be dropped without a word."""
+    """Forbid unknown fields, which Kubernetes would silently drop."""
     if isinstance(schema, list):
         return [strict(each) for each in schema]
     if not isinstance(schema, dict):
@@ -44,11 +44,11 @@ def strict(schema: Any) -> Any:
 
 
 @pytest.mark.parametrize("kind", OBJECTS)
-def test_the_api_takes_it(kind: str) -> None:
+def test_manifest_matches_the_schema(kind: str) -> None:
     jsonschema.Draft202012Validator(strict(SCHEMAS[kind])).validate(OBJECTS[kind])
 
 
-def test_a_wrong_field_would_be_found() -> None:
+def test_misspelled_field_is_detected() -> None:
     wrong = json.loads(json.dumps(OBJECTS["LeaderWorkerSet"]))
     wrong["spec"]["leaderWorkerTemplate"]["leaderTemplate"]["spec"]["containers"][0]["livenessProb"] = {}
     with pytest.raises(jsonschema.ValidationError, match="livenessProb"):
@@ -60,7 +60,7 @@ def line_of(pod: dict[str, Any]) -> str:
     own = {one["name"] for one in container.get("env", ())} | {"LWS_LEADER_ADDRESS"}
 
     def value(match: re.Match[str]) -> str:
-        assert match[1] in own, "Kubernetes would leave it as it is"
+        assert match[1] in own, "Kubernetes would not expand this variable"
         return GIVEN[match[1]]
 
     return re.sub(r"\$\((\w+)\)", value, shlex.join([*container["command"], *container["args"]]).replace("'", ""))
@@ -74,31 +74,31 @@ def settings(clean_environment: pytest.MonkeyPatch) -> Settings:
     )
 
 
-def test_hosts_fit_together(settings: Settings) -> None:
+def test_head_and_worker_settings_agree(settings: Settings) -> None:
     agent = parse_command(line_of(WORKER))
     assert agent.first == f"{GIVEN['LWS_LEADER_ADDRESS']}:{settings.hosts_listen.rpartition(':')[2]}"
     assert (agent.hosts_key, agent.device, agent.ranks) == (settings.hosts_key, settings.device, settings.local_ranks)
     assert settings.data_parallel_size == TEMPLATE["size"] * settings.local_ranks
-    assert TEMPLATE["restartPolicy"] == "None", "the loss of a pod is not that of all"
+    assert TEMPLATE["restartPolicy"] == "None", "losing one pod must not restart the group"
 
 
-def test_pods_get_the_time_to_end(settings: Settings) -> None:
+def test_grace_period_covers_the_shutdown(settings: Settings) -> None:
     assert LEADER["terminationGracePeriodSeconds"] >= settings.shutdown_timeout + EXIT_TIMEOUT_S
     assert WORKER["terminationGracePeriodSeconds"] >= settings.shutdown_timeout + ABORT_TIMEOUT_S + STOP_TIMEOUT_S
 
 
-def test_what_asks_the_daemon_finds_it(settings: Settings) -> None:
+def test_probes_and_service_reach_the_daemon(settings: Settings) -> None:
     [daemon], [agent] = LEADER["containers"], WORKER["containers"]
     ports = {port["name"]: port["containerPort"] for port in daemon["ports"]}
     assert ports == {"http": settings.port, "hosts": int(settings.hosts_listen.rpartition(":")[2])}
     for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
-        assert daemon[probe]["httpGet"]["path"] in UNAUTHENTICATED_PATHS, "it has no key"
+        assert daemon[probe]["httpGet"]["path"] in UNAUTHENTICATED_PATHS, "probes have no API key"
     [service] = OBJECTS["Service"]["spec"]["ports"]
     assert (service["port"], service["targetPort"]) == (settings.port, "http")
     assert {daemon["image"], agent["image"]} == {f"elastic-daemon:{__version__}"}
 
 
-def test_everything_it_names_is_mounted() -> None:
+def test_referenced_paths_are_mounted() -> None:
     for pod in (LEADER, WORKER):
         [container] = pod["containers"]
         mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
@@ -107,7 +107,7 @@ def test_everything_it_names_is_mounted() -> None:
         assert paths and all(path.startswith(tuple(mounts.values())) for path in paths)
 
 
-def test_the_user_has_a_home_on_a_disk() -> None:
+def test_home_directory_is_on_a_volume() -> None:
     for pod in (LEADER, WORKER):
         [container] = pod["containers"]
         [home] = (one["value"] for one in container["env"] if one["name"] == "HOME")
@@ -115,6 +115,6 @@ def test_the_user_has_a_home_on_a_disk() -> None:
         assert {"name": name, "emptyDir": {}} in pod["volumes"]
 
 
-def test_the_only_daemon_is_reached_while_it_is_not_ready() -> None:
+def test_service_reaches_the_daemon_while_it_is_not_ready() -> None:
     alone = OBJECTS["LeaderWorkerSet"]["spec"]["replicas"] == 1
     assert OBJECTS["Service"]["spec"].get("publishNotReadyAddresses", False) == alone

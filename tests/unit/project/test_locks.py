@@ -1,4 +1,4 @@
-"""Each lock has what its extra asks for, or pip would refuse to install the two together."""
+"""Each lock file satisfies its extra, or pip would refuse to install them together."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.documents import ROOT
 
 
 @pytest.mark.parametrize("extra", ["cuda", "cuda-next", "cuda-previous"])
-def test_a_lock_fits_its_extra(extra: str) -> None:
+def test_lock_satisfies_its_extra(extra: str) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     lines = (ROOT / "requirements" / f"{extra}.txt").read_text().splitlines()
     pinned = dict(line.split("==") for line in lines if not line.startswith("#"))

@@ -1,6 +1,6 @@
-"""The units, as `make install` renders them, before systemd's own judges; and what must hold between them and the code.
+"""The units as `make install` renders them: systemd-analyze accepts them, and they agree with the code.
 
-Nothing here starts anything: tests/e2e/systemd/test_units.py does.
+tests/e2e/systemd/test_units.py starts them.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ GPU_NODES = "elastic-gpu-nodes.service"
 MAX_EXPOSURE = 2.5
 KEY_FILES = {"api_key_file": "api-keys", "admin_key_file": "admin-key"}
 CONFIGURATION = ("elastic-daemon.toml", "agent.env", "secrets.env", *KEY_FILES.values())
-"""What an operator writes to: it outlives upgrades, and the end of the service too."""
+"""Files that operators edit, which survive upgrades and uninstalls."""
 
 unit = pytest.mark.parametrize("name", UNITS)
 service = pytest.mark.parametrize("name", SERVICES)
@@ -45,17 +45,15 @@ service = pytest.mark.parametrize("name", SERVICES)
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A prefix with everything that `make install` puts there, its programs being those of an environment that exists.
-
-    `systemd-analyze verify` looks for the programs of a unit, so the prefix is where the units say.
-    """
+    """A prefix after `make install`. It is the real prefix, because `systemd-analyze verify` checks that programs
+    exist."""
     prefix = tmp_path_factory.mktemp("prefix")
     make("install", prefix, environment(tmp_path_factory.mktemp("venv")))
     return prefix
 
 
 def environment(venv: Path) -> Path:
-    """What `install` takes for an environment that has the daemon. Its programs say how they were called."""
+    """Create a fake environment whose programs print their arguments."""
     python = venv / "bin" / "python"
     python.parent.mkdir(parents=True)
     python.write_text('#!/bin/sh\necho "$@"\n')
@@ -89,7 +87,7 @@ def seconds(span: str) -> int:
     return int(match[1]) * {"s": 1, "min": 60, "h": 3600}[match[2]]
 
 
-def test_systemd_finds_nothing_to_say_about_the_units(installed: Path) -> None:
+def test_systemd_analyze_accepts_the_units(installed: Path) -> None:
     require("systemd-analyze")
     run = subprocess.run(
         ["systemd-analyze", "verify", "--man=no", *(str(path_of(installed, name)) for name in (*SERVICES, GPU_NODES))],
@@ -118,7 +116,7 @@ def test_exposure_is_low(name: str, installed: Path) -> None:
 
 
 @service
-def test_nothing_is_left_to_fill_in(name: str, installed: Path) -> None:
+def test_no_placeholder_is_left(name: str, installed: Path) -> None:
     assert not re.findall(r"^[^#].*@[A-Z]+@", path_of(installed, name).read_text(), re.MULTILINE)
 
 
@@ -131,10 +129,8 @@ def test_the_program_of_a_unit_is_installed(name: str, installed: Path) -> None:
 @pytest.mark.parametrize(
     ("program", "module"), [("elastic-daemon", "elastic_daemon.cli"), ("elastic-watchdog", "watchdog.cli")]
 )
-def test_a_program_runs_in_the_environment_and_what_completes_it_is_installed(
-    program: str, module: str, installed: Path
-) -> None:
-    """-I: neither the user's packages nor the directory that it is called in get in the way."""
+def test_wrapper_uses_the_environment_and_completions_are_installed(program: str, module: str, installed: Path) -> None:
+    """-I keeps user packages and the working directory off the path."""
     run = subprocess.run([installed / "bin" / program, "run", "two words"], capture_output=True, text=True, check=True)
     assert run.stdout == f"-I -m {module} run two words\n"
     for shell, path in {
@@ -146,12 +142,12 @@ def test_a_program_runs_in_the_environment_and_what_completes_it_is_installed(
 
 
 @service
-def test_the_page_of_a_unit_is_installed(name: str, installed: Path) -> None:
+def test_documentation_of_a_unit_is_installed(name: str, installed: Path) -> None:
     [page] = setting(installed, name, "Documentation")
     assert Path(page.removeprefix("file://")).is_file()
 
 
-def test_links_between_installed_pages_hold(installed: Path) -> None:
+def test_links_between_installed_pages_resolve(installed: Path) -> None:
     home = installed / "share" / "doc" / "elastic-daemon"
     pages = list(home.rglob("*.md"))
     assert {page.name for page in pages} == {"README.md", *(page.name for page in (ROOT / "docs").rglob("*.md"))}
@@ -163,50 +159,48 @@ def test_links_between_installed_pages_hold(installed: Path) -> None:
 
 @unit
 @pytest.mark.parametrize("key", ["RuntimeDirectory", "StateDirectory", "User", "Group"])
-def test_both_units_meet_in_one_place(name: str, key: str, installed: Path) -> None:
+def test_both_units_share_their_directories(name: str, key: str, installed: Path) -> None:
     assert setting(installed, name, key) == ["elastic-daemon"]
 
 
 @unit
-def test_the_end_of_one_unit_does_not_take_the_directory_of_both(name: str, installed: Path) -> None:
+def test_stopping_one_unit_keeps_the_shared_directory(name: str, installed: Path) -> None:
     assert setting(installed, name, "RuntimeDirectoryPreserve") == ["yes"]
 
 
 @service
-def test_a_service_speaks_for_itself_and_leaves_a_clean_cgroup(name: str, installed: Path) -> None:
+def test_service_notifies_systemd_and_leaves_a_clean_cgroup(name: str, installed: Path) -> None:
     for key, value in (("Type", "notify"), ("NotifyAccess", "main"), ("OOMPolicy", "continue")):
         assert setting(installed, name, key) == [value]
     if name != UNITS[0]:
         assert setting(installed, name, "KillMode") == ["mixed"]
 
 
-def test_processes_of_the_daemon_stay_at_a_restart_and_at_no_other_end(installed: Path) -> None:
+def test_daemon_processes_survive_only_a_restart(installed: Path) -> None:
     assert setting(installed, UNITS[0], "KillMode") == [KILL_MODE_PROCESS]
     assert setting(installed, UNITS[0], "SuccessExitStatus") == [str(EXIT_DETACHED)]
     [program] = setting(installed, UNITS[0], "ExecStopPost")
     assert f"exited/{EXIT_DETACHED}" in Path(program).read_text()
-    assert not setting(installed, UNITS[0], "PrivateTmp"), "systemd would empty it under ranks that stay"
+    assert not setting(installed, UNITS[0], "PrivateTmp"), "systemd would empty it while ranks survive"
 
 
 @service
-def test_an_error_in_the_configuration_is_not_tried_again(name: str, installed: Path) -> None:
+def test_config_error_is_not_retried(name: str, installed: Path) -> None:
     assert setting(installed, name, "RestartPreventExitStatus") == ["2"]
 
 
-def test_the_watchdog_is_another_unit_and_serving_does_not_hang_on_it(installed: Path) -> None:
+def test_daemon_does_not_depend_on_the_watchdog_unit(installed: Path) -> None:
     [command] = setting(installed, UNITS[0], "ExecStart")
     assert command.endswith("serve --watchdog external")
     assert "elastic-watchdog.service" in setting(installed, UNITS[0], "Wants")[0].split()
     assert not setting(installed, UNITS[0], "Requires")
 
 
-def test_the_watchdog_reaches_nccl_s_ras_and_nothing_beyond_loopback(
-    installed: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Without an address family or in a network of its own, NCCL RAS would be silent."""
+def test_watchdog_reaches_nccl_ras_and_only_loopback(installed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without the address families, or in a private network, NCCL RAS would be unreachable."""
     monkeypatch.delenv("NCCL_RAS_ADDR", raising=False)
     monkeypatch.setattr(nccl, "read_nccl_conf", lambda _: {})
-    assert nccl.ras_address()[0] == "localhost", "which is 127.0.0.1, ::1 or both"
+    assert nccl.ras_address()[0] == "localhost", "localhost may be 127.0.0.1, ::1 or both"
     [families] = setting(installed, UNITS[1], "RestrictAddressFamilies")
     assert set(families.split()) == {"AF_UNIX", "AF_INET", "AF_INET6"}
     assert not setting(installed, UNITS[1], "PrivateNetwork")
@@ -215,12 +209,12 @@ def test_the_watchdog_reaches_nccl_s_ras_and_nothing_beyond_loopback(
 
 
 @service
-def test_the_journals_socket_can_be_reached(installed: Path, name: str) -> None:
-    """Else all events would be lines of text."""
+def test_journal_socket_is_reachable(installed: Path, name: str) -> None:
+    """Otherwise events would be logged as plain text."""
     [families] = setting(installed, name, "RestrictAddressFamilies")
     assert "AF_UNIX" in families.split()
     calls = setting(installed, name, "SystemCallFilter")
-    assert calls[0].split()[0] == "@system-service" and "~@privileged" in calls, "sendto is in the first only"
+    assert calls[0].split()[0] == "@system-service" and "~@privileged" in calls, "only @system-service includes sendto"
     assert JOURNAL_SOCKET.startswith("/run/")
     for hiding in ("InaccessiblePaths", "RootDirectory", "RootImage", "StandardError"):
         assert not setting(installed, name, hiding)
@@ -228,7 +222,7 @@ def test_the_journals_socket_can_be_reached(installed: Path, name: str) -> None:
         assert not [place for place in places.split() if place.startswith("/run")]
 
 
-def test_ranks_are_watched_from_their_first_step_on_devices_that_are_up(installed: Path) -> None:
+def test_watchdog_and_device_nodes_start_before_the_ranks(installed: Path) -> None:
     drivers = {"nvidia-persistenced.service", "nvidia-fabricmanager.service", GPU_NODES}
     model = {"network-online.target", "remote-fs.target"}
     for name, after in zip(SERVICES, ({*model, "elastic-watchdog.service"}, set[str](), model), strict=True):
@@ -237,8 +231,8 @@ def test_ranks_are_watched_from_their_first_step_on_devices_that_are_up(installe
     assert "network-online.target" in " ".join(setting(installed, UNITS[0], "Wants")).split()
 
 
-def test_nodes_are_made_where_no_device_policy_forbids_it(installed: Path) -> None:
-    """And before the services' policies are made, which know only devices that are there."""
+def test_device_nodes_are_created_without_a_device_policy(installed: Path) -> None:
+    """They must exist before the services start, whose device policies cover only existing devices."""
     text = path_of(installed, GPU_NODES).read_text()
     assert not re.findall("^(Device|PrivateDevices|Capability|ProtectKernel|User)", text, re.MULTILINE)
     assert set(*map(str.split, setting(installed, GPU_NODES, "Before"))) == set(SERVICES)
@@ -247,10 +241,10 @@ def test_nodes_are_made_where_no_device_policy_forbids_it(installed: Path) -> No
         assert "nvidia-modprobe" not in path_of(installed, name).read_text()
 
 
-def test_nodes_of_all_gpus_are_made(installed: Path, tmp_path: Path) -> None:
+def test_device_nodes_of_all_gpus_are_created(installed: Path, tmp_path: Path) -> None:
     [program] = setting(installed, GPU_NODES, "ExecStart")
     run = subprocess.run([program, tmp_path], env={"PATH": "/usr/bin:/bin"}, capture_output=True, check=True)
-    assert (run.stdout, run.stderr) == (b"", b""), "somebody else makes them on this host"
+    assert (run.stdout, run.stderr) == (b"", b""), "without nvidia-modprobe, the script does nothing"
     (modprobe := tmp_path / "nvidia-modprobe").write_text('#!/bin/sh\necho "$@"\n')
     modprobe.chmod(0o755)
     path = {"PATH": f"{tmp_path}:/usr/bin:/bin"}
@@ -264,10 +258,10 @@ def test_nodes_of_all_gpus_are_made(installed: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("version", ["252", "253"])
-def test_a_reload_lasts_until_it_is_over(version: str, tmp_path: Path) -> None:
-    """An older systemd would take a type that it does not know for none, and never hear that the service is ready."""
+def test_reload_waits_for_completion(version: str, tmp_path: Path) -> None:
+    """An older systemd ignores an unknown Type=, and would never see that the service is ready."""
     venv = environment(tmp_path / "venv")
-    for other in ("260", version):  # an upgrade leaves nothing of before
+    for other in ("260", version):  # An upgrade must remove the earlier drop-in.
         make("install", tmp_path, venv, SYSTEMD=other)
     drop_ins = path_of(tmp_path, f"{UNITS[0]}.d")
     if version == "252":
@@ -282,28 +276,28 @@ def test_a_reload_lasts_until_it_is_over(version: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", [UNITS[0], AGENT])
-def test_starts_are_limited_where_a_restart_does_not_help(name: str, installed: Path) -> None:
-    """Starts that each use up their time must fit into the interval: else the limit would never be reached."""
+def test_start_rate_is_limited(name: str, installed: Path) -> None:
+    """Starts that each run into their timeout must fit in the interval, or the limit would never be reached."""
     [interval], [burst] = (setting(installed, name, key) for key in ("StartLimitIntervalSec", "StartLimitBurst"))
     assert (seconds(interval), int(burst)) == (7200, 5)
     assert int(burst) * Settings().start_timeout < seconds(interval)
-    assert setting(installed, name, "ExecStop") == ["+-/bin/systemctl reset-failed %n"], "ordered ones do not count"
+    assert setting(installed, name, "ExecStop") == ["+-/bin/systemctl reset-failed %n"], (
+        "requested restarts must not count"
+    )
 
 
-def test_the_watchdog_is_never_given_up(installed: Path) -> None:
+def test_watchdog_is_always_restarted(installed: Path) -> None:
     assert setting(installed, UNITS[1], "StartLimitIntervalSec") == ["0"]
     assert seconds(*setting(installed, UNITS[1], "RestartSec")) >= 1, "or it would be a busy loop"
 
 
-def test_loops_turn_often_enough_for_their_pings(installed: Path) -> None:
+def test_watchdog_timeouts_allow_for_the_ping_intervals(installed: Path) -> None:
     [daemon], [watchdog] = (setting(installed, name, "WatchdogSec") for name in UNITS)
     assert seconds(daemon) >= 20
     assert seconds(watchdog) >= 20 * TICK_INTERVAL_S
 
 
-def test_a_stop_lasts_as_long_as_the_example_lets_requests_finish(
-    installed: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_stop_timeout_covers_the_example_drain_time(installed: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in [name for name in os.environ if name.startswith("ELASTIC_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv(CONFIG_ENV_VAR, str(installed / "etc" / "elastic-daemon" / "elastic-daemon.toml"))
@@ -313,15 +307,13 @@ def test_a_stop_lasts_as_long_as_the_example_lets_requests_finish(
     assert settings.shutdown_timeout + EXIT_TIMEOUT_S <= seconds(limit)
 
 
-def test_the_example_is_where_the_unit_looks(installed: Path) -> None:
+def test_example_config_is_where_the_unit_looks(installed: Path) -> None:
     environment = setting(installed, UNITS[0], "Environment")
     assert f"{CONFIG_ENV_VAR}={installed}/etc/elastic-daemon/elastic-daemon.toml" in environment
 
 
-def test_keys_have_files_of_their_own_which_a_reload_reads(
-    installed: Path, tmp_path: Path, clean_environment: pytest.MonkeyPatch
-) -> None:
-    """With the two lines of the example in force. Variables, as in secrets.env, would wait for a restart."""
+def test_key_files_are_reloadable(installed: Path, tmp_path: Path, clean_environment: pytest.MonkeyPatch) -> None:
+    """Enable the example's two key file lines. Variables in secrets.env would need a restart."""
     conf = installed / "etc" / "elastic-daemon"
     text = (conf / "elastic-daemon.toml").read_text()
     for name, key in KEY_FILES.items():
@@ -332,7 +324,7 @@ def test_keys_have_files_of_their_own_which_a_reload_reads(
         (tmp_path / key).write_text((conf / key).read_text())
     (config := tmp_path / "elastic-daemon.toml").write_text(text)
     clean_environment.setenv(CONFIG_ENV_VAR, str(config))
-    with pytest.raises(ConfigError, match="api-keys has no key in it"):
+    with pytest.raises(ConfigError, match=r"api-keys .*no key"):
         load_settings({})
     for key in KEY_FILES.values():
         with (tmp_path / key).open("a") as file:
@@ -342,8 +334,8 @@ def test_keys_have_files_of_their_own_which_a_reload_reads(
     assert "ELASTIC_" not in (conf / "secrets.env").read_text()
 
 
-def test_the_agent_takes_what_its_settings_say(installed: Path) -> None:
-    """As systemd would fill them in, with the one that the file leaves to the operator."""
+def test_agent_unit_passes_its_settings(installed: Path) -> None:
+    """Expand the variables as systemd would, with a value for the one that the operator must set."""
     text = (installed / "etc" / "elastic-daemon" / "agent.env").read_text()
     given = dict(re.findall(r"^([A-Z_]+)=(.*)$", text, re.MULTILINE))
     assert given == {
@@ -358,7 +350,7 @@ def test_the_agent_takes_what_its_settings_say(installed: Path) -> None:
     assert (str(arguments.hosts_key), arguments.name) == (given["HOSTS_KEY"], "b")
 
 
-def test_the_agent_is_as_closed_as_the_daemon(installed: Path) -> None:
+def test_agent_is_as_hardened_as_the_daemon(installed: Path) -> None:
     def hardening(name: str) -> set[str]:
         text = path_of(installed, name).read_text().partition("DevicePolicy=")[2]
         lines = (line for line in text.splitlines() if line and not line.startswith("#"))
@@ -370,7 +362,7 @@ def test_the_agent_is_as_closed_as_the_daemon(installed: Path) -> None:
     assert setting(installed, AGENT, "RuntimeDirectory") == ["elastic-agent"], "a machine may have both"
 
 
-def test_the_user_and_its_groups_are_made(installed: Path) -> None:
+def test_user_and_groups_are_created(installed: Path) -> None:
     lines = (installed / "lib" / "sysusers.d" / "elastic-daemon.conf").read_text().splitlines()
     assert [line for line in lines if not line.startswith("#")] == [
         'u elastic-daemon - "Elastic daemon" /var/lib/elastic-daemon -',
@@ -381,7 +373,7 @@ def test_the_user_and_its_groups_are_made(installed: Path) -> None:
     ]
 
 
-def test_directories_are_the_service_s_alone_and_keys_are_root_s_for_it_to_read(installed: Path) -> None:
+def test_directory_and_key_permissions(installed: Path) -> None:
     lines = (installed / "lib" / "tmpfiles.d" / "elastic-daemon.conf").read_text().splitlines()
     assert [line for line in lines if not line.startswith("#")] == [
         *(
@@ -393,8 +385,8 @@ def test_directories_are_the_service_s_alone_and_keys_are_root_s_for_it_to_read(
     ]
 
 
-def test_an_install_is_taken_away_again_but_not_the_configuration(tmp_path: Path, installed: Path) -> None:
-    """Into DESTDIR, as packagers do: nothing of the machine itself is touched, and paths do not name DESTDIR."""
+def test_uninstall_keeps_the_configuration(tmp_path: Path, installed: Path) -> None:
+    """Install into DESTDIR as packagers do: the machine is untouched, and no file refers to DESTDIR."""
     stage, venv = tmp_path / "stage", environment(tmp_path / "venv")
     make("install", Path("/opt/elastic"), venv, DESTDIR=str(stage), SYSCONFDIR="/etc")
     files = {str(path.relative_to(stage)) for path in stage.rglob("*") if path.is_file()}
@@ -420,7 +412,9 @@ def test_an_install_is_taken_away_again_but_not_the_configuration(tmp_path: Path
         (stage / file).write_text("port = 1\n")
     (stale := stage / below / "share/doc/elastic-daemon/docs/of-another-version.md").touch()
     make("install", Path("/opt/elastic"), venv, DESTDIR=str(stage), SYSCONFDIR="/etc")
-    assert {(stage / file).read_text() for file in configuration} == {"port = 1\n"}, "an upgrade undoes nothing"
+    assert {(stage / file).read_text() for file in configuration} == {"port = 1\n"}, (
+        "an upgrade must keep the configuration"
+    )
     assert not stale.exists()
 
     make("uninstall", Path("/opt/elastic"), venv, DESTDIR=str(stage), SYSCONFDIR="/etc")

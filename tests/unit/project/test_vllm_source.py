@@ -1,6 +1,6 @@
-"""Versions of vLLM are compared with what the daemon relies on, by their sources alone.
+"""The check of a vLLM source tree against the symbols that the daemon relies on.
 
-With VLLM_SOURCE set to a folder that holds `vllm/`, that version is checked too.
+Set VLLM_SOURCE to a directory that contains `vllm/` to check that version too.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def helper(a, /, b): ...
 
 
 @pytest.fixture
-def folder(tmp_path: Path) -> Path:
+def directory(tmp_path: Path) -> Path:
     (tmp_path / "vllm").mkdir()
     for name, text in SOURCES.items():
         (tmp_path / "vllm" / name).write_text(text)
@@ -46,7 +46,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def installed() -> Path:
-    """Where vLLM is. This does not import it."""
+    """Return the directory that contains vLLM, without importing it."""
     spec = importlib.util.find_spec("vllm")
     assert spec is not None and spec.origin is not None
     return Path(spec.origin).parents[1]
@@ -66,12 +66,12 @@ def installed() -> Path:
     ],
     ids=lambda one: one.symbol,
 )
-def test_what_is_there_is_found(folder: Path, listed: ReliedOn) -> None:
-    assert list(changes(folder, version_of(folder), [listed])) == []
+def test_unchanged_symbols_pass(directory: Path, listed: ReliedOn) -> None:
+    assert list(changes(directory, version_of(directory), [listed])) == []
 
 
 @pytest.mark.parametrize(
-    ("listed", "said"),
+    ("listed", "expected"),
     [
         (ReliedOn("vllm.engine.Engine.stop", "ends it", ()), "gone (ends it)"),
         (ReliedOn("vllm.nowhere.Engine", "", ()), "gone"),
@@ -81,13 +81,13 @@ def test_what_is_there_is_found(folder: Path, listed: ReliedOn) -> None:
     ],
     ids=["a member", "a module", "parameters", "attributes", "by version"],
 )
-def test_what_has_changed_is_named(folder: Path, listed: ReliedOn, said: str) -> None:
-    (line,) = changes(folder, version_of(folder), [listed])
-    assert line.startswith(f"{listed.symbol}: {said}")
+def test_changed_symbols_are_reported(directory: Path, listed: ReliedOn, expected: str) -> None:
+    (line,) = changes(directory, version_of(directory), [listed])
+    assert line.startswith(f"{listed.symbol}: {expected}")
 
 
-def test_imports_of_what_has_moved_are_named(folder: Path) -> None:
-    package = folder / "daemon"
+def test_broken_imports_are_reported(directory: Path) -> None:
+    package = directory / "daemon"
     (package / "rank" / "worker" / "runner_v1").mkdir(parents=True)
     (package / "here.py").write_text("""
 import vllm.nowhere
@@ -98,24 +98,24 @@ def later():
     from vllm.engine import of_one_version
 """)
     (package / "rank" / "worker" / "runner_v1" / "old.py").write_text("from vllm.engine import Old")
-    assert list(moved(folder, "0.9.1", package)) == [
+    assert list(moved(directory, "0.9.1", package)) == [
         "vllm.nowhere: gone (daemon/here.py imports it)",
         "vllm.engine.Lost: gone (daemon/here.py imports it)",
     ]
-    assert len(list(moved(folder, "0.32.0+cpu", package))) == 3, "what is for that version alone is looked at, too"
+    assert len(list(moved(directory, "0.32.0+cpu", package))) == 3, "modules for 0.32 are checked with 0.32"
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_the_installed_version_has_all_that_is_relied_on(capsys: pytest.CaptureFixture[str]) -> None:
+def test_installed_version_has_every_symbol(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([str(installed())]) == 0, capsys.readouterr().out
 
 
 @pytest.mark.skipif("VLLM_SOURCE" not in os.environ, reason="VLLM_SOURCE names no sources of another vLLM")
-def test_another_version_has_all_that_is_relied_on(capsys: pytest.CaptureFixture[str]) -> None:
+def test_other_version_has_every_symbol(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([os.environ["VLLM_SOURCE"]]) == 0, capsys.readouterr().out
 
 
-def test_a_folder_without_vllm_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_directory_without_vllm_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main([str(tmp_path)]) == 2
     assert "no vLLM in" in capsys.readouterr().err
