@@ -1,1 +1,1 @@
-"""The watchdog: a separate process that watches the serving daemon from outside."""
+"""The watchdog, a separate process that monitors GPUs and ranks and sends verdicts to the daemon."""

@@ -1,4 +1,4 @@
-"""Command line: `elastic-watchdog run | status | simulate | completion`."""
+"""The `elastic-watchdog` command line: `run`, `status`, `simulate` and `completion`."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ import math
 import os
 import signal
 import sys
-from collections.abc import Sequence
-from dataclasses import fields, replace
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from watchdog.errors import OptionError, StartError, WatchdogError
@@ -30,12 +29,12 @@ from watchdog.system.text_files import expand_user_path
 
 RUN_EXAMPLES = """\
 examples:
-  elastic-watchdog run                               this machine's NVIDIA GPUs
-  elastic-watchdog run --mode observe                judge and log, never have the daemon act
+  elastic-watchdog run                               monitor this node's NVIDIA GPUs
+  elastic-watchdog run --mode observe                log verdicts without enforcing them
   elastic-watchdog run --signals /etc/elastic-daemon/signals.toml
-  elastic-watchdog run --simulated                   the simulated GPUs of a daemon with --device cpu
-The watchdog may be started before the daemon, and outlives it: it waits.
-exit status: 0 after SIGTERM or SIGINT, 2 for a bad option, variable or table of signals, 3 when it cannot start
+  elastic-watchdog run --simulated                   monitor the simulated GPUs of a daemon with --device cpu
+The watchdog can start before the daemon and outlive it.
+exit status: 0 after SIGTERM or SIGINT, 2 for an invalid flag, variable or signal table, 3 if it cannot start
 """
 
 STATUS_EXAMPLES = """\
@@ -43,37 +42,34 @@ examples:
   elastic-watchdog status
   watch -n1 elastic-watchdog status
   elastic-watchdog status --json | jq '.gpus[] | select(.verdict != "ok")'
-exit status: 0 while the watchdog is alive, 1 when it does not move any more, 2 for bad arguments, 3 when there is none
+exit status: 0 if the watchdog is alive, 1 if its status is stale, 2 for bad arguments, 3 if there is no watchdog
 """
 
-SERVICE_RUNTIME_DIR = Path("/run/elastic-daemon")
-"""As systemd/elastic-watchdog.service has it."""
-
-AGENT_RUNTIME_DIR = Path("/run/elastic-agent")
-"""As systemd/elastic-agent.service has it."""
+SERVICE_RUNTIME_DIR = Path("/run/elastic-daemon")  # as in systemd/elastic-watchdog.service
+AGENT_RUNTIME_DIR = Path("/run/elastic-agent")  # as in systemd/elastic-agent.service
 
 POLICY_HELP = {
-    "probation_s": "a GPU is ok again after so long without a fatal or confirmed signal",
-    "min_ranks": "ranks that must stay in service; the daemon's own number wins",
-    "max_exclusions": "GPUs taken from ranks for a failure at the most per window",
-    "exclusion_window_s": "length of that window",
-    "quarantine_failures": "failures after which a GPU needs an operator's release (0: never)",
-    "quarantine_window_s": "length of that window",
-    "repeat_restarts": "hung ranks after which their GPU is drained (0: never)",
-    "repeat_window_s": "length of that window",
-    "standstill_s": "a group that stands still, with no rank to blame, is built anew within this time (0: never)",
+    "probation_s": "time without a fatal or confirmed signal after which a GPU is ok again",
+    "min_ranks": "minimum number of ranks that stay in service, unless the daemon reports its own",
+    "max_exclusions": "maximum number of failed GPUs removed from service per exclusion window",
+    "exclusion_window_s": "time window for --max-exclusions",
+    "quarantine_failures": "failures after which a GPU stays out until an operator releases it (0: never)",
+    "quarantine_window_s": "time window for --quarantine-failures",
+    "repeat_restarts": "rank hangs after which a GPU is drained (0: never)",
+    "repeat_window_s": "time window for --repeat-restarts",
+    "standstill_s": "time within which a stalled group with no rank to blame is rebuilt (0: never)",
 }
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
-        prog="elastic-watchdog", description="Watches GPUs and ranks from outside and tells the daemon which are bad."
+        prog="elastic-watchdog", description="Monitor GPUs and ranks, and report failures to the daemon."
     )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     _add_run_parser(commands)
     status = commands.add_parser(
         "status",
-        help="show each GPU and rank with evidence and verdict",
+        help="show the verdict and evidence for each GPU and rank",
         epilog=STATUS_EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
@@ -81,9 +77,9 @@ def make_parser() -> argparse.ArgumentParser:
         "--runtime-dir",
         type=expand_user_path,
         metavar="DIR",
-        help="runtime directory of the daemon (default: that of your own, else of the system's service)",
+        help="the daemon's runtime directory (default: the current user's, then the system service's)",
     )
-    status.add_argument("--json", action="store_true", help="all that is known, as JSON")
+    status.add_argument("--json", action="store_true", help="print the full status as JSON")
     add_simulate_parser(commands)
     add_completion_command(commands, parser.prog)
     return parser
@@ -92,36 +88,42 @@ def make_parser() -> argparse.ArgumentParser:
 def _add_run_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     run = commands.add_parser(
         "run",
-        help="watch",
-        description="Watch this machine's GPUs and the daemon's ranks, and report verdicts to the daemon.",
+        help="run the watchdog",
+        description="Monitor this node's GPUs and the daemon's ranks, and send verdicts to the daemon.",
         epilog=RUN_EXAMPLES,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
-    _add_runtime_dir_argument(run)
+    run.add_argument(
+        "--runtime-dir",
+        type=expand_user_path,
+        default=default_runtime_dir(),
+        metavar="DIR",
+        help="the daemon's runtime directory (default: %(default)s)",
+    )
     run.add_argument(
         "--state-dir",
         type=expand_user_path,
         metavar="DIR",
-        help="what outlives a restart (default: $STATE_DIRECTORY, else in ~/.local/state)",
+        help="directory for persistent state (default: $STATE_DIRECTORY, or under ~/.local/state)",
     )
+    modes = [mode.value for mode in Mode]
+    run.add_argument("--mode", choices=modes, default="act", help="observe only logs verdicts (default: act)")
+    run.add_argument("--signals", type=expand_user_path, metavar="FILE", help="overrides for the signal table (TOML)")
     run.add_argument(
-        "--mode",
-        choices=[mode.value for mode in Mode],
-        default="act",
-        help="observe: nothing is acted on (default: act)",
+        "--poll-interval",
+        type=float,
+        default=NvmlPolicy.interval,
+        metavar="S",
+        help="time between NVML polls (default: %(default)s)",
     )
-    run.add_argument("--signals", type=expand_user_path, metavar="FILE", help="changes to the table of signals (TOML)")
-    run.add_argument(
-        "--poll-interval", type=float, default=NvmlPolicy.interval, metavar="S", help="default: %(default)s"
-    )
-    run.add_argument("--simulated", action="store_true", help="ask the simulated driver of the runtime directory")
-    run.add_argument("--parent", type=int, metavar="PID", help="end with this process, which must be the parent")
+    run.add_argument("--simulated", action="store_true", help="use the simulated driver in the runtime directory")
+    run.add_argument("--parent", type=int, metavar="PID", help="exit with this process, which must be the parent")
     for name, text in POLICY_HELP.items():
-        default = getattr(VerdictPolicy(), name)
+        default = getattr(VerdictPolicy, name)
         unit = "S" if isinstance(default, float) else "N"
         run.add_argument(
-            f"--{name.removesuffix('_s').replace('_', '-')}",
+            _policy_flag(name),
             dest=name,
             type=type(default),
             default=default,
@@ -130,54 +132,39 @@ def _add_run_parser(commands: argparse._SubParsersAction[argparse.ArgumentParser
         )
 
 
-def _add_runtime_dir_argument(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--runtime-dir",
-        type=expand_user_path,
-        default=default_runtime_dir(),
-        metavar="DIR",
-        help="runtime directory of the daemon (default: %(default)s)",
-    )
+def _policy_flag(name: str) -> str:
+    return f"--{name.removesuffix('_s').replace('_', '-')}"
 
 
-def run_command(arguments: argparse.Namespace) -> int:
-    _ignore_sighup_if_detached()
+def run_command(args: argparse.Namespace) -> int:
+    if not has_controlling_terminal():
+        # SIGHUP can then only be the daemon's reload, sent to all of its processes. Children inherit this.
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
     from watchdog.service import WatchdogService, WatchdogSettings
 
-    if arguments.parent is not None:
-        die_with_parent(arguments.parent)
-    policy = VerdictPolicy(**{name: getattr(arguments, name) for name in POLICY_HELP})
-    for one in fields(policy):
-        if not 0 <= getattr(policy, one.name) < math.inf:
-            raise OptionError(f"--{one.name.removesuffix('_s').replace('_', '-')}: must be finite and not negative")
-    if not 0.02 <= arguments.poll_interval <= 60:
-        raise OptionError(f"--poll-interval: from 0.02 to 60 seconds, not {arguments.poll_interval:g}")
+    if args.parent is not None:
+        die_with_parent(args.parent)
+    for name in POLICY_HELP:
+        if not 0 <= (value := getattr(args, name)) < math.inf:
+            raise OptionError(f"{_policy_flag(name)}: must be finite and not negative (got {value})")
+    if not 0.02 <= args.poll_interval <= 60:
+        raise OptionError(f"--poll-interval: must be from 0.02 to 60 seconds (got {args.poll_interval:g})")
     settings = WatchdogSettings(
-        arguments.runtime_dir,
-        arguments.state_dir or default_state_dir(arguments.runtime_dir),
-        table := load_signal_table(arguments.signals),
-        Mode(arguments.mode),
-        policy,
-        replace(NvmlPolicy(), interval=arguments.poll_interval),
-        _simulated_driver_env(arguments.runtime_dir) if arguments.simulated else {},
+        args.runtime_dir,
+        args.state_dir or default_state_dir(args.runtime_dir),
+        load_signal_table(args.signals),
+        Mode(args.mode),
+        VerdictPolicy(**{name: getattr(args, name) for name in POLICY_HELP}),
+        NvmlPolicy(interval=args.poll_interval),
+        _simulated_driver_env(args.runtime_dir) if args.simulated else {},
     )
     configure_logging()
-    for reason in table.warnings:
+    for reason in settings.table.warnings:
         log.warning("signal_field_without_effect", reason=reason)
-    if arguments.state_dir is None and arguments.runtime_dir.absolute() in settings.state_dir.absolute().parents:
-        log.warning("state_in_runtime_dir", directory=str(settings.state_dir), reason="there is no home to write to")
-
-    async def serve() -> None:
-        await WatchdogService(settings).run()
-
-    asyncio.run(serve())
+    if args.state_dir is None and args.runtime_dir.absolute() in settings.state_dir.absolute().parents:
+        log.warning("state_in_runtime_dir", directory=str(settings.state_dir), reason="no writable home directory")
+    asyncio.run(WatchdogService(settings).run())
     return 0
-
-
-def _ignore_sighup_if_detached() -> None:
-    """Without a terminal that could close, SIGHUP is the daemon's reload, sent to all. Children inherit this."""
-    if not has_controlling_terminal():
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
 
 def _simulated_driver_env(runtime_dir: Path) -> dict[str, str]:
@@ -189,42 +176,42 @@ def _simulated_driver_env(runtime_dir: Path) -> dict[str, str]:
 
 
 def find_runtime_dir() -> Path:
-    """Where the user's own watchdog tells what it sees, else where the system's service does, or its agent's.
+    """Return the first of the user's, the service's and the agent's runtime directory that has a live watchdog.
 
-    One that has ended leaves its file, which counts only where the service has none.
+    If none has, return the one with the newest status file.
     """
-    places = default_runtime_dir(), SERVICE_RUNTIME_DIR, AGENT_RUNTIME_DIR
-    return min(places, key=lambda place: max(status_age_s(place), STATUS_STALE_S))  # the first one that lives
+    candidates = default_runtime_dir(), SERVICE_RUNTIME_DIR, AGENT_RUNTIME_DIR
+    return min(candidates, key=lambda directory: max(status_age_s(directory), STATUS_STALE_S))
 
 
-def status_command(arguments: argparse.Namespace) -> int:
-    found = read_status(arguments.runtime_dir or find_runtime_dir())
-    print(json.dumps(found, indent=1) if arguments.json else render_status(found))
-    return 1 if found["age_s"] > STATUS_STALE_S else 0
+def status_command(args: argparse.Namespace) -> int:
+    status = read_status(args.runtime_dir or find_runtime_dir())
+    print(json.dumps(status, indent=1) if args.json else render_status(status))
+    return 1 if status["age_s"] > STATUS_STALE_S else 0
 
 
-def completion_command(arguments: argparse.Namespace) -> int:
-    sys.stdout.write(generate_completion(make_parser(), arguments.shell))
+def completion_command(args: argparse.Namespace) -> int:
+    sys.stdout.write(generate_completion(make_parser(), args.shell))
     return 0
 
 
 def main(argv: Sequence[str] | None = None) -> None:
-    arguments = make_parser().parse_args(argv)
-    commands = {
+    args = make_parser().parse_args(argv)
+    commands: dict[str, Callable[[argparse.Namespace], int]] = {
         "run": run_command,
         "status": status_command,
         "simulate": run_simulate,
         "completion": completion_command,
     }
     try:
-        code = commands[arguments.command](arguments)
+        code = commands[args.command](args)
         sys.stdout.flush()
     except WatchdogError as error:
         print(f"elastic-watchdog: {error}", file=sys.stderr)
         code = error.exit_code
     except KeyboardInterrupt:
         code = 130
-    except BrokenPipeError:  # the reader of our output has seen enough
+    except BrokenPipeError:  # for example `| head`
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         code = 141
     sys.exit(code)

@@ -1,7 +1,7 @@
-"""What the daemon is told, in order: rulings first, the gravest before the others; then which GPUs are fit.
+"""Delivery of verdicts to the daemon, most severe first, followed by the GPU list.
 
-A ruling waits until the daemon has taken it in; a later one on the same GPU or rank replaces it. The list of GPUs is
-made when it is sent, so that it is never older than a verdict that the daemon has.
+A verdict is retried until the daemon accepts it or a newer verdict on the same target replaces it. The GPU list is
+built when it is sent, so it is never older than a verdict that the daemon already has.
 """
 
 from __future__ import annotations
@@ -17,20 +17,18 @@ from watchdog.policy.fitness import GpuFitness
 from watchdog.policy.tracker import Target, VerdictUpdate
 from watchdog.system.logs import log
 
-RETRY_BACKOFF_S = (0.05, 2.0)
-"""Before the first and the last of many attempts; doubled in between."""
-STALE_BINDINGS_DELAY_S = 0.1
-"""Pause when the daemon's bindings are behind its own epoch."""
+RETRY_BACKOFF_S = (0.05, 2.0)  # initial and maximum delay; doubled after each attempt
+STALE_BINDINGS_DELAY_S = 0.1  # avoids a busy loop while the daemon's bindings lag behind its own epoch
 
 
 class DeliverySource(Protocol):
     def current_fitness(self) -> Sequence[GpuFitness] | None:
-        """Of all GPUs now; None while it is not known which there are."""
+        """Return the fitness of all GPUs, or None while the GPU list is unknown."""
 
     def on_daemon_unreachable(self, error: str) -> None: ...
 
     def reevaluate(self, target: Target, bindings: Bindings) -> None:
-        """By these bindings: what was said is of an epoch that is over."""
+        """Issue a new verdict on `target`, because the daemon rejected the last one as stale."""
 
 
 class DeliveryQueue:
@@ -43,7 +41,6 @@ class DeliveryQueue:
 
     @property
     def pending_count(self) -> int:
-        """Rulings that the daemon has not taken in."""
         return len(self._pending)
 
     def enqueue_verdict(self, update: VerdictUpdate) -> None:
@@ -51,55 +48,50 @@ class DeliveryQueue:
         self._wakeup.set()
 
     def enqueue_gpus(self) -> None:
-        """What is known of GPUs has changed, or the daemon may not know it."""
+        """Schedule the GPU list to be sent, because it changed or the daemon may not have it."""
         self._gpus_dirty = True
         self._wakeup.set()
 
     async def run(self) -> None:
-        """Deliver without end."""
-        first, longest = RETRY_BACKOFF_S
-        pause = first
+        """Deliver until cancelled."""
+        initial_delay_s, max_delay_s = RETRY_BACKOFF_S
+        delay_s = initial_delay_s
         while True:
             await self._wakeup.wait()
             self._wakeup.clear()
             try:
-                await self._deliver_all()
-                pause = first
+                while self._pending or self._gpus_dirty:
+                    await (self._deliver_most_severe() if self._pending else self._deliver_gpus())
+                delay_s = initial_delay_s
             except DaemonUnreachable as error:
                 self._source.on_daemon_unreachable(str(error))
                 self._wakeup.set()
             except DaemonNotReady:
                 self._wakeup.set()
             if self._wakeup.is_set():
-                await asyncio.sleep(pause)
-                pause = min(longest, 2 * pause)
-
-    async def _deliver_all(self) -> None:
-        """Raises DaemonUnreachable and DaemonNotReady; what is left stays so."""
-        while self._pending or self._gpus_dirty:
-            if self._pending:
-                await self._deliver_most_severe()
-            else:
-                await self._deliver_gpus()
+                await asyncio.sleep(delay_s)
+                delay_s = min(max_delay_s, 2 * delay_s)
 
     async def _deliver_most_severe(self) -> None:
-        target, ruling = min(self._pending.items(), key=lambda item: -item[1].verdict.severity)
+        update = max(self._pending.values(), key=lambda update: update.verdict.severity)
+        is_stale = False
         try:
-            await self._client.put_verdict(ruling)
+            await self._client.put_verdict(update)
         except StaleEpoch:
-            await self._on_stale_epoch(target, ruling)
-            return
+            is_stale = True
         except (DaemonUnreachable, DaemonNotReady):
             raise
         except DaemonError as error:
-            log.error("verdict_refused", id=ruling.id, error=str(error))
-        if self._pending.get(target) is ruling:
-            del self._pending[target]
+            log.error("verdict_refused", id=update.id, error=str(error))
+        if self._pending.get(update.target) is update:
+            del self._pending[update.target]
+        if is_stale:
+            await self._on_stale_epoch(update)
 
     async def _deliver_gpus(self) -> None:
         self._gpus_dirty = False
         if (gpus := self._source.current_fitness()) is None:
-            return  # it is said when it is known
+            return  # enqueued again once the list is known
         try:
             await self._client.put_gpus(gpus)
         except (DaemonUnreachable, DaemonNotReady):
@@ -108,19 +100,17 @@ class DeliveryQueue:
         except DaemonError as error:
             log.error("gpus_refused", error=str(error))
 
-    async def _on_stale_epoch(self, target: Target, update: VerdictUpdate) -> None:
-        """Judge again by the daemon's present bindings. Raises DaemonUnreachable and DaemonNotReady."""
+    async def _on_stale_epoch(self, update: VerdictUpdate) -> None:
+        """Fetch the current bindings and have the target reevaluated."""
         log.info("verdict_stale", id=update.id, epoch=update.epoch)
-        if self._pending.get(target) is update:
-            del self._pending[target]
         try:
             bindings = await self._client.get_bindings()
         except (DaemonUnreachable, DaemonNotReady):
-            self._pending.setdefault(target, update)
+            self._pending.setdefault(update.target, update)
             raise
         except DaemonError as error:
             log.error("bindings_unreadable", error=str(error))
             return
         if bindings.epoch <= update.epoch:
-            await asyncio.sleep(STALE_BINDINGS_DELAY_S)  # ask again, not at once
-        self._source.reevaluate(target, bindings)
+            await asyncio.sleep(STALE_BINDINGS_DELAY_S)
+        self._source.reevaluate(update.target, bindings)

@@ -1,62 +1,55 @@
-"""Errors of the watchdog.
-
-WatchdogError
-+-- SignalsError             a table of signals that cannot be used; names file, line and reason     (exit 2)
-+-- OptionError              an option of the command line, or a variable, that cannot be used       (exit 2)
-+-- StartError               a start that cannot succeed: directory, driver, another watchdog        (exit 3)
-+-- NotRunning               `status` found no watchdog where it was told to look                    (exit 3)
-+-- StateError               the state directory cannot be written                                   (exit 3)
-+-- DaemonError              the daemon did not answer, or not as agreed
-    +-- DaemonUnreachable    no daemon on the socket
-    +-- DaemonNotReady       it cannot take this in yet (5xx): to be tried again
-    +-- StaleEpoch           the daemon is in another epoch than the verdict
-+-- RasError                 NCCL RAS cannot be asked, or does not answer as it should
-"""
-
-from __future__ import annotations
+"""The watchdog's exceptions and their exit statuses."""
 
 
 class WatchdogError(Exception):
-    """Base of all errors that the watchdog raises on purpose."""
+    """The base class of all expected errors."""
 
     exit_code = 1
 
 
-class SignalTableError(WatchdogError):
-    exit_code = 2
-
-
 class OptionError(WatchdogError):
+    """A flag or environment variable is invalid."""
+
     exit_code = 2
+
+
+class SignalTableError(OptionError):
+    """A signal table is invalid. The message names the file, line and reason."""
 
 
 class StartError(WatchdogError):
+    """The watchdog cannot start because of a directory, the driver or another running watchdog."""
+
     exit_code = 3
 
 
 class NotRunning(WatchdogError):
+    """No watchdog is running in the given runtime directory."""
+
     exit_code = 3
 
 
 class StateError(WatchdogError):
+    """The state directory is unusable."""
+
     exit_code = 3
 
 
 class DaemonError(WatchdogError):
-    pass
+    """The daemon did not respond, or its response was invalid."""
 
 
 class DaemonUnreachable(DaemonError):
-    pass
+    """No daemon is listening on the socket."""
 
 
 class DaemonNotReady(DaemonError):
-    pass
+    """The daemon responded with 5xx, so the request should be retried."""
 
 
 class StaleEpoch(DaemonError):
-    pass
+    """The verdict is not for the daemon's current epoch."""
 
 
 class RasError(WatchdogError):
-    pass
+    """NCCL RAS is unreachable, or its response was invalid."""

@@ -1,12 +1,12 @@
-"""Print this machine's GPUs by index, as the driver lists them: `python -m watchdog.gpu_list`.
+"""Print this node's GPUs as JSON lines: `python -m watchdog.gpu_list`.
 
     {"count": 8}
-    {"index": 0, "uuid": "GPU-…", "slot": "00000000:01:00.0"}    slot: null where the driver does not tell
+    {"index": 0, "uuid": "GPU-…", "slot": "00000000:01:00.0"}    slot is null if NVML does not report it
     {"index": 3, "error": "GPU is lost"}
 
-One line for each GPU, as soon as it has answered; one that hangs has none, and hides no other. For a process that must
-not call the driver itself: give it a deadline, and use what has come by then. Ends with 3 and one line on standard
-error when NVML as a whole does not answer.
+This is for processes that must not call the driver themselves. Each GPU is printed as soon as it responds, so a hung
+GPU hides no other, and the caller can use the output received by its deadline. If NVML as a whole fails, the error
+goes to stderr and the exit status is 3.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from watchdog.nvml.driver import get_pci_bus_id, to_str
 
 
 def print_record(**fields: Any) -> None:
-    os.write(1, json.dumps(fields).encode() + b"\n")  # in one piece: threads share the pipe
+    os.write(1, json.dumps(fields).encode() + b"\n")  # a single write, because threads share the pipe
 
 
 def report_gpu(index: int) -> None:
@@ -37,7 +37,7 @@ def report_gpu(index: int) -> None:
 
 
 def main() -> int:
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload, sent to all processes; whoever asks ends this one
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload may signal all of the service's processes
     try:
         nv.nvmlInit()
         count = nv.nvmlDeviceGetCount()
@@ -45,7 +45,7 @@ def main() -> int:
         print(f"NVML: {error}", file=sys.stderr)
         return 3
     print_record(count=count)
-    # NVML may be called by many threads at once; one that hangs does not keep this process when it is killed.
+    # NVML is thread-safe, and a hung daemon thread does not prevent this process from exiting.
     threads = [threading.Thread(target=report_gpu, args=(index,), daemon=True) for index in range(count)]
     for thread in threads:
         thread.start()

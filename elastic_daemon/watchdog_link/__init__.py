@@ -1,1 +1,1 @@
-"""The daemon's side of the watchdog: its process, the GPU list and verdicts."""
+"""The daemon's side of the watchdog: process management, GPU discovery and verdict handling."""

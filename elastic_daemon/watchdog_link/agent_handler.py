@@ -1,4 +1,4 @@
-"""Where the watchdog of a further host and its agent meet. What it finds is judged by the supervisor."""
+"""The agent's handler for a worker node's watchdog, which forwards all reports to the supervisor."""
 
 from __future__ import annotations
 
@@ -30,20 +30,17 @@ AgentReport = NodeGpus | NodeVerdict
 
 
 class AgentWatchdogHandler(BaseWatchdogHandler):
-    """`ranks`: those that live here. `tell`: the supervisor."""
+    """Serves the watchdog routes on a worker node. `get_ranks` returns the node's live ranks."""
 
     def __init__(self, get_ranks: Callable[[], RankBindings], allowed: GpuAllowList, events: EventLog) -> None:
         super().__init__(allowed, events)
         self._get_ranks = get_ranks
-        self.send_report: Callable[[AgentReport], None] = lambda _news: None
-        self.gpus: NodeGpus | None = None
-        """What the watchdog has last said of them, for a supervisor that comes later."""
+        self.send_report: Callable[[AgentReport], None] = lambda _report: None
+        self.gpus: NodeGpus | None = None  # the latest list, for a supervisor that connects later
 
     def bindings(self) -> dict[str, Any]:
-        """Without heartbeats: they tell something only beside those of all hosts."""
-        return self._build_bindings(
-            self._get_ranks(), epoch=0, min_ranks=0, runtime_dir=None
-        )  # the supervisor knows who else is left
+        """Return the bindings without heartbeats or a minimum, both of which need a view of all nodes."""
+        return self._build_bindings(self._get_ranks(), epoch=0, min_ranks=0, runtime_dir=None)
 
     def on_gpus(self, body: GpusBody) -> None:
         self.gpus = NodeGpus(self._filter_allowed(body))
@@ -54,21 +51,18 @@ class AgentWatchdogHandler(BaseWatchdogHandler):
         self.send_report(NodeVerdict(verdict.model_dump(mode="json")))
 
     def request_resend(self) -> None:
-        """Have the watchdog repeat all verdicts that stand, as for a daemon that was restarted."""
+        """Make the watchdog resend its current verdicts, as it does for a restarted daemon."""
         self._instance_id = secrets.token_hex(8)
 
     def on_standstill(self, _: StandstillBody) -> None:
-        """Raises Refused."""
-        raise ReportRejected(404, "only the first host has the heartbeats of all ranks")
+        raise ReportRejected(404, "only the head node has the heartbeats of all ranks")
 
     async def serve(self, path: str) -> None:
-        """At the socket where the watchdog looks for a daemon, until cancelled."""
+        """Serve the routes on the Unix socket at `path` until cancelled."""
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         Path(path).unlink(missing_ok=True)
         listener.bind(path)
         os.chmod(path, 0o600)
         app = build_watchdog_app(FastAPI(openapi_url=None), self)
-        server = EmbeddedServer(
-            uvicorn.Config(app, lifespan="off", log_level="warning", access_log=False, workers=1, ws="none")
-        )
-        await server.serve(sockets=[listener])
+        config = uvicorn.Config(app, lifespan="off", log_level="warning", access_log=False, workers=1, ws="none")
+        await EmbeddedServer(config).serve(sockets=[listener])

@@ -1,4 +1,4 @@
-"""The daemon's whole side of the watchdog, as the supervisor uses it."""
+"""The supervisor's interface to the watchdog."""
 
 from __future__ import annotations
 
@@ -24,8 +24,6 @@ from elastic_daemon.watchdog_link.gpus import (
     GpuDiscoveryError,
     create_simulated_gpus,
     query_gpus,
-    read_known_gpus,
-    read_watched_incarnations,
 )
 from elastic_daemon.watchdog_link.handler import (
     HandlerSnapshot,
@@ -34,7 +32,7 @@ from elastic_daemon.watchdog_link.handler import (
     SupervisorWatchdogHandler,
     VerdictBody,
 )
-from elastic_daemon.watchdog_link.process import WatchdogProcess
+from elastic_daemon.watchdog_link.process import WatchdogProcess, read_known_gpus, read_watched_incarnations
 from elastic_daemon.watchdog_link.routes import build_watchdog_app
 from watchdog.gpu_names import resolve_gpu_uuid
 from watchdog.heartbeat.writer import page_path
@@ -45,7 +43,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True)
 class WatchdogSnapshot:
-    """What is known of GPUs, for the next supervisor. `uuids`: as in `WatchdogLink`."""
+    """The GPU state that is handed to the next supervisor."""
 
     uuids: tuple[str, ...] | None
     allowed: GpuAllowList
@@ -53,19 +51,16 @@ class WatchdogSnapshot:
 
 
 class WatchdogLink:
-    """Knows the GPUs once `prepare` is through; looks after the watchdog in `run`."""
+    """Discovers the GPUs, keeps the watchdog running, and handles its reports."""
 
     def __init__(
         self, settings: Settings, supervisor: SupervisorInterface, saved_state: WatchdogSnapshot | None = None
     ) -> None:
-        """`memory`: of the supervisor before this one."""
         self._settings = settings
         self._supervisor = supervisor
         self._runtime_dir = settings.runtime_dir
-        self.uuids: tuple[str, ...] | None = None
-        """Of the GPUs to begin with, by the index that ranks would use, spares last. None: they are not known."""
-        self.barred: dict[str, str] = {}
-        """GPUs that were barred in an earlier life, and why."""
+        self.uuids: tuple[str, ...] | None = None  # the initial GPUs in device order, spares last; None if unknown
+        self.barred: dict[str, str] = {}  # GPUs that an earlier daemon barred, with the reasons
         self._enabled = settings.watchdog is not WatchdogMode.OFF
         visible = os.environ.get(VISIBLE_DEVICES_ENV) if settings.device is Device.CUDA else None
         self._allowed = GpuAllowList(visible) if saved_state is None else saved_state.allowed
@@ -87,27 +82,26 @@ class WatchdogLink:
     @property
     def view(self) -> WatchdogView:
         process = self._process
-        trouble = process.error or self._missing_pages_error()
-        return WatchdogView(self._settings.watchdog.value, process.state.value, process.pid, trouble)
+        error = process.error or self._missing_pages_error()
+        return WatchdogView(self._settings.watchdog.value, process.state.value, process.pid, error)
 
     def _missing_pages_error(self) -> str | None:
-        """Which ranks serve without a heartbeat page, as one does that started on a full disk."""
+        """Name the serving ranks that have no heartbeat page, for example because they started on a full disk."""
         if not self._enabled or (snapshot := self._supervisor.snapshot()) is None:
             return None
         serving = (rank for rank in snapshot.ranks if rank.state in SERVING_STATES)
         missing = [rank for rank in serving if not os.path.exists(page_path(self._runtime_dir, rank.incarnation))]
-        still_open = (
-            read_watched_incarnations(self._runtime_dir) if missing else ()
-        )  # somebody may have removed the directory
+        # The watchdog keeps reading a page that was deleted after it was opened.
+        still_open = read_watched_incarnations(self._runtime_dir) if missing else ()
         ranks = ", ".join(str(rank.rank) for rank in missing if rank.incarnation not in still_open)
-        return f"ranks that are not watched, since they have no heartbeat page: {ranks}" if ranks else None
+        return f"ranks that are not monitored because they have no heartbeat page: {ranks}" if ranks else None
 
     def wrap_app(self, control_app: ASGIApp) -> ASGIApp:
-        """The application for the Unix socket."""
+        """Add the watchdog routes. Use the result only for the Unix socket."""
         return build_watchdog_app(control_app, self._handler if self._enabled else None)
 
     async def discover_gpus(self) -> None:
-        """Find the GPUs, unless they are to be simulated. A takeover reads nothing: storage may hang."""
+        """Load the barred GPUs and list the real ones. A successor skips this, because storage may hang."""
         settings = self._settings
         if not self._enabled or self._resumed:
             return
@@ -126,10 +120,7 @@ class WatchdogLink:
         self.uuids = self._handler.initialize(listing)
 
     async def simulate_gpus(self, tp_size: int) -> None:
-        """Where ranks compute on the host, have simulated GPUs for their processes (`shards` of each), and spare ones.
-
-        Raises StartError.
-        """
+        """With `--device cpu`, create simulated GPUs for the ranks and spares. May raise StartError."""
         settings = self._settings
         if self._enabled and settings.device is Device.CPU and not self._resumed:
             processes = (settings.local_ranks or settings.data_parallel_size) * tp_size
@@ -138,7 +129,7 @@ class WatchdogLink:
             )
 
     async def run(self) -> None:
-        """Have somebody watch until `close`."""
+        """Keep the watchdog running until `close`."""
         await self._process.run()
 
     async def close(self) -> None:
@@ -146,11 +137,10 @@ class WatchdogLink:
         remove_heartbeat_pages(self._runtime_dir)
 
     def on_rank_exit(self, incarnation: int, gpus: tuple[str, ...]) -> None:
-        """As `WatchdogDesk.see_end`, on whichever host."""
         self._handler.on_rank_exit(incarnation, gpus)
 
     def on_remote_verdict(self, verdict: dict[str, Any]) -> None:
-        """One of a watchdog on another host, which knows no epochs."""
+        """Handle a verdict from a worker node, whose watchdog does not know the epoch."""
         snapshot = self._supervisor.snapshot()
         try:
             body = VerdictBody.model_validate({**verdict, "epoch": snapshot.epoch if snapshot else 0})
@@ -159,22 +149,20 @@ class WatchdogLink:
             log.warning("verdict_not_taken", reason=str(error))
 
     def release_gpu(self, uuid: str, remote_gpus: Iterable[str] = ()) -> str:
-        """Out of quarantine. `uuid`: or a beginning that no other has. `elsewhere`: GPUs of other hosts.
-
-        Returns its whole name. Raises LookupError, with the reason.
-        """
+        """Release the GPU with this UUID or unique prefix, and return its full UUID. May raise LookupError."""
         if not self._enabled:
-            raise LookupError("this daemon was started with --watchdog off: no GPU is in quarantine")
+            raise LookupError("this daemon was started with --watchdog off, so no GPU is in quarantine")
         known = {*(self.uuids or ()), *self.barred, *read_known_gpus(self._runtime_dir), *remote_gpus}
-        self._handler.release_gpu(found := resolve_gpu_uuid(uuid, known))
-        return found
+        uuid = resolve_gpu_uuid(uuid, known)
+        self._handler.release_gpu(uuid)
+        return uuid
 
     def remove_page(self, incarnation: int) -> None:
-        """The heartbeat page of a rank that has ended."""
+        """Delete the heartbeat page of a rank that has exited."""
         try_unlink(page_path(self._runtime_dir, incarnation))
 
     def _clear_simulated_state(self) -> None:
-        """Simulated GPUs are healthy after a start; what was remembered of them goes, unless it is kept elsewhere."""
+        """Delete the history of simulated GPUs, which always start healthy, unless `--state-dir` was given."""
         if self._settings.state_dir is None:
             for name in (STATE_FILE_NAME, BARRED_FILE_NAME):
                 (self._settings.simulated_state_dir / name).unlink(missing_ok=True)

@@ -1,9 +1,7 @@
-"""The watchdog's process: started, watched by its signs of life, started again.
+"""Supervision of the watchdog process, whose heartbeat is any change of its status file.
 
-When to start, kill and give up the watchdog, by its signs of life. Pure.
-
-A sign of life is a change of its status file. Silence is the sum of the gaps between our own looks, each counted for at
-most `MAX_POLL_GAP_S`: a supervisor that itself stood still accuses nobody, and no clock that jumps matters.
+Silence is measured as the sum of the gaps between polls, each capped at `MAX_POLL_GAP_S`. A stalled supervisor or a
+clock jump therefore never gets the watchdog killed.
 """
 
 from __future__ import annotations
@@ -24,23 +22,20 @@ from elastic_daemon.process.exit_status import signal_name
 from elastic_daemon.process.launcher import ChildProcess
 from elastic_daemon.settings.schema import WatchdogMode
 from elastic_daemon.telemetry.events import EventLog
-from elastic_daemon.watchdog_link.gpus import read_watchdog_errors
+from watchdog.errors import NotRunning
 from watchdog.heartbeat.progress import ObserverClock
-from watchdog.status import status_path
+from watchdog.status import STATUS_STALE_S, read_status, status_path
 from watchdog.system.threads import disable_blocking_vfork
 
-HEARTBEAT_TIMEOUT_S = 3.0
-"""It writes twice a second."""
-START_TIMEOUT_S = 30.0
-"""From its start, or ours, to the first sign of life. Machines are busy when ranks start."""
+POLL_INTERVAL_S = 0.25
 MAX_POLL_GAP_S = 1.0
-ERROR_DEBOUNCE_S = 5.0
-"""A driver that is slow to start, or stalls for a moment, is no trouble yet."""
+HEARTBEAT_TIMEOUT_S = STATUS_STALE_S
+START_TIMEOUT_S = 30.0  # until the first heartbeat; the node is busy while ranks start
+STOP_TIMEOUT_S = 2.0
+ERROR_DEBOUNCE_S = 5.0  # a driver may start slowly or stall briefly
 RESTART_BACKOFF_S = (0.5, 10.0)
-CRASH_LOOP_EXITS, CRASH_LOOP_WINDOW_S = 5, 120.0
-"""After more ends than this in such a time it is given up: somebody has to look."""
-CRASH_LOOP_RETRY_S = 30.0
-"""Between two tries even then. What kept it from starting may pass, and without it nobody finds a rank that hangs."""
+CRASH_LOOP_EXITS, CRASH_LOOP_WINDOW_S = 5, 120.0  # more exits than this within the window are a crash loop
+CRASH_LOOP_RETRY_S = 30.0  # the cause may clear, and without a watchdog no hung rank is detected
 
 
 class ProcessAction(StrEnum):
@@ -49,26 +44,22 @@ class ProcessAction(StrEnum):
 
 
 class WatchdogState(StrEnum):
-    """`down`: not there, or it does not move. `given up`: it ends again and again, and is only tried now and then."""
-
     OFF = "off"
     STARTING = "starting"
     ALIVE = "alive"
-    DOWN = "down"
+    DOWN = "down"  # not running, or hung
     CRASH_LOOP = "given up"
 
 
 class DebouncedError:
-    """Whether the watchdog sees the GPUs, or the ranks: it may be well, and the driver or a page tell it nothing."""
+    """An error that the watchdog reports about itself. `message` is set once it has lasted `ERROR_DEBOUNCE_S`."""
 
     def __init__(self, activity: str = "use the driver") -> None:
         self._activity = activity
         self.message: str | None = None
-        """Why it has seen none for longer than a driver may stall."""
         self._since: float | None = None
 
     def update(self, now: float, error: str | None) -> None:
-        """`trouble`: what it says itself."""
         if error is None:
             self.message = self._since = None
             return
@@ -79,7 +70,7 @@ class DebouncedError:
 
 
 class RestartPolicy:
-    """`look` says what to do next; `state` and `trouble` (None: nothing is wrong) how things are."""
+    """Decides when to start or kill the watchdog, and tracks its `state` and `error`. It does no I/O."""
 
     def __init__(self, mode: WatchdogMode, now: float) -> None:
         self.state = WatchdogState.OFF if mode is WatchdogMode.OFF else WatchdogState.STARTING
@@ -89,75 +80,60 @@ class RestartPolicy:
         self._clock.advance(now)
         self._silent_s = 0.0
         self._last_stamp: Hashable = None
-        self._alive = False  # it has given a sign since it was started
+        self._alive = False  # there has been a heartbeat since the last start
         self._start_at: float | None = now if mode is WatchdogMode.SPAWN else None
         self._exit_times: deque[float] = deque()
-        self._kill_reason = ""  # why we ended it
+        self._kill_reason = ""
 
     def next_action(self, now: float, stamp: Hashable) -> ProcessAction | None:
-        """`sign`: whatever changes when it shows that it lives; None when there is nothing to see."""
+        """Return the action that is due. `stamp` changes with each heartbeat, and is None without a status file."""
         self._silent_s += self._clock.advance(now)
         if self.state is WatchdogState.OFF:
             return None
         if self._start_at is not None:
-            return self._start(now, stamp) if now >= self._start_at else None
+            if now < self._start_at:
+                return None
+            # The current stamp is the previous process's. The state and error remain until the first new heartbeat.
+            self._start_at, self._last_stamp, self._silent_s, self._alive = None, stamp, 0.0, False
+            return ProcessAction.START
         if stamp is not None and stamp != self._last_stamp:
             self._last_stamp, self._silent_s, self._alive = stamp, 0.0, True
             if not self._kill_reason:
                 self.state, self.error = WatchdogState.ALIVE, None
             return None
-        if self._silent_s < (HEARTBEAT_TIMEOUT_S if self._alive else START_TIMEOUT_S):
+        timeout_s = HEARTBEAT_TIMEOUT_S if self._alive else START_TIMEOUT_S
+        if self._silent_s < timeout_s or self._kill_reason:
             return None
-        return self._on_timeout()
+        reason = f"the watchdog has sent no heartbeat for {timeout_s:g} s"
+        if self._mode is WatchdogMode.EXTERNAL:
+            self.state = WatchdogState.DOWN
+            self.error = reason if self._alive else "the watchdog is not running: start `elastic-watchdog run`"
+            return None
+        self._kill_reason = reason
+        if self.state is not WatchdogState.CRASH_LOOP:
+            self.state, self.error = WatchdogState.DOWN, f"{reason}; restarting it"
+        return ProcessAction.KILL
 
     def on_exit(self, now: float, status: str) -> None:
-        """Its process is gone."""
-        why, self._kill_reason = self._kill_reason or f"the watchdog {status}", ""
+        """Schedule a restart. `status` completes the sentence "the watchdog ..."."""
+        reason, self._kill_reason = self._kill_reason or f"the watchdog {status}", ""
         self._exit_times.append(now)
         while self._exit_times[0] < now - CRASH_LOOP_WINDOW_S:
             self._exit_times.popleft()
         if len(self._exit_times) > CRASH_LOOP_EXITS or self.state is WatchdogState.CRASH_LOOP:
             self.state, self._start_at = WatchdogState.CRASH_LOOP, now + CRASH_LOOP_RETRY_S
-            self.error = f"{why}; it ends again and again, and is tried every {CRASH_LOOP_RETRY_S:g} s"
+            self.error = f"{reason}; it is in a crash loop, and is retried every {CRASH_LOOP_RETRY_S:g} s"
             return
-        first, longest = RESTART_BACKOFF_S
-        pause = min(longest, first * 2.0 ** (len(self._exit_times) - 1))
-        self.state, self._start_at = WatchdogState.DOWN, now + pause
-        self.error = f"{why}; it is started again"
-
-    def _start(self, now: float, stamp: Hashable) -> ProcessAction:
-        """What lies there now is its predecessor's. What was wrong stays so until it shows that it lives."""
-        self._start_at, self._last_stamp, self._silent_s, self._alive = None, stamp, 0.0, False
-        return ProcessAction.START
-
-    def _on_timeout(self) -> ProcessAction | None:
-        if self._mode is WatchdogMode.EXTERNAL:
-            seen = (
-                f"has not moved for {HEARTBEAT_TIMEOUT_S:g} s"
-                if self._alive
-                else "is not there: start `elastic-watchdog run`"
-            )
-            self.state, self.error = WatchdogState.DOWN, f"the watchdog {seen}"
-            return None
-        if not self._kill_reason:
-            self._kill_reason = (
-                f"the watchdog has not moved for {HEARTBEAT_TIMEOUT_S if self._alive else START_TIMEOUT_S:g} s"
-            )
-            if self.state is not WatchdogState.CRASH_LOOP:
-                self.state, self.error = WatchdogState.DOWN, f"{self._kill_reason}; it is started again"
-            return ProcessAction.KILL
-        return None
-
-
-POLL_INTERVAL_S = 0.25
-STOP_TIMEOUT_S = 2.0
+        initial_s, max_s = RESTART_BACKOFF_S
+        delay_s = min(max_s, initial_s * 2.0 ** (len(self._exit_times) - 1))
+        self.state, self._start_at = WatchdogState.DOWN, now + delay_s
+        self.error = f"{reason}; restarting it"
 
 
 class WatchdogProcess:
-    """One at a time, or in mode `external` somebody else's, whose signs of life are watched all the same."""
+    """Runs `elastic-watchdog run` with the extra `options`, or in mode `external` only monitors its heartbeat."""
 
     def __init__(self, mode: WatchdogMode, runtime_dir: Path, options: Sequence[str], events: EventLog) -> None:
-        """`options`: further arguments of `elastic-watchdog run`."""
         self._runtime_dir = runtime_dir
         self._status_path = status_path(runtime_dir)
         command = (sys.executable, "-m", "watchdog.cli", "run", "--runtime-dir", str(runtime_dir))
@@ -168,11 +144,8 @@ class WatchdogProcess:
         self._child: ChildProcess | None = None
         self._wake = asyncio.Event()
         self._closing = False
-        self._driver_error = DebouncedError()
-        self._connection_error = DebouncedError("reach the daemon")
-        self._page_error = DebouncedError("watch a rank")
-        self._last_stamp: tuple[int, int] | None = None
-        """Its sign of life when this was read:"""
+        self._errors = [DebouncedError(activity) for activity in ("use the driver", "reach the daemon", "watch a rank")]
+        self._last_stamp: tuple[int, int] | None = None  # of the status file that `_reported_errors` came from
         self._reported_errors: tuple[str | None, ...] = None, None, None
         self._last_emitted = self._restart_policy.state, False
 
@@ -182,33 +155,26 @@ class WatchdogProcess:
 
     @property
     def error(self) -> str | None:
-        """Why nobody watches the GPUs, or a rank."""
-        return (
-            self._restart_policy.error
-            or self._driver_error.message
-            or self._connection_error.message
-            or self._page_error.message
-        )
+        """Why the GPUs or a rank are not being monitored."""
+        return self._restart_policy.error or next((error.message for error in self._errors if error.message), None)
 
     @property
     def pid(self) -> int | None:
         return self._child.pid if self._child is not None else None
 
     async def run(self) -> None:
-        """Look after it until `close`."""
+        """Supervise the watchdog until `close`."""
         while not self._closing:
-            sign = self._status_stamp()
-            match self._restart_policy.next_action(time.monotonic(), sign):
+            stamp = self._status_stamp()
+            match self._restart_policy.next_action(time.monotonic(), stamp):
                 case ProcessAction.START:
                     await self._start()
                 case ProcessAction.KILL if self._child is not None:
                     self._child.kill()
-            if sign != self._last_stamp:
-                self._last_stamp, self._reported_errors = sign, read_watchdog_errors(self._runtime_dir)
-            for sight, trouble in zip(
-                (self._driver_error, self._connection_error, self._page_error), self._reported_errors, strict=True
-            ):
-                sight.update(time.monotonic(), trouble if self.state is WatchdogState.ALIVE else None)
+            if stamp != self._last_stamp:
+                self._last_stamp, self._reported_errors = stamp, read_watchdog_errors(self._runtime_dir)
+            for debounced, error in zip(self._errors, self._reported_errors, strict=True):
+                debounced.update(time.monotonic(), error if self.state is WatchdogState.ALIVE else None)
             self._emit_state_change()
             self._wake.clear()
             with contextlib.suppress(TimeoutError):
@@ -216,27 +182,27 @@ class WatchdogProcess:
                     await self._wake.wait()
 
     async def close(self) -> None:
-        """End it, in order if it does so in time."""
+        """Stop the watchdog, with SIGKILL if it does not exit in time."""
         self._closing = True
         self._wake.set()
-        for number in (signal.SIGTERM, signal.SIGKILL):
+        for signum in (signal.SIGTERM, signal.SIGKILL):
             if (child := self._child) is not None:
-                child.signal(number)
+                child.signal(signum)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(STOP_TIMEOUT_S):
                         await child.exited.wait()
 
     def _status_stamp(self) -> tuple[int, int] | None:
         try:
-            found = self._status_path.stat()
+            stat = self._status_path.stat()
         except OSError:
             return None
-        return found.st_mtime_ns, found.st_ino
+        return stat.st_mtime_ns, stat.st_ino
 
     async def _start(self) -> None:
-        """Off the loop: the interpreter may lie on storage that hangs.
+        """Start the process from a thread, because exec can block on storage.
 
-        In a thread of the pool, which stays: the watchdog dies with the thread that has started it.
+        It must be a long-lived pool thread: the watchdog is killed when the thread that started it exits.
         """
         disable_blocking_vfork()
         try:
@@ -248,10 +214,10 @@ class WatchdogProcess:
             return
         try:
             self._child = ChildProcess(self._process.pid, self._on_exit)
-        except ProcessLookupError:  # an agent has taken it for an orphan, and reaped it
-            self._restart_policy.on_exit(time.monotonic(), "ended as it started")
+        except ProcessLookupError:  # an agent mistook it for an orphan and reaped it
+            self._restart_policy.on_exit(time.monotonic(), "exited during startup")
             return
-        except OSError as error:  # no descriptor for it, which is not worth the end of a supervisor or agent
+        except OSError as error:  # out of file descriptors, which must not crash the supervisor or agent
             self._process.kill()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 await asyncio.to_thread(self._process.wait, STOP_TIMEOUT_S)
@@ -267,18 +233,40 @@ class WatchdogProcess:
         child.close()
         self._child = None
         if not self._closing:
-            how = f"ended with exit status {code}" if code >= 0 else f"was killed by {signal_name(-code)}"
-            self._restart_policy.on_exit(time.monotonic(), how)
+            status = f"exited with status {code}" if code >= 0 else f"was killed by {signal_name(-code)}"
+            self._restart_policy.on_exit(time.monotonic(), status)
             self._emit_state_change()
             self._wake.set()
 
     def _emit_state_change(self) -> None:
-        """Say what has changed."""
-        state, blind = now = self.state, (self._driver_error.message or self._connection_error.message) is not None
-        if now == self._last_emitted:
+        driver_error, connection_error, _ = self._errors
+        state, ineffective = self.state, bool(driver_error.message or connection_error.message)
+        if (state, ineffective) == self._last_emitted:
             return
-        self._last_emitted = now
-        if state in (WatchdogState.DOWN, WatchdogState.CRASH_LOOP) or blind:
+        self._last_emitted = state, ineffective
+        if state in (WatchdogState.DOWN, WatchdogState.CRASH_LOOP) or ineffective:
             self._events.record("watchdog_down", {"reason": self.error, "final": state is WatchdogState.CRASH_LOOP})
         elif state is WatchdogState.ALIVE:
             self._events.record("watchdog_alive", {})
+
+
+def read_known_gpus(runtime_dir: Path) -> frozenset[str]:
+    """Return the UUIDs of all GPUs in the status file, including those that are gone."""
+    with contextlib.suppress(NotRunning, KeyError, TypeError):
+        return frozenset(str(gpu["uuid"]) for gpu in read_status(runtime_dir)["gpus"])
+    return frozenset()
+
+
+def read_watched_incarnations(runtime_dir: Path) -> frozenset[int]:
+    """Return the incarnations whose heartbeat pages the watchdog has open."""
+    with contextlib.suppress(NotRunning, KeyError, TypeError):
+        return frozenset(rank["incarnation"] for rank in read_status(runtime_dir)["ranks"] if rank["phase"] is not None)
+    return frozenset()
+
+
+def read_watchdog_errors(runtime_dir: Path) -> tuple[str | None, str | None, str | None]:
+    """Return the watchdog's errors for the driver, its connection to the daemon, and heartbeat pages."""
+    with contextlib.suppress(NotRunning, KeyError, TypeError):
+        status = read_status(runtime_dir)
+        return status["driver"]["trouble"], status.get("daemon", {}).get("error"), status.get("page_not_read")
+    return None, None, None

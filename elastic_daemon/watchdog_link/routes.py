@@ -1,27 +1,25 @@
-"""The watchdog's routes, for the Unix socket only: docs/watchdog.md.
+"""The watchdog's HTTP routes (docs/watchdog.md).
 
-    GET /watchdog/bindings    PUT /watchdog/verdicts/{id}    PUT /watchdog/gpus    PUT /watchdog/standstill
-
-Whoever can give a verdict can take ranks away. The socket's directory is private; no TCP port has these routes.
+A verdict can remove ranks, so these routes exist only on the Unix socket, whose directory is private.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from typing import Any, Protocol
 
 from fastapi import FastAPI, Request, Response
 from fastapi.responses import JSONResponse
-from pydantic import ValidationError
+from pydantic import BaseModel, ValidationError
 from starlette.types import ASGIApp
 
 from elastic_daemon.watchdog_link.handler import GpusBody, ReportRejected, StandstillBody, VerdictBody
 
+_DISABLED = "this daemon was started with --watchdog off"
+
 
 class WatchdogHandler(Protocol):
-    """Who listens to a watchdog."""
-
     def bindings(self) -> dict[str, Any]: ...
     def on_gpus(self, body: GpusBody, /) -> None: ...
     def on_standstill(self, body: StandstillBody, /) -> None: ...
@@ -29,75 +27,45 @@ class WatchdogHandler(Protocol):
 
 
 def build_watchdog_app(control_app: ASGIApp, handler: WatchdogHandler | None) -> FastAPI:
-    """The control application, and these routes before it. Without a desk (`--watchdog off`) they answer 404."""
+    """Put the routes in front of `control_app`. Without a handler (`--watchdog off`), they return 404."""
     app = FastAPI(title="elastic-daemon", docs_url=None, redoc_url=None, openapi_url=None)
 
-    async def bindings(_: Request) -> JSONResponse:
-        """Who runs where, and what a verdict must know."""
-        return _disabled_response() if handler is None else JSONResponse(handler.bindings())
+    async def get_bindings(_: Request) -> Response:
+        return _error_response(404, _DISABLED) if handler is None else JSONResponse(handler.bindings())
 
-    async def verdict(request: Request) -> Response:
-        """Take a verdict in; the same one again changes nothing."""
+    def add_put_route(path: str, model: type[BaseModel], dispatch: Callable[[WatchdogHandler, Any], None]) -> None:
+        async def put(request: Request) -> Response:
+            if handler is None:
+                return _error_response(404, _DISABLED)
+            try:
+                dispatch(handler, await _parse_body(request, model))
+            except ReportRejected as error:
+                return _error_response(error.status, str(error))
+            return Response(status_code=204)
 
-        async def take(handler: WatchdogHandler) -> None:
-            body = VerdictBody.model_validate(await _read_json(request))
-            if body.id != (id_ := request.path_params["id_"]):
-                raise ReportRejected(422, f"the id in the path is {id_}, in the body {body.id}")
-            handler.on_verdict(body)
+        app.add_route(path, put, ["PUT"])
 
-        return await _handle_report(handler, take)
-
-    async def gpus(request: Request) -> Response:
-        """Learn which GPUs there are, and which of them a rank may be put on."""
-
-        async def take(handler: WatchdogHandler) -> None:
-            handler.on_gpus(GpusBody.model_validate(await _read_json(request)))
-
-        return await _handle_report(handler, take)
-
-    async def standstill(request: Request) -> Response:
-        """Have a group fenced that stands still, with nobody to blame."""
-
-        async def take(handler: WatchdogHandler) -> None:
-            handler.on_standstill(StandstillBody.model_validate(await _read_json(request)))
-
-        return await _handle_report(handler, take)
-
-    # Plain routes: FastAPI's own look for their source at the first call, and a verdict must not wait for storage.
-    app.add_route("/watchdog/bindings", bindings, ["GET"])
-    app.add_route("/watchdog/verdicts/{id_}", verdict, ["PUT"])
-    app.add_route("/watchdog/gpus", gpus, ["PUT"])
-    app.add_route("/watchdog/standstill", standstill, ["PUT"])
+    # Use plain routes: FastAPI's own read their source file at the first call, and a verdict must not wait for storage.
+    app.add_route("/watchdog/bindings", get_bindings, ["GET"])
+    add_put_route("/watchdog/verdicts/{id_}", VerdictBody, lambda handler, body: handler.on_verdict(body))
+    add_put_route("/watchdog/gpus", GpusBody, lambda handler, body: handler.on_gpus(body))
+    add_put_route("/watchdog/standstill", StandstillBody, lambda handler, body: handler.on_standstill(body))
     app.mount("/", control_app)
     return app
 
 
-async def _handle_report(
-    handler: WatchdogHandler | None, process: Callable[[WatchdogHandler], Awaitable[None]]
-) -> Response:
-    """204 when it is taken in."""
-    if handler is None:
-        return _disabled_response()
+async def _parse_body(request: Request, model: type[BaseModel]) -> BaseModel:
     try:
-        await process(handler)
+        body = model.model_validate(await request.json())
+    except (json.JSONDecodeError, UnicodeDecodeError) as error:
+        raise ReportRejected(400, f"the body is not valid JSON: {error}") from error
     except ValidationError as error:
         first = error.errors()[0]
-        where = ".".join(map(str, first["loc"]))
-        return _error_response(422, f"{where}: {first['msg']}" if where else first["msg"])
-    except ReportRejected as error:
-        return _error_response(error.status, str(error))
-    return Response(status_code=204)
-
-
-async def _read_json(request: Request) -> Any:
-    try:
-        return await request.json()
-    except (json.JSONDecodeError, UnicodeDecodeError) as error:
-        raise ReportRejected(400, f"the body is no JSON: {error}") from error
-
-
-def _disabled_response() -> JSONResponse:
-    return _error_response(404, "this daemon was started with --watchdog off")
+        location = ".".join(map(str, first["loc"]))
+        raise ReportRejected(422, f"{location}: {first['msg']}" if location else first["msg"]) from error
+    if isinstance(body, VerdictBody) and body.id != (path_id := request.path_params["id_"]):
+        raise ReportRejected(422, f"the id is {path_id} in the path but {body.id} in the body")
+    return body
 
 
 def _error_response(code: int, message: str) -> JSONResponse:

@@ -1,0 +1,1 @@
+"""GPU monitoring through NVML, which is called only in child processes."""

@@ -1,9 +1,6 @@
-"""A page of memory in which a child says which driver call it is in, so that its parent can tell when it never returns.
+"""A shared memory page on which an NVML child records its current call, so that the parent can detect a hang.
 
-A call that hangs takes its whole process with it, so the child cannot report it: it writes before and after each call,
-the parent looks. First the present call: completed cycles; its start in CLOCK_MONOTONIC ns, 0 between calls; its
-number; the CPU time that the process had used then, in ns; and 48 bytes: the GPU's UUID, `index:N` while it is not
-known yet, empty for a call that concerns none. Then the latest call for a GPU that has returned: when, for which.
+A child that is blocked in the driver cannot report that itself, so it updates the page before and after each call.
 """
 
 from __future__ import annotations
@@ -12,75 +9,74 @@ import mmap
 import os
 import struct
 import time
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import NamedTuple, TypeVar
 
 from watchdog.system import linux
 
-CALL_NAMES = ("none", "init", "count", "handle", "identity", "fields", "links", "clocks", "ecc", "rows", "pcie",
-"fabric",
-         "temperature", "processes", "event_set", "register", "wait", "shutdown")  # fmt: skip
-"""Names of calls by number."""
+T = TypeVar("T")
 
-_CALL_STRUCT = struct.Struct("=QQQQ48s")
-_RESPONSE_STRUCT = struct.Struct("=Q48s")
+CALL_NAMES = ("none", "init", "count", "handle", "identity", "fields", "links", "clocks", "ecc", "rows", "pcie",
+              "fabric", "temperature", "processes", "event_set", "register", "wait", "shutdown")  # fmt: skip
+
+_CALL_STRUCT = struct.Struct("=QQQQ48s")  # cycles, start time (ns), index in CALL_NAMES, CPU time (ns), GPU
+_RESPONSE_STRUCT = struct.Struct("=Q48s")  # time (ns) and GPU of the last per-GPU call that returned
 _RESPONSE_OFFSET = 128
 _PAGE_BYTES = 4096
 
 
-class CallRecord(NamedTuple):
-    """`started`: monotonic seconds, None between calls. `gpu`: empty when it concerns none. `cpu_s`: used before."""
-
-    cycles: int
-    started: float | None
-    gpu: str
+class DriverCall(NamedTuple):
+    gpu: str  # a UUID, `index:N` while that is unknown, or empty for a driver-wide call
     name: str
-    cpu_s: float
+    started: float  # CLOCK_MONOTONIC seconds
+    cpu_s: float = 0.0  # the child's CPU time when the call began
 
 
 def create_page_fd() -> int:
-    """A file descriptor to hand to a child."""
+    """Create a page, and return a file descriptor that a child can inherit."""
     fd = linux.memfd_create("driver-calls", inheritable=True)
     os.ftruncate(fd, _PAGE_BYTES)
     return fd
 
 
 class CallPage:
-    """Both ends: the child enters and leaves calls, the parent reads."""
+    """A mapping of the page. The child writes, and the parent reads."""
 
     def __init__(self, fd: int) -> None:
         self._map = mmap.mmap(fd, _PAGE_BYTES)
         self._cycles = 0
-        self._gpu = b""
 
-    def begin_call(self, call: str, gpu: str = "") -> None:
-        self._gpu = gpu.encode()
-        now, cpu = time.monotonic_ns(), time.process_time_ns()
-        _CALL_STRUCT.pack_into(self._map, 0, self._cycles, now, CALL_NAMES.index(call), cpu, self._gpu)
-
-    def end_call(self) -> None:
-        """The driver has answered, be it with an error."""
-        if self._gpu:
-            _RESPONSE_STRUCT.pack_into(self._map, _RESPONSE_OFFSET, time.monotonic_ns(), self._gpu)
-            self._gpu = b""
-        _CALL_STRUCT.pack_into(self._map, 0, self._cycles, 0, 0, 0, b"")
+    def call(self, name: str, function: Callable[[], T], gpu: str = "") -> T:
+        """Run `function` as a recorded driver call. An error also counts as a response from the driver."""
+        started, cpu_ns = time.monotonic_ns(), time.process_time_ns()
+        _CALL_STRUCT.pack_into(self._map, 0, self._cycles, started, CALL_NAMES.index(name), cpu_ns, gpu.encode())
+        try:
+            return function()
+        finally:
+            if gpu:
+                _RESPONSE_STRUCT.pack_into(self._map, _RESPONSE_OFFSET, time.monotonic_ns(), gpu.encode())
+            self._clear_call()
 
     def count_cycle(self) -> None:
         self._cycles += 1
-        self.end_call()
+        self._clear_call()
 
-    def read(self) -> CallRecord:
-        cycles, started, call, cpu, gpu = _CALL_STRUCT.unpack_from(self._map)
-        return CallRecord(
-            cycles, started / 1e9 if started else None, _decode_name(gpu), CALL_NAMES[call % len(CALL_NAMES)], cpu / 1e9
-        )
+    def read(self) -> tuple[int, DriverCall | None]:
+        """Return the number of completed cycles and the call in progress."""
+        cycles, started, index, cpu_ns, gpu = _CALL_STRUCT.unpack_from(self._map)
+        name = CALL_NAMES[index % len(CALL_NAMES)]
+        return cycles, DriverCall(_decode_name(gpu), name, started / 1e9, cpu_ns / 1e9) if started else None
 
     def last_response(self) -> tuple[str, float]:
-        """The GPU that the driver has answered for last, and when in monotonic seconds; ("", 0.0) before the first."""
-        at, gpu = _RESPONSE_STRUCT.unpack_from(self._map, _RESPONSE_OFFSET)
-        return _decode_name(gpu), at / 1e9
+        """Return the GPU and monotonic time of the driver's last response, or ("", 0.0) before the first."""
+        time_ns, gpu = _RESPONSE_STRUCT.unpack_from(self._map, _RESPONSE_OFFSET)
+        return _decode_name(gpu), time_ns / 1e9
 
     def close(self) -> None:
         self._map.close()
+
+    def _clear_call(self) -> None:
+        _CALL_STRUCT.pack_into(self._map, 0, self._cycles, 0, 0, 0, b"")
 
 
 def _decode_name(name: bytes) -> str:

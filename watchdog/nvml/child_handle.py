@@ -1,9 +1,4 @@
-"""Children that were killed and have not ended. One that is stuck in the kernel survives SIGKILL, maybe for ever.
-
-The parent's handle on one process that calls NVML (nvml_child.py): its pipe, its call page, its end.
-
-The watchdog's code for its children. After an upgrade, those from the files might not understand their parent.
-"""
+"""Starting, observing and killing the NVML child processes (`child_main.py`)."""
 
 from __future__ import annotations
 
@@ -17,19 +12,25 @@ import sys
 import threading
 import zipfile
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from watchdog.nvml.call_page import CallPage, create_page_fd
+from watchdog.nvml.call_page import CallPage, DriverCall, create_page_fd
 from watchdog.system import linux
 from watchdog.system.logs import log
 from watchdog.system.threads import disable_blocking_vfork
 
+Message = dict[str, Any]
+_MAX_LINE_BYTES = 1 << 20
+_archive_lock = threading.Lock()  # children start concurrently and share one archive
+
 
 @functools.cache
 def source_archive_fd() -> int:
-    """A descriptor of the modules as they were at the first call, in a form that Python imports. Raises OSError."""
+    """Return an in-memory zip archive of this package as it was at the first call.
+
+    Children import their code from it, because after an upgrade the installed files may not match their parent.
+    """
     package = Path(__file__).parents[1]
     with open(linux.memfd_create("watchdog-code"), "w+b") as file:
         with zipfile.ZipFile(file, "w", strict_timestamps=False) as modules:
@@ -39,49 +40,36 @@ def source_archive_fd() -> int:
         return os.dup(file.fileno())
 
 
-Message = dict[str, Any]
-_MAX_LINE_BYTES = 1 << 20
-_archive_lock = threading.Lock()
-"""Children start at the same time, and one archive is for all."""
-
-
-@dataclass(frozen=True)
-class DriverCall:
-    """The driver call that a child is in. `gpu` is empty when it concerns none."""
-
-    gpu: str
-    name: str
-    started: float
-
-
 def spawn_child(
     role: str, arguments: Iterable[str], environment: Mapping[str, str]
 ) -> tuple[subprocess.Popen[bytes], CallPage]:
-    """Waits for the storage that Python is on. The process is killed when the calling thread ends. Raises OSError."""
+    """Start a child, or raise OSError. This can block on storage, and the child dies when the calling thread exits."""
     disable_blocking_vfork()
     with _archive_lock:
-        code = source_archive_fd()
-    search = os.pathsep.join(filter(None, (f"/proc/self/fd/{code}", environment.get("PYTHONPATH"))))
-    fd = create_page_fd()
-    own = ("--page-fd", str(fd), "--parent", str(os.getpid()))
+        archive_fd = source_archive_fd()
+    python_path = os.pathsep.join(filter(None, (f"/proc/self/fd/{archive_fd}", environment.get("PYTHONPATH"))))
+    page_fd = create_page_fd()
+    command = [sys.executable, "-P", "-m", "watchdog.nvml.child_main", role]
     try:
-        page = CallPage(fd)
+        page = CallPage(page_fd)
         process = subprocess.Popen(
-            [*(sys.executable, "-P", "-m", "watchdog.nvml.child_main", role), *own, *arguments],
+            [*command, "--page-fd", str(page_fd), "--parent", str(os.getpid()), *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            pass_fds=(fd, code),
-            env={**environment, "PYTHONPATH": search},
+            pass_fds=(page_fd, archive_fd),
+            env={**environment, "PYTHONPATH": python_path},
             start_new_session=True,
         )
     finally:
-        os.close(fd)
+        os.close(page_fd)
     return process, page
 
 
 class ChildHandle:
-    """One process, from before its start to its end. All methods but `_spawn_and_wait` belong to the event loop's
-    thread; none waits. Until the process is there, it is a child that makes no call and does not turn."""
+    """The parent's non-blocking handle to one child. Use it only from the event loop's thread.
+
+    Until the process has started, it looks like a child that makes no call and completes no cycle.
+    """
 
     def __init__(
         self,
@@ -92,51 +80,42 @@ class ChildHandle:
         on_message: Callable[[ChildHandle, Message], None],
         on_exit: Callable[[ChildHandle], None],
     ) -> None:
-        """`role` is events or poll. Raises RuntimeError when no thread can be started."""
+        """Start the child from a new thread. Raise RuntimeError if no thread can be started."""
         self.role = role
         self.started_at = self.last_cycle_at = now
-        self.opened = False
-        """It has initialised NVML and said so."""
-        self.gpus: frozenset[str] = frozenset()
-        """That it has opened."""
-        self.skip: frozenset[str] = frozenset()
-        """That it was told to leave alone then."""
-        self.listening: frozenset[str] = frozenset()
-        """Those of them whose events it waits for now."""
+        self.opened = False  # it has reported that NVML is initialized
+        self.gpus: frozenset[str] = frozenset()  # the GPUs that it opened
+        self.skip: frozenset[str] = frozenset()  # its skip list at that time
+        self.listening: frozenset[str] = frozenset()  # the GPUs whose events it currently receives
         self.killed_at: float | None = None
-        self.pid: int | None = None
-        """None while it is being started, and for ever if it was killed meanwhile."""
-        self.returncode: int | None = None
-        """Its return code, once it has ended. None if it could not be started."""
+        self.pid: int | None = None  # stays None if the child is killed while starting
+        self.returncode: int | None = None  # stays None if the child could not be started
         self._on_message = on_message
         self._on_exit = on_exit
         self._cycles = 0
         self._partial_line = b""
-        self._pending_commands: list[str] = []
-        """What it was told before it could hear."""
+        self._pending_commands: list[str] = []  # sent once the process has started
         self._process: subprocess.Popen[bytes] | None = None
-        self._page: CallPage | None = None
-        """From when it has a `pid` until it is closed."""
+        self._page: CallPage | None = None  # set together with `pid`, until `close`
         self._loop = asyncio.get_running_loop()
         threading.Thread(
             target=self._spawn_and_wait, args=(arguments, environment), name=f"nvml-{role}", daemon=True
         ).start()
 
     def current_call(self, now: float) -> DriverCall | None:
-        """The driver call that it is in now. Also notes that it has turned since the last look."""
+        """Return the driver call in progress, and update `last_cycle_at`."""
         if self._page is None:
             return None
-        page = self._page.read()
-        if page.cycles != self._cycles:
-            self._cycles, self.last_cycle_at = page.cycles, now
-        return DriverCall(page.gpu, page.name, page.started) if page.started is not None else None
+        cycles, call = self._page.read()
+        if cycles != self._cycles:
+            self._cycles, self.last_cycle_at = cycles, now
+        return call
 
     def last_response(self) -> tuple[str, float]:
-        """The GPU that the driver has told it of last, and when; an empty name before the first."""
         return self._page.last_response() if self._page is not None else ("", 0.0)
 
     def send(self, command: str) -> None:
-        """One line for it. A child that does not read is dealt with by its deadline."""
+        """Send a command, ignoring errors: a child that does not read will miss its deadline."""
         if self._page is None:
             self._pending_commands.append(command)
             return
@@ -150,7 +129,7 @@ class ChildHandle:
                 self._process.kill()
 
     def is_starved(self, now: float) -> bool:
-        """It is late and the driver is not to blame: it waits for a processor, or was stopped."""
+        """Return whether the child is stopped or waiting for a CPU, so that the driver is not causing its delay."""
         if self._page is None:
             return False
         try:
@@ -158,22 +137,23 @@ class ChildHandle:
             state, used_s = fields[0].decode(), (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
         except (OSError, IndexError):
             return False
-        call = self._page.read()
-        return is_cpu_starved(state, used_s - call.cpu_s, None if call.started is None else now - call.started)
+        _, call = self._page.read()
+        if call is None:
+            return is_cpu_starved(state, used_s, None)
+        return is_cpu_starved(state, used_s - call.cpu_s, now - call.started)
 
     def close(self) -> None:
-        """Let go of one that was killed or has ended."""
+        """Release the resources of a child that was killed or has exited."""
         if self._page is not None:
             page, self._page = self._page, None
             self._loop.remove_reader(self._stdout.fileno())
             self._close_resources(page)
 
     def _spawn_and_wait(self, arguments: Iterable[str], environment: Mapping[str, str]) -> None:
-        """In a thread of its own, since the start waits for storage. The process dies with the thread that has started
-        it, so that stays to its end."""
+        """Run in a thread that lives as long as the child, which would otherwise be killed (see `spawn_child`)."""
         try:
             self._process, page = spawn_child(self.role, arguments, environment)
-        except Exception as error:  # whatever it is: no other child is started before this one has ended
+        except Exception as error:  # always report it, because no replacement starts before `on_exit`
             self._call_in_loop(self._on_spawn_failed, error)
             return
         if self.killed_at is not None:
@@ -181,9 +161,9 @@ class ChildHandle:
         self._call_in_loop(self._on_spawned, self._process, page)
         self._call_in_loop(self._on_process_exit, self._process.wait())
 
-    def _call_in_loop(self, callback: Callable[..., None], *arguments: object) -> None:
-        with contextlib.suppress(RuntimeError):  # the loop is closed: the watchdog ends
-            self._loop.call_soon_threadsafe(callback, *arguments)
+    def _call_in_loop(self, callback: Callable[..., None], *args: object) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop is closed during shutdown
+            self._loop.call_soon_threadsafe(callback, *args)
 
     def _on_spawn_failed(self, error: Exception) -> None:
         log.error("nvml_child_not_started", role=self.role, error=str(error) or type(error).__name__)
@@ -232,15 +212,15 @@ class ChildHandle:
     def _on_process_exit(self, status: int) -> None:
         if self._page is not None:
             with contextlib.suppress(OSError):
-                self._read_messages()  # what it wrote last
+                self._read_messages()  # its final output
         self.returncode = status
         self._on_exit(self)
 
 
 def is_cpu_starved(state: str, cpu_s: float, elapsed_s: float | None) -> bool:
-    """By the state of a process (proc(5)), and the CPU time it has used since its call began so long ago.
+    """Return whether a process lacks CPU time, given its proc(5) state and its CPU use during the current call.
 
-    R says that it could run, not that it does. One that has run for most of that time is in a driver that spins.
+    State R only means runnable. A process that actually ran for most of the call is spinning in the driver.
     """
     if state == "R":
         return elapsed_s is None or cpu_s < elapsed_s / 2
@@ -248,43 +228,40 @@ def is_cpu_starved(state: str, cpu_s: float, elapsed_s: float | None) -> bool:
 
 
 class KilledChildren:
-    """By the GPU that they may be stuck at, or by their role where it is none. All are kept: two children of different
-    roles can be caught by one GPU."""
+    """Children that were killed but have not exited. One that is stuck in the kernel may survive SIGKILL forever.
+
+    Each has a key: the GPU on which it may be stuck, or else its role. A GPU can block two children of different roles.
+    """
 
     def __init__(self, reap_timeout_s: float, starved_timeout_s: float) -> None:
-        """`reap_timeout_s`: a child that is there so long after SIGKILL is stuck; `starved_timeout_s`: also one without
-        a processor."""
         self._reap_timeout_s = reap_timeout_s
         self._starved_timeout_s = starved_timeout_s
-        self._children: list[tuple[str, ChildHandle]] = []
-        self.abandoned: set[ChildHandle] = set()
-        """Those of them whose end nobody waits for."""
+        self._keys: dict[ChildHandle, str] = {}
+        self.abandoned: set[ChildHandle] = set()  # these are replaced without waiting for their exit
 
     def __contains__(self, key: str) -> bool:
-        """A child that was killed there has not ended: no other may go there."""
-        return any(one == key and child not in self.abandoned for one, child in self._children)
+        """Return whether a new child for this key must wait for a killed one to exit."""
+        return any(key == child_key and child not in self.abandoned for child, child_key in self._keys.items())
 
     def add(self, key: str, child: ChildHandle) -> None:
-        self._children.append((key, child))
+        self._keys[child] = key
 
     def remove(self, child: ChildHandle) -> None:
-        """It has ended."""
-        self._children = [(key, one) for key, one in self._children if one is not child]
+        self._keys.pop(child, None)
         self.abandoned.discard(child)
 
     def stuck_pids(self, now: float) -> dict[str, tuple[int, ...]]:
-        """Pids of those that survived SIGKILL. One whose start hangs has none, and says nothing of its GPU."""
-        found: dict[str, tuple[int, ...]] = {}
-        for key, child in self._children:
+        """Return the pids that survived SIGKILL, by key. A child that never finished starting does not count."""
+        pids: dict[str, tuple[int, ...]] = {}
+        for child, key in self._keys.items():
             if child.pid is not None and self._is_stuck(child, now):
-                found[key] = (*found.get(key, ()), child.pid)
-        return found
+                pids[key] = (*pids.get(key, ()), child.pid)
+        return pids
 
     def close(self) -> None:
-        """Let go of them all."""
-        for _, child in self._children:
+        for child in self._keys:
             child.close()
-        self._children.clear()
+        self._keys.clear()
 
     def _is_stuck(self, child: ChildHandle, now: float) -> bool:
         if child.killed_at is None or now - child.killed_at <= self._reap_timeout_s:

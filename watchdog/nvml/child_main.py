@@ -1,27 +1,25 @@
-"""A process that calls NVML, so that the watchdog need not: `python -m watchdog.nvml.child_main ROLE ...`.
+"""An expendable child process that calls NVML for the watchdog: `python -m watchdog.nvml.child_main ROLE ...`.
 
-    events   waits for the driver's events
-    poll     reads all GPUs at an interval, or one (`--only GPU`)
-    trial    initialises NVML, opens no GPU, and ends
+The role `events` waits for driver events, `poll` reads all GPUs or one (`--only GPU`) at an interval, and `trial` only
+initializes NVML. The child exits with its parent, or at EOF on stdin. It writes JSON lines whose `t` is one of:
 
-It is expendable: a driver call that never returns takes this process and nothing else. It writes one JSON object a line
-to standard output, `t` says which:
+    opened      {driver, count, gpus: [{index, uuid, name, slot, missing}], unreadable: {gpu: reading},
+                 unregistered: {gpu: error}, absent: [gpu], skip: [gpu], expect: [gpu]}
+                sent after each initialization; `skip` and `expect` echo the commands that it reflects
+    listening   {gpus: [uuid]}: the response to `listen`
+    paused      {}: events are lost until the next `opened` or `listening`, because NVML does not queue them
+    poll        {gpus: {uuid: reading}, slow: {uuid: seconds}}: the readings that changed (see driver.py)
+    event       {gpu, signal, data, at}: `at` is in CLOCK_MONOTONIC seconds
+    broken      {error}: waiting for events failed, and NVML will be reinitialized
+    failed      {error}: NVML does not work at all, and the child exits with status 3
 
-    opened       {driver, count, gpus: [{index, uuid, name, slot, missing}], unreadable: {gpu: reading},
-                 deaf: {gpu: error}, absent: [gpu], skip: [gpu], expect: [gpu]}
-                 at start and again; `deaf`: GPUs whose events could not be asked for; `absent`: known ones that are not
-                 there; `skip`, `expect`: the orders that this answers
-    listening    {gpus: [uuid]}; the answer to `listen`
-    deaf         {}; no event is waited for until `opened` or `listening` comes again: NVML keeps none for later
-    poll         {gpus: {uuid: reading}, slow: {uuid: seconds}}; readings (see nvml.py) that changed
-    event        {gpu, signal, data, at}; `at` is CLOCK_MONOTONIC seconds
-    broken       {error}; waiting for events failed, NVML is initialised again
-    failed       {error}; NVML does not work at all; the process then ends with 3
+It reads one command per line, with GPU lists in the format of enumeration.py:
 
-and reads commands, one a line: `now` (poll at once), `skip GPU,GPU` (initialise NVML again, and leave these alone),
-`avoid GPU,GPU` (leave these alone when NVML is next initialised), `listen` (pass on events between two polls),
-`expect GPU,GPU` (ranks are bound to these: say `opened` again if one is not there). How GPUs are written: places.py.
-It ends at end of file, and with its parent.
+    now          poll immediately
+    listen       also forward events between polls
+    skip GPUS    reinitialize NVML without these GPUs
+    avoid GPUS   skip these GPUs at the next initialization
+    expect GPUS  ranks are bound to these GPUs, so reinitialize if one is not open
 """
 
 from __future__ import annotations
@@ -31,7 +29,6 @@ import contextlib
 import json
 import math
 import os
-import select
 import signal
 import sys
 import time
@@ -50,17 +47,13 @@ from watchdog.nvml.enumeration import (
     assign_slot,
     parse_gpu_slots,
 )
-from watchdog.system.linux import die_with_parent, trim_heap
+from watchdog.system.linux import die_with_parent, trim_heap, wait_readable
 
-FULL_POLL_INTERVAL_S = 1.0
-"""Interval of the signals that change slowly."""
+FULL_POLL_INTERVAL_S = 1.0  # for the signals that change slowly
 EVENT_WAIT_MS = 500
-MAX_EVENTS_PER_POLL = 1000
-"""A flood of them does not keep a GPU from being read."""
-SLOW_REPORT_THRESHOLD_S = 0.1
-"""A GPU whose reading takes longer is named."""
-REINIT_AFTER_ERRORS_S = 2.0
-"""After so long of nothing but errors from a GPU, NVML is opened anew."""
+MAX_EVENTS_PER_POLL = 1000  # so that a flood of events cannot starve polling
+SLOW_REPORT_THRESHOLD_S = 0.1  # slower readings are listed under `slow`
+REINIT_AFTER_ERRORS_S = 2.0  # a GPU that returns only errors for this long is reopened
 
 
 def send_message(kind: str, **fields: Any) -> None:
@@ -69,27 +62,8 @@ def send_message(kind: str, **fields: Any) -> None:
         line = line[os.write(1, line) :]
 
 
-class CommandReader:
-    """Standard input, line by line."""
-
-    def __init__(self) -> None:
-        self._poll = select.poll()
-        self._poll.register(0, select.POLLIN)
-        self._partial_line = b""
-
-    def read(self, timeout_s: float) -> list[str]:
-        """Commands that have come, at the latest after this time. Ends the process at end of file."""
-        if not self._poll.poll(max(0.0, timeout_s) * 1000):
-            return []
-        chunk = os.read(0, 4096)
-        if not chunk:
-            sys.exit(0)
-        *lines, self._partial_line = (self._partial_line + chunk).split(b"\n")
-        return [line.decode() for line in lines]
-
-
 class BaseChild:
-    """What those who stay share: an open driver and when to open it again."""
+    """The open driver and the command handling that the `events` and `poll` roles share."""
 
     def __init__(self, page: CallPage, known: GpuSlots, skip: GpuSlots, only: str | None) -> None:
         self._page = page
@@ -98,7 +72,7 @@ class BaseChild:
         self._expected: frozenset[str] = frozenset()
         self._only = only
         self._supported: dict[str, set[str]] = {}
-        self._commands = CommandReader()
+        self._partial_line = b""
         self._open_driver()
         trim_heap()
 
@@ -111,21 +85,23 @@ class BaseChild:
             gpu.supported = self._supported.setdefault(gpu.uuid, set())
 
     def reinitialize(self) -> None:
-        """Initialise NVML (again)."""
         self.driver.close()
         self._open_driver()
 
+    def read_commands(self, timeout_s: float) -> list[str]:
+        """Wait up to `timeout_s` for commands on stdin. Exit the process at EOF."""
+        if not wait_readable(0, max(0.0, timeout_s)):
+            return []
+        if not (chunk := os.read(0, 4096)):
+            sys.exit(0)
+        *lines, self._partial_line = (self._partial_line + chunk).split(b"\n")
+        return [line.decode() for line in lines]
+
     def send_gpu_list(self, registration_errors: Mapping[str, str] | None = None) -> None:
-        """Answer what was last ordered. More may have been ordered since: so the answer says what it is one to."""
         driver = self.driver
         gpus = [
-            {
-                "index": gpu.index,
-                "uuid": gpu.uuid,
-                "name": gpu.name,
-                "slot": gpu.slot,
-                "missing": sorted(gpu.unsupported),
-            }
+            {"index": gpu.index, "uuid": gpu.uuid, "name": gpu.name, "slot": gpu.slot}
+            | {"missing": sorted(gpu.unsupported)}
             for gpu in driver.gpus
         ]
         send_message(
@@ -133,58 +109,58 @@ class BaseChild:
             driver=driver.version,
             count=driver.count,
             gpus=gpus,
-            unreadable={gpu: trouble.to_reading() for gpu, trouble in driver.unreadable.items()},
-            deaf=registration_errors or {},
+            unreadable={gpu: error.to_reading() for gpu, error in driver.unreadable.items()},
+            unregistered=registration_errors or {},
             absent=sorted(driver.absent),
             skip=sorted(self._skip),
             expect=sorted(self._expected),
         )
 
     def handle_commands(self, commands: list[str]) -> bool:
-        """Whether NVML must be opened again."""
-        again = False
+        """Apply the commands, and return whether NVML must be reinitialized."""
+        needs_reinit = False
         for command in commands:
-            word, _, argument = command.partition(" ")
-            if word in ("skip", "avoid"):
+            name, _, argument = command.partition(" ")
+            if name in ("skip", "avoid"):
                 self._skip = parse_gpu_slots(argument)
-                again |= word == "skip"
-            elif word == "expect":
-                again |= self.set_bound_gpus(parse_gpu_slots(argument))
-        return again
+                needs_reinit |= name == "skip"
+            elif name == "expect":
+                needs_reinit |= self.set_bound_gpus(parse_gpu_slots(argument))
+        return needs_reinit
 
     def set_bound_gpus(self, gpus: GpuSlots) -> bool:
-        """Ranks are bound to these: whichever was never seen is missing all the same."""
+        """Record the GPUs that ranks are bound to, and return whether any is neither open nor skipped."""
         for gpu, slot in gpus.items():
             assign_slot(self._known, gpu, slot)
         self._expected = frozenset(gpus)
         return not self._expected <= {gpu.uuid for gpu in self.driver.gpus} | self._skip.keys()
 
     def forward_event(self, timeout_ms: int) -> bool:
-        """Whether one came in this time. Raises NVMLError."""
-        found = self.driver.wait_for_event(timeout_ms)
-        if found is not None:
-            address, name, data = found
+        """Forward the next event, and return whether one arrived in time. May raise NVMLError."""
+        event = self.driver.wait_for_event(timeout_ms)
+        if event is not None:
+            address, name, data = event
             uuid = next((gpu.uuid for gpu in self.driver.gpus if gpu.address == address), None)
             send_message("event", gpu=uuid, signal=name, data=data, at=time.monotonic())
-        return found is not None
+        return event is not None
 
 
 class EventsChild(BaseChild):
     def run(self) -> None:
         while True:
             self.send_gpu_list(self.driver.register_events())
-            opened = time.monotonic()
-            while not self.handle_commands(self._commands.read(0)):
+            opened_at = time.monotonic()
+            while not self.handle_commands(self.read_commands(0)):
                 try:
                     self.forward_event(EVENT_WAIT_MS)
-                except nv.NVMLError as error:  # a GPU is lost; or worse, which the next initialisation will tell
+                except nv.NVMLError as error:  # usually a lost GPU; reinitializing will reveal anything worse
                     send_message("broken", error=str(error))
-                    if time.monotonic() - opened < REINIT_DELAY_RANGE_S[0]:  # again: do not spin
-                        self.handle_commands(self._commands.read(REINIT_DELAY_RANGE_S[0]))
+                    if time.monotonic() - opened_at < REINIT_DELAY_RANGE_S[0]:  # avoid a busy loop
+                        self.handle_commands(self.read_commands(REINIT_DELAY_RANGE_S[0]))
                     break
                 self._page.count_cycle()
-            send_message("deaf")
-            self.handle_commands(self._commands.read(0))  # what must be left alone has priority
+            send_message("paused")
+            self.handle_commands(self.read_commands(0))  # get the latest skip list before opening any GPU
             self.reinitialize()
 
 
@@ -198,15 +174,14 @@ class PollChild(BaseChild):
         interval: float,
         slow_reading_s: float = math.inf,
     ) -> None:
-        """`slow_reading_s`: a GPU whose reading takes longer is about to get a child of its own."""
+        """`slow_reading_s` is the reading time above which the parent isolates a GPU."""
         super().__init__(page, known, skip, only)
         self._slow_reading_s = slow_reading_s
         self._listening = False
         self._interval = interval
         self._reinit_schedule = ReinitSchedule()
         self._readings: dict[str, dict[str, Any]] = {}
-        self._failing_since: dict[str, float] = {}
-        """GPUs that answer with nothing but errors, and since when."""
+        self._failing_since: dict[str, float] = {}  # GPUs that return only errors
         self._next_full_poll_at = 0.0
 
     def set_bound_gpus(self, gpus: GpuSlots) -> bool:
@@ -218,34 +193,33 @@ class PollChild(BaseChild):
         due = time.monotonic()
         while True:
             now = time.monotonic()
-            slow = now >= self._next_full_poll_at
-            if slow:
+            full = now >= self._next_full_poll_at
+            if full:
                 self._next_full_poll_at = now + FULL_POLL_INTERVAL_S
-            gone, present = self._poll_all(slow)
-            if slow and not announced:  # what is not supported is known only now
+            missing, present = self._poll_all(full)
+            if full and not announced:  # unsupported queries are known only after a full poll
                 self.send_gpu_list()
                 announced = True
             self._page.count_cycle()
             if once:
                 return self.driver.close()
             due = max(due + self._interval, time.monotonic())
-            commands = self._commands.read(due - time.monotonic())
+            commands = self.read_commands(due - time.monotonic())
             if "now" in commands or "listen" in commands:
                 due = time.monotonic()
             self._forward_events("listen" in commands)
-            # Handles stay bound to the GPUs that were there.
-            missing = self._reinit_schedule.should_reinit(gone, present, self._init_duration_s, time.monotonic())
-            if self.handle_commands(commands) or missing:
+            reinit_due = self._reinit_schedule.should_reinit(missing, present, self._init_duration_s, time.monotonic())
+            if self.handle_commands(commands) or reinit_due:
                 if self._listening:
                     self._listening = False
-                    send_message("deaf")
+                    send_message("paused")
                 self.reinitialize()
                 self._next_full_poll_at = 0.0
                 announced = False
 
     def _forward_events(self, listen_requested: bool) -> None:
-        """Pass on the events that came during a poll. It is ordered again while the GPU cannot be registered."""
-        with contextlib.suppress(nv.NVMLError):  # what is wrong with the GPU, its reading says
+        """Forward the events that arrived during a poll. The parent repeats `listen` until registration succeeds."""
+        with contextlib.suppress(nv.NVMLError):  # the GPU's reading will show the problem
             if listen_requested and not self._listening and self.driver.gpus and not self.driver.register_events():
                 self._listening = True
                 send_message("listening", gpus=[gpu.uuid for gpu in self.driver.gpus])
@@ -254,29 +228,29 @@ class PollChild(BaseChild):
                     break
 
     def _poll_all(self, full: bool) -> tuple[set[str], int]:
-        """Send what changed. Returns the GPUs for which NVML must be opened anew, and how many there are besides."""
+        """Send the changed readings. Return the GPUs that need a reinitialization, and the number of other GPUs."""
         readings = {
-            gpu: trouble.to_reading()
-            for gpu, trouble in self.driver.unreadable.items()
-            if not gpu.startswith(INDEX_PREFIX)  # whose it is nobody knows
+            gpu: error.to_reading()
+            for gpu, error in self.driver.unreadable.items()
+            if not gpu.startswith(INDEX_PREFIX)  # without a UUID, the error cannot be attributed
         }
-        took: dict[str, float] = {}
+        durations: dict[str, float] = {}
         for gpu in self.driver.gpus:
             started = time.monotonic()
             readings[gpu.uuid] = self._poll_gpu(gpu, full)
             if (seconds := time.monotonic() - started) > SLOW_REPORT_THRESHOLD_S:
-                took[gpu.uuid] = round(seconds, 3)
+                durations[gpu.uuid] = round(seconds, 3)
         changed = {gpu: reading for gpu, reading in readings.items() if reading != self._readings.get(gpu)}
         self._readings.update(changed)
-        if changed or took or full:
-            send_message("poll", gpus=changed, slow=took)
+        if changed or durations or full:
+            send_message("poll", gpus=changed, slow=durations)
         opened = {gpu.uuid for gpu in self.driver.gpus}
         expected = self.driver.absent if self._only else self._known.keys() - self._skip.keys()
-        gone = (expected - opened) | self.driver.unreadable.keys() | self._find_stale_handles(readings)
-        return gone, len(opened - gone)
+        missing = (expected - opened) | self.driver.unreadable.keys() | self._find_stale_handles(readings)
+        return missing, len(opened - missing)
 
     def _find_stale_handles(self, readings: Mapping[str, Mapping[str, Any]]) -> set[str]:
-        """Whose handles are of no use: the GPU is lost, or says nothing but errors, which lost ones do too."""
+        """Return the GPUs that are lost, or that keep returning only errors, as lost GPUs may do."""
         now = time.monotonic()
         failing = {gpu for gpu, reading in readings.items() if reading["status"] == "error"}
         self._failing_since = {gpu: self._failing_since.get(gpu, now) for gpu in failing}
@@ -284,33 +258,19 @@ class PollChild(BaseChild):
         return lost | {gpu for gpu, since in self._failing_since.items() if now - since >= REINIT_AFTER_ERRORS_S}
 
     def _poll_gpu(self, gpu: GpuDevice, full: bool) -> dict[str, Any]:
-        before = self._readings.get(gpu.uuid, {})
+        previous = self._readings.get(gpu.uuid, {})
         started = time.monotonic()
         try:
-            told = gpu.read_fast()
-            # The rest is a dozen calls, for which all other GPUs would wait. A first reading must be whole.
-            if full and not (before and time.monotonic() - started > self._slow_reading_s):
-                told.update(gpu.read_slow())
-        except GpuReadError as trouble:
-            reading = {**before, **trouble.to_reading()}
-            if trouble.status == "reset_required" and "recovery" not in gpu.unsupported:
-                self._read_recovery_action(gpu, reading)
-            return reading
-        old = {name: value for name, value in before.items() if name not in gpu.errors}
-        reading = {**old, **told, "status": "ok", "errors": dict(gpu.errors)}
+            values = gpu.read_fast()
+            # On a slow GPU, a dozen more calls would delay all other GPUs. The first reading must be complete, though.
+            if full and not (previous and time.monotonic() - started > self._slow_reading_s):
+                values.update(gpu.read_slow())
+        except GpuReadError as error:
+            recovery = gpu.read_recovery_action() if error.status == "reset_required" else {}
+            return {**previous, **error.to_reading(), **recovery}
+        kept = {name: value for name, value in previous.items() if name not in gpu.errors}
+        reading = {**kept, **values, "status": "ok", "errors": dict(gpu.errors)}
         return {name: value for name, value in reading.items() if name != "error" and (name != "errors" or value)}
-
-    def _read_recovery_action(self, gpu: GpuDevice, reading: dict[str, Any]) -> None:
-        """A GPU that must be reset still says what must be done."""
-        try:
-            self._page.begin_call("fields", gpu.uuid)
-            value = nv.nvmlDeviceGetFieldValues(gpu.handle, [nv.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION])[0]
-            if value.nvmlReturn == nv.NVML_SUCCESS:
-                reading["recovery"] = int(value.value.uiVal)
-        except nv.NVMLError:
-            pass  # its status says enough
-        finally:
-            self._page.end_call()
 
 
 def main() -> None:
@@ -320,23 +280,22 @@ def main() -> None:
     parser.add_argument("--parent", type=int, required=True)
     parser.add_argument("--interval", type=float, default=0.25)
     parser.add_argument("--slow-reading", type=float, default=math.inf)
-    parser.add_argument("--known", type=parse_gpu_slots, default="", help="GPUs that have been seen before")
+    parser.add_argument("--known", type=parse_gpu_slots, default="", help="GPUs that were seen before")
     parser.add_argument("--skip", type=parse_gpu_slots, default="")
-    parser.add_argument("--only", metavar="GPU", help="read no other; its slot is that in --known")
-    parser.add_argument("--once", action="store_true", help="read once, let go of it and end")
-    arguments = parser.parse_args()
-    die_with_parent(arguments.parent)
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # of a terminal; the parent ends its children
-    page = CallPage(arguments.page_fd)
-    gpus = (arguments.known, arguments.skip, arguments.only)
+    parser.add_argument("--only", metavar="GPU", help="read only this GPU, whose PCI address is in --known")
+    parser.add_argument("--once", action="store_true", help="poll once and exit")
+    args = parser.parse_args()
+    die_with_parent(args.parent)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # on Ctrl-C, the parent kills its children
+    page = CallPage(args.page_fd)
     try:
-        if arguments.role == "trial":
+        if args.role == "trial":
             nv.nvmlInit()
             nv.nvmlShutdown()
-        elif arguments.role == "events":
-            EventsChild(page, *gpus).run()
+        elif args.role == "events":
+            EventsChild(page, args.known, args.skip, args.only).run()
         else:
-            PollChild(page, *gpus, arguments.interval, arguments.slow_reading).run(arguments.once)
+            PollChild(page, args.known, args.skip, args.only, args.interval, args.slow_reading).run(args.once)
     except nv.NVMLError as error:
         send_message("failed", error=str(error))
         sys.exit(3)

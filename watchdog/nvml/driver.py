@@ -1,28 +1,29 @@
-"""NVML, initialised, and the GPUs it lists. Never import this in a process that must not hang.
+"""Access to NVML and its GPUs through pynvml. Any call may hang, so only expendable processes use this module.
 
-One GPU through pynvml, as a child of the watchdog reads it. Never import this in a process that must not hang.
+Every call is recorded on the call page. A query that a GPU does not support is skipped from then on, unless it has
+worked before. A *reading* is a flat dict; the fields down to `reasons` are read at each poll, the rest once a second:
 
-Every call is announced in the call page first. What a GPU does not support is found out once, noted and skipped;
-but what it has answered before, it does support, so that is asked for again.
-A reading is a flat dict, small enough to send often:
-
-    status     "ok", "lost", "reset_required" or "error"; `error` then says which
-    recovery   the driver's recovery action (field 230)                   ecc       uncorrectable errors, volatile
-    pending    1: a row waits for a reset to be remapped                  failure   1: a row could not be remapped
-    reasons    clock event reasons (bits)                                 corrected corrected ECC errors, volatile
-    replays    PCIe replay counter (32 bits, wraps)                       links     bits of the NVLinks that are up
-    link_errors NVLink replays + recoveries + CRC errors, all links       fabric    [state, status, health mask]
-    links_unread bits of the NVLinks whose state could not be read; they are not among `links`
-    link_recoveries times that an NVLink recovered: what Blackwell counts in place of `link_errors`
-    peers      slot of a GPU -> bits of the NVLinks that lead to it; none where they lead to a switch
-    celsius    temperature of the GPU                                     processes pids that compute on it
-    errors     item -> error, of what could not be read this time; the GPU is fine while it answers anything
-
-The first five are read at each poll, the others once a second.
+    status           "ok", "lost", "reset_required" or "error", with the message in `error`
+    recovery         the driver's recovery action (field 230)
+    ecc              volatile count of uncorrectable ECC errors
+    pending, failure 1 if a row remapping is waiting for a reset, or has failed
+    reasons          bit mask of clock event reasons
+    corrected        volatile count of corrected ECC errors
+    replays          PCIe replay counter (32 bits, wraps)
+    links            bit mask of the NVLinks that are up
+    links_unread     bit mask of the NVLinks whose state could not be read; these are not in `links`
+    peers            PCI address of each peer GPU -> bit mask of the NVLinks to it; switches are omitted
+    link_errors      NVLink replays, recoveries and CRC errors, summed over all links
+    link_recoveries  NVLink recoveries, which Blackwell reports instead of `link_errors`
+    fabric           [state, status, health mask]
+    celsius          GPU temperature
+    processes        pids of the compute processes
+    errors           field -> error, for the fields that could not be read; the GPU is "ok" while any field can
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
@@ -34,12 +35,25 @@ from watchdog.nvml.enumeration import INDEX_PREFIX, GpuSlots, find_safe_indices
 
 T = TypeVar("T")
 
-ALL_LINKS = 0xFFFFFFFF
-"""The scope of an NVLink field that means all links. nvml.h promises it for some fields only."""
-UNSUPPORTED_ERRORS = (nv.NVML_ERROR_NOT_SUPPORTED, nv.NVML_ERROR_FUNCTION_NOT_FOUND, nv.NVML_ERROR_NO_PERMISSION,
-               nv.NVML_ERROR_INVALID_ARGUMENT, nv.NVML_ERROR_ARGUMENT_VERSION_MISMATCH, nv.NVML_ERROR_DEPRECATED,
-               nv.NVML_ERROR_VGPU_ECC_NOT_SUPPORTED)  # fmt: skip
-_GPU_LOST_ERRORS = (nv.NVML_ERROR_GPU_IS_LOST, nv.NVML_ERROR_GPU_NOT_FOUND)
+ALL_LINKS = 0xFFFFFFFF  # the scope of an NVLink field that sums all links; nvml.h promises it only for some fields
+UNSUPPORTED_ERRORS = (
+    nv.NVML_ERROR_NOT_SUPPORTED, nv.NVML_ERROR_FUNCTION_NOT_FOUND, nv.NVML_ERROR_NO_PERMISSION,
+    nv.NVML_ERROR_INVALID_ARGUMENT, nv.NVML_ERROR_ARGUMENT_VERSION_MISMATCH, nv.NVML_ERROR_DEPRECATED,
+    nv.NVML_ERROR_VGPU_ECC_NOT_SUPPORTED,
+)  # fmt: skip
+_STATUS_BY_ERROR = {  # these errors concern the whole GPU, and all others only a single query
+    nv.NVML_ERROR_GPU_IS_LOST: "lost",
+    nv.NVML_ERROR_GPU_NOT_FOUND: "lost",
+    nv.NVML_ERROR_RESET_REQUIRED: "reset_required",
+}
+
+EVENT_TYPES = {
+    "xid": nv.nvmlEventTypeXidCriticalError,
+    "ecc_double_bit": nv.nvmlEventTypeDoubleBitEccError,
+    "ecc_single_bit": nv.nvmlEventTypeSingleBitEccError,
+    "gpu_unavailable": nv.nvmlEventTypeGpuUnavailableError,
+    "recovery_action_changed": nv.nvmlEventTypeGpuRecoveryAction,
+}
 
 FAST_FIELDS = {
     "recovery": nv.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION,
@@ -47,20 +61,16 @@ FAST_FIELDS = {
     "pending": nv.NVML_FI_DEV_REMAPPED_PENDING,
     "failure": nv.NVML_FI_DEV_REMAPPED_FAILURE,
 }
-SLOW_FIELDS = {
-    "corrected": nv.NVML_FI_DEV_ECC_SBE_VOL_TOTAL,
-    "replays": nv.NVML_FI_DEV_PCIE_REPLAY_COUNTER,
-}
+SLOW_FIELDS = {"corrected": nv.NVML_FI_DEV_ECC_SBE_VOL_TOTAL, "replays": nv.NVML_FI_DEV_PCIE_REPLAY_COUNTER}
 _LINK_ERROR_FIELDS = (
     nv.NVML_FI_DEV_NVLINK_ERROR_DL_REPLAY,
     nv.NVML_FI_DEV_NVLINK_ERROR_DL_RECOVERY,
     nv.NVML_FI_DEV_NVLINK_ERROR_DL_CRC,
 )
-_LINK_RECOVERY_FIELDS = (nv.NVML_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_EVENTS,)
 
 
 class GpuReadError(Exception):
-    """A GPU answered so that reading on makes no sense; `status` as in a reading."""
+    """A GPU cannot be read at all. `status` is the value for its reading."""
 
     def __init__(self, status: str, error: str) -> None:
         super().__init__(error)
@@ -71,23 +81,18 @@ class GpuReadError(Exception):
 
 
 class GpuDevice:
-    """One GPU that could be opened."""
+    """An open GPU."""
 
     def __init__(self, label: str, handle: Any, page: CallPage) -> None:
-        """`label` names it in the call page until its UUID has been read. Raises Trouble or NVMLError."""
-        self._label = label
-        self._handle = handle
+        """Read the GPU's identity, using `label` on the call page until then. May raise GpuReadError or NVMLError."""
+        self.handle = handle
         self._page = page
         self.unsupported: set[str] = set()
-        """What this GPU does not support."""
-        self.errors: dict[str, str] = {}
-        """What could not be read when it was last asked for."""
-        self.supported: set[str] = set()
-        """What has been read at any time; who opens the GPU anew hands it on."""
-        self._last_unsupported: set[str] = set()
-        """What it has last called unsupported. That is an answer: it does not show that the GPU is failing."""
-        self.uuid: str = self._call("identity", lambda: to_str(nv.nvmlDeviceGetUUID(handle)))
-        self._label = self.uuid
+        self.errors: dict[str, str] = {}  # fields whose last query failed
+        self.supported: set[str] = set()  # fields that have ever been read; carried over when the GPU is reopened
+        self._last_unsupported: set[str] = set()  # "not supported" is a response, so it does not indicate a failure
+        self.uuid = label
+        self.uuid = self._call("identity", self._query_uuid)
         self.index: int = self._call("identity", lambda: nv.nvmlDeviceGetIndex(handle))
         self.name: str = self._call("identity", lambda: to_str(nv.nvmlDeviceGetName(handle)))
         self.slot: str | None = self._call("identity", lambda: get_pci_bus_id(handle))
@@ -96,43 +101,39 @@ class GpuDevice:
         self._counters: dict[Any, int] = {}
         self._link_counter_query: tuple[str, Sequence[Any]] | None = None
         self._remote_slots: dict[int, str | None] = {}
-        self._fallback_queries: dict[str, Callable[[], int]] = {
-            "ecc": lambda: self._call("ecc", lambda: self._query_ecc_total(nv.NVML_MEMORY_ERROR_TYPE_UNCORRECTED)),
-            "corrected": lambda: self._call("ecc", lambda: self._query_ecc_total(nv.NVML_MEMORY_ERROR_TYPE_CORRECTED)),
-            "pending": lambda: self._call("rows", lambda: nv.nvmlDeviceGetRemappedRows(handle)[2]),
-            "failure": lambda: self._call("rows", lambda: nv.nvmlDeviceGetRemappedRows(handle)[3]),
-            "replays": lambda: self._call("pcie", lambda: nv.nvmlDeviceGetPcieReplayCounter(handle)),
+        # Some drivers lack a field but support the equivalent function.
+        self._fallback_queries: dict[str, tuple[str, Callable[[], int]]] = {
+            "ecc": ("ecc", lambda: self._query_ecc_total(nv.NVML_MEMORY_ERROR_TYPE_UNCORRECTED)),
+            "corrected": ("ecc", lambda: self._query_ecc_total(nv.NVML_MEMORY_ERROR_TYPE_CORRECTED)),
+            "pending": ("rows", lambda: nv.nvmlDeviceGetRemappedRows(handle)[2]),
+            "failure": ("rows", lambda: nv.nvmlDeviceGetRemappedRows(handle)[3]),
+            "replays": ("pcie", lambda: nv.nvmlDeviceGetPcieReplayCounter(handle)),
         }
-        """For drivers that answer a function and not its field."""
         self._use_fallback: set[str] = set()
 
     @property
     def address(self) -> int:
-        """The handle as NVML's events name it."""
-        return nv.cast(self._handle, nv.c_void_p).value or 0
-
-    @property
-    def handle(self) -> Any:
-        return self._handle
+        """The handle's address, by which NVML events identify the GPU."""
+        return nv.cast(self.handle, nv.c_void_p).value or 0
 
     def read_fast(self) -> dict[str, Any]:
-        """Raises Trouble("error") when nothing at all can be read."""
+        """Read the fields of every poll. Raise GpuReadError if the GPU is unusable or no field can be read."""
         reading: dict[str, Any] = {}
-        self._read_fields(reading, "fields", FAST_FIELDS)
-        self._read_item(reading, "reasons", "clocks", lambda: nv.nvmlDeviceGetCurrentClocksEventReasons(self._handle))
-        asked = (name for name in (*FAST_FIELDS, "reasons") if name not in self._last_unsupported)
-        failed = next((self.errors[name] for name in asked if name in self.errors), None)
-        if failed is not None and not reading:
-            raise GpuReadError("error", failed)
+        self._read_fields(reading, FAST_FIELDS)
+        self._read_item(reading, "reasons", "clocks", lambda: nv.nvmlDeviceGetCurrentClocksEventReasons(self.handle))
+        queried = (name for name in (*FAST_FIELDS, "reasons") if name not in self._last_unsupported)
+        first_error = next((self.errors[name] for name in queried if name in self.errors), None)
+        if first_error is not None and not reading:
+            raise GpuReadError("error", first_error)
         return reading
 
     def read_slow(self) -> dict[str, Any]:
-        """Raises Trouble("lost") too when another GPU has taken this one's place."""
+        """Read the other fields. Raise GpuReadError if the GPU is unusable or another GPU has taken its place."""
         reading: dict[str, Any] = {}
-        self._read_item(reading, "uuid", "identity", lambda: to_str(nv.nvmlDeviceGetUUID(self._handle)))
+        self._read_item(reading, "uuid", "identity", self._query_uuid)
         if reading.pop("uuid", self.uuid) != self.uuid:
             raise GpuReadError("lost", "its UUID changed")
-        self._read_fields(reading, "fields", SLOW_FIELDS)
+        self._read_fields(reading, SLOW_FIELDS)
         self._read_item(reading, "links", "links", self._query_links_up)
         if "links" in reading:
             reading["links_unread"] = self._unreadable_links
@@ -143,16 +144,23 @@ class GpuDevice:
         self._read_item(reading, "processes", "processes", self._query_processes)
         return reading
 
+    def read_recovery_action(self) -> dict[str, Any]:
+        """Read only `recovery`, which a GPU that needs a reset still reports. The result is empty on any error."""
+        if "recovery" not in self.unsupported:
+            with contextlib.suppress(nv.NVMLError):
+                query = partial(nv.nvmlDeviceGetFieldValues, self.handle, [FAST_FIELDS["recovery"]])
+                value = self._page.call("fields", query, self.uuid)[0]
+                if value.nvmlReturn == nv.NVML_SUCCESS:
+                    return {"recovery": int(value.value.uiVal)}
+        return {}
+
     def _call(self, call: str, function: Callable[[], T]) -> T:
-        """Raises Trouble where the GPU itself is to blame, NVMLError for what cannot be told."""
-        self._page.begin_call(call, self._label)
+        """Make a recorded call. Raise GpuReadError if the GPU is unusable, or NVMLError if only this query failed."""
         try:
-            return function()
+            return self._page.call(call, function, self.uuid)
         except nv.NVMLError as error:
             raise_if_gpu_unusable(error)
             raise
-        finally:
-            self._page.end_call()
 
     def _read_item(self, reading: dict[str, Any], name: str, call: str, function: Callable[[], Any]) -> None:
         if name in self.unsupported:
@@ -169,10 +177,10 @@ class GpuDevice:
         self.supported.add(name)
 
     def _record_error(self, name: str, error: Any) -> None:
-        """It was not read: for good where it is not supported, and never was."""
-        refused = error.value in UNSUPPORTED_ERRORS
-        self._last_unsupported = self._last_unsupported | {name} if refused else self._last_unsupported - {name}
-        if refused and name not in self.supported:
+        """Record a failed query, and disable it if it is unsupported and has never worked."""
+        unsupported = error.value in UNSUPPORTED_ERRORS
+        self._last_unsupported = self._last_unsupported | {name} if unsupported else self._last_unsupported - {name}
+        if unsupported and name not in self.supported:
             self.errors.pop(name, None)
             self.unsupported.add(name)
         else:
@@ -184,12 +192,12 @@ class GpuDevice:
         else:
             self._record_error(name, error)
 
-    def _read_fields(self, reading: dict[str, Any], call: str, fields: dict[str, Any]) -> None:
+    def _read_fields(self, reading: dict[str, Any], fields: dict[str, Any]) -> None:
         names = [name for name in fields if name not in self.unsupported and name not in self._use_fallback]
         if names:
             try:
-                wanted = [fields[name] for name in names]
-                values = self._call(call, lambda: nv.nvmlDeviceGetFieldValues(self._handle, wanted))
+                field_ids = [fields[name] for name in names]
+                values = self._call("fields", lambda: nv.nvmlDeviceGetFieldValues(self.handle, field_ids))
             except nv.NVMLError as error:
                 values = ()
                 for name in names:  # an old driver lacks the function itself
@@ -200,42 +208,44 @@ class GpuDevice:
                     self._record_success(name)
                     self.supported.add(f"field:{name}")
                 else:
-                    wrong = nv.NVMLError(value.nvmlReturn)
-                    raise_if_gpu_unusable(wrong)
-                    self._record_field_error(name, wrong)
+                    field_error = nv.NVMLError(value.nvmlReturn)
+                    raise_if_gpu_unusable(field_error)
+                    self._record_field_error(name, field_error)
         for name in fields:
-            if name in self._use_fallback and name not in self.unsupported:
+            if name in self._use_fallback:
                 if name in self._fallback_queries:
-                    self._read_item(reading, name, call, self._fallback_queries[name])
+                    self._read_item(reading, name, *self._fallback_queries[name])
                 else:
                     self.unsupported.add(name)
 
+    def _query_uuid(self) -> str:
+        return to_str(nv.nvmlDeviceGetUUID(self.handle))
+
     def _query_ecc_total(self, kind: int) -> int:
-        return nv.nvmlDeviceGetTotalEccErrors(self._handle, kind, nv.NVML_VOLATILE_ECC)
+        return nv.nvmlDeviceGetTotalEccErrors(self.handle, kind, nv.NVML_VOLATILE_ECC)
 
     def _query_link_count(self) -> int:
-        """Raises NVMLError where there are none."""
+        """Return the number of NVLinks. Raise NVMLError if there are none."""
         if self._num_links is None:
-            count = nv.nvmlDeviceGetFieldValues(self._handle, [nv.NVML_FI_DEV_NVLINK_LINK_COUNT])[0]
+            count = nv.nvmlDeviceGetFieldValues(self.handle, [nv.NVML_FI_DEV_NVLINK_LINK_COUNT])[0]
             if count.nvmlReturn != nv.NVML_SUCCESS or not _field_value(count):
                 raise nv.NVMLError(count.nvmlReturn or nv.NVML_ERROR_NOT_SUPPORTED)
             self._num_links = _field_value(count)
         return self._num_links
 
     def _query_links_up(self) -> int:
-        """Bit mask of links that are up. Raises NVMLError where there are none."""
-        wanted = [(nv.NVML_FI_DEV_NVLINK_GET_STATE, link) for link in range(self._query_link_count())]
-        states = nv.nvmlDeviceGetFieldValues(self._handle, wanted)
-        told = {link: _field_value(value) for link, value in enumerate(states) if value.nvmlReturn == nv.NVML_SUCCESS}
-        if not told:
-            raise nv.NVMLError(states[0].nvmlReturn)
-        answers = (nv.NVML_SUCCESS, *UNSUPPORTED_ERRORS)  # "not supported" may be said of one that is off
-        self._unreadable_links = sum(1 << link for link, value in enumerate(states) if value.nvmlReturn not in answers)
-        # Asleep and "active, traffic disabled" are not broken.
-        return sum(1 << link for link, state in told.items() if state != nv.NVML_NVLINK_STATE_INACTIVE)
+        """Return the bit mask of links that are up, which includes "sleep" and "active, traffic disabled"."""
+        fields = [(nv.NVML_FI_DEV_NVLINK_GET_STATE, link) for link in range(self._query_link_count())]
+        values = nv.nvmlDeviceGetFieldValues(self.handle, fields)
+        states = {link: _field_value(value) for link, value in enumerate(values) if value.nvmlReturn == nv.NVML_SUCCESS}
+        if not states:
+            raise nv.NVMLError(values[0].nvmlReturn)
+        valid = (nv.NVML_SUCCESS, *UNSUPPORTED_ERRORS)  # a link that is off may report "not supported"
+        self._unreadable_links = sum(1 << link for link, value in enumerate(values) if value.nvmlReturn not in valid)
+        return sum(1 << link for link, state in states.items() if state != nv.NVML_NVLINK_STATE_INACTIVE)
 
     def _query_peers(self, links: int) -> dict[str, int]:
-        """Each link is asked for once, while it is up: NVML knows no other end of one that is down."""
+        """Return the links to each peer GPU. Peers are cached, because NVML reports none for a link that is down."""
         for link in range(links.bit_length()):
             if links >> link & 1 and link not in self._remote_slots:
                 self._remote_slots[link] = self._query_remote_slot(link)
@@ -246,14 +256,14 @@ class GpuDevice:
         return peers
 
     def _query_remote_slot(self, link: int) -> str | None:
-        """The slot of the GPU there. Each question counts as a call of its own: all links together take long."""
-        kind = self._call("links", partial(nv.nvmlDeviceGetNvLinkRemoteDeviceType, self._handle, link))
+        """Return the peer GPU's PCI address. Each query has its own deadline, because all links together take long."""
+        kind = self._call("links", partial(nv.nvmlDeviceGetNvLinkRemoteDeviceType, self.handle, link))
         if kind != nv.NVML_NVLINK_DEVICE_TYPE_GPU:
             return None
-        return to_str(self._call("links", partial(nv.nvmlDeviceGetNvLinkRemotePciInfo, self._handle, link)).busId)
+        return to_str(self._call("links", partial(nv.nvmlDeviceGetNvLinkRemotePciInfo, self.handle, link)).busId)
 
     def _read_link_counters(self, reading: dict[str, Any]) -> None:
-        """By the first way that this GPU and its driver answer: in one sum, link by link, or what Blackwell counts."""
+        """Read the first supported form: the total of all links, per-link errors, or Blackwell's recoveries."""
         if self._link_counter_query is not None:
             name, fields = self._link_counter_query
             self._read_item(reading, name, "links", partial(self._sum_counters, fields))
@@ -266,12 +276,12 @@ class GpuDevice:
             self._record_error("link_errors", error)
             self._record_error("link_recoveries", error)
             return
-        ways: list[tuple[str, Sequence[Any]]] = [
+        queries: list[tuple[str, Sequence[Any]]] = [
             ("link_errors", [(field, ALL_LINKS) for field in _LINK_ERROR_FIELDS]),
             ("link_errors", [(field, link) for field in _LINK_ERROR_FIELDS for link in links]),
-            ("link_recoveries", [(field, link) for field in _LINK_RECOVERY_FIELDS for link in links]),
+            ("link_recoveries", [(nv.NVML_FI_DEV_NVLINK_COUNT_LINK_RECOVERY_EVENTS, link) for link in links]),
         ]
-        for name, fields in ways:
+        for name, fields in queries:
             self.unsupported.discard(name)
             self._read_item(reading, name, "links", partial(self._sum_counters, fields))
             if name in reading:
@@ -280,62 +290,47 @@ class GpuDevice:
                 return
 
     def _sum_counters(self, fields: Sequence[Any]) -> int:
-        """Of counters. One that is not told is as it was: its return would look like a burst of errors.
+        """Sum the counters. Raise NVMLError if none is readable.
 
-        Raises NVMLError where none is told.
+        An unreadable counter keeps its last value, or it would look like a burst of errors when it comes back.
         """
-        values = nv.nvmlDeviceGetFieldValues(self._handle, fields)
-        answers = zip(fields, values, strict=True)
-        told = {field: _field_value(value) for field, value in answers if value.nvmlReturn == nv.NVML_SUCCESS}
-        if not told:
+        values = nv.nvmlDeviceGetFieldValues(self.handle, fields)
+        results = zip(fields, values, strict=True)
+        counters = {field: _field_value(value) for field, value in results if value.nvmlReturn == nv.NVML_SUCCESS}
+        if not counters:
             raise nv.NVMLError(values[0].nvmlReturn)
-        self._counters.update(told)
+        self._counters.update(counters)
         return sum(self._counters.get(field, 0) for field in fields)
 
     def _query_fabric(self) -> list[int]:
         info = nv.c_nvmlGpuFabricInfo_v2_t()
-        nv.nvmlDeviceGetGpuFabricInfoV(self._handle, nv.byref(info))
+        nv.nvmlDeviceGetGpuFabricInfoV(self.handle, nv.byref(info))
         if info.state == nv.NVML_GPU_FABRIC_STATE_NOT_SUPPORTED:
             raise nv.NVMLError(nv.NVML_ERROR_NOT_SUPPORTED)
         return [info.state, info.status, info.healthMask]
 
     def _query_processes(self) -> list[int]:
-        """Where they cannot be told, that says nothing against the GPU."""
         try:
-            return sorted({one.pid for one in nv.nvmlDeviceGetComputeRunningProcesses_v3(self._handle)})
+            return sorted({process.pid for process in nv.nvmlDeviceGetComputeRunningProcesses_v3(self.handle)})
         except nv.NVMLError as error:
-            if error.value in (*_GPU_LOST_ERRORS, nv.NVML_ERROR_RESET_REQUIRED):
-                raise
-            raise nv.NVMLError(nv.NVML_ERROR_NOT_SUPPORTED) from error
+            raise_if_gpu_unusable(error)
+            raise nv.NVMLError(nv.NVML_ERROR_NOT_SUPPORTED) from error  # not evidence against the GPU
 
     def _query_temperature(self) -> int:
-        return nv.nvmlDeviceGetTemperature(self._handle, nv.NVML_TEMPERATURE_GPU)
-
-
-def classify_nvml_error(error: Any) -> GpuReadError:
-    """What an error that is more than "not supported" says of the GPU that it was got for."""
-    if error.value in _GPU_LOST_ERRORS:
-        return GpuReadError("lost", str(error))
-    if error.value == nv.NVML_ERROR_RESET_REQUIRED:
-        return GpuReadError("reset_required", str(error))
-    return GpuReadError("error", str(error))
+        return nv.nvmlDeviceGetTemperature(self.handle, nv.NVML_TEMPERATURE_GPU)
 
 
 def raise_if_gpu_unusable(error: Any) -> None:
-    """Raise Trouble where the GPU cannot be read at all. Any other error speaks of what was asked for only."""
-    trouble = classify_nvml_error(error)
-    if trouble.status != "error":
-        raise trouble from None
+    if error.value in _STATUS_BY_ERROR:
+        raise GpuReadError(_STATUS_BY_ERROR[error.value], str(error)) from None
 
 
 def _field_value(value: Any) -> int:
-    if value.valueType == nv.NVML_VALUE_TYPE_UNSIGNED_INT:
-        return int(value.value.uiVal)
-    return int(value.value.ullVal)
+    return int(value.value.uiVal if value.valueType == nv.NVML_VALUE_TYPE_UNSIGNED_INT else value.value.ullVal)
 
 
 def get_pci_bus_id(handle: Any) -> str | None:
-    """The address on the PCI bus: it stays when another GPU is put there. Whatever is wrong, others say so too."""
+    """Return the GPU's PCI address, or None on any error, which other queries will report too."""
     try:
         return to_str(nv.nvmlDeviceGetPciInfo(handle).busId)
     except nv.NVMLError:
@@ -346,33 +341,21 @@ def to_str(value: Any) -> str:
     return value.decode() if isinstance(value, bytes) else str(value)
 
 
-EVENT_TYPES = {
-    "xid": nv.nvmlEventTypeXidCriticalError,
-    "ecc_double_bit": nv.nvmlEventTypeDoubleBitEccError,
-    "ecc_single_bit": nv.nvmlEventTypeSingleBitEccError,
-    "gpu_unavailable": nv.nvmlEventTypeGpuUnavailableError,
-    "recovery_action_changed": nv.nvmlEventTypeGpuRecoveryAction,
-}
-"""Signal -> event type. `xid` comes with its number."""
-
-
 class NvmlDriver:
-    """The GPUs that could be opened, and what became of the others.
+    """An initialized NVML library and the GPUs that could be opened.
 
-    NVML initialises a GPU when its handle is asked for, and no other where it is named by its slot or its index. To
-    find a UUID it may initialise any on its way, one that hangs included: so that way is only taken for a GPU whose
-    slot is not known. Slots stay, indices shift when a GPU goes.
+    NVML initializes a GPU when its handle is requested. A lookup by UUID may also initialize other GPUs, including a
+    hung one, so it is used only if the PCI address is unknown. Indices shift when a GPU disappears; addresses do not.
     """
 
     def __init__(self, page: CallPage, known: GpuSlots, skip: GpuSlots, only: str | None) -> None:
-        """`skip`: not to be touched. `only`: one of `known`, and no other."""
+        """Open all GPUs except those in `skip`, or `only` one of the `known` GPUs."""
+        self._call = page.call
         self._page = page
         self._event_set: Any = None
         self.gpus: list[GpuDevice] = []
-        self.unreadable: dict[str, GpuReadError] = {}
-        """GPUs that are listed and cannot be opened."""
-        self.absent: set[str] = set()
-        """Those of `known` that are certainly not there."""
+        self.unreadable: dict[str, GpuReadError] = {}  # listed GPUs that cannot be opened
+        self.absent: set[str] = set()  # known GPUs that are definitely gone
         self._call("init", nv.nvmlInit)
         try:
             self.version = str(self._call("init", nv.nvmlSystemGetDriverVersion))
@@ -388,7 +371,7 @@ class NvmlDriver:
     def _open_single(self, gpu: str, slot: str | None) -> None:
         self._open_gpu(gpu, slot)
         if not gpu.startswith(INDEX_PREFIX):
-            self.gpus = [one for one in self.gpus if one.uuid == gpu]  # another may have taken its slot
+            self.gpus = [device for device in self.gpus if device.uuid == gpu]  # another GPU may have its slot now
         if not self.gpus and gpu not in self.unreadable:
             self.absent = {gpu}
 
@@ -397,61 +380,51 @@ class NvmlDriver:
             if slot is not None:
                 self._open_gpu(gpu, slot)
         opened = {gpu.index: gpu.slot for gpu in self.gpus}
-        free = find_safe_indices(self.count, opened, {**skip, **{gpu: wanted[gpu] for gpu in self.unreadable}})
-        for index in free:
+        untouchable = {**skip, **{gpu: wanted[gpu] for gpu in self.unreadable}}
+        for index in find_safe_indices(self.count, opened, untouchable):
             self._open_gpu(f"{INDEX_PREFIX}{index}", None)
-        found = {gpu.uuid for gpu in self.gpus} | self.unreadable.keys()
-        # One whose slot is not known can be missed only where nobody can be it.
-        everyone = len(self.gpus) == self.count
-        self.absent = {gpu for gpu, slot in wanted.items() if gpu not in found and (slot is not None or everyone)}
+        listed = {gpu.uuid for gpu in self.gpus} | self.unreadable.keys()
+        # A GPU without a known slot is definitely gone only if every listed GPU was identified.
+        all_open = len(self.gpus) == self.count
+        self.absent = {gpu for gpu, slot in wanted.items() if gpu not in listed and (slot is not None or all_open)}
 
     def _open_gpu(self, gpu: str, slot: str | None) -> None:
-        """Name it by its slot, its index or, where neither is known, its UUID."""
-        _, by_index, index = gpu.partition(INDEX_PREFIX)
         if slot is not None:
-            find = partial(nv.nvmlDeviceGetHandleByPciBusId, slot.encode())
-        elif by_index:
-            find = partial(nv.nvmlDeviceGetHandleByIndex, int(index))
+            get_handle = partial(nv.nvmlDeviceGetHandleByPciBusId, slot.encode())
+        elif gpu.startswith(INDEX_PREFIX):
+            get_handle = partial(nv.nvmlDeviceGetHandleByIndex, int(gpu.removeprefix(INDEX_PREFIX)))
         else:
-            find = partial(nv.nvmlDeviceGetHandleByUUID, gpu)
+            get_handle = partial(nv.nvmlDeviceGetHandleByUUID, gpu)
         try:
-            found = GpuDevice(gpu, self._call("handle", find, gpu), self._page)
-            if all(found.uuid != one.uuid for one in self.gpus):
-                self.gpus.append(found)
+            device = GpuDevice(gpu, self._call("handle", get_handle, gpu), self._page)
+            if all(device.uuid != other.uuid for other in self.gpus):
+                self.gpus.append(device)
         except nv.NVMLError as error:
             if error.value != nv.NVML_ERROR_NOT_FOUND:
-                self.unreadable[gpu] = classify_nvml_error(error)
-        except GpuReadError as trouble:
-            self.unreadable[gpu] = trouble
-
-    def _call(self, call: str, function: Callable[[], T], gpu: str = "") -> T:
-        self._page.begin_call(call, gpu)
-        try:
-            return function()
-        finally:
-            self._page.end_call()
+                self.unreadable[gpu] = GpuReadError(_STATUS_BY_ERROR.get(error.value, "error"), str(error))
+        except GpuReadError as error:
+            self.unreadable[gpu] = error
 
     def register_events(self) -> dict[str, str]:
-        """Register for all wanted events that the GPUs support. Returns what went wrong, by UUID."""
+        """Register each GPU for the `EVENT_TYPES` that it supports. Return the errors by UUID."""
         self._call("event_set", self._free_event_set)
         self._event_set = events = self._call("event_set", nv.nvmlEventSetCreate)
-        wrong: dict[str, str] = {}
+        errors: dict[str, str] = {}
         for gpu in self.gpus:
             try:
                 supported = self._call("register", partial(nv.nvmlDeviceGetSupportedEventTypes, gpu.handle), gpu.uuid)
-                wanted = sum(EVENT_TYPES.values()) & supported
                 gpu.unsupported |= {name for name, bit in EVENT_TYPES.items() if not bit & supported}
-                if wanted:
-                    self._call("register", partial(nv.nvmlDeviceRegisterEvents, gpu.handle, wanted, events), gpu.uuid)
+                if mask := sum(EVENT_TYPES.values()) & supported:
+                    self._call("register", partial(nv.nvmlDeviceRegisterEvents, gpu.handle, mask, events), gpu.uuid)
             except nv.NVMLError as error:
                 if error.value in UNSUPPORTED_ERRORS:
                     gpu.unsupported |= set(EVENT_TYPES)
                 else:
-                    wrong[gpu.uuid] = str(error)
-        return wrong
+                    errors[gpu.uuid] = str(error)
+        return errors
 
     def wait_for_event(self, timeout_ms: int) -> tuple[int, str, int] | None:
-        """(address of the GPU's handle, signal, data) of the next event; None when there was none in time."""
+        """Return the next event as (GPU handle address, signal, data), or None on timeout."""
         try:
             data = self._call("wait", lambda: nv.nvmlEventSetWait_v2(self._event_set, timeout_ms))
         except nv.NVMLError as error:
@@ -462,15 +435,12 @@ class NvmlDriver:
         return nv.cast(data.device, nv.c_void_p).value or 0, signal, data.eventData
 
     def close(self) -> None:
-        """Let go of everything. What cannot be released ends with the process."""
         for release in (self._free_event_set, nv.nvmlShutdown):
-            try:
+            with contextlib.suppress(nv.NVMLError):  # whatever remains is released when the process exits
                 self._call("shutdown", release)
-            except nv.NVMLError:
-                pass
 
     def _free_event_set(self) -> None:
-        """NVML keeps a set, and what it registered for, until it is freed."""
+        """Free the event set. NVML keeps its registrations until then."""
         events, self._event_set = self._event_set, None
         if events is not None:
             nv.nvmlEventSetFree(events)

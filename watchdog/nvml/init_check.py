@@ -1,8 +1,7 @@
-"""Whether a new process could still initialise NVML: one is started now and then, and does nothing else.
+"""A periodic check that a new process can still initialize NVML.
 
-Those that run keep what they have opened. So a driver that was upgraded underneath, or a container that has lost its
-devices, shows only at the next fault, when the children initialise anew and a rank is to start. It says nothing of
-any GPU.
+Running processes keep what they have opened. Without this check, an upgraded driver or a container that lost its
+devices would go unnoticed until the next fault, when a rank has to start. A failure is not evidence against any GPU.
 """
 
 from __future__ import annotations
@@ -17,23 +16,20 @@ from watchdog.nvml.child_handle import spawn_child
 from watchdog.system.logs import log
 
 CHECK_INTERVAL_S = 300.0
-RETRY_INTERVAL_S = 30.0
-"""After a failure; a process has as long to answer."""
-FAILURE_THRESHOLD = 3
-"""In a row, before they are a trouble."""
+RETRY_INTERVAL_S = 30.0  # after a failure; also the timeout of an attempt
+FAILURE_THRESHOLD = 3  # consecutive failures before the problem is reported
 
 
 class _Attempt(threading.Thread):
-    """One process. Its start waits for storage, which may hang; and it dies with the thread that has started it, so
-    that stays to its end."""
+    """A thread that runs one trial process and lives as long as the process does (see `spawn_child`)."""
 
     def __init__(self, environment: Mapping[str, str], now: float) -> None:
-        super().__init__(name="nvml-trial", daemon=True)
+        super().__init__(name="nvml-init-check", daemon=True)
         self._environment = environment
         self._process: subprocess.Popen[bytes] | None = None
         self.started_at = now
         self.killed = False
-        self.error: str | None = "it has not ended"
+        self.error: str | None = "the process has not exited"
 
     def run(self) -> None:
         try:
@@ -44,12 +40,12 @@ class _Attempt(threading.Thread):
         page.close()
         if self.killed:
             self._process.kill()
-        said, _ = self._process.communicate()
+        output, _ = self._process.communicate()
         status = self._process.returncode
-        self.error = f"it ended with status {status}" if status else None
-        if status == 3:  # it has said why
+        self.error = f"the process exited with status {status}" if status else None
+        if status == 3:  # its last message has the NVML error
             with contextlib.suppress(ValueError, LookupError, TypeError):
-                self.error = json.loads(said.splitlines()[-1])["error"]
+                self.error = json.loads(output.splitlines()[-1])["error"]
 
     def kill(self) -> None:
         self.killed = True
@@ -67,12 +63,11 @@ class NvmlInitCheck:
 
     @property
     def error(self) -> str | None:
-        return (
-            f"a new process cannot initialise NVML: {self._last_error}" if self._failures >= FAILURE_THRESHOLD else None
-        )
+        is_failing = self._failures >= FAILURE_THRESHOLD
+        return f"a new process cannot initialize NVML: {self._last_error}" if is_failing else None
 
     def tick(self, now: float, *, driver_healthy: bool) -> None:
-        """Not `calm`: a GPU hangs or may be reset, or the driver is in trouble. Nobody more is sent there then."""
+        """Advance the check. It pauses unless `driver_healthy`, so that it never touches a hung or closed GPU."""
         if self._attempt is not None and not self._attempt.is_alive():
             self._collect_result(self._attempt)
         if not driver_healthy:
@@ -82,9 +77,9 @@ class NvmlInitCheck:
             self._due_at = now + RETRY_INTERVAL_S
             if self._attempt is None:
                 self._start(now)
-            else:  # one that does not start, or survives SIGKILL, stays the only one
+            else:  # never start a second process while one is still starting or has survived SIGKILL
                 self._attempt.kill()
-                self._record_failure("it does not return")
+                self._record_failure("timed out")
 
     def close(self) -> None:
         if self._attempt is not None:
@@ -92,7 +87,7 @@ class NvmlInitCheck:
 
     def _start(self, now: float) -> None:
         attempt = _Attempt(self._environment, now)
-        with contextlib.suppress(RuntimeError):  # no thread: no trial
+        with contextlib.suppress(RuntimeError):  # no thread could be started
             attempt.start()
             self._attempt = attempt
 

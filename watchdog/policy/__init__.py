@@ -1,0 +1,1 @@
+"""The rules that turn GPU signals and rank progress into verdicts."""

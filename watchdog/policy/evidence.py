@@ -1,37 +1,48 @@
-"""Evidence: what was seen of each GPU and rank, as plain data; and how readings of the driver become evidence. Pure.
+"""Evidence on GPUs and ranks, and the conversion of NVML readings into evidence.
 
-A signal is either an occurrence (an event, which has no end) or a condition (it holds from one time to another).
-Times are CLOCK_MONOTONIC seconds.
+A signal is either an event, which occurs at a point in time, or a condition, which is active for a period. Times are
+CLOCK_MONOTONIC seconds.
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import Any
 
 from watchdog.policy.signals import SignalTable
 
-MAX_OCCURRENCES = 32
-"""Occurrences of one signal whose times are kept."""
+MAX_OCCURRENCES = 32  # event times kept per signal
 EVIDENCE_TTL_S = 24 * 3600.0
-BURST_WINDOW_S = 0.1
+BURST_WINDOW_S = 0.1  # one event can be reported several times at once, for example for each link
+
+# From nvml.h:
+HW_SLOWDOWN, SW_THERMAL, HW_THERMAL, POWER_BRAKE = 0x8, 0x20, 0x40, 0x80  # nvmlClocksEventReason*
+FABRIC_COMPLETED = 3
+_NOT_SUPPORTED = 3  # NVML_ERROR_NOT_SUPPORTED
+_ROUTE_UNHEALTHY_SHIFT, _CONFIGURATION_SHIFT = 4, 8  # NVML_GPU_FABRIC_HEALTH_MASK_SHIFT_*
+
+_RATE_SIGNALS = {  # by counter in a reading
+    "corrected": "ecc_corrected_rate",
+    "replays": "pcie_replay_rate",
+    "link_errors": "nvlink_error_rate",
+    "link_recoveries": "nvlink_recovery_rate",
+}
+TOPOLOGY_FIELDS = {"nvlink_down": "links", "fabric_unhealthy": "fabric"}  # the reading's field for each signal
+TOPOLOGY_SIGNALS = frozenset(TOPOLOGY_FIELDS)
 
 
 @dataclass(frozen=True)
 class Evidence:
-    """One signal of one GPU or rank.
-
-    `times`: of the latest occurrences, oldest first, or the start of a condition. `until`: None for an occurrence, the
-    end of a condition, infinity while it holds. `detail` is for people.
-    """
+    """One signal of one GPU or rank."""
 
     signal: str
-    times: tuple[float, ...]
-    until: float | None = None
-    detail: Mapping[str, Any] = field(default_factory=dict)
+    times: tuple[float, ...]  # the latest occurrences of an event, oldest first, or the start of a condition
+    until: float | None = None  # None for an event; otherwise the end of the condition, or infinity while it is active
+    detail: Mapping[str, Any] = field(default_factory=dict)  # only for display
 
     @property
     def first_seen(self) -> float:
@@ -39,22 +50,21 @@ class Evidence:
 
     @property
     def active(self) -> bool:
-        """A condition that holds."""
-        return self.until == float("inf")
+        return self.until == math.inf
 
     def last_seen(self, now: float) -> float:
-        """When it was last seen."""
         return self.times[-1] if self.until is None else min(self.until, now)
 
-    def count_since(self, start: float) -> int:
-        """One event may be reported several times at once: for each link, or by each unit that it has hit."""
-        since = [one for one in self.times if one >= start]
-        return bool(since) + sum(later - one >= BURST_WINDOW_S for one, later in pairwise(since))
+    def age(self, now: float) -> float:
+        return now - self.last_seen(now)
 
-    def count_spaced(self, min_gap_s: float, now: float) -> int:
-        """Occurrences of the last day that came so long after the one before."""
-        times = [one for one in self.times if one > now - EVIDENCE_TTL_S]
-        return bool(times) + sum(later - one >= max(min_gap_s, BURST_WINDOW_S) for one, later in pairwise(times))
+    def duration(self, now: float) -> float:
+        return self.last_seen(now) - self.first_seen
+
+    def count_since(self, start: float, min_gap_s: float = 0.0) -> int:
+        """Count the occurrences since `start`, except those in a burst or within `min_gap_s` of the previous one."""
+        times = [time for time in self.times if time >= start]
+        return bool(times) + sum(b - a >= max(min_gap_s, BURST_WINDOW_S) for a, b in pairwise(times))
 
 
 class EvidenceLog:
@@ -69,53 +79,28 @@ class EvidenceLog:
         self._by_signal[signal] = Evidence(signal, times, None, detail)
 
     def set_condition(self, signal: str, active: bool, now: float, **detail: Any) -> bool:
-        """Say whether a condition holds. Returns whether that is news."""
+        """Set whether a condition is active, and return whether that changed."""
         old = self._by_signal.get(signal)
-        if active:
-            if old is not None and old.active:
-                self._by_signal[signal] = Evidence(signal, old.times, old.until, detail)
-                return False
-            self._by_signal[signal] = Evidence(signal, (now,), float("inf"), detail)
-            return True
         if old is not None and old.active:
-            self._by_signal[signal] = Evidence(signal, old.times, now, old.detail)
-            return True
-        return False
+            self._by_signal[signal] = replace(old, detail=detail) if active else replace(old, until=now)
+            return not active
+        if active:
+            self._by_signal[signal] = Evidence(signal, (now,), math.inf, detail)
+        return active
 
     def entries(self, now: float) -> tuple[Evidence, ...]:
-        """Latest first. What is a day old is forgotten."""
-        self._by_signal = {
-            name: one for name, one in self._by_signal.items() if one.last_seen(now) > now - EVIDENCE_TTL_S
-        }
-        return tuple(sorted(self._by_signal.values(), key=lambda one: -one.last_seen(now)))
+        """Drop expired evidence and return the rest, most recent first."""
+        self._by_signal = {name: item for name, item in self._by_signal.items() if item.age(now) < EVIDENCE_TTL_S}
+        return tuple(sorted(self._by_signal.values(), key=lambda item: -item.last_seen(now)))
 
     def clear(self, signals: Collection[str] | None = None) -> None:
-        """These, or all."""
-        self._by_signal = {
-            name: one for name, one in self._by_signal.items() if signals is not None and name not in signals
-        }
-
-
-HW_SLOWDOWN, SW_THERMAL, HW_THERMAL, POWER_BRAKE = 0x8, 0x20, 0x40, 0x80
-"""nvmlClocksEventReason* (nvml.h)."""
-FABRIC_COMPLETED = 3
-_NOT_SUPPORTED = 3
-"""NVML_ERROR_NOT_SUPPORTED, as the status of a registration."""
-_ROUTE_UNHEALTHY_SHIFT, _CONFIGURATION_SHIFT = 4, 8
-"""NVML_GPU_FABRIC_HEALTH_MASK_SHIFT_* (nvml.h): two bits, 1 is bad; and four bits, from 2 on bad."""
-
-
-_RATE_SIGNALS = {
-    "corrected": "ecc_corrected_rate",
-    "replays": "pcie_replay_rate",
-    "link_errors": "nvlink_error_rate",
-    "link_recoveries": "nvlink_recovery_rate",
-}
-"""Counter -> signal that it rises fast."""
+        """Forget these signals, or by default all."""
+        for signal in list(self._by_signal) if signals is None else signals:
+            self._by_signal.pop(signal, None)
 
 
 class WindowedCounter:
-    """How much a counter rose within a window. A counter that falls was reset, or wrapped: it starts anew."""
+    """The increase of a counter within a sliding window. It starts over if the counter is reset or wraps."""
 
     def __init__(self) -> None:
         self._samples: deque[tuple[float, int]] = deque()
@@ -129,24 +114,18 @@ class WindowedCounter:
         return self.increase(now, window_s)
 
     def increase(self, now: float, window_s: float) -> int:
-        """If it has not moved since it was last told."""
+        """Return the increase, assuming that the counter has not changed since the last update."""
         samples = self._samples
         while len(samples) > 1 and samples[1][0] <= now - window_s:
             samples.popleft()
         return samples[-1][1] - samples[0][1]
 
 
-TOPOLOGY_FIELDS = {"nvlink_down": "links", "fabric_unhealthy": "fabric"}
-"""Signal -> the field of a reading that tells of it."""
-TOPOLOGY_SIGNALS = frozenset(TOPOLOGY_FIELDS)
-
-
 @dataclass(frozen=True)
 class Topology:
-    """What a GPU was seen to have, and so may not lose. `links`: bits of its NVLinks to switches. `registered`: with
-    the fabric.
+    """The NVLinks to switches (a bit mask) and the fabric registration that a GPU has had and must keep.
 
-    Links to other GPUs are left out: who finds one down, and has not seen it go, cannot tell which end is to blame.
+    Links to other GPUs are omitted: if one is already down at startup, neither end can be blamed.
     """
 
     links: int = 0
@@ -164,16 +143,15 @@ def _is_fabric_registered(reading: Mapping[str, Any]) -> bool:
 
 
 class GpuObserver:
-    """Turns the readings of one GPU (see nvml.py) into its evidence."""
+    """Converts one GPU's readings (see nvml/driver.py) into evidence."""
 
     def __init__(
         self, table: SignalTable, log: EvidenceLog, saved_topology: Topology = EMPTY_TOPOLOGY, grace_s: float = 0.0
     ) -> None:
-        """`had`: as an earlier watchdog saw it. That is asked of the GPU `grace_s` after its first reading."""
+        """`saved_topology` comes from an earlier watchdog, and is required `grace_s` after the first reading."""
         self._table = table
         self._log = log
-        self._counters: dict[str, WindowedCounter] = {}
-        """By signal."""
+        self._counters: dict[str, WindowedCounter] = {}  # by signal
         self._rising: set[str] = set()
         self._uncorrected_total: int | None = None
         self._expected_links = 0
@@ -184,35 +162,33 @@ class GpuObserver:
         self._grace_s = grace_s
         self._grace_ends_at: float | None = None
         self.topology = saved_topology
-        self.seen_working: set[str] = set()
-        """Signals of `TOPOLOGY_SIGNALS` whose hardware this watchdog has itself seen at work."""
+        self.seen_working: set[str] = set()  # the TOPOLOGY_SIGNALS whose hardware this process has seen working
         self._recovery_signal: str | None = None
         self.reading: Mapping[str, Any] = {}
 
     def observe(self, reading: Mapping[str, Any], now: float) -> None:
         self.reading = reading
-        hold = self._log.set_condition
-        status = reading["status"]
-        if status != "error":  # one that is lost may say no more than that when it is opened anew
-            hold("gpu_lost", status == "lost", now, error=reading.get("error"))
-        hold("reset_required", status == "reset_required", now, error=reading.get("error"))
-        hold("driver_error", status == "error", now, error=reading.get("error"))
+        set_condition = self._log.set_condition
+        status, error = reading["status"], reading.get("error")
+        if status != "error":  # a lost GPU may return only a generic error after it is reopened
+            set_condition("gpu_lost", status == "lost", now, error=error)
+        set_condition("reset_required", status == "reset_required", now, error=error)
+        set_condition("driver_error", status == "error", now, error=error)
         if status in ("ok", "reset_required") and "recovery" in reading:
             self._check_recovery_action(reading["recovery"], now)
         if status != "ok":
             return
-        hold("gpu_missing", False, now)
-        if "failure" in reading:
-            hold("row_remap_failure", bool(reading["failure"]), now)
-        if "pending" in reading:
-            hold("row_remap_pending", bool(reading["pending"]), now)
+        set_condition("gpu_missing", False, now)
+        for name in ("failure", "pending"):
+            if name in reading:
+                set_condition(f"row_remap_{name}", bool(reading[name]), now)
         if "ecc" in reading:
             self._check_uncorrected_ecc(reading["ecc"], now)
-        # These pass by themselves: what cannot be read is not known to last.
+        # Throttling and heat are transient, so they count as over when they cannot be read.
         self._check_throttle_reasons(reading.get("reasons", 0), now)
         celsius = reading.get("celsius")
         hot = celsius is not None and celsius >= self._table.threshold("temperature")
-        hold("temperature", hot, now, celsius=celsius)
+        set_condition("temperature", hot, now, celsius=celsius)
         for name, signal in _RATE_SIGNALS.items():
             if name in reading:
                 counter = self._counters.setdefault(signal, WindowedCounter())
@@ -224,65 +200,63 @@ class GpuObserver:
         self._enforce_saved_topology(now)
 
     def tick(self, now: float) -> None:
-        """Only readings that differ are sent, so none says that a counter has stopped rising."""
+        """Advance time-based conditions. Unchanged readings are not sent, so none shows that a counter has stopped."""
         for signal in self._rising:
             self._check_rate(signal, self._counters[signal].increase(now, self._table.rule(signal).per_s), now)
         self._enforce_saved_topology(now)
 
     def _enforce_saved_topology(self, now: float) -> None:
         if self._grace_ends_at is not None and now >= self._grace_ends_at and self.reading["status"] == "ok":
-            self._grace_ends_at = float("inf")
+            self._grace_ends_at = math.inf
             self._expected_links |= self.topology.links
             self._fabric_completed |= self.topology.registered
             self._check_topology(now)
 
     @property
     def expected_topology(self) -> Topology:
-        """All that is asked of it, now or when it has had its time; links to other GPUs too."""
+        """Everything that the GPU must have after its grace period, including links to other GPUs."""
         return self.topology | Topology(self._expected_links, self._fabric_completed)
 
     def topology_faults(self, topology: Topology) -> set[str]:
-        """Signals of `TOPOLOGY_SIGNALS` for what the latest reading shows to be missing of this."""
+        """Return the TOPOLOGY_SIGNALS for the parts of `topology` that the latest reading lacks."""
         down = self._find_down_links(topology.links)
         lost = topology.registered and "fabric" in self.reading and not _is_fabric_registered(self.reading)
-        return {signal for signal, holds in (("nvlink_down", down), ("fabric_unhealthy", lost)) if holds}
+        return {signal for signal, active in (("nvlink_down", down), ("fabric_unhealthy", lost)) if active}
 
     def _find_down_links(self, links: int) -> int:
-        """One whose state cannot be read is as it was."""
+        """Return the mask of those `links` that are down. An unreadable link keeps its last state."""
         unread = self.reading.get("links_unread", 0)
         return links & ~self.reading.get("links", links) & (self._down_links | ~unread)
 
     def accept_topology(self, now: float) -> None:
-        """What it has now is all that it should have: an operator says so."""
+        """Make the current topology the expected one, after an operator's release."""
         self._expected_links, self._fabric_completed, self.topology = 0, False, EMPTY_TOPOLOGY
         self._log.clear(TOPOLOGY_SIGNALS)
         self._learn_topology()
-        self._check_topology(now)  # a failed registration stays one, and other GPUs may share it
+        self._check_topology(now)  # a failed registration remains a fault, which other GPUs may share
 
     def ignore_links_to(self, slots: Collection[str], now: float) -> None:
-        """The GPUs in these slots are gone or out of use: links that lead there are down for that."""
+        """Ignore the links to the GPUs at these PCI addresses, which are gone or out of service."""
         if self._ignored_peers != frozenset(slots):
             self._ignored_peers = frozenset(slots)
             self._check_links(now)
 
     def _check_rate(self, signal: str, increase: int, now: float) -> None:
-        holds = increase >= self._table.threshold(signal)
-        self._rising = self._rising | {signal} if holds else self._rising - {signal}
-        self._log.set_condition(signal, holds, now, rise=increase, seconds=self._table.rule(signal).per_s)
+        active = increase >= self._table.threshold(signal)
+        self._rising = self._rising | {signal} if active else self._rising - {signal}
+        self._log.set_condition(signal, active, now, rise=increase, seconds=self._table.rule(signal).per_s)
 
     def _learn_topology(self) -> None:
         reading = self.reading
-        up = switched = reading.get("links", 0)
-        self._expected_links |= up  # a link that was never up is one that is not there
+        up = switch_links = reading.get("links", 0)
+        self._expected_links |= up  # a link that was never up is assumed not to exist
         for slot, links in reading.get("peers", {}).items():
             self._peer_links[slot] = self._peer_links.get(slot, 0) | links
-            switched &= ~links
+            switch_links &= ~links
         registered = _is_fabric_registered(reading)
         self._fabric_completed |= registered
-        self.topology |= Topology(switched if "peers" in reading else 0, registered)
-        self.seen_working |= {
-            signal for signal, works in (("nvlink_down", up), ("fabric_unhealthy", registered)) if works
-        }
+        self.topology |= Topology(switch_links if "peers" in reading else 0, registered)
+        self.seen_working |= {signal for signal, ok in (("nvlink_down", up), ("fabric_unhealthy", registered)) if ok}
 
     def _check_topology(self, now: float) -> None:
         if "links" in self.reading:
@@ -306,27 +280,24 @@ class GpuObserver:
         self._recovery_signal = signal
 
     def _check_uncorrected_ecc(self, total: int, now: float) -> None:
-        """Errors of before this watchdog began are not news; those since are one occurrence each time."""
+        """Record each increase as one event. Errors from before the first reading do not count."""
         if self._uncorrected_total is not None and total > self._uncorrected_total:
             self._log.record_event("ecc_uncorrected", now, errors=total - self._uncorrected_total, total=total)
         self._uncorrected_total = total
 
     def _check_throttle_reasons(self, reasons: int, now: float) -> None:
-        hold = self._log.set_condition
-        hold("thermal_slowdown", bool(reasons & HW_THERMAL), now, reasons=hex(reasons))
-        hold("power_brake", bool(reasons & POWER_BRAKE), now, reasons=hex(reasons))
-        hold("sw_thermal_slowdown", bool(reasons & SW_THERMAL), now, reasons=hex(reasons))
-        only_general = bool(reasons & HW_SLOWDOWN) and not reasons & (HW_THERMAL | POWER_BRAKE)
-        hold("hw_slowdown", only_general, now, reasons=hex(reasons))
+        for signal, active in (
+            ("thermal_slowdown", reasons & HW_THERMAL),
+            ("power_brake", reasons & POWER_BRAKE),
+            ("sw_thermal_slowdown", reasons & SW_THERMAL),
+            ("hw_slowdown", reasons & HW_SLOWDOWN and not reasons & (HW_THERMAL | POWER_BRAKE)),
+        ):
+            self._log.set_condition(signal, bool(active), now, reasons=hex(reasons))
 
     def _check_fabric(self, state: int, status: int, health: int, *, now: float) -> None:
-        """Judged once registration has ended, well or not: before, the fabric manager may just be at work."""
-        judged = self._fabric_completed or (state == FABRIC_COMPLETED and status != _NOT_SUPPORTED)
-        bad = (
-            state != FABRIC_COMPLETED
-            or status != 0
-            or health >> _ROUTE_UNHEALTHY_SHIFT & 0x3 == 1
-            or health >> _CONFIGURATION_SHIFT & 0xF >= 2
-        )
-        detail = {"state": state, "status": status, "health": hex(health)}
-        self._log.set_condition("fabric_unhealthy", bad and judged, now, **detail)
+        """Check the fabric once registration has succeeded or failed. Before that, the fabric manager may be busy."""
+        completed = self._fabric_completed or (state == FABRIC_COMPLETED and status != _NOT_SUPPORTED)
+        bad_route = health >> _ROUTE_UNHEALTHY_SHIFT & 0x3 == 1
+        bad_configuration = health >> _CONFIGURATION_SHIFT & 0xF >= 2
+        unhealthy = completed and (state != FABRIC_COMPLETED or status != 0 or bad_route or bad_configuration)
+        self._log.set_condition("fabric_unhealthy", unhealthy, now, state=state, status=status, health=hex(health))

@@ -1,11 +1,7 @@
-"""Which GPUs a rank could run on, for the daemon (`PUT /watchdog/gpus`). Pure.
+"""The list of GPUs on which a new rank may start (`PUT /watchdog/gpus` in docs/watchdog.md).
 
-    {"gpus": [{"uuid": "GPU-…", "index": 3, "slot": "00000000:C1:00.0", "fit": false, "reason": "…",
-               "verdict": "exclude"}]}
-
-All GPUs that the driver lists; one that is not among them is not there. Verdicts say what is to be done about a GPU
-that is in use; this says what may be done with any. In observe mode all are fit that nobody else uses: to
-keep a GPU from being used would be to act. `reason` and `verdict` say what is thought of it.
+Verdicts concern GPUs that are in use, while this list covers every GPU that NVML lists. In observe mode, only use by
+another program makes a GPU unfit, because avoiding a GPU for its health would be enforcement.
 """
 
 from __future__ import annotations
@@ -15,21 +11,18 @@ from dataclasses import dataclass
 from typing import Any
 
 from watchdog.bindings import Bindings
+from watchdog.nvml.enumeration import INDEX_PREFIX
 from watchdog.policy.tracker import HealthTracker, Mode
 from watchdog.policy.verdict import Verdict
 
-EVENT_GAP_TOLERANCE_S = 5.0
-"""A GPU that was heard stays so for this long. NVML is initialised in less."""
-MIN_OCCUPIED_S = 1.5
-"""How long a process must have been on a GPU: bindings come once a second, and it may be a rank that has just come."""
-RANK_EXIT_GRACE_S = 10.0
-"""A process that was a rank may need this long to end, with what it holds of the GPU."""
+EVENT_GAP_TOLERANCE_S = 5.0  # longer than a reinitialization of NVML
+MIN_OCCUPIED_S = 1.5  # bindings arrive once a second, so a newer process may be a rank that has just started
+RANK_EXIT_GRACE_S = 10.0  # a former rank may need this long to exit and release its GPU
 
 
 @dataclass(frozen=True)
 class GpuFitness:
-    """One GPU. `fit`: a rank may be put on it. `reason`: what else is known, for people. It may have
-    numbers that change all the time, so it is no part of `key`."""
+    """One entry of the list. `fit` means that a rank may start on the GPU."""
 
     uuid: str
     index: int | None
@@ -41,7 +34,7 @@ class GpuFitness:
 
     @property
     def change_key(self) -> tuple[object, ...]:
-        """What makes it news."""
+        """The fields whose change triggers a new list. `reason` may contain numbers that change constantly."""
         return self.uuid, self.index, self.fit, self.verdict, self.signal
 
     def to_json(self) -> dict[str, Any]:
@@ -56,55 +49,52 @@ class GpuFitness:
 
 
 class EventCoverage:
-    """Of which GPUs events are heard. Short gaps do not count: NVML is initialised anew when any GPU comes or goes, and
-    that says nothing against the others."""
+    """Tracks whose driver events are received, ignoring the short gaps while NVML is reinitialized for another GPU."""
 
     def __init__(self) -> None:
         self._last_covered_at: dict[str, float] = {}
         self._first_listed_at: float | None = None
 
     def update(self, listening: Iterable[str], present: Iterable[str], now: float) -> None:
-        """`present`: GPUs that the driver lists. One that comes back must be heard anew."""
-        there = frozenset(present)
-        if there and self._first_listed_at is None:
+        listed = frozenset(present)  # a GPU that disappears and returns must be registered again
+        if listed and self._first_listed_at is None:
             self._first_listed_at = now
-        self._last_covered_at = {uuid: last for uuid, last in self._last_covered_at.items() if uuid in there}
-        self._last_covered_at.update((uuid, now) for uuid in listening if uuid in there)
+        self._last_covered_at = {uuid: last for uuid, last in self._last_covered_at.items() if uuid in listed}
+        self._last_covered_at.update((uuid, now) for uuid in listening if uuid in listed)
 
     def covered_gpus(self, now: float) -> frozenset[str] | None:
-        """None at the start, when nobody had the time to listen."""
-        if not self._last_covered_at and (
-            self._first_listed_at is None or now - self._first_listed_at <= EVENT_GAP_TOLERANCE_S
-        ):
+        """Return the covered GPUs, or None at startup, before the listener has had time to register any."""
+        is_starting = self._first_listed_at is None or now - self._first_listed_at <= EVENT_GAP_TOLERANCE_S
+        if is_starting and not self._last_covered_at:
             return None
         return frozenset(uuid for uuid, last in self._last_covered_at.items() if now - last <= EVENT_GAP_TOLERANCE_S)
 
 
 class GpuOccupancy:
-    """On which GPUs processes of somebody else compute. That counts where no rank is bound, so that ranks which share a
-    GPU never count, even where the driver names processes as another PID namespace does."""
+    """Tracks which GPUs are used by other programs.
+
+    Only GPUs without a rank count, so ranks are not mistaken for other programs if NVML uses another PID namespace.
+    """
 
     def __init__(self) -> None:
-        self._last_bound_at: dict[str, float] = {}  # GPU -> when a rank was last on it
+        self._last_bound_at: dict[str, float] = {}
         self._foreign_since: dict[str, tuple[float, tuple[int, ...]]] = {}
 
     def update(self, processes: Mapping[str, Iterable[int]], bindings: Bindings, now: float) -> None:
-        """`processes`: pids by GPU, as the driver names them."""
-        if any(binding.gpu is None for binding in bindings.ranks):  # that rank may be on any of them
+        """Update from the pids that NVML reports for each GPU."""
+        if any(binding.gpu is None for binding in bindings.ranks):  # that rank could be on any GPU
             self._foreign_since = {}
             return
         self._last_bound_at.update((gpu, now) for binding in bindings.ranks for gpu in binding.gpu_slots)
-        ours = {pid for binding in bindings.ranks for pid in binding.pids}
-        theirs = {
-            uuid: others
+        rank_pids = {pid for binding in bindings.ranks for pid in binding.pids}
+        self._foreign_since = {
+            uuid: (self._foreign_since.get(uuid, (now,))[0], foreign)
             for uuid, pids in processes.items()
-            if (others := tuple(pid for pid in pids if pid not in ours))
+            if (foreign := tuple(pid for pid in pids if pid not in rank_pids))
             and now - self._last_bound_at.get(uuid, float("-inf")) > RANK_EXIT_GRACE_S
         }
-        self._foreign_since = {uuid: (self._foreign_since.get(uuid, (now,))[0], pids) for uuid, pids in theirs.items()}
 
     def foreign_pids(self, now: float) -> dict[str, tuple[int, ...]]:
-        """GPU -> pids."""
         return {uuid: pids for uuid, (since, pids) in self._foreign_since.items() if now - since >= MIN_OCCUPIED_S}
 
 
@@ -114,34 +104,29 @@ def assess_fitness(
     covered: Collection[str],
     foreign_pids: Mapping[str, Collection[int]] | None = None,
 ) -> tuple[GpuFitness, ...]:
-    """`present`: GPUs that the driver lists, by UUID; `index:N` for one that has not told its UUID is left out.
-    `heard`: those whose events are heard; before that, a GPU could fail without anybody noticing.
-    `occupied`: those on which somebody else computes."""
-    known = [uuid for uuid in sorted(present) if uuid in tracker.gpus and not uuid.startswith("index:")]
-    return tuple(
-        _assess_gpu_fitness(tracker, uuid, uuid in covered, (foreign_pids or {}).get(uuid, ())) for uuid in known
-    )
+    """Assess each `present` GPU whose UUID is known. One that is not `covered` is unfit, as it could fail unnoticed."""
+    uuids = [uuid for uuid in sorted(present) if uuid in tracker.gpus and not uuid.startswith(INDEX_PREFIX)]
+    return tuple(_assess_gpu(tracker, uuid, uuid in covered, (foreign_pids or {}).get(uuid, ())) for uuid in uuids)
 
 
-def _assess_gpu_fitness(tracker: HealthTracker, uuid: str, covered: bool, foreign_pids: Collection[int]) -> GpuFitness:
-    case = tracker.gpus[uuid]
-    judgement = case.assessment
-    thought = ": ".join(part for part in ((judgement.signal or "").replace(":", " "), judgement.reason) if part)
-    acts = tracker.mode is not Mode.OBSERVE
-    silent = tracker.unresponsive_reason(uuid)
-    if acts and judgement.verdict.removes_gpu:
-        fit, reason = False, thought
-    elif acts and tracker.state.get_record(uuid).history.quarantined is not None:
+def _assess_gpu(tracker: HealthTracker, uuid: str, covered: bool, foreign_pids: Collection[int]) -> GpuFitness:
+    gpu = tracker.gpus[uuid]
+    assessment = gpu.assessment
+    health = ": ".join(filter(None, ((assessment.signal or "").replace(":", " "), assessment.reason)))
+    enforcing = tracker.mode is not Mode.OBSERVE
+    if enforcing and assessment.verdict.removes_gpu:
+        fit, reason = False, health
+    elif enforcing and tracker.state.get_record(uuid).history.quarantined is not None:
         fit, reason = False, "in quarantine until it is released"
-    elif acts and silent:
-        fit, reason = False, silent
-    elif acts and case.previously_removed:
-        fit, reason = False, "; ".join(filter(None, ("out of service since before the watchdog started", thought)))
-    elif acts and not covered:
-        fit, reason = False, "its events are not heard yet"
+    elif enforcing and (unresponsive := tracker.unresponsive_reason(uuid)):
+        fit, reason = False, unresponsive
+    elif enforcing and gpu.previously_removed:
+        fit, reason = False, "; ".join(filter(None, ("out of service since before the watchdog started", health)))
+    elif enforcing and not covered:
+        fit, reason = False, "not registered for driver events yet"
     elif foreign_pids:
         pids = ", ".join(map(str, sorted(foreign_pids)[:8]))
-        fit, reason = False, "; ".join(filter(None, (f"in use by a process that is no rank (pid {pids})", thought)))
+        fit, reason = False, "; ".join(filter(None, (f"in use by another process (pid {pids})", health)))
     else:
-        fit, reason = True, thought
-    return GpuFitness(uuid, case.index, fit, reason, judgement.verdict, judgement.signal, case.slot)
+        fit, reason = True, health
+    return GpuFitness(uuid, gpu.index, fit, reason, assessment.verdict, assessment.signal, gpu.slot)

@@ -1,7 +1,6 @@
-"""What each signal means: the table `signals.toml`, and a site's changes to it.
+"""The signal table: `signals.toml`, which documents its own format, merged with a site's overrides.
 
-A signal has a name: `xid:79`, `recovery_action:1`, or one of section [signal] such as `gpu_lost`. `SignalTable.rule`
-gives the rule of any name, also of Xids and recovery actions that no file lists.
+Signals have names such as `xid:79`, `recovery_action:1` and, for section [signal], `gpu_lost`.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from dataclasses import dataclass, replace
 from datetime import date
 from enum import StrEnum
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from watchdog.errors import SignalTableError
 from watchdog.system.text_files import TextFileError, parse_toml, read_text
@@ -32,18 +31,12 @@ class SignalClass(StrEnum):
     IGNORE = "ignore"
 
 
-STANDALONE_CLASSES = (
-    SignalClass.EXCLUDE,
-    SignalClass.DRAIN,
-    SignalClass.RESTART_RANK,
-    SignalClass.SUSPECT,
-    SignalClass.IGNORE,
-)
+STANDALONE_CLASSES = ("exclude", "drain", "restart-rank", "suspect", "ignore")
 
 
 @dataclass(frozen=True)
 class SignalRule:
-    """What one signal means. Durations in seconds; `threshold` in the unit of its reading."""
+    """One entry of the table."""
 
     signal: str
     cls: SignalClass
@@ -60,13 +53,10 @@ class SignalRule:
     companions: tuple[str, ...] = ()
     alone: SignalClass = SignalClass.SUSPECT
     covers: tuple[str, ...] = ()
-    """Keys of its section whose entries follow when a site gives this one a class."""
     counted: SignalClass | None = None
-    """The class that it takes when a site says how to count it, and names no class."""
 
 
-NUMBERED_SECTIONS = {"xid": "xid", "recovery_action": "recovery_action"}
-"""Section -> prefix of the signals in it, whose keys are numbers (or `other`)."""
+NUMBERED_SECTIONS = ("xid", "recovery_action")  # their keys are numbers or `other`
 
 _NUMERIC_MINIMUMS = {
     "hold_s": 0.0,
@@ -77,29 +67,21 @@ _NUMERIC_MINIMUMS = {
     "threshold": 0.0,
     "per_s": 1.0,
 }
-"""Numeric field -> least value."""
 _INT_FIELDS = ("count", "day_count")
 _STRING_FIELDS = ("name", "source")
-_FIELDS = {"class", "date", "companions", "alone", "covers", "counted", *_STRING_FIELDS, *_NUMERIC_MINIMUMS}
-_NON_INHERITED_FIELDS = ("name", "covers", "threshold", "per_s")
-"""Not handed on to the entries that one covers: each counts things of its own."""
+_CLASS_FIELDS = {"class": "cls", "alone": "alone", "counted": "counted"}  # to attributes of SignalRule
+_FIELDS = {"date", "companions", "covers", *_CLASS_FIELDS, *_STRING_FIELDS, *_NUMERIC_MINIMUMS}
+_NON_INHERITED_FIELDS = ("name", "covers", "threshold", "per_s")  # covered entries count different things
 _COUNTED_CLASSES = (SignalClass.DRAIN, SignalClass.RESTART_RANK, SignalClass.COMPANIONS)
-"""Classes that go by `count`."""
-_COUNT_FIELDS = frozenset({"count", "window_s"})
 
 
 @dataclass(frozen=True)
 class SignalTable:
-    """All rules, by signal. `idle`: what a site's file says to no effect, each as `FILE:LINE: reason`."""
-
     rules: Mapping[str, SignalRule]
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()  # overrides that have no effect, as `FILE:LINE: reason`
 
     def rule(self, signal: str) -> SignalRule:
-        """The rule of a signal; a number that is not listed has the rule `other` of its section.
-
-        Raises KeyError for a name that is no signal.
-        """
+        """Return a signal's rule, which is `other` for an unlisted number. Raise KeyError for an unknown name."""
         if rule := self.rules.get(signal):
             return rule
         prefix, _, _ = signal.partition(":")
@@ -112,43 +94,24 @@ class SignalTable:
 
 
 def load_signal_table(overrides: Path | None = None) -> SignalTable:
-    """The bundled table, overlaid by a site's.
-
-    Raises SignalsError: `FILE:LINE: reason`.
-    """
-    table, sources = _load_file(DEFAULT_TABLE_PATH, {}, {})
-    if overrides is not None:
-        table, _ = _load_file(overrides, table.rules, sources)
-    return table
-
-
-def _load_file(
-    path: Path, rules: Mapping[str, SignalRule], sources: Mapping[str, date]
-) -> tuple[SignalTable, dict[str, date]]:
-    try:
-        text = read_text(path)
-        content = parse_toml(text)
-    except OSError as error:
-        raise SignalTableError(f"{path}: {error.strerror}") from error
-    except TextFileError as error:
-        raise SignalTableError(f"{path}:{error.line or 1}: {error}") from error
-    return _TableParser(path, text).parse(content, rules, sources)
+    """Load the bundled table and apply the overrides. Raise SignalTableError as `FILE:LINE: reason`."""
+    parser = _TableParser()
+    table = parser.load(DEFAULT_TABLE_PATH)
+    return table if overrides is None else parser.load(overrides)
 
 
 def _signal_name(section: str, key: str) -> str:
-    """Of the signal that has this entry."""
-    return f"{NUMBERED_SECTIONS[section]}:{key}" if section in NUMBERED_SECTIONS else key
+    return f"{section}:{key}" if section in NUMBERED_SECTIONS else key
 
 
 def _normalize_name(name: str) -> str:
-    """Names count in capitals and with dashes too."""
     return name.lower().replace("-", "_")
 
 
 def _normalize_value(field: str, value: Any) -> Any:
-    """A value that was put into quotes, or written in capitals, as what it says."""
+    """Accept quoted numbers and dates, and class names in any case."""
     if field == "companions" and isinstance(value, list):
-        return [int(one) if isinstance(one, str) and one.isascii() and one.isdigit() else one for one in value]
+        return [int(xid) if isinstance(xid, str) and xid.isascii() and xid.isdigit() else xid for xid in value]
     if not isinstance(value, str):
         return value
     try:
@@ -158,165 +121,141 @@ def _normalize_value(field: str, value: Any) -> Any:
             return int(value) if field in _INT_FIELDS else float(value)
     except ValueError:
         return value
-    return value.lower().replace("_", "-") if field in ("class", "alone", "counted") else value
+    return value.lower().replace("_", "-") if field in _CLASS_FIELDS else value
+
+
+def _find_field_error(field: str, value: Any) -> str | None:
+    if field not in _FIELDS:
+        return f"unknown field {field!r}; expected one of {', '.join(sorted(_FIELDS))}"
+    if field == "class" and value not in list(SignalClass):
+        return f"unknown class {value!r}; expected one of {', '.join(SignalClass)}"
+    if field in ("alone", "counted") and value not in STANDALONE_CLASSES:
+        return f"`{field}` cannot be {value!r}; expected one of {', '.join(STANDALONE_CLASSES)}"
+    if field in _STRING_FIELDS and not (isinstance(value, str) and value):
+        return f"{field} must be a non-empty string"
+    if field == "date" and not isinstance(value, date):
+        return "date must be YYYY-MM-DD"
+    if field == "companions" and not (isinstance(value, list) and value and all(type(xid) is int for xid in value)):
+        return "companions must be a list of Xids"
+    if field == "covers" and not isinstance(value, list):
+        return "covers must be a list of entries of this section"
+    if field in _NUMERIC_MINIMUMS:
+        types, kind = ((int,), "an integer") if field in _INT_FIELDS else ((int, float), "a number")
+        if type(value) not in types or not _NUMERIC_MINIMUMS[field] <= value < 1e9:
+            return f"{field} must be {kind} of at least {_NUMERIC_MINIMUMS[field]:g}, not {value!r}"
+    return None
 
 
 class _TableParser:
-    """Checks one file; knows where in it an entry stands."""
+    """Validates table files and merges each into the rules of those loaded before."""
 
-    def __init__(self, path: Path, text: str) -> None:
-        self._path = path
-        self._lines = text.splitlines()
+    def __init__(self) -> None:
+        self._rules: dict[str, SignalRule] = {}
+        self._source_dates: dict[str, date] = {}
+
+    def load(self, path: Path) -> SignalTable:
+        try:
+            text = read_text(path)
+            content = parse_toml(text)
+        except OSError as error:
+            raise SignalTableError(f"{path}: {error.strerror}") from error
+        except TextFileError as error:
+            raise SignalTableError(f"{path}:{error.line or 1}: {error}") from error
+        self._path, self._lines = path, text.splitlines()
         self._modified = date.fromtimestamp(path.stat().st_mtime)
+        return self._parse(self._normalize_keys((), content))
 
-    def parse(
-        self, content: Mapping[str, Any], rules: Mapping[str, SignalRule], sources: Mapping[str, date]
-    ) -> tuple[SignalTable, dict[str, date]]:
-        known = dict(rules)
-        content = self._normalize_keys((), content)
-        if content.get("version") not in (TABLE_VERSION, str(TABLE_VERSION)):
-            self._fail((), f"version = {TABLE_VERSION} expected, not {content.get('version')!r}", key="version")
-        dates = dict(sources)
+    def _parse(self, content: dict[str, Any]) -> SignalTable:
+        is_override = bool(self._rules)
+        if (version := content.pop("version", None)) not in (TABLE_VERSION, str(TABLE_VERSION)):
+            self._fail((), f"version = {TABLE_VERSION} expected, not {version!r}", key="version")
         for section, entries in content.items():
-            if section == "version":
-                continue
             if section not in ("sources", "signal", *NUMBERED_SECTIONS):
-                self._fail((section,), "unknown section; there are sources, xid, recovery_action and signal")
+                self._fail((section,), "unknown section; expected sources, xid, recovery_action or signal")
             if not isinstance(entries, dict):
                 self._fail((), "must be a table", key=section)
-        for name, source in self._section_entries(content, "sources"):
+        for name, source in self._section_entries(content, "sources").items():
             if not isinstance(source.get("date"), date):
                 self._fail(("sources", name), "a source needs a `date = YYYY-MM-DD`")
-            dates[name] = source["date"]
-        idle = []
+            self._source_dates[name] = source["date"]
+        warnings = []
         for section in (*NUMBERED_SECTIONS, "signal"):
-            given = dict(self._section_entries(content, section))
-            for key, fields in given.items():
-                signal = self._resolve_signal(section, key, known, bool(rules))
-                known[signal] = self._build_rule(section, key, signal, fields, known.get(signal), dates)
-            self._propagate_to_covered(section, given, known, dates)
-            for key, fields in given.items():
-                if "count" in fields and (cls := known[_signal_name(section, key)].cls) not in _COUNTED_CLASSES:
-                    reason = f'class `{cls}` does not go by `count`; to act on it, add class = "drain"'
-                    idle.append(self._format_error((section, key), reason, "count"))
-        return SignalTable(known, tuple(idle)), dates
+            entries = self._section_entries(content, section)
+            for key, fields in entries.items():
+                self._validate_key(section, key, is_override)
+                self._apply_entry(section, key, fields)
+            self._propagate_to_covered(section, entries)
+            for key, fields in entries.items():
+                if "count" in fields and (cls := self._rules[_signal_name(section, key)].cls) not in _COUNTED_CLASSES:
+                    reason = f'class `{cls}` ignores `count`; to enforce it, add class = "drain"'
+                    warnings.append(self._format_error((section, key), reason, "count"))
+        return SignalTable(dict(self._rules), tuple(warnings))
 
-    def _propagate_to_covered(
-        self,
-        section: str,
-        given: Mapping[str, Mapping[str, Any]],
-        known: dict[str, SignalRule],
-        dates: Mapping[str, date],
-    ) -> None:
-        """Entries that are given a class change those that they cover, unless these are given one too."""
-        for key, fields in given.items():
-            handed = {field: value for field, value in fields.items() if field not in _NON_INHERITED_FIELDS}
-            for covered in known[_signal_name(section, key)].covers:
-                signal, own = _signal_name(section, covered), given.get(covered, {})
-                if signal not in known:
+    def _propagate_to_covered(self, section: str, entries: Mapping[str, Mapping[str, Any]]) -> None:
+        """Apply each entry that sets a class to the entries that it covers, unless they set their own."""
+        for key, fields in entries.items():
+            inherited = {field: value for field, value in fields.items() if field not in _NON_INHERITED_FIELDS}
+            for covered in self._rules[_signal_name(section, key)].covers:
+                if _signal_name(section, covered) not in self._rules:
                     self._fail((section, key), f"it covers {covered}, which has no entry", "covers")
-                if "class" in fields and "class" not in own:
-                    known[signal] = self._build_rule(section, covered, signal, {**handed, **own}, known[signal], dates)
+                if "class" in fields and "class" not in (own_fields := entries.get(covered, {})):
+                    self._apply_entry(section, covered, {**inherited, **own_fields})
 
     def _normalize_keys(self, location: tuple[str, ...], table: Mapping[str, Any]) -> dict[str, Any]:
-        """With plain names; each may be there once."""
-        found: dict[str, Any] = {}
+        normalized: dict[str, Any] = {}
         for name, value in table.items():
-            if (plain := _normalize_name(name)) in found:
+            if (key := _normalize_name(name)) in normalized:
                 self._fail(location, f"{name} is given twice", key=name)
-            found[plain] = value
-        return found
+            normalized[key] = value
+        return normalized
 
-    def _section_entries(self, content: Mapping[str, Any], section: str) -> list[tuple[str, dict[str, Any]]]:
-        found = []
-        entries = content.get(section, {})
-        for key, fields in (entries if section == "sources" else self._normalize_keys((section,), entries)).items():
+    def _section_entries(self, content: Mapping[str, Any], section: str) -> dict[str, dict[str, Any]]:
+        entries = {}
+        table = content.get(section, {})
+        for key, fields in (table if section == "sources" else self._normalize_keys((section,), table)).items():
             if not isinstance(fields, dict):
                 self._fail((section, key), 'must be a table such as { class = "suspect" }')
-            plain = self._normalize_keys((section, key), fields)
-            found.append((key, {field: _normalize_value(field, value) for field, value in plain.items()}))
-        return found
+            normalized = self._normalize_keys((section, key), fields)
+            entries[key] = {field: _normalize_value(field, value) for field, value in normalized.items()}
+        return entries
 
-    def _resolve_signal(self, section: str, key: str, known: Mapping[str, SignalRule], is_override: bool) -> str:
+    def _validate_key(self, section: str, key: str, is_override: bool) -> None:
         if section in NUMBERED_SECTIONS:
             if key != "other" and not (key.isascii() and key.isdigit() and str(int(key)) == key):
                 self._fail((section, key), "a number or `other` expected")
-            return _signal_name(section, key)
-        if is_override and key not in known:
-            near = ", ".join(sorted(name for name in known if ":" not in name))
-            self._fail((section, key), f"no such signal; there are {near}")
-        return key
+        elif is_override and key not in self._rules:
+            names = ", ".join(sorted(name for name in self._rules if ":" not in name))
+            self._fail((section, key), f"no such signal; expected one of {names}")
 
-    def _build_rule(
-        self,
-        section: str,
-        key: str,
-        signal: str,
-        fields: Mapping[str, Any],
-        old: SignalRule | None,
-        dates: Mapping[str, date],
-    ) -> SignalRule:
-        where = (section, key)
+    def _apply_entry(self, section: str, key: str, fields: Mapping[str, Any]) -> None:
+        location, signal = (section, key), _signal_name(section, key)
+        old = self._rules.get(signal)
         for field, value in fields.items():
-            self._validate_field(where, field, value)
+            if reason := _find_field_error(field, value):
+                self._fail(location, reason, field)
         changes: dict[str, Any] = {name: fields[name] for name in (*_NUMERIC_MINIMUMS, "name") if name in fields}
-        if "class" in fields:
-            changes["cls"] = SignalClass(fields["class"])
-        elif old is not None and old.counted is not None and _COUNT_FIELDS & fields.keys():
-            changes["cls"] = old.counted
-        if "counted" in fields:
-            changes["counted"] = SignalClass(fields["counted"])
-        if "alone" in fields:
-            changes["alone"] = SignalClass(fields["alone"])
+        changes |= {attribute: SignalClass(fields[name]) for name, attribute in _CLASS_FIELDS.items() if name in fields}
+        if old is not None and old.counted is not None and fields.keys() & {"count", "window_s"}:
+            changes.setdefault("cls", old.counted)
         if "companions" in fields:
             changes["companions"] = tuple(f"xid:{number}" for number in fields["companions"])
         if "covers" in fields:
-            changes["covers"] = tuple(_normalize_name(str(one)) for one in fields["covers"])
-        source = fields.get("source", self._path.name)
-        if "source" in fields and source not in dates:
-            self._fail(where, f"unknown source {source!r}; [sources] has {', '.join(sorted(dates))}", "source")
-        changes["source"] = source
-        changes["date"] = fields.get("date", dates.get(source, self._modified))
-        if old is None:
-            if "class" not in fields:
-                self._fail(where, "a new entry needs a `class`")
-            rule = SignalRule(signal, **{"name": signal, **changes})
-        else:
-            rule = replace(old, **changes)
+            changes["covers"] = tuple(_normalize_name(str(covered)) for covered in fields["covers"])
+        source = changes["source"] = fields.get("source", self._path.name)
+        if "source" in fields and source not in self._source_dates:
+            names = ", ".join(sorted(self._source_dates))
+            self._fail(location, f"unknown source {source!r}; [sources] has {names}", "source")
+        changes["date"] = fields.get("date", self._source_dates.get(source, self._modified))
+        if old is None and "class" not in fields:
+            self._fail(location, "a new entry needs a `class`")
+        rule = SignalRule(signal, **{"name": signal, **changes}) if old is None else replace(old, **changes)
         if rule.cls is SignalClass.COMPANIONS and not rule.companions:
-            self._fail(where, "class `companions` needs `companions = [XID, ...]`")
+            self._fail(location, "class `companions` needs `companions = [XID, ...]`")
         if rule.cls is SignalClass.RE_READ and section == "recovery_action":
-            self._fail(where, "a recovery action cannot ask to be read again")
-        return rule
+            self._fail(location, "a recovery action cannot have class `re-read`")
+        self._rules[signal] = rule
 
-    def _validate_field(self, location: tuple[str, str], field: str, value: Any) -> None:
-        if field not in _FIELDS:
-            self._fail(location, f"unknown field {field!r}; there are {', '.join(sorted(_FIELDS))}", field)
-        if field == "class" and value not in list(SignalClass):
-            self._fail(location, f"unknown class {value!r}; there are {', '.join(SignalClass)}", field)
-        if field in ("alone", "counted") and value not in STANDALONE_CLASSES:
-            self._fail(location, f"`{field}` cannot be {value!r}; it can be {', '.join(STANDALONE_CLASSES)}", field)
-        if field in _STRING_FIELDS and not (isinstance(value, str) and value):
-            self._fail(location, f"{field} must be a text", field)
-        if field == "date" and not isinstance(value, date):
-            self._fail(location, "date must be YYYY-MM-DD", field)
-        if field == "companions" and not (
-            isinstance(value, list)
-            and value
-            and all(isinstance(one, int) and not isinstance(one, bool) for one in value)
-        ):
-            self._fail(location, "companions must be a list of Xids", field)
-        if field == "covers" and not isinstance(value, list):
-            self._fail(location, "covers must be a list of entries of this section", field)
-        if field in _NUMERIC_MINIMUMS:
-            kind = int if field in _INT_FIELDS else (int, float)
-            if isinstance(value, bool) or not isinstance(value, kind) or not _NUMERIC_MINIMUMS[field] <= value < 1e9:
-                what = "a whole number" if field in _INT_FIELDS else "a number"
-                self._fail(
-                    location, f"{field} must be {what} of at least {_NUMERIC_MINIMUMS[field]:g}, not {value!r}", field
-                )
-
-    def _fail(self, location: tuple[str, ...], reason: str, key: str | None = None) -> Any:
+    def _fail(self, location: tuple[str, ...], reason: str, key: str | None = None) -> NoReturn:
         raise SignalTableError(self._format_error(location, reason, key))
 
     def _format_error(self, location: tuple[str, ...], reason: str, key: str | None) -> str:
@@ -324,23 +263,18 @@ class _TableParser:
         entry = f"[{location[0]}] {location[1]}: " if len(location) == 2 else f"[{location[0]}]: " if location else ""
         return f"{self._path}:{line}: {entry}{reason}"
 
-    def _find_line(self, path: tuple[str | None, ...]) -> int:
-        """The line of the longest leading part of a dotted path that can be found; 1 when there is none."""
-        best, depth = 1, 0
+    def _find_line(self, path: tuple[str, ...]) -> int:
+        """Return the number of the line that matches the longest prefix of a key path, or 1 if none matches."""
+        best_line, best_depth = 1, 0
         section: tuple[str, ...] = ()
         for number, line in enumerate(self._lines, 1):
             if header := re.match(r"\s*\[([^\]]+)\]", line):
-                section = tuple(part.strip().strip("\"'") for part in header[1].split("."))
-                here = section
+                line_path = section = tuple(part.strip().strip("\"'") for part in header[1].split("."))
             elif key := re.match(r"\s*([\w\"'.-]+)\s*=", line):
-                here = (*section, *(part.strip("\"'") for part in key[1].split(".")))
+                line_path = (*section, *(part.strip("\"'") for part in key[1].split(".")))
             else:
                 continue
-            common = 0
-            for ours, theirs in zip(path, here, strict=False):
-                if _normalize_name(ours or "") != _normalize_name(theirs):
-                    break
-                common += 1
-            if common > depth:
-                best, depth = number, common
-        return best
+            matches = [_normalize_name(a) == _normalize_name(b) for a, b in zip(path, line_path, strict=False)]
+            if (depth := [*matches, False].index(False)) > best_depth:
+                best_line, best_depth = number, depth
+        return best_line

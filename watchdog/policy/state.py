@@ -1,9 +1,8 @@
-"""What outlives a restart of the watchdog: each GPU's failures, quarantine, wiring and last verdict, by UUID.
+"""The state that survives a watchdog restart: each GPU's failures, quarantine, topology and last verdict.
 
-One small JSON file, replaced as a whole: whoever reads it after a crash finds the old or the new one. Forgetting is
-better than not watching: a file that makes no sense is put aside, with a line in the log, and while the disk fails all
-is kept in memory. The watchdogs of many hosts may share the file, in a home directory: each writes only the GPUs that
-it has had to do with.
+It is one JSON file that is replaced atomically. Monitoring matters more than history, so a corrupt file is moved aside,
+and state stays in memory while the disk fails. Several nodes may share the file in a home directory, so each watchdog
+overwrites only the records that it has changed. Times are wall-clock seconds.
 """
 
 from __future__ import annotations
@@ -29,66 +28,57 @@ STATE_FILE_NAME = "watchdog-state.json"
 MAX_HISTORY_ENTRIES = 100
 RECORD_TTL_S = 30 * 24 * 3600.0
 BOOT_ID_PATH = Path("/proc/sys/kernel/random/boot_id")
-_PARSE_ERRORS = (ValueError, KeyError, TypeError, AttributeError)
 
 
 def default_state_dir(runtime_dir: Path) -> Path:
-    """`$STATE_DIRECTORY` of systemd, else `$XDG_STATE_HOME/elastic-daemon`, else `~/.local/state/elastic-daemon`.
+    """Return systemd's `$STATE_DIRECTORY`, or `elastic-daemon` under `$XDG_STATE_HOME` or `~/.local/state`.
 
-    Without a home that can be written to, as in containers, it is in the runtime directory, and lasts as long.
+    Without a writable home directory, as in many containers, the state lives in the runtime directory.
     """
     if directory := os.environ.get("STATE_DIRECTORY"):
         return Path(directory.split(":")[0])
     if home := os.environ.get("XDG_STATE_HOME"):
         return Path(home, "elastic-daemon")
-    try:
-        in_home = Path.home() / ".local" / "state" / "elastic-daemon"
-    except RuntimeError:  # no HOME, and a user that no file knows
-        return fallback_state_home(runtime_dir) / "elastic-daemon"
-    return in_home if can_create_dir(in_home) else fallback_state_home(runtime_dir) / "elastic-daemon"
+    with contextlib.suppress(RuntimeError):  # no HOME and no passwd entry
+        if can_create_dir(in_home := Path.home() / ".local/state/elastic-daemon"):
+            return in_home
+    return fallback_state_home(runtime_dir) / "elastic-daemon"
 
 
 def fallback_state_home(runtime_dir: Path) -> Path:
-    """In the place of `~/.local/state`."""
+    """Return the substitute for `~/.local/state`."""
     return runtime_dir / "state"
 
 
 @dataclass(frozen=True)
 class SavedTopology:
-    """A GPU's wiring in one boot of one host, known since this wall-clock time. It says nothing of another boot:
-    cables, bridges and GPUs are moved between two. `out_for`: the signal of its wiring that keeps the GPU out."""
+    """A GPU's topology. It is valid only for one boot, because cables, bridges and GPUs can move between boots."""
 
     wiring: Topology
     boot: str
     since: float
-    out_for: str | None = None
+    out_for: str | None = None  # the topology signal that keeps the GPU out of service
 
 
 @dataclass(frozen=True)
 class GpuRecord:
-    """One GPU's line in the file. `verdict`: the last one, those that were not acted on left out. `seen` is wall-clock
-    seconds."""
-
     history: GpuHistory = field(default_factory=GpuHistory)
-    verdict: Verdict = Verdict.OK
+    verdict: Verdict = Verdict.OK  # removals that were not enforced are not saved
     seen: float = 0.0
     wired: SavedTopology | None = None
 
-    @property
-    def last_activity(self) -> float:
-        """When anything was last known of it."""
-        return max(self.seen, *self.history.failures, *self.history.restarts, 0.0)
+    def is_expired(self, now: float) -> bool:
+        last_activity = max(self.seen, *self.history.failures, *self.history.restarts, 0.0)
+        return last_activity <= now - RECORD_TTL_S and not self.history.quarantined
 
 
 class _Snapshot(NamedTuple):
-    """`own`: GPUs whose records this process has changed."""
-
     records: dict[str, GpuRecord]
-    modified: frozenset[str]
+    modified: frozenset[str]  # the GPUs whose records this process has changed
 
 
 class StateStore:
-    """All records. Changes are kept in memory until `save`."""
+    """The records of all GPUs by UUID. Changes stay in memory until `save`."""
 
     def __init__(self, directory: Path, records: Mapping[str, GpuRecord]) -> None:
         self._path = directory / STATE_FILE_NAME
@@ -96,12 +86,11 @@ class StateStore:
         self._modified: set[str] = set()
         self._boot_id = _read_boot_id()
         self.dirty = False
-        self.needs_reload = False
-        """The file may know more: it is to be read and adopted before a snapshot is taken."""
+        self.needs_reload = False  # the file was unreadable, and must be merged before a snapshot is taken
 
     @classmethod
     def load(cls, directory: Path) -> StateStore:
-        """Raises StateError when a file is in the directory's place. Other faults may pass: `save` tells of them."""
+        """Load the state. Raise StateError if the path is a file; `save` reports other errors, which may clear."""
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         except (FileExistsError, NotADirectoryError) as error:
@@ -117,7 +106,7 @@ class StateStore:
         return state
 
     def read_file(self) -> dict[str, GpuRecord]:
-        """What the file has now, if it can be replaced. Raises StateError."""
+        """Return the records on disk. Raise StateError if the file cannot be read or replaced."""
         directory = self._path.parent
         try:
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -128,7 +117,7 @@ class StateStore:
         return _read_records(self._path)
 
     def merge(self, saved: Mapping[str, GpuRecord]) -> None:
-        """Add what was known before this process started."""
+        """Merge in the records from before this process started."""
         for gpu, old in saved.items():
             new = self._records.get(gpu, old)
             history = GpuHistory(
@@ -147,25 +136,24 @@ class StateStore:
         return self._records.get(gpu, GpuRecord())
 
     def mark_seen(self, gpu: str, wall_time: float) -> None:
-        old = self.get_record(gpu)
-        if wall_time - old.seen > 3600:  # so that it is not written at each poll
-            self._put(gpu, replace(old, seen=wall_time))
+        if wall_time - self.get_record(gpu).seen > 3600:  # avoid a write at each poll
+            self._update(gpu, seen=wall_time)
 
     def set_verdict(self, gpu: str, verdict: Verdict) -> None:
         if self.get_record(gpu).verdict is not verdict:
-            self._put(gpu, replace(self.get_record(gpu), verdict=verdict))
+            self._update(gpu, verdict=verdict)
 
     def get_topology(self, gpu: str) -> Topology:
-        wired = self._saved_topology(gpu)
-        return EMPTY_TOPOLOGY if wired is None else wired.wiring
+        saved = self._saved_topology(gpu)
+        return EMPTY_TOPOLOGY if saved is None else saved.wiring
 
     def set_topology(self, gpu: str, topology: Topology, wall_time: float) -> None:
         if topology != self.get_topology(gpu):
             self._update_saved_topology(gpu, wall_time, wiring=topology)
 
     def get_topology_fault(self, gpu: str) -> str | None:
-        wired = self._saved_topology(gpu)
-        return None if wired is None else wired.out_for
+        saved = self._saved_topology(gpu)
+        return None if saved is None else saved.out_for
 
     def set_topology_fault(self, gpu: str, signal: str | None, wall_time: float) -> None:
         if signal != self.get_topology_fault(gpu):
@@ -173,85 +161,74 @@ class StateStore:
 
     def _update_saved_topology(self, gpu: str, wall_time: float, **changes: Any) -> None:
         old = self._saved_topology(gpu) or SavedTopology(EMPTY_TOPOLOGY, self._boot_id, wall_time)
-        self._put(gpu, replace(self.get_record(gpu), wired=replace(old, **changes)))
+        self._update(gpu, wired=replace(old, **changes))
 
     def release_topology(self, gpu: str, wall_time: float) -> bool:
-        """As `release`, for wiring that was known by then."""
-        wired = self._saved_topology(gpu)
-        if wired is None or wired.since > wall_time:
+        """Forget a topology that was saved before the release at `wall_time`, and return whether there was one."""
+        saved = self._saved_topology(gpu)
+        if saved is None or saved.since > wall_time:
             return False
-        self._put(gpu, replace(self.get_record(gpu), wired=None))
+        self._update(gpu, wired=None)
         return True
 
     def _saved_topology(self, gpu: str) -> SavedTopology | None:
-        wired = self.get_record(gpu).wired
-        return wired if wired is not None and wired.boot == self._boot_id else None
+        saved = self.get_record(gpu).wired
+        return saved if saved is not None and saved.boot == self._boot_id else None
 
     def add_failure(self, gpu: str, policy: VerdictPolicy, wall_time: float) -> bool:
-        """Count a failure; whether the GPU is quarantined by it."""
+        """Count a failure, and return whether it puts the GPU in quarantine."""
         history = self.get_record(gpu).history
         history = replace(history, failures=(*history.failures, wall_time)[-MAX_HISTORY_ENTRIES:])
         quarantine = history.quarantined is None and should_quarantine(history, policy, wall_time)
-        if quarantine:
-            history = replace(history, quarantined=wall_time)
-        self._put(gpu, replace(self.get_record(gpu), history=history))
+        self._update(gpu, history=replace(history, quarantined=wall_time) if quarantine else history)
         return quarantine
 
     def add_restart(self, gpu: str, wall_time: float) -> None:
         history = self.get_record(gpu).history
-        history = replace(history, restarts=(*history.restarts, wall_time)[-MAX_HISTORY_ENTRIES:])
-        self._put(gpu, replace(self.get_record(gpu), history=history))
+        self._update(gpu, history=replace(history, restarts=(*history.restarts, wall_time)[-MAX_HISTORY_ENTRIES:]))
 
     def release(self, gpu: str, wall_time: float) -> bool:
-        """An operator's release at this time: all that happened before is forgiven. Whether that changed anything."""
+        """Clear the history up to an operator's release at `wall_time`, and return whether anything changed."""
         old = self.get_record(gpu).history
-        if old.quarantined is not None and old.quarantined > wall_time:
-            return False
         new = GpuHistory(
             tuple(time for time in old.failures if time > wall_time),
             tuple(time for time in old.restarts if time > wall_time),
         )
-        if new == old:
+        if new == old or (old.quarantined is not None and old.quarantined > wall_time):
             return False
-        self._put(gpu, replace(self.get_record(gpu), history=new))
+        self._update(gpu, history=new)
         return True
 
     def snapshot(self) -> _Snapshot:
-        """What is to be saved now; what is later than this is dirty again."""
+        """Return a copy that another thread can save, and clear `dirty`."""
         self.dirty = False
         return _Snapshot(dict(self._records), frozenset(self._modified))
 
     def save(self, snapshot: _Snapshot | None = None) -> None:
-        """Replace the file; it is on disk when this returns. Raises StateError."""
+        """Write the file durably, or raise StateError."""
         if snapshot is None and self.needs_reload:
             self.merge(self.read_file())
-        records, own = snapshot or self.snapshot()
+        records, modified = snapshot or self.snapshot()
         try:
-            records |= {gpu: one for gpu, one in self.read_file().items() if gpu not in own}
+            records |= {gpu: record for gpu, record in self.read_file().items() if gpu not in modified}
+            now = time.time()
+            gpus = {gpu: _record_to_json(record) for gpu, record in records.items() if not record.is_expired(now)}
+            write_atomically(self._path, json.dumps({"version": STATE_VERSION, "gpus": gpus}, indent=1).encode())
         except StateError:
             self.dirty = True
             raise
-        now = time.time()
-        kept = {
-            gpu: one
-            for gpu, one in records.items()
-            if one.last_activity > now - RECORD_TTL_S or one.history.quarantined
-        }
-        body = {gpu: _record_to_json(one) for gpu, one in kept.items()}
-        try:
-            write_atomically(self._path, json.dumps({"version": STATE_VERSION, "gpus": body}, indent=1).encode())
         except OSError as error:
             self.dirty = True
             raise StateError(f"{self._path}: {error.strerror}") from error
 
-    def _put(self, gpu: str, record: GpuRecord) -> None:
-        self._records[gpu] = record
+    def _update(self, gpu: str, **changes: Any) -> None:
+        self._records[gpu] = replace(self.get_record(gpu), **changes)
         self._modified.add(gpu)
         self.dirty = True
 
 
 def write_atomically(path: Path, contents: bytes, *, durable: bool = True) -> None:
-    """Readers see the old or the new file, whole, also after a crash when it is `durable`. Mode 0600."""
+    """Replace a file atomically, with mode 0600. With `durable`, the result also survives a system crash."""
     temporary = path.with_name(f".{path.name}.{os.uname().nodename}.{os.getpid()}")
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
@@ -274,8 +251,7 @@ def write_atomically(path: Path, contents: bytes, *, durable: bool = True) -> No
 
 
 def move_corrupt_file(path: Path, error: Exception) -> dict[str, str | None]:
-    """A file that makes no sense. Returns what the log is to say. One that cannot be moved stays: whoever shares it may
-    have been first."""
+    """Move a corrupt file aside and return the log fields. The move may fail if another process was faster."""
     aside = path.with_name(f"{path.name}.corrupt-{int(time.time())}")
     moved_to = None
     with contextlib.suppress(OSError):
@@ -284,11 +260,10 @@ def move_corrupt_file(path: Path, error: Exception) -> dict[str, str | None]:
 
 
 def _read_boot_id() -> str:
-    """Where the kernel does not say, each start counts as another."""
     try:
         return BOOT_ID_PATH.read_text(encoding="ascii").strip()
     except OSError:
-        return secrets.token_hex(16)
+        return secrets.token_hex(16)  # then every start counts as a new boot
 
 
 def _record_to_json(record: GpuRecord) -> dict[str, Any]:
@@ -313,11 +288,11 @@ def _read_records(path: Path) -> dict[str, GpuRecord]:
         return {}
     except OSError as error:
         raise StateError(f"{path}: {error.strerror}") from error
-    except _PARSE_ERRORS as error:
-        told = move_corrupt_file(path, error)
-        log.error("state_corrupt", **told)
-        if told["moved_to"] is None and os.path.exists(path):  # it may be a newer version's
-            raise StateError(f"{path}: makes no sense, and cannot be put aside") from error
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        fields = move_corrupt_file(path, error)
+        log.error("state_corrupt", **fields)
+        if fields["moved_to"] is None and os.path.exists(path):  # do not overwrite it: it may be from a newer version
+            raise StateError(f"{path}: the file is invalid and cannot be moved aside") from error
         return {}
 
 

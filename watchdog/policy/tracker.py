@@ -1,6 +1,6 @@
-"""The docket: all cases. It collects evidence on GPUs and ranks, has it judged, and says which verdicts are new.
+"""The health tracker, which collects evidence on GPUs and ranks and turns changed assessments into verdict updates.
 
-No I/O and no clock: the service around it says what was seen and when, and delivers the rulings.
+It does no I/O and reads no clock: the service passes in observations and times, and delivers the updates.
 """
 
 from __future__ import annotations
@@ -39,8 +39,13 @@ from watchdog.policy.verdict import (
     is_stalled_by_xid,
 )
 
-Target = str | tuple[int, int]
-"""A GPU's UUID, or (rank, incarnation)."""
+Target = str | tuple[int, int]  # a GPU's UUID, or (rank, incarnation)
+
+UNRESPONSIVE_SIGNALS = frozenset({"driver_error", "driver_stalled", "driver_wedged"})
+"""Conditions that make a GPU unusable while they last, without proving that it is faulty."""
+
+LINK_TRAINING_GRACE_S = 60.0
+"""A GPU that no process had open while the watchdog was down may need this long to train its links and register."""
 
 
 class Mode(StrEnum):
@@ -50,7 +55,7 @@ class Mode(StrEnum):
 
 @dataclass(frozen=True)
 class VerdictUpdate:
-    """One verdict as it is published. `act` is false when it is only to be known; `held` then says why."""
+    """A verdict as it is sent to the daemon, which enforces it only if `act` is set. `held` explains why it is not."""
 
     id: str
     target: Target
@@ -62,8 +67,7 @@ class VerdictUpdate:
     act: bool
     held: str | None
     wall_time: float
-    incarnations: frozenset[int] = frozenset()
-    """Of the ranks that were bound to the GPU then."""
+    incarnations: frozenset[int] = frozenset()  # of the ranks that were bound to the GPU at the time
     of_host: bool = False
 
     def to_json(self) -> dict[str, Any]:
@@ -85,30 +89,31 @@ class VerdictUpdate:
         }
 
     def to_log_fields(self) -> dict[str, Any]:
-        """The same in short: a line has its own time. Evidence by signal."""
+        """Return the JSON body without the time and null values, and with the evidence keyed by signal."""
         body = {name: value for name, value in self.to_json().items() if name != "at" and value is not None}
-        body["evidence"] = {
-            one["signal"]: {name: value for name, value in one.items() if name != "signal"} for one in self.evidence
-        }
+        body["evidence"] = {item["signal"]: {k: v for k, v in item.items() if k != "signal"} for item in self.evidence}
         return body
 
 
 @dataclass
 class HealthRecord:
-    """One GPU or rank."""
+    """The evidence on one GPU or rank, and its current verdict."""
 
-    log: EvidenceLog
+    log: EvidenceLog = field(default_factory=EvidenceLog)
     last_update: VerdictUpdate | None = None
     assessment: Assessment = HEALTHY
-    since: float = 0.0
-    """Wall-clock time of the present verdict."""
+    since: float = 0.0  # wall-clock time at which the verdict last changed
     resend: bool = False
-    """Its ruling is to be issued once more."""
+
+    @property
+    def enforced_update(self) -> VerdictUpdate | None:
+        """The last update, if the daemon is to enforce it."""
+        return self.last_update if self.last_update is not None and self.last_update.act else None
 
 
 @dataclass(frozen=True)
 class GpuInfo:
-    """What the driver lists of a GPU. `slot`: its address on the PCI bus."""
+    """A GPU as NVML lists it. `slot` is its PCI address."""
 
     index: int
     name: str
@@ -123,21 +128,10 @@ class GpuHealthRecord(HealthRecord):
     name: str = ""
     unsupported: tuple[str, ...] = ()
     slot: str | None = None
-    failure_times: tuple[float, ...] = ()
-    """When it was last found to be unfit; also since when that had waited."""
-    drain_deferred_at: float | None = None
-    """Since when it would be drained for errors of links that another GPU reports too."""
-    hung_incarnation: int | None = None
-    """The incarnation whose hang was last counted against it."""
-    previously_removed: bool = False
-    """An earlier watchdog took it out of service, and this one does not know yet that it is well."""
-
-
-UNRESPONSIVE_SIGNALS = frozenset({"driver_error", "driver_stalled", "driver_wedged"})
-"""Conditions that need not convict a GPU, and leave it of no use while they hold."""
-
-LINK_TRAINING_GRACE_S = 60.0
-"""A GPU that nobody held while no watchdog ran may first have to train its links, and to register again."""
+    failure_times: tuple[float, ...] = ()  # when it last failed, preceded by `drain_deferred_at` if that was set
+    drain_deferred_at: float | None = None  # start of the wait for a peer that reports the same link error
+    hung_incarnation: int | None = None  # the last rank whose hang was counted against this GPU
+    previously_removed: bool = False  # an earlier watchdog removed it, and it is not yet known to be healthy
 
 
 class HealthTracker:
@@ -149,18 +143,12 @@ class HealthTracker:
         self.bindings = Bindings()
         self.gpus: dict[str, GpuHealthRecord] = {}
         self.ranks: dict[tuple[int, int], HealthRecord] = {}
-        self.rank_progress: dict[int, RankProgress] = {}
-        """By incarnation, from heartbeats."""
-        self.driver_error: str | None = None
-        """What is wrong with all GPUs, so with the driver."""
-        self._bound_at: dict[int, float] = {}
-        """By incarnation: when the daemon first named it."""
-        self._shared_until: dict[str, float] = {}
-        """Conditions that all GPUs have shared, and until when; infinity while they do."""
-        self._released_topologies: dict[str, Topology] = {}
-        """What GPUs were to have before their release, until they have been compared with the others."""
-        self._now = 0.0
-        """Of the latest review."""
+        self.rank_progress: dict[int, RankProgress] = {}  # by incarnation, set by the heartbeat monitor
+        self.driver_error: str | None = None  # set if all GPUs return errors
+        self._bound_at: dict[int, float] = {}  # when each incarnation first appeared in the bindings
+        self._shared_until: dict[str, float] = {}  # until when all GPUs had a condition; infinity while they do
+        self._released_topologies: dict[str, Topology] = {}  # expected before a release; see `_propagate_releases`
+        self._now = 0.0  # time of the last evaluation
         self._exclusions: dict[str, float] = {}
         self._peer_drains: list[tuple[str, float]] = []
         self._restarts: list[float] = []
@@ -170,67 +158,65 @@ class HealthTracker:
     def gpu_record(self, uuid: str) -> GpuHealthRecord:
         if uuid not in self.gpus:
             log = EvidenceLog()
-            patience_s = 0.0 if self.state.get_topology_fault(uuid) else LINK_TRAINING_GRACE_S
-            observer = GpuObserver(self._table, log, self.state.get_topology(uuid), patience_s)
-            self.gpus[uuid] = GpuHealthRecord(
-                log, observer=observer, previously_removed=self.state.get_record(uuid).verdict.removes_gpu
-            )
+            grace_s = 0.0 if self.state.get_topology_fault(uuid) else LINK_TRAINING_GRACE_S
+            observer = GpuObserver(self._table, log, self.state.get_topology(uuid), grace_s)
+            was_removed = self.state.get_record(uuid).verdict.removes_gpu
+            self.gpus[uuid] = GpuHealthRecord(log, observer=observer, previously_removed=was_removed)
         return self.gpus[uuid]
 
     def update_gpu_list(self, present: Mapping[str, GpuInfo], absent: Iterable[str], now: float) -> None:
-        """The driver's list, by UUID, and the known GPUs that are not on it any more."""
-        for uuid, gpu in present.items():
-            case = self.gpu_record(uuid)
-            case.index, case.name, case.unsupported, case.slot = gpu.index, gpu.name, gpu.unsupported, gpu.slot
-            case.log.set_condition("gpu_missing", False, now)
+        """Record the GPUs that NVML lists, and the known GPUs that it no longer lists."""
+        for uuid, info in present.items():
+            gpu = self.gpu_record(uuid)
+            gpu.index, gpu.name, gpu.unsupported, gpu.slot = info.index, info.name, info.unsupported, info.slot
+            gpu.log.set_condition("gpu_missing", False, now)
         for uuid in absent:
             self.gpu_record(uuid).log.set_condition("gpu_missing", True, now)
 
     def correlate_gpus(self, polled: Collection[str], now: float) -> None:
-        """Tell what is wrong with one GPU from what they all have. `read`: those that are being read."""
-        for case in self.gpus.values():
-            case.observer.tick(now)
-        cases = {uuid: self.gpus[uuid] for uuid in polled if self.gpus[uuid].observer.reading}
-        states = {uuid: case.observer.reading["status"] for uuid, case in cases.items()}
-        failing = {uuid for uuid, status in states.items() if status == "error"}
-        for uuid in cases:
-            # A lost GPU may answer so. If all do, it is the driver.
-            self.gpus[uuid].log.set_condition("driver_unusable", uuid in failing and len(failing) < len(states), now)
-        errors = {str(cases[uuid].observer.reading.get("error")) for uuid in failing}
-        self.driver_error = (
-            f"all GPUs answer: {'; '.join(sorted(errors))}" if failing and len(failing) == len(states) else None
-        )
-        self._propagate_releases({uuid: case.observer for uuid, case in cases.items() if states[uuid] == "ok"}, now)
-        conditions = [frozenset(one.signal for one in case.log.entries(now) if one.active) for case in cases.values()]
+        """Compare the `polled` GPUs, to separate the faults of one GPU from problems that all of them have."""
+        for gpu in self.gpus.values():
+            gpu.observer.tick(now)
+        gpus = {uuid: self.gpus[uuid] for uuid in polled if self.gpus[uuid].observer.reading}
+        readings = {uuid: gpu.observer.reading for uuid, gpu in gpus.items()}
+        failing = {uuid for uuid, reading in readings.items() if reading["status"] == "error"}
+        all_failing = bool(failing) and len(failing) == len(gpus)
+        for uuid, gpu in gpus.items():
+            # A lost GPU may return only errors. If all GPUs do, the driver is at fault.
+            gpu.log.set_condition("driver_unusable", uuid in failing and not all_failing, now)
+        errors = sorted({str(readings[uuid].get("error")) for uuid in failing})
+        self.driver_error = f"all GPUs return errors: {'; '.join(errors)}" if all_failing else None
+        self._propagate_releases({uuid: gpus[uuid].observer for uuid in gpus if readings[uuid]["status"] == "ok"}, now)
+        # A condition that all GPUs have drains none, because no other GPU would be better.
+        conditions = [frozenset(item.signal for item in gpu.log.entries(now) if item.active) for gpu in gpus.values()]
         shared = frozenset.intersection(*conditions) if len(conditions) > 1 else frozenset()
-        # What has worked on no GPU since this began may be meant so, even if some never had it and cannot miss it.
-        shared |= TOPOLOGY_SIGNALS.difference(*(case.observer.seen_working for case in self.gpus.values()))
-        # Requests would be no better off elsewhere.
+        # Links or a fabric that have worked on no GPU since startup may be off on purpose.
+        shared |= TOPOLOGY_SIGNALS.difference(*(gpu.observer.seen_working for gpu in self.gpus.values()))
         self._shared_until = {signal: min(until, now) for signal, until in self._shared_until.items()}
         self._shared_until.update(dict.fromkeys(shared, math.inf))
-        out = {
-            case.slot for case in self.gpus.values() if case.slot is not None and case.assessment.verdict.removes_gpu
-        }
-        for case in cases.values():
-            case.observer.ignore_links_to(out - {case.slot}, now)
+        removed = {gpu.slot for gpu in self.gpus.values() if gpu.slot and gpu.assessment.verdict.removes_gpu}
+        for gpu in gpus.values():
+            gpu.observer.ignore_links_to(removed - {gpu.slot}, now)
 
     def _propagate_releases(self, observers: Mapping[str, GpuObserver], now: float) -> None:
-        """A loss that all GPUs have is accepted of all, or the rest would be drained for what one no longer shares.
+        """If a released GPU lost the same links or registration as all others, accept that loss for all of them.
 
-        By readings, not by conditions: after a restart a release comes before any of these holds.
+        Otherwise the loss would no longer be shared, and the others would be drained. This compares readings instead
+        of conditions, because after a restart the release arrives before any condition is active.
         """
-        for released in self._released_topologies.keys() & observers.keys() if len(observers) > 1 else ():
-            of_all = observers[released].topology_faults(self._released_topologies.pop(released))
-            others = [
-                (one, one.topology_faults(one.expected_topology)) for uuid, one in observers.items() if uuid != released
-            ]
-            of_all.intersection_update(*(lacks for _, lacks in others))
-            for one, lacks in others:
-                if lacks and lacks == of_all:
-                    one.accept_topology(now)
+        if len(observers) < 2:
+            return
+        for released in self._released_topologies.keys() & observers.keys():
+            shared_faults = observers[released].topology_faults(self._released_topologies.pop(released))
+            peers = [observer for uuid, observer in observers.items() if uuid != released]
+            peer_faults = [peer.topology_faults(peer.expected_topology) for peer in peers]
+            shared_faults.intersection_update(*peer_faults)
+            for peer, faults in zip(peers, peer_faults, strict=True):
+                if faults and faults == shared_faults:
+                    peer.accept_topology(now)
 
     def record_event(self, uuid: str, signal: str, number: int, now: float) -> bool:
-        """Whether the driver's recovery action must be read again."""
+        """Record a driver event, and return whether the recovery action must be read again."""
         name = f"xid:{number}" if signal == "xid" else signal
         try:
             rule = self._table.rule(name)
@@ -240,177 +226,163 @@ class HealthTracker:
         return rule.cls is SignalClass.RE_READ
 
     def set_rank_condition(self, binding: Binding, signal: str, active: bool, now: float, **detail: Any) -> None:
-        case = self.ranks.setdefault((binding.rank, binding.incarnation), HealthRecord(EvidenceLog()))
-        case.log.set_condition(signal, active, now, **detail)
+        record = self.ranks.setdefault((binding.rank, binding.incarnation), HealthRecord())
+        record.log.set_condition(signal, active, now, **detail)
 
     def set_bindings(self, bindings: Bindings) -> None:
-        """The daemon's present bindings. Cases of ranks that are gone are closed."""
-        before, self.bindings = self.bindings, bindings
-        current = {(one.rank, one.incarnation) for one in bindings.ranks}
-        self.ranks = {key: case for key, case in self.ranks.items() if key in current}
-        for key in current:
-            self.ranks.setdefault(key, HealthRecord(EvidenceLog()))
-        self.rank_progress = {
-            one.incarnation: self.rank_progress[one.incarnation]
-            for one in bindings.ranks
-            if one.incarnation in self.rank_progress
-        }
-        self._bound_at = {one.incarnation: self._bound_at.get(one.incarnation, self._now) for one in bindings.ranks}
-        for uuid, wall in bindings.released.items():
-            had = self.gpus[uuid].observer.expected_topology if uuid in self.gpus else self.state.get_topology(uuid)
-            # One that has just come is later than a quarantine that stands, also if the clock was set back in between.
-            new = before.instance and before.instance == bindings.instance and before.released.get(uuid) != wall
-            ends_all = new and self.state.get_record(uuid).history.quarantined
-            forgiven = self.state.release(uuid, math.inf if ends_all else wall)
-            if forgiven:
+        """Adopt new bindings: drop the records of ranks that are gone, and apply the operator's releases."""
+        previous, self.bindings = self.bindings, bindings
+        keys = [(binding.rank, binding.incarnation) for binding in bindings.ranks]
+        self.ranks = {key: self.ranks.get(key) or HealthRecord() for key in keys}
+        self._bound_at = {incarnation: self._bound_at.get(incarnation, self._now) for _, incarnation in keys}
+        self.rank_progress = {key: progress for key, progress in self.rank_progress.items() if key in self._bound_at}
+        same_daemon = previous.instance and previous.instance == bindings.instance
+        for uuid, released_at in bindings.released.items():
+            gpu = self.gpus.get(uuid)
+            expected = gpu.observer.expected_topology if gpu else self.state.get_topology(uuid)
+            # A release that has just arrived ends a quarantine even if the clock was set back in between.
+            is_new = same_daemon and previous.released.get(uuid) != released_at
+            ends_quarantine = is_new and self.state.get_record(uuid).history.quarantined
+            cleared = self.state.release(uuid, math.inf if ends_quarantine else released_at)
+            if cleared:
                 self.gpu_record(uuid).log.clear()
-            if self.state.release_topology(uuid, wall) or forgiven:
+            if self.state.release_topology(uuid, released_at) or cleared:
                 self.gpu_record(uuid).observer.accept_topology(self._now)
-                self._released_topologies.setdefault(uuid, had)
+                self._released_topologies.setdefault(uuid, expected)
 
-    def schedule_resend(self, targets: Iterable[Target] | None = None) -> None:
-        """Issue rulings again at the next review: these, which a daemon in another epoch has refused, or all that are
-        not `ok`, for one that was restarted."""
-        cases: Iterable[tuple[Target, HealthRecord]] = (*self.gpus.items(), *self.ranks.items())
-        wanted = None if targets is None else set(targets)
-        for target, case in cases:
-            if case.last_update is not None and (wanted is None or target in wanted):
-                case.resend |= wanted is not None or case.last_update.verdict is not Verdict.OK
+    def schedule_resend(self, targets: Collection[Target] | None = None) -> None:
+        """Reissue the verdicts on `targets` at the next evaluation. The default is all verdicts other than `ok`."""
+        records: Iterable[tuple[Target, HealthRecord]] = (*self.gpus.items(), *self.ranks.items())
+        for target, record in records:
+            if record.last_update is not None:
+                record.resend |= record.last_update.verdict is not Verdict.OK if targets is None else target in targets
 
     def evaluate(self, now: float, wall_time: float) -> list[VerdictUpdate]:
-        """Judge all cases. Returns the rulings that are new, the gravest first."""
-        rulings = []
+        """Assess all GPUs and ranks, and return the new verdict updates, most severe first."""
+        updates = []
         self._now = now
-        judged: dict[str, Assessment] = {}
-        # In turn, so that of two ends of a link only the first goes.
+        assessments: dict[str, Assessment] = {}
+        # Go in the order of deferral, so that only the first end of a failing link is drained.
         for uuid, gpu in sorted(self.gpus.items(), key=lambda pair: pair[1].drain_deferred_at or 0.0):
-            judged[uuid] = self._assess_gpu(uuid, gpu, now, wall_time)
+            assessments[uuid] = self._assess_gpu(uuid, gpu, now, wall_time)
             gpu.previously_removed = gpu.previously_removed and self._may_be_unhealthy(uuid, now, wall_time)
-            if judged[uuid].verdict.removes_gpu and not gpu.assessment.verdict.removes_gpu:
+            if assessments[uuid].verdict.removes_gpu and not gpu.assessment.verdict.removes_gpu:
                 gpu.failure_times = (now,) if gpu.drain_deferred_at is None else (gpu.drain_deferred_at, now)
-        for uuid, judgement in sorted(judged.items(), key=lambda pair: -pair[1].verdict.severity):
-            for_gpu = judgement if judgement.verdict is not Verdict.RESTART_RANK else _downgrade_to_suspect(judgement)
-            if ruling := self._issue_update(uuid, self.gpus[uuid], for_gpu, now, wall_time):
-                rulings.append(ruling)
-            self._persist_verdict(uuid, judgement, wall_time)
+        for uuid, assessment in sorted(assessments.items(), key=lambda pair: -pair[1].verdict.severity):
+            # `restart-rank` is a verdict on the rank. The GPU itself is only suspect.
+            verdict = Verdict.SUSPECT if assessment.verdict is Verdict.RESTART_RANK else assessment.verdict
+            updates.append(self._issue_update(uuid, self.gpus[uuid], replace(assessment, verdict=verdict), wall_time))
+            self._persist_verdict(uuid, assessment, wall_time)
             self.state.set_topology(uuid, self.gpus[uuid].observer.topology, wall_time)
         for binding in self.bindings.ranks:
             key = (binding.rank, binding.incarnation)
-            case = self.ranks[key]
-            judgement = assess_rank(case.log.entries(now), self._table, now)
-            for of_gpu in (judged.get(gpu, HEALTHY) for gpu in binding.gpu_slots):
+            assessment = assess_rank(self.ranks[key].log.entries(now), self._table, now)
+            for gpu_assessment in (assessments.get(uuid, HEALTHY) for uuid in binding.gpu_slots):
                 if (
-                    of_gpu.verdict is Verdict.RESTART_RANK
-                    and not judgement.verdict.is_actionable
-                    and self._is_affected(binding, of_gpu)
+                    gpu_assessment.verdict is Verdict.RESTART_RANK
+                    and not assessment.verdict.is_actionable
+                    and self._is_affected(binding, gpu_assessment)
                 ):
-                    judgement = of_gpu
-            if ruling := self._issue_update(key, case, judgement, now, wall_time):
-                rulings.append(ruling)
-        return sorted(rulings, key=lambda ruling: -ruling.verdict.severity)
+                    assessment = gpu_assessment
+            updates.append(self._issue_update(key, self.ranks[key], assessment, wall_time))
+        return sorted(filter(None, updates), key=lambda update: -update.verdict.severity)
 
     def unresponsive_reason(self, uuid: str) -> str | None:
-        """Why nothing can be started on a GPU against which nothing is proven: the driver does not answer for it."""
-        for one in self.gpus[uuid].assessment.evidence:
-            rule = self._table.rule(one.signal)
-            if one.signal in UNRESPONSIVE_SIGNALS and one.active and self._now - one.first_seen >= rule.hold_s:
+        """Return the reason if the driver does not respond for this GPU, which keeps new ranks off it."""
+        for item in self.gpus[uuid].assessment.evidence:
+            rule = self._table.rule(item.signal)
+            if item.signal in UNRESPONSIVE_SIGNALS and item.active and self._now - item.first_seen >= rule.hold_s:
                 return rule.name
         return None
 
     def removed_gpus(self) -> set[str]:
-        """GPUs that were taken out of service, and on which no rank is left."""
-        if any(one.gpu is None for one in self.bindings.ranks):  # that rank may be on any of them
+        """Return the GPUs that were taken out of service and have no rank left."""
+        if any(binding.gpu is None for binding in self.bindings.ranks):  # that rank could be on any GPU
             return set()
-        taken = {
+        return {
             uuid
-            for uuid, case in self.gpus.items()
-            if case.last_update and case.last_update.act and case.last_update.verdict.removes_gpu
+            for uuid, gpu in self.gpus.items()
+            if (update := gpu.enforced_update) and update.verdict.removes_gpu and not self.bindings.ranks_on_gpu(uuid)
         }
-        return taken.difference(*(one.gpu_slots for one in self.bindings.ranks))
 
     def _is_affected(self, binding: Binding, gpu_assessment: Assessment) -> bool:
-        """Of the ranks on a GPU, those that stand still and were there when it happened."""
-        began = self._bound_at[binding.incarnation]
-        view = self.rank_progress.get(binding.incarnation)
+        """Return whether the rank was on the GPU when the signal occurred, and has stalled or has no heartbeat."""
+        bound_at = self._bound_at[binding.incarnation]
+        progress = self.rank_progress.get(binding.incarnation)
         return any(
-            view is None or view.silent_s is None or is_stalled_by_xid(one, view, self.policy, self._now)
-            for one in gpu_assessment.evidence
-            if one.signal == gpu_assessment.signal and one.last_seen(self._now) >= began
+            progress is None or progress.silent_s is None or is_stalled_by_xid(item, progress, self.policy, self._now)
+            for item in gpu_assessment.evidence
+            if item.signal == gpu_assessment.signal and item.last_seen(self._now) >= bound_at
         )
 
-    def _assess_gpu(self, uuid: str, record: GpuHealthRecord, now: float, wall_time: float) -> Assessment:
-        bound = self.bindings.ranks_on_gpu(uuid)
-        views = [
+    def _assess_gpu(self, uuid: str, gpu: GpuHealthRecord, now: float, wall_time: float) -> Assessment:
+        ranks = [
             replace(
-                self.rank_progress.get(one.incarnation, RankProgress(one.rank, one.incarnation, uuid)),
-                age_s=now - self._bound_at[one.incarnation],
+                self.rank_progress.get(binding.incarnation, RankProgress(binding.rank, binding.incarnation, uuid)),
+                age_s=now - self._bound_at[binding.incarnation],
             )
-            for one in bound
+            for binding in self.bindings.ranks_on_gpu(uuid)
         ]
         history = self.state.get_record(uuid).history
-        failures = [time for one, other in self.gpus.items() if one != uuid for time in other.failure_times]
-        evidence, echoes = discount_peer_link_errors(record.log.entries(now), failures)
-        of_others = [
-            found for one, other in self.gpus.items() if evidence and one != uuid for found in other.log.entries(now)
-        ]
-        of_host = find_shared_reboots(evidence, of_others, now)
-        excuses = find_node_wide_conditions(evidence, of_others, self._shared_until, self._table, now) | echoes
-        excluded = (
-            record.last_update is not None and record.last_update.act and record.last_update.verdict is Verdict.EXCLUDE
-        )
-        judge = partial(assess_gpu, evidence, self._table, self.policy, history, views, now, wall_time)
-        judgement = judge(excuses, of_host, excluded)
-        error = find_link_error(judgement)
+        peers = [peer for peer in self.gpus.values() if peer is not gpu]
+        peer_failures = [time for peer in peers for time in peer.failure_times]
+        evidence, link_errors = discount_peer_link_errors(gpu.log.entries(now), peer_failures)
+        peer_evidence = [item for peer in peers for item in peer.log.entries(now)] if evidence else []
+        node_signals = find_shared_reboots(evidence, peer_evidence, now)
+        suppressed = find_node_wide_conditions(evidence, peer_evidence, self._shared_until, self._table, now)
+        suppressed |= link_errors
+        excluded = gpu.enforced_update is not None and gpu.enforced_update.verdict is Verdict.EXCLUDE
+        assess = partial(assess_gpu, evidence, self._table, self.policy, history, ranks, now, wall_time)
+        assessment = assess(suppressed, node_signals, excluded)
+        error = find_link_error(assessment)
         if error is None:
-            record.drain_deferred_at = None
-            return judgement
-        if (
-            record.drain_deferred_at is None
-            and not record.assessment.verdict.removes_gpu
-            and is_reported_by_peer(error, of_others, now)
-        ):
-            record.drain_deferred_at = now
-        if (
-            record.drain_deferred_at is not None and now - record.drain_deferred_at < PEER_FAILURE_WINDOW_S
-        ):  # the other one may be about to fail
-            return judge(excuses | {error.signal: "on another GPU too"}, of_host, excluded)
-        return judgement
+            gpu.drain_deferred_at = None
+            return assessment
+        # If a peer reports the same link error, wait to see whether that peer fails.
+        can_defer = gpu.drain_deferred_at is None and not gpu.assessment.verdict.removes_gpu
+        if can_defer and is_reported_by_peer(error, peer_evidence, now):
+            gpu.drain_deferred_at = now
+        if gpu.drain_deferred_at is not None and now - gpu.drain_deferred_at < PEER_FAILURE_WINDOW_S:
+            return assess(suppressed | {error.signal: "on another GPU too"}, node_signals, excluded)
+        return assessment
 
     def _may_be_unhealthy(self, uuid: str, now: float, wall_time: float) -> bool:
-        """Evidence does not outlive a watchdog: an event is not told again, and a condition must last once more."""
-        case, failures = self.gpus[uuid], self.state.get_record(uuid).history.failures
-        if case.observer.reading.get("status") != "ok":
+        """Return whether it is too early to trust a GPU that an earlier watchdog removed.
+
+        Evidence is lost in a restart: events are not repeated, and conditions need their `hold_s` again.
+        """
+        gpu, failures = self.gpus[uuid], self.state.get_record(uuid).history.failures
+        if gpu.observer.reading.get("status") != "ok":
             return True
         if failures and 0 <= wall_time - failures[-1] <= self.policy.probation_s:
             return True
-        rules = ((one, self._table.rule(one.signal)) for one in case.log.entries(now) if one.active)
         return any(
-            rule.cls in (SignalClass.DRAIN, SignalClass.EXCLUDE)
-            and now - one.first_seen < max(rule.hold_s, NODE_FAULT_WINDOW_S)
-            for one, rule in rules
+            (rule := self._table.rule(item.signal)).cls in (SignalClass.DRAIN, SignalClass.EXCLUDE)
+            and now - item.first_seen < max(rule.hold_s, NODE_FAULT_WINDOW_S)
+            for item in gpu.log.entries(now)
+            if item.active
         )
 
     def _persist_verdict(self, uuid: str, assessment: Assessment, wall_time: float) -> None:
-        """A GPU has failed when it is taken out of service, once until it is well again, also over a restart. What is
-        held back, or only observed, does not count: it would be acted on later, by quarantine."""
-        removes, ruling = assessment.verdict.removes_gpu, self.gpus[uuid].last_update
-        if removes and (ruling is None or not ruling.act or not assessment.is_failure):
-            return
-        if self.gpus[uuid].previously_removed and not removes:
-            return
-        was_out = self.state.get_record(uuid).verdict.removes_gpu
-        if (
-            was_out
-            and not removes
-            and any(one.active and one.signal in TOPOLOGY_SIGNALS for one in assessment.evidence)
-        ):
-            return  # not well: after a restart it has yet to be confirmed
-        out_for = self.state.get_topology_fault(uuid)
-        if out_for and not removes and TOPOLOGY_FIELDS[out_for] not in self.gpus[uuid].observer.reading:
-            return  # not known to be well
+        """Save the verdict, and count one failure each time the GPU goes out of service, even across restarts.
+
+        Held and observed verdicts are not counted, because a quarantine would enforce them later.
+        """
+        gpu, removes = self.gpus[uuid], assessment.verdict.removes_gpu
+        was_removed = self.state.get_record(uuid).verdict.removes_gpu
+        if removes:
+            if gpu.enforced_update is None or not assessment.is_failure:
+                return
+        else:
+            has_fault = any(item.active and item.signal in TOPOLOGY_SIGNALS for item in assessment.evidence)
+            if gpu.previously_removed or (was_removed and has_fault):
+                return  # after a restart, the fault has yet to be confirmed again
+            saved_fault = self.state.get_topology_fault(uuid)
+            if saved_fault and TOPOLOGY_FIELDS[saved_fault] not in gpu.observer.reading:
+                return  # the readings do not show whether the fault is gone
         if not removes or assessment.signal in TOPOLOGY_SIGNALS:
             self.state.set_topology_fault(uuid, assessment.signal if removes else None, wall_time)
-        if removes and not was_out:
+        if removes and not was_removed:
             self.state.mark_seen(uuid, wall_time)
             if assessment.signal != "quarantine":
                 self.state.add_failure(uuid, self.policy, wall_time)
@@ -418,31 +390,26 @@ class HealthTracker:
             self.state.set_verdict(uuid, assessment.verdict)
 
     def _issue_update(
-        self, target: Target, record: HealthRecord, assessment: Assessment, now: float, wall_time: float
+        self, target: Target, record: HealthRecord, assessment: Assessment, wall_time: float
     ) -> VerdictUpdate | None:
-        """The new ruling on a case, or None when what was said before still stands."""
-        old = record.last_update
+        """Store the assessment and return a new update, or None if the last update still applies."""
+        old, now = record.last_update, self._now
         if assessment.verdict is not record.assessment.verdict:
             record.since = wall_time
         record.assessment = assessment
         if assessment.verdict is Verdict.OK and old is None and not self._needs_retraction(target):
             return None
         incarnations = self._bound_incarnations(target)
-        same = old is not None and (old.verdict, old.of_host) == (assessment.verdict, assessment.of_host)
-        standing = old is not None and old.act and same and incarnations <= old.incarnations
-        held = None if standing else self._hold_reason(target, assessment, now)
+        same_verdict = old is not None and (old.verdict, old.of_host) == (assessment.verdict, assessment.of_host)
+        in_force = old is not None and old.act and same_verdict and incarnations <= old.incarnations
+        held = None if in_force else self._hold_reason(target, assessment, now)
         act = assessment.verdict.is_actionable and held is None
-        unchanged = old is not None and same and (old.act, old.held) == (act, held)
-        if (
-            old is not None
-            and unchanged
-            and not record.resend
-            and (not act or (standing and old.signal == assessment.signal))
-        ):
+        unchanged = old is not None and same_verdict and (old.act, old.held) == (act, held) and not record.resend
+        if old is not None and unchanged and (not act or (in_force and old.signal == assessment.signal)):
             return None
         record.resend = False
-        fails_now = old is not None and old.signal == DRAIN_P2P_SIGNAL and assessment.is_failure
-        if act and (not standing or fails_now):
+        became_failure = old is not None and old.signal == DRAIN_P2P_SIGNAL and assessment.is_failure
+        if act and (not in_force or became_failure):
             self._count_action(target, assessment, now, wall_time)
         self._update_count += 1
         record.last_update = VerdictUpdate(
@@ -452,7 +419,7 @@ class HealthTracker:
             assessment.verdict,
             assessment.signal,
             assessment.reason,
-            tuple(evidence_to_json(one, now, wall_time) for one in assessment.evidence),
+            tuple(evidence_to_json(item, now, wall_time) for item in assessment.evidence),
             act,
             held,
             wall_time,
@@ -462,56 +429,52 @@ class HealthTracker:
         return record.last_update
 
     def _needs_retraction(self, target: Target) -> bool:
-        """What an earlier watchdog has said: the daemon would show it for ever, and act on what it had to refuse."""
+        """Return whether an earlier watchdog's verdict must be retracted, or the daemon might still enforce it."""
         return target in self.bindings.doubted and not (
             isinstance(target, str) and self.gpus[target].previously_removed
         )
 
     def _bound_incarnations(self, target: Target) -> frozenset[int]:
-        return (
-            frozenset(one.incarnation for one in self.bindings.ranks_on_gpu(target))
-            if isinstance(target, str)
-            else frozenset()
-        )
+        bound = self.bindings.ranks_on_gpu(target) if isinstance(target, str) else ()
+        return frozenset(binding.incarnation for binding in bound)
 
     def _hold_reason(self, target: Target, assessment: Assessment, now: float) -> str | None:
         if not assessment.verdict.is_actionable:
             return None
         if self.mode is Mode.OBSERVE:
             return "observe mode"
-        return breaker_hold_reason(
-            assessment, target if isinstance(target, str) else None, self.breaker_state(now), self.policy, now
-        )
+        gpu = target if isinstance(target, str) else None
+        return breaker_hold_reason(assessment, gpu, self.breaker_state(now), self.policy, now)
 
     def breaker_state(self, now: float) -> BreakerState:
-        """What the breaker goes by."""
+        """Drop actions that have left the exclusion window, and return the circuit breaker's input."""
         since = now - self.policy.exclusion_window_s
         self._exclusions = {uuid: time for uuid, time in self._exclusions.items() if time >= since}
         self._peer_drains = [(uuid, time) for uuid, time in self._peer_drains if time >= since]
         self._restarts = [time for time in self._restarts if time >= since]
         ranks: dict[str, tuple[int, ...]] = {}
-        for one in self.bindings.ranks:
-            for place in one.gpu_slots or (f"rank {one.rank}",):
-                ranks[place] = (*ranks.get(place, ()), one.rank)
-        leaving = frozenset(uuid for uuid, case in self.gpus.items() if self._is_leaving(uuid, case))
+        for binding in self.bindings.ranks:
+            for gpu in binding.gpu_slots or (f"rank {binding.rank}",):
+                ranks[gpu] = (*ranks.get(gpu, ()), binding.rank)
+        leaving = frozenset(filter(self._is_leaving, self.gpus))
         drains = tuple(time for _, time in self._peer_drains)
         return BreakerState(
             ranks, dict(self._exclusions), tuple(self._restarts), leaving, self.bindings.min_ranks, drains
         )
 
-    def _is_leaving(self, uuid: str, record: HealthRecord) -> bool:
-        """Its exclusion has been ordered for the ranks that are there now."""
-        ruling = record.last_update
-        if ruling is None or not ruling.act or not ruling.verdict.removes_gpu or ruling.of_host:
+    def _is_leaving(self, uuid: str) -> bool:
+        """Return whether an enforced verdict already removes all ranks that are on the GPU now."""
+        update = self.gpus[uuid].enforced_update
+        if update is None or not update.verdict.removes_gpu or update.of_host:
             return False
-        return self._bound_incarnations(uuid) <= ruling.incarnations
+        return self._bound_incarnations(uuid) <= update.incarnations
 
     def _count_action(self, target: Target, assessment: Assessment, now: float, wall_time: float) -> None:
         if isinstance(target, str):
             has_ranks = bool(self.bindings.ranks_on_gpu(target))
             if assessment.signal == DRAIN_P2P_SIGNAL and has_ranks:
                 self._peer_drains.append((target, now))
-            elif assessment.is_failure and (has_ranks or target in dict(self._peer_drains)):  # they left for that
+            elif assessment.is_failure and (has_ranks or target in dict(self._peer_drains)):  # or had until drained
                 self._exclusions[target] = now
             return
         if not assessment.blocks_peers:
@@ -521,26 +484,22 @@ class HealthTracker:
                 self._count_hang(binding, wall_time)
 
     def _has_hung(self, binding: Binding, assessment: Assessment) -> bool:
-        """An Xid has a rank restarted before it is found to hang. One that crashed does not stand still, and does not
-        count: a request can cause that on any GPU."""
-        view = self.rank_progress.get(binding.incarnation)
-        stands_still = view is not None and view.silent_s is not None
-        return assessment.blocks_peers or (stands_still and (assessment.signal or "").startswith("xid:"))
+        """Return whether a restart counts as a hang, which includes a stall after an Xid.
+
+        A crash does not count, because a request can cause one on any GPU.
+        """
+        progress = self.rank_progress.get(binding.incarnation)
+        is_stalled = progress is not None and progress.silent_s is not None
+        return assessment.blocks_peers or (is_stalled and (assessment.signal or "").startswith("xid:"))
 
     def count_fence_timeout(self, binding: Binding, wall_time: float) -> None:
-        """A rank that has not answered a fence has hung. A verdict on it may have said so meanwhile."""
-        if all(case.hung_incarnation != binding.incarnation for case in self.gpus.values()):
+        """Count a missed fence as a hang, unless a verdict on the rank has already counted it."""
+        if all(gpu.hung_incarnation != binding.incarnation for gpu in self.gpus.values()):
             self._count_hang(binding, wall_time)
 
     def _count_hang(self, binding: Binding, wall_time: float) -> None:
-        """Against the GPU of this rank. Of several GPUs nobody knows which it was."""
-        if len(binding.gpu_slots) == 1:
+        if len(binding.gpu_slots) == 1:  # with several GPUs, the cause is unknown
             (uuid,) = binding.gpu_slots
             self.state.add_restart(uuid, wall_time)
             if uuid in self.gpus:
                 self.gpus[uuid].hung_incarnation = binding.incarnation
-
-
-def _downgrade_to_suspect(assessment: Assessment) -> Assessment:
-    """A GPU whose rank is to be restarted is itself only suspect: the ruling is on the rank."""
-    return Assessment(Verdict.SUSPECT, assessment.signal, assessment.reason, assessment.evidence)

@@ -1,0 +1,1 @@
+"""Linux and systemd helpers shared by the watchdog and the daemon."""

@@ -1,12 +1,6 @@
-"""Memory that was needed once and is kept by the allocator, given back to the kernel.
+"""Wrappers for Linux system calls, which raise OSError on failure.
 
-Whether SIGHUP may mean that a terminal has closed, for the watchdog and for the daemon.
-
-Waits for one descriptor. `select` takes none beyond 1023, and a process may inherit more than that.
-
-Ends with the parent: nothing that watches is left behind when who started it is killed.
-
-Calls of Linux that a Python may lack: conda's is built for older systems than it runs on. All raise OSError.
+Several use ctypes because conda's Python is built for older systems and lacks them.
 """
 
 from __future__ import annotations
@@ -17,9 +11,8 @@ import select
 import signal
 from typing import Protocol
 
-_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434
-"""The same on all processors. glibc has functions for them only from 2.36 on."""
-_MFD_CLOEXEC, _RWF_NOWAIT = 1, 8
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434  # the same on all architectures; glibc has wrappers only since 2.36
+_MFD_CLOEXEC, _RWF_NOWAIT, _PR_SET_PDEATHSIG = 1, 8, 1
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -29,7 +22,7 @@ class _Iovec(ctypes.Structure):
 
 
 def pidfd_open(pid: int) -> int:
-    """It is closed at an exec."""
+    """Return a close-on-exec file descriptor that refers to the process."""
     return _syscall(_PIDFD_OPEN, pid, 0)
 
 
@@ -42,30 +35,27 @@ def memfd_create(name: str, *, inheritable: bool = False) -> int:
 
 
 def probe_cached_byte(fd: int, offset: int) -> bool:
-    """Whether the file is so long. BlockingIOError if that byte is not in the page cache."""
+    """Return whether the file extends to `offset`. Raise BlockingIOError if that byte is not in the page cache."""
     byte = ctypes.c_char()
-    into = _Iovec(ctypes.addressof(byte), 1)
-    return _check_errno(_libc.preadv2(fd, ctypes.byref(into), 1, ctypes.c_int64(offset), _RWF_NOWAIT)) > 0
+    iovec = _Iovec(ctypes.addressof(byte), 1)
+    return _check_errno(_libc.preadv2(fd, ctypes.byref(iovec), 1, ctypes.c_int64(offset), _RWF_NOWAIT)) > 0
 
 
-def _syscall(*numbers: int) -> int:
-    return _check_errno(_libc.syscall(*map(ctypes.c_long, numbers)))
+def _syscall(*args: int) -> int:
+    return _check_errno(_libc.syscall(*map(ctypes.c_long, args)))
 
 
 def _check_errno(result: int) -> int:
     if result < 0:
-        raise OSError(number := ctypes.get_errno(), os.strerror(number))
+        raise OSError(errno := ctypes.get_errno(), os.strerror(errno))
     return result
 
 
-_PR_SET_PDEATHSIG = 1
-
-
 def die_with_parent(parent_pid: int) -> None:
-    """SIGKILL this process when `parent` ends. Exits at once, with 0, when it has ended already."""
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    """Have the kernel send SIGKILL to this process when its parent exits. Exit with 0 if that has already happened."""
+    _libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent_pid:
-        os._exit(0)  # callers are forks too, which must not run what their parent has set up
+        os._exit(0)  # the caller may be a fork, which must not run its parent's exit handlers
 
 
 class HasFileno(Protocol):
@@ -73,7 +63,7 @@ class HasFileno(Protocol):
 
 
 def wait_readable(source: int | HasFileno, timeout_s: float | None = None) -> bool:
-    """Whether a read would not wait: something has come, or the end."""
+    """Wait until `source` has data or is at EOF. Return False on timeout."""
     return _poll_fd(source, select.POLLIN, timeout_s)
 
 
@@ -82,13 +72,13 @@ def wait_writable(sink: int | HasFileno, timeout_s: float | None = None) -> bool
 
 
 def _poll_fd(descriptor: int | HasFileno, event: int, timeout_s: float | None) -> bool:
-    poll = select.poll()
-    poll.register(descriptor, event)
-    return any(found != select.POLLNVAL for _, found in poll.poll(None if timeout_s is None else timeout_s * 1000))
+    poller = select.poll()  # `select` rejects descriptors above 1023, and a process may inherit more than that
+    poller.register(descriptor, event)
+    return any(mask != select.POLLNVAL for _, mask in poller.poll(None if timeout_s is None else timeout_s * 1000))
 
 
 def has_controlling_terminal() -> bool:
-    """Whether this process belongs to a terminal that is still there."""
+    """Return whether this process has a live controlling terminal, in which case SIGHUP may mean that it closed."""
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY | os.O_NONBLOCK))  # a serial line may wait for a carrier
     except OSError:
@@ -97,7 +87,9 @@ def has_controlling_terminal() -> bool:
 
 
 def trim_heap() -> None:
-    """To be called when a process has started. Compiling pynvml alone, where no compiled copy could be kept on disk,
-    leaves more behind than the rest of a child takes. Nothing where the C library has no `malloc_trim` (not glibc)."""
-    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+    """Return freed heap memory to the kernel (glibc only). Call this once startup is complete.
+
+    Without a bytecode cache, compiling pynvml alone leaves more free memory behind than an NVML child uses.
+    """
+    if (trim := getattr(_libc, "malloc_trim", None)) is not None:
         trim(0)

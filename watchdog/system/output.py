@@ -1,7 +1,7 @@
-"""Standard output and error that nobody who writes there has to wait for, or can fail at.
+"""Redirection of stdout and stderr, so that writing to them neither blocks nor fails.
 
-`shield` does it for a process and for all that it starts, their C libraries included: both descriptors become sockets
-of a relay (`watchdog/log_relay.py`), which always reads. The journal is such a relay already.
+`redirect_to_relay` replaces both file descriptors with sockets that a relay process (`watchdog/log_relay.py`) always
+reads. This also covers child processes and C libraries. Output that goes to the journal needs no relay.
 """
 
 from __future__ import annotations
@@ -20,41 +20,40 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from watchdog.system.linux import wait_writable
+from watchdog.system.logs import NO_READER_REASON
 
 RELAY_SOCKETS_ENV = "ELASTIC_OUTPUT"
-"""Tells children which sockets a relay reads: `DEVICE:INODE`, and `:terminal` where it writes to one."""
+"""Lists the relayed sockets for child processes as `DEVICE:INODE`, plus `:terminal` if the relay writes to one."""
 
 WRITE_TIMEOUT_S = 0.5
-"""So long a write waits at the most, and in a series that fails only the first."""
+"""The longest time that a write blocks. In a series of failing writes, only the first one blocks."""
 
 SEND_BUFFER_BYTES = 1 << 20
-"""What the kernel is to keep while the relay gets no processor; it gives less to who is not root. With more, who waits
-for room would wait longer: until three quarters have been read."""
+"""Kernel buffer for times when the relay gets no CPU; unprivileged processes get less. A larger buffer would block
+writers for longer, because they wake up only when three quarters of it have been read."""
 
 RELAY_RESTART_INTERVAL_S = 10.0
-RELAY_EXIT_TIMEOUT_S = 30.0
-"""The relay ends sooner, also where nobody reads, unless it gets no processor."""
+RELAY_EXIT_TIMEOUT_S = 30.0  # the relay exits sooner, even if its output is not read, unless it gets no CPU
 
 RELAY_ENV_PREFIXES = ("ELASTIC_LOG_FORMAT", "LANG", "LC_", "LD_", "PYTHON")
-"""What the variables begin with that the relay gets: keys are not for it, and it must not speak to systemd."""
+"""The relay inherits only these environment variables: it must not see keys or notify systemd."""
 
 _SO_SNDBUFFORCE = 32
 
 LossFormatter = Callable[[int, str], bytes]
-"""Makes the line that stands where others are missing, of their number and the reason."""
+"""Formats the notice for dropped lines, given their count and the reason."""
 
+# Keeps long lines of different threads apart. It is held across fork, so that no thread is in the middle of a write.
 _write_lock = threading.RLock()
-"""So that long lines of several threads do not mix. Held over a fork: nobody is in the middle of one then."""
 os.register_at_fork(before=_write_lock.acquire, after_in_parent=_write_lock.release, after_in_child=_write_lock.release)
 
 
 class LossyStream(io.RawIOBase):
-    """Takes everything. What `fd` does not take in time is lost, and counted."""
+    """A stream whose writes always succeed. Lines that `fd` does not accept in time are dropped and counted."""
 
     def __init__(
         self, fd: int, format_loss: LossFormatter, is_tty: bool = False, before_write: Callable[[], None] | None = None
     ) -> None:
-        """`terminal`: whether there is one at the other end. `look` is called before each write."""
         self._fd = fd
         self._format_loss = format_loss
         self._is_tty = is_tty
@@ -81,7 +80,7 @@ class LossyStream(io.RawIOBase):
         return len(content)
 
     def _write_loss_notice(self) -> bool:
-        """Whether it could be told: only then is there a point in writing more."""
+        """Report the dropped lines. Return False if that fails too, in which case further writes are pointless."""
         if wait_writable(self._fd, 0) and self._send(
             b"\n" * self._partial_line + self._format_loss(self._dropped_lines, self._drop_reason)
         ):
@@ -89,30 +88,29 @@ class LossyStream(io.RawIOBase):
         return not self._dropped_lines
 
     def _send(self, data: bytes) -> bool:
-        left = data
+        remaining = data
         try:
-            while left:
-                left = left[os.write(self._fd, left) :]
+            while remaining:
+                remaining = remaining[os.write(self._fd, remaining) :]
         except OSError as error:
-            self._drop_reason = "nobody reads the log" if isinstance(error, BlockingIOError) else str(error.strerror)
-            self._partial_line = self._partial_line or len(left) < len(data)
+            self._drop_reason = NO_READER_REASON if isinstance(error, BlockingIOError) else str(error.strerror)
+            self._partial_line = self._partial_line or len(remaining) < len(data)
             return False
         self._partial_line = False
         return True
 
 
 class _Route(NamedTuple):
-    """What the relay reads, and the descriptor that it writes to."""
+    """A socket that the relay reads, and the file descriptor to which it copies the data."""
 
     source: socket.socket
     target: int
 
 
 class _RelayProcess:
-    """The relay's process, as who started it sees it."""
+    """A handle to the relay process. The constructor starts it, and may raise OSError."""
 
     def __init__(self, routes: list[_Route], restart_in_thread: bool) -> None:
-        """Raises OSError."""
         self._restart_in_thread = restart_in_thread
         self._restart_thread: threading.Thread | None = None
         self._routes = routes
@@ -120,20 +118,23 @@ class _RelayProcess:
         self._start()
 
     def restart_if_dead(self) -> None:
-        """Start another where it has been killed: what is written meanwhile waits for it. Forks leave that to us."""
+        """Restart the relay if it was killed; output waits in the sockets meanwhile. This does nothing in a fork."""
         if os.getpid() != self._owner_pid or (self._restart_thread is not None and self._restart_thread.is_alive()):
             return
         if self._process.poll() is not None and time.monotonic() - self._started_at > RELAY_RESTART_INTERVAL_S:
             if self._restart_in_thread:
-                starter = threading.Thread(target=self._restart, name="log-relay", daemon=True)
-                with contextlib.suppress(RuntimeError):  # no room for a thread, so none for a process
-                    starter.start()
-                    self._restart_thread = starter
+                thread = threading.Thread(target=self._restart, name="log-relay", daemon=True)
+                with contextlib.suppress(RuntimeError):  # if no thread can start, neither can a process
+                    thread.start()
+                    self._restart_thread = thread
             else:
                 self._restart()
 
     def stop(self) -> None:
-        """Have it write what it has got. Whoever still writes, writes nothing more."""
+        """Flush all output and wait for the relay to exit. Later writes are lost. A fork only flushes."""
+        _flush_std_streams()
+        if os.getpid() != self._owner_pid:
+            return
         for route in self._routes:
             route.source.shutdown(socket.SHUT_RD)
         if self._restart_thread is not None:
@@ -157,15 +158,15 @@ class _RelayProcess:
             stdout=subprocess.DEVNULL,
             stderr=self._routes[-1].target,
             env={name: value for name, value in os.environ.items() if name.startswith(RELAY_ENV_PREFIXES)},
-            start_new_session=True,  # what a terminal sends to all that were started there is not for it
+            start_new_session=True,  # out of reach of signals from the terminal
         )
 
 
 def redirect_to_relay(format_loss: LossFormatter, *, restart_in_thread: bool = False) -> None:
-    """To be called in each process that serves, before it has threads or children. Raises OSError.
+    """Route stdout and stderr through a relay. Call this before starting threads or children. May raise OSError.
 
-    `threads`: a relay that was killed is replaced in a thread, since a start waits for storage. Not for a process that
-    forks: the fork would keep what that thread has open.
+    With `restart_in_thread`, a killed relay is restarted in a thread, because exec can block on storage. Do not use
+    that in a process that forks: the fork would inherit the file descriptors that the thread has open.
     """
     if isinstance(getattr(sys.stderr, "buffer", None), LossyStream):
         return
@@ -173,30 +174,29 @@ def redirect_to_relay(format_loss: LossFormatter, *, restart_in_thread: bool = F
         if getattr(sys, name) is None:
             _open_devnull_as(fd)
     _flush_std_streams()
-    known = _relayed_sockets()
-    bare = [fd for fd in (1, 2) if _file_id(fd) not in known]
-    look = _start_relay(bare, restart_in_thread) if bare else None
-    for fd in (1, 2):
-        if _file_id(fd) == os.environ.get("JOURNAL_STREAM"):
-            with contextlib.suppress(OSError), socket.socket(fileno=os.dup(fd)) as stream:
-                _set_send_timeout(stream)
-    known = _relayed_sockets()
+    relayed = _relayed_sockets()
+    unrelayed_fds = [fd for fd in (1, 2) if _file_id(fd) not in relayed]
+    restart_if_dead = _start_relay(unrelayed_fds, restart_in_thread).restart_if_dead if unrelayed_fds else None
+    relayed = _relayed_sockets()
     for name, fd in (("stdout", 1), ("stderr", 2)):
-        outlet: Any = LossyStream(fd, format_loss, known[_file_id(fd)], look)
-        text = io.TextIOWrapper(outlet, "utf-8", "backslashreplace", line_buffering=True)
-        setattr(sys, name, text)
-        setattr(sys, f"__{name}__", text)
+        if _file_id(fd) == os.environ.get("JOURNAL_STREAM"):
+            with contextlib.suppress(OSError), socket.socket(fileno=os.dup(fd)) as journal:
+                _set_send_timeout(journal)
+        raw: Any = LossyStream(fd, format_loss, relayed[_file_id(fd)], restart_if_dead)
+        stream = io.TextIOWrapper(raw, "utf-8", "backslashreplace", line_buffering=True)
+        setattr(sys, name, stream)
+        setattr(sys, f"__{name}__", stream)
 
 
 def ensure_relay_running() -> None:
-    """To be called now and then by a process that writes little, and whose forks write more."""
+    """Restart a dead relay. A process that rarely writes, but whose forks do, must call this periodically."""
     for stream in (sys.stdout, sys.stderr):
-        if isinstance(outlet := getattr(stream, "buffer", None), LossyStream):
-            outlet.before_write()
+        if isinstance(raw := getattr(stream, "buffer", None), LossyStream):
+            raw.before_write()
 
 
 def _open_devnull_as(fd: int) -> None:
-    """It was closed when this process started: else libraries would write into whatever gets its number next."""
+    """Occupy a closed standard descriptor, or libraries would write into the next file that gets its number."""
     null = os.open(os.devnull, os.O_RDWR)
     if null != fd:
         os.dup2(null, fd)
@@ -204,36 +204,30 @@ def _open_devnull_as(fd: int) -> None:
     os.set_inheritable(fd, True)
 
 
-def _start_relay(fds: list[int], restart_in_thread: bool) -> Callable[[], None]:
-    """Put sockets of a new relay in the place of `fds`: one for those that are the same file. Returns its `look`."""
-    files: dict[str, list[int]] = {}
+def _start_relay(fds: list[int], restart_in_thread: bool) -> _RelayProcess:
+    """Replace `fds` with sockets of a new relay. Descriptors of the same file share a socket."""
+    fds_by_file: dict[str, list[int]] = {}
     for fd in fds:
-        files.setdefault(_file_id(fd), []).append(fd)
+        fds_by_file.setdefault(_file_id(fd), []).append(fd)
     senders, routes = [], []
-    for same in files.values():
+    for file_fds in fds_by_file.values():
         sender, source = socket.socketpair()
         source.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
         _set_send_timeout(sender)
         with contextlib.suppress(PermissionError):
             sender.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, SEND_BUFFER_BYTES)
         senders.append(sender)
-        routes.append(_Route(source, os.dup(same[0])))
+        routes.append(_Route(source, os.dup(file_fds[0])))
     relay = _RelayProcess(routes, restart_in_thread)
-    marks = [os.environ.get(RELAY_SOCKETS_ENV, "")]
-    for same, sender, route in zip(files.values(), senders, routes, strict=True):
-        marks.append(f"{_file_id(sender.fileno())}{':terminal' * os.isatty(route.target)}")
-        for fd in same:
+    entries = [os.environ.get(RELAY_SOCKETS_ENV, "")]
+    for file_fds, sender, route in zip(fds_by_file.values(), senders, routes, strict=True):
+        entries.append(f"{_file_id(sender.fileno())}{':terminal' * os.isatty(route.target)}")
+        for fd in file_fds:
             os.dup2(sender.fileno(), fd)
         sender.close()
-    os.environ[RELAY_SOCKETS_ENV] = " ".join(marks).strip()
-    atexit.register(_stop_relay, relay, os.getpid())
-    return relay.restart_if_dead
-
-
-def _stop_relay(relay: _RelayProcess, owner_pid: int) -> None:
-    _flush_std_streams()
-    if os.getpid() == owner_pid:  # not in a fork of it
-        relay.stop()
+    os.environ[RELAY_SOCKETS_ENV] = " ".join(entries).strip()
+    atexit.register(relay.stop)
+    return relay
 
 
 def _flush_std_streams() -> None:
@@ -244,19 +238,21 @@ def _flush_std_streams() -> None:
 
 
 def _set_send_timeout(sender: socket.socket) -> None:
-    """Of all who write there, C libraries too."""
+    """Set the timeout on the socket itself, so that it also applies to C libraries."""
     sender.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("@ll", 0, int(WRITE_TIMEOUT_S * 1e6)))
 
 
 def _relayed_sockets() -> dict[str, bool]:
-    """The sockets that somebody always reads, and whether a terminal is behind them."""
-    known = {}
-    for mark in os.environ.get(RELAY_SOCKETS_ENV, "").split():
-        device, inode, *terminal = mark.split(":")
-        known[f"{device}:{inode}"] = bool(terminal)
-    return known | {journal: False for journal in (os.environ.get("JOURNAL_STREAM"),) if journal}
+    """Return the IDs of the sockets that a relay or the journal reads, and whether each leads to a terminal."""
+    sockets = {}
+    for entry in os.environ.get(RELAY_SOCKETS_ENV, "").split():
+        device, inode, *terminal = entry.split(":")
+        sockets[f"{device}:{inode}"] = bool(terminal)
+    if journal := os.environ.get("JOURNAL_STREAM"):
+        sockets[journal] = False
+    return sockets
 
 
 def _file_id(fd: int) -> str:
-    found = os.fstat(fd)
-    return f"{found.st_dev}:{found.st_ino}"
+    stat = os.fstat(fd)
+    return f"{stat.st_dev}:{stat.st_ino}"

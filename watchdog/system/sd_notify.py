@@ -1,8 +1,7 @@
-"""What a service tells systemd (sd_notify(3)), for the watchdog and for the daemon.
+"""systemd notifications (sd_notify(3)) for the watchdog and the daemon.
 
-Own code, as the libraries fit badly: `systemd-python` and `cysystemd` are built against libsystemd, and `sdnotify` has
-been left alone for years and knows none of MONOTONIC_USEC, EXTEND_TIMEOUT_USEC and WATCHDOG_USEC, which are what is
-done here. The rest is one datagram.
+No library is used: `systemd-python` and `cysystemd` link against libsystemd, and `sdnotify` is unmaintained and lacks
+MONOTONIC_USEC, EXTEND_TIMEOUT_USEC and WATCHDOG_USEC.
 """
 
 from __future__ import annotations
@@ -15,49 +14,44 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-STATUS_INTERVAL_S = 1.0
-"""A sentence that changes all the time is sent this often."""
-
-START_EXTENSION_S = 60.0
-"""What is asked for while a start makes progress; asked for again when a third of it is over."""
-
-PINGS_PER_PERIOD = 4
-"""systemd acts when a whole period has passed without a ping; half of it is the least it advises."""
+STATUS_INTERVAL_S = 1.0  # rate limit for a status that keeps changing
+START_EXTENSION_S = 60.0  # requested while startup makes progress, and renewed after a third of it
+PINGS_PER_PERIOD = 4  # systemd acts after a whole period without a ping, and recommends at least two per period
 
 
 @dataclass(frozen=True)
 class NotifyConfig:
-    """`address`: None when no service manager listens. `watchdog_s`: None when it expects no pings."""
+    """The service manager's socket and watchdog period."""
 
-    address: str | None = None
-    watchdog_s: float | None = None
+    address: str | None = None  # None without a service manager
+    watchdog_s: float | None = None  # None if no pings are expected
 
     @classmethod
     def pop_from_env(cls) -> NotifyConfig:
-        """Read it from the environment and remove it there: children must not speak for this process."""
+        """Read and remove systemd's environment variables, so that children cannot notify on this process's behalf."""
         address = os.environ.pop("NOTIFY_SOCKET", None) or None
         usec = os.environ.pop("WATCHDOG_USEC", "")
         pid = os.environ.pop("WATCHDOG_PID", "")
-        meant = not pid or pid == str(os.getpid())
-        watchdog_s = int(usec) / 1e6 if meant and usec.isdecimal() and int(usec) > 0 else None
+        is_for_us = not pid or pid == str(os.getpid())
+        watchdog_s = int(usec) / 1e6 if is_for_us and usec.isdecimal() and int(usec) > 0 else None
         if watchdog_s is not None:
-            faulthandler.enable()  # systemd ends a hung service by SIGABRT: say where it hung
+            faulthandler.enable()  # systemd kills a hung service with SIGABRT, so this shows where it hung
         return cls(address, watchdog_s)
 
 
 class NotifySocket:
-    """Sends datagrams to the service manager and never waits: a manager that is busy must not stop a control loop."""
+    """A non-blocking sender, so that a busy service manager cannot stop a control loop."""
 
     def __init__(self, address: str | None) -> None:
-        """`address`: a path, or `@` and a name in the abstract namespace."""
+        """`address` is a path, or `@` followed by a name in the abstract namespace."""
         self._address = f"\0{address[1:]}" if address is not None and address.startswith("@") else address
         self._ready_pending = False
 
     def send(self, **fields: str | int) -> bool:
-        """All fields in one datagram. Returns whether it was taken.
+        """Send the fields in one datagram, and return whether it was accepted.
 
-        READY is said only once, so one that was not taken goes with the next datagram. A stop voids it, and so does a
-        reload, which ends with its own.
+        Callers send READY only once, so an undelivered READY is added to the next datagram. STOPPING cancels it, and so
+        does RELOADING, which is followed by its own READY.
         """
         if self._ready_pending and not fields.keys() & {"RELOADING", "STOPPING"}:
             fields["READY"] = 1
@@ -74,7 +68,7 @@ class NotifySocket:
 
 
 class NotifySchedule:
-    """What is to be said in a turn of a service's loop. Pure; times are CLOCK_MONOTONIC seconds."""
+    """Decides which notifications are due. It does no I/O, and times are CLOCK_MONOTONIC seconds."""
 
     def __init__(self, watchdog_s: float | None) -> None:
         self.ready = False
@@ -85,7 +79,7 @@ class NotifySchedule:
         self._status = ""
 
     def tick(self, now: float, status: str, *, serving: bool, stopping: bool = False) -> dict[str, str | int]:
-        """Fields to send. `serving` counts the first time only: what comes later is for STATUS to tell."""
+        """Return the fields to send now. `serving` triggers READY once; later changes appear only in STATUS."""
         fields: dict[str, str | int] = {}
         if serving and not self.ready:
             self.ready = True
@@ -103,10 +97,10 @@ class NotifySchedule:
 
 
 class SystemdNotifier:
-    """A service's voice. Without a service manager it does nothing."""
+    """Reports a service's state to systemd, or does nothing without a service manager."""
 
     def __init__(self, config: NotifyConfig, send: Callable[..., object] | None = None, *, ready: bool = False) -> None:
-        """`send`: takes the fields where another process speaks to the manager. `ready`: it knows that already."""
+        """Pass `send` if another process forwards the notifications, and `ready` if READY has already been sent."""
         self._send = send or NotifySocket(config.address).send
         self._schedule = NotifySchedule(config.watchdog_s)
         self._schedule.ready = ready
@@ -114,23 +108,23 @@ class SystemdNotifier:
         self._stopping = False
 
     def tick(self, get_status: Callable[[], str], *, serving: bool) -> None:
-        """From each turn of the loop that proves progress, and from nowhere else: it sends the watchdog's ping."""
+        """Send due notifications. These include the watchdog ping, so call this only from the service's main loop."""
         if self._enabled:
             now, stopping = time.monotonic(), self._stopping
             self._send(**self._schedule.tick(now, get_status(), serving=serving, stopping=stopping))
 
     def notify_reloading(self) -> None:
-        """The configuration is being read anew; `ready` must follow. Nothing before the service is ready at all."""
+        """Announce a reload, unless the service is starting or stopping. `notify_ready` must follow."""
         if self._schedule.ready and not self._stopping:
             self._send(RELOADING=1, MONOTONIC_USEC=_to_usec(time.monotonic()))
 
     def notify_ready(self) -> None:
-        """The reload is over, however it went."""
+        """Announce that the reload has finished, successfully or not."""
         if self._schedule.ready and not self._stopping:
             self._send(READY=1)
 
     def notify_stopping(self, timeout_s: float) -> None:
-        """The service ends in order, which may take `timeout_s` whatever the unit says."""
+        """Announce a graceful shutdown that may take `timeout_s`, regardless of the unit's own timeout."""
         self._stopping = True
         self._send(STOPPING=1, EXTEND_TIMEOUT_USEC=_to_usec(timeout_s))
 

@@ -1,4 +1,4 @@
-"""Threads on a host that may have no room for another one: a limit of tasks is reached, or memory is short."""
+"""Threading helpers for nodes where a task limit or low memory can prevent new threads."""
 
 from __future__ import annotations
 
@@ -14,30 +14,29 @@ T = TypeVar("T")
 
 
 def is_thread_start_error(error: RuntimeError) -> bool:
-    """Python has no class for this error."""
+    """Return whether a thread could not be started. Python has no exception class for this."""
     return "can't start new thread" in str(error)
 
 
 def disable_blocking_vfork() -> None:
-    """Let other threads run while one starts a program. Python before 3.11.5, as in Debian 12, has all of them wait
-    for the exec after a vfork, and so for the storage that the program is on."""
+    """Disable vfork before Python 3.11.5 (as in Debian 12), where a slow exec would block all other threads."""
     if sys.version_info < (3, 11, 5):
         subprocess._USE_VFORK = False  # type: ignore[misc]
 
 
 class CallerRunsExecutor(ThreadPoolExecutor):
-    """Where it would need another thread and gets none, whoever submits the work does it: that is only slower."""
+    """A thread pool that runs the work in the submitting thread if it cannot start a worker thread."""
 
-    def submit(self, fn: Callable[..., T], /, *arguments: Any, **options: Any) -> Future[T]:
-        outcome: Future[T] = Future()
-        taken = threading.Lock()  # work for which no thread was started stays in the queue, and others find it there
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        future: Future[T] = Future()
+        claimed = threading.Lock()  # the work stays queued after a failed thread start, and must not run twice
 
         def run() -> None:
-            if taken.acquire(blocking=False) and outcome.set_running_or_notify_cancel():
+            if claimed.acquire(blocking=False) and future.set_running_or_notify_cancel():
                 try:
-                    outcome.set_result(fn(*arguments, **options))
+                    future.set_result(fn(*args, **kwargs))
                 except BaseException as error:
-                    outcome.set_exception(error)
+                    future.set_exception(error)
 
         try:
             super().submit(run)
@@ -45,9 +44,9 @@ class CallerRunsExecutor(ThreadPoolExecutor):
             if not is_thread_start_error(error):
                 raise
             run()
-        return outcome
+        return future
 
 
 def install_caller_runs_executor() -> None:
-    """Have `asyncio.to_thread` of the running loop do its work in the loop if there is no thread for it."""
+    """Make `asyncio.to_thread` run its work in the event loop if no thread can be started."""
     asyncio.get_running_loop().set_default_executor(CallerRunsExecutor(thread_name_prefix="asyncio"))
