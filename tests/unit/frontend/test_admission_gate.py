@@ -1,4 +1,4 @@
-"""Who is refused, over HTTP: the real gate before an application that answers when the test says so."""
+"""The admission gates over HTTP, in front of a fake engine."""
 
 from __future__ import annotations
 
@@ -22,11 +22,12 @@ from elastic_daemon.frontend.requests.admission import (
     count_engine_requests,
 )
 from tests.unit.api.http_server import serving
+from tests.unit.frontend.test_admission import numbers_in
 
 pytestmark = pytest.mark.long
 
 
-def content_of(body: bytes) -> Any:
+def try_parse(body: bytes) -> Any:
     try:
         return parse_json(body)
     except (ValueError, RecursionError):
@@ -34,7 +35,7 @@ def content_of(body: bytes) -> Any:
 
 
 class Engine:
-    """An application that queues as vLLM's does: a request joins, and leaves with its first token."""
+    """An application that queues requests like vLLM's, and generates once `go` is set."""
 
     def __init__(self, queue: AdmissionQueue) -> None:
         self.go = asyncio.Event()
@@ -44,7 +45,7 @@ class Engine:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         body = await Request(scope, receive).body()
         if scope["method"] == "POST":
-            await asyncio.gather(*(self._generate() for _ in range(count_engine_requests(content_of(body)))))
+            await asyncio.gather(*(self._generate() for _ in range(count_engine_requests(try_parse(body)))))
         await JSONResponse({"bytes": len(body)})(scope, receive, send)
 
     async def _generate(self) -> None:
@@ -54,14 +55,14 @@ class Engine:
         self._queue.remove([id_])
 
 
-async def joined(queue: AdmissionQueue, number: int) -> None:
+async def wait_for_queue(queue: AdmissionQueue, number: int) -> None:
     async with asyncio.timeout(10):
         while queue.waiting != number:
             await asyncio.sleep(0.005)
 
 
 @pytest.mark.parametrize(
-    ("name", "value", "served", "refused"),
+    ("name", "value", "accepted", "rejected"),
     [
         ("bad_words", ["a" * 600_000], {"n": 2}, {"prompt": ["a", "b"]}),
         ("stop", "a" * 10_000, {"n": 2}, {"n": 4000}),
@@ -70,68 +71,68 @@ async def joined(queue: AdmissionQueue, number: int) -> None:
     ],
     ids=["bad_words", "stop", "allowed_token_ids", "logit_bias"],
 )
-async def test_a_parameter_counts_as_often_as_it_is_worked_on(
-    name: str, value: Any, served: dict[str, Any], refused: dict[str, Any]
+async def test_params_count_per_prompt_and_choice(
+    name: str, value: Any, accepted: dict[str, Any], rejected: dict[str, Any]
 ) -> None:
     gate = BatchAdmissionGate(JSONResponse({}), AdmissionQueue(), AdmissionLimits(4096, 600.0))
     async with httpx.AsyncClient(transport=httpx.ASGITransport(gate), base_url="http://daemon") as http:
-        assert (await http.post("/v1/completions", json={name: value} | served)).is_success
-        answer = await http.post("/v1/completions", json={name: value} | refused)
-    assert answer.status_code == 400 and answer.json()["error"]["message"].startswith(name)
+        assert (await http.post("/v1/completions", json={name: value} | accepted)).is_success
+        response = await http.post("/v1/completions", json={name: value} | rejected)
+    assert response.status_code == 400 and response.json()["error"]["message"].startswith(name)
 
 
-async def test_a_full_queue_refuses_and_says_when_to_come_again() -> None:
+async def test_full_queue_rejects_with_retry_after() -> None:
     queue = AdmissionQueue()
     queue.dequeue_rate.set_serving(True, time.monotonic())
     gate = AdmissionGate(engine := Engine(queue), queue, AdmissionLimits(max_waiting=1, queue_timeout_s=600.0))
     async with serving(gate) as (host, port), httpx.AsyncClient(base_url=f"http://{host}:{port}") as http:
         first = asyncio.create_task(http.post("/v1/completions", json={"prompt": "1"}))
-        await joined(queue, 1)
-        assert gate.rejection_reason() == "1 requests wait already, and no more may"
+        await wait_for_queue(queue, 1)
+        assert numbers_in(gate.rejection_reason()) == [1]
         for path in ("/v1/completions", "/v1/chat/completions"):
-            refused = await http.post(path, json={"prompt": "2"})
-            assert refused.status_code == 503
-            assert int(refused.headers["retry-after"]) > 0
-            error = refused.json()["error"]
+            rejected = await http.post(path, json={"prompt": "2"})
+            assert rejected.status_code == 503
+            assert int(rejected.headers["retry-after"]) > 0
+            error = rejected.json()["error"]
             assert (error["type"], error["code"]) == ("ServiceUnavailableError", 503)
-            assert error["message"].startswith("1 requests wait already")
-        assert (await http.get("/v1/models")).status_code == 200, "only what would be computed is refused"
+            assert numbers_in(error["message"]) == [1, int(rejected.headers["retry-after"])]
+        assert (await http.get("/v1/models")).status_code == 200, "only inference requests are rejected"
         gate.limits = AdmissionLimits(max_waiting=2, queue_timeout_s=600.0)
         assert gate.rejection_reason() is None
         second = asyncio.create_task(http.post("/v1/completions", json={"prompt": "3"}))
-        await joined(queue, 2)
+        await wait_for_queue(queue, 2)
         engine.go.set()
-        assert [(await answer).status_code for answer in (first, second)] == [200, 200]
+        assert [(await response).status_code for response in (first, second)] == [200, 200]
         assert (await http.post("/v1/completions", json={"prompt": "4"})).status_code == 200
     assert (queue.waiting, queue.num_rejected) == (0, 2)
 
 
-async def test_who_would_wait_longer_than_the_deadline_is_refused_and_told_when_to_come_again() -> None:
+async def test_long_wait_rejects_with_retry_after() -> None:
     queue, limits = AdmissionQueue(), AdmissionLimits(max_waiting=4096, queue_timeout_s=60.0)
     queue.dequeue_rate.set_serving(True, time.monotonic())
     gate = AdmissionGate(engine := Engine(queue), queue, limits)
     async with serving(gate) as (host, port), httpx.AsyncClient(base_url=f"http://{host}:{port}") as http:
         waiting = [asyncio.create_task(http.post("/v1/completions", json={"prompt": "1"})) for _ in range(8)]
-        await joined(queue, 8)
-        now = time.monotonic() + 40.0  # in which this many have got their first token: 0.4 a second
+        await wait_for_queue(queue, 8)
+        now = time.monotonic() + 40.0  # 0.4 first tokens per second over this period
         for number in range(MIN_RATE_SAMPLES):
             queue.dequeue_rate.record_dequeue(now - 40.0 + number / MIN_RATE_SAMPLES)
         queue.dequeue_rate.record_dequeue(now)
         gate.limits = AdmissionLimits(max_waiting=4096, queue_timeout_s=10.0)
-        refused = await http.post("/v1/completions", json={"prompt": "2"})
+        rejected = await http.post("/v1/completions", json={"prompt": "2"})
         rate = (MIN_RATE_SAMPLES + 1) / 40.0
-        assert refused.status_code == 503
-        assert int(refused.headers["retry-after"]) == pytest.approx(8 / rate - 10.0, abs=1.5)
-        assert refused.json()["error"]["message"].startswith("8 requests wait already: come again in ")
+        assert rejected.status_code == 503
+        assert int(rejected.headers["retry-after"]) == pytest.approx(8 / rate - 10.0, abs=1.5)
+        assert numbers_in(rejected.json()["error"]["message"]) == [8, int(rejected.headers["retry-after"])]
         queue.dequeue_rate.set_serving(False, time.monotonic())
         held = asyncio.create_task(http.post("/v1/completions", json={"prompt": "3"}))
-        await joined(queue, 9)  # in a recovery nobody is refused for the wait
+        await wait_for_queue(queue, 9)  # a recovery rejects no request for its wait
         queue.dequeue_rate.set_serving(True, time.monotonic())
         gate.limits = limits
         admitted = asyncio.create_task(http.post("/v1/completions", json={"prompt": "4"}))
-        await joined(queue, 10)
+        await wait_for_queue(queue, 10)
         engine.go.set()
-        assert {(await answer).status_code for answer in (*waiting, held, admitted)} == {200}
+        assert {(await response).status_code for response in (*waiting, held, admitted)} == {200}
     assert (queue.waiting, queue.num_rejected) == (0, 1)
 
 
@@ -159,12 +160,12 @@ async def test_who_would_wait_longer_than_the_deadline_is_refused_and_told_when_
         ('{"prompt": ["a", "b"]}'.encode("utf-16"), 2),
     ],
 )
-def test_requests_of_a_body(body: bytes, requests: int) -> None:
-    assert count_engine_requests(content_of(body)) == requests
+def test_count_engine_requests(body: bytes, requests: int) -> None:
+    assert count_engine_requests(try_parse(body)) == requests
 
 
-async def test_a_batch_finds_room_as_a_whole_or_is_refused() -> None:
-    """One HTTP request must not pass `max_waiting` many times over."""
+async def test_batch_is_admitted_or_rejected_as_a_whole() -> None:
+    """A single HTTP request must not exceed `max_waiting`."""
     queue, limits = AdmissionQueue(), AdmissionLimits(max_waiting=4, queue_timeout_s=600.0)
     queue.dequeue_rate.set_serving(True, time.monotonic())
     gate = AdmissionGate(BatchAdmissionGate(engine := Engine(queue), queue, limits), queue, limits)
@@ -174,33 +175,33 @@ async def test_a_batch_finds_room_as_a_whole_or_is_refused() -> None:
             ("/v1/completions", {"prompt": [[1], [2]], "n": 3}),
             ("/v1/chat/completions", {"messages": [], "n": 5}),
         ):
-            refused = await http.post(path, json=body)
-            assert refused.status_code == 400 and "retry-after" not in refused.headers
-            error = refused.json()["error"]
+            rejected = await http.post(path, json=body)
+            assert rejected.status_code == 400 and "retry-after" not in rejected.headers
+            error = rejected.json()["error"]
             assert (error["type"], error["code"]) == ("BadRequestError", 400)
-            assert error["message"].endswith("at most 4 can wait")
+            assert numbers_in(error["message"]) == [count_engine_requests(body), 4]
         assert (queue.waiting, queue.num_rejected) == (0, 0)
 
         first = asyncio.create_task(http.post("/v1/completions", json={"prompt": ["a", "b", "c"]}))
-        await joined(queue, 3)
-        refused = await http.post("/v1/completions", json={"prompt": ["a", "b"]})
-        assert refused.status_code == 503 and int(refused.headers["retry-after"]) > 0
-        assert refused.json()["error"]["message"].startswith("3 requests wait already, and this makes 2: come again in")
+        await wait_for_queue(queue, 3)
+        rejected = await http.post("/v1/completions", json={"prompt": ["a", "b"]})
+        assert rejected.status_code == 503 and int(rejected.headers["retry-after"]) > 0
+        assert numbers_in(rejected.json()["error"]["message"]) == [3, 2, int(rejected.headers["retry-after"])]
         assert (queue.waiting, queue.num_rejected) == (3, 1)
         second = asyncio.create_task(http.post("/v1/completions", json={"prompt": ["d"]}))
-        await joined(queue, 4)
+        await wait_for_queue(queue, 4)
         assert (await http.post("/v1/completions", json={"prompt": "e"})).status_code == 503
         engine.go.set()
-        assert [(await answer).status_code for answer in (first, second)] == [200, 200]
-        whole = {"prompt": ["x" * 200_000] * 4}
-        answer = await http.post("/v1/completions", json=whole)
-        assert answer.json() == {"bytes": len(answer.request.content)}, "what is behind gets all of the body"
+        assert [(await response).status_code for response in (first, second)] == [200, 200]
+        large_batch = {"prompt": ["x" * 200_000] * 4}
+        response = await http.post("/v1/completions", json=large_batch)
+        assert response.json() == {"bytes": len(response.request.content)}, "the application gets the whole body"
     assert (queue.waiting, queue.num_rejected) == (0, 2)
 
 
-async def test_a_batch_counts_before_the_engine_s_client_has_it() -> None:
+async def test_batch_counts_before_submission() -> None:
     queue, limits = AdmissionQueue(), AdmissionLimits(max_waiting=4, queue_timeout_s=600.0)
-    over = queue.start_http_request(0.0)
+    finish = queue.start_http_request(0.0)
     assert queue.reserve_batch(3, limits, 0.0) is None
     assert queue.waiting == 3
     queue.add("a")
@@ -208,12 +209,12 @@ async def test_a_batch_counts_before_the_engine_s_client_has_it() -> None:
     assert queue.waiting == 3
     queue.remove(["a", "b"])
     assert queue.waiting == 1
-    over()
+    finish()
     assert queue.waiting == 0
 
 
-async def test_what_takes_too_long_to_read_is_refused_while_it_comes_in() -> None:
-    """And nobody else waits for it: twenty million numbers took a parser twelve seconds."""
+async def test_complex_body_is_rejected_while_uploading() -> None:
+    """Other requests are not delayed, although parsing 20 million numbers would take 12 s."""
     queue = AdmissionQueue()
     queue.dequeue_rate.set_serving(True, time.monotonic())
     engine = Engine(queue)
@@ -221,10 +222,10 @@ async def test_what_takes_too_long_to_read_is_refused_while_it_comes_in() -> Non
     gate = AdmissionGate(
         BatchAdmissionGate(engine, queue, AdmissionLimits(4096, 600.0)), queue, AdmissionLimits(4096, 600.0)
     )
-    many = b'{"prompt": [' + b"7," * 20_000_000 + b"7]}"
+    huge_body = b'{"prompt": [' + b"7," * 20_000_000 + b"7]}"
     slowest = 0.0
 
-    async def ask_on(http: httpx.AsyncClient) -> None:
+    async def keep_probing(http: httpx.AsyncClient) -> None:
         nonlocal slowest
         while True:
             start = time.process_time()
@@ -233,13 +234,13 @@ async def test_what_takes_too_long_to_read_is_refused_while_it_comes_in() -> Non
             await asyncio.sleep(0.005)
 
     async with serving(gate) as (host, port), httpx.AsyncClient(base_url=f"http://{host}:{port}", timeout=60) as http:
-        asking = asyncio.create_task(ask_on(http))
-        refused = await http.post("/v1/completions", content=many)
-        asking.cancel()
-        assert (refused.status_code, refused.json()["error"]["code"]) == (413, 413)
-        assert "more than 2097152 values" in refused.text
+        probing = asyncio.create_task(keep_probing(http))
+        rejected = await http.post("/v1/completions", content=huge_body)
+        probing.cancel()
+        assert (rejected.status_code, rejected.json()["error"]["code"]) == (413, 413)
+        assert "2097152 values" in rejected.text
         deep = await http.post("/v1/completions", content=b"[" * 1000 + b"]" * 1000)
-        assert (deep.status_code, "nested more than 128 deep" in deep.text) == (413, True)
+        assert (deep.status_code, numbers_in(deep.json()["error"]["message"])) == (413, [128])
         assert (await http.post("/v1/completions", json={"prompt": [7] * 200_000})).is_success
-    assert slowest < 1.0, "in time of this process, client included"
+    assert slowest < 1.0, "CPU time of this process, including the client"
     assert queue.waiting == 0

@@ -1,4 +1,4 @@
-"""The process that replaces API servers, with children that only sleep."""
+"""The API zygote, with children that only sleep."""
 
 import signal
 import socket
@@ -14,35 +14,35 @@ from tests.support import proc
 
 @pytest.fixture
 def fork_all():
-    """Asks for these numbers, and runs it until it has heard all. Returns the front end's ends."""
-    before = signal.getsignal(signal.SIGTERM)
-    made = []
+    """Request forks for these indexes, run the API zygote until EOF, and return the front end's sockets."""
+    original_handler = signal.getsignal(signal.SIGTERM)
+    created = []
 
-    def run(numbers, fork):
-        asking, asked = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with asked:
-            with asking:
-                made.extend(map(ApiServerLauncher((), SharedRequestCounts(2), asking).fork, numbers))
-            run_api_zygote(asked, fork)
-        return made
+    def run(indexes, fork):
+        launcher_end, zygote_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with zygote_end:
+            with launcher_end:
+                created.extend(map(ApiServerLauncher((), SharedRequestCounts(2), launcher_end).fork, indexes))
+            run_api_zygote(zygote_end, fork)
+        return created
 
     yield run
-    signal.signal(signal.SIGTERM, before)
-    for ends in made:
-        for end in ends:
-            end.close()
+    signal.signal(signal.SIGTERM, original_handler)
+    for sockets in created:
+        for sock in sockets:
+            sock.close()
 
 
-def test_the_front_end_sees_the_end_of_one_that_cannot_be_forked(fork_all):
-    def fork(number, ends):
-        ends.messages.send(bytes([number]))
-        raise StartError("no room")
+def test_failed_fork_closes_the_sockets(fork_all):
+    def fork(index, sockets):
+        sockets.messages.send(bytes([index]))
+        raise StartError("out of pids")
 
-    for number, ends in enumerate(fork_all([0, 1], fork)):
-        assert (ends.messages.recv(1), ends.messages.recv(1)) == (bytes([number]), b"")
+    for index, sockets in enumerate(fork_all([0, 1], fork)):
+        assert (sockets.messages.recv(1), sockets.messages.recv(1)) == (bytes([index]), b"")
 
 
-def test_one_that_hangs_in_its_start_is_ended_before_the_next_has_its_number(fork_all):
+def test_hung_server_is_killed_before_its_replacement(fork_all):
     children = []
 
     def fork(*_):
@@ -58,8 +58,8 @@ def test_one_that_hangs_in_its_start_is_ended_before_the_next_has_its_number(for
             child.wait()
 
 
-def test_asking_fails_when_it_has_ended():
-    asking, asked = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    asked.close()
-    with asking, pytest.raises(BrokenPipeError):
-        ApiServerLauncher((), SharedRequestCounts(1), asking).fork(0)
+def test_fork_request_fails_after_zygote_exit():
+    launcher_end, zygote_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    zygote_end.close()
+    with launcher_end, pytest.raises(BrokenPipeError):
+        ApiServerLauncher((), SharedRequestCounts(1), launcher_end).fork(0)

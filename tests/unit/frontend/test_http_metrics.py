@@ -1,4 +1,4 @@
-"""Requests are counted under the names and labels that they have in vLLM's server."""
+"""HTTP metrics have the same names and labels as in vLLM's server."""
 
 import asyncio
 import contextlib
@@ -14,17 +14,17 @@ from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics
 ROUTES = [Route(path, Response()) for path in ("/v1/completions", "/v1/responses/{response_id}", "/load")]
 
 
-def counted(app, path="/v1/completions"):
-    """Handler and status of each request that is counted."""
+def recorded_labels(app, path="/v1/completions"):
+    """Send one request, and return the (handler, status) labels that were recorded."""
     registry = CollectorRegistry()
     scope = {"type": "http", "method": "POST", "path": path, "headers": [(b"content-length", b"7")]}
     with contextlib.suppress(ZeroDivisionError):
-        asyncio.run(HttpMetrics(app, ROUTES, "/root", default(registry=registry))(scope, None, nothing))
+        asyncio.run(HttpMetrics(app, ROUTES, "/root", default(registry=registry))(scope, None, noop))
     samples = [sample for family in registry.collect() for sample in family.samples]
-    return [(one.labels["handler"], one.labels["status"]) for one in samples if one.name == "http_requests_total"]
+    return [(s.labels["handler"], s.labels["status"]) for s in samples if s.name == "http_requests_total"]
 
 
-async def nothing(*_):
+async def noop(*_):
     pass
 
 
@@ -42,14 +42,14 @@ async def fail(*_):
         ("/load", []),
     ],
 )
-def test_a_request_counts_for_its_route(path, handlers):
-    assert counted(Response(), path) == [(handler, "2xx") for handler in handlers]
+def test_request_is_labeled_with_its_route(path, handlers):
+    assert recorded_labels(Response(), path) == [(handler, "2xx") for handler in handlers]
 
 
 @pytest.mark.parametrize("app", [Response(status_code=503), fail])
-def test_a_refusal_and_a_failure_are_errors_of_the_server(app):
-    assert counted(app) == [("/v1/completions", "5xx")]
+def test_rejection_and_exception_count_as_5xx(app):
+    assert recorded_labels(app) == [("/v1/completions", "5xx")]
 
 
-def test_a_client_that_has_left_without_an_answer_is_no_error():
-    assert counted(nothing) == []
+def test_disconnect_is_not_recorded():
+    assert recorded_labels(noop) == []

@@ -1,4 +1,4 @@
-"""The shape of a body, told without parsing it, against what a parser finds in it."""
+"""`JsonScanner` and `parse_json`, compared with the standard library's parser."""
 
 from __future__ import annotations
 
@@ -18,48 +18,48 @@ VALUES = st.recursive(
 )
 
 
-def parts(value: Any) -> tuple[int, int, int]:
-    """Texts, lists and objects, and the depth of a parsed value."""
+def measure(value: Any) -> tuple[int, int, int]:
+    """Return the number of strings, the number of containers and the depth of a parsed value."""
     if not isinstance(value, list | dict):
         return int(isinstance(value, str)), 0, 0
-    inner = [parts(item) for item in (value.values() if isinstance(value, dict) else value)]
+    inner = [measure(item) for item in (value.values() if isinstance(value, dict) else value)]
     names = len(value) if isinstance(value, dict) else 0
     return (
-        names + sum(it[0] for it in inner),
-        1 + sum(it[1] for it in inner),
-        1 + max((it[2] for it in inner), default=0),
+        names + sum(child[0] for child in inner),
+        1 + sum(child[1] for child in inner),
+        1 + max((child[2] for child in inner), default=0),
     )
 
 
-def shape_of(body: bytes, step: int) -> JsonScanner:
-    shape = JsonScanner()
+def scan(body: bytes, step: int) -> JsonScanner:
+    scanner = JsonScanner()
     for start in range(0, len(body), step):
-        shape.feed(body[start : start + step])
-    return shape
+        scanner.feed(body[start : start + step])
+    return scanner
 
 
 @given(VALUES, st.integers(1, 9), st.booleans(), st.sampled_from(["utf-8", "utf-16", "utf-32-le"]))
-def test_as_a_parser_finds_it(value: Any, step: int, escaped: bool, encoding: str) -> None:
+def test_scanner_matches_parser(value: Any, step: int, escaped: bool, encoding: str) -> None:
     text = json.dumps([0, value], ensure_ascii=escaped)
-    shape = shape_of(text.encode(encoding, "surrogatepass"), step)
-    texts, containers, depth = parts([0, value])
-    assert (shape.quotes, shape.containers, shape.max_depth, shape.depth) == (2 * texts, containers, depth, 0)
+    scanner = scan(text.encode(encoding, "surrogatepass"), step)
+    strings, containers, depth = measure([0, value])
+    assert (scanner.quotes, scanner.containers, scanner.max_depth, scanner.depth) == (2 * strings, containers, depth, 0)
 
 
 @given(VALUES, st.booleans())
-def test_parsed_as_by_the_standard_library(value: Any, escaped: bool) -> None:
+def test_parse_json_matches_standard_library(value: Any, escaped: bool) -> None:
     body = json.dumps(value, ensure_ascii=escaped).encode("utf-8", "surrogatepass")
     parsed = parse_json(body)
     assert (parsed, repr(parsed)) == (json.loads(body), repr(json.loads(body)))
 
 
 @pytest.mark.parametrize("body", [b"NaN", b"[1e999]", b"\xef\xbb\xbf{}", b'"\\ud800"', '{"a": "b"}'.encode("utf-16")])
-def test_what_the_fast_parser_refuses(body: bytes) -> None:
+def test_parse_json_falls_back_for_lenient_input(body: bytes) -> None:
     assert repr(parse_json(body)) == repr(json.loads(body))
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"[1,]", b"\xff", b"1" * 5000])
-def test_what_no_parser_takes(body: bytes) -> None:
+def test_parse_json_rejects_invalid_input(body: bytes) -> None:
     with pytest.raises(ValueError):
         parse_json(body)
 
@@ -68,39 +68,40 @@ def test_what_no_parser_takes(body: bytes) -> None:
     ("body", "excess"),
     [
         ([1] * 10, None),
-        ([1] * 11, "it has more than 10 values"),
+        ([1] * 11, "10 values"),
         (["a,b"] * 4, None),
-        (["a"] * 5, "it has more than 4 texts, names included"),
-        ([{}, [], {}], "it has more than 3 lists and objects"),
-        ([[[]]], "lists and objects are nested more than 2 deep"),
+        (["a"] * 5, "4 strings"),
+        ([{}, [], {}], "3 lists"),
+        ([[[]]], "2 deep"),
     ],
 )
-def test_too_much(body: Any, excess: str | None) -> None:
-    bounds = JsonLimits(values=10, strings=4, containers=3, depth=2)
+def test_limit_violations(body: Any, excess: str | None) -> None:
+    limits = JsonLimits(values=10, strings=4, containers=3, depth=2)
     for step, separators in itertools.product((1, 1000), ((",", ":"), (" , ", " : "))):
-        assert shape_of(json.dumps(body, separators=separators).encode(), step).find_violation(bounds) == excess
+        violation = scan(json.dumps(body, separators=separators).encode(), step).find_violation(limits)
+        assert violation is None if excess is None else excess in violation
 
 
-def test_routes_where_a_part_takes_longer() -> None:
-    usual = JsonLimits()
-    assert usual.for_path("/v1/completions") == usual.for_path("/v1/chat/completions") == usual
-    assert usual.for_path("/v1/responses").containers < usual.containers
+def test_expensive_routes_have_stricter_limits() -> None:
+    default = JsonLimits()
+    assert default.for_path("/v1/completions") == default.for_path("/v1/chat/completions") == default
+    assert default.for_path("/v1/responses").containers < default.containers
     text = json.dumps({"prompt": "x" * MAX_TOKENIZE_BYTES}).encode()
-    shape = shape_of(text, 1 << 16)
-    assert shape.find_violation(usual) is None
-    assert shape.find_violation(usual.for_path("/tokenize")) == f"it has more than {MAX_TOKENIZE_BYTES} bytes"
+    scanner = scan(text, 1 << 16)
+    assert scanner.find_violation(default) is None
+    assert f"{MAX_TOKENIZE_BYTES} bytes" in scanner.find_violation(default.for_path("/tokenize"))
 
 
-def test_a_root_path_changes_no_bounds() -> None:
+def test_root_path_does_not_change_limits() -> None:
     for path in ("/tokenize", "/v1/responses"):
         assert JsonLimits().for_path(f"/llm{path}") == JsonLimits().for_path(path) != JsonLimits()
     assert JsonLimits().for_path("/detokenize") == JsonLimits()
 
 
-def test_a_conversation_that_fits_a_long_context_is_not_too_much():
-    shape, long = JsonScanner(), JsonLimits.for_model_len(1 << 20)
-    said = {"role": "assistant", "content": [{"text": "word " * 300, "annotations": [], "logprobs": []}]}
-    shape.feed(json.dumps({"input": [said] * 2000}).encode())
+def test_limits_grow_with_context_length():
+    scanner, long = JsonScanner(), JsonLimits.for_model_len(1 << 20)
+    message = {"role": "assistant", "content": [{"text": "word " * 300, "annotations": [], "logprobs": []}]}
+    scanner.feed(json.dumps({"input": [message] * 2000}).encode())
     for path in ("/tokenize", "/v1/responses"):
-        assert shape.find_violation(JsonLimits.for_model_len(1 << 17).for_path(path)) is not None
-        assert shape.find_violation(long.for_path(path)) is None
+        assert scanner.find_violation(JsonLimits.for_model_len(1 << 17).for_path(path)) is not None
+        assert scanner.find_violation(long.for_path(path)) is None

@@ -1,4 +1,4 @@
-"""The ledger: nothing is delivered twice, nothing is lost, and loads add up, whatever the order of events."""
+"""The ledger loses no token, delivers none twice, and keeps loads consistent, in any order of events."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ TOKENS = st.lists(st.integers(0, 9), max_size=3)
 
 @dataclass
 class Expected:
-    """What the ledger is to say of a request. `attempts`: all ids it ever had in an engine, the current one last."""
+    """The expected state of a request. `attempts` has all its attempt ids, the current one last."""
 
     owner: int | None
     attempts: list[str]
     output: list[int] = field(default_factory=list)
     deaths: int = 0
-    owed: int = PROMPT
+    backlog: int = PROMPT
 
 
 class LedgerMachine(RuleBasedStateMachine):
@@ -37,7 +37,7 @@ class LedgerMachine(RuleBasedStateMachine):
         self.model: dict[str, Expected] = {}
         self.created = 0
 
-    def some(self, data: st.DataObject) -> str:
+    def draw_id(self, data: st.DataObject) -> str:
         return data.draw(st.sampled_from(sorted(self.model)))
 
     @rule(owner=INCARNATIONS)
@@ -50,18 +50,18 @@ class LedgerMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.model)
     @rule(data=st.data(), sender=INCARNATIONS, tokens=TOKENS, finished=st.booleans())
     def deliver(self, data: st.DataObject, sender: int, tokens: list[int], finished: bool) -> None:
-        rid = self.some(data)
+        rid = self.draw_id(data)
         expected = self.model[rid]
         attempt = data.draw(st.sampled_from(expected.attempts))
         accepted = self.ledger.record_tokens(attempt, sender, tokens, finished)
         current = attempt == expected.attempts[-1] and sender == expected.owner
         assert (accepted and accepted.request_id) == (rid if current else None), (
-            "exactly what the owner says of its attempt is delivered"
+            "only the owner's outputs for the current attempt are delivered"
         )
         if current:
             expected.output.extend(tokens)
             if tokens:
-                expected.deaths = expected.owed = 0
+                expected.deaths = expected.backlog = 0
             if finished:
                 del self.model[rid]
 
@@ -71,26 +71,26 @@ class LedgerMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.model)
     @rule(data=st.data())
-    def forget(self, data: st.DataObject) -> None:
-        rid = self.some(data)
+    def remove(self, data: st.DataObject) -> None:
+        rid = self.draw_id(data)
         assert self.ledger.remove(rid) is not None
         assert self.ledger.remove(rid) is None
         del self.model[rid]
 
     @rule(gone=st.sets(INCARNATIONS))
-    def void(self, gone: set[int]) -> None:
+    def lose_ranks(self, gone: set[int]) -> None:
         orphans = {rid: expected for rid, expected in self.model.items() if expected.owner in gone}
-        handover = self.ledger.orphan_requests(gone)
+        migration = self.ledger.orphan_requests(gone)
         for expected in orphans.values():
             expected.owner = None
             expected.deaths += 1
         given_up = tuple(rid for rid, expected in orphans.items() if expected.deaths == MAX_DEATHS)
         for rid in given_up:
             del self.model[rid], orphans[rid]
-        assert handover.given_up == given_up
-        assert handover.replayed == tuple(rid for rid, expected in orphans.items() if expected.output)
-        assert handover.restarted == tuple(rid for rid, expected in orphans.items() if not expected.output)
-        assert handover.kept == sum(expected.owner is not None for expected in self.model.values())
+        assert migration.given_up == given_up
+        assert migration.replayed == tuple(rid for rid, expected in orphans.items() if expected.output)
+        assert migration.restarted == tuple(rid for rid, expected in orphans.items() if not expected.output)
+        assert migration.kept == sum(expected.owner is not None for expected in self.model.values())
 
     @rule(draining=INCARNATIONS)
     def withdraw(self, draining: int) -> None:
@@ -105,8 +105,8 @@ class LedgerMachine(RuleBasedStateMachine):
         rid = self.ledger.orphans()[0]
         entry, expected = self.ledger.start_attempt(rid, owner), self.model[rid]
         assert (entry.request, list(entry.output_token_ids)) == (f"request {rid}", expected.output)
-        assert entry.attempt_id not in expected.attempts, "an engine may still have the request by that name"
-        expected.owner, expected.owed = owner, PROMPT + len(expected.output)
+        assert entry.attempt_id not in expected.attempts, "an engine may still know the request by that id"
+        expected.owner, expected.backlog = owner, PROMPT + len(expected.output)
         expected.attempts.append(entry.attempt_id)
 
     @invariant()
@@ -127,36 +127,36 @@ class LedgerMachine(RuleBasedStateMachine):
     @invariant()
     def loads_add_up(self) -> None:
         for incarnation in range(7):
-            owed = [expected.owed for expected in self.model.values() if expected.owner == incarnation]
+            backlogs = [expected.backlog for expected in self.model.values() if expected.owner == incarnation]
             assert (self.ledger.count_owned(incarnation), self.ledger.loads[incarnation].prefill_backlog) == (
-                len(owed),
-                sum(owed),
+                len(backlogs),
+                sum(backlogs),
             )
 
 
 TestLedger = LedgerMachine.TestCase
 
 
-def delivered(ledger: Ledger[str], *what: Any) -> str | None:
-    """The id of the request that a rank has said something of."""
-    entry = ledger.record_tokens(*what)
+def delivered(ledger: Ledger[str], *args: Any) -> str | None:
+    """Record tokens, and return the request id if they were accepted."""
+    entry = ledger.record_tokens(*args)
     return entry and entry.request_id
 
 
-def test_a_zombie_delivers_nothing_after_its_requests_moved_on() -> None:
+def test_former_owner_delivers_nothing() -> None:
     ledger: Ledger[str] = Ledger()
     ledger.admit("r", "request", 1)
     assert ledger.record_tokens("r", 1, [7], False) is ledger.get("r")
     assert ledger.orphan_requests([1]) == MigrationSummary(0, ("r",), ())
-    assert ledger.record_tokens("r", 1, [8], True) is None, "an orphan belongs to nobody"
+    assert ledger.record_tokens("r", 1, [8], True) is None, "an orphan has no owner"
     entry = ledger.start_attempt("r", 2)
     assert ledger.record_tokens("r", 1, [8], True) is None, "the old owner may still send what it had in flight"
     assert delivered(ledger, entry.attempt_id, 2, [9], False) == "r"
     assert (list(entry.output_token_ids), entry.attempts) == ([7, 9], 2)
 
 
-def test_a_request_that_comes_back_is_another_attempt() -> None:
-    """Drained from a rank to another and back, it must not get what the rank still computes of the first attempt."""
+def test_returning_request_is_a_new_attempt() -> None:
+    """A request that is drained away and back must not get the outputs of its first attempt."""
     ledger: Ledger[str] = Ledger()
     ledger.admit("r", "request", 1)
     assert ledger.withdraw(1) == ("r",)
@@ -169,37 +169,37 @@ def test_a_request_that_comes_back_is_another_attempt() -> None:
     assert (ledger.count_owned(1), ledger.count_owned(2)) == (1, 0)
 
 
-def die(ledger: Ledger[str], request_id: str, times: int) -> MigrationSummary:
-    """Its owner dies, and the next one too."""
+def kill_owners(ledger: Ledger[str], request_id: str, times: int) -> MigrationSummary:
+    """Kill the request's owner `times` times in a row."""
     for _ in range(times):
         if request_id in ledger.orphans():
             ledger.start_attempt(request_id, 1)
-        handover = ledger.orphan_requests([1])
-    return handover
+        migration = ledger.orphan_requests([1])
+    return migration
 
 
-def test_a_request_that_nobody_survives_is_given_up() -> None:
+def test_request_is_given_up_after_max_deaths() -> None:
     ledger: Ledger[str] = Ledger()
     ledger.admit("poison", "request", 1)
     ledger.admit("innocent", "request", 2)
-    assert die(ledger, "poison", MAX_DEATHS - 1) == MigrationSummary(1, (), ("poison",))
-    assert die(ledger, "poison", 1) == MigrationSummary(1, (), (), ("poison",))
+    assert kill_owners(ledger, "poison", MAX_DEATHS - 1) == MigrationSummary(1, (), ("poison",))
+    assert kill_owners(ledger, "poison", 1) == MigrationSummary(1, (), (), ("poison",))
     assert ("poison" in ledger, "innocent" in ledger, ledger.orphans()) == (False, True, [])
 
 
-def test_a_token_clears_a_request_of_the_deaths_before_it() -> None:
+def test_token_resets_deaths() -> None:
     ledger: Ledger[str] = Ledger()
     ledger.admit("r", "request", 1)
-    die(ledger, "r", MAX_DEATHS - 1)
+    kill_owners(ledger, "r", MAX_DEATHS - 1)
     entry = ledger.start_attempt("r", 1)
     ledger.record_tokens(entry.attempt_id, 1, [], False)
     assert entry.deaths == MAX_DEATHS - 1, "a message without a token proves nothing"
     ledger.record_tokens(entry.attempt_id, 1, [7], False)
-    assert die(ledger, "r", MAX_DEATHS - 1).given_up == ()
-    assert die(ledger, "r", 1).given_up == ("r",)
+    assert kill_owners(ledger, "r", MAX_DEATHS - 1).given_up == ()
+    assert kill_owners(ledger, "r", 1).given_up == ("r",)
 
 
-def test_neither_waiting_nor_draining_counts_as_a_death() -> None:
+def test_waiting_and_draining_are_not_deaths() -> None:
     ledger: Ledger[str] = Ledger()
     ledger.admit("r", "request", 1)
     for _ in range(MAX_DEATHS):
@@ -211,7 +211,7 @@ def test_neither_waiting_nor_draining_counts_as_a_death() -> None:
     assert entry.deaths == 0
 
 
-def test_only_an_orphan_can_be_adopted() -> None:
+def test_only_an_orphan_can_be_assigned() -> None:
     ledger: Ledger[str] = Ledger()
     ledger.admit("r", "request", 1)
     with pytest.raises(AssertionError):
@@ -221,7 +221,7 @@ def test_only_an_orphan_can_be_adopted() -> None:
     assert (ledger.count_owned(1), ledger.count_owned(2)) == (1, 0)
 
 
-def test_an_id_in_flight_is_not_admitted_again() -> None:
+def test_duplicate_id_is_rejected() -> None:
     ledger: Ledger[str] = Ledger()
     ledger.admit("r", "request", 1)
     with pytest.raises(ValueError, match="request r "):
@@ -258,17 +258,17 @@ def test_least_loaded_prefers_the_first_listed() -> None:
     assert ledger.loads.pick_least_loaded((4, 2, 3)) == 4
 
 
-def test_a_voided_rank_starts_from_zero() -> None:
+def test_lost_rank_load_is_reset() -> None:
     ledger: Ledger[str] = Ledger()
     ledger.admit("a", "request", 1)
     ledger.orphan_requests([1])
     assert ledger.count_owned(1) == 0
     ledger.remove("a")
-    assert ledger.count_owned(1) == 0, "an orphan that ends counts for nobody"
+    assert ledger.count_owned(1) == 0, "removing an orphan changes no rank's load"
 
 
-def test_a_token_takes_few_bytes_and_gives_them_back() -> None:
-    """Of vocabularies so large that Python makes a number of its own for each token."""
+def test_tokens_use_little_memory_and_free_it() -> None:
+    """The token ids are too large for Python's cache of small integers."""
     ledger: Ledger[str] = Ledger()
     requests, tokens = [f"request {number}" for number in range(20)], 4000
     tracemalloc.start()

@@ -1,4 +1,4 @@
-"""A gateway that reads the first or the last series of a gauge reads that of a rank which serves."""
+"""The first and last series of each load gauge belong to serving ranks."""
 
 import pytest
 from prometheus_client import CollectorRegistry, Gauge, generate_latest
@@ -20,16 +20,16 @@ def exposition(order):
     ("ranks", "order"),
     [({0, 1, 2}, [0, 1, 2]), ({1, 2}, [1, 0, 2]), ({0, 1}, [0, 2, 1]), ({2}, [2, 0, 1]), ((), [0, 1, 2])],
 )
-def test_only_the_order_changes(ranks, order):
+def test_serving_ranks_are_sorted_first_and_last(ranks, order):
     assert sort_serving_ranks_first(exposition([0, 1, 2]), ranks) == exposition(order)
 
 
-def test_without_the_gauges():
+def test_sorting_without_load_gauges():
     assert sort_serving_ranks_first("other 1\n", {1}) == "other 1\n"
 
 
 @pytest.mark.parametrize(("ranks", "first"), [({1, 10}, 1), ((), 0)])
-def test_requests_without_a_rank_wait_in_the_first_series(ranks, first):
+def test_held_requests_are_added_to_first_series(ranks, first):
     registry = CollectorRegistry()
     gauges = {name: Gauge(name, "of a rank", ["engine"], registry=registry) for name in LOAD_GAUGES}
     reasons = Gauge("vllm:num_requests_waiting_by_reason", "of a rank", ["engine", "reason"], registry=registry)
@@ -37,7 +37,7 @@ def test_requests_without_a_rank_wait_in_the_first_series(ranks, first):
         for series in (*(gauge.labels(rank) for gauge in gauges.values()), reasons.labels(rank, "capacity")):
             series.set(2)
         reasons.labels(rank, "deferred").set(0)
-    found = format_families(add_held_requests(parse_families(generate_latest(registry).decode()), 5, ranks))
+    actual = format_families(add_held_requests(parse_families(generate_latest(registry).decode()), 5, ranks))
     gauges["vllm:num_requests_waiting"].labels(first).inc(5)
     reasons.labels(first, "deferred").inc(5)
-    assert found == generate_latest(registry).decode()
+    assert actual == generate_latest(registry).decode()

@@ -1,4 +1,4 @@
-"""The header with the load of the server, for balancers that ask for it."""
+"""The ORCA load header."""
 
 from __future__ import annotations
 
@@ -9,15 +9,15 @@ from starlette.responses import JSONResponse
 
 from elastic_daemon.frontend.load_metrics import GroupLoad, OrcaLoadHeader
 
-ASKED = "endpoint-load-metrics-format"
+FORMAT_HEADER = "endpoint-load-metrics-format"
 
 
-async def tells_what_it_is_asked(scope, receive, send):
-    await JSONResponse(Headers(scope=scope).get(ASKED))(scope, receive, send)
+async def echo_format(scope, receive, send):
+    await JSONResponse(Headers(scope=scope).get(FORMAT_HEADER))(scope, receive, send)
 
 
 @pytest.mark.parametrize(
-    ("form", "told", "handed_on"),
+    ("load_format", "expected", "forwarded"),
     [
         ("TEXT", ["TEXT named_metrics.num_requests_waiting=3.0, named_metrics.kv_cache_usage_perc=0.25"], None),
         ("json", ['JSON {"named_metrics": {"num_requests_waiting": 3.0, "kv_cache_usage_perc": 0.25}}'], None),
@@ -25,8 +25,8 @@ async def tells_what_it_is_asked(scope, receive, send):
         (None, [], None),
     ],
 )
-async def test_it_is_told_in_the_form_that_is_asked_for_and_not_by_vllm_too(form, told, handed_on):
-    transport = httpx.ASGITransport(OrcaLoadHeader(tells_what_it_is_asked, lambda: GroupLoad(3, 0.25)))
+async def test_header_uses_requested_format_and_hides_request_from_vllm(load_format, expected, forwarded):
+    transport = httpx.ASGITransport(OrcaLoadHeader(echo_format, lambda: GroupLoad(3, 0.25)))
     async with httpx.AsyncClient(transport=transport, base_url="http://x") as client:
-        answer = await client.post("/v1/completions", headers={ASKED: form} if form else {})
-    assert (answer.headers.get_list("endpoint-load-metrics"), answer.json()) == (told, handed_on)
+        response = await client.post("/v1/completions", headers={FORMAT_HEADER: load_format} if load_format else {})
+    assert (response.headers.get_list("endpoint-load-metrics"), response.json()) == (expected, forwarded)

@@ -1,4 +1,4 @@
-"""FastAPI's routes, as vLLM's are, with a body that was parsed before."""
+"""FastAPI routes reuse the body that the middleware has parsed."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from elastic_daemon.frontend.middleware.json_body import reuse_parsed_body
 from elastic_daemon.frontend.requests.admission import AdmissionLimits, AdmissionQueue
 
 
-class Asked(BaseModel):
+class Completion(BaseModel):
     prompt: list[int] | str
 
 
-async def test_a_body_is_parsed_once_and_judged_as_ever() -> None:
+async def test_body_is_parsed_once_and_still_validated() -> None:
     app = FastAPI()
 
     @app.post("/v1/completions")
-    async def complete(asked: Asked, request: Request) -> dict[str, int]:
-        return {"length": len(asked.prompt), "bytes": len(await request.body())}
+    async def complete(completion: Completion, request: Request) -> dict[str, int]:
+        return {"length": len(completion.prompt), "bytes": len(await request.body())}
 
     reuse_parsed_body(app)
     queue = AdmissionQueue()
@@ -34,14 +34,14 @@ async def test_a_body_is_parsed_once_and_judged_as_ever() -> None:
         body = json.dumps({"prompt": [1, 2, 3]})
         headers = {"Content-Type": "application/json"}
         with mock.patch("json.loads", side_effect=AssertionError("parsed again")):
-            answer = await http.post("/v1/completions", content=body, headers=headers)
-        assert answer.json() == {"length": 3, "bytes": len(body)}
-        for wrong, kind in (
+            response = await http.post("/v1/completions", content=body, headers=headers)
+        assert response.json() == {"length": 3, "bytes": len(body)}
+        for invalid, kind in (
             ('{"prompt": ', "json_invalid"),
             ('{"prompt": 3.5}', "list_type"),
             ("[]", "model_attributes"),
         ):
-            refused = await http.post("/v1/completions", content=wrong, headers=headers)
-            assert refused.status_code == 422 and kind in refused.text
-        nothing = await http.post("/v1/completions", headers=headers)
-        assert (nothing.status_code, nothing.json()["detail"][0]["type"]) == (422, "missing")
+            rejected = await http.post("/v1/completions", content=invalid, headers=headers)
+            assert rejected.status_code == 422 and kind in rejected.text
+        empty = await http.post("/v1/completions", headers=headers)
+        assert (empty.status_code, empty.json()["detail"][0]["type"]) == (422, "missing")

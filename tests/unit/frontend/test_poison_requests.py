@@ -1,4 +1,4 @@
-"""A request that crashes whoever computes it: it ends soon, and nobody else is lost for it. In simulated schedules."""
+"""A request that crashes ranks is isolated quickly, and no other request is lost, in simulated schedules."""
 
 from __future__ import annotations
 
@@ -17,41 +17,41 @@ from elastic_daemon.frontend.requests.ledger import (
 )
 
 Poison = Callable[[int, int], bool]
-"""Called with the tokens that a request has, and those of them from its present owner, before it gets the next."""
+"""Returns whether the next token crashes the rank, given the tokens so far and those from the current owner."""
 
 
 @dataclass
-class World:
-    """Ranks that give each of their requests a token in each step, but for one that they crash on."""
+class Simulation:
+    """Ranks that give each request one token per step, unless a poison request crashes them."""
 
     rng: random.Random
     ranks: int
     poison: dict[str, Poison] = field(default_factory=dict)
-    on_call_timeout: float = 0.0
-    """How often it is not known yet how a rank ended when the others go on."""
+    late_reports: float = 0.0
+    """The probability that a rank's exit reason is still unknown when the others resume."""
     kills: float = 0.0
-    """How likely somebody kills a rank in a step."""
+    """The probability that a rank is killed in a step."""
 
     def __post_init__(self) -> None:
         self.ledger: Ledger[int] = Ledger()
         self.alive = list(range(self.ranks))
         self.incarnations = self.ranks
-        self.unexplained: list[tuple[int, bool]] = []
+        self.unattributed: list[tuple[int, bool]] = []
         self.crashes = 0
         self.finished: list[str] = []
-        self.convicted: list[str] = []
+        self.culprits: list[str] = []
         self.given_up: list[str] = []
 
     def admit(self, request_id: str, tokens: int) -> None:
         self.ledger.admit(request_id, tokens, self.ledger.loads.pick_least_loaded(self.alive))
 
     def step(self) -> None:
-        self._explain()
+        self._attribute()
         self.ledger.assign_orphans(self.alive)
-        fallen = [rank for rank in self.alive if self.rng.random() < self.kills]
-        for rank in set(self.alive) - set(fallen):
+        killed = [rank for rank in self.alive if self.rng.random() < self.kills]
+        for rank in set(self.alive) - set(killed):
             self._compute(rank)
-        for rank in fallen:
+        for rank in killed:
             self._lose(rank, crashed=False)
 
     def _compute(self, rank: int) -> None:
@@ -59,8 +59,8 @@ class World:
         for request_id in owned:
             entry = self.ledger.get(request_id)
             assert entry is not None
-            deadly = self.poison.get(request_id)
-            if deadly is not None and deadly(
+            is_fatal = self.poison.get(request_id)
+            if is_fatal is not None and is_fatal(
                 len(entry.output_token_ids), len(entry.output_token_ids) - entry.num_resumed_tokens
             ):
                 self.crashes += 1
@@ -73,21 +73,21 @@ class World:
             self.finished += [request_id] * finished
 
     def _lose(self, rank: int, crashed: bool) -> None:
-        """Another takes its place."""
+        """Lose a rank and start its replacement."""
         self.alive.remove(rank)
         self.alive.append(self.incarnations)
         self.incarnations += 1
         self.given_up += self.ledger.orphan_requests([rank]).given_up
-        self.unexplained.append((rank, crashed))
-        if self.rng.random() >= self.on_call_timeout:
-            self._explain()
+        self.unattributed.append((rank, crashed))
+        if self.rng.random() >= self.late_reports:
+            self._attribute()
 
-    def _explain(self) -> None:
-        for rank, crashed in self.unexplained:
+    def _attribute(self) -> None:
+        for rank, crashed in self.unattributed:
             if (culprit := self.ledger.attribute_crash(rank, crashed)) is not None:
-                self.convicted.append(culprit)
+                self.culprits.append(culprit)
                 self.ledger.remove(culprit)
-        self.unexplained.clear()
+        self.unattributed.clear()
 
     def run(self, arrivals: int) -> None:
         for number in range(arrivals):
@@ -105,56 +105,56 @@ class World:
 KINDS: dict[str, Poison] = {
     "its prefill": lambda tokens, _: tokens == 0,
     "one of its tokens": lambda tokens, _: tokens == 20,
-    "a step after its prefill": lambda tokens, here: here == 1,
+    "a step after its prefill": lambda tokens, from_owner: from_owner == 1,
 }
 
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("seed", range(60))
-def test_a_request_that_crashes_ranks_ends_after_the_second(kind: str, seed: int) -> None:
+def test_poison_request_is_given_up_after_second_crash(kind: str, seed: int) -> None:
     rng = random.Random(seed)
-    world = World(rng, rng.randint(2, 8))
-    arrivals = rng.randint(1, 4 * world.ranks)
+    sim = Simulation(rng, rng.randint(2, 8))
+    arrivals = rng.randint(1, 4 * sim.ranks)
     poison = f"r{rng.randrange(arrivals)}"
-    world.poison[poison] = KINDS[kind]
-    world.run(arrivals)
-    assert (world.convicted, world.crashes, world.given_up) == ([poison], MAX_CRASHES, [])
-    assert len(world.finished) == arrivals - 1
+    sim.poison[poison] = KINDS[kind]
+    sim.run(arrivals)
+    assert (sim.culprits, sim.crashes, sim.given_up) == ([poison], MAX_CRASHES, [])
+    assert len(sim.finished) == arrivals - 1
 
 
 @pytest.mark.parametrize("seed", range(200))
-def test_nobody_innocent_is_lost_whatever_else_happens(seed: int) -> None:
-    """Many requests, poison that lets some tokens through, kills beside it, and ends that are explained late."""
+def test_no_innocent_request_is_lost(seed: int) -> None:
+    """Covers many requests, poison that lets some tokens through, concurrent kills and late exit reasons."""
     rng = random.Random(seed)
-    world = World(rng, rng.randint(1, 6), on_call_timeout=rng.choice((0.0, 0.5, 1.0)), kills=rng.choice((0.0, 0.02)))
-    first, gets = rng.randint(0, 30), rng.randint(0, TOKENS_TO_CLEAR_SUSPICION - 1)
+    sim = Simulation(rng, rng.randint(1, 6), late_reports=rng.choice((0.0, 0.5, 1.0)), kills=rng.choice((0.0, 0.02)))
+    first, min_from_owner = rng.randint(0, 30), rng.randint(0, TOKENS_TO_CLEAR_SUSPICION - 1)
     arrivals = rng.randint(1, 150)
     poison = f"r{rng.randrange(arrivals)}"
-    world.poison[poison] = lambda tokens, here: tokens >= first and here >= gets
-    world.run(arrivals)
-    assert world.convicted == [poison]
-    assert world.crashes <= 4, "several were tried at once, or it was not known in time that a rank had crashed"
-    assert len(world.finished) == arrivals - 1
+    sim.poison[poison] = lambda tokens, from_owner: tokens >= first and from_owner >= min_from_owner
+    sim.run(arrivals)
+    assert sim.culprits == [poison]
+    assert sim.crashes <= 4, "several suspects ran at once, or a crash was reported late"
+    assert len(sim.finished) == arrivals - 1
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_a_storm_of_kills_makes_nobody_a_suspect(seed: int) -> None:
+def test_kills_create_no_suspects(seed: int) -> None:
     rng = random.Random(seed)
-    world = World(rng, 4, kills=0.05, on_call_timeout=0.5)
-    world.run(40)
-    assert (len(world.finished), world.convicted, world.given_up) == (40, [], [])
+    sim = Simulation(rng, 4, kills=0.05, late_reports=0.5)
+    sim.run(40)
+    assert (len(sim.finished), sim.culprits, sim.given_up) == (40, [], [])
 
 
-def test_two_poisonous_requests_are_both_found() -> None:
-    world = World(random.Random(1), 4, {"p": KINDS["its prefill"], "q": KINDS["one of its tokens"]})
-    world.admit("p", 50)
-    world.admit("q", 50)
-    world.run(20)
-    assert sorted(world.convicted) == ["p", "q"]
-    assert len(world.finished) == 20
+def test_two_poison_requests_are_both_found() -> None:
+    sim = Simulation(random.Random(1), 4, {"p": KINDS["its prefill"], "q": KINDS["one of its tokens"]})
+    sim.admit("p", 50)
+    sim.admit("q", 50)
+    sim.run(20)
+    assert sorted(sim.culprits) == ["p", "q"]
+    assert len(sim.finished) == 20
 
 
-def test_after_a_crash_its_requests_go_on_one_by_one_on_each_rank() -> None:
+def test_suspects_run_one_at_a_time_per_rank() -> None:
     ledger: Ledger[str] = Ledger()
     for number in range(5):
         ledger.admit(f"r{number}", "request", 1)
@@ -168,14 +168,14 @@ def test_after_a_crash_its_requests_go_on_one_by_one_on_each_rank() -> None:
     ledger.record_tokens(first.attempt_id, first.owner, [], False)
     assert ledger.assign_orphans([2, 3]) == []
     ledger.record_tokens(first.attempt_id, first.owner, [7], False)
-    assert ledger.assign_orphans([2, 3]) == [], "the next step may still be the one"
+    assert ledger.assign_orphans([2, 3]) == [], "the first decode step may still crash"
     ledger.record_tokens(first.attempt_id, first.owner, [7], False)
     assert ledger.assign_orphans([2, 3]) == ["r2"]
     ledger.remove("r1")
     assert ledger.assign_orphans([2, 3]) == ["r3"]
 
 
-def test_after_a_kill_they_go_on_at_once() -> None:
+def test_requests_resume_at_once_after_a_kill() -> None:
     ledger: Ledger[str] = Ledger()
     for number in range(MAX_DEATHS):
         ledger.admit(f"r{number}", "request", 1)
@@ -185,7 +185,7 @@ def test_after_a_kill_they_go_on_at_once() -> None:
     assert not ledger.has_orphans
 
 
-def test_so_they_do_when_a_bad_gpu_explains_the_crash():
+def test_retracted_crash_clears_suspects():
     ledger = Ledger()
     for name, rank in (("a", 1), ("b", 1), ("c", 1), ("d", 2), ("e", 2)):
         ledger.admit(name, "request", rank)
@@ -199,7 +199,7 @@ def test_so_they_do_when_a_bad_gpu_explains_the_crash():
     assert ledger.assign_orphans([3]) == ["c", "d", "e"]
 
 
-def test_a_suspect_waits_until_it_is_known_how_its_last_rank_ended() -> None:
+def test_suspect_waits_for_exit_reason() -> None:
     ledger: Ledger[str] = Ledger()
     ledger.admit("suspect", "request", 1)
     ledger.orphan_requests([1])
@@ -213,7 +213,7 @@ def test_a_suspect_waits_until_it_is_known_how_its_last_rank_ended() -> None:
     assert ledger.attribute_crash(3, crashed=True) == "suspect"
 
 
-def test_many_suspects_do_not_wait_long() -> None:
+def test_many_suspects_finish_in_isolation_rounds() -> None:
     ledger: Ledger[str] = Ledger()
     for number in range(400):
         ledger.admit(f"r{number}", "request", 1)
@@ -229,10 +229,10 @@ def test_many_suspects_do_not_wait_long() -> None:
     assert rounds == ISOLATION_ROUNDS
 
 
-@pytest.mark.parametrize("place", [0, 77, 199])
-def test_one_among_many_suspects_ends_after_the_third_crash(place) -> None:
-    world = World(random.Random(0), 4, {f"r{place}": KINDS["its prefill"]})
+@pytest.mark.parametrize("position", [0, 77, 199])
+def test_poison_among_many_suspects_is_found_after_third_crash(position) -> None:
+    sim = Simulation(random.Random(0), 4, {f"r{position}": KINDS["its prefill"]})
     for number in range(200):
-        world.ledger.admit(f"r{number}", 5, 0)
-    world.run(0)
-    assert (world.convicted, world.crashes, len(world.finished)) == ([f"r{place}"], 3, 199)
+        sim.ledger.admit(f"r{number}", 5, 0)
+    sim.run(0)
+    assert (sim.culprits, sim.crashes, len(sim.finished)) == ([f"r{position}"], 3, 199)

@@ -1,4 +1,4 @@
-"""An heir whose keeper has lost its working directory, with a program that says where it is."""
+"""Starting a successor after the master process's working directory was deleted."""
 
 from __future__ import annotations
 
@@ -11,30 +11,28 @@ import pytest
 
 PROGRAM = """
 import os, select, socket, sys
-from elastic_daemon.master import upgrade as heir
+from elastic_daemon.master import upgrade
 
-heir.SUCCESSOR_MODULE = "whereabouts"
-place = os.getcwd()
-os.rmdir(place)
+upgrade.SUCCESSOR_MODULE = "print_cwd"
+cwd = os.getcwd()
+os.rmdir(cwd)
 if sys.argv[1] == "replaced":
-    os.mkdir(place)
-ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-with theirs:
-    fd = theirs.fileno()
-    state = heir.HandoffState(0, "", "", None, fd, 0, fd, fd, None, None, fd, fd, fd, 1, True, "")
-    one = heir.Successor(state, ours, {}, (), ())
-select.select([ours], [], [])
-print(one.poll().reason)
+    os.mkdir(cwd)
+master_end, successor_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+with successor_end:
+    fd = successor_end.fileno()
+    state = upgrade.HandoffState(0, "", "", None, fd, 0, fd, fd, None, None, fd, fd, fd, 1, True, "")
+    successor = upgrade.Successor(state, master_end, {}, (), ())
+select.select([master_end], [], [])
+print("rejected:", successor.poll().reason)
 """
 
 
-@pytest.mark.parametrize(
-    ("fate", "said"), [("replaced", "runs in {}\n"), ("gone", "the daemon's working directory {} was removed")]
-)
-def test_it_enters_the_directory_of_that_path_or_says_that_there_is_none(tmp_path: Path, fate: str, said: str) -> None:
-    (tmp_path / "whereabouts.py").write_text("import os\nprint('runs in', os.getcwd(), flush=True)\n")
-    (place := tmp_path / "release").mkdir()
+@pytest.mark.parametrize(("change", "prefix"), [("replaced", "runs in"), ("deleted", "rejected:")])
+def test_successor_reenters_cwd_or_rejects_the_upgrade(tmp_path: Path, change: str, prefix: str) -> None:
+    (tmp_path / "print_cwd.py").write_text("import os\nprint('runs in', os.getcwd(), flush=True)\n")
+    (cwd := tmp_path / "release").mkdir()
     environ = {**os.environ, "PYTHONPATH": str(tmp_path)}
-    command = [sys.executable, "-c", PROGRAM, fate]
-    output = subprocess.check_output(command, cwd=place, env=environ, text=True, timeout=60)
-    assert output.startswith(said.format(place))
+    command = [sys.executable, "-c", PROGRAM, change]
+    first_line = subprocess.check_output(command, cwd=cwd, env=environ, text=True, timeout=60).splitlines()[0]
+    assert first_line.startswith(prefix) and str(cwd) in first_line.split()

@@ -1,4 +1,4 @@
-"""GPUs that are barred stay so over a restart of the daemon, and nothing in their file stops a start."""
+"""Barred GPUs survive a daemon restart, and no content of their state file prevents startup."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def settings_with(state: Path) -> Settings:
     return load_settings({"state_dir": state})
 
 
-def test_what_is_stored_is_loaded(state: Path) -> None:
+def test_round_trip(state: Path) -> None:
     assert load_barred(settings_with(state)) == {}
     for barred in (BARRED, {}):
         save_barred(settings_with(state), barred)
@@ -54,33 +54,33 @@ def test_what_is_stored_is_loaded(state: Path) -> None:
         '{"version": 1, "barred": {"": "why"}}',
     ],
 )
-def test_a_file_that_cannot_be_read_is_put_aside(state: Path, text: str) -> None:
+def test_corrupt_file_is_moved_aside(state: Path, text: str) -> None:
     state.mkdir()
     (state / BARRED_FILE_NAME).write_text(text)
     with capture_logs() as logs:
         assert load_barred(settings_with(state)) == {}
-    [line] = logs
-    assert (line["event"], line["log_level"]) == ("barred_gpus_corrupt", "warning")
+    [record] = logs
+    assert (record["event"], record["log_level"]) == ("barred_gpus_corrupt", "warning")
     [aside] = state.iterdir()
-    assert (str(aside), aside.read_text()) == (line["moved_to"], text)
+    assert (str(aside), aside.read_text()) == (record["moved_to"], text)
 
 
-def test_wherever_a_file_is_torn_it_is_put_aside(state: Path) -> None:
+def test_truncated_file_is_moved_aside(state: Path) -> None:
     save_barred(settings_with(state), BARRED)
-    whole = (state / BARRED_FILE_NAME).read_bytes()
-    for length in range(len(whole)):
-        (state / BARRED_FILE_NAME).write_bytes(whole[:length])
+    content = (state / BARRED_FILE_NAME).read_bytes()
+    for length in range(len(content)):
+        (state / BARRED_FILE_NAME).write_bytes(content[:length])
         assert load_barred(settings_with(state)) == {}
         assert not (state / BARRED_FILE_NAME).exists()
 
 
-def test_a_write_that_is_cut_off_leaves_what_was_there(state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_write_keeps_old_file(state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     save_barred(settings_with(state), BARRED)
 
-    def cut(*_: object) -> None:
+    def fail_replace(*_: object) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr("os.replace", cut)
+    monkeypatch.setattr("os.replace", fail_replace)
     with pytest.raises(OSError, match="No space"):
         save_barred(settings_with(state), {})
     assert [path.name for path in state.iterdir()] == [BARRED_FILE_NAME]
@@ -92,30 +92,30 @@ texts = st.text(st.characters(exclude_categories=["Cs"]), min_size=1)
 
 @given(st.dictionaries(texts, texts))
 @settings(max_examples=30, suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_whatever_a_reason_says(tmp_path_factory: pytest.TempPathFactory, barred: dict[str, str]) -> None:
+def test_any_text_round_trips(tmp_path_factory: pytest.TempPathFactory, barred: dict[str, str]) -> None:
     directory = tmp_path_factory.mktemp("state")
     save_barred(settings_with(directory), barred)
     assert load_barred(settings_with(directory)) == barred
 
 
-async def test_the_last_of_several_is_kept_beside_the_target(state: Path) -> None:
+async def test_last_write_wins_beside_target(state: Path) -> None:
     writer = StateWriter(settings_with(state))
-    orders: list[p.StoreBarred | p.StoreTarget]
-    orders = [*(p.StoreBarred({f"GPU-{number}": "why"}) for number in range(9)), p.StoreTarget(3)]
-    await asyncio.gather(*(writer.store(order) for order in orders))
+    actions: list[p.StoreBarred | p.StoreTarget]
+    actions = [*(p.StoreBarred({f"GPU-{number}": "why"}) for number in range(9)), p.StoreTarget(3)]
+    await asyncio.gather(*(writer.store(action) for action in actions))
     assert load_barred(settings_with(state)) == {"GPU-8": "why"}
     assert load_target(settings_with(state)) == 3
     assert json.loads((state / BARRED_FILE_NAME).read_text())["version"] == 1
 
 
-async def test_a_disk_that_fails_stops_nothing(state: Path) -> None:
+async def test_disk_error_is_only_logged(state: Path) -> None:
     state.write_text("a file where the directory should be")
     with capture_logs() as logs:
         await StateWriter(settings_with(state)).store(p.StoreBarred(BARRED))
-    assert [(line["event"], line["log_level"]) for line in logs] == [("barred_gpus_not_stored", "error")]
+    assert [(record["event"], record["log_level"]) for record in logs] == [("barred_gpus_not_stored", "error")]
 
 
-def test_the_target_has_a_file_of_its_own(state: Path) -> None:
+def test_corrupt_barred_file_does_not_affect_target(state: Path) -> None:
     save_target(settings_with(state), 3)
     (state / BARRED_FILE_NAME).write_text("{")
     assert (load_barred(settings_with(state)), load_target(settings_with(state))) == ({}, 3)

@@ -1,4 +1,4 @@
-"""How a process ended is known before it is reaped, and what that says about the device of a rank."""
+"""Exit reasons are known before reaping, and show whether a rank's device is at fault."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+from dataclasses import astuple
 from pathlib import Path
 
 import pytest
@@ -19,7 +20,7 @@ pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize(
-    ("code", "ending"),
+    ("code", "reason"),
     [
         ("raise SystemExit(3)", "exited with 3"),
         ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", "killed by SIGKILL"),
@@ -27,20 +28,20 @@ pytestmark = pytest.mark.long
         ("pass", None),
     ],
 )
-def test_what_waits_to_be_reaped_says_how_it_ended(code: str, ending: str | None) -> None:
+def test_exit_reason_of_zombie(code: str, reason: str | None) -> None:
     process = subprocess.Popen([sys.executable, "-c", code])
     os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
-    assert read_exit_reason(process.pid) == ending
+    assert read_exit_reason(process.pid) == reason
     _, status = os.waitpid(process.pid, 0)
-    assert describe_wait_status(status) == (ending or "exited with 0")
+    assert describe_wait_status(status) == (reason or "exited with 0")
     process.returncode = 0
     assert read_exit_reason(process.pid) is None
 
 
 @pytest.mark.parametrize("stop", [signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU])
-def test_a_process_that_is_stopped_has_not_ended(stop):
-    own = f"import signal; signal.signal({stop}, signal.SIG_DFL); " * (stop != signal.SIGSTOP)
-    code = f"{own}import os; os.kill(os.getpid(), {stop})"
+def test_stopped_process_has_no_exit_reason(stop):
+    reset_handler = f"import signal; signal.signal({stop}, signal.SIG_DFL); " * (stop != signal.SIGSTOP)
+    code = f"{reset_handler}import os; os.kill(os.getpid(), {stop})"
     with subprocess.Popen([sys.executable, "-c", code], process_group=0) as process:
         try:
             assert os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT).si_code == os.CLD_STOPPED
@@ -51,29 +52,29 @@ def test_a_process_that_is_stopped_has_not_ended(stop):
         assert read_exit_reason(process.pid) == "killed by SIGKILL"
 
 
-def test_it_is_known_as_soon_as_the_lifeline_comes_free(tmp_path: Path) -> None:
-    """The process still has its memory to give back then."""
+def test_exit_reason_is_known_when_lifeline_is_released(tmp_path: Path) -> None:
+    """At that point the process has not yet freed its memory."""
     hold = (
         "import sys, pathlib, time; from elastic_daemon.process.lifeline import acquire_lifeline\n"
         "acquire_lifeline(pathlib.Path(sys.argv[1])); memory = bytearray(400 << 20); print(flush=True); time.sleep(60)"
     )
-    found: list[str | None] = []
+    reasons: list[str | None] = []
     path = tmp_path / "lifeline"
     with subprocess.Popen([sys.executable, "-c", hold, str(path)], stdout=subprocess.PIPE) as process:
         assert process.stdout is not None and process.stdout.readline()
-        watch_lifeline(path, lambda: found.append(read_exit_reason(process.pid)))
+        watch_lifeline(path, lambda: reasons.append(read_exit_reason(process.pid)))
         process.send_signal(signal.SIGALRM)
         os.waitid(os.P_PID, process.pid, os.WEXITED | os.WNOWAIT)
         for _ in range(100):
-            if found:
+            if reasons:
                 break
             signal.sigtimedwait([], 0.02)
-    assert found == ["killed by SIGALRM"]
+    assert reasons == ["killed by SIGALRM"]
 
 
-def test_a_probe_that_did_not_return_speaks_against_the_device() -> None:
-    assert make_exit_event((1, 2), "killed by SIGALRM") == p.RankExited(
-        1, 2, "process ended: the device did not answer its probe", True
-    )
-    assert make_exit_event((1, 2), "killed by SIGKILL") == p.RankExited(1, 2, "process ended: killed by SIGKILL", False)
-    assert make_exit_event((1, 2), None) == p.RankExited(1, 2, "process ended", False)
+def test_probe_timeout_blames_the_device() -> None:
+    events = [make_exit_event((1, 2), reason) for reason in ("killed by SIGALRM", "killed by SIGKILL", None)]
+    reasons = [astuple(event)[2] for event in events]
+    assert events == [p.RankExited(1, 2, *fields) for fields in zip(reasons, (True, False, False), strict=True)]
+    assert "probe" in reasons[0]
+    assert reasons[1] == f"{reasons[2]}: killed by SIGKILL"

@@ -1,4 +1,4 @@
-"""The word that fences a group: seen by other processes at once, and before any of them is told."""
+"""The fence word is visible to other processes at once, and is written before any fence message is sent."""
 
 from __future__ import annotations
 
@@ -34,90 +34,90 @@ def word(tmp_path: Path) -> FenceWord:
     return FenceWord(tmp_path / "fence", writer=True)
 
 
-def test_another_process_sees_it(word: FenceWord, tmp_path: Path) -> None:
+def test_other_process_sees_fence(word: FenceWord, tmp_path: Path) -> None:
     command = [sys.executable, "-c", READER, str(tmp_path / "fence")]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as reader:
-        ask, answer = reader.stdin, reader.stdout
-        assert ask is not None and answer is not None
+        stdin, stdout = reader.stdin, reader.stdout
+        assert stdin is not None and stdout is not None
 
         def seen() -> int:
-            ask.write("\n")
-            ask.flush()
-            return int(answer.readline())
+            stdin.write("\n")
+            stdin.flush()
+            return int(stdout.readline())
 
         assert seen() == 0
         for epoch in (1, 2, 1 << 40):
             word.fence(epoch)
             assert seen() == epoch
-        ask.close()
+        stdin.close()
 
 
-def test_an_older_fence_changes_nothing(word: FenceWord) -> None:
+def test_older_fence_is_ignored(word: FenceWord) -> None:
     word.fence(7)
     word.fence(6)
     assert word.epoch == 7
 
 
-def test_a_rank_cannot_write_it(word: FenceWord, tmp_path: Path) -> None:
+def test_reader_cannot_write(word: FenceWord, tmp_path: Path) -> None:
     reader = FenceWord(tmp_path / "fence")
     with pytest.raises(TypeError, match="read-only"):
         reader.fence(3)
     assert (word.epoch, reader.epoch) == (0, 0)
 
 
-def test_no_two_write_it(word: FenceWord, tmp_path: Path) -> None:
+def test_second_writer_is_rejected(word: FenceWord, tmp_path: Path) -> None:
     with pytest.raises(FileExistsError):
         FenceWord(tmp_path / "fence", writer=True)
 
 
-def test_a_rank_that_finds_none_says_so(tmp_path: Path) -> None:
+def test_missing_file_raises(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         FenceWord(tmp_path / "fence")
 
 
-class Told(RankPeer):
-    """A rank that notes what the word is when it is told something."""
+class RecordingRank(RankPeer):
+    """A rank that records each message with the fence word's value at that time."""
 
     def __init__(self, rank: int, incarnation: int, seen: FenceWord) -> None:
         self.rank, self.incarnation, self.lifeline = rank, incarnation, None
-        self.covered_gpus: list[tuple[ToRank, int]] = []
+        self.received: list[tuple[ToRank, int]] = []
         self._seen = seen
 
     def send(self, message: ToRank) -> None:
         if not isinstance(message, SetLogLevel):
-            self.covered_gpus.append((message, self._seen.epoch))
+            self.received.append((message, self._seen.epoch))
 
 
-def peers_with(word: FenceWord, *ranks: Told) -> RankLinks:
-    nobody: Any = SimpleNamespace()
-    hosts = WorkerNodes(EventLog(), lambda event: None, Path())
-    peers = RankLinks(nobody, hosts, nobody, lambda event: None, "info")
-    peers.fence = word
+def make_links(word: FenceWord, *ranks: RecordingRank) -> RankLinks:
+    stub: Any = SimpleNamespace()
+    nodes = WorkerNodes(EventLog(), lambda event: None, Path())
+    links = RankLinks(stub, nodes, stub, lambda event: None, "info")
+    links.fence = word
     for rank in ranks:
-        peers.on_connect(rank)
-    return peers
+        links.on_connect(rank)
+    return links
 
 
-def test_all_are_fenced_before_the_first_is_told(word: FenceWord, tmp_path: Path) -> None:
+def test_word_is_written_before_first_message(word: FenceWord, tmp_path: Path) -> None:
     seen = FenceWord(tmp_path / "fence")
-    ranks = [Told(rank, 11 + rank, seen) for rank in range(3)]
-    peers = peers_with(word, *ranks)
-    peers.send(p.Resume(0, 4))
+    ranks = [RecordingRank(rank, 11 + rank, seen) for rank in range(3)]
+    links = make_links(word, *ranks)
+    links.send(p.Resume(0, 4))
     assert seen.epoch == 0
     for rank in ranks:
-        peers.send(p.Fence(rank.rank, 5))
-    assert ranks[0].covered_gpus == [(p.Resume(0, 4), 0), (p.Fence(0, 5), 5)]
-    assert [rank.covered_gpus for rank in ranks[1:]] == [[(p.Fence(1, 5), 5)], [(p.Fence(2, 5), 5)]]
+        links.send(p.Fence(rank.rank, 5))
+    assert ranks[0].received == [(p.Resume(0, 4), 0), (p.Fence(0, 5), 5)]
+    assert [rank.received for rank in ranks[1:]] == [[(p.Fence(1, 5), 5)], [(p.Fence(2, 5), 5)]]
 
 
-def test_the_newest_incarnation_is_told_and_nobody_who_is_gone(word: FenceWord) -> None:
-    old, new = Told(1, 11, word), Told(1, 14, word)
-    peers = peers_with(word, old, new)
-    peers.send(p.Fence(1, 2))
-    peers.remove_rank((1, 14))
-    peers.send(p.Fence(1, 3))
-    peers.remove_rank((1, 11))
-    peers.send(p.Fence(1, 4))
-    assert [told for told, _ in new.covered_gpus] == [p.Fence(1, 2)]
-    assert [told for told, _ in old.covered_gpus] == [p.Fence(1, 3)]
-    assert word.epoch == 4, "also where none of them can be told"
+def test_only_newest_connected_incarnation_gets_message(word: FenceWord) -> None:
+    old, new = RecordingRank(1, 11, word), RecordingRank(1, 14, word)
+    links = make_links(word, old, new)
+    links.send(p.Fence(1, 2))
+    links.remove_rank((1, 14))
+    links.send(p.Fence(1, 3))
+    links.remove_rank((1, 11))
+    links.send(p.Fence(1, 4))
+    assert [message for message, _ in new.received] == [p.Fence(1, 2)]
+    assert [message for message, _ in old.received] == [p.Fence(1, 3)]
+    assert word.epoch == 4, "even if no rank is connected"

@@ -1,4 +1,4 @@
-"""Processes that start after an upgrade of the files get the code of those that were there before it."""
+"""Processes that start after an upgrade on disk run the same code as the existing ones."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ pytestmark = pytest.mark.long
 OLD = "def kernel():\n    return 'old'\n"
 
 
-def said(site: Path, program: str) -> str:
-    """By a program that finds the modules in `site` before those that are installed."""
+def run_program(site: Path, program: str) -> str:
+    """Return the output of a program whose modules in `site` shadow the installed ones."""
     environment = {**os.environ, "PYTHONPATH": f"{site}:{ROOT}", "PYTHONDONTWRITEBYTECODE": ""}
     command = [sys.executable, "-c", textwrap.dedent(program)]
     return subprocess.check_output(command, cwd=site, env=environment, text=True, timeout=60)
@@ -37,7 +37,7 @@ def site(tmp_path: Path) -> Path:
     for name in ("__init__.py", "inner/__init__.py"):
         (tmp_path / "product" / name).touch()
     (tmp_path / "product" / "inner" / "late.py").write_text(OLD)
-    (tmp_path / "product" / "eager.py").write_text("raise SystemExit('it has touched a GPU')")
+    (tmp_path / "product" / "eager.py").write_text("raise SystemExit('must not be imported')")
     (tmp_path / "product" / "._eager.py").write_bytes(b"\xff\0")
     (tmp_path / "product" / ".#eager.py").symlink_to("nowhere")
     return tmp_path
@@ -52,7 +52,7 @@ def site(tmp_path: Path) -> Path:
     ],
     ids=["changed", "removed"],
 )
-def test_code_and_its_text_are_those_of_the_start(site: Path, upgrade: str, compiled: bool) -> None:
+def test_code_and_source_text_are_pinned(site: Path, upgrade: str, compiled: bool) -> None:
     if compiled:
         compileall.compile_dir(site / "product" / "inner", quiet=2)
     program = f"""
@@ -63,11 +63,11 @@ def test_code_and_its_text_are_those_of_the_start(site: Path, upgrade: str, comp
         from product.inner.late import kernel
         print(kernel(), inspect.getsource(kernel), end="")
     """
-    assert said(site, program) == f"old {OLD}"
-    assert (site / "product").exists() == ("rmtree" not in upgrade), "no bytecode brings folders back"
+    assert run_program(site, program) == f"old {OLD}"
+    assert (site / "product").exists() == ("rmtree" not in upgrade), "writing bytecode must not recreate directories"
 
 
-def test_a_module_of_the_next_version_is_not_there(site: Path) -> None:
+def test_new_module_is_not_importable(site: Path) -> None:
     program = """
         from elastic_daemon.process.installed_code import pin_sources
         pin_sources("product")
@@ -77,10 +77,10 @@ def test_a_module_of_the_next_version_is_not_there(site: Path) -> None:
         except ModuleNotFoundError as error:
             print(error)
     """
-    assert said(site, program) == "No module named 'product.new'\n"
+    assert run_program(site, program) == "No module named 'product.new'\n"
 
 
-def test_a_fork_of_the_zygote_has_the_code_of_its_start(tmp_path: Path) -> None:
+def test_zygote_fork_runs_pinned_code(tmp_path: Path) -> None:
     for package in ("elastic_daemon", "watchdog"):
         copy(tmp_path, package)
         (tmp_path / package / "late.py").write_text(OLD)
@@ -100,10 +100,10 @@ def test_a_fork_of_the_zygote_has_the_code_of_its_start(tmp_path: Path) -> None:
         sys.argv[1:] = socket.socketpair()[0].detach(), os.getppid()
         zygote.main()
     """
-    assert said(tmp_path, program) == "old old\n"
+    assert run_program(tmp_path, program) == "old old\n"
 
 
-def test_a_later_child_of_the_watchdog_has_the_code_of_the_first(tmp_path: Path) -> None:
+def test_later_watchdog_child_runs_original_code(tmp_path: Path) -> None:
     copy(tmp_path, "watchdog")
     (tmp_path / "watchdog" / "nvml" / "child_main.py").write_text("""print('{"t": "old"}')""")
     program = """
@@ -111,21 +111,21 @@ def test_a_later_child_of_the_watchdog_has_the_code_of_the_first(tmp_path: Path)
         from watchdog.nvml.child_handle import ChildHandle
 
         async def run_child():
-            ended = asyncio.Event()
+            exited = asyncio.Event()
             child = ChildHandle(
-                "poll", (), os.environ, 0.0, lambda _, message: print(message["t"]), lambda _: ended.set()
+                "poll", (), os.environ, 0.0, lambda _, message: print(message["t"]), lambda _: exited.set()
             )
-            await ended.wait()
+            await exited.wait()
             child.close()
 
         asyncio.run(run_child())
         open("watchdog/nvml/child_main.py", "w").write('''print('{"t": "newer"}')''')
         asyncio.run(run_child())
     """
-    assert said(tmp_path, program) == "old\nold\n"
+    assert run_program(tmp_path, program) == "old\nold\n"
 
 
-def test_the_digest_is_of_the_code_that_was_kept(tmp_path):
+def test_digest_covers_pinned_sources(tmp_path):
     (tmp_path / "kept" / "rank").mkdir(parents=True)
     for name in ("__init__", "other", "rank/__init__", "rank/core"):
         (tmp_path / "kept" / f"{name}.py").write_text(OLD)
@@ -136,5 +136,5 @@ def test_the_digest_is_of_the_code_that_was_kept(tmp_path):
         Path("kept/{}.py").write_text("new = 1")
         print(source_digest("kept.rank"))
     """
-    first, second, third = (said(tmp_path, program.format(name)) for name in ("other", "rank/core", "other"))
+    first, second, third = (run_program(tmp_path, program.format(name)) for name in ("other", "rank/core", "other"))
     assert first == second != third

@@ -1,4 +1,4 @@
-"""The notice of a death, between real processes."""
+"""Lifelines between real processes."""
 
 from __future__ import annotations
 
@@ -53,17 +53,17 @@ def holder(tmp_path: Path) -> Iterator[Holder]:
         process.communicate()
 
 
-def followed(tmp_path: Path) -> threading.Event:
+def watch(tmp_path: Path) -> threading.Event:
     dead = threading.Event()
     watch_lifeline(tmp_path / "lifeline", dead.set)
     return dead
 
 
-def test_a_kill_is_told_before_the_process_is_gone(tmp_path: Path, holder: Holder) -> None:
-    """By tens of milliseconds: this process may be off its processor for as long, so it tries again."""
+def test_kill_is_reported_before_pidfd(tmp_path: Path, holder: Holder) -> None:
+    """The lead is tens of milliseconds. This process may be descheduled for that long, so the test retries."""
     for _ in range(5):
         process = holder(mebibytes=1500)
-        dead = followed(tmp_path)
+        dead = watch(tmp_path)
         pidfd = linux.pidfd_open(process.pid)
         time.sleep(0.1)
         assert not dead.is_set()
@@ -74,69 +74,69 @@ def test_a_kill_is_told_before_the_process_is_gone(tmp_path: Path, holder: Holde
         process.wait(10)
         if not gone:
             return
-    pytest.fail("a pidfd would have been as fast, each time")
+    pytest.fail("the pidfd was as fast in every attempt")
 
 
-def test_an_end_without_a_signal_is_told(tmp_path: Path, holder: Holder) -> None:
+def test_normal_exit_is_reported(tmp_path: Path, holder: Holder) -> None:
     process = holder()
-    dead = followed(tmp_path)
+    dead = watch(tmp_path)
     assert process.stdin is not None
     process.stdin.write("\n")
     process.stdin.flush()
     assert dead.wait(10) and process.wait(10) == 0
 
 
-def test_a_stopped_process_is_not_dead(tmp_path: Path, holder: Holder) -> None:
+def test_stopped_process_is_not_dead(tmp_path: Path, holder: Holder) -> None:
     process = holder()
-    dead = followed(tmp_path)
+    dead = watch(tmp_path)
     process.send_signal(signal.SIGSTOP)
     assert not dead.wait(0.3)
     process.send_signal(signal.SIGKILL)
     assert dead.wait(10)
 
 
-def test_a_death_before_anybody_follows_is_told(tmp_path: Path, holder: Holder) -> None:
+def test_exit_before_watch_is_reported(tmp_path: Path, holder: Holder) -> None:
     process = holder()
     process.kill()
     process.wait(10)
-    assert followed(tmp_path).wait(10)
+    assert watch(tmp_path).wait(10)
 
 
-FOLLOWER = """
+WATCHER = """
 import sys, time
 from pathlib import Path
 from elastic_daemon.process.lifeline import watch_lifeline
 
 watch_lifeline(Path(sys.argv[1]), lambda: None)
-print("follows", flush=True)
+print("watching", flush=True)
 time.sleep(60)
 """
 
 
-def test_who_follows_may_be_killed_and_another_goes_on(tmp_path: Path, holder: Holder) -> None:
+def test_new_watcher_replaces_killed_one(tmp_path: Path, holder: Holder) -> None:
     process = holder()
-    command = [sys.executable, "-c", FOLLOWER, str(tmp_path / "lifeline")]
+    command = [sys.executable, "-c", WATCHER, str(tmp_path / "lifeline")]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as other:
-        assert other.stdout is not None and other.stdout.readline() == "follows\n"
+        assert other.stdout is not None and other.stdout.readline() == "watching\n"
         other.kill()
-    dead = followed(tmp_path)
+    dead = watch(tmp_path)
     time.sleep(0.1)
     assert not dead.is_set()
     process.kill()
     assert dead.wait(10)
     process.wait(10)
-    assert list(tmp_path.iterdir()) == [], "the file goes with its holder"
+    assert list(tmp_path.iterdir()) == [], "the file is removed after its holder's exit"
 
 
-def test_a_death_is_told_though_the_file_cannot_be_removed(tmp_path: Path, holder: Holder) -> None:
+def test_exit_is_reported_if_file_cannot_be_removed(tmp_path: Path, holder: Holder) -> None:
     process = holder()
-    dead = followed(tmp_path)
+    dead = watch(tmp_path)
     (tmp_path / "lifeline").unlink()
     (tmp_path / "lifeline").mkdir()
     process.kill()
     assert dead.wait(10)
 
 
-def test_nothing_to_follow(tmp_path: Path) -> None:
+def test_missing_lifeline_raises(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
-        followed(tmp_path)
+        watch(tmp_path)

@@ -1,4 +1,4 @@
-"""A rank that is started again and again leaves nothing in the runtime directory."""
+"""Killed ranks leave no files in the runtime directory."""
 
 from __future__ import annotations
 
@@ -19,39 +19,39 @@ from elastic_daemon.zygote import Zygote
 from watchdog.heartbeat.writer import HeartbeatWriter
 
 home, shards, forks = pathlib.Path(sys.argv[1]), int(sys.argv[2]), int(sys.argv[3])
-heard, say = os.pipe()
+read_fd, write_fd = os.pipe()
 
-def stand(*_):
-    os.write(say, b".")
+def hang(*_):
+    os.write(write_fd, b".")
     signal.pause()
 
-class Stuck(Zygote):
-    def _run_rank(self, order, followers=()):
-        self.begin("7")
+class HangingZygote(Zygote):
+    def _run_rank(self, request, worker_fds=()):
+        self.create_files("7")
         HeartbeatWriter(home, 0, 7)
-        HeartbeatWriter(home, 0, 7, stand)
+        HeartbeatWriter(home, 0, 7, hang)
 
-    def _run_tp_worker(self, order, shard, descriptor):
-        self.begin(f"7-{shard}")
-        stand()
+    def _run_tp_worker(self, request, shard, fd):
+        self.create_files(f"7-{shard}")
+        hang()
 
-    def begin(self, name):
+    def create_files(self, name):
         acquire_lifeline(home / "scratch" / f"lifeline-{name}")
         (home / "scratch" / f"torch-{os.getpid()}").touch()
 
-    def _fork_child(self, order, body):
+    def _fork_child(self, request, body):
         global forks
         if (forks := forks - 1) < 0:
-            raise StartError("no room")
-        pid = super()._fork_child(order, body)
-        os.read(heard, 1)
+            raise StartError("out of pids")
+        pid = super()._fork_child(request, body)
+        os.read(read_fd, 1)
         return pid
 
-zygote = Stuck(socket.socketpair()[0])
+zygote = HangingZygote(socket.socketpair()[0])
 zygote._deployment, zygote._snapshots = object(), types.SimpleNamespace(use_local_paths=lambda: None)
-order = ForkRank(0, 7, (0,), 1, shards, (), "info", "", "", str(home / "scratch"), str(home), None, "", "")
+request = ForkRank(0, 7, (0,), 1, shards, (), "info", "", "", str(home / "scratch"), str(home), None, "", "")
 try:
-    pid = zygote._handle_request(order).pid
+    pid = zygote._handle_request(request).pid
 except StartError:
     sys.exit()
 os.kill(pid, signal.SIGKILL)
@@ -59,8 +59,8 @@ zygote._handle_request(Reap(pid))
 """
 
 
-@pytest.mark.parametrize(("shards", "forks"), [(1, 1), (3, 3), (3, 2)], ids=["alone", "with followers", "half forked"])
-def test_the_files_of_a_killed_rank_go_and_those_of_others_stay(tmp_path: Path, shards: int, forks: int) -> None:
+@pytest.mark.parametrize(("shards", "forks"), [(1, 1), (3, 3), (3, 2)], ids=["alone", "TP workers", "half forked"])
+def test_only_killed_rank_files_are_removed(tmp_path: Path, shards: int, forks: int) -> None:
     others = {"scratch/fence", "scratch/torch-1", "scratch/lifeline-70", "scratch/lifeline-70-1"}
     others |= {"heartbeats/rank-70.page", "heartbeats/rank-70.1.tmp"}
     for name in others:

@@ -1,4 +1,4 @@
-"""The zygote's children are reaped, and none holds it up for long."""
+"""The reaper never blocks the zygote for long."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from tests.support import proc
 pytestmark = pytest.mark.long
 
 
-def child(*command):
+def spawn(*command):
     return os.posix_spawnp(command[0], command, os.environ)
 
 
-def test_followers_end_with_their_leader():
-    leader, followers = child("false"), [child("sleep", "60") for _ in range(2)]
-    os.kill(followers[0], signal.SIGSTOP)
+def test_workers_are_killed_with_their_leader():
+    leader, workers = spawn("false"), [spawn("sleep", "60") for _ in range(2)]
+    os.kill(workers[0], signal.SIGSTOP)
     reaper = Reaper(60)
-    assert reaper.reap(leader, followers) == "exited with 1"
-    assert [proc.state(pid) for pid in (leader, *followers)] == [""] * 3
+    assert reaper.reap(leader, workers) == "exited with 1"
+    assert [proc.state(pid) for pid in (leader, *workers)] == [""] * 3
     assert reaper.reap(leader) == "already reaped"
 
 
-def test_one_that_does_not_end_is_reaped_later():
-    pid, reaper = child("sleep", "60"), Reaper(0.01)
+def test_stuck_child_is_reaped_later():
+    pid, reaper = spawn("sleep", "60"), Reaper(0.01)
     try:
         assert reaper.reap(pid) == "stuck"
         reaper.reap_stuck()

@@ -1,4 +1,4 @@
-"""The runtime directory: of one live daemon at a time, clean after a crash, and nothing of others is touched in it."""
+"""The runtime directory has one owner, is cleaned after a crash, survives deletion, and keeps foreign files."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def names(path: Path) -> list[str]:
     return sorted(entry.name for entry in path.iterdir())
 
 
-def furnished(path: Path) -> RuntimeDir:
+def initialized(path: Path) -> RuntimeDir:
     directory = RuntimeDir(path)
     try:
         directory.initialize()
@@ -48,24 +48,24 @@ def listening(path: Path) -> socket.socket:
     return listener
 
 
-def test_what_it_makes_is_private_and_goes_with_it(tmp_path: Path) -> None:
+def test_files_are_private_and_removed_on_close(tmp_path: Path) -> None:
     path = tmp_path / "a" / "run"
-    directory = furnished(path)
+    directory = initialized(path)
     assert {mode(private) for private in (path, path / "scratch", path / "experts")} == {0o700}
     assert (path / "daemon.lock").read_text() == f"{os.getpid()}\n"
     for name in ("scratch/torch-12", "scratch/lifeline-3", "experts/0-1.expert", "experts/.rank-2-0.tmp"):
         (path / name).touch()
-    (path / "scratch" / "lifeline-3-1").touch()  # of a follower
+    (path / "scratch" / "lifeline-3-1").touch()  # a TP worker's
     with listening(path / "http.sock"):
         directory.close()
     assert names(path.parent) == []
 
 
-def test_the_spare_home_goes_and_nothing_that_it_leads_to(tmp_path: Path) -> None:
+def test_fallback_home_is_removed_without_following_links(tmp_path: Path) -> None:
     spare, mine = tmp_path / "scratch" / FALLBACK_HOME, tmp_path / "scratch" / "home"
     (mine / "notes").mkdir(parents=True)
-    (spare / "of a daemon that was killed").mkdir(parents=True)
-    directory = furnished(tmp_path)
+    (spare / "leftover").mkdir(parents=True)
+    directory = initialized(tmp_path)
     assert not spare.exists()
     (spare / ".triton").mkdir(parents=True)
     (spare / "link").symlink_to(mine)
@@ -73,8 +73,8 @@ def test_the_spare_home_goes_and_nothing_that_it_leads_to(tmp_path: Path) -> Non
     assert (names(tmp_path / "scratch"), names(mine)) == (["home"], ["notes"])
 
 
-def test_paths_lie_in_it_wherever_it_is(tmp_path: Path) -> None:
-    directory = furnished(tmp_path / "run")
+def test_paths_survive_rename(tmp_path: Path) -> None:
+    directory = initialized(tmp_path / "run")
     (tmp_path / "run").rename(tmp_path / "elsewhere")
     with listening(Path(directory.control_socket)):
         assert names(tmp_path / "elsewhere") == ["control.sock", "daemon.lock", "experts", "scratch"]
@@ -85,11 +85,11 @@ def test_paths_lie_in_it_wherever_it_is(tmp_path: Path) -> None:
     directory.close()
 
 
-def full(path: Path) -> dict[str, int]:
-    """A directory that somebody works in, with names that a daemon has too. What is in it, and its modes."""
-    for folder in ("experts", "scratch", "state", "heartbeats"):
-        (path / folder).mkdir(parents=True, mode=0o755)
-        (path / folder / "mine").write_text("mine")
+def fill_with_user_files(path: Path) -> dict[str, int]:
+    """Fill a directory with a user's files, under names that a daemon also uses. Return each path's mode."""
+    for subdir in ("experts", "scratch", "state", "heartbeats"):
+        (path / subdir).mkdir(parents=True, mode=0o755)
+        (path / subdir / "mine").write_text("mine")
     (path / "experts" / "notes.expert").write_text("mine")
     (path / "scratch" / "torch-notes").write_text("mine")
     (path / "other.sock").write_text("mine")
@@ -97,10 +97,10 @@ def full(path: Path) -> dict[str, int]:
     return {str(entry): mode(entry) for entry in (path, *path.rglob("*"))}
 
 
-def test_a_directory_in_use_keeps_all_that_is_in_it_and_its_mode(tmp_path: Path) -> None:
-    before = full(tmp_path / "d")
+def test_foreign_files_and_modes_are_kept(tmp_path: Path) -> None:
+    before = fill_with_user_files(tmp_path / "d")
     with listening(tmp_path / "d" / "live.sock"):
-        directory = furnished(tmp_path / "d")
+        directory = initialized(tmp_path / "d")
         (directory.experts_dir / "0-1.expert").touch()
         directory.close()
         (tmp_path / "d" / "live.sock").unlink()
@@ -109,23 +109,23 @@ def test_a_directory_in_use_keeps_all_that_is_in_it_and_its_mode(tmp_path: Path)
 
 
 @pytest.mark.parametrize("name", [*SOCKET_NAMES, "daemon.lock"])
-def test_what_is_in_its_way_is_named_and_left_alone(tmp_path: Path, name: str) -> None:
+def test_foreign_file_with_reserved_name_fails_startup(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_text("mine")
-    with pytest.raises(StartError, match=f"{name} is no.* of a daemon: .*--runtime-dir"):
-        furnished(tmp_path)
+    with pytest.raises(StartError, match=f"{tmp_path / name} .*--runtime-dir"):
+        initialized(tmp_path)
     assert (tmp_path / name).read_text() == "mine"
 
 
-def test_a_socket_where_somebody_listens_is_not_taken_away(tmp_path: Path) -> None:
+def test_live_socket_is_not_removed(tmp_path: Path) -> None:
     with listening(tmp_path / "http.sock"):
         directory = RuntimeDir(tmp_path)
-        with pytest.raises(StartError, match=r"somebody listens on .*/http\.sock: .*--runtime-dir"):
+        with pytest.raises(StartError, match=r"listens .*/http\.sock.*--runtime-dir"):
             directory.initialize()
         assert (tmp_path / "http.sock").exists()
 
 
-def test_a_start_that_fails_before_it_needs_the_directory_leaves_all_as_it_was(tmp_path: Path) -> None:
-    leave(tmp_path)
+def test_close_before_initialize_keeps_contents(tmp_path: Path) -> None:
+    create_leftovers(tmp_path)
     left = names(tmp_path)
     RuntimeDir(tmp_path).close()
     assert set(names(tmp_path)) >= set(left) - {"daemon.lock", "control.sock", "experts", "scratch"}
@@ -133,17 +133,17 @@ def test_a_start_that_fails_before_it_needs_the_directory_leaves_all_as_it_was(t
     assert not (tmp_path / "new").exists()
 
 
-def test_everybody_could_speak_for_a_daemon_where_everybody_may_write(tmp_path: Path) -> None:
+def test_world_writable_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "d").mkdir()
     (tmp_path / "d").chmod(0o777)
-    with pytest.raises(StartError, match=r"everybody may write .*chmod o-w.*--runtime-dir"):
+    with pytest.raises(StartError, match=r"chmod o-w.*--runtime-dir"):
         RuntimeDir(tmp_path / "d")
     (tmp_path / "d").chmod(0o1777)
     RuntimeDir(tmp_path / "d").close()
 
 
-def test_second_daemon_is_told_who_has_it(tmp_path: Path) -> None:
-    first = furnished(tmp_path)
+def test_second_daemon_error_names_owner(tmp_path: Path) -> None:
+    first = initialized(tmp_path)
     with pytest.raises(StartError, match=rf"pid {os.getpid()}\).*--runtime-dir"):
         RuntimeDir(tmp_path)
     assert names(tmp_path) == ["daemon.lock", "experts", "scratch"]
@@ -151,37 +151,37 @@ def test_second_daemon_is_told_who_has_it(tmp_path: Path) -> None:
     RuntimeDir(tmp_path).close()
 
 
-def leave(path: Path) -> None:
-    """What a daemon leaves that is killed: SIGKILL lets nothing run at exit, and the lock is the kernel's to drop."""
+def create_leftovers(path: Path) -> None:
+    """Create the leftovers of a daemon that was killed with SIGKILL."""
     code = (
         "import os, sys, pathlib, signal, socket; from elastic_daemon.process.runtime_dir import RuntimeDir\n"
         "d = RuntimeDir(pathlib.Path(sys.argv[1])); d.initialize(); (d.scratch / 'torch-1').touch()\n"
         "(d.experts_dir / '0-1.expert').touch(); socket.socket(socket.AF_UNIX).bind(d.control_socket)\n"
         "os.kill(os.getpid(), signal.SIGKILL)"
     )
-    ended = subprocess.run([sys.executable, "-c", code, str(path)], check=False)
-    assert ended.returncode == -signal.SIGKILL
+    result = subprocess.run([sys.executable, "-c", code, str(path)], check=False)
+    assert result.returncode == -signal.SIGKILL
     assert (path / "scratch" / "torch-1").exists() and (path / "experts" / "0-1.expert").exists()
 
 
-def test_what_a_killed_daemon_left_is_cleared(tmp_path: Path) -> None:
-    leave(tmp_path)
+def test_killed_daemon_leftovers_are_cleared(tmp_path: Path) -> None:
+    create_leftovers(tmp_path)
     (tmp_path / "keep.txt").touch()
-    directory = furnished(tmp_path)
+    directory = initialized(tmp_path)
     assert (names(directory.scratch), names(directory.experts_dir)) == (["fence"], [])
     assert names(tmp_path) == ["daemon.lock", "experts", "keep.txt", "scratch"]
     directory.close()
     assert names(tmp_path) == ["keep.txt"]
 
 
-def test_a_file_in_its_place(tmp_path: Path) -> None:
+def test_path_is_a_file(tmp_path: Path) -> None:
     path = tmp_path / "run"
     path.touch()
-    with pytest.raises(StartError, match=f"{path} cannot be used"):
+    with pytest.raises(StartError, match=f"{path} .*Not a directory"):
         RuntimeDir(path)
 
 
-def test_one_owner_also_when_one_starts_while_another_closes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_single_owner_when_start_races_with_close(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "keep").touch()
     first = RuntimeDir(tmp_path)
     lock = fcntl.flock
@@ -200,33 +200,30 @@ def test_one_owner_also_when_one_starts_while_another_closes(tmp_path: Path, mon
         second.close()
 
 
-def test_a_path_that_is_too_long_for_its_sockets(socket_dir: Path) -> None:
+def test_path_too_long_for_sockets(socket_dir: Path) -> None:
     spare = MAX_SOCKET_PATH_BYTES - len(f"{socket_dir}/") - len("/control.sock")
-    with pytest.raises(StartError, match=r"1 bytes too long.*--runtime-dir"):
+    with pytest.raises(StartError, match=r" 1 bytes .*--runtime-dir"):
         RuntimeDir(socket_dir / ("x" * (spare + 1)))
     assert list(socket_dir.iterdir()) == []
-    directory = furnished(socket_dir / ("x" * spare))
+    directory = initialized(socket_dir / ("x" * spare))
     for name in SOCKET_NAMES:
         with socket.socket(socket.AF_UNIX) as listener:
             listener.bind(str(directory.path / name))
     directory.close()
 
 
-# It vanishes:
-
-
-def ask(path: str, fence: Path) -> str:
-    """What a process that starts now finds: who listens, and the epoch."""
+def probe(path: str, fence: Path) -> str:
+    """Connect to the socket from a new process, and return the fence epoch that it reads, or its error."""
     code = (
         "import socket, sys, pathlib; from elastic_daemon.process.fence_word import FenceWord\n"
         "s = socket.socket(socket.AF_UNIX); s.connect(sys.argv[1]); print(FenceWord(pathlib.Path(sys.argv[2])).epoch)"
     )
-    asked = subprocess.run([sys.executable, "-c", code, path, str(fence)], check=False, capture_output=True, text=True)
-    return asked.stdout.strip() or asked.stderr
+    result = subprocess.run([sys.executable, "-c", code, path, str(fence)], check=False, capture_output=True, text=True)
+    return result.stdout.strip() or result.stderr
 
 
-@pytest.mark.parametrize("loss", ["removed", "emptied", "moved", "another's"])
-def test_whatever_becomes_of_it_those_who_start_later_find_the_same(tmp_path: Path, loss: str) -> None:
+@pytest.mark.parametrize("loss", ["removed", "emptied", "moved", "replaced"])
+def test_lost_directory_is_restored(tmp_path: Path, loss: str) -> None:
     path = tmp_path / "run"
     directory = RuntimeDir(path)
     fence = directory.initialize()
@@ -240,54 +237,54 @@ def test_whatever_becomes_of_it_those_who_start_later_find_the_same(tmp_path: Pa
                 path.rename(tmp_path / "old")
             case _:
                 shutil.rmtree(path)
-        if loss == "another's":
+        if loss == "replaced":
             path.mkdir()
             (path / "theirs").touch()
         gone = loss != "emptied"
         assert directory.check() is gone
-        assert directory.check() is False, "a front end may have been about to make its sockets anew"
+        assert directory.check() is False, "missing files are restored only on the second check"
         assert (directory.error, directory.check()) == (None, False)
         fence.fence(7)
-        assert ask(directory.control_socket, directory.fence_word) == "7"
-        assert ask(str(path / "http.sock"), path / "scratch" / "fence") == "7", "operators find it too"
+        assert probe(directory.control_socket, directory.fence_word) == "7"
+        assert probe(str(path / "http.sock"), path / "scratch" / "fence") == "7", "operators find it too"
         assert (path / "daemon.lock").read_text() == f"{os.getpid()}\n"
-        with pytest.raises(StartError, match="another daemon"):
+        with pytest.raises(StartError, match=f"pid {os.getpid()}"):
             RuntimeDir(path)
     directory.close()
     assert {name for root, _, files in os.walk(tmp_path) for name in files} == ({"theirs"} if path.exists() else set())
 
 
-def test_what_another_daemon_has_by_now_is_its_own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_falls_back_while_another_daemon_has_the_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "tmp"))
     (tmp_path / "tmp").mkdir()
     path = tmp_path / "run"
-    old = furnished(path)
+    old = initialized(path)
     with listening(Path(old.control_socket)):
         old.check()
         shutil.rmtree(path)
-        new = furnished(path)
+        new = initialized(path)
         (new.experts_dir / "0-1.expert").touch()
         assert old.check()
-        assert old.error is not None and "another daemon" in old.error
+        assert old.error is not None and f"pid {os.getpid()}" in old.error
         assert f"--runtime-dir {tmp_path}/tmp/elastic-daemon-" in old.error
-        assert ask(old.control_socket, old.fence_word) == "0"
+        assert probe(old.control_socket, old.fence_word) == "0"
         before = names(path), names(path / "experts")
         assert not old.check()
         assert (
             (names(path), names(path / "experts")) == before == (["daemon.lock", "experts", "scratch"], ["0-1.expert"])
         )
         new.close()
-        assert old.check(), "the place is free again"
+        assert old.check(), "the path is free again"
         assert old.error is None
-        assert ask(str(path / "control.sock"), path / "scratch" / "fence") == "0"
+        assert probe(str(path / "control.sock"), path / "scratch" / "fence") == "0"
         assert names(tmp_path / "tmp") == []
     old.close()
     assert not path.exists()
 
 
-def test_a_daemon_that_finds_its_path_taken_leaves_it_as_it_is_when_it_ends(tmp_path: Path) -> None:
+def test_close_keeps_files_of_new_owner(tmp_path: Path) -> None:
     path = tmp_path / "run"
-    old = furnished(path)
+    old = initialized(path)
     shutil.rmtree(path)
     (path / "experts").mkdir(parents=True)
     for name in ("daemon.lock", "http.sock", "experts/0-1.expert"):
@@ -297,8 +294,8 @@ def test_a_daemon_that_finds_its_path_taken_leaves_it_as_it_is_when_it_ends(tmp_
     assert names(path / "experts") == ["0-1.expert"]
 
 
-def test_it_is_locked_for_those_who_tidy_up(tmp_path: Path) -> None:
-    """systemd-tmpfiles passes over a directory that it cannot lock."""
+def test_directory_is_locked_against_tmpfiles(tmp_path: Path) -> None:
+    """systemd-tmpfiles skips a directory that it cannot lock."""
     directory = RuntimeDir(tmp_path)
     fd = os.open(tmp_path, os.O_RDONLY)
     with pytest.raises(BlockingIOError):
@@ -308,7 +305,7 @@ def test_it_is_locked_for_those_who_tidy_up(tmp_path: Path) -> None:
     os.close(fd)
 
 
-def test_a_fence_word_is_one_for_old_and_new_readers(tmp_path: Path) -> None:
+def test_fence_word_is_shared_across_relocation(tmp_path: Path) -> None:
     directory = RuntimeDir(tmp_path / "run")
     fence = directory.initialize()
     before = FenceWord(directory.fence_word)
@@ -322,12 +319,12 @@ def test_a_fence_word_is_one_for_old_and_new_readers(tmp_path: Path) -> None:
 
 
 def held_in(path: Path) -> set[str]:
-    """Names of the sockets there for which this process has a descriptor."""
+    """Return the sockets in `path` that this process has open."""
     targets = [os.path.realpath(fd) for fd in Path("/proc/self/fd").iterdir()]
-    return {name for name in SOCKET_NAMES if any(one.startswith(str(path / name)) for one in targets)}
+    return {name for name in SOCKET_NAMES if any(target.startswith(str(path / name)) for target in targets)}
 
 
-def has_inodes(monkeypatch: pytest.MonkeyPatch, total: int, free: int) -> None:
+def fake_inodes(monkeypatch: pytest.MonkeyPatch, total: int, free: int) -> None:
     monkeypatch.setattr(os, "fstatvfs", lambda _: SimpleNamespace(f_files=total, f_favail=free))
 
 
@@ -335,11 +332,11 @@ def has_inodes(monkeypatch: pytest.MonkeyPatch, total: int, free: int) -> None:
     ("total", "free", "held"),
     [(100, 0, {"input.sock"}), (100, 50, {"input.sock", "output.sock"}), (0, 0, {"input.sock", "output.sock"})],
 )
-def test_without_free_inodes_a_dead_socket_leaves_its_own_to_the_next(
+def test_dead_socket_is_released_without_free_inodes(
     socket_dir: Path, monkeypatch: pytest.MonkeyPatch, total: int, free: int, held: set[str]
 ) -> None:
-    directory = furnished(socket_dir)
-    has_inodes(monkeypatch, total, free)
+    directory = initialized(socket_dir)
+    fake_inodes(monkeypatch, total, free)
     with listening(socket_dir / "input.sock"):
         with listening(socket_dir / "output.sock"):
             directory.check()
@@ -349,17 +346,15 @@ def test_without_free_inodes_a_dead_socket_leaves_its_own_to_the_next(
     directory.close()
 
 
-def test_a_socket_that_a_link_leads_to_stays_held_without_free_inodes(
-    socket_dir: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Nobody could bind in the place of a link that leads nowhere."""
+def test_symlinked_socket_stays_pinned_without_free_inodes(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No process could bind in place of a dangling symlink."""
     path = socket_dir / "run"
-    directory = furnished(path)
+    directory = initialized(path)
     with listening(path / "control.sock"):
         directory.check()
         shutil.rmtree(path)
         directory.check()
-    has_inodes(monkeypatch, 100, 0)
+    fake_inodes(monkeypatch, 100, 0)
     directory.release_stale_sockets()
     assert (path / "control.sock").is_socket()
     directory.close()

@@ -1,4 +1,4 @@
-"""Who outlives a SIGTERM: in a process that stands for the zygote, and its fork."""
+"""Which processes survive a SIGTERM, with a fake zygote and its fork."""
 
 import signal
 import subprocess
@@ -8,15 +8,15 @@ import pytest
 
 PROGRAM = """
 import os, signal, subprocess, sys, time
-from elastic_daemon.process import startup as reprieve
+from elastic_daemon.process import startup
 
-zygote, shared = os.getpid(), reprieve.SigtermGrace()
+zygote, grace = os.getpid(), startup.SigtermGrace()
 if rank := os.fork():
     print(os.waitstatus_to_exitcode(os.waitpid(rank, 0)[1]))
     sys.exit()
-shared.install_in_rank()
+grace.install_in_rank()
 {}
-time.sleep(3 * reprieve.JOB_SIGNAL_WAIT_S)
+time.sleep(3 * startup.JOB_SIGNAL_WAIT_S)
 """
 
 TERM = "os.kill({}, signal.SIGTERM)\n"
@@ -33,13 +33,13 @@ assert os.waitpid(fork, 0)[1] == signal.SIGTERM
 
 
 @pytest.mark.parametrize(
-    ("deeds", "status"),
+    ("actions", "status"),
     [
         (RANK + "time.sleep(10)", -signal.SIGTERM),
         (RANK + ZYGOTE, 0),
         (ZYGOTE + RANK, 0),
         (
-            "reprieve.JOB_SIGNAL_LOOKBACK_S = 0\n" + ZYGOTE + "time.sleep(0.5)\n" + RANK + "time.sleep(10)",
+            "startup.JOB_SIGNAL_LOOKBACK_S = 0\n" + ZYGOTE + "time.sleep(0.5)\n" + RANK + "time.sleep(10)",
             -signal.SIGTERM,
         ),
         (CHILDREN, 0),
@@ -48,6 +48,6 @@ assert os.waitpid(fork, 0)[1] == signal.SIGTERM
 )
 @pytest.mark.slow
 @pytest.mark.ci
-def test_a_rank_ends_unless_the_zygote_gets_the_signal_too(deeds: str, status: int) -> None:
-    said = subprocess.check_output([sys.executable, "-c", PROGRAM.format(deeds)], timeout=60)
-    assert int(said) == status
+def test_rank_exits_unless_zygote_is_signaled_too(actions: str, status: int) -> None:
+    output = subprocess.check_output([sys.executable, "-c", PROGRAM.format(actions)], timeout=60)
+    assert int(output) == status

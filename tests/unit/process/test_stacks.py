@@ -1,4 +1,4 @@
-"""A process that crashes writes its stacks, and ends."""
+"""A crashing process dumps its stacks and exits without delay."""
 
 import resource
 import subprocess
@@ -21,18 +21,18 @@ def run(code, directory):
 
 @pytest.mark.parametrize("number", CRASH_SIGNALS)
 @pytest.mark.parametrize("before", ["pass", "enable_stack_dumps()"])
-def test_no_handler_of_a_library_holds_up_the_end(tmp_path, number, before):
+def test_library_handler_does_not_delay_crash(tmp_path, number, before):
     library = f"signal.signal({number}, lambda *_: signal.pause())"
-    ended = run(
+    result = run(
         f"disable_core_dumps(); {before}; {library}; enable_stack_dumps(); signal.raise_signal({number})", tmp_path
     )
-    assert ended.returncode == -number
-    assert ended.stderr.count("most recent call first") == 1
+    assert result.returncode == -number
+    assert result.stderr.count("most recent call first") == 1
 
 
 @needs_cores
 @pytest.mark.parametrize(
-    ("given", "then"),
+    ("given", "expected"),
     [
         ((UNLIMITED, UNLIMITED), NO_CORE_LIMIT),
         ((0, UNLIMITED), NO_CORE_LIMIT),
@@ -40,9 +40,9 @@ def test_no_handler_of_a_library_holds_up_the_end(tmp_path, number, before):
         ((1 << 40, UNLIMITED), 1 << 40),
     ],
 )
-def test_only_a_limit_of_some_size_asks_for_cores(tmp_path, given, then):
+def test_only_explicit_limit_keeps_core_dumps(tmp_path, given, expected):
     limit = "resource.RLIMIT_CORE"
-    ended = run(
+    result = run(
         f"resource.setrlimit({limit}, {given}); disable_core_dumps(); print(resource.getrlimit({limit}))", tmp_path
     )
-    assert ended.stdout.strip() == str((then, given[1])), ended.stderr
+    assert result.stdout.strip() == str((expected, given[1])), result.stderr

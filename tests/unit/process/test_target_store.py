@@ -1,4 +1,4 @@
-"""An operator's number of ranks outlives a restart of the daemon, and nothing in its file stops a start."""
+"""The operator's target survives a daemon restart, and no content of its state file prevents startup."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ def state(tmp_path: Path) -> Path:
     return tmp_path / "state"
 
 
-def settings_with(state: Path, **more: object) -> Settings:
-    return load_settings({"state_dir": state, **more})
+def settings_with(state: Path, **overrides: object) -> Settings:
+    return load_settings({"state_dir": state, **overrides})
 
 
-def test_what_is_stored_is_loaded(state: Path) -> None:
+def test_round_trip(state: Path) -> None:
     settings = settings_with(state)
     assert load_target(settings) is None
     for target in (3, 5):
@@ -57,34 +57,34 @@ def test_what_is_stored_is_loaded(state: Path) -> None:
         '{"version": 1, "target": 2.5}',
     ],
 )
-def test_a_file_that_cannot_be_read_is_put_aside(state: Path, text: str) -> None:
+def test_corrupt_file_is_moved_aside(state: Path, text: str) -> None:
     state.mkdir()
     (state / TARGET_FILE_NAME).write_text(text)
     with capture_logs() as logs:
         assert load_target(settings_with(state)) is None
-    (line,) = logs
-    assert (line["event"], line["log_level"]) == ("target_corrupt", "warning")
+    (record,) = logs
+    assert (record["event"], record["log_level"]) == ("target_corrupt", "warning")
     (aside,) = state.iterdir()
-    assert str(aside) == line["moved_to"]
+    assert str(aside) == record["moved_to"]
     assert aside.read_text() == text
     assert load_target(settings_with(state)) is None
 
 
-def test_a_file_that_is_not_ours_to_read(state: Path) -> None:
+def test_unreadable_file_is_logged(state: Path) -> None:
     (state / TARGET_FILE_NAME).mkdir(parents=True)
     with capture_logs() as logs:
         assert load_target(settings_with(state)) is None
-    assert [line["event"] for line in logs] == ["target_unreadable"]
+    assert [record["event"] for record in logs] == ["target_unreadable"]
 
 
-def test_reset_discards_it_for_good(state: Path) -> None:
+def test_reset_target_deletes_file(state: Path) -> None:
     save_target(settings_with(state), 3)
     assert load_target(settings_with(state, reset_target=True)) is None
     assert load_target(settings_with(state)) is None
     assert load_target(settings_with(state, reset_target=True)) is None
 
 
-def test_which_wins(state: Path) -> None:
+def test_choose_start_target(state: Path) -> None:
     settings = settings_with(state, data_parallel_size=4)
     assert (choose_start_target(settings, None, 2, 6).target, choose_start_target(settings, None, 2, 6).event) == (
         4,
@@ -101,7 +101,7 @@ def test_which_wins(state: Path) -> None:
     assert (reset.target, reset.event) == (4, "target_reset")
 
 
-async def test_the_last_of_several_is_kept(state: Path) -> None:
+async def test_last_write_wins(state: Path) -> None:
     settings = settings_with(state)
     writer = StateWriter(settings)
     await asyncio.gather(*(writer.store(p.StoreTarget(target)) for target in range(1, 20)))
@@ -109,14 +109,14 @@ async def test_the_last_of_several_is_kept(state: Path) -> None:
     assert [path.name for path in state.iterdir()] == [TARGET_FILE_NAME]
 
 
-async def test_a_disk_that_fails_stops_nothing(state: Path) -> None:
+async def test_disk_error_is_only_logged(state: Path) -> None:
     state.write_text("a file where the directory should be")
     with capture_logs() as logs:
         await StateWriter(settings_with(state)).store(p.StoreTarget(3))
-    assert [(line["event"], line["log_level"]) for line in logs] == [("target_not_stored", "error")]
+    assert [(record["event"], record["log_level"]) for record in logs] == [("target_not_stored", "error")]
 
 
-def test_where_it_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_state_dir_defaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
     monkeypatch.delenv("STATE_DIRECTORY", raising=False)
     run = tmp_path / "run"
@@ -126,12 +126,12 @@ def test_where_it_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.parametrize(
-    ("host", "ranks", "named", "found"),
+    ("host", "ranks", "has_state_dir", "expected"),
     [("a", 4, False, 3), ("b", 4, False, 3), ("a", 6, False, 3), ("b", 6, False, None), ("b", 6, True, 3)],
 )
-def test_another_job_with_the_same_home_has_its_own_target(tmp_path, monkeypatch, host, ranks, named, found):
-    place = {"runtime_dir": tmp_path, **({"state_dir": tmp_path} if named else {})}
+def test_other_job_with_same_home_has_its_own_target(tmp_path, monkeypatch, host, ranks, has_state_dir, expected):
+    directories = {"runtime_dir": tmp_path, **({"state_dir": tmp_path} if has_state_dir else {})}
     monkeypatch.setattr("socket.gethostname", lambda: "a")
-    save_target(load_settings({**place, "data_parallel_size": 4}), 3)
+    save_target(load_settings({**directories, "data_parallel_size": 4}), 3)
     monkeypatch.setattr("socket.gethostname", lambda: host)
-    assert load_target(load_settings({**place, "data_parallel_size": ranks})) == found
+    assert load_target(load_settings({**directories, "data_parallel_size": ranks})) == expected

@@ -1,4 +1,4 @@
-"""A line of vLLM's log says whose it is."""
+"""Library log lines name the process that wrote them."""
 
 from __future__ import annotations
 
@@ -15,6 +15,6 @@ logging.error("a grammar was rejected")
 """
 
 
-def test_lines_of_libraries_name_the_process() -> None:
-    ended = subprocess.run([sys.executable, "-c", LOG], capture_output=True, text=True, timeout=60, check=True)
-    assert ended.stderr == "(rank 2) a grammar was rejected\n"
+def test_log_lines_name_the_process() -> None:
+    result = subprocess.run([sys.executable, "-c", LOG], capture_output=True, text=True, timeout=60, check=True)
+    assert result.stderr == "(rank 2) a grammar was rejected\n"

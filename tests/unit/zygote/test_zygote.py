@@ -1,7 +1,4 @@
-"""What the zygote tells the supervisor when there is no engine to be had, and which GPU a fork of it sees.
-
-All else of it is covered end to end.
-"""
+"""The zygote's replies when vLLM is unusable, and GPU selection in its forks. End-to-end tests cover the rest."""
 
 from __future__ import annotations
 
@@ -26,23 +23,23 @@ from tests.support.documents import ROOT
 pytestmark = pytest.mark.long
 
 
-def answers(site: Path, *questions: ToZygote) -> list[FromZygote | None]:
-    """Of a zygote that finds the modules in `site` before those that are installed."""
-    ours, theirs = socket.socketpair()
-    ours.settimeout(60)
+def get_replies(site: Path, *requests: ToZygote) -> list[FromZygote | None]:
+    """Return the replies of a zygote whose modules in `site` shadow the installed ones."""
+    client_end, zygote_end = socket.socketpair()
+    client_end.settimeout(60)
     process = subprocess.Popen(
-        [sys.executable, "-m", "elastic_daemon.zygote", str(theirs.fileno()), str(os.getpid())],
-        pass_fds=[theirs.fileno()],
+        [sys.executable, "-m", "elastic_daemon.zygote", str(zygote_end.fileno()), str(os.getpid())],
+        pass_fds=[zygote_end.fileno()],
         env={**os.environ, "PYTHONPATH": f"{site}:{ROOT}"},
     )
-    theirs.close()
+    zygote_end.close()
     try:
         received, decoder = [], Decoder[FromZygote](FromZygote)
-        with ours, ours.makefile("rb") as stream:
-            for question in questions:
-                ours.sendall(encode(question))
+        with client_end, client_end.makefile("rb") as stream:
+            for request in requests:
+                client_end.sendall(encode(request))
                 received.append(decoder.decode(stream.readline()))
-        assert process.wait(60) == 0, "it ends with the connection"
+        assert process.wait(60) == 0, "the zygote exits when the connection closes"
         return received
     finally:
         process.kill()
@@ -56,12 +53,12 @@ def answers(site: Path, *questions: ToZygote) -> list[FromZygote | None]:
         ("raise ModuleNotFoundError(\"No module named 'vllm'\")", r"No module named 'vllm'.*\[cpu\].*\[cuda\]"),
         (f"__version__ = '{V0_32}'", r"'vllm' is not a package.*\[cpu\]"),
     ],
-    ids=["another version", "not installed", "not whole"],
+    ids=["another version", "not installed", "incomplete"],
 )
-def test_each_request_is_answered_with_what_is_wrong(tmp_path: Path, vllm: str, message: str) -> None:
+def test_import_error_is_the_reply_to_every_request(tmp_path: Path, vllm: str, message: str) -> None:
     (tmp_path / "vllm.py").write_text(vllm)
     (tmp_path / "setproctitle.py").write_text("raise ImportError('comes with vLLM')")
-    first, second = answers(tmp_path, Configure((), 2, 2, 1, Device.CPU, 1), Reap(1))
+    first, second = get_replies(tmp_path, Configure((), 2, 2, 1, Device.CPU, 1), Reap(1))
     assert isinstance(first, ZygoteError)
     assert (first.exit_code, second) == (ConfigError.exit_code, first)
     assert re.search(message, first.error), first.error
@@ -83,15 +80,13 @@ MIG = "MIG-b9f0d6f1-8a4e-5c55-a1f7-3c8c2d5a6e10"
         (None, 1, f"GPU-a, {MIG}", (0, {"CUDA_VISIBLE_DEVICES": MIG})),
         (None, 2, f"GPU-a,{MIG}", (2, {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"})),
     ],
-    ids=["alone", "whatever was visible", "MIG", "by index", "of those visible", "empty", "by name", "too few names"],
+    ids=["uuid", "uuid overrides", "MIG", "by index", "index among visible", "empty", "by name", "too few names"],
 )
-def test_a_rank_sees_its_gpu_alone_where_it_has_a_name(
-    uuid: str | None, index: int, visible: str | None, chosen: tuple[int, dict[str, str]]
-) -> None:
+def test_choose_device(uuid: str | None, index: int, visible: str | None, chosen: tuple[int, dict[str, str]]) -> None:
     assert choose_device(uuid, index, visible) == chosen
 
 
-def test_a_fork_of_the_zygote_sees_its_gpu_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_select_gpu_sets_visible_devices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0,1,2,3")
     monkeypatch.setenv("CUDA_DEVICE_ORDER", "FASTEST_FIRST")
     assert select_gpu("GPU-c", 3) == 0
@@ -102,9 +97,9 @@ def test_a_fork_of_the_zygote_sees_its_gpu_alone(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize(
-    ("sharing", "given", "channels"), [(1, None, None), (4, None, "8"), (4, "2", "2"), (40, None, "1")]
+    ("ranks_per_gpu", "given", "channels"), [(1, None, None), (4, None, "8"), (4, "2", "2"), (40, None, "1")]
 )
-def test_ranks_on_one_gpu_leave_each_other_multiprocessors(monkeypatch, sharing, given, channels):
+def test_ranks_sharing_a_gpu_limit_nccl_channels(monkeypatch, ranks_per_gpu, given, channels):
     monkeypatch.setattr(os, "environ", {"NCCL_MAX_NCHANNELS": given} if given else {})
-    select_gpu("GPU-c", 0, sharing)
+    select_gpu("GPU-c", 0, ranks_per_gpu)
     assert os.environ.get("NCCL_MAX_NCHANNELS") == channels

@@ -1,4 +1,4 @@
-"""All ranks end with the zygote, so that it must outlive what goes wrong with one question."""
+"""The zygote survives a failed request, because all ranks would die with it."""
 
 import errno
 import os
@@ -16,42 +16,42 @@ from elastic_daemon.wire.zygote_messages import Configure, FromZygote, GetModelD
 from elastic_daemon.zygote import Zygote
 
 
-def answers(zygote, count, question=None):
-    ours, zygote._connection = socket.socketpair()
-    with ours, ours.makefile("rb") as lines:
-        ours.sendall(encode(question or GetModelDigest()) * count)
-        ours.shutdown(socket.SHUT_WR)
+def get_replies(zygote, count, request=None):
+    client_end, zygote._connection = socket.socketpair()
+    with client_end, client_end.makefile("rb") as lines:
+        client_end.sendall(encode(request or GetModelDigest()) * count)
+        client_end.shutdown(socket.SHUT_WR)
         with zygote._connection:
             zygote.run()
         return [Decoder[FromZygote](FromZygote).decode(line) for line in lines]
 
 
-def test_an_error_of_the_host_fails_one_question():
+def test_os_error_fails_only_one_request():
     zygote = Zygote(None)
     zygote._model_digest = Mock(side_effect=[OSError(errno.EIO, "Input/output error"), MemoryError(), "digest"])
-    first, second, third = answers(zygote, 3)
+    first, second, third = get_replies(zygote, 3)
     assert first == ZygoteError("OSError: [Errno 5] Input/output error", StartError.exit_code)
     assert isinstance(second, ZygoteError)
     assert third == ModelDigest("digest")
 
 
-def test_the_next_supervisor_hears_of_the_checkpoint_that_is_served(tmp_path):
+def test_model_digest_is_cached_for_next_supervisor(tmp_path):
     (model := tmp_path / "model").mkdir()
     (model / "config.json").write_text("{}")
     zygote = Zygote(None)
     zygote._deployment = SimpleNamespace(config=SimpleNamespace(lora_config=None))
     zygote._checkpoint = identify_checkpoint(str(model))
-    [served] = answers(zygote, 1)
+    [served] = get_replies(zygote, 1)
     assert isinstance(served, ModelDigest)
     model.rename(tmp_path / "away")
-    assert answers(zygote, 1) == [served]
+    assert get_replies(zygote, 1) == [served]
 
 
-def configured(body, *arguments):
+def configure(body, *arguments):
     zygote = Zygote(None)
     zygote._configure = body
-    [answer] = answers(zygote, 1, Configure(arguments, 2, 2, 1, Device.CPU, 1))
-    return answer
+    [reply] = get_replies(zygote, 1, Configure(arguments, 2, 2, 1, Device.CPU, 1))
+    return reply
 
 
 @pytest.mark.parametrize(
@@ -67,13 +67,13 @@ def configured(body, *arguments):
         ("", "before"),
     ],
 )
-def test_all_that_is_asked_of_the_hub_has_the_token_of_the_flag(monkeypatch, flags, token):
+def test_hf_token_flag_sets_environment(monkeypatch, flags, token):
     monkeypatch.setenv("HF_TOKEN", "before")
-    assert configured(lambda _: ModelDigest(os.environ["HF_TOKEN"]), *flags.split()) == ModelDigest(token)
+    assert configure(lambda _: ModelDigest(os.environ["HF_TOKEN"]), *flags.split()) == ModelDigest(token)
 
 
 @pytest.mark.parametrize(
-    ("said", "needs_token"),
+    ("message", "needs_token"),
     [
         ("You are trying to access a gated repo.", True),
         ("401 Client Error.", True),
@@ -82,7 +82,7 @@ def test_all_that_is_asked_of_the_hub_has_the_token_of_the_flag(monkeypatch, fla
         ("nothing has arrived for 401 s (--start-timeout)", False),
     ],
 )
-def test_a_refusal_of_the_hub_names_the_variable_for_a_token(said, needs_token):
-    answer = configured(Mock(side_effect=StartError(said)))
-    assert answer.error.startswith(said.removesuffix("."))
-    assert ("set HF_TOKEN" in answer.error, answer.exit_code) == (needs_token, StartError.exit_code)
+def test_hub_access_error_suggests_hf_token(message, needs_token):
+    reply = configure(Mock(side_effect=StartError(message)))
+    assert reply.error.startswith(message.removesuffix("."))
+    assert ("set HF_TOKEN" in reply.error, reply.exit_code) == (needs_token, StartError.exit_code)
