@@ -34,7 +34,7 @@ class RestartBackoff:
     Lost ranks are restarted indefinitely, with a growing backoff, because missing files or memory may come back. Only
     device errors during startup rule out a GPU, after `max_start_attempts` of them.
 
-    A *crash* is a device error in a serving rank. It bars no GPU, because a bad request or a bug would cause it on
+    A *crash* is a device error in a serving rank. No GPU is barred for it, because a bad request or a bug would crash
     every GPU in turn. But a bad GPU may pass every start, so serving again does not reset the crash count.
     """
 

@@ -1,4 +1,4 @@
-"""Drives a controller by hand, for the tests that look at one rule at a time."""
+"""A scripted stand-in for the supervisor, ranks and front end, for testing one controller rule at a time."""
 
 from __future__ import annotations
 
@@ -18,32 +18,32 @@ A = TypeVar("A")
 
 LAYERS = 2
 POLICY = Policy(target=4, experts=16, slots=8, start_timeout_s=100.0, restart_backoff_s=1.0)
-SYNCED = (3, 1, 0, 0)
+SYNCED = (3, 1, 0, 0)  # kept, replayed, restarted, lost
 
 
 class Shell:
-    """Drives a controller by hand: what a rank holds, which incarnation it is, and all actions so far."""
+    """The imperative shell around a controller: it has the clock, the ranks' expert maps, and all actions so far."""
 
     def __init__(self, policy: Policy = POLICY, gpus: GpuPool | None = None) -> None:
         self.policy = policy
         self.now = 0.0
         self.controller = Controller(policy, self.now, gpus)
-        self.legacy: p.ControllerSnapshot | None = None  # the last one: no rule but that of succession is about it
-        self.actions = self.handle_commands(self.controller.start(self.now))
-        self.columns = dict(self.first_placement().columns)
-        self.orders = 0
-        self.quiesces = True  # members that are asked to end their step do so at once
-        self.heeded: set[object] = set()  # draining ranks, moves and stores that were answered
+        self.snapshot: p.ControllerSnapshot | None = None  # the last one saved
+        self.actions = self.strip_snapshot(self.controller.start(self.now))
+        self.expert_maps = dict(self.first_placement().columns)
+        self.num_commands = 0
+        self.auto_quiesce = True  # members respond to `Quiesce` immediately
+        self.handled: set[object] = set()  # the drains, moves and stores that `settle` has responded to
 
     def first_placement(self) -> Placement:
         return initial(self.policy.experts, LAYERS, range(self.policy.target), self.policy.slots)
 
     def start_of(self, rank: int) -> p.StartRank:
-        """Its newest one."""
+        """Return the rank's latest start action."""
         return [action for action in of(p.StartRank, self.actions) if action.rank == rank][-1]
 
-    def column(self, rank: int) -> p.ExpertMap:
-        return tuple(map(tuple, self.columns[rank].tolist()))
+    def expert_map(self, rank: int) -> p.ExpertMap:
+        return tuple(map(tuple, self.expert_maps[rank].tolist()))
 
     def incarnation(self, rank: int) -> int:
         return self.start_of(rank).incarnation
@@ -52,39 +52,39 @@ class Shell:
         return rank, self.incarnation(rank)
 
     def send(self, *events: p.Event, after: float = 0.0) -> list[p.Action]:
-        """What these events lead to; the first comes `after` seconds from now."""
+        """Advance the clock by `after`, handle the events, and return the resulting actions."""
         self.now += after
-        actions = [action for event in events for action in self.hear(event)]
+        actions = [action for event in events for action in self.handle(event)]
         self.actions += actions
-        stopping = of(p.Quiesce, actions) if self.quiesces else []
-        return actions + (self.quiesced(*(order.rank for order in stopping)) if stopping else [])
+        stopping = of(p.Quiesce, actions) if self.auto_quiesce else []
+        return actions + (self.quiesced(*(command.rank for command in stopping)) if stopping else [])
 
-    def hear(self, event: p.Event) -> list[p.Action]:
-        actions = self.handle_commands(self.controller.handle(event, self.now))
-        for order in of(p.PlanSpread, actions):  # at once
-            actions.remove(order)
-            actions += self.hear(plan_respread(order))
+    def handle(self, event: p.Event) -> list[p.Action]:
+        actions = self.strip_snapshot(self.controller.handle(event, self.now))
+        for command in of(p.PlanSpread, actions):  # planning takes no time
+            actions.remove(command)
+            actions += self.handle(plan_respread(command))
         return actions
 
-    def handle_commands(self, actions: Iterable[p.Action]) -> list[p.Action]:
-        """Keep the legacy; the rest is for the test."""
-        self.legacy = next((action.legacy for action in of(p.SaveSnapshot, actions)), self.legacy)
+    def strip_snapshot(self, actions: Iterable[p.Action]) -> list[p.Action]:
+        """Store the snapshot, and return the other actions."""
+        self.snapshot = next((action.legacy for action in of(p.SaveSnapshot, actions)), self.snapshot)
         return [action for action in actions if not isinstance(action, p.SaveSnapshot)]
 
     def tick(self) -> list[p.Action]:
-        """At the next deadline."""
+        """Advance the clock to the next deadline."""
         deadline = self.controller.next_deadline()
         assert deadline is not None
         return self.send(p.Tick(), after=deadline - self.now)
 
-    # What ranks say:
+    # Events from ranks and the front end
 
     def ready(self, *ranks: int) -> list[p.Action]:
-        """Each holds the experts that it was started for."""
+        """Report the ranks as ready, with their initial experts."""
         for rank in ranks:
             members = self.start_of(rank).members
-            self.columns[rank] = initial(self.policy.experts, LAYERS, members, self.policy.slots).columns[rank]
-        return self.send(*(p.RankReady(r, self.incarnation(r), LAYERS, self.column(r)) for r in ranks))
+            self.expert_maps[rank] = initial(self.policy.experts, LAYERS, members, self.policy.slots).columns[rank]
+        return self.send(*(p.RankReady(r, self.incarnation(r), LAYERS, self.expert_map(r)) for r in ranks))
 
     def exited(self, *ranks: int) -> list[p.Action]:
         return self.send(*(p.RankExited(r, self.incarnation(r), "signal 9") for r in ranks))
@@ -100,15 +100,15 @@ class Shell:
 
     def fenced(self, *ranks: int, epoch: int | None = None) -> list[p.Action]:
         epoch = self.controller.epoch if epoch is None else epoch
-        return self.send(*(p.RankFenced(r, self.incarnation(r), epoch, self.column(r)) for r in ranks))
+        return self.send(*(p.RankFenced(r, self.incarnation(r), epoch, self.expert_map(r)) for r in ranks))
 
-    def end_regroup_phase(self, *ranks: int, epoch: int | None = None, repair: float = 0.0) -> list[p.Action]:
-        """And what is due at once then: without a front end, the recovery is over."""
+    def regrouped(self, *ranks: int, epoch: int | None = None, repair: float = 0.0) -> list[p.Action]:
+        """Report the ranks as regrouped. Without a front end, this also finishes the recovery."""
         epoch = self.controller.epoch if epoch is None else epoch
         seconds = {"group": 0.0, "repair": repair}
         for regroup in of(p.Regroup, self.actions):
             if regroup.epoch == epoch and regroup.rank in ranks:
-                self.columns[regroup.rank] = regroup.placement.columns[regroup.rank]
+                self.expert_maps[regroup.rank] = regroup.placement.columns[regroup.rank]
         actions = self.send(*(p.RankRegrouped(r, self.incarnation(r), epoch, seconds) for r in ranks))
         return actions + (self.tick() if self.controller.next_deadline() == self.now else [])
 
@@ -119,103 +119,102 @@ class Shell:
         return self.send(p.FrontendSynced(self.controller.epoch, *SYNCED, delivered))
 
     def moved(self) -> list[p.Action]:
-        """No request is on the draining ranks any more."""
+        """Report that the draining ranks have no requests left."""
         view = published(self.actions)
         return self.send(p.FrontendMoved(view.epoch, tuple(incarnation for _, incarnation in view.draining)))
 
     def respread(self, *ranks: int) -> list[p.Action]:
-        """Their parts of the newest move are done."""
+        """Report that the ranks have finished the latest move."""
         actions = []
         for rank in ranks:
             move = of(p.Respread, self.actions)[-1]
-            self.columns[rank] = move.placement.columns[rank]
-            column = self.column(rank)
-            actions += self.send(p.RankRespread(*self.identity(rank), move.epoch, move.serial, column, 0.1, 10))
+            self.expert_maps[rank] = move.placement.columns[rank]
+            expert_map = self.expert_map(rank)
+            actions += self.send(p.RankRespread(*self.identity(rank), move.epoch, move.serial, expert_map, 0.1, 10))
         return actions
 
     def stored(self, store: p.StoreExperts) -> list[p.Action]:
         experts = tuple((layer, expert) for layer, _, expert in store.experts)
         return self.send(p.RankStored(*self.identity(store.rank), store.epoch, experts, 0.1, 10))
 
-    # What operators and the watchdog say:
+    # Events from operators and the watchdog
 
     def scale(
         self, target: int, retire: tuple[int, ...] | None = None, timeout_s: float = 60.0, patient=False
     ) -> list[p.Action]:
-        self.orders += 1
-        return self.send(p.ScaleCommand(f"op-{self.orders}", target, retire, timeout_s, patient))
+        self.num_commands += 1
+        return self.send(p.ScaleCommand(f"op-{self.num_commands}", target, retire, timeout_s, patient))
 
-    def order(self, deed: p.RankAction, rank: int, timeout_s: float = 60.0) -> list[p.Action]:
-        self.orders += 1
-        return self.send(p.RankCommand(f"op-{self.orders}", rank, deed, timeout_s))
+    def command(self, action: p.RankAction, rank: int, timeout_s: float = 60.0) -> list[p.Action]:
+        self.num_commands += 1
+        return self.send(p.RankCommand(f"op-{self.num_commands}", rank, action, timeout_s))
 
-    def see(self, *uuids: str, **unfit: str) -> list[p.Action]:
-        """All GPUs there are: fit ones, and others with the reason; '_' in a keyword stands for '-'."""
+    def report_gpus(self, *uuids: str, **unfit: str) -> list[p.Action]:
+        """Report all GPUs: the fit ones, and the unfit ones with their reasons. In a keyword, "_" stands for "-"."""
         gpus = [p.GpuSeen(uuid, True) for uuid in uuids]
-        gpus += [p.GpuSeen(uuid.replace("_", "-"), False, why) for uuid, why in unfit.items()]
+        gpus += [p.GpuSeen(uuid.replace("_", "-"), False, reason) for uuid, reason in unfit.items()]
         return self.send(p.GpusSeen(tuple(gpus)))
 
-    # Ways to somewhere:
+    # Common sequences
 
     def serve(self) -> Shell:
-        everybody = range(self.policy.target)
-        self.ready(*everybody)
-        self.end_regroup_phase(*everybody)
+        ranks = range(self.policy.target)
+        self.ready(*ranks)
+        self.regrouped(*ranks)
         self.send(p.FrontendReady())
         assert self.controller.status is Status.OK
         return self
 
     def recover(self, *survivors: int, serving: bool = True) -> Shell:
         self.fenced(*survivors)
-        self.end_regroup_phase(*survivors)
+        self.regrouped(*survivors)
         self.synced()
-        assert not serving or self.controller.phase is Phase.SERVING
+        assert not serving or self.controller.core.phase is Phase.SERVING
         return self
 
     def join(self, *members: int) -> Shell:
-        """The pause before a join is over, and the group with the newcomers serves."""
+        """Let the join delay expire, and complete the regroup with the new ranks."""
         self.tick()
         return self.recover(*members)
 
     def settle(self, *, failing: Collection[int] = (), unjoinable: Collection[int] = ()) -> Shell:
-        """Everybody does at once what is asked, until nothing is waited for any more.
+        """Respond to every action and advance the clock, until no deadline is armed.
 
-        The devices of ranks that are `failing` fail whenever they start; no group can be built with those that are
-        `unjoinable`.
+        The `failing` ranks get a device error at every start. Every regroup with an `unjoinable` rank fails.
         """
         for _ in range(300):
-            if not self.do_one(failing, unjoinable):
+            if not self.respond_once(failing, unjoinable):
                 if self.controller.next_deadline() is None:
                     return self
                 self.tick()
         raise AssertionError(f"never settles: {self.controller.describe()}")
 
-    def do_one(self, failing: Collection[int] = (), unjoinable: Collection[int] = ()) -> bool:
-        """Do one thing that is waited for; whether there was any."""
+    def respond_once(self, failing: Collection[int] = (), unjoinable: Collection[int] = ()) -> bool:
+        """Respond to one pending action. Return False if there is none."""
         ranks = self.controller.health_snapshot(self.now).ranks
-        members = [row.rank for row in ranks if row.state in MEMBER_STATES]
-        starting = [row.rank for row in ranks if row.state is RankState.STARTING]
+        members = [health.rank for health in ranks if health.state in MEMBER_STATES]
+        starting = [health.rank for health in ranks if health.state is RankState.STARTING]
         draining = published(self.actions).draining if of(p.Publish, self.actions) else ()
         moves = [move for move in of(p.Respread, self.actions)[-1:] if move.epoch == self.controller.epoch]
         if starting:
             self.failed(*(rank for rank in starting if rank in failing))
             self.ready(*(rank for rank in starting if rank not in failing))
-        elif self.controller.phase is Phase.FENCING:
+        elif self.controller.core.phase is Phase.FENCING:
             self.fenced(*members)
-        elif self.controller.phase is Phase.REGROUPING and set(unjoinable).intersection(members):
+        elif self.controller.core.phase is Phase.REGROUPING and set(unjoinable).intersection(members):
             self.regroup_failed(min(members))
-        elif self.controller.phase is Phase.REGROUPING:
-            self.end_regroup_phase(*members)
-        elif self.controller.phase is Phase.RESUMING:
+        elif self.controller.core.phase is Phase.REGROUPING:
+            self.regrouped(*members)
+        elif self.controller.core.phase is Phase.RESUMING:
             self.synced()
-        elif draining and (self.controller.epoch, draining) not in self.heeded:
-            self.heeded.add((self.controller.epoch, draining))
+        elif draining and (self.controller.epoch, draining) not in self.handled:
+            self.handled.add((self.controller.epoch, draining))
             self.moved()
-        elif moves and moves[0].serial not in self.heeded:
-            self.heeded.add(moves[0].serial)
+        elif moves and moves[0].serial not in self.handled:
+            self.handled.add(moves[0].serial)
             self.respread(*members)
-        elif stores := [s for s in of(p.StoreExperts, self.actions) if ("store", id(s)) not in self.heeded]:
-            self.heeded.add(("store", id(stores[0])))  # the same may be asked for again
+        elif stores := [s for s in of(p.StoreExperts, self.actions) if ("store", id(s)) not in self.handled]:
+            self.handled.add(("store", id(stores[0])))  # by identity, since an equal action may follow
             self.stored(stores[0])
         else:
             return False
@@ -223,15 +222,18 @@ class Shell:
 
     @property
     def serving(self) -> list[int]:
-        """The ranks of the group."""
-        return [row.rank for row in self.controller.health_snapshot(self.now).ranks if row.state in SERVING_STATES]
+        return [
+            health.rank for health in self.controller.health_snapshot(self.now).ranks if health.state in SERVING_STATES
+        ]
 
     def state(self, rank: int) -> RankState:
-        return {row.rank: row.state for row in self.controller.health_snapshot(self.now).ranks}[rank]
+        return {health.rank: health.state for health in self.controller.health_snapshot(self.now).ranks}[rank]
 
     def report(self) -> p.OperationReport:
-        """The newest word on the newest operation."""
-        return [a.report for a in of(p.OperationChanged, self.actions) if a.report.operation == f"op-{self.orders}"][-1]
+        """Return the latest report of the latest operation."""
+        return [
+            a.report for a in of(p.OperationChanged, self.actions) if a.report.operation == f"op-{self.num_commands}"
+        ][-1]
 
     def states(self) -> list[RankState]:
         return [rank.state for rank in self.controller.health_snapshot(self.now).ranks]
@@ -246,12 +248,12 @@ def published(actions: Iterable[p.Action]) -> p.MembershipSnapshot:
 
 
 def events(name: str, actions: Iterable[p.Action]) -> list[Mapping[str, Any]]:
-    """Fields of the events of this name."""
+    """Return the fields of each recorded event with this name."""
     return [event.fields for event in of(p.RecordEvent, actions) if event.name == name]
 
 
-def too_few() -> Shell:
-    """16 experts, and one rank of 8 slots left."""
+def unavailable_shell() -> Shell:
+    """Return an unavailable deployment: one rank with 8 slots is left for 16 experts."""
     shell = Shell().serve()
     for rank in (1, 2, 3):
         shell.exited(rank)

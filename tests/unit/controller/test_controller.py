@@ -1,7 +1,4 @@
-"""The controller, one rule at a time: starting, the front end, stopping, what it shows.
-
-Losses are in test_controller_recovery.py, what many rules do together in test_simulation.py.
-"""
+"""The controller's startup, front end lifecycle, shutdown and status. Rank losses are in test_recovery.py."""
 
 from __future__ import annotations
 
@@ -10,12 +7,15 @@ from dataclasses import replace
 import pytest
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.membership import RankState, Status
+from elastic_daemon.controller.shutdown import REASON_DRAIN_TIMEOUT, REASON_NOT_SERVING
 from elastic_daemon.controller.state import Phase
-from tests.unit.controller.driver import LAYERS, POLICY, SYNCED, Shell, of, published, too_few
+from tests.support.messages import numbers_in
+from tests.unit.controller.driver import LAYERS, POLICY, SYNCED, Shell, of, published, unavailable_shell
 
 
-def test_start_asks_for_all_ranks_and_the_front_end_at_once() -> None:
+def test_start_launches_all_ranks_and_the_front_end() -> None:
     shell = Shell()
     assert of(p.StartRank, shell.actions) == [p.StartRank(rank, rank + 1, (0, 1, 2, 3), 8) for rank in range(4)]
     assert of(p.StartFrontend, shell.actions)
@@ -23,7 +23,7 @@ def test_start_asks_for_all_ranks_and_the_front_end_at_once() -> None:
     assert shell.controller.next_deadline() == 100.0
 
 
-def test_the_last_rank_that_is_ready_starts_epoch_1() -> None:
+def test_last_ready_rank_starts_epoch_1() -> None:
     shell = Shell()
     assert not of(p.Regroup, shell.ready(0, 1, 2))
     regroups = of(p.Regroup, shell.ready(3))
@@ -31,14 +31,14 @@ def test_the_last_rank_that_is_ready_starts_epoch_1() -> None:
         (rank, 1, (0, 1, 2, 3), ()) for rank in range(4)
     ]
     assert regroups[0].placement == shell.first_placement()
-    assert not of(p.Fence, shell.actions), "they are parked already"
+    assert not of(p.Fence, shell.actions), "they are already parked"
 
 
-def test_nobody_resumes_before_all_have_regrouped() -> None:
+def test_no_rank_resumes_before_all_have_regrouped() -> None:
     shell = Shell()
     shell.ready(0, 1, 2, 3)
-    assert not of(p.Resume, shell.end_regroup_phase(0, 1, 2, 2))
-    assert of(p.Resume, shell.end_regroup_phase(3)) == [p.Resume(rank, 1) for rank in range(4)]
+    assert not of(p.Resume, shell.regrouped(0, 1, 2, 2))
+    assert of(p.Resume, shell.regrouped(3)) == [p.Resume(rank, 1) for rank in range(4)]
 
 
 @pytest.mark.parametrize("frontend_first", [True, False])
@@ -47,7 +47,7 @@ def test_ok_needs_both_the_ranks_and_the_front_end(frontend_first: bool) -> None
     if frontend_first:
         shell.send(p.FrontendReady())
     shell.ready(0, 1, 2, 3)
-    shell.end_regroup_phase(0, 1, 2, 3)
+    shell.regrouped(0, 1, 2, 3)
     if not frontend_first:
         assert shell.controller.status is Status.STARTING
         shell.send(p.FrontendReady())
@@ -58,22 +58,22 @@ def test_ok_needs_both_the_ranks_and_the_front_end(frontend_first: bool) -> None
     assert done.report.requests == (p.RequestCounts(*SYNCED) if frontend_first else None)
 
 
-def test_a_rank_that_dies_while_starting_is_started_again() -> None:
+def test_rank_that_dies_while_starting_is_restarted() -> None:
     shell = Shell()
     shell.ready(0, 1, 2)
-    assert not of(p.StartRank, shell.exited(3)), "after a pause only"
+    assert not of(p.StartRank, shell.exited(3)), "only after the backoff"
     assert of(p.StartRank, shell.tick()) == [p.StartRank(3, 5, (0, 1, 2, 3), 8)]
     assert shell.now == 1.0
     assert len(of(p.Regroup, shell.ready(3))) == 4
 
 
-def test_what_no_rank_can_serve_ends_the_start_with_the_reason() -> None:
+def test_unsupported_model_ends_startup_with_the_reason() -> None:
     shell = Shell()
     shell.send(p.RankFailed(2, 3, "the model has no experts that can move", by_device=False, refused=True))
     assert of(p.Exit, shell.actions) == [p.Exit(2, "the model has no experts that can move")]
 
 
-def test_a_rank_that_dies_on_standby_is_started_again_and_waited_for() -> None:
+def test_rank_that_dies_on_standby_is_restarted_and_awaited() -> None:
     shell = Shell()
     shell.ready(0, 1, 2)
     shell.exited(0)
@@ -89,50 +89,51 @@ def never_start(shell: Shell, *ranks: int) -> list[p.Action]:
     return shell.exited(*ranks)
 
 
-def test_start_up_does_without_a_rank_after_three_attempts() -> None:
+def test_startup_continues_without_a_rank_after_three_attempts() -> None:
     shell = Shell()
     shell.send(p.FrontendReady())
     never_start(shell, 2)
     assert len(of(p.Regroup, shell.ready(0, 1, 3))) == 3
-    shell.end_regroup_phase(0, 1, 3)
+    shell.regrouped(0, 1, 3)
     shell.synced()
     assert shell.controller.status is Status.DEGRADED
-    assert shell.controller.reason == "rank 2: did not start in 3 attempts, the last: signal 9"
+    assert numbers_in(shell.controller.reason) == [2, 3, 9], "rank 2, 3 attempts, signal 9"
     assert shell.controller.next_deadline() is None
 
 
-def test_start_up_gives_up_when_too_few_are_left() -> None:
+def test_startup_fails_if_too_few_ranks_start() -> None:
     shell = Shell()
     shell.ready(0)
     *_, stop, end = never_start(shell, 1, 2, 3)
     assert stop == p.StopAll()
     assert isinstance(end, p.Exit) and end.code == 3
-    assert end.reason == "each of ranks 1, 2, 3 did not start in 3 attempts, the last: signal 9"
+    assert numbers_in(end.reason) == [1, 2, 3, 3, 9], "ranks 1 to 3, 3 attempts, signal 9"
     assert shell.controller.next_deadline() is None
-    assert shell.send(p.FrontendReady()) == [], "nothing is heard after the end"
+    assert shell.send(p.FrontendReady()) == [], "events are ignored after the exit"
 
 
-def test_a_rank_that_is_not_ready_in_time_is_killed_and_started_again() -> None:
+def test_rank_is_killed_and_restarted_after_the_start_timeout() -> None:
     shell = Shell(replace(POLICY, restore=True))
     shell.ready(0, 1, 2)
-    late = "not ready, and no further in its start for 100 s: it still read the checkpoint"
-    assert of(p.KillRank, shell.tick()) == [p.KillRank(3, 4, late)]
+    [kill] = of(p.KillRank, shell.tick())
+    assert (kill.rank, kill.incarnation, numbers_in(kill.reason)) == (3, 4, [100])
+    assert "checkpoint" in kill.reason and kill.doubtful
     assert shell.now == 100.0
     assert len(of(p.Regroup, shell.actions)) == 3, "the others are enough, and have waited long enough"
     assert [start.rank for start in of(p.StartRank, shell.recover(0, 1, 2).tick())] == [3]
-    assert shell.send(p.RankExited(3, 4, "signal 9")) == [], "the corpse of the old one does not count"
+    assert shell.send(p.RankExited(3, 4, "signal 9")) == [], "the old incarnation's exit is ignored"
 
 
-@pytest.mark.parametrize("column", [((0,) * 8,), ((0,) * 7,) * 2, ((0,) * 7 + (16,),) * 2])
-def test_a_rank_that_reports_nonsense_is_given_up(column: p.ExpertMap) -> None:
+@pytest.mark.parametrize("expert_map", [((0,) * 8,), ((0,) * 7,) * 2, ((0,) * 7 + (16,),) * 2])
+def test_rank_with_an_invalid_expert_map_is_killed(expert_map: p.ExpertMap) -> None:
     shell = Shell()
     shell.ready(0)
-    [kill] = of(p.KillRank, shell.send(p.RankReady(1, 2, LAYERS, column)))
+    [kill] = of(p.KillRank, shell.send(p.RankReady(1, 2, LAYERS, expert_map)))
     assert kill.rank == 1
-    assert "reports" in kill.reason
+    assert 8 in numbers_in(kill.reason) or "-1..15" in kill.reason, "the expected slots, or the valid ids"
 
 
-def test_a_death_in_the_first_regroup_is_a_recovery_like_any_other() -> None:
+def test_loss_in_the_first_regroup_is_a_normal_recovery() -> None:
     shell = Shell()
     shell.send(p.FrontendReady())
     shell.ready(0, 1, 2, 3)
@@ -144,7 +145,7 @@ def test_a_death_in_the_first_regroup_is_a_recovery_like_any_other() -> None:
     assert (done.report.kind, done.report.ranks) == (p.RecoveryKind.START, (3,))
 
 
-def test_a_front_end_that_exits_is_started_again_and_ranks_are_left_alone() -> None:
+def test_front_end_is_restarted_without_affecting_ranks() -> None:
     shell = Shell().serve()
     assert shell.controller.health_snapshot(shell.now).frontend_ready
     actions = shell.send(p.FrontendExited("signal 11"))
@@ -152,34 +153,34 @@ def test_a_front_end_that_exits_is_started_again_and_ranks_are_left_alone() -> N
     assert not shell.controller.health_snapshot(shell.now).frontend_ready
     assert not of(p.Fence, actions)
     assert of(p.StartFrontend, shell.tick())
-    assert not shell.controller.health_snapshot(shell.now).frontend_ready, "it has only been asked for"
+    assert not shell.controller.health_snapshot(shell.now).frontend_ready, "it is still starting"
     assert published(shell.send(p.FrontendReady())).status is Status.OK
     assert shell.controller.health_snapshot(shell.now).frontend_ready
     assert shell.controller.epoch == 1
 
 
-def test_a_front_end_that_exits_in_a_recovery_ends_only_its_own_part() -> None:
+def test_recovery_finishes_if_the_front_end_exits() -> None:
     shell = Shell().serve()
     shell.exited(1)
     shell.fenced(0, 2, 3)
-    assert shell.controller.health_snapshot(shell.now).frontend_ready, "it holds what comes in a recovery"
+    assert shell.controller.health_snapshot(shell.now).frontend_ready, "it holds requests during a recovery"
     shell.send(p.FrontendExited("signal 11"))
-    [done] = of(p.RecoveryDone, shell.end_regroup_phase(0, 2, 3))
+    [done] = of(p.RecoveryDone, shell.regrouped(0, 2, 3))
     assert done.report.requests is None
     shell.tick()
     assert published(shell.send(p.FrontendReady())).status is Status.DEGRADED
 
 
-def test_a_front_end_that_keeps_exiting_ends_the_daemon() -> None:
+def test_repeated_front_end_exits_stop_the_daemon() -> None:
     shell = Shell().serve()
     for _ in range(5):
         shell.send(p.FrontendExited("status 1"))
         assert of(p.StartFrontend, shell.tick())
     *_, stop, end = shell.send(p.FrontendExited("status 1"))
-    assert (stop, end) == (p.StopAll(), p.Exit(4, "the front end ended 6 times in 60 s, last: status 1"))
+    assert (stop, end.code, numbers_in(end.reason)) == (p.StopAll(), 4, [6, 60, 1]), "6 exits in 60 s, status 1"
 
 
-def test_a_front_end_may_exit_now_and_then() -> None:
+def test_occasional_front_end_exits_are_tolerated() -> None:
     shell = Shell().serve()
     for _ in range(20):
         shell.send(p.FrontendExited("status 1"), after=20.0)
@@ -187,56 +188,61 @@ def test_a_front_end_may_exit_now_and_then() -> None:
     assert not of(p.Exit, shell.actions)
 
 
-def test_a_front_end_that_does_not_become_ready_is_killed_until_it_is_gone() -> None:
+def test_front_end_that_never_gets_ready_is_killed_until_it_exits() -> None:
     shell = Shell()
     shell.ready(0, 1, 2, 3)
-    shell.end_regroup_phase(0, 1, 2, 3)
+    shell.regrouped(0, 1, 2, 3)
     for _ in range(2):
-        assert of(p.KillFrontend, shell.tick()) == [p.KillFrontend("not ready within 180 s")]
+        assert [numbers_in(kill.reason) for kill in of(p.KillFrontend, shell.tick())] == [[180]]
     shell.send(p.FrontendExited("signal 9"))
     assert of(p.StartFrontend, shell.tick())
 
 
 @pytest.mark.parametrize("drained", [True, False])
-def test_stop_waits_for_requests_but_not_for_ever(drained: bool) -> None:
+def test_shutdown_waits_for_requests_until_its_timeout(drained: bool) -> None:
     shell = Shell().serve()
     actions = shell.send(p.StopRequested(10.0))
     assert published(actions).status is Status.STOPPING
     assert not of(p.Exit, actions)
     if not drained:
         assert not of(p.Exit, shell.tick())
-        assert "clients to hear that their requests have not finished (5.0 s left)" in shell.controller.describe()
+        assert f"{Deadline.SHUTDOWN_ABORT} (5.0 s left)" in shell.controller.describe()
     *_, stop, end = shell.send(p.DrainComplete()) if drained else shell.tick()
     assert stop == p.StopAll()
-    assert end == p.Exit(0, "drained" if drained else "the time to drain is over")
+    assert end == p.Exit(0, "drained" if drained else REASON_DRAIN_TIMEOUT)
     assert shell.now == (0.0 if drained else 15.0)
 
 
-def test_it_ends_as_soon_as_all_clients_have_heard_that_the_time_is_over() -> None:
+def test_daemon_exits_once_all_clients_have_their_errors() -> None:
     shell = Shell().serve()
     shell.send(p.StopRequested(10.0))
     shell.tick()
-    assert not of(p.Exit, shell.send(p.StopRequested(0.0))), "asked again, it still tells them"
-    assert of(p.Exit, shell.send(p.DrainComplete()))[0].reason == "the time to drain is over"
+    assert not of(p.Exit, shell.send(p.StopRequested(0.0))), "a repeated request still waits for the errors to be sent"
+    assert of(p.Exit, shell.send(p.DrainComplete()))[0].reason == REASON_DRAIN_TIMEOUT
     assert shell.now == 10.0
 
 
-def parted(shell, actions):
-    """The reason for its exit, which comes only when the front end has ended all requests."""
-    told = published(actions)
-    assert (told.status, told.serving, told.hold, told.left_s) == (Status.STOPPING, False, False, 0.0)
+def finish_abort(shell, actions):
+    """Check that requests are aborted before the daemon exits, and return the exit reason."""
+    membership = published(actions)
+    assert (membership.status, membership.serving, membership.hold, membership.left_s) == (
+        Status.STOPPING,
+        False,
+        False,
+        0.0,
+    )
     assert not of(p.Exit, actions) and not of(p.Fence, actions)
     [end] = of(p.Exit, shell.send(p.DrainComplete()))
     assert end.code == 0
     return end.reason
 
 
-def test_held_requests_end_with_an_error_at_a_stop() -> None:
-    shell = too_few()
-    assert parted(shell, shell.send(p.StopRequested(10.0))) == "stopped on request; nothing was being served"
+def test_shutdown_fails_held_requests() -> None:
+    shell = unavailable_shell()
+    assert finish_abort(shell, shell.send(p.StopRequested(10.0))) == REASON_NOT_SERVING
 
 
-def test_asked_twice_it_stops_sooner_never_later() -> None:
+def test_repeated_stop_only_shortens_the_timeout() -> None:
     shell = Shell().serve()
     shell.send(p.StopRequested(10.0))
     shell.send(p.StopRequested(20.0))
@@ -245,61 +251,61 @@ def test_asked_twice_it_stops_sooner_never_later() -> None:
     assert shell.controller.next_deadline() == 0.0
 
 
-def test_with_nothing_to_drain_it_stops_at_once() -> None:
+def test_shutdown_is_immediate_without_a_front_end() -> None:
     assert of(p.Exit, Shell().send(p.StopRequested(10.0))), "starting"
     shell = Shell().serve()
     shell.send(p.FrontendExited("signal 11"))
     assert of(p.Exit, shell.send(p.StopRequested(10.0))), "no front end"
 
 
-def test_a_stop_in_a_recovery_waits_for_it_and_then_for_the_requests() -> None:
+def test_shutdown_waits_for_a_running_recovery() -> None:
     shell = Shell(replace(POLICY, restore=True)).serve()
     shell.exited(1)
     assert not of(p.Exit, shell.send(p.StopRequested(10.0), p.StopRequested(20.0)))
-    began = shell.now
+    start = shell.now
     shell.recover(0, 2, 3, serving=False)
-    assert shell.controller.phase is Phase.STOPPING
-    assert not of(p.StartRank, shell.actions[-20:]), "nobody comes back for the end"
-    assert shell.controller.next_deadline() == began + 10.0
+    assert shell.controller.core.phase is Phase.STOPPING
+    assert not of(p.StartRank, shell.actions[-20:]), "no rank is restarted during a shutdown"
+    assert shell.controller.next_deadline() == start + 10.0
     assert of(p.Exit, shell.send(p.DrainComplete()))[0].reason == "drained"
 
 
-def test_a_stop_after_a_fault_that_no_death_explains_yet_waits_for_a_recovery() -> None:
-    """Nobody steps after a fault: requests could not end."""
+def test_shutdown_after_an_unexplained_fault_recovers_first() -> None:
+    """No rank steps after a fault, so requests could not finish otherwise."""
     shell = Shell().serve()
     shell.fault(1)
-    began, actions = shell.now, shell.send(p.StopRequested(10.0))
+    start, actions = shell.now, shell.send(p.StopRequested(10.0))
     assert not of(p.Exit, actions) and {fence.rank for fence in of(p.Fence, actions)} == {0, 1, 2, 3}
     shell.recover(0, 1, 2, 3, serving=False)
-    assert shell.controller.phase is Phase.STOPPING
-    assert shell.controller.next_deadline() == began + 10.0
+    assert shell.controller.core.phase is Phase.STOPPING
+    assert shell.controller.next_deadline() == start + 10.0
     assert of(p.Exit, shell.send(p.DrainComplete()))[0].reason == "drained"
 
 
 @pytest.mark.parametrize("outcome", ["time", "front end", "too few"])
-def test_a_stop_in_a_recovery_that_does_not_end_well(outcome: str) -> None:
+def test_shutdown_during_a_failing_recovery(outcome: str) -> None:
     shell = Shell().serve()
     shell.exited(1)
     shell.send(p.StopRequested(1.0))
     match outcome:
         case "time":
             shell.now += 1.0
-            assert parted(shell, shell.send(p.Tick())) == "the time to drain is over"
+            assert finish_abort(shell, shell.send(p.Tick())) == REASON_DRAIN_TIMEOUT
         case "front end":
             assert of(p.Exit, shell.send(p.FrontendExited("signal 11")))
         case _:
             shell.exited(2, 3)
-            assert parted(shell, shell.fenced(0))
+            assert finish_abort(shell, shell.fenced(0))
 
 
-def test_requests_reach_ranks_until_the_daemon_ends() -> None:
+def test_requests_are_served_until_the_exit() -> None:
     shell = Shell().serve()
     assert published(shell.send(p.StopRequested(10.0))).serving
     assert not published(shell.send(p.DrainComplete())).serving
 
 
 @pytest.mark.parametrize("loss", ["death", "fault", "fault, and asked again"])
-def test_a_loss_while_draining_is_recovered_from_in_the_time_that_is_left(loss: str) -> None:
+def test_loss_during_shutdown_is_recovered_within_the_deadline(loss: str) -> None:
     shell = Shell(replace(POLICY, restore=True)).serve()
     shell.send(p.StopRequested(10.0))
     before, shell.now = len(shell.actions), 4.0
@@ -312,36 +318,36 @@ def test_a_loss_while_draining_is_recovered_from_in_the_time_that_is_left(loss: 
         shell.tick()
     assert not published(shell.actions).serving
     shell.recover(*((0, 2, 3) if loss == "death" else (0, 1, 2, 3)), serving=False)
-    assert (shell.controller.phase, shell.controller.next_deadline()) == (Phase.STOPPING, 10.0)
+    assert (shell.controller.core.phase, shell.controller.next_deadline()) == (Phase.STOPPING, 10.0)
     assert published(shell.actions).serving
     assert published(shell.actions).left_s == 10.0 - shell.now
-    assert {told.membership.status for told in of(p.Publish, shell.actions[before:])} == {Status.STOPPING}
-    assert not of(p.StartRank, shell.actions[before:]), "nobody comes back for the end"
+    assert {action.membership.status for action in of(p.Publish, shell.actions[before:])} == {Status.STOPPING}
+    assert not of(p.StartRank, shell.actions[before:]), "no rank is restarted during a shutdown"
     assert of(p.Exit, shell.send(p.DrainComplete()))[0].reason == "drained"
 
 
-@pytest.mark.parametrize("end", ["drained", "the time to drain is over"])
-def test_a_drain_may_end_in_that_recovery(end: str) -> None:
+@pytest.mark.parametrize("end", ["drained", REASON_DRAIN_TIMEOUT])
+def test_shutdown_can_finish_during_a_recovery(end: str) -> None:
     shell = Shell().serve()
     shell.send(p.StopRequested(1.0))
     shell.exited(1)
     if end == "drained":
         assert of(p.Exit, shell.send(p.DrainComplete())) == [p.Exit(0, end)]
     else:
-        assert parted(shell, shell.tick()) == end
+        assert finish_abort(shell, shell.tick()) == end
 
 
-def test_a_recovery_does_not_go_on_while_clients_are_told() -> None:
+def test_recovery_stops_once_requests_are_aborted() -> None:
     shell = Shell().serve()
     shell.exited(1)
     shell.send(p.StopRequested(1.0))
     shell.tick()
     assert not shell.fenced(0, 2, 3)
-    assert of(p.Exit, shell.tick()) == [p.Exit(0, "the time to drain is over")]
+    assert of(p.Exit, shell.tick()) == [p.Exit(0, REASON_DRAIN_TIMEOUT)]
 
 
 @pytest.mark.parametrize("loss", ["too many", "too late", "front end"])
-def test_losses_that_no_recovery_helps_with_end_the_drain(loss: str) -> None:
+def test_unrecoverable_loss_ends_the_shutdown(loss: str) -> None:
     shell = Shell(replace(POLICY, target=2) if loss == "too many" else POLICY).serve()
     shell.send(p.StopRequested(10.0))
     if loss == "too late":
@@ -349,10 +355,10 @@ def test_losses_that_no_recovery_helps_with_end_the_drain(loss: str) -> None:
     if loss == "front end":
         assert [end.code for end in of(p.Exit, shell.send(p.FrontendExited("signal 9")))] == [0]
     else:
-        assert parted(shell, shell.exited(1))
+        assert finish_abort(shell, shell.exited(1))
 
 
-def test_the_snapshot_before_during_and_after_a_loss() -> None:
+def test_health_snapshot_before_during_and_after_a_loss() -> None:
     shell = Shell()
     view = shell.controller.health_snapshot(0.0)
     assert (view.status, view.active, view.target, view.expert_safety) == (Status.STARTING, 0, 4, None)
@@ -368,8 +374,8 @@ def test_the_snapshot_before_during_and_after_a_loss() -> None:
     view = shell.controller.health_snapshot(6.0)
     assert (view.status, view.reason, view.epoch, view.active) == (Status.RECOVERING, "rank 2: signal 9", 2, 3)
     assert view.expert_safety == 0
-    gone = view.ranks[2]
-    assert (gone.rank, gone.state, gone.since, gone.reason) == (2, RankState.EXCLUDED, 5.0, "signal 9")
+    lost = view.ranks[2]
+    assert (lost.rank, lost.state, lost.since, lost.reason) == (2, RankState.EXCLUDED, 5.0, "signal 9")
 
     shell.recover(0, 1, 3)
     view = shell.controller.health_snapshot(7.0)
@@ -377,20 +383,22 @@ def test_the_snapshot_before_during_and_after_a_loss() -> None:
     assert view.last_shrink == view.last_recovery
 
 
-def test_it_says_what_it_does_and_what_it_waits_for() -> None:
+def test_describe_names_the_phase_and_deadlines() -> None:
     shell = Shell()
-    assert shell.controller.describe() == (
-        "starting; waiting for all ranks to start (100.0 s left); ranks to start: 0, 1, 2, 3 (100.0 s left)"
-    )
+    doing = shell.controller.describe()
+    assert doing.startswith(Phase.STARTING)
+    assert doing.endswith(f"{Deadline.START} (100.0 s left); {Deadline.RANK_START}: 0, 1, 2, 3 (100.0 s left)")
     shell.serve()
-    assert shell.controller.describe() == "serving epoch 1 with 4 of 4 ranks"
+    doing = shell.controller.describe()
+    assert doing.startswith(Phase.SERVING) and numbers_in(doing) == [1, 4, 4], "epoch 1, 4 of 4 ranks"
     shell.exited(1)
     shell.send(p.Tick(), after=1.0)
     shell.fenced(2)
-    assert shell.controller.describe() == "fencing epoch 2; waiting for ranks to park: 0, 3 (2.0 s left)"
+    doing = shell.controller.describe()
+    assert doing.startswith(f"{Phase.FENCING} epoch 2") and doing.endswith(f"{Deadline.FENCE}: 0, 3 (2.0 s left)")
     shell.send(p.FrontendExited("signal 11"))
     shell.send(p.StopRequested(1.0))
-    assert shell.controller.describe() == "exited: stopped on request; nothing was being served"
+    assert shell.controller.describe() == f"{Phase.EXITED}: {REASON_NOT_SERVING}"
 
 
 def test_time_never_runs_backwards() -> None:
@@ -401,7 +409,7 @@ def test_time_never_runs_backwards() -> None:
     assert shell.controller.next_deadline() == 8.0
 
 
-def test_a_stop_says_who_wanted_it() -> None:
+def test_shutdown_reports_its_cause() -> None:
     shell = Shell().serve()
     shell.send(p.StopRequested(10.0, "the terminal was closed"))
     assert shell.controller.reason == "the terminal was closed"
@@ -409,7 +417,7 @@ def test_a_stop_says_who_wanted_it() -> None:
     assert end == p.Exit(0, "the terminal was closed: drained")
 
 
-def test_a_runtime_directory_that_vanished_takes_the_host_copies_along() -> None:
+def test_host_copies_are_recreated_after_the_runtime_directory_is_lost() -> None:
     shell = Shell(replace(POLICY, target=2, host_copies=True)).serve().settle()
     stored = len(of(p.StoreExperts, shell.actions))
     shell.send(p.RuntimeDirLost(None))

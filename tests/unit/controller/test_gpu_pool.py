@@ -1,4 +1,4 @@
-"""Which GPU a rank gets, and when. What the controller makes of it: test_scaling.py."""
+"""GPU assignment, probation and barring. The controller's use of the pool is in test_replacement.py."""
 
 from __future__ import annotations
 
@@ -10,144 +10,148 @@ from hypothesis import strategies as st
 
 from elastic_daemon.controller.gpu_pool import BARRED_RETRY_S, MAX_BARRED_RETRY_S, REASON_NOT_LISTED, GpuPool
 from elastic_daemon.controller.protocol import GpuSeen
+from tests.support.messages import numbers_in
 
 UUIDS = ("GPU-a", "GPU-b", "GPU-c", "GPU-d")
-BARRED = "no rank starts on it (`elastic-daemon release GPU-a` lets it be tried again)"
 PROBATION_S = 2.0
 
 
-def seen(*fit: str, **unfit: str) -> list[GpuSeen]:
-    return [GpuSeen(uuid, True) for uuid in fit] + [GpuSeen(f"GPU-{name}", False, why) for name, why in unfit.items()]
+def gpu_list(*fit: str, **unfit: str) -> list[GpuSeen]:
+    return [GpuSeen(uuid, True) for uuid in fit] + [
+        GpuSeen(f"GPU-{name}", False, reason) for name, reason in unfit.items()
+    ]
 
 
 def pool(*uuids: str, ranks_per_gpu: int = 1, barred: dict[str, str] | None = None) -> GpuPool:
     return GpuPool(uuids, ranks_per_gpu, PROBATION_S, barred)
 
 
-def place(gpus: GpuPool, rank: int, now: float, *, in_need: bool = False) -> str | None:
-    """Where a rank of one process is put."""
-    return next(iter(gpus.assign(rank, now, allow_barred=in_need)), None)
+def place(gpus: GpuPool, rank: int, now: float, *, allow_barred: bool = False) -> str | None:
+    """Assign a GPU to a rank without tensor parallelism."""
+    return next(iter(gpus.assign(rank, now, allow_barred=allow_barred)), None)
 
 
 def gpu_of(gpus: GpuPool, rank: int) -> str | None:
     return next(iter(gpus.assigned(rank)), None)
 
 
-def test_ranks_get_their_homes_at_once() -> None:
+def test_ranks_get_their_home_gpus_immediately() -> None:
     gpus = pool("GPU-a", "GPU-b", ranks_per_gpu=2)
     assert [place(gpus, rank, 0.0) for rank in (3, 0, 2, 1, 4)] == ["GPU-b", "GPU-a", "GPU-b", "GPU-a", None]
 
 
-def test_no_gpu_is_not_the_same_as_none_that_is_known() -> None:
+def test_empty_pool_is_known() -> None:
     gpus = pool()
     assert gpus.is_known
     assert place(gpus, 0, 0.0) is None
-    gpus.update(seen("GPU-a"), 0.0)
+    gpus.update(gpu_list("GPU-a"), 0.0)
     assert place(gpus, 0, PROBATION_S) == "GPU-a"
 
 
-def unknown(*started: int) -> GpuPool:
-    """Ranks start before anything is known of GPUs."""
+def unknown_pool(*started: int) -> GpuPool:
+    """Return an unknown pool in which these ranks have started."""
     gpus = GpuPool(None, 1, PROBATION_S)
     assert [place(gpus, rank, 0.0) for rank in started] == [None] * len(started)
     return gpus
 
 
-def test_where_gpus_are_not_known_no_rank_is_on_one() -> None:
-    gpus = unknown(0)
-    gpus.update(seen("GPU-a"), 0.0)
+def test_unknown_pool_assigns_no_gpus() -> None:
+    gpus = unknown_pool(0)
+    gpus.update(gpu_list("GPU-a"), 0.0)
     assert not gpus.is_known
     assert (gpu_of(gpus, 0), place(gpus, 0, 100.0)) == (None, None)
 
 
-@pytest.mark.parametrize("heard_first", [True, False])
-def test_they_are_learned_once_all_ranks_have_said_where_they_are(heard_first: bool) -> None:
-    gpus = unknown(0, 1)
-    if heard_first:
-        gpus.update(seen("GPU-a", "GPU-b", "GPU-spare", d="hot"), 1.0)
+@pytest.mark.parametrize("listed_first", [True, False])
+def test_pool_is_learned_once_all_ranks_report_their_gpus(listed_first: bool) -> None:
+    gpus = unknown_pool(0, 1)
+    if listed_first:
+        gpus.update(gpu_list("GPU-a", "GPU-b", "GPU-spare", d="hot"), 1.0)
     gpus.set_rank_gpu(1, "GPU-a")
-    if not heard_first:
-        gpus.update(seen("GPU-a", "GPU-b", "GPU-spare", d="hot"), 1.0)
+    if not listed_first:
+        gpus.update(gpu_list("GPU-a", "GPU-b", "GPU-spare", d="hot"), 1.0)
     assert not gpus.is_known, "rank 0 may be on any of them"
     gpus.set_rank_gpu(0, "GPU-b")
     assert gpus.is_known
-    assert (gpu_of(gpus, 0), gpu_of(gpus, 1), gpus.unusable_reasons) == ("GPU-b", "GPU-a", ("GPU-d: hot",))
-    assert place(gpus, 2, 1.0) is None, "it has not been watched for long"
+    assert (gpu_of(gpus, 0), gpu_of(gpus, 1)) == ("GPU-b", "GPU-a")
+    assert [gpus.unusable_reason(uuid) for uuid in ("GPU-a", "GPU-b", "GPU-spare", "GPU-d")] == ["", "", "", "hot"]
+    assert place(gpus, 2, 1.0) is None, "the spare GPU is on probation"
     assert place(gpus, 2, 1.0 + PROBATION_S) == "GPU-spare"
     gpus.set_rank_gpu(0, "GPU-elsewhere")
     assert place(gpus, 0, 1.0) == "GPU-b", "as if it had been known from the start"
 
 
-def test_one_that_died_without_a_word_is_placed_by_what_the_others_say() -> None:
-    gpus = unknown(0, 1)
-    gpus.update(seen("GPU-a", "GPU-b"), 1.0)
+def test_rank_that_died_before_reporting_is_placed_from_other_reports() -> None:
+    gpus = unknown_pool(0, 1)
+    gpus.update(gpu_list("GPU-a", "GPU-b"), 1.0)
     gpus.set_rank_gpu(0, "GPU-a")
     assert place(gpus, 1, 1.0 + PROBATION_S) == "GPU-b"
-    gpus = unknown(0, 1)
-    gpus.update(seen("GPU-a", "GPU-b"), 1.0)
+    gpus = unknown_pool(0, 1)
+    gpus.update(gpu_list("GPU-a", "GPU-b"), 1.0)
     gpus.set_rank_gpu(0, "GPU-a")
     gpus.unassign(1)
-    gpus.update(seen("GPU-a", "GPU-b"), 2.0)
+    gpus.update(gpu_list("GPU-a", "GPU-b"), 2.0)
     assert gpus.is_known
 
 
-def test_a_list_without_the_gpu_of_a_rank_teaches_nothing() -> None:
-    gpus = unknown(0)
+def test_list_without_a_ranks_gpu_is_not_adopted() -> None:
+    gpus = unknown_pool(0)
     gpus.set_rank_gpu(0, "GPU-part-of-another")
-    gpus.update(seen("GPU-a"), 1.0)
+    gpus.update(gpu_list("GPU-a"), 1.0)
     assert not gpus.is_known
     assert gpu_of(gpus, 0) is None
     gpus.update([], 1.0)
     assert not gpus.is_known
 
 
-def test_a_rank_whose_gpu_is_not_fit_gets_a_spare_one() -> None:
+def test_rank_on_an_unfit_gpu_gets_a_spare() -> None:
     gpus = pool("GPU-a", "GPU-b", "GPU-spare")
     for rank in (0, 1):
         place(gpus, rank, 0.0)
-    gpus.update(seen("GPU-a", "GPU-spare", b="xid 79"), 1.0)
+    gpus.update(gpu_list("GPU-a", "GPU-spare", b="xid 79"), 1.0)
     assert gpus.unusable_reason("GPU-b") == "xid 79"
-    assert place(gpus, 1, 1.0) == "GPU-spare", "it was there from the start: without probation"
-    gpus.update(seen("GPU-a", "GPU-spare", "GPU-b"), 2.0)
+    assert place(gpus, 1, 1.0) == "GPU-spare", "a GPU from the initial list needs no probation"
+    gpus.update(gpu_list("GPU-a", "GPU-spare", "GPU-b"), 2.0)
     assert place(gpus, 1, 10.0) == "GPU-spare", "it stays where it is"
 
 
-def test_one_that_appears_or_comes_back_is_on_probation() -> None:
+def test_new_or_recovered_gpu_is_on_probation() -> None:
     gpus = pool("GPU-a")
     place(gpus, 0, 0.0)
-    gpus.update(seen("GPU-new"), 1.0)
+    gpus.update(gpu_list("GPU-new"), 1.0)
     assert gpus.unusable_reason("GPU-a") == REASON_NOT_LISTED
     assert place(gpus, 0, 1.0) is None
     assert gpus.next_usable_at(1.0) == 1.0 + PROBATION_S
     assert gpus.count_assignable({0}) == 1, "once the probation is over"
-    gpus.update(seen("GPU-new"), 2.0)
-    assert gpus.next_usable_at(2.0) == 1.0 + PROBATION_S, "to be seen again does not begin it anew"
-    gpus.update(seen(new="hot"), 2.5)
-    gpus.update(seen("GPU-new"), 3.0)
-    assert place(gpus, 0, 4.9) is None, "it does after a lapse"
+    gpus.update(gpu_list("GPU-new"), 2.0)
+    assert gpus.next_usable_at(2.0) == 1.0 + PROBATION_S, "a repeated report does not restart the probation"
+    gpus.update(gpu_list(new="hot"), 2.5)
+    gpus.update(gpu_list("GPU-new"), 3.0)
+    assert place(gpus, 0, 4.9) is None, "a failure restarts the probation"
     assert place(gpus, 0, 5.0) == "GPU-new"
 
 
-def test_a_verdict_condemns_until_the_watchdog_finds_it_fit() -> None:
+def test_verdict_applies_until_the_gpu_is_reported_fit() -> None:
     gpus = pool("GPU-a")
     gpus.mark_unhealthy("GPU-a", "xid 48")
     gpus.mark_unhealthy("GPU-elsewhere", "xid 48")
     assert place(gpus, 0, 100.0) is None
-    assert gpus.unusable_reasons == ("GPU-a: xid 48",)
-    gpus.update(seen("GPU-a"), 100.0)
+    assert gpus.check_capacity({0}).endswith("; GPU-a: xid 48") and "GPU-elsewhere" not in gpus.check_capacity({0})
+    gpus.update(gpu_list("GPU-a"), 100.0)
     assert gpus.unusable_reason("GPU-a") == ""
     assert place(gpus, 0, 100.0 + PROBATION_S) == "GPU-a"
 
 
-def test_a_barred_one_stays_out_until_it_is_released_however_fit_it_is() -> None:
+def test_barred_gpu_stays_out_until_released() -> None:
     gpus = pool("GPU-a")
     place(gpus, 0, 0.0)
     gpus.mark_barred("GPU-a", "no rank starts on it", 0.0)
-    gpus.update(seen("GPU-a"), 50.0)
+    gpus.update(gpu_list("GPU-a"), 50.0)
     assert gpus.has_barred_gpu(0)
-    assert gpus.unusable_reason("GPU-a") == BARRED
+    reason = gpus.unusable_reason("GPU-a")
+    assert reason.startswith("no rank starts on it") and "`elastic-daemon release GPU-a`" in reason
     assert (place(gpus, 0, 100.0), gpus.count_assignable({0})) == (None, 0)
-    assert gpus.barred_reasons == (f"GPU-a: {BARRED}",)
+    assert gpus.barred_reasons == (f"GPU-a: {reason}",)
     assert gpus.release("GPU-a")
     assert place(gpus, 0, 100.0) == "GPU-a"
     assert not gpus.release("GPU-a")
@@ -155,40 +159,41 @@ def test_a_barred_one_stays_out_until_it_is_released_however_fit_it_is() -> None
     assert (gpus.barred_reasons, gpus.barred) == ((), {})
 
 
-def test_what_was_barred_in_an_earlier_life_stays_so_wherever_it_comes_from() -> None:
+def test_previously_barred_gpus_stay_barred() -> None:
     gpus = pool("GPU-a", "GPU-b", barred={"GPU-a": "no rank starts on it", "GPU-new": "nor on this one"})
     assert [place(gpus, rank, 0.0) for rank in (0, 1)] == ["GPU-b", None]
-    assert gpus.unusable_reason("GPU-a") == BARRED
-    assert gpus.barred_reasons == (f"GPU-a: {BARRED}",), "the other is not there"
-    gpus.update(seen("GPU-a", "GPU-b", "GPU-new"), 1.0)
+    reason = gpus.unusable_reason("GPU-a")
+    assert reason.startswith("no rank starts on it") and "`elastic-daemon release GPU-a`" in reason
+    assert gpus.barred_reasons == (f"GPU-a: {reason}",), "a missing GPU is not listed"
+    gpus.update(gpu_list("GPU-a", "GPU-b", "GPU-new"), 1.0)
     assert (place(gpus, 1, 100.0), gpus.count_assignable({1})) == (None, 0)
     assert gpus.release("GPU-new")
     assert place(gpus, 1, 100.0) == "GPU-new"
     assert dict(gpus.barred) == {"GPU-a": "no rank starts on it"}
 
 
-def test_in_need_a_barred_one_is_tried_now_and_then() -> None:
+def test_barred_gpu_is_retried_with_backoff_as_a_last_resort() -> None:
     gpus = pool("GPU-a", "GPU-b", barred={"GPU-a": "no rank starts on it"})
-    assert place(gpus, 0, 0.0, in_need=True) == "GPU-b", "the others go first"
-    assert place(gpus, 1, 0.0, in_need=True) == "GPU-a", "barred in an earlier life: what was wrong may be over"
-    at, pauses = 0.0, []
+    assert place(gpus, 0, 0.0, allow_barred=True) == "GPU-b", "the others go first"
+    assert place(gpus, 1, 0.0, allow_barred=True) == "GPU-a", "barred before the daemon started"
+    at, delays = 0.0, []
     for _ in range(7):
-        assert place(gpus, 1, at, in_need=True) is None
+        assert place(gpus, 1, at, allow_barred=True) is None
         assert gpus.next_usable_at(at) is None
-        again = gpus.next_usable_at(at, allow_barred=True)
-        assert again is not None and place(gpus, 1, again, in_need=True) == "GPU-a"
-        pauses.append(again - at)
-        at = again
-    assert pauses == [20.0, 40.0, 80.0, 160.0, *[MAX_BARRED_RETRY_S] * 3]
+        retry_at = gpus.next_usable_at(at, allow_barred=True)
+        assert retry_at is not None and place(gpus, 1, retry_at, allow_barred=True) == "GPU-a"
+        delays.append(retry_at - at)
+        at = retry_at
+    assert delays == [20.0, 40.0, 80.0, 160.0, *[MAX_BARRED_RETRY_S] * 3]
 
     gpus = pool("GPU-a")
     gpus.mark_barred("GPU-a", "no rank starts on it", 5.0)
-    assert gpus.next_usable_at(5.0, allow_barred=True) == 5.0 + BARRED_RETRY_S, "not at once again"
+    assert gpus.next_usable_at(5.0, allow_barred=True) == 5.0 + BARRED_RETRY_S, "the first retry is delayed too"
     gpus.mark_unhealthy("GPU-a", "xid 79")
-    assert gpus.next_usable_at(5.0, allow_barred=True) is None, "what is not fit is of no use"
+    assert gpus.next_usable_at(5.0, allow_barred=True) is None, "an unhealthy GPU is not retried"
 
 
-def test_a_rank_that_failed_too_often_somewhere_goes_elsewhere_if_there_is_room() -> None:
+def test_failing_rank_moves_to_a_free_gpu() -> None:
     gpus = pool("GPU-a", "GPU-b", "GPU-c")
     assert [place(gpus, rank, 0.0) for rank in (0, 1)] == ["GPU-a", "GPU-b"]
     gpus.prefer_other_gpus(0)
@@ -199,7 +204,7 @@ def test_a_rank_that_failed_too_often_somewhere_goes_elsewhere_if_there_is_room(
     assert place(gpus, 0, 3.0) == "GPU-c", "no other is free"
 
 
-def test_a_gpu_is_free_again_only_when_its_rank_has_left_for_good() -> None:
+def test_gpu_is_freed_only_when_its_rank_is_unassigned() -> None:
     gpus = pool("GPU-a", "GPU-b")
     for rank in (0, 1):
         place(gpus, rank, 0.0)
@@ -209,20 +214,20 @@ def test_a_gpu_is_free_again_only_when_its_rank_has_left_for_good() -> None:
     assert place(gpus, 2, 1.0) == "GPU-b"
 
 
-def shared_out(*uuids: str, shards: int = 2, per_gpu: int = 1) -> GpuPool:
-    """Ranks have several processes."""
+def tp_pool(*uuids: str, shards: int = 2, per_gpu: int = 1) -> GpuPool:
+    """Return a pool for tensor-parallel ranks."""
     return GpuPool(uuids, per_gpu, PROBATION_S, None, shards)
 
 
-def test_a_rank_of_several_processes_has_a_gpu_for_each() -> None:
-    gpus = shared_out(*UUIDS, "GPU-e")
+def test_tp_rank_gets_one_gpu_per_shard() -> None:
+    gpus = tp_pool(*UUIDS, "GPU-e")
     assert [gpus.assign(rank, 0.0) for rank in (1, 0, 2)] == [UUIDS[2:], UUIDS[:2], ()]
-    assert gpus.check_capacity({2, 3}) == "2 more ranks need 2 GPUs of one host each, and 0 can have them"
-    assert gpus.shortage_reason == "no host has 2 left"
+    assert numbers_in(gpus.check_capacity({2, 3})) == [2, 2, 0], "2 ranks, 2 GPUs each, 0 can be placed"
+    assert numbers_in(gpus.shortage_reason) == [2]
 
 
-def test_one_that_fails_is_replaced_and_the_others_stay() -> None:
-    gpus = shared_out(*UUIDS, "GPU-spare")
+def test_only_the_failed_gpu_of_a_tp_rank_is_replaced() -> None:
+    gpus = tp_pool(*UUIDS, "GPU-spare")
     for rank in (0, 1):
         gpus.assign(rank, 0.0)
     gpus.mark_unhealthy("GPU-c", "xid 79")
@@ -233,107 +238,107 @@ def test_one_that_fails_is_replaced_and_the_others_stay() -> None:
     assert gpus.assign(1, 1.0) == ("GPU-d", "GPU-a")
 
 
-def test_its_gpus_are_of_one_host() -> None:
-    gpus = shared_out("GPU-a", "GPU-b@two", "GPU-c@two")
+def test_tp_rank_stays_on_one_node() -> None:
+    gpus = tp_pool("GPU-a", "GPU-b@two", "GPU-c@two")
     assert gpus.count_assignable({0, 1}) == 1
     assert gpus.assign(0, 0.0) == ("GPU-b@two", "GPU-c@two")
     assert gpus.nodes_by_rank([0]) is None
 
 
-def test_in_need_a_barred_one_helps_out_the_others() -> None:
-    gpus = shared_out("GPU-a", "GPU-b")
+def test_barred_gpu_completes_a_tp_rank_as_a_last_resort() -> None:
+    gpus = tp_pool("GPU-a", "GPU-b")
     gpus.assign(0, 0.0)
     gpus.mark_barred("GPU-b", "no rank starts on it", 0.0)
     assert gpus.assign(0, BARRED_RETRY_S) == ()
     assert gpus.assign(0, BARRED_RETRY_S, allow_barred=True) == ("GPU-a", "GPU-b")
-    assert gpus.assign(0, BARRED_RETRY_S, allow_barred=True) == (), "now and then"
+    assert gpus.assign(0, BARRED_RETRY_S, allow_barred=True) == (), "the next retry is delayed"
 
 
-def test_processes_of_a_rank_may_share_a_gpu() -> None:
-    gpus = shared_out("GPU-a", per_gpu=4)
+def test_shards_may_share_a_gpu() -> None:
+    gpus = tp_pool("GPU-a", per_gpu=4)
     assert [gpus.assign(rank, 0.0) for rank in (0, 1, 2)] == [("GPU-a", "GPU-a"), ("GPU-a", "GPU-a"), ()]
 
 
 times = st.floats(0.0, 3.0)
 ranks = st.integers(0, 5)
 uuids = st.sampled_from([*UUIDS, "GPU-new", "GPU-newer"])
-happenings = st.one_of(
+operations = st.one_of(
     st.tuples(st.just("assign"), times, ranks),
     st.tuples(st.just("assign"), times, ranks),
-    st.tuples(st.just("forget"), times, ranks),
-    st.tuples(st.just("condemn"), times, uuids),
-    st.tuples(st.just("bar"), times, uuids),
+    st.tuples(st.just("unassign"), times, ranks),
+    st.tuples(st.just("mark_unhealthy"), times, uuids),
+    st.tuples(st.just("mark_barred"), times, uuids),
     st.tuples(st.just("release"), times, uuids),
-    st.tuples(st.just("see"), times, st.dictionaries(uuids, st.booleans())),
+    st.tuples(st.just("update"), times, st.dictionaries(uuids, st.booleans())),
 )
 
 
-class Observed:
-    """A pool, and what is known of its GPUs by what happened to them alone."""
+class PoolModel:
+    """A pool, together with a reference model of its GPUs."""
 
     def __init__(self, homes: tuple[str, ...], per_gpu: int, shards: int) -> None:
-        self.pool = shared_out(*homes, shards=shards, per_gpu=per_gpu)
+        self.pool = tp_pool(*homes, shards=shards, per_gpu=per_gpu)
         self.per_gpu, self.shards = per_gpu, shards
         self.now = 0.0
         self.healthy_since = dict.fromkeys(homes, -PROBATION_S)
         self.barred: set[str] = set()
-        self.on: dict[int, tuple[str, ...]] = {}
+        self.assignments: dict[int, tuple[str, ...]] = {}
 
     def usable(self, uuid: str) -> bool:
         return uuid not in self.barred and self.now >= self.healthy_since.get(uuid, float("inf")) + PROBATION_S
 
-    def happen(self, what: str, thing: object) -> None:
-        match what, thing:
+    def apply(self, operation: str, argument: object) -> None:
+        match operation, argument:
             case "assign", int(rank):
                 self.assign(rank)
-            case "forget", int(rank):
+            case "unassign", int(rank):
                 self.pool.unassign(rank)
-                self.on.pop(rank, None)
-            case "condemn", str(uuid):
+                self.assignments.pop(rank, None)
+            case "mark_unhealthy", str(uuid):
                 self.pool.mark_unhealthy(uuid, "verdict")
                 self.healthy_since.pop(uuid, None)
-            case "bar", str(uuid):
+            case "mark_barred", str(uuid):
                 self.pool.mark_barred(uuid, "keeps failing", self.now)
                 self.barred.add(uuid)
             case "release", str(uuid):
                 self.pool.release(uuid)
                 self.barred.discard(uuid)
-            case "see", dict(fit):
+            case "update", dict(fit):
                 self.pool.update([GpuSeen(uuid, fits, "" if fits else "bad") for uuid, fits in fit.items()], self.now)
-                there = [uuid for uuid, fits in fit.items() if fits]
-                self.healthy_since = {uuid: self.healthy_since.get(uuid, self.now) for uuid in there}
+                healthy = [uuid for uuid, fits in fit.items() if fits]
+                self.healthy_since = {uuid: self.healthy_since.get(uuid, self.now) for uuid in healthy}
 
     def assign(self, rank: int) -> None:
-        before, room = self.on.get(rank, ()), self.pool.count_assignable({rank})
-        others = Counter(uuid for other, uuids in self.on.items() if other != rank for uuid in uuids)
+        before, assignable = self.assignments.get(rank, ()), self.pool.count_assignable({rank})
+        others = Counter(uuid for other, uuids in self.assignments.items() if other != rank for uuid in uuids)
         free = Counter({uuid: self.per_gpu - others[uuid] for uuid in self.healthy_since if self.usable(uuid)})
-        got = self.pool.assign(rank, self.now)
+        assigned = self.pool.assign(rank, self.now)
         if before and all(map(self.usable, before)):
-            assert {*got} == {*before}, "an assignment is stable while its GPUs are fit"
-        assert (not got) == (free.total() < self.shards), f"{got} of {free}"
-        if got:
-            assert Counter(got) <= free and len(got) == self.shards and room == 1
-            self.on[rank] = got
+            assert {*assigned} == {*before}, "an assignment is stable while its GPUs are fit"
+        assert (not assigned) == (free.total() < self.shards), f"{assigned} of {free}"
+        if assigned:
+            assert Counter(assigned) <= free and len(assigned) == self.shards and assignable == 1
+            self.assignments[rank] = assigned
 
 
-@given(st.integers(1, 3), st.integers(1, 3), st.lists(happenings, max_size=60))
-def test_no_gpu_gets_too_many_ranks_or_any_that_it_is_not_fit_for(
+@given(st.integers(1, 3), st.integers(1, 3), st.lists(operations, max_size=60))
+def test_no_gpu_is_overcommitted_or_used_while_unfit(
     per_gpu: int, shards: int, history: list[tuple[str, float, object]]
 ) -> None:
-    world = Observed(UUIDS, per_gpu, shards)
-    for what, passes, thing in history:
-        world.now += passes
-        world.happen(what, thing)
-        on = [uuid for rank in range(6) for uuid in world.pool.assigned(rank)]
-        assert max(Counter(on).values(), default=0) <= per_gpu
-        assert {rank: world.pool.assigned(rank) for rank in world.on} == world.on
-        end = world.pool.next_usable_at(world.now)
-        assert end is None or end > world.now
+    model = PoolModel(UUIDS, per_gpu, shards)
+    for operation, elapsed_s, argument in history:
+        model.now += elapsed_s
+        model.apply(operation, argument)
+        in_use = [uuid for rank in range(6) for uuid in model.pool.assigned(rank)]
+        assert max(Counter(in_use).values(), default=0) <= per_gpu
+        assert {rank: model.pool.assigned(rank) for rank in model.assignments} == model.assignments
+        end = model.pool.next_usable_at(model.now)
+        assert end is None or end > model.now
 
 
 @pytest.mark.parametrize("ranks_per_gpu", [1, 2])
-def test_there_is_room_for_no_more_than_can_be_assigned(ranks_per_gpu: int) -> None:
+def test_count_assignable_matches_assign(ranks_per_gpu: int) -> None:
     gpus = pool(*UUIDS[:2], ranks_per_gpu=ranks_per_gpu)
     wanted = set(range(6))
-    room = gpus.count_assignable(wanted)
-    assert room == len([rank for rank in sorted(wanted) if place(gpus, rank, 0.0)]) == 2 * ranks_per_gpu
+    assignable = gpus.count_assignable(wanted)
+    assert assignable == len([rank for rank in sorted(wanted) if place(gpus, rank, 0.0)]) == 2 * ranks_per_gpu

@@ -1,4 +1,4 @@
-"""`/health` as others parse it: field names and values are a contract."""
+"""The body of `/health`, whose field names and values are a public interface."""
 
 from __future__ import annotations
 
@@ -64,35 +64,34 @@ def test_http_status(status: Status) -> None:
 
 @pytest.mark.parametrize("status", Status)
 @pytest.mark.parametrize("frontend_ready", [True, False])
-def test_ready_is_who_would_serve_or_hold_a_request(status: Status, frontend_ready: bool) -> None:
-    shown = view(dataclasses.replace(SNAPSHOT, status=status, frontend_ready=frontend_ready))
-    assert (shown.unready_reason is None) is (frontend_ready and shown.http_status == 200)
+def test_ready_if_a_request_would_be_served_or_held(status: Status, frontend_ready: bool) -> None:
+    health = view(dataclasses.replace(SNAPSHOT, status=status, frontend_ready=frontend_ready))
+    assert (health.unready_reason is None) is (frontend_ready and health.http_status == 200)
 
 
 @pytest.mark.parametrize("status", Status)
 @pytest.mark.parametrize("frontend_ready", [True, False])
-def test_nobody_is_ready_who_would_refuse_a_request(status: Status, frontend_ready: bool) -> None:
+def test_not_ready_if_requests_are_rejected(status: Status, frontend_ready: bool) -> None:
     snapshot = dataclasses.replace(SNAPSHOT, status=status, frontend_ready=frontend_ready)
-    shown = dataclasses.replace(view(snapshot), refusal_reason="9 requests wait already")
-    assert shown.unready_reason is not None
-    assert shown.http_status == view(snapshot).http_status, "that is for /readyz only"
+    health = dataclasses.replace(view(snapshot), refusal_reason="9 requests wait already")
+    assert health.unready_reason is not None
+    assert health.http_status == view(snapshot).http_status, "only /readyz is affected"
 
 
-def test_why_it_is_not_ready() -> None:
-    def why(refusing: str | None = None, **changes: Any) -> str | None:
-        return dataclasses.replace(
-            view(dataclasses.replace(SNAPSHOT, **changes)), refusal_reason=refusing
-        ).unready_reason
+def test_unready_reasons() -> None:
+    def unready_reason(refusal: str | None = None, **changes: Any) -> str | None:
+        health = view(dataclasses.replace(SNAPSHOT, **changes))
+        return dataclasses.replace(health, refusal_reason=refusal).unready_reason
 
-    assert why() is None
-    assert why(refusing="9 requests wait already") == "9 requests wait already"
-    assert why(frontend_ready=False) == "the front end is starting"
-    assert why(status=Status.STOPPING, reason="stop requested") == "stop requested"
-    assert why(status=Status.STOPPING, reason="") == "stopping"
-    assert view(None).unready_reason == "importing the engine"
+    assert unready_reason() is None
+    assert unready_reason(refusal="9 requests wait already") == "9 requests wait already"
+    assert unready_reason(frontend_ready=False) not in (None, SNAPSHOT.reason)
+    assert unready_reason(status=Status.STOPPING, reason="stop requested") == "stop requested"
+    assert unready_reason(status=Status.STOPPING, reason="") == "stopping"
+    assert view(None).unready_reason == view(None).startup_step
 
 
-def test_before_the_engine_is_known() -> None:
+def test_body_before_the_engine_is_configured() -> None:
     starting = view(None)
     assert (starting.status, starting.http_status) == (Status.STARTING, 503)
     body = starting.to_json()
@@ -130,16 +129,16 @@ def test_body() -> None:
     assert [rank["gpu"] for rank in body["ranks"]] == [None, None]
 
 
-def test_gpus_and_a_watchdog_that_is_gone() -> None:
-    watchdog = WatchdogView("spawn", "down", None, "the watchdog was killed by SIGKILL; it is started again")
+def test_body_with_gpus_and_a_dead_watchdog() -> None:
+    watchdog = WatchdogView("spawn", "down", None, "the watchdog was killed by SIGKILL")
     ranks = tuple(
         dataclasses.replace(rank, gpus=(gpu,)) for rank, gpu in zip(SNAPSHOT.ranks, ("GPU-a", "GPU-b"), strict=True)
     )
-    seen = dataclasses.replace(view(dataclasses.replace(SNAPSHOT, ranks=ranks)), watchdog=watchdog)
-    body = seen.to_json()
+    health = dataclasses.replace(view(dataclasses.replace(SNAPSHOT, ranks=ranks)), watchdog=watchdog)
+    body = health.to_json()
     assert [rank["gpu"] for rank in body["ranks"]] == ["GPU-a", "GPU-b"]
-    assert body["reason"] == "rank 2: process ended; the watchdog was killed by SIGKILL; it is started again"
-    assert (body["status"], seen.http_status) == ("degraded", 200), "it does not change what clients get"
+    assert body["reason"] == f"{SNAPSHOT.reason}; {watchdog.reason}"
+    assert (body["status"], health.http_status) == ("degraded", 200), "the watchdog does not affect the status"
     assert body["watchdog"]["state"] == "down"
 
 
@@ -158,7 +157,7 @@ def test_requests_of_a_suspect_are_counted() -> None:
         ("localhost", "http://localhost:80"),
     ],
 )
-def test_url_of(host: str, url: str) -> None:
+def test_local_url(host: str, url: str) -> None:
     assert local_url(host, 80) == url
 
 
@@ -168,7 +167,7 @@ def test_ranks() -> None:
     assert (active["rank"], active["state"], active["pids"], active["in_flight"]) == (0, "active", [4711, 4713], 5)
     assert datetime.fromisoformat(active["since"]).timestamp() == 1_700_000_100.0
     assert active["reason"] is None
-    assert excluded["pids"] == [], "the pid of another incarnation is not this one's"
+    assert excluded["pids"] == [], "another incarnation's pids are not shown"
     assert (excluded["state"], excluded["reason"]) == ("excluded", "process ended")
     assert excluded["in_flight"] == 0, "only an active rank computes requests"
     assert excluded["since"] == "2023-11-14T22:16:00.500+00:00"

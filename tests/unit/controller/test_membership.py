@@ -29,7 +29,7 @@ ROUTES: dict[RankState, tuple[RankState, ...]] = {
 
 
 def in_state(state: RankState) -> Membership:
-    """A table whose rank 0 went to `state` step by step."""
+    """Return a table in which rank 0 has reached `state`."""
     ranks = Membership()
     ranks.start(0, now=0.0)
     for step in ROUTES[state]:
@@ -38,45 +38,45 @@ def in_state(state: RankState) -> Membership:
 
 
 @pytest.mark.parametrize(("old", "new"), list(itertools.product(RankState, RankState)))
-def test_exactly_the_transitions_of_the_table_are_possible(old: RankState, new: RankState) -> None:
+def test_only_listed_transitions_are_allowed(old: RankState, new: RankState) -> None:
     ranks = in_state(old)
     if new is RankState.STARTING or new not in TRANSITIONS[old]:
         with pytest.raises(IllegalTransition, match=f"rank 0: {old} -> {new}"):
             ranks.transition(0, new, now=2.0)
         assert ranks[0].state is old
     else:
-        row = ranks.transition(0, new, now=2.0, reason="because")
-        assert (row.state, row.since, row.reason) == (new, 2.0, "because")
+        record = ranks.transition(0, new, now=2.0, reason="because")
+        assert (record.state, record.since, record.reason) == (new, 2.0, "because")
 
 
 @pytest.mark.parametrize("state", list(RankState))
-def test_a_rank_starts_again_only_when_it_is_gone(state: RankState) -> None:
+def test_only_excluded_or_retired_ranks_can_start(state: RankState) -> None:
     ranks = in_state(state)
     if state in (RankState.EXCLUDED, RankState.RETIRED):
-        row = ranks.start(0, now=2.0)
-        assert (row.state, row.incarnation, row.starts, row.reason) == (RankState.STARTING, 2, 2, None)
+        record = ranks.start(0, now=2.0)
+        assert (record.state, record.incarnation, record.starts, record.reason) == (RankState.STARTING, 2, 2, None)
     else:
         with pytest.raises(IllegalTransition):
             ranks.start(0, now=2.0)
 
 
-def test_every_state_is_left_and_reached() -> None:
+def test_every_state_has_incoming_and_outgoing_transitions() -> None:
     assert set(TRANSITIONS) == set(RankState)
     assert set().union(*TRANSITIONS.values()) == set(RankState)
     assert all(TRANSITIONS[state] for state in RankState)
     assert SERVING_STATES < MEMBER_STATES < ALIVE_STATES < set(RankState)
 
 
-def test_incarnations_rise_over_all_ranks_and_are_never_reused() -> None:
+def test_incarnations_increase_and_are_never_reused() -> None:
     ranks = Membership()
-    seen = [ranks.start(rank, 0.0).incarnation for rank in (0, 1, 2)]
+    incarnations = [ranks.start(rank, 0.0).incarnation for rank in (0, 1, 2)]
     for rank in (1, 0, 1):
         ranks.transition(rank, RankState.EXCLUDED, 1.0)
-        seen.append(ranks.start(rank, 2.0).incarnation)
-    assert seen == sorted(set(seen))
+        incarnations.append(ranks.start(rank, 2.0).incarnation)
+    assert incarnations == sorted(set(incarnations))
 
 
-def test_only_a_living_incarnation_is_current() -> None:
+def test_only_a_live_incarnation_is_current() -> None:
     ranks = Membership()
     old = ranks.start(0, 0.0)
     assert ranks.current(*old.identity) == old
@@ -89,18 +89,18 @@ def test_only_a_living_incarnation_is_current() -> None:
     assert ranks.current(*new.identity) == new
 
 
-def test_rows_come_ascending_and_by_state() -> None:
+def test_records_are_sorted_and_filtered_by_state() -> None:
     ranks = Membership()
     for rank in (2, 0, 1):
         ranks.start(rank, 0.0)
     ranks.transition(1, RankState.STANDBY, 1.0)
     ranks.transition(0, RankState.STANDBY, 1.0)
     ranks.transition(0, RankState.JOINING, 1.0)
-    assert [row.rank for row in ranks] == [0, 1, 2]
-    assert [row.rank for row in ranks.in_states(RankState.STANDBY, RankState.STARTING)] == [1, 2]
-    assert [row.rank for row in ranks.members] == [0]
+    assert [record.rank for record in ranks] == [0, 1, 2]
+    assert [record.rank for record in ranks.in_states(RankState.STANDBY, RankState.STARTING)] == [1, 2]
+    assert [record.rank for record in ranks.members] == [0]
 
 
-def test_epochs_rise() -> None:
+def test_epochs_increase() -> None:
     ranks = Membership()
     assert [ranks.epoch, ranks.next_epoch(), ranks.next_epoch(), ranks.epoch] == [0, 1, 2, 2]

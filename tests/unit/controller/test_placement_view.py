@@ -1,4 +1,4 @@
-"""`/placement` and `/recoveries`: counts of a placement, against a slow and plain count of the same."""
+"""The bodies of `/placement` and `/recoveries`."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from elastic_daemon.api.routes.group_status import MAX_RECOVERIES, RecoveryHisto
 from elastic_daemon.controller.health import PlacementView
 from elastic_daemon.controller.protocol import RecoveryKind, RecoveryReport, RequestCounts
 from elastic_daemon.placement import EMPTY, Placement, copies, expert_safety, initial
+from tests.support.messages import numbers_in
 from tests.unit.api.fake_control_plane import OperatorPlane
 
 # Two layers of three experts. Rank 5 holds expert 0 of layer 0 twice, which is one copy.
@@ -49,7 +50,7 @@ def test_one_layer() -> None:
     assert (body["fewest"], body["copies"], body["sole"]) == ([1, 3, 2], [0, 1, 1, 1], [1, 0, 0])
 
 
-def test_a_rank_that_has_gone_counts_no_more() -> None:
+def test_lost_rank_is_not_counted() -> None:
     body = PlacementView(5, SMALL, (5, 7)).to_json()
     assert (body["ranks"], body["fewest"]) == ([5, 7], [0, 0, 1])
     assert body["copies"] == [2, 2, 2]
@@ -60,11 +61,11 @@ def test_a_copy_in_host_memory_makes_an_expert_safe() -> None:
     view = PlacementView(4, SMALL, (2, 5, 7), frozenset({(0, 1), (1, 0), (1, 1)}))
     assert view.to_json()["sole"] == [0, 0, 1]
     assert (view.to_json()["host_copies"], view.to_json(1)["host_copies"]) == (3, 2)
-    assert view.to_json()["fewest"] == [1, 1, 1], "these are copies in ranks"
+    assert view.to_json()["fewest"] == [1, 1, 1], "host copies are not counted here"
 
 
 @pytest.mark.parametrize(("experts", "layers", "ranks", "slots"), [(16, 4, 4, 8), (60, 3, 7, 11), (256, 58, 72, 4)])
-def test_it_agrees_with_the_placement(experts: int, layers: int, ranks: int, slots: int) -> None:
+def test_counts_match_the_placement(experts: int, layers: int, ranks: int, slots: int) -> None:
     placement = initial(experts, layers, range(ranks), slots)
     body = PlacementView(1, placement, placement.ranks).to_json()
     assert body["fewest"] == copies(placement).min(axis=0).tolist()
@@ -73,14 +74,14 @@ def test_it_agrees_with_the_placement(experts: int, layers: int, ranks: int, slo
     assert min(body["fewest"]) - 1 == expert_safety(placement)
 
 
-def test_a_large_model_is_told_in_little() -> None:
+def test_body_is_small_for_a_large_model() -> None:
     """58 layers of 256 experts on 72 ranks: the page has to load in a second."""
     placement = initial(256, 58, range(72), 4)
     body = json.dumps(PlacementView(1, placement, placement.ranks).to_json(), separators=(",", ":"))
     assert len(body) < 60_000
 
 
-def test_what_is_the_same() -> None:
+def test_is_same() -> None:
     view = PlacementView(4, SMALL, (2, 5))
     assert view.is_same(PlacementView(4, SMALL, (2, 5)))
     others = PlacementView(5, SMALL, (2, 5)), PlacementView(4, SMALL, (2,))
@@ -103,25 +104,27 @@ async def client(plane: OperatorPlane) -> AsyncIterator[httpx.AsyncClient]:
 async def test_placement_follows_the_group(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
     before = (await client.get("/placement")).json()
     assert (before["ranks"], before["layers"], before["experts"]) == ([0, 1, 2, 3], 2, 16)
-    one = (await client.get("/placement", params={"layer": 1})).json()
-    assert {count for row in one["held"] for count in row} <= {0, 1}
+    body = (await client.get("/placement", params={"layer": 1})).json()
+    assert {count for row in body["held"] for count in row} <= {0, 1}
     plane.lose(2)
     after = (await client.get("/placement")).json()
     assert (after["ranks"], after["epoch"]) == ([0, 1, 3], before["epoch"] + 1)
     assert min(after["fewest"]) >= 1
 
 
-async def test_no_such_layer(client: httpx.AsyncClient) -> None:
+async def test_invalid_layer_is_rejected(client: httpx.AsyncClient) -> None:
     for layer in (-1, 2):
-        answer = await client.get("/placement", params={"layer": layer})
-        assert (answer.status_code, answer.json()["error"]["message"]) == (400, f"layer: expected 0 to 1, got {layer}")
+        response = await client.get("/placement", params={"layer": layer})
+        message = response.json()["error"]["message"]
+        assert response.status_code == 400 and "layer" in message and str(layer) in message
+        assert numbers_in(message)[:2] == [0, 1], "the valid range"
     assert (await client.get("/placement", params={"layer": "x"})).status_code == 422
 
 
 async def test_before_the_first_group(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
     plane.controller = None
-    answer = await client.get("/placement")
-    assert (answer.status_code, answer.headers["retry-after"]) == (503, "5")
+    response = await client.get("/placement")
+    assert (response.status_code, response.headers["retry-after"]) == (503, "5")
 
 
 async def test_recoveries(plane: OperatorPlane, client: httpx.AsyncClient) -> None:

@@ -1,4 +1,4 @@
-"""The controller, one rule at a time: lost ranks, faults, failed regroups, too few ranks."""
+"""Recovery from lost ranks, failed collectives and failed regroups, and what happens if too few ranks remain."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.membership import MEMBER_STATES, RankState, Status
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.state import Phase
-from elastic_daemon.placement import missing
-from tests.unit.controller.driver import POLICY, SYNCED, Shell, events, of, published, too_few
+from elastic_daemon.placement import NotEnoughSlots, missing
+from tests.support.messages import numbers_in
+from tests.unit.controller.driver import POLICY, SYNCED, Shell, events, of, published, unavailable_shell
 
 
-def test_a_death_fences_regroups_and_resumes_the_others() -> None:
+def test_loss_fences_regroups_and_resumes_the_survivors() -> None:
     shell = Shell().serve()
     actions = shell.exited(1)
     assert published(actions) == p.MembershipSnapshot(
@@ -29,7 +30,7 @@ def test_a_death_fences_regroups_and_resumes_the_others() -> None:
     assert [(r.rank, r.epoch, r.members) for r in regroups] == [(rank, 2, (0, 2, 3)) for rank in (0, 2, 3)]
     assert missing(regroups[0].placement) == ()
 
-    actions = shell.end_regroup_phase(0, 2, 3)
+    actions = shell.regrouped(0, 2, 3)
     assert of(p.Resume, actions) == [p.Resume(rank, 2) for rank in (0, 2, 3)]
     assert published(actions).status is Status.DEGRADED
     assert published(actions).active == ((0, 1), (2, 3), (3, 4))
@@ -40,40 +41,40 @@ def test_a_death_fences_regroups_and_resumes_the_others() -> None:
     assert done.report.kind is p.RecoveryKind.SHRINK
     assert done.report.requests == p.RequestCounts(*SYNCED)
     assert shell.states() == [RankState.ACTIVE, RankState.EXCLUDED, RankState.ACTIVE, RankState.ACTIVE]
-    assert published(shell.exited(0)).excluded == ((0, 1),), "of this recovery only"
+    assert published(shell.exited(0)).excluded == ((0, 1),), "only those of this recovery"
 
 
-def test_a_lost_rank_starts_again_only_when_the_others_serve():
+def test_restart_waits_until_the_survivors_serve():
     shell = Shell(replace(POLICY, restore=True)).serve()
     shell.exited(1)
     assert not of(p.StartRank, shell.tick())
     shell.fenced(0, 2, 3)
     assert not of(p.StartRank, shell.tick())
-    shell.end_regroup_phase(0, 2, 3)
+    shell.regrouped(0, 2, 3)
     assert [start.rank for start in of(p.StartRank, shell.tick())] == [1]
 
 
-def test_lost_ranks_do_not_wait_for_others_that_cannot_serve():
+def test_restart_does_not_wait_if_the_survivors_cannot_serve():
     shell = Shell(replace(POLICY, restore=True)).serve()
     shell.exited(1, 2, 3)
     assert shell.controller.core.phase is Phase.FENCING
     assert [start.rank for start in of(p.StartRank, shell.tick())] == [1, 2, 3]
 
 
-def test_the_plan_follows_what_ranks_report_not_what_was_planned() -> None:
+def test_repair_uses_the_reported_expert_maps() -> None:
     shell = Shell(Policy(target=2, experts=4, slots=4)).serve()
     shell.exited(0)
-    shell.columns[1] = np.array([[0, 1, 2, 2], [3, 2, 1, 0]])  # the load balancer has been here
+    shell.expert_maps[1] = np.array([[0, 1, 2, 2], [3, 2, 1, 0]])  # changed by load balancing
     [regroup] = of(p.Regroup, shell.fenced(1))
     assert [(load.layer, load.expert) for load in regroup.loads] == [(0, 3)]
 
 
-def test_deaths_during_fencing_make_one_recovery_of_it() -> None:
+def test_losses_during_fencing_share_one_recovery() -> None:
     shell = Shell().serve()
     shell.exited(1)
     shell.fenced(0)
     assert of(p.Fence, shell.exited(3)) == [p.Fence(0, 3), p.Fence(2, 3)]
-    assert shell.fenced(0, 2, epoch=2) == [], "answers to the older epoch"
+    assert shell.fenced(0, 2, epoch=2) == [], "responses for the previous epoch"
     shell.recover(0, 2)
     start, shrink = of(p.RecoveryDone, shell.actions)
     assert start.report.epoch == 1
@@ -81,36 +82,43 @@ def test_deaths_during_fencing_make_one_recovery_of_it() -> None:
 
 
 @pytest.mark.parametrize("step", ["regrouping", "resuming"])
-def test_a_death_later_on_goes_back_to_fencing(step: str) -> None:
+def test_loss_in_a_later_phase_returns_to_fencing(step: str) -> None:
     shell = Shell().serve()
     shell.exited(1)
     shell.fenced(0, 2, 3)
     if step == "resuming":
-        shell.end_regroup_phase(0, 2, 3)
-    assert shell.controller.phase == step
+        shell.regrouped(0, 2, 3)
+    assert shell.controller.core.phase == step
     actions = shell.exited(3)
     assert [fence.rank for fence in of(p.Fence, actions)] == [0, 2]
     assert published(actions).status is Status.RECOVERING
     assert published(actions).excluded == ((1, 2), (3, 4))
-    assert shell.end_regroup_phase(0, 2, epoch=2) == []
+    assert shell.regrouped(0, 2, epoch=2) == []
     assert shell.send(p.FrontendSynced(2, *SYNCED, 0)) == []
     shell.recover(0, 2)
     assert len(of(p.RecoveryDone, shell.actions)) == 2
 
 
-def test_a_member_that_does_not_park_is_killed_and_not_waited_for() -> None:
+def fence_timeout_kills(actions):
+    """Return (rank, incarnation, seconds in the reason) for each kill."""
+    return [
+        (kill.rank, kill.incarnation, *numbers_in(kill.reason)) for kill in of(p.KillRank, actions) if kill.doubtful
+    ]
+
+
+def test_member_that_does_not_park_is_killed() -> None:
     shell = Shell().serve()
     shell.exited(1)
     shell.fenced(0, 3)
     actions = shell.tick()
     assert shell.now == 3.0
-    assert of(p.KillRank, actions) == [p.KillRank(2, 3, "not parked 3 s after it was fenced")]
+    assert fence_timeout_kills(actions) == [(2, 3, 3)]
     assert [fence.rank for fence in of(p.Fence, actions)] == [0, 3]
     shell.recover(0, 3)
-    assert shell.exited(2) == [], "known to be gone"
+    assert shell.exited(2) == [], "it is already excluded"
 
 
-def test_a_busy_rank_has_longer_to_park_once_and_it_alone():
+def test_busy_rank_gets_one_fence_extension():
     shell = Shell().serve()
     shell.exited(1)
     shell.fenced(0)
@@ -122,38 +130,38 @@ def test_a_busy_rank_has_longer_to_park_once_and_it_alone():
     assert shell.now == 23.0
 
 
-def test_a_model_of_more_layers_has_longer_to_park():
+def test_fence_timeout_grows_with_the_layer_count():
     shell = Shell(replace(POLICY, fence_per_layer_s=0.5)).serve()
     shell.exited(1)
     shell.fenced(0, 3)
     limit_s = 3.0 + 0.5 * shell.first_placement().layers
-    assert of(p.KillRank, shell.tick()) == [p.KillRank(2, 3, f"not parked {limit_s:g} s after it was fenced")]
+    assert fence_timeout_kills(shell.tick()) == [(2, 3, limit_s)]
     assert shell.now == limit_s
 
 
-def test_nobody_is_late_while_the_supervisor_stands_still() -> None:
-    """It may not even have sent the fences. Who stays silent afterwards still gets 3 s in all."""
+def test_supervisor_stall_postpones_peer_timeouts() -> None:
+    """The supervisor may not even have sent the fences. An unresponsive rank still gets 3 s in total."""
     shell = Shell().serve()
     shell.exited(1)
     actions = shell.send(p.Stalled(60.0), p.Tick(), after=60.5)
     assert not of(p.KillRank, actions)
     [stalled] = events("supervisor_stalled", actions)
     assert stalled["seconds"] == 60.0
-    assert "ranks to park: 0, 2, 3" in stalled["doing"]
+    assert f"{Deadline.FENCE}: 0, 2, 3" in stalled["doing"]
     shell.fenced(0, 3)
-    assert of(p.KillRank, shell.tick()) == [p.KillRank(2, 3, "not parked 3 s after it was fenced")]
+    assert fence_timeout_kills(shell.tick()) == [(2, 3, 3)]
     assert shell.now == 63.0
 
 
-def test_what_people_were_promised_does_not_wait_for_the_supervisor() -> None:
-    shell = too_few()
+def test_supervisor_stall_does_not_postpone_user_timeouts() -> None:
+    shell = unavailable_shell()
     deadline = shell.controller.next_deadline()
-    assert shell.controller.phase is Phase.UNAVAILABLE and deadline is not None
+    assert shell.controller.core.phase is Phase.UNAVAILABLE and deadline is not None
     shell.send(p.Stalled(20.0), after=20.0)
-    assert shell.controller.next_deadline() == deadline, "the end of holding requests"
+    assert shell.controller.next_deadline() == deadline, "the hold timeout"
 
 
-def test_a_further_death_gives_nobody_more_time_to_park() -> None:
+def test_second_loss_does_not_extend_the_fence_timeout() -> None:
     shell = Shell().serve()
     shell.exited(1)
     shell.fenced(3)
@@ -164,24 +172,24 @@ def test_a_further_death_gives_nobody_more_time_to_park() -> None:
     assert shell.now == 3.0
 
 
-def test_zombies_and_repetitions_change_nothing() -> None:
+def test_stale_and_duplicate_events_are_ignored() -> None:
     shell = Shell().serve()
     shell.exited(1)
     assert shell.exited(1) == []
     assert shell.fenced(1) == []
     assert shell.fault(1) == []
     shell.fenced(0, 0, 2)
-    assert shell.controller.phase is Phase.FENCING
+    assert shell.controller.core.phase is Phase.FENCING
     shell.fenced(3)
     assert shell.fenced(3) == []
-    shell.end_regroup_phase(0, 2, 3)
-    assert shell.end_regroup_phase(3) == []
+    shell.regrouped(0, 2, 3)
+    assert shell.regrouped(3) == []
     shell.synced()
     assert shell.synced() == []
     assert shell.send(p.FrontendReady()) == []
 
 
-def test_a_fault_waits_for_a_death_that_explains_it() -> None:
+def test_fault_waits_for_an_exit_that_explains_it() -> None:
     shell = Shell().serve()
     assert not of(p.Fence, shell.fault(0))
     assert shell.states()[0] is RankState.SUSPECT
@@ -196,7 +204,7 @@ def test_a_fault_waits_for_a_death_that_explains_it() -> None:
     assert shell.controller.next_deadline() is None
 
 
-def test_a_fault_without_a_death_regroups_the_same_members() -> None:
+def test_fault_without_an_exit_regroups_the_same_members() -> None:
     shell = Shell().serve()
     shell.fault(0)
     shell.fault(2)
@@ -208,7 +216,7 @@ def test_a_fault_without_a_death_regroups_the_same_members() -> None:
     assert (report.kind, report.ranks, report.cause) == (p.RecoveryKind.REGROUP, (), "rank 0: peer is gone")
 
 
-def test_a_group_that_stands_still_is_fenced_and_nobody_is_blamed() -> None:
+def test_standstill_fences_without_blaming_a_rank() -> None:
     shell = Shell().serve()
     actions = shell.send(p.Standstill(1, "all wait"))
     assert of(p.Fence, actions) == [p.Fence(rank, 2) for rank in range(4)]
@@ -217,7 +225,7 @@ def test_a_group_that_stands_still_is_fenced_and_nobody_is_blamed() -> None:
     shell.recover(0, 1, 2, 3)
     report = of(p.RecoveryDone, shell.actions)[-1].report
     assert (report.kind, report.ranks, report.cause) == (p.RecoveryKind.REGROUP, (), "all wait")
-    assert not of(p.Fence, shell.send(p.Standstill(1, "all wait"))), "that group is no more"
+    assert not of(p.Fence, shell.send(p.Standstill(1, "all wait"))), "an old epoch"
     shell.send(p.AutomationSwitched(False))
     assert not of(p.Fence, shell.send(p.Standstill(2, "all wait")))
     assert len(events("standstill", shell.actions)) == 1
@@ -232,7 +240,7 @@ def killed_until(shell, until_s):
 
 
 @pytest.mark.parametrize("first_s", [0.0, 2.9, 25.0])
-def test_after_a_standstill_the_time_to_park_begins_when_one_rank_has_parked(first_s):
+def test_fence_timeout_after_a_standstill_starts_with_the_first_parked_rank(first_s):
     shell = Shell().serve()
     shell.send(p.Standstill(1, "all wait", patience_s=29.0))
     assert not killed_until(shell, first_s)
@@ -242,7 +250,7 @@ def test_after_a_standstill_the_time_to_park_begins_when_one_rank_has_parked(fir
     assert killed_until(shell, first_s + POLICY.fence_timeout_s) == [3]
 
 
-def test_ranks_of_which_none_parks_are_given_up_when_the_patience_is_over():
+def test_ranks_are_killed_if_none_parks_within_the_grace_period():
     shell = Shell().serve()
     shell.send(p.Standstill(1, "all wait", patience_s=29.0))
     shell.send(p.Stalled(10.0))
@@ -250,7 +258,7 @@ def test_ranks_of_which_none_parks_are_given_up_when_the_patience_is_over():
     assert killed_until(shell, 39.0 + POLICY.fence_timeout_s + 0.5) == [0, 1, 2, 3]
 
 
-def test_a_link_that_is_down_costs_no_rank_before_the_patience_is_over():
+def test_network_outage_costs_no_rank_within_the_grace_period():
     shell = Shell().serve()
     shell.send(p.Standstill(1, "all wait", patience_s=29.0))
     while not of(p.KillRank, shell.actions):
@@ -261,7 +269,7 @@ def test_a_link_that_is_down_costs_no_rank_before_the_patience_is_over():
     assert [kill.rank for kill in of(p.KillRank, shell.actions)] == [2]
 
 
-def test_a_group_that_stands_still_again_and_again_loses_a_rank() -> None:
+def test_repeated_standstills_exclude_a_rank() -> None:
     shell = Shell(replace(POLICY, max_fault_streak=3)).serve()
     for epoch in (1, 2, 3):
         assert not of(p.KillRank, shell.send(p.Standstill(epoch, "all wait")))
@@ -269,7 +277,7 @@ def test_a_group_that_stands_still_again_and_again_loses_a_rank() -> None:
     assert [kill.rank for kill in of(p.KillRank, shell.send(p.Standstill(4, "all wait")))] == [3]
 
 
-def test_a_failed_regroup_is_tried_again_in_a_new_epoch() -> None:
+def test_failed_regroup_is_retried_in_a_new_epoch() -> None:
     shell = Shell().serve()
     shell.exited(1)
     shell.fenced(0, 2, 3)
@@ -279,7 +287,7 @@ def test_a_failed_regroup_is_tried_again_in_a_new_epoch() -> None:
     shell.recover(0, 2, 3)
 
 
-def test_after_five_failed_regroups_the_rank_that_fails_most_is_given_up() -> None:
+def test_five_failed_regroups_exclude_the_most_blamed_rank() -> None:
     shell = Shell(replace(POLICY, restart_backoff_s=0.5)).serve()
     shell.exited(1)
     tried_at, kills = [], []
@@ -288,14 +296,15 @@ def test_after_five_failed_regroups_the_rank_that_fails_most_is_given_up() -> No
         assert of(p.Regroup, shell.fenced(0, 2, 3)) or of(p.Regroup, shell.tick())
         tried_at.append(shell.now)
         kills = of(p.KillRank, shell.regroup_failed(rank))
-    assert tried_at == [0.0, 0.0, 0.5, 1.5, 3.5], "what keeps all apart for a moment costs none"
-    assert kills == [p.KillRank(2, 3, "5 regroups failed, the last: no route")]
+    assert tried_at == [0.0, 0.0, 0.5, 1.5, 3.5], "the backoff outlasts a brief outage"
+    [kill] = kills
+    assert (kill.rank, kill.incarnation, numbers_in(kill.reason)) == (2, 3, [5]) and kill.reason.endswith("no route")
     assert of(p.Regroup, shell.fenced(0, 3))
-    assert not of(p.KillRank, shell.regroup_failed(0)), "a loss is progress: the count starts anew"
+    assert not of(p.KillRank, shell.regroup_failed(0)), "a loss resets the count"
 
 
-def late_alike(shell):
-    """All members answer each fence, and none a regroup. Returns those that are given up first."""
+def time_out_regroups(shell):
+    """Respond to every fence and to no regroup. Return the first ranks that are killed."""
     deadlines, before = shell.controller.core.deadlines, len(of(p.KillRank, shell.actions))
     while len(kills := of(p.KillRank, shell.actions)) == before:
         shell.fenced(*deadlines.by_rank(Deadline.FENCE)) if Deadline.FENCE in deadlines else shell.tick()
@@ -303,35 +312,35 @@ def late_alike(shell):
 
 
 @pytest.mark.parametrize(("restore", "last"), [(True, [0, 1]), (False, [1])])
-def test_if_nobody_can_be_told_from_the_others_all_start_again_in_the_end(restore, last):
+def test_all_ranks_restart_if_no_culprit_can_be_identified(restore, last):
     shell = Shell(replace(POLICY, restore=restore)).serve()
     assert of(p.Fence, shell.send(p.Standstill(shell.controller.epoch, "all wait", 0.0)))
-    assert [late_alike(shell) for _ in range(3)] == [[3], [2], last]
+    assert [time_out_regroups(shell) for _ in range(3)] == [[3], [2], last]
 
 
-def test_of_ranks_that_are_late_alike_one_that_is_doubted_goes():
+def test_suspect_is_excluded_first_among_equally_late_ranks():
     shell = Shell().serve()
     shell.send(p.TelemetryVerdict("GPU-0", (shell.identity(0),), p.VerdictKind.SUSPECT, True, "xid 13", 0.0))
     shell.exited(1)
-    assert late_alike(shell) == [0]
+    assert time_out_regroups(shell) == [0]
 
 
-def test_a_survivor_that_nobody_can_join_does_not_keep_the_service_down_for_ever():
+def test_unjoinable_survivor_is_eventually_restarted():
     shell = Shell(Policy(target=2, experts=8, slots=4, restore=True)).serve()
     shell.exited(1)
     shell.fenced(0)
-    given_up = []
+    killed = []
     for _ in range(4):
         while shell.controller.core.ranks[1].state is not RankState.STARTING:
             shell.tick()
         shell.ready(1)
-        given_up.append(sorted(late_alike(shell)))
+        killed.append(sorted(time_out_regroups(shell)))
         if Deadline.FENCE in shell.controller.core.deadlines:
             shell.fenced(0)
-    assert given_up == [[1], [1], [1], [0, 1]]
+    assert killed == [[1], [1], [1], [0, 1]]
 
 
-def test_a_needed_rank_that_hangs_in_each_step_does_not_hold_requests_for_ever():
+def test_needed_rank_that_keeps_hanging_does_not_hold_requests_forever():
     shell, holds = Shell(Policy(target=2, experts=8, slots=4)).serve(), []
     for _ in range(10):
         shell.send(p.TelemetryVerdict("rank 1", (shell.identity(1),), p.VerdictKind.RESTART_RANK, True, "hung", 0.0))
@@ -349,14 +358,14 @@ def failed_twice() -> Shell:
     return shell
 
 
-def test_a_death_ends_the_pause_before_another_regroup() -> None:
+def test_loss_cancels_the_regroup_backoff() -> None:
     shell = failed_twice()
     shell.fenced(0, 2, 3)
     shell.exited(2)
     assert [regroup.rank for regroup in of(p.Regroup, shell.fenced(0, 3))] == [0, 3]
 
 
-def test_no_regroup_follows_the_pause_until_all_are_parked() -> None:
+def test_regroup_after_the_backoff_waits_for_all_to_park() -> None:
     shell = failed_twice()
     shell.fenced(0, 2)
     assert not of(p.Regroup, shell.tick())
@@ -364,10 +373,10 @@ def test_no_regroup_follows_the_pause_until_all_are_parked() -> None:
 
 
 LOADING = Policy(target=5, experts=8, slots=3, load_timeout_s=20.0)
-"""One loss takes an expert away, which rank 1 loads."""
+"""Losing rank 0 loses one expert, which rank 1 loads."""
 
 
-def test_ranks_have_time_to_load_experts() -> None:
+def test_regroup_timeout_includes_expert_loads() -> None:
     shell = Shell(LOADING).serve()
     shell.exited(0)
     regroups = of(p.Regroup, shell.fenced(1, 2, 3, 4))
@@ -376,7 +385,7 @@ def test_ranks_have_time_to_load_experts() -> None:
     assert shell.now == 23.0, "all wait for rank 1"
 
 
-def test_a_rank_that_loads_experts_need_not_answer_a_fence_before_it_has_them() -> None:
+def test_loading_rank_gets_a_longer_fence_timeout() -> None:
     shell = Shell(LOADING).serve()
     shell.exited(0)
     shell.fenced(1, 2, 3, 4)
@@ -393,7 +402,7 @@ def with_many_loads():
     return shell
 
 
-def test_loads_that_stand_still_do_not_get_the_time_for_all_experts():
+def test_stalled_loads_have_a_bounded_timeout():
     shell = with_many_loads()
     assert of(p.Fence, shell.tick())
     shell.fenced(2, 3, 4)
@@ -402,26 +411,26 @@ def test_loads_that_stand_still_do_not_get_the_time_for_all_experts():
 
 
 @pytest.mark.parametrize("fenced", [False, True])
-def test_loads_take_any_time_while_one_rank_gets_on(fenced):
+def test_progress_of_any_loading_rank_extends_the_timeouts(fenced):
     shell = with_many_loads()
     if fenced:
         shell.exited(4)
     for _ in range(100):
         shell.send(p.RankReading(*shell.identity(2)), after=0.25)
         shell.send(p.RankReading(*shell.identity(2)), after=15)
-        waits = shell.controller.core.deadlines.by_rank(Deadline.FENCE if fenced else Deadline.REGROUP)
-        assert set(waits.values()) == {shell.now + 23}
+        deadlines = shell.controller.core.deadlines.by_rank(Deadline.FENCE if fenced else Deadline.REGROUP)
+        assert set(deadlines.values()) == {shell.now + 23}
 
 
-def test_a_rank_that_has_loaded_wins_no_time_for_others():
+def test_progress_of_a_finished_rank_extends_nothing():
     shell = with_many_loads()
-    shell.end_regroup_phase(2)
+    shell.regrouped(2)
     shell.send(p.RankReading(*shell.identity(2)), after=15)
     assert of(p.Fence, shell.tick())
     assert shell.now == 23
 
 
-def test_silence_in_a_regroup_accuses_nobody_but_the_fence_finds_who_hangs() -> None:
+def test_regroup_timeout_blames_no_rank_but_the_next_fence_does() -> None:
     shell = Shell().serve()
     shell.exited(1)
     shell.fenced(0, 2, 3)
@@ -434,7 +443,7 @@ def test_silence_in_a_regroup_accuses_nobody_but_the_fence_finds_who_hangs() -> 
 
 
 def late_to_park(start_s, *parked):
-    """Two of the four ranks hold every expert. One has died, and the deadline of the fence has just passed."""
+    """Lose one of four ranks, of which two are needed, and let the fence timeout expire."""
     shell = Shell()
     shell.now = start_s
     shell.serve().exited(1)
@@ -443,32 +452,32 @@ def late_to_park(start_s, *parked):
 
 
 def until_killed(shell):
-    began = shell.now
+    start = shell.now
     while not (kills := of(p.KillRank, shell.tick())):
-        assert shell.now < began + 60
-    return [kill.rank for kill in kills], shell.now - began
+        assert shell.now < start + 60
+    return [kill.rank for kill in kills], shell.now - start
 
 
 @pytest.mark.parametrize(("start_s", "more_s"), [(4, 4), (90, 30)])
-def test_ranks_that_are_needed_get_the_time_that_a_start_takes(start_s, more_s) -> None:
+def test_needed_ranks_get_a_fence_extension_of_one_start_time(start_s, more_s) -> None:
     shell, kills = late_to_park(start_s, 0)
     assert not kills
     assert until_killed(shell) == ([2, 3], more_s)
-    assert of(p.KillRank, shell.actions)[-1].reason == f"not parked {3 + more_s} s after it was fenced"
+    assert numbers_in(of(p.KillRank, shell.actions)[-1].reason) == [3 + more_s]
 
 
-def test_a_rank_that_is_not_needed_gets_no_more_time() -> None:
+def test_spare_rank_gets_no_fence_extension() -> None:
     _, kills = late_to_park(90, 0, 2)
     assert [kill.rank for kill in kills] == [3]
 
 
-def test_a_late_rank_is_given_up_as_soon_as_enough_others_have_parked() -> None:
+def test_late_rank_is_killed_once_enough_others_have_parked() -> None:
     shell, _ = late_to_park(90, 0)
     shell.fenced(2)
     assert until_killed(shell) == ([3], 0.5)
 
 
-def test_ranks_that_park_late_serve_on_and_have_that_time_again() -> None:
+def test_late_ranks_keep_serving_and_get_the_extension_again() -> None:
     shell, _ = late_to_park(90)
     for _ in range(40):
         shell.tick()
@@ -478,45 +487,45 @@ def test_ranks_that_park_late_serve_on_and_have_that_time_again() -> None:
     assert until_killed(shell) == ([0, 3], 33)
 
 
-def waited_for(shell, *ranks):
-    """How long a regroup of these is waited for, of which none answers."""
+def measure_regroup_timeout(shell, *ranks):
+    """Return the timeout of a regroup to which no rank responds."""
     assert of(p.Regroup, shell.fenced(*ranks)) or of(p.Regroup, shell.tick())
-    began = shell.now
+    start = shell.now
     assert of(p.Fence, shell.tick())
-    return shell.now - began
+    return shell.now - start
 
 
-def test_a_regroup_that_was_late_gets_more_time() -> None:
+def test_regroup_timeout_grows_after_a_timeout() -> None:
     shell = Shell().serve()
     shell.exited(1)
-    assert [waited_for(shell, 0, 2, 3) for _ in range(4)] == [3, 6, 12, 12]
+    assert [measure_regroup_timeout(shell, 0, 2, 3) for _ in range(4)] == [3, 6, 12, 12]
 
 
 @pytest.mark.parametrize(("took_s", "next_time_s"), [(0.5, 3), (2.5, 5), (5.5, 11)])
-def test_a_group_that_is_slow_to_connect_has_that_time_after_the_next_loss(took_s, next_time_s) -> None:
+def test_regroup_timeout_follows_the_last_connection_time(took_s, next_time_s) -> None:
     shell = Shell(replace(POLICY, load_timeout_s=0.0)).serve()
     shell.exited(1)
-    waited_for(shell, 0, 2, 3)
+    measure_regroup_timeout(shell, 0, 2, 3)
     shell.fenced(0, 2, 3)
     shell.now += took_s
-    shell.end_regroup_phase(0, 2, 3)
+    shell.regrouped(0, 2, 3)
     assert of(p.RecoveryDone, shell.tick())
     shell.exited(2)
-    assert waited_for(shell, 0, 3) == next_time_s
+    assert measure_regroup_timeout(shell, 0, 3) == next_time_s
 
 
-def test_a_front_end_that_does_not_get_in_step_delays_nothing() -> None:
+def test_recovery_finishes_without_a_front_end_sync() -> None:
     shell = Shell().serve()
     shell.exited(1)
     shell.fenced(0, 2, 3)
-    shell.end_regroup_phase(0, 2, 3)
+    shell.regrouped(0, 2, 3)
     [done] = of(p.RecoveryDone, shell.tick())
     assert done.report.requests is None
     assert done.report.seconds["resume"] == pytest.approx(5.0)
-    assert shell.controller.phase is Phase.SERVING
+    assert shell.controller.core.phase is Phase.SERVING
 
 
-def test_the_phases_add_up() -> None:
+def test_phase_durations_add_up() -> None:
     shell = Shell().serve()
     shell.exited(1)
     shell.now = 0.1
@@ -526,7 +535,7 @@ def test_the_phases_add_up() -> None:
     shell.now = 0.5
     shell.fenced(0, 2, 3)
     shell.now = 1.0
-    shell.end_regroup_phase(0, 2, 3, repair=0.3)
+    shell.regrouped(0, 2, 3, repair=0.3)
     shell.now = 1.1
     shell.synced()
     assert of(p.RecoveryDone, shell.actions)[-1].report.seconds == pytest.approx(
@@ -534,31 +543,30 @@ def test_the_phases_add_up() -> None:
     )
 
 
-def test_too_few_slots_are_unavailable_and_ranks_stay_parked() -> None:
-    shell = too_few()
+def test_too_few_slots_leave_the_ranks_parked() -> None:
+    shell = unavailable_shell()
     assert shell.controller.status is Status.UNAVAILABLE
     assert not of(p.Regroup, [action for action in shell.actions if isinstance(action, p.Regroup) and action.epoch > 1])
     view = published(shell.actions)
     assert view.active == ((0, 1),)
     assert view.hold
-    assert "16 experts" in view.reason
-    assert "8" in view.reason
+    assert numbers_in(view.reason)[:4] == [16, 16, 1, 8], "16 experts need 16 slots, and 1 rank has 8"
     assert shell.controller.health_snapshot(0.0).survivable_losses == -1
 
 
-def test_requests_are_held_for_a_while_only() -> None:
-    shell = too_few()
+def test_requests_are_held_until_the_hold_timeout() -> None:
+    shell = unavailable_shell()
     view = published(shell.tick())
     assert shell.now == 60.0
     assert (view.status, view.hold) == (Status.UNAVAILABLE, False)
     assert shell.controller.next_deadline() is None
 
 
-def test_without_any_rank_it_is_still_unavailable() -> None:
-    shell = too_few()
+def test_daemon_keeps_running_without_ranks() -> None:
+    shell = unavailable_shell()
     view = published(shell.exited(0))
     assert (view.status, view.epoch, view.active) == (Status.UNAVAILABLE, 5, ())
-    assert "no rank is left" in view.reason
+    assert view.reason.startswith(str(NotEnoughSlots(16, 0, 0)))
     assert not of(p.Exit, shell.actions)
 
 
@@ -568,102 +576,101 @@ def test_all_ranks_may_die_at_once() -> None:
     assert shell.controller.status is Status.UNAVAILABLE
 
 
-def faults_in_vain(shell: Shell, rank: int, count: int, delivered: int = 7) -> list[p.Action]:
-    """`count` faults that `rank` reports first, each after a recovery; what the last of them leads to."""
+def repeat_fault(shell: Shell, rank: int, count: int, delivered: int = 7) -> list[p.Action]:
+    """Have `rank` report `count` faults, with a recovery between them. Return the actions after the last one."""
     actions: list[p.Action] = []
-    for number in range(count):
+    for index in range(count):
         shell.fault(rank)
         actions = shell.tick()
-        if number + 1 < count:
+        if index + 1 < count:
             shell.fenced(*members(shell))
-            shell.end_regroup_phase(*members(shell))
+            shell.regrouped(*members(shell))
             shell.synced(delivered)
     return actions
 
 
 def members(shell: Shell) -> list[int]:
-    return [row.rank for row in shell.controller.health_snapshot(shell.now).ranks if row.state in MEMBER_STATES]
+    return [
+        health.rank for health in shell.controller.health_snapshot(shell.now).ranks if health.state in MEMBER_STATES
+    ]
 
 
 def recover(shell: Shell, delivered: int) -> None:
     shell.fenced(*members(shell))
-    shell.end_regroup_phase(*members(shell))
+    shell.regrouped(*members(shell))
     shell.synced(delivered)
 
 
-def test_a_fault_that_repeats_before_any_token_costs_the_rank_that_reports_it_first() -> None:
+def test_fault_streak_excludes_the_first_reporter() -> None:
     shell = Shell(replace(POLICY, max_fault_streak=3)).serve()
-    # The first fault says nothing about vain: only after it does the front end report what is in flight.
-    actions = faults_in_vain(shell, 1, 4)
+    # The first fault does not count, because the front end has not reported any requests in flight yet.
+    actions = repeat_fault(shell, 1, 4)
     [kill] = of(p.KillRank, actions)
-    assert (kill.rank, kill.reason) == (
-        1,
-        "3 faults in a row before any request got a token, the last: rank 1: peer is gone",
-    )
+    assert (kill.rank, numbers_in(kill.reason)) == (1, [3, 1]) and kill.reason.endswith("rank 1: peer is gone")
     assert published(actions).hold
     recover(shell, 7)
     assert shell.controller.status is Status.DEGRADED
 
 
-def test_a_token_or_a_death_in_between_makes_it_another_fault() -> None:
+def test_token_or_loss_resets_the_fault_streak() -> None:
     shell = Shell(replace(POLICY, max_fault_streak=3)).serve()
     for delivered in range(12):
-        faults_in_vain(shell, 1, 1)
+        repeat_fault(shell, 1, 1)
         recover(shell, delivered)
     assert not of(p.KillRank, shell.actions)
 
-    faults_in_vain(shell, 1, 2, delivered=11)
+    repeat_fault(shell, 1, 2, delivered=11)
     recover(shell, 11)
     shell.exited(3)
     recover(shell, 11)
-    assert not of(p.KillRank, faults_in_vain(shell, 1, 2, delivered=11))
+    assert not of(p.KillRank, repeat_fault(shell, 1, 2, delivered=11))
 
 
-def test_faults_without_requests_in_flight_harm_nobody() -> None:
+def test_faults_without_requests_form_no_streak() -> None:
     shell = Shell(replace(POLICY, max_fault_streak=3)).serve()
     for _ in range(10):
         shell.fault(1)
         shell.tick()
         shell.fenced(0, 1, 2, 3)
-        shell.end_regroup_phase(0, 1, 2, 3)
+        shell.regrouped(0, 1, 2, 3)
         shell.send(p.FrontendSynced(shell.controller.epoch, 0, 0, 0, 0, 7))
     assert not of(p.KillRank, shell.actions)
     assert all(action.membership.hold for action in of(p.Publish, shell.actions))
 
 
-def test_requests_are_ended_when_giving_up_a_rank_did_not_help() -> None:
+def test_requests_fail_if_excluding_a_rank_did_not_help() -> None:
     shell = Shell(replace(POLICY, max_fault_streak=3)).serve()
-    faults_in_vain(shell, 1, 4)
+    repeat_fault(shell, 1, 4)
     recover(shell, 7)
-    actions = faults_in_vain(shell, 2, 3)
+    actions = repeat_fault(shell, 2, 3)
     assert not of(p.KillRank, actions)
-    told = published(actions)
-    assert not told.hold, "the front end ends what is in flight"
-    assert "3 faults in a row" in told.reason
+    membership = published(actions)
+    assert not membership.hold, "the front end fails the requests in flight"
+    assert events("requests_given_up", actions)[0]["reason"] in membership.reason and 3 in numbers_in(membership.reason)
     shell.fenced(0, 2, 3)
-    assert published(shell.end_regroup_phase(0, 2, 3)).hold, "later requests are held again"
+    assert published(shell.regrouped(0, 2, 3)).hold, "later requests are held again"
 
 
-def test_the_last_ranks_that_can_hold_every_expert_are_not_given_up_for_it() -> None:
+def test_fault_streak_does_not_exclude_needed_ranks() -> None:
     shell = Shell(replace(POLICY, max_fault_streak=3)).serve()
     shell.exited(0)
     shell.exited(1)
     recover(shell, 7)
-    actions = faults_in_vain(shell, 2, 3)
+    actions = repeat_fault(shell, 2, 3)
     assert not of(p.KillRank, actions)
     assert not published(actions).hold
 
 
-def test_faults_give_a_front_end_no_more_time_to_start() -> None:
+def test_faults_do_not_extend_the_front_end_start_timeout() -> None:
     shell = Shell()
     shell.ready(0, 1, 2, 3)
-    shell.end_regroup_phase(0, 1, 2, 3)
+    shell.regrouped(0, 1, 2, 3)
     started = shell.now
     while not of(p.KillFrontend, shell.actions):
         shell.fault(1)
         shell.tick()
-        if shell.controller.phase is Phase.FENCING:
+        if shell.controller.core.phase is Phase.FENCING:
             shell.fenced(0, 1, 2, 3)
-            shell.end_regroup_phase(0, 1, 2, 3)
+            shell.regrouped(0, 1, 2, 3)
             shell.now += 10.0
         assert shell.now <= started + shell.policy.frontend_start_timeout_s + 11

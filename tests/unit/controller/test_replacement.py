@@ -1,4 +1,4 @@
-"""Which GPUs ranks start on, start without, and move to. The pool itself: test_gpu_pool.py."""
+"""The GPUs on which ranks start and restart. The pool itself is tested in test_gpu_pool.py."""
 
 from __future__ import annotations
 
@@ -8,9 +8,12 @@ from itertools import pairwise
 import pytest
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.controller.capacity import NO_USABLE_GPU
+from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.state import Phase
+from tests.support.messages import numbers_in
 from tests.unit.controller.driver import LAYERS, POLICY, Shell, events, of
 
 A, B, C, D, SPARE = UUIDS = ("GPU-a", "GPU-b", "GPU-c", "GPU-d", "GPU-spare")
@@ -18,7 +21,8 @@ EIGHT = tuple(f"GPU-{index}" for index in range(8))
 PROBATION_S = 2.0
 RESTORING = replace(POLICY, restore=True)
 XID = "xid 79: GPU has fallen off the bus"
-RELEASE_C = f"`elastic-daemon release {C}` lets it be tried again"
+RELEASE_C = f"`elastic-daemon release {C}`"
+WAITS_FOR_GPU = "waits for a usable GPU"  # the dashboard matches this text
 OUTAGE = "the checkpoint cannot be read: /srv/model: No such file or directory"
 
 
@@ -26,192 +30,195 @@ def pool(*uuids: str) -> GpuPool:
     return GpuPool(uuids, 1, PROBATION_S)
 
 
-def on(*uuids: str) -> Shell:
-    """Four ranks serve on the first four of these."""
+def serving_on(*uuids: str) -> Shell:
+    """Return a shell with four ranks serving on the first four GPUs."""
     return Shell(RESTORING, pool(*uuids)).serve()
 
 
-def without(uuid: str) -> tuple[p.GpuSeen, ...]:
-    """One of the first four is not fit."""
+def with_unfit(uuid: str) -> tuple[p.GpuSeen, ...]:
+    """Return a list of four GPUs, of which this one is unfit."""
     return tuple(p.GpuSeen(other, other != uuid, "" if other != uuid else XID) for other in (A, B, C, D))
 
 
-def condemn(shell: Shell, rank: int, kind: p.VerdictKind = p.VerdictKind.EXCLUDE) -> list[p.Action]:
+def send_verdict(shell: Shell, rank: int, kind: p.VerdictKind = p.VerdictKind.EXCLUDE) -> list[p.Action]:
     gpu = gpu_of(shell, rank)
     assert gpu is not None
     return shell.send(p.TelemetryVerdict(gpu, (shell.identity(rank),), kind, True, XID, shell.now))
 
 
 def gpu_of(shell: Shell, rank: int) -> str | None:
-    return {row.rank: row.gpu for row in shell.controller.health_snapshot(shell.now).ranks}[rank]
+    return {health.rank: health.gpu for health in shell.controller.health_snapshot(shell.now).ranks}[rank]
 
 
-def short() -> Shell:
-    """The GPU of rank 3 is not fit when the daemon starts."""
+def start_with_unfit_gpu() -> Shell:
+    """Return a starting shell in which rank 3's GPU is unfit."""
     gpus = pool(A, B, C, D)
-    gpus.update(without(D), 0.0)
+    gpus.update(with_unfit(D), 0.0)
     shell = Shell(RESTORING, gpus)
     shell.send(p.FrontendReady())
     return shell
 
 
-def test_a_rank_whose_gpu_is_not_fit_is_not_waited_for() -> None:
-    shell = short()
+def test_startup_does_not_wait_for_a_rank_on_an_unfit_gpu() -> None:
+    shell = start_with_unfit_gpu()
     assert [(start.rank, start.gpu) for start in of(p.StartRank, shell.actions)] == [(0, A), (1, B), (2, C)]
     assert events("rank_waits_for_gpu", shell.actions) == [{"rank": 3}]
     shell.ready(0, 1)
     assert [regroup.rank for regroup in of(p.Regroup, shell.ready(2))] == [0, 1, 2]
-    shell.end_regroup_phase(0, 1, 2)
+    shell.regrouped(0, 1, 2)
     shell.synced()
-    assert (shell.controller.status, shell.controller.target) == (Status.DEGRADED, 4)
-    assert shell.controller.reason == "rank 3: no usable GPU; waits for a usable GPU"
+    assert (shell.controller.status, len(shell.controller.capacity.wanted)) == (Status.DEGRADED, 4)
+    assert shell.controller.reason == f"rank 3: {NO_USABLE_GPU}; {WAITS_FOR_GPU}"
     assert (shell.state(3), gpu_of(shell, 3)) == (RankState.EXCLUDED, None)
 
 
-def test_it_joins_once_its_gpu_is_fit() -> None:
-    shell = short()
+def test_rank_joins_once_its_gpu_is_fit() -> None:
+    shell = start_with_unfit_gpu()
     shell.settle()
     assert shell.serving == [0, 1, 2]
-    shell.see(A, B, C, D)
-    seen = shell.now
+    shell.report_gpus(A, B, C, D)
+    reported_at = shell.now
     [start] = of(p.StartRank, shell.tick())
-    assert (start.rank, start.gpu, shell.now) == (3, D, seen + PROBATION_S)
+    assert (start.rank, start.gpu, shell.now) == (3, D, reported_at + PROBATION_S)
     assert shell.settle().serving == [0, 1, 2, 3]
 
 
-def test_ranks_without_gpus_are_waited_for_only_where_too_few_are_left_and_not_for_ever() -> None:
+def test_startup_waits_for_needed_gpus_until_the_timeout() -> None:
     shell = Shell(RESTORING, pool(A))
     shell.ready(0)
-    assert shell.controller.phase is Phase.STARTING
+    assert shell.controller.core.phase is Phase.STARTING
     [end] = of(p.Exit, shell.tick())
     assert shell.now == RESTORING.start_timeout_s
-    assert (end.code, end.reason) == (3, "each of ranks 1, 2, 3 has no usable GPU: none is left")
+    assert (end.code, numbers_in(end.reason)) == (3, [1, 2, 3])
+    assert end.reason.endswith(f"{NO_USABLE_GPU}: {pool(A).shortage_reason}")
 
 
-def test_gpus_that_appear_in_time_let_it_start_after_all() -> None:
+def test_startup_succeeds_if_gpus_appear_in_time() -> None:
     shell = Shell(RESTORING, pool(A))
     shell.ready(0)
-    shell.see(A, B)
+    shell.report_gpus(A, B)
     assert [(start.rank, start.gpu) for start in of(p.StartRank, shell.tick())] == [(1, B)]
     assert [regroup.rank for regroup in of(p.Regroup, shell.ready(1))] == [0, 1]
 
 
-def test_a_verdict_on_a_rank_that_starts_moves_it_to_another_gpu() -> None:
+def test_verdict_moves_a_starting_rank_to_another_gpu() -> None:
     shell = Shell(RESTORING, pool(*UUIDS))
-    condemn(shell, 2)
+    send_verdict(shell, 2)
     shell.ready(0, 1, 3)
-    assert shell.controller.phase is Phase.STARTING, "it is waited for"
+    assert shell.controller.core.phase is Phase.STARTING, "startup waits for it"
     assert [(start.rank, start.gpu) for start in of(p.StartRank, shell.tick())] == [(2, SPARE)]
 
 
-def test_a_start_that_takes_too_long_goes_on_without_who_is_missing() -> None:
+def test_startup_continues_without_slow_ranks_after_the_timeout() -> None:
     shell = Shell(RESTORING)
     shell.send(p.FrontendReady())
     shell.ready(0)
-    assert not of(p.Regroup, shell.ready(1)), "two are enough, but there is time"
+    assert not of(p.Regroup, shell.ready(1)), "two are enough, but the timeout has not expired"
     assert [regroup.rank for regroup in of(p.Regroup, shell.tick())] == [0, 1]
     assert shell.now == RESTORING.start_timeout_s
-    shell.end_regroup_phase(0, 1)
+    shell.regrouped(0, 1)
     shell.synced()
     assert shell.controller.status is Status.DEGRADED
-    assert shell.settle().serving == [0, 1, 2, 3], "they come later"
+    assert shell.settle().serving == [0, 1, 2, 3], "the others join later"
 
 
-def test_a_rank_whose_gpu_is_condemned_goes_on_with_a_spare_one() -> None:
-    shell = on(*UUIDS)
-    condemn(shell, 2)
+def test_rank_on_an_excluded_gpu_moves_to_a_spare() -> None:
+    shell = serving_on(*UUIDS)
+    send_verdict(shell, 2)
     shell.recover(0, 1, 3)
     [start] = of(p.StartRank, shell.tick())
     assert (start.rank, start.gpu) == (2, SPARE)
     assert shell.settle().controller.status is Status.OK
     assert gpu_of(shell, 2) == SPARE
-    shell.see(*UUIDS)
+    shell.report_gpus(*UUIDS)
     shell.exited(2)
     shell.settle()
     assert gpu_of(shell, 2) == SPARE, "it does not move back"
 
 
-def test_one_that_was_drained_for_its_gpu_does_too() -> None:
-    shell = on(*UUIDS)
-    condemn(shell, 2, p.VerdictKind.DRAIN)
+def test_rank_on_a_drained_gpu_moves_to_a_spare() -> None:
+    shell = serving_on(*UUIDS)
+    send_verdict(shell, 2, p.VerdictKind.DRAIN)
     assert shell.settle().controller.status is Status.OK
     assert gpu_of(shell, 2) == SPARE
 
 
-def test_a_rank_that_died_before_the_verdict_says_what_is_wrong_with_its_gpu() -> None:
-    shell = on(A, B, C, D)
+def test_reason_includes_a_gpu_problem_reported_after_the_exit() -> None:
+    shell = serving_on(A, B, C, D)
     shell.exited(2)
-    shell.see(A, B, D, **{C: XID})
+    shell.report_gpus(A, B, D, **{C: XID})
     shell.settle()
-    assert shell.controller.reason == f"rank 2: signal 9; waits for a usable GPU (its own: {XID})"
+    assert shell.controller.reason.startswith(f"rank 2: signal 9; {WAITS_FOR_GPU}") and XID in shell.controller.reason
 
 
-def test_a_replacement_is_used_after_its_probation() -> None:
-    shell = on(A, B, C, D)
-    condemn(shell, 2)
+def test_replacement_gpu_is_used_after_its_probation() -> None:
+    shell = serving_on(A, B, C, D)
+    send_verdict(shell, 2)
     shell.settle()
-    assert (shell.serving, shell.controller.reason) == ([0, 1, 3], f"rank 2: {XID}; waits for a usable GPU")
-    shell.see(A, B, D, "GPU-new")
-    assert "the probation of a GPU" in shell.controller.describe()
+    assert (shell.serving, shell.controller.reason) == ([0, 1, 3], f"rank 2: {XID}; {WAITS_FOR_GPU}")
+    shell.report_gpus(A, B, D, "GPU-new")
+    assert Deadline.GPU_PROBATION in shell.controller.describe()
     appeared = shell.now
     [start] = of(p.StartRank, shell.tick())
     assert (start.rank, start.gpu, shell.now) == (2, "GPU-new", appeared + PROBATION_S)
     assert shell.settle().controller.status is Status.OK
 
 
-def test_one_that_fails_in_its_probation_is_not_used() -> None:
-    shell = on(A, B, C, D)
-    condemn(shell, 2)
+def test_gpu_that_fails_its_probation_is_not_used() -> None:
+    shell = serving_on(A, B, C, D)
+    send_verdict(shell, 2)
     shell.settle()
-    shell.see(A, B, D, "GPU-new")
+    shell.report_gpus(A, B, D, "GPU-new")
     shell.send(p.Tick(), after=1.0)
-    shell.see(A, B, D, GPU_new="hot")
+    shell.report_gpus(A, B, D, GPU_new="hot")
     assert shell.settle().serving == [0, 1, 3]
     assert not [start for start in of(p.StartRank, shell.actions) if start.gpu == "GPU-new"]
 
 
-def test_where_a_rank_restarts_for_other_reasons_it_stays() -> None:
-    shell = on(*UUIDS)
-    condemn(shell, 2, p.VerdictKind.RESTART_RANK)
+def test_restart_verdict_keeps_the_gpu() -> None:
+    shell = serving_on(*UUIDS)
+    send_verdict(shell, 2, p.VerdictKind.RESTART_RANK)
     shell.settle()
     assert (shell.serving, gpu_of(shell, 2)) == ([0, 1, 2, 3], C)
 
 
-def test_a_gpu_on_which_no_rank_starts_is_barred_until_it_is_released() -> None:
-    shell = on(A, B, C, D)
+def test_gpu_is_barred_after_failed_starts_until_released() -> None:
+    shell = serving_on(A, B, C, D)
     shell.exited(2)
     shell.settle(failing={2})
     [barred] = events("gpu_barred", shell.actions)
     assert (barred["gpu"], barred["rank"]) == (C, 2)
     assert shell.start_of(2).incarnation == 4 + RESTORING.max_start_attempts
-    why = "rank 2 did not start on it in 3 attempts, the last: CUDA error"
-    assert shell.controller.reason == f"rank 2: CUDA error; waits for a usable GPU; {C}: {why} ({RELEASE_C})"
-    shell.see(A, B, C, D)
-    assert shell.settle().serving == [0, 1, 3], "that it is healthy is known"
-    assert of(p.StoreBarred, shell.actions) == [p.StoreBarred({C: why})]
+    reason = shell.controller.capacity.gpus.barred[C]
+    assert numbers_in(reason) == [2, 3] and reason.endswith("CUDA error")
+    assert shell.controller.reason.startswith(f"rank 2: CUDA error; {WAITS_FOR_GPU}; {C}: {reason}")
+    assert RELEASE_C in shell.controller.reason
+    shell.report_gpus(A, B, C, D)
+    assert shell.settle().serving == [0, 1, 3], "a healthy report does not release it"
+    assert of(p.StoreBarred, shell.actions) == [p.StoreBarred({C: reason})]
     actions = shell.send(p.GpuReleased(C))
     assert of(p.StoreBarred, actions) == [p.StoreBarred({})]
     [start] = of(p.StartRank, actions)
     assert (start.rank, start.gpu) == (2, C)
-    assert not of(p.StoreBarred, shell.send(p.GpuReleased(C))), "nothing to forgive"
+    assert not of(p.StoreBarred, shell.send(p.GpuReleased(C))), "it is no longer barred"
     assert shell.settle().serving == [0, 1, 2, 3]
 
 
-def test_a_restart_of_the_daemon_forgives_nothing() -> None:
+def test_gpus_stay_barred_after_a_daemon_restart() -> None:
     shell = Shell(RESTORING, GpuPool((A, B, C, D), 1, PROBATION_S, {C: "no rank starts on it"}))
     shell.send(p.FrontendReady())
     assert {start.rank: start.gpu for start in of(p.StartRank, shell.actions)} == {0: A, 1: B, 2: D}
     shell.settle()
     assert (shell.serving, shell.controller.status) == ([0, 1, 2], Status.DEGRADED)
-    waits = "rank 3: no usable GPU; waits for a usable GPU"
-    assert shell.controller.reason == f"{waits}; {C}: no rank starts on it ({RELEASE_C})"
+    assert shell.controller.reason.startswith(f"rank 3: {NO_USABLE_GPU}; {WAITS_FOR_GPU}; {C}: no rank starts on it")
+    assert RELEASE_C in shell.controller.reason
     shell.send(p.GpuReleased(C))
     assert shell.settle().controller.status is Status.OK
     assert (gpu_of(shell, 3), shell.controller.reason) == (C, "")
 
 
 def outage(shell: Shell, *ranks: int, attempts: int) -> None:
-    """These are lost, and whatever they need to start is not there for so many attempts."""
+    """Lose these ranks, and fail their next `attempts` starts with a storage error."""
     shell.exited(*ranks)
     shell.recover(*(rank for rank in range(4) if rank not in ranks), serving=len(ranks) < 3)
     for _ in range(attempts):
@@ -221,32 +228,31 @@ def outage(shell: Shell, *ranks: int, attempts: int) -> None:
             shell.failed(rank, error=OUTAGE, by_device=False)
 
 
-def test_what_is_not_the_fault_of_a_gpu_is_tried_for_ever_and_later_and_later() -> None:
-    shell = on(A, B, C, D)
+def test_storage_errors_are_retried_indefinitely_with_backoff() -> None:
+    shell = serving_on(A, B, C, D)
     outage(shell, 2, attempts=12)
     assert not events("gpu_barred", shell.actions) and not events("rank_left_out", shell.actions)
     assert not of(p.StoreBarred, shell.actions)
-    told = f"rank 2: did not start in 12 attempts, the last: {OUTAGE}; it is tried on"
-    assert shell.controller.reason == told
+    assert numbers_in(shell.controller.reason) == [2, 12] and f"{OUTAGE}; " in shell.controller.reason
     assert [event["reason"] for event in events("rank_excluded", shell.actions)][1:] == [OUTAGE] * 12
     failed = shell.now
     shell.tick()
     assert (shell.now - failed, gpu_of(shell, 2)) == (RESTORING.max_start_backoff_s, C)
-    assert shell.controller.reason == f"rank 2: starting again, after: {OUTAGE}"
+    assert shell.controller.reason.startswith("rank 2: starting") and shell.controller.reason.endswith(OUTAGE)
     assert shell.settle().controller.status is Status.OK
     assert shell.controller.reason == ""
 
 
-def test_an_outage_that_takes_too_many_ranks_is_over_when_it_is_over() -> None:
-    shell = on(A, B, C, D)
+def test_service_recovers_after_a_storage_outage() -> None:
+    shell = serving_on(A, B, C, D)
     outage(shell, 1, 2, 3, attempts=5)
     assert shell.controller.status is Status.UNAVAILABLE
     assert shell.settle().controller.status is Status.OK
 
 
 @pytest.mark.parametrize("loaded", [True, False], ids=["device", "storage"])
-def test_a_start_that_hangs_speaks_against_whatever_it_hangs_in(loaded: bool) -> None:
-    shell = on(A, B, C, D)
+def test_start_timeout_blames_the_gpu_only_after_the_weights_are_loaded(loaded: bool) -> None:
+    shell = serving_on(A, B, C, D)
     shell.exited(2)
     shell.recover(0, 1, 3)
     for _ in range(RESTORING.max_start_attempts):
@@ -257,9 +263,9 @@ def test_a_start_that_hangs_speaks_against_whatever_it_hangs_in(loaded: bool) ->
     assert [barred["gpu"] for barred in events("gpu_barred", shell.actions)] == ([C] if loaded else [])
 
 
-def test_a_start_that_gets_on_takes_as_long_as_it_takes() -> None:
-    """A large model, from a slow storage."""
-    shell = on(A, B, C, D)
+def test_progressing_start_never_times_out() -> None:
+    """This is a large model on slow storage."""
+    shell = serving_on(A, B, C, D)
     shell.exited(2)
     shell.recover(0, 1, 3)
     shell.tick()
@@ -272,19 +278,19 @@ def test_a_start_that_gets_on_takes_as_long_as_it_takes() -> None:
     assert shell.settle().state(2) is RankState.ACTIVE
 
 
-def test_an_order_by_hand_does_not_wait_for_the_end_of_a_pause() -> None:
-    shell = on(A, B, C, D)
+def test_release_skips_the_backoff() -> None:
+    shell = serving_on(A, B, C, D)
     outage(shell, 2, attempts=10)
-    shell.send(p.RankCommand("order-1", 2, p.RankAction.RELEASE, 10.0))
+    shell.command(p.RankAction.RELEASE, 2, 10.0)
     assert shell.state(2) is RankState.STARTING
     shell.failed(2, error=OUTAGE, by_device=False)
     failed = shell.now
     shell.tick()
-    assert shell.now - failed <= RESTORING.restart_backoff_s, "its failures are forgiven"
+    assert shell.now - failed <= RESTORING.restart_backoff_s, "the backoff is reset"
 
 
-def test_one_that_fails_for_no_known_reason_is_tried_elsewhere_too_and_nobody_is_barred() -> None:
-    shell = on(*UUIDS)
+def test_unexplained_failures_rotate_gpus_without_barring_any() -> None:
+    shell = serving_on(*UUIDS)
     shell.exited(2)
     shell.recover(0, 1, 3)
     gpus = []
@@ -298,18 +304,18 @@ def test_one_that_fails_for_no_known_reason_is_tried_elsewhere_too_and_nobody_is
 
 
 def crash(shell, rank, by_device=True):
-    """It ends while it serves, and comes back. Returns the pause before its start, and its GPU."""
+    """Lose a serving rank, and let it rejoin. Return the delay before its restart, and its new GPU."""
     shell.failed(rank) if by_device else shell.exited(rank)
     lost = shell.now
     while shell.state(rank) is not RankState.STARTING:
-        shell.do_one() or shell.tick()
-    pause_s = shell.now - lost
+        shell.respond_once() or shell.tick()
+    delay_s = shell.now - lost
     assert shell.settle().controller.status is Status.OK
-    return pause_s, gpu_of(shell, rank)
+    return delay_s, gpu_of(shell, rank)
 
 
-def test_a_rank_that_its_device_ends_twice_in_an_hour_takes_a_spare_gpu():
-    shell = on(*UUIDS)
+def test_two_device_crashes_within_an_hour_move_the_rank_to_a_spare():
+    shell = serving_on(*UUIDS)
     gpus = []
     for served_s in (0.0, 3601.0, 3000.0):
         shell.now += served_s
@@ -317,43 +323,44 @@ def test_a_rank_that_its_device_ends_twice_in_an_hour_takes_a_spare_gpu():
     assert gpus == [C, C, SPARE]
 
 
-def test_without_a_spare_it_pauses_ever_longer_and_no_gpu_is_barred():
-    shell = on(A, B, C, D)
-    pauses, gpus = zip(*(crash(shell, 2) for _ in range(11)), strict=True)
-    assert pauses == pytest.approx([1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300])
+def test_crash_backoff_grows_without_barring_the_gpu():
+    shell = serving_on(A, B, C, D)
+    delays, gpus = zip(*(crash(shell, 2) for _ in range(11)), strict=True)
+    assert delays == pytest.approx([1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300])
     assert set(gpus) == {C} and not of(p.StoreBarred, shell.actions)
-    assert crash(shell, 2, by_device=False)[0] == pytest.approx(1), "a kill is no crash"
+    assert crash(shell, 2, by_device=False)[0] == pytest.approx(1), "a kill does not count as a crash"
     shell.failed(2)
-    shell.recover(0, 1, 3).order(p.RankAction.RELEASE, 2)
-    assert crash(shell.settle(), 2)[0] == pytest.approx(1), "an operator has forgiven them"
+    shell.recover(0, 1, 3).command(p.RankAction.RELEASE, 2)
+    assert crash(shell.settle(), 2)[0] == pytest.approx(1), "a release resets the crash count"
 
 
 @pytest.mark.parametrize(("ranks", "by_device"), [(4, False), (2, True)], ids=["killed", "needed"])
-def test_kills_add_no_pause_nor_do_crashes_of_a_rank_that_clients_wait_for(ranks, by_device):
+def test_no_crash_backoff_for_kills_or_needed_ranks(ranks, by_device):
     shell = Shell(replace(RESTORING, target=ranks), pool(*UUIDS)).serve()
     for _ in range(5):
         shell.now += 2 * RESTORING.restart_window_s
-        pause_s, gpu = crash(shell, 1, by_device)
-        assert pause_s == pytest.approx(RESTORING.restart_backoff_s)
+        delay_s, gpu = crash(shell, 1, by_device)
+        assert delay_s == pytest.approx(RESTORING.restart_backoff_s)
         assert by_device or gpu == B
 
 
-def test_an_order_to_scale_up_in_an_outage_ends_with_its_reason_and_bars_nothing() -> None:
-    shell = on(*UUIDS)
+def test_scale_up_during_an_outage_is_rolled_back_without_barring() -> None:
+    shell = serving_on(*UUIDS)
     shell.scale(5)
     for _ in range(RESTORING.max_start_attempts):
         while shell.state(4) is not RankState.STARTING:
             shell.tick()
         shell.failed(4, error=OUTAGE, by_device=False)
-    told = f"rank 4 did not start in 3 attempts, the last: {OUTAGE}; 4 ranks are wanted as before"
-    assert (shell.report().state, shell.report().message) == (p.OperationState.ROLLED_BACK, told)
+    report = shell.report()
+    assert (report.state, numbers_in(report.message)) == (p.OperationState.ROLLED_BACK, [4, 3, 4])
+    assert OUTAGE in report.message
     shell.scale(5)
     assert shell.settle().serving == [0, 1, 2, 3, 4]
 
 
-def test_nothing_is_served_without_them_so_barred_gpus_are_tried_again() -> None:
-    bars = {B: "no rank starts on it", C: "nor on this one", D: "nor here"}
-    shell = Shell(RESTORING, GpuPool((A, B, C, D), 1, PROBATION_S, bars))
+def test_barred_gpus_are_retried_if_nothing_can_be_served() -> None:
+    barred = {B: "no rank starts on it", C: "nor on this one", D: "nor here"}
+    shell = Shell(RESTORING, GpuPool((A, B, C, D), 1, PROBATION_S, barred))
     shell.send(p.FrontendReady())
     assert {start.rank: start.gpu for start in of(p.StartRank, shell.actions)} == {0: A, 1: B}
     shell.settle()
@@ -362,17 +369,17 @@ def test_nothing_is_served_without_them_so_barred_gpus_are_tried_again() -> None
     assert events("gpu_cleared", shell.actions) == [{"gpu": B, "rank": 1}]
 
 
-def test_to_release_a_rank_releases_the_gpu_it_failed_on() -> None:
-    shell = on(A, B, C, D)
+def test_releasing_a_rank_releases_its_gpu() -> None:
+    shell = serving_on(A, B, C, D)
     shell.exited(2)
     shell.settle(failing={2})
-    shell.send(p.RankCommand("order-1", 2, p.RankAction.RELEASE, 10.0))
+    shell.command(p.RankAction.RELEASE, 2, 10.0)
     assert of(p.StoreBarred, shell.actions)[-1] == p.StoreBarred({})
     assert shell.settle().serving == [0, 1, 2, 3]
 
 
-def test_its_rank_is_tried_elsewhere_first() -> None:
-    shell = on(*UUIDS)
+def test_rank_on_a_barred_gpu_restarts_elsewhere() -> None:
+    shell = serving_on(*UUIDS)
     shell.exited(2)
     shell.recover(0, 1, 3)
     for _ in range(RESTORING.max_start_attempts):
@@ -384,8 +391,8 @@ def test_its_rank_is_tried_elsewhere_first() -> None:
     assert (shell.serving, gpu_of(shell, 2)) == ([0, 1, 2, 3], SPARE)
 
 
-def test_it_gets_as_many_attempts_on_each() -> None:
-    shell = on(*UUIDS)
+def test_rank_gets_the_same_attempts_on_each_gpu() -> None:
+    shell = serving_on(*UUIDS)
     shell.exited(2)
     shell.settle(failing={2})
     assert [barred["gpu"] for barred in events("gpu_barred", shell.actions)] == [C, SPARE]
@@ -393,31 +400,31 @@ def test_it_gets_as_many_attempts_on_each() -> None:
 
 
 def fail_to_join(shell, rank, attempts):
-    """Rank 0 says so each time. Returns the GPUs of these attempts, and when each began."""
+    """Fail the rank's next `attempts` joins. Return the GPU and start time of each."""
     tried = {}
     while len(tried) < attempts or shell.state(rank) is not RankState.EXCLUDED or shell.controller.coordinator.recovery:
         if shell.state(rank) is RankState.STARTING:
             tried[shell.now] = gpu_of(shell, rank)
-        if not shell.do_one(unjoinable={rank}):
+        if not shell.respond_once(unjoinable={rank}):
             shell.tick()
     return list(tried.values()), list(tried)
 
 
 @pytest.mark.parametrize("spares", [(), (SPARE, "GPU-z")])
-def test_failures_to_join_that_follow_a_rank_bar_nothing_and_it_is_tried_later_and_later(spares):
-    shell = on(A, B, C, D, *spares)
+def test_join_failures_back_off_without_barring(spares):
+    shell = serving_on(A, B, C, D, *spares)
     shell.exited(2)
     gpus, times = fail_to_join(shell, 2, attempts=12)
     assert gpus[:9] == ([C] * 3 + [SPARE] * 3 + ["GPU-z", C, SPARE] if spares else [C] * 9)
-    pauses = [round(later - sooner) for sooner, later in pairwise(times)]
-    assert pauses == sorted(pauses) and pauses[-1] == RESTORING.max_join_backoff_s
-    assert shell.controller.reason.endswith("could not join: no route; it is tried on")
+    delays = [round(later - earlier) for earlier, later in pairwise(times)]
+    assert delays == sorted(delays) and delays[-1] == RESTORING.max_join_backoff_s
+    assert "no route; " in shell.controller.reason and Deadline.RANK_RESTART in shell.controller.core.deadlines
     assert not of(p.StoreBarred, shell.actions)
     assert shell.settle().controller.status is Status.OK
 
 
-def test_the_long_pause_after_failures_to_join_is_cut_short_when_the_rank_is_needed():
-    shell = on(A, B, C, D)
+def test_join_backoff_is_shortened_when_the_rank_is_needed():
+    shell = serving_on(A, B, C, D)
     shell.exited(2)
     fail_to_join(shell, 2, attempts=12)
     shell.exited(1, 3)
@@ -426,8 +433,8 @@ def test_the_long_pause_after_failures_to_join_is_cut_short_when_the_rank_is_nee
     assert shell.state(2) is RankState.STARTING
 
 
-def test_a_group_too_large_for_the_memory_of_a_member_leaves_nothing_against_any_gpu():
-    shell = on(*EIGHT)
+def test_failed_scale_up_leaves_no_mark_on_gpus():
+    shell = serving_on(*EIGHT)
     shell.scale(6, timeout_s=600.0)
     shell.settle(unjoinable={4, 5})
     assert shell.report().state is p.OperationState.ROLLED_BACK
@@ -437,55 +444,55 @@ def test_a_group_too_large_for_the_memory_of_a_member_leaves_nothing_against_any
 
 
 @pytest.mark.parametrize("target", [5, 6])
-def test_a_gpu_with_which_no_group_can_be_built_is_left_for_a_spare_one(target):
-    shell = on(*EIGHT)
+def test_unjoinable_gpu_is_replaced_by_a_spare(target):
+    shell = serving_on(*EIGHT)
     shell.scale(target, timeout_s=600.0)
     while shell.report().state is not p.OperationState.DONE:
-        on_it = {rank for rank in range(4, target) if gpu_of(shell, rank) == EIGHT[4]}
-        if not shell.do_one(unjoinable=on_it):
+        on_bad_gpu = {rank for rank in range(4, target) if gpu_of(shell, rank) == EIGHT[4]}
+        if not shell.respond_once(unjoinable=on_bad_gpu):
             shell.tick()
     assert shell.serving == list(range(target))
 
 
-def test_a_newcomer_that_no_gpu_lets_start_is_not_wanted_any_more() -> None:
-    shell = on(*UUIDS)
+def test_scale_up_is_rolled_back_if_no_gpu_works() -> None:
+    shell = serving_on(*UUIDS)
     shell.scale(5)
     shell.settle(failing={4})
     report = shell.report()
-    assert (report.state, shell.controller.target) == (p.OperationState.ROLLED_BACK, 4)
-    assert "did not start on it in 3 attempts, the last: CUDA error" in report.message
+    assert (report.state, len(shell.controller.capacity.wanted)) == (p.OperationState.ROLLED_BACK, 4)
+    assert numbers_in(report.message) == [4, 4, 3, 4] and "CUDA error" in report.message
     shell.scale(5)
     assert shell.report().state is p.OperationState.BUSY
-    assert f"1 more ranks need a GPU, and 0 can have one; {SPARE}: rank 4 did not start" in shell.report().message
+    assert numbers_in(shell.report().message) == [1, 0, 4, 3] and f"{SPARE}: rank 4" in shell.report().message
     assert f"`elastic-daemon release {SPARE}`" in shell.report().message
 
 
-def test_a_rank_that_dies_while_it_retires_leaves_its_gpu_to_others() -> None:
-    shell = on(A, B, C, D)
+def test_rank_that_dies_while_retiring_frees_its_gpu() -> None:
+    shell = serving_on(A, B, C, D)
     shell.scale(3, retire=(1,))
     shell.exited(1)
     shell.settle()
     assert (shell.serving, gpu_of(shell, 1)) == ([0, 2, 3], None)
-    condemn(shell, 3)
+    send_verdict(shell, 3)
     shell.settle()
     assert (shell.serving, gpu_of(shell, 3)) == ([0, 2, 3], B)
 
 
-def test_gpus_that_are_not_known_at_the_start_are_learned_from_ranks_and_the_watchdog() -> None:
+def test_unknown_gpus_are_learned_from_ranks_and_the_watchdog() -> None:
     shell = Shell(RESTORING)
     shell.send(p.FrontendReady())
-    shell.see(*UUIDS)
+    shell.report_gpus(*UUIDS)
     for rank, uuid in enumerate((B, A, C, D)):
         assert gpu_of(shell, 0) is None
-        shell.send(p.RankReady(rank, shell.incarnation(rank), LAYERS, shell.column(rank), uuid))
+        shell.send(p.RankReady(rank, shell.incarnation(rank), LAYERS, shell.expert_map(rank), uuid))
     shell.settle()
     assert (shell.serving, [gpu_of(shell, rank) for rank in range(4)]) == ([0, 1, 2, 3], [B, A, C, D])
-    condemn(shell, 2)
+    send_verdict(shell, 2)
     assert shell.settle().controller.status is Status.OK
     assert gpu_of(shell, 2) == SPARE
 
 
-def test_where_gpus_are_not_known_a_rank_that_was_excluded_for_its_gpu_stays_out() -> None:
+def test_rank_excluded_for_its_gpu_stays_out_if_gpus_are_unknown() -> None:
     shell = Shell(RESTORING).serve()
     verdict = p.TelemetryVerdict("GPU-2", (shell.identity(2),), p.VerdictKind.EXCLUDE, True, XID, 0.0)
     shell.send(verdict)

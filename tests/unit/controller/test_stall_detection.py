@@ -1,4 +1,4 @@
-"""Whether a loop stood still, told from how long its turns take."""
+"""Detection of stalls from the duration of loop iterations."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ SECONDS = st.floats(0.0, 60.0)
 
 
 @given(st.lists(st.tuples(SECONDS, st.floats(0.0, STALL_THRESHOLD_S * 0.99)), max_size=20))
-def test_turns_that_end_when_they_mean_to_are_no_stall(turns: list[tuple[float, float]]) -> None:
-    """However long the waits, and also if something ends them early."""
-    now, pace = 100.0, StallDetector(100.0)
-    for meant_s, late_s in turns:
-        assert pace.measure_stall(now + meant_s / 2, meant_s) == 0.0
-        now += meant_s / 2 + meant_s + late_s
-        assert pace.measure_stall(now, meant_s) == 0.0
+def test_timely_iterations_are_not_stalls(iterations: list[tuple[float, float]]) -> None:
+    """This holds for waits of any length, including those that end early."""
+    now, detector = 100.0, StallDetector(100.0)
+    for expected_s, late_s in iterations:
+        assert detector.measure_stall(now + expected_s / 2, expected_s) == 0.0
+        now += expected_s / 2 + expected_s + late_s
+        assert detector.measure_stall(now, expected_s) == 0.0
 
 
 @given(SECONDS, st.floats(STALL_THRESHOLD_S * 1.01, 1e5))
-def test_a_stall_is_what_a_turn_took_longer(meant_s: float, stall_s: float) -> None:
-    pace = StallDetector(100.0)
-    now = 100.0 + meant_s + stall_s
-    assert pace.measure_stall(now, meant_s) == pytest.approx(stall_s)
-    assert pace.measure_stall(now + meant_s, meant_s) == 0.0, "told once"
+def test_stall_is_the_excess_duration(expected_s: float, stall_s: float) -> None:
+    detector = StallDetector(100.0)
+    now = 100.0 + expected_s + stall_s
+    assert detector.measure_stall(now, expected_s) == pytest.approx(stall_s)
+    assert detector.measure_stall(now + expected_s, expected_s) == 0.0, "a stall is reported once"

@@ -1,4 +1,4 @@
-"""Properties of respread with load and hosts, of evacuate, and balance beside vLLM's policy on recorded loads."""
+"""Respread with load and nodes, evacuation, and a comparison with vLLM's balancing policy on recorded loads."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ few_and_slow = settings(
 
 @st.composite
 def load_for(draw: st.DrawFn, placement: Placement) -> npt.NDArray[np.float64]:
-    """Skewed more or less, with idle experts and idle layers among them."""
+    """Draw a load with varying skew, which may have idle experts and layers."""
     random = np.random.default_rng(draw(st.integers(0, 2**32 - 1)))
     load = random.lognormal(0, draw(st.sampled_from([0.0, 0.5, 1.0, 2.5])), (placement.layers, placement.experts))
     load[random.random(load.shape) < draw(st.sampled_from([0.0, 0.3, 0.9]))] = 0
@@ -70,16 +70,16 @@ def cases(draw: st.DrawFn) -> tuple[Placement, list[int], npt.NDArray[np.float64
 
 @st.composite
 def large(draw: st.DrawFn) -> tuple[Placement, list[int], npt.NDArray[np.float64], dict[int, str]]:
-    """Up to 72 ranks and 256 experts: some ranks went, some of those came back. More layers are more of the same."""
+    """Draw a case with up to 72 ranks and 256 experts, in which some ranks were lost and some of those returned."""
     ranks, experts = draw(st.sampled_from([(72, 256), (64, 256), (16, 128), (9, 160)]))
     slots = -(-experts // ranks) + draw(st.integers(0, 4))
     hosts = {rank: f"host{rank // 8}" for rank in range(ranks)}
     placement = initial(experts, draw(st.sampled_from([3, 12])), range(ranks), slots, hosts)
     spared = ranks - minimum_ranks(experts, slots)
-    gone = draw(st.lists(st.integers(0, ranks - 1), max_size=min(spared, 9), unique=True))
-    back = gone[: draw(st.integers(0, len(gone)))]
-    placement = repair(placement, set(range(ranks)) - set(gone)).placement
-    return placement, sorted({*placement.ranks, *back}), draw(load_for(placement)), hosts
+    lost = draw(st.lists(st.integers(0, ranks - 1), max_size=min(spared, 9), unique=True))
+    returned = lost[: draw(st.integers(0, len(lost)))]
+    placement = repair(placement, set(range(ranks)) - set(lost)).placement
+    return placement, sorted({*placement.ranks, *returned}), draw(load_for(placement)), hosts
 
 
 def started(placement: Placement, members: list[int]) -> Placement:
@@ -92,11 +92,11 @@ def guaranteed(placement: Placement, ranks: int) -> int:
 
 
 def confined(placement: Placement, hosts: dict[int, str]) -> int:
-    """(layer, expert) pairs with several copies, all of them on one host."""
-    per_host = np.array(
-        [copies(placement.restricted([r for r in placement.ranks if hosts[r] == host])) for host in set(hosts.values())]
+    """Count the (layer, expert) pairs that have several copies, all on one node."""
+    per_node = np.array(
+        [copies(placement.restricted([r for r in placement.ranks if hosts[r] == node])) for node in set(hosts.values())]
     )
-    return int(((per_host > 0).sum(axis=0) == 1)[copies(placement) > 1].sum())
+    return int(((per_node > 0).sum(axis=0) == 1)[copies(placement) > 1].sum())
 
 
 def check_respread(
@@ -105,17 +105,17 @@ def check_respread(
     start = started(placement, members)
     plan = respread(placement, members, load=load, hosts=hosts)
     check_steps(start, plan)
-    goal = guaranteed(placement, len(members))
-    assert expert_safety(plan.placement) >= goal - 1
+    min_copies = guaranteed(placement, len(members))
+    assert expert_safety(plan.placement) >= min_copies - 1
     assert EMPTY not in plan.placement.physical_to_logical()
-    for _ in range(8):  # other copies may serve than a plan thought, so that the next one finds something better
-        again = respread(plan.placement, members, load=load, hosts=hosts)
-        if not again.loads:
+    for _ in range(8):  # the serving replicas may differ from the plan's estimate, so the next plan can still improve
+        next_plan = respread(plan.placement, members, load=load, hosts=hosts)
+        if not next_plan.loads:
             return
-        safer = confined(again.placement, hosts) < confined(plan.placement, hosts)
-        assert safer or balancedness(again.placement, load) > balancedness(plan.placement, load)
-        plan = again
-    pytest.fail("the same load goes on moving experts")
+        safer = confined(next_plan.placement, hosts) < confined(plan.placement, hosts)
+        assert safer or balancedness(next_plan.placement, load) > balancedness(plan.placement, load)
+        plan = next_plan
+    pytest.fail("experts keep moving under a constant load")
 
 
 @no_deadline
@@ -136,13 +136,13 @@ def test_respread_keeps_every_guarantee_at_production_sizes(
 
 @no_deadline
 @given(cases())
-def test_a_layer_changes_for_balance_only_if_that_is_worth_it(
+def test_layer_changes_only_for_a_sufficient_gain(
     case: tuple[Placement, list[int], npt.NDArray[np.float64], dict[int, str]],
 ) -> None:
     placement, members, load, hosts = case
     start = respread(placement, members, hosts=hosts).placement
     end = respread(start, members, load=load, hosts=hosts).placement
-    before, after = (rank_loads(stack_expert_maps(which), load) for which in (start, end))
+    before, after = (rank_loads(stack_expert_maps(table), load) for table in (start, end))
     for layer in range(load.shape[0]):
         mean, gain = before[layer].mean(), before[layer].max() - after[layer].max()
         same = np.array_equal(start.physical_to_logical()[layer], end.physical_to_logical()[layer])
@@ -153,29 +153,29 @@ def test_a_layer_changes_for_balance_only_if_that_is_worth_it(
 
 @no_deadline
 @given(cases())
-def test_loss_of_a_host_loses_no_expert_where_that_is_possible(
+def test_node_loss_loses_no_expert_where_possible(
     case: tuple[Placement, list[int], npt.NDArray[np.float64], dict[int, str]],
 ) -> None:
     placement, members, load, hosts = case
-    room = [sum(hosts[r] == host for r in members) * placement.slots_per_rank for host in set(hosts.values())]
-    possible = sum(min(slots, placement.experts) for slots in room) >= 2 * placement.experts
+    node_slots = [sum(hosts[r] == node for r in members) * placement.slots_per_rank for node in set(hosts.values())]
+    possible = sum(min(slots, placement.experts) for slots in node_slots) >= 2 * placement.experts
     if guaranteed(placement, len(members)) < 2 or not possible:
         return
     for tokens in (None, load):
         result = respread(placement, members, load=tokens, hosts=hosts).placement
         assert confined(result, hosts) == 0
-        for host in set(hosts.values()):
-            assert missing(result.without([r for r in members if hosts[r] == host])) == ()
+        for node in set(hosts.values()):
+            assert missing(result.without([r for r in members if hosts[r] == node])) == ()
 
 
 @pytest.mark.parametrize("slots", [4, 5, 8])
-def test_initial_and_respread_at_full_size_confine_no_expert_to_a_host(slots: int) -> None:
+def test_no_expert_is_confined_to_a_node_at_full_size(slots: int) -> None:
     hosts = {rank: f"host{rank // 8}" for rank in range(72)}
     placement = initial(256, 58, range(72), slots, hosts)
     assert confined(placement, hosts) == 0
     load = LOADS["zipf_strong"]
     assert confined(respread(placement, range(72), load=load, hosts=hosts).placement, hosts) == 0
-    # So that one who never heard of hosts is put right, too.
+    # A placement that was made without node information is fixed too.
     assert confined(respread(initial(256, 58, range(72), slots), range(72), hosts=hosts).placement, hosts) == 0
 
 
@@ -187,28 +187,28 @@ def test_hot_experts_get_the_copies_beyond_the_guaranteed_ones() -> None:
     assert balancedness(plan.placement, load) > balancedness(placement, load)
 
 
-def circle(*ranks: list[int], into: list[list[int]]) -> tuple[list[tuple[int, int]], Placement]:
-    """(rank, expert) of each load between two tables of one layer, and where they lead."""
+def plan_cycle(*ranks: list[int], into: list[list[int]]) -> tuple[list[tuple[int, int]], Placement]:
+    """Plan the transition of one layer, and return each load's (rank, expert) and the resulting placement."""
     start = placement_of(1 + max(map(max, ranks)), dict(enumerate(ranks)))
     plan = plan_transition(start, np.array([into]))
     check_steps(start, plan)
     return [(load.rank, load.expert) for load in plan.loads], plan.placement
 
 
-def test_a_circle_of_single_copies_waits_in_a_slot_to_spare() -> None:
-    loads, reached = circle([0, 1], [2, 3], [4, 5], [6, 5], into=[[2, 1], [0, 3], [4, 5], [6, 5]])
+def test_cycle_of_single_copies_uses_a_spare_slot() -> None:
+    loads, reached = plan_cycle([0, 1], [2, 3], [4, 5], [6, 5], into=[[2, 1], [0, 3], [4, 5], [6, 5]])
     assert loads == [(2, 0), (0, 2), (1, 0), (2, 5)]
     assert reached == placement_of(7, {0: [2, 1], 1: [0, 3], 2: [4, 5], 3: [6, 5]})
 
 
-def test_a_circle_goes_through_a_slot_of_the_same_rank_without_a_detour() -> None:
-    loads, reached = circle([0, 1], [2, 5], [4, 5], into=[[2, 1], [0, 5], [4, 5]])
+def test_cycle_needs_no_extra_load_with_a_spare_slot_on_the_target_rank() -> None:
+    loads, reached = plan_cycle([0, 1], [2, 5], [4, 5], into=[[2, 1], [0, 5], [4, 5]])
     assert loads == [(1, 0), (0, 2), (1, 5)]
     assert reached == placement_of(6, {0: [2, 1], 1: [5, 0], 2: [4, 5]})
 
 
-def test_a_circle_without_a_slot_to_spare_stays_as_it_was() -> None:
-    loads, reached = circle([0, 1], [2, 3], into=[[2, 1], [0, 3]])
+def test_cycle_without_a_spare_slot_is_not_executed() -> None:
+    loads, reached = plan_cycle([0, 1], [2, 3], into=[[2, 1], [0, 3]])
     assert loads == []
     assert reached == placement_of(4, {0: [0, 1], 1: [2, 3]})
 
@@ -234,25 +234,25 @@ def test_little_moves_when_the_load_drifts(slots: int) -> None:
         group.balance(load * random.lognormal(0, 0.02, load.shape))
         moved.append((group.table != before).mean())
     assert max(moved[1:]) < 0.05
-    assert np.mean(moved[-4:]) < 0.01, "it comes to rest"
+    assert np.mean(moved[-4:]) < 0.01, "the placement converges"
 
 
 @pytest.mark.parametrize("load", [np.ones((2, 3)), np.full((1, 4), -1.0), np.full((1, 4), np.nan)])
-def test_load_that_is_none_is_refused(load: npt.NDArray[np.float64]) -> None:
-    with pytest.raises(PlacementError, match="load must be"):
+def test_invalid_load_is_rejected(load: npt.NDArray[np.float64]) -> None:
+    with pytest.raises(PlacementError, match="load"):
         respread(initial(4, 1, range(2), 3), range(2), load=load)
 
 
 def test_balancedness_by_hand() -> None:
     placement = placement_of(3, {0: [0, 1], 1: [0, 2]}, {0: [0, 1], 1: [0, 2]})
-    # Expert 0 goes to the rank with less to do in the first layer, and to both in the second.
+    # Expert 0 goes to the less busy rank in the first layer, and to both in the second.
     assert balancedness(placement, [[2, 1, 5], [12, 3, 1]]) == pytest.approx((4 + 8) / (5 + 9))
     assert balancedness(placement, np.zeros((2, 3))) == 1.0
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_balance_is_near_that_of_vllms_policy_with_fewer_moves_and_more_safety() -> None:
+def test_balance_is_close_to_vllms_with_fewer_moves_and_more_safety() -> None:
     gained = []
     for case in CASES:
         name, ranks, slots = case
@@ -269,25 +269,25 @@ def test_balance_is_near_that_of_vllms_policy_with_fewer_moves_and_more_safety()
     assert np.mean(gained) >= -0.05
 
 
-def test_theirs_gives_up_safety_that_ours_keeps() -> None:
+def test_vllms_policy_loses_safety_that_the_daemons_keeps() -> None:
     first = initial(256, 58, range(72), 8).physical_to_logical()
     assert [
         policy(LOADS["zipf_strong"], first, 72).safety for policy in (evaluate_daemon_policy, evaluate_vllm_policy)
     ] == [1, 0]
 
 
-def test_nothing_moves_where_the_choice_of_copies_is_enough() -> None:
+def test_nothing_moves_if_replica_choice_is_enough() -> None:
     assert respread(initial(128, 8, range(8), 32), range(8), load=LOADS["lognormal_128"][:8]).loads == ()
 
 
 def test_rebalance_refuses_a_table_that_does_not_fit() -> None:
-    with pytest.raises(PlacementError, match="do not fit 3 ranks"):
+    with pytest.raises(PlacementError, match=r"\[1, 8\].*\[1, 4\].*\b3\b"):
         rebalance(np.ones((1, 4)), np.zeros((1, 8), dtype=np.int64), 3)
 
 
 @no_deadline
 @given(st.one_of(fresh(), arbitrary()), st.data())
-def test_evacuate_gives_those_that_stay_everything(placement: Placement, data: st.DataObject) -> None:
+def test_evacuate_gives_the_remaining_ranks_every_expert(placement: Placement, data: st.DataObject) -> None:
     leaving = data.draw(st.lists(st.sampled_from(placement.ranks), unique=True))
     staying = [rank for rank in placement.ranks if rank not in leaving]
     if len(staying) < minimum_ranks(placement.experts, placement.slots_per_rank):
@@ -319,9 +319,9 @@ def test_evacuate_by_hand() -> None:
 
 @pytest.mark.parametrize("size", SIZES, ids=str)
 def test_plans_of_the_largest_size_keep_every_expert(size) -> None:
-    """How long they take is measured by `bench.placement`."""
+    """`bench.placement` measures their speed."""
     for name, work in daemon_workloads(size).items():
-        answer = work()
-        after = answer.placement if isinstance(answer, RepairPlan) else answer
+        result = work()
+        after = result.placement if isinstance(result, RepairPlan) else result
         assert isinstance(after, Placement)
         assert not missing(after), name

@@ -1,4 +1,4 @@
-"""Properties of placement.py, checked against brute force where the sizes allow, and small examples by hand."""
+"""The placement model, initial placement and repair, checked against brute force and small examples."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ from tests.unit.placement.placements import (
 
 
 @given(st.integers(1, 300), st.integers(1, 80), st.data())
-def test_slots_per_rank_is_the_least_that_survives(experts: int, ranks: int, data: st.DataObject) -> None:
+def test_slots_per_rank_is_the_minimum_that_survives(experts: int, ranks: int, data: st.DataObject) -> None:
     losses = data.draw(st.integers(0, ranks - 1))
     slots = slots_per_rank(experts, ranks, losses)
     assert (ranks - losses) * slots >= experts > (ranks - losses) * (slots - 1)
@@ -48,7 +48,7 @@ def test_slots_per_rank_is_the_least_that_survives(experts: int, ranks: int, dat
 
 @no_deadline
 @given(st.one_of(fresh(), arbitrary()))
-def test_copies_and_single_ones_match_brute_force(placement: Placement) -> None:
+def test_copies_and_single_copies_match_brute_force(placement: Placement) -> None:
     counted, single = copies(placement), []
     for layer, expert in np.ndindex(placement.layers, placement.experts):
         ranks = holders(placement, layer, expert)
@@ -60,22 +60,22 @@ def test_copies_and_single_ones_match_brute_force(placement: Placement) -> None:
 
 
 @given(st.integers(1, 60), st.integers(1, 20), st.integers(1, 60))
-def test_reserves_match_brute_force(experts: int, ranks: int, slots: int) -> None:
-    able = [left for left in range(1, experts + 1) if left * slots >= experts]
-    assert minimum_ranks(experts, slots) == able[0]
+def test_minimum_ranks_and_survivable_losses_match_brute_force(experts: int, ranks: int, slots: int) -> None:
+    sufficient = [left for left in range(1, experts + 1) if left * slots >= experts]
+    assert minimum_ranks(experts, slots) == sufficient[0]
     losses = [lost for lost in range(ranks) if (ranks - lost) * slots >= experts]
     assert survivable_losses(experts, ranks, slots) == (losses[-1] if losses else -1)
 
 
 @pytest.mark.parametrize("losses", [-1, 4, 5])
 def test_slots_per_rank_refuses_impossible_losses(losses: int) -> None:
-    with pytest.raises(ValueError, match=f"4 ranks can survive 0 to 3 losses, not {losses}"):
+    with pytest.raises(ValueError, match=rf"\b4\b.*\b0\b.*\b3\b.* {losses}$"):
         slots_per_rank(16, 4, losses)
 
 
 @pytest.mark.parametrize(("experts", "slots"), [(0, 1), (1, 0)])
 def test_counts_are_positive(experts: int, slots: int) -> None:
-    with pytest.raises(PlacementError, match="must be at least 1, got 0"):
+    with pytest.raises(PlacementError, match=rf"{'slots' if experts else 'experts'}\b.*\b1\b.*\b0$"):
         minimum_ranks(experts, slots)
 
 
@@ -91,9 +91,9 @@ def test_subsets_and_replacements() -> None:
     assert placement.without([4, 9]) == placement.restricted([7, 0]) == placement_of(3, {0: [0, 1], 7: [2, 0]})
     grown = placement.without([4]).with_columns({4: placement.empty_column()})
     assert grown.columns[4].tolist() == [[EMPTY, EMPTY]]
-    with pytest.raises(PlacementError, match=r"ranks \[5\] hold nothing here; known are \[0, 4, 7\]"):
+    with pytest.raises(PlacementError, match=r"\[5\].*\[0, 4, 7\]"):
         placement.restricted([0, 5])
-    with pytest.raises(PlacementError, match="no ranks"):
+    with pytest.raises(PlacementError, match="shape"):
         placement.without([0, 4, 7])
 
 
@@ -101,16 +101,16 @@ def test_after_refuses_a_plan_made_for_other_tables() -> None:
     placement = placement_of(3, {0: [0, 1], 4: [1, 2]})
     fits = SlotLoad(rank=4, layer=0, slot=0, expert=0, evicts=1, source=Source.PEER)
     assert placement.after([fits]) == placement_of(3, {0: [0, 1], 4: [0, 2]})
-    with pytest.raises(PlacementError, match="finds 0 in its slot"):
+    with pytest.raises(PlacementError, match=r"SlotLoad.* 0$"):
         placement.after([fits, fits])
-    with pytest.raises(PlacementError, match="finds None in its slot"):
+    with pytest.raises(PlacementError, match=r"SlotLoad.* None$"):
         placement.without([4]).after([fits])
 
 
-def test_columns_are_copied_and_read_only() -> None:
-    mine = np.array([[0, 1]])
-    placement = Placement(2, {0: mine})
-    mine[0, 0] = 1
+def test_expert_maps_are_copied_and_read_only() -> None:
+    source = np.array([[0, 1]])
+    placement = Placement(2, {0: source})
+    source[0, 0] = 1
     assert placement.columns[0].tolist() == [[0, 1]]
     with pytest.raises(ValueError, match="read-only"):
         placement.columns[0][0, 0] = 1
@@ -119,28 +119,30 @@ def test_columns_are_copied_and_read_only() -> None:
 @pytest.mark.parametrize(
     ("columns", "message"),
     [
-        ({}, "no ranks"),
-        ({0: [[0, 1]], 1: [[0]]}, "one shape"),
-        ({0: [[0, 2]]}, r"rank 0 holds ids outside -1\.\.1"),
-        ({0: [[-2, 0]]}, r"rank 0 holds ids outside -1\.\.1"),
-        ({3: [[0.0, 1.0]]}, "rank 3: want integers"),
-        ({0: [0, 1]}, "rank 0: want integers"),
-        ({0: [[], []]}, "rank 0: want integers"),
+        ({}, "shape"),
+        ({0: [[0, 1]], 1: [[0]]}, r"\(1, 1\), \(1, 2\)"),
+        ({0: [[0, 2]]}, r"rank 0 .* -1\.\.1"),
+        ({0: [[-2, 0]]}, r"rank 0 .* -1\.\.1"),
+        ({3: [[0.0, 1.0]]}, "rank 3: .*float64"),
+        ({0: [0, 1]}, r"rank 0: .*\[2\]"),
+        ({0: [[], []]}, r"rank 0: .*\[2, 0\]"),
         ({0: [[0, 1], [0]]}, "rank 0: "),
         ({-1: [[0, 1]]}, "rank -1: "),
     ],
 )
-def test_placement_refuses_nonsense(columns: dict[int, list[list[int]]], message: str) -> None:
+def test_invalid_expert_maps_are_rejected(columns: dict[int, list[list[int]]], message: str) -> None:
     with pytest.raises(PlacementError, match=message):
         Placement(2, columns)
 
 
 @given(st.one_of(fresh(), arbitrary()))
 def test_equality(placement: Placement) -> None:
-    again = Placement(placement.experts, {rank: column.tolist() for rank, column in placement.columns.items()})
-    assert again == placement
-    assert hash(again) == hash(placement)
-    assert all(column.dtype == np.int64 for column in again.columns.values())
+    rebuilt = Placement(
+        placement.experts, {rank: expert_map.tolist() for rank, expert_map in placement.columns.items()}
+    )
+    assert rebuilt == placement
+    assert hash(rebuilt) == hash(placement)
+    assert all(expert_map.dtype == np.int64 for expert_map in rebuilt.columns.values())
     rank = placement.ranks[0]
     changed = placement.columns[rank].copy()
     changed[0, 0] = EMPTY if changed[0, 0] != EMPTY else 0
@@ -153,23 +155,23 @@ def test_equality(placement: Placement) -> None:
 def test_copies_and_missing_count_ranks_not_slots(placement: Placement) -> None:
     counted = {pair: len(holders(placement, *pair)) for pair in pairs(placement)}
     assert {(layer, expert): n for (layer, expert), n in np.ndenumerate(copies(placement))} == counted
-    assert missing(placement) == tuple(pair for pair, number in counted.items() if number == 0)
+    assert missing(placement) == tuple(pair for pair, count in counted.items() if count == 0)
 
 
 @no_deadline
 @given(st.one_of(fresh(), arbitrary()), st.data())
 def test_expert_safety_matches_brute_force(placement: Placement, data: st.DataObject) -> None:
-    host = data.draw(st.sets(st.sampled_from(list(pairs(placement)))))
+    host_copies = data.draw(st.sets(st.sampled_from(list(pairs(placement)))))
 
     def no_disk_read_after(losses: int) -> bool:
         return all(
-            pair in host or holders(placement, *pair) - set(lost)
+            pair in host_copies or holders(placement, *pair) - set(lost)
             for lost in itertools.combinations(placement.ranks, losses)
             for pair in pairs(placement)
         )
 
     survived = itertools.takewhile(no_disk_read_after, range(len(placement.ranks)))
-    assert expert_safety(placement, host) == max(survived, default=-1)
+    assert expert_safety(placement, host_copies) == max(survived, default=-1)
 
 
 def test_expert_safety_by_hand() -> None:
@@ -196,7 +198,7 @@ def test_initial_fills_evenly_with_copies_on_distinct_ranks(placement: Placement
 
 @given(st.integers(1, 40), st.integers(2, 9), st.data())
 def test_initial_has_no_mirror_partner(experts: int, ranks: int, data: st.DataObject) -> None:
-    """The load of a lost rank's replicated experts falls on all others about alike."""
+    """The load of a lost rank's replicated experts is spread about evenly over all other ranks."""
     slots = data.draw(st.integers(-(-experts // ranks), max(experts, -(-experts // ranks))))
     placement = initial(experts, 2, range(ranks), slots)
     for layer, lost in itertools.product(range(2), placement.ranks):
@@ -219,10 +221,10 @@ def test_initial_varies_which_experts_get_the_extra_copy() -> None:
 
 
 def test_initial_refuses_too_few_slots_and_repeated_ranks() -> None:
-    with pytest.raises(NotEnoughSlots, match="16 experts need 16 slots per layer, but 3 ranks have only 15") as caught:
+    with pytest.raises(NotEnoughSlots, match=r"\b16\b.*\b16\b.*\b3\b.*\b15\b") as caught:
         initial(16, 1, [0, 1, 2], 5)
     assert (caught.value.needed, caught.value.available) == (16, 15)
-    with pytest.raises(PlacementError, match="distinct"):
+    with pytest.raises(PlacementError, match=r"\[0, 0\]"):
         initial(2, 1, [0, 0], 2)
     with pytest.raises(NotEnoughSlots):
         initial(2, 1, [], 2)
@@ -232,38 +234,38 @@ def test_initial_refuses_too_few_slots_and_repeated_ranks() -> None:
 @given(with_survivors(), st.data())
 def test_repair_restores_coverage_with_fewest_loads(case: tuple[Placement, list[int]], data: st.DataObject) -> None:
     placement, survivors = case
-    host = data.draw(st.sets(st.sampled_from(list(pairs(placement)))))
+    host_copies = data.draw(st.sets(st.sampled_from(list(pairs(placement)))))
     start = placement.restricted(survivors)
-    plan = repair(placement, survivors, host)
+    plan = repair(placement, survivors, host_copies)
     check_steps(start, plan)
     assert plan.placement.ranks == tuple(sorted(survivors))
     assert missing(plan.placement) == ()
     assert sorted((load.layer, load.expert) for load in plan.loads) == list(missing(start))
     for load in plan.loads:
-        assert load.source is (Source.HOST if (load.layer, load.expert) in host else Source.CHECKPOINT)
+        assert load.source is (Source.HOST if (load.layer, load.expert) in host_copies else Source.CHECKPOINT)
     changed = {
         (rank, layer, slot)
         for rank in start.ranks
         for layer, slot in np.argwhere(start.columns[rank] != plan.placement.columns[rank]).tolist()
     }
     assert changed == {(load.rank, load.layer, load.slot) for load in plan.loads}
-    assert repair(placement, reversed(survivors), sorted(host)) == plan
+    assert repair(placement, reversed(survivors), sorted(host_copies)) == plan
 
 
 @no_deadline
 @given(with_survivors())
-def test_repair_takes_from_what_there_is_most_of(case: tuple[Placement, list[int]]) -> None:
+def test_repair_evicts_the_experts_with_the_most_copies(case: tuple[Placement, list[int]]) -> None:
     placement, survivors = case
     start, plan = placement.restricted(survivors), repair(placement, survivors)
     before, left = copies(start), copies(plan.placement)
     for load in plan.loads:
         if load.evicts == EMPTY or load.evicts in plan.placement.columns[load.rank][load.layer]:
-            continue  # that cost no copy
+            continue  # this load cost no copy
         assert before[load.layer].max() >= 2
         assert left[load.layer].max() <= left[load.layer, load.evicts] + 1
-        for column in plan.placement.columns.values():
-            assert EMPTY not in column[load.layer]
-            assert len(set(column[load.layer].tolist())) == placement.slots_per_rank
+        for expert_map in plan.placement.columns.values():
+            assert EMPTY not in expert_map[load.layer]
+            assert len(set(expert_map[load.layer].tolist())) == placement.slots_per_rank
 
 
 @no_deadline
@@ -295,7 +297,7 @@ def test_random_losses_are_survived_until_slots_run_out(placement: Placement, da
 
 
 def test_repair_by_hand() -> None:
-    # Rank 2 takes expert 3 with it. Expert 1 has three copies left, 0 has two, 2 has one.
+    # Expert 3 is lost with rank 2. Expert 1 has three copies left, expert 0 has two, and expert 2 has one.
     placement = placement_of(4, {0: [0, 1], 1: [0, 1], 2: [3, 0], 3: [2, 1]})
     plan = repair(placement, [3, 0, 1])
     assert plan.loads == (SlotLoad(rank=0, layer=0, slot=1, expert=3, evicts=1, source=Source.CHECKPOINT),)
@@ -318,12 +320,13 @@ def test_repair_prefers_duplicates_within_a_rank_to_balance() -> None:
     assert expert_safety(plan.placement, {(0, 1), (0, 2), (1, 1), (1, 2)}) == 1  # expert 0 kept both its ranks
 
 
-def test_repair_refuses_strangers_and_nobody() -> None:
+def test_repair_rejects_unknown_ranks_and_no_survivors() -> None:
     placement = placement_of(2, {0: [0, 1], 1: [1, 0]})
-    with pytest.raises(PlacementError, match="known are"):
+    with pytest.raises(PlacementError, match=r"\[7\].*\[0, 1\]"):
         repair(placement, [0, 7])
-    with pytest.raises(NotEnoughSlots, match="but no rank is left"):
+    with pytest.raises(NotEnoughSlots) as caught:
         repair(placement, [])
+    assert (caught.value.needed, caught.value.available) == (2, 0)
 
 
 def test_repair_of_a_production_layout_spreads_its_loads() -> None:

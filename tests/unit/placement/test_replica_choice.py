@@ -1,4 +1,4 @@
-"""Which copies of an expert its tokens go to."""
+"""The choice of which replicas receive an expert's tokens."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from elastic_daemon.placement import EMPTY, initial
 from elastic_daemon.placement.replica_choice import choose_replicas, load_imbalance, reroute
 
 
-def held(experts: int, slots: int, ranks: int, seed: int, layers: int = 3) -> np.ndarray:
-    """A table in which each expert has a copy, and those to spare lie anywhere, or nowhere."""
+def random_table(experts: int, slots: int, ranks: int, seed: int, layers: int = 3) -> np.ndarray:
+    """Return a table with one copy of each expert, and random experts or `EMPTY` in the other slots."""
     rng = np.random.default_rng(seed)
     spare = slots * ranks - experts
     rows = [np.concatenate([np.arange(experts), rng.integers(EMPTY, experts, spare)]) for _ in range(layers)]
@@ -28,7 +28,7 @@ def held(experts: int, slots: int, ranks: int, seed: int, layers: int = 3) -> np
 )
 def test_tokens_go_to_a_copy_of_their_expert(experts: int, spare: int, ranks: int, seed: int, even: bool) -> None:
     slots = -(-experts // ranks) + spare
-    table = held(experts, slots, ranks, seed)
+    table = random_table(experts, slots, ranks, seed)
     load = np.random.default_rng(seed).integers(0, 1 if even else 1000, (len(table), experts))
     slots, count = choose_replicas(table, ranks, load)
     copies = (table[:, :, None] == np.arange(experts)).sum(axis=1)
@@ -40,7 +40,7 @@ def test_tokens_go_to_a_copy_of_their_expert(experts: int, spare: int, ranks: in
 
 
 @pytest.mark.parametrize(("ranks", "experts"), [(2, 128), (4, 64), (8, 256)])
-def test_ranks_that_hold_everything_compute_as_many_experts_each(ranks: int, experts: int) -> None:
+def test_fully_replicated_ranks_serve_equally_many_experts(ranks: int, experts: int) -> None:
     slots, count = choose_replicas(
         np.tile(np.arange(experts), (4, ranks)), ranks, np.ones((4, experts), dtype=np.int64)
     )
@@ -49,42 +49,42 @@ def test_ranks_that_hold_everything_compute_as_many_experts_each(ranks: int, exp
         assert (np.bincount(layer // experts, minlength=ranks) == experts // ranks).all()
 
 
-def test_ranks_have_as_much_to_do_as_each_other() -> None:
+def test_ranks_get_equal_load() -> None:
     load = np.array([[25, 25, 20, 20, 20, 20, 15, 15]])
     slots, count = choose_replicas(np.tile(np.arange(8), (1, 2)), 2, load)
     assert (count == 1).all()
     assert sorted(load[0][slots[0, :, 0] // 8 == rank].sum() for rank in range(2)) == [80, 80]
 
 
-def test_a_hot_expert_is_computed_wherever_it_is() -> None:
+def test_hot_expert_uses_all_replicas() -> None:
     load = np.array([[1000, 10, 10, 10]])
     slots, count = choose_replicas(np.tile(np.arange(4), (1, 2)), 2, load)
     assert count.tolist() == [[2, 1, 1, 1]]
     assert slots[0, 0].tolist() == [0, 4]
 
 
-def test_an_expert_that_is_nowhere_has_no_slot() -> None:
+def test_missing_expert_has_no_slot() -> None:
     slots, count = choose_replicas(np.array([[0, 2, EMPTY, 2]]), 2, np.ones((1, 3), dtype=np.int64))
     assert slots.tolist() == [[[0], [-1], [3]]]
     assert count.tolist() == [[1, 0, 1]]
 
 
 @pytest.mark.parametrize(("ranks", "experts"), [(4, 8), (8, 16), (72, 128)])
-def test_ranks_that_serve_few_experts_read_no_second_copy_of_a_usual_one(ranks, experts):
+def test_average_experts_use_one_replica_on_small_ranks(ranks, experts):
     load = np.random.default_rng(0).integers(850, 1150, (3, experts))
     table = initial(experts, 3, range(ranks), 4).physical_to_logical()
     assert (choose_replicas(table, ranks, load)[1] == 1).all()
 
 
-def test_an_expert_with_half_of_what_a_rank_has_is_shared():
+def test_expert_with_half_a_ranks_load_is_split():
     load = np.array([[60, *[10] * 15]])
     assert choose_replicas(np.tile(np.arange(16), (1, 2)), 2, load)[1].tolist() == [[2, *[1] * 15]]
 
 
 @given(experts=st.integers(1, 20), spare=st.integers(0, 9), ranks=st.integers(1, 5), seed=st.integers(0, 99))
-def test_routes_change_only_for_the_better_and_lead_to_their_experts(experts, spare, ranks, seed):
+def test_routes_stay_valid_and_only_improve(experts, spare, ranks, seed):
     slots = -(-experts // ranks) + spare
-    table = held(experts, slots, ranks, seed)
+    table = random_table(experts, slots, ranks, seed)
     earlier, load = np.random.default_rng(seed).integers(0, 10, (2, len(table), experts)) ** 3
     used, shape = choose_replicas(table, ranks, earlier), (len(table), ranks, slots)
     routes, excesses = reroute(used, table, ranks, load)
@@ -93,7 +93,7 @@ def test_routes_change_only_for_the_better_and_lead_to_their_experts(experts, sp
         assert (chosen >= 0).sum() == routes.counts[layer, expert] > 0
         assert (table[layer, chosen[: routes.counts[layer, expert]]] == expert).all()
     old, new, kept = (
-        load_imbalance(one.slot_loads(load, shape).sum(axis=2))
-        for one in (used, choose_replicas(table, ranks, load), routes)
+        load_imbalance(candidate.slot_loads(load, shape).sum(axis=2))
+        for candidate in (used, choose_replicas(table, ranks, load), routes)
     )
     assert excesses.tolist() == kept.tolist() == pytest.approx(np.minimum(old, new).tolist())

@@ -1,6 +1,7 @@
-"""Random schedules of faults, each from one seed. SIM_SEED=n replays one, with all that happened in it on failure.
+"""Random fault schedules, each generated from one seed.
 
-SIM_SCHEDULES sets how many are played: play 10,000 after a change of the controller.
+SIM_SEED=n replays one schedule, and prints its trace on failure. SIM_SCHEDULES sets the number of schedules; run 10,000
+after changing the controller.
 """
 
 from __future__ import annotations
@@ -22,25 +23,25 @@ def test_one_schedule() -> None:
 
 
 @pytest.mark.long
-def test_a_seed_plays_the_same_schedule_again() -> None:
+def test_schedules_are_deterministic() -> None:
     for seed in range(25):
-        first, again = (simulation.run(seed).trace for _ in range(2))
-        assert first == again, f"seed {seed}"
+        first, second = (simulation.run(seed).trace for _ in range(2))
+        assert first == second, f"seed {seed}"
 
 
 @pytest.mark.skipif("SIM_SEED" in os.environ, reason="SIM_SEED replays one schedule only")
 @pytest.mark.parametrize("batch", range(BATCHES))
 def test_schedules(batch: int) -> None:
-    ends: Counter[str] = Counter()
-    recoveries = tokens = takeovers = 0
+    final_phases: Counter[str] = Counter()
+    recoveries = tokens = failovers = 0
     for seed in range(batch, SCHEDULES, BATCHES):
         world = simulation.run(seed)
-        ends[world.controller.phase] += 1
+        final_phases[world.controller.core.phase] += 1
         recoveries += len(world.recoveries)
         tokens += world.serving.tokens
-        takeovers += world.supervisors.number
-    if SCHEDULES >= 1000:  # the simulation must be hard, but not so hard that nothing ever works
-        assert set(ends) == {"serving", "unavailable", "exited"}, ends
+        failovers += world.supervisors.number
+    if SCHEDULES >= 1000:  # the schedules must be hard, but still let the group make progress
+        assert set(final_phases) == {"serving", "unavailable", "exited"}, final_phases
         assert recoveries > SCHEDULES // BATCHES
         assert tokens > SCHEDULES // BATCHES
-        assert takeovers > SCHEDULES // BATCHES // 3
+        assert failovers > SCHEDULES // BATCHES // 3

@@ -1,4 +1,4 @@
-"""What the controller heard and did, as lines that a person reads: `RANK 2 > …` came in, `  … > rank 0: …` went out."""
+"""Formats the controller's events and actions as text. Events have a timestamp, and their actions are indented."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from elastic_daemon.controller import protocol as p
 from tests.unit.controller.driver import Shell
 
 HIDDEN = {"at", "doubtful", "rank", "incarnation", "placement", "column", "loads", "identity", "report"}
-"""Who it is stands in front; tables and reports are too long."""
+"""Fields that are omitted because they are shown elsewhere, or too long."""
 
 FENCE_S, REGROUP_S, START_S = 0.01, 0.02, 8.0
-"""What ranks take to answer."""
+"""The simulated response times of ranks."""
 
 
 class Transcript(Shell):
-    """A shell that writes down what goes through it."""
+    """A shell that records its events and actions."""
 
     lines: list[str]
 
     def begin(self, title: str) -> None:
-        """What was before is left out."""
+        """Start recording."""
         self.lines = [title, ""]
         self._began = self.now
 
@@ -32,21 +32,21 @@ class Transcript(Shell):
         self.now += after
         actions: list[p.Action] = []
         for event in events:
-            self.lines.append(f"{self.now - self._began:7.2f} s  {said(event)}")
-            done = self.hear(event)
-            self.lines += told(done)
-            actions += done
+            self.lines.append(f"{self.now - self._began:7.2f} s  {format_event(event)}")
+            result = self.handle(event)
+            self.lines += format_actions(result)
+            actions += result
         self.actions += actions
-        stopping = [action.rank for action in actions if isinstance(action, p.Quiesce)] if self.quiesces else []
+        stopping = [action.rank for action in actions if isinstance(action, p.Quiesce)] if self.auto_quiesce else []
         return actions + (self.quiesced(*stopping) if stopping else [])
 
     def fenced(self, *ranks: int, epoch: int | None = None) -> list[p.Action]:
         self.now += FENCE_S
         return super().fenced(*ranks, epoch=epoch)
 
-    def end_regroup_phase(self, *ranks: int, epoch: int | None = None, repair: float = 0.0) -> list[p.Action]:
+    def regrouped(self, *ranks: int, epoch: int | None = None, repair: float = 0.0) -> list[p.Action]:
         self.now += REGROUP_S
-        return super().end_regroup_phase(*ranks, epoch=epoch, repair=repair)
+        return super().regrouped(*ranks, epoch=epoch, repair=repair)
 
     def ready(self, *ranks: int) -> list[p.Action]:
         self.now += START_S
@@ -56,38 +56,37 @@ class Transcript(Shell):
         return "\n".join(self.lines) + "\n"
 
 
-def said(event: p.Event) -> str:
-    """An event, by whoever it comes from."""
+def format_event(event: p.Event) -> str:
     rank = getattr(event, "rank", None)
     name = type(event).__name__.removeprefix("Rank")
     return f"{'' if rank is None else f'rank {rank}: '}{name}{_fields(event)}"
 
 
-def told(actions: list[p.Action]) -> list[str]:
-    """Actions. What several ranks are told in a row is one line."""
+def format_actions(actions: list[p.Action]) -> list[str]:
+    """Format actions, merging consecutive ones that differ only in their rank."""
     lines = []
-    for what, same in groupby(actions, key=_what):
-        ranks = [str(action.rank) for action in same if hasattr(action, "rank")]
-        whom = f"rank{'s' if len(ranks) > 1 else ''} {', '.join(ranks)}: " if ranks else ""
-        lines.append(f"             {whom}{what}")
+    for text, group in groupby(actions, key=_format_action):
+        ranks = [str(action.rank) for action in group if hasattr(action, "rank")]
+        prefix = f"rank{'s' if len(ranks) > 1 else ''} {', '.join(ranks)}: " if ranks else ""
+        lines.append(f"             {prefix}{text}")
     return lines
 
 
-def _what(action: p.Action) -> str:
+def _format_action(action: p.Action) -> str:
     if isinstance(action, p.RecordEvent):
         return f"event {action.name} " + " ".join(f"{name}={value}" for name, value in action.fields.items())
     if isinstance(action, p.Publish):
         view = action.membership
         serving = ", ".join(str(rank) for rank, _ in view.active)
-        return f"tell the front end: {view.status}, epoch {view.epoch}, ranks {serving}"
+        return f"publish: {view.status}, epoch {view.epoch}, ranks {serving}"
     if isinstance(action, p.Regroup):
         return f"Regroup epoch={action.epoch} members={_short(action.members)}, {len(action.loads)} experts to load"
     return type(action).__name__ + _fields(action)
 
 
-def _fields(of: Any) -> str:
-    assert is_dataclass(of)
-    shown = {field.name: getattr(of, field.name) for field in fields(of) if field.name not in HIDDEN}
+def _fields(message: Any) -> str:
+    assert is_dataclass(message)
+    shown = {field.name: getattr(message, field.name) for field in fields(message) if field.name not in HIDDEN}
     return "".join(f" {name}={_short(value)}" for name, value in shown.items() if value not in (None, "", (), {}))
 
 

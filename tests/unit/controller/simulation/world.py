@@ -1,11 +1,9 @@
-"""A simulated world around the controller: ranks, a front end and its requests, in virtual time, from one seed.
+"""A deterministic simulation of the ranks, the front end and the supervisor, in virtual time.
 
-`run(seed)` plays one random schedule of faults and checks the invariants after each event. A rank may answer promptly,
-late, twice or never, may die or hang at any step, and old processes may go on talking; its death may be reported late.
-The machine may stand still, also between a decision of the controller and what it leads to.
-The supervisor may die, also between two actions, and another one takes over (`simulated_succession.py`).
-In some worlds a rank or a request is poison: no step with it succeeds, and nobody dies of it.
-The world keeps books of its own about who is dead, parked or regrouped, and never asks the controller for them.
+`run(seed)` plays one random fault schedule, and checks the invariants after each event. A rank may respond promptly,
+late, twice or never, and may die or hang at any point. Its exit may be reported late, and old incarnations may keep
+sending messages. The machine may stall and the supervisor may die, even between two actions. Some schedules have a
+poison rank or request, which fails every step without killing a process.
 """
 
 from __future__ import annotations
@@ -26,26 +24,26 @@ from elastic_daemon.placement import EMPTY, Placement, initial, slots_per_rank
 from elastic_daemon.wire.rank_messages import RankAction
 from tests.unit.controller.simulation.failover import Supervisors
 from tests.unit.controller.simulation.faults import HORIZON, Faults
-from tests.unit.controller.simulation.invariants import SERVING, Books, Process
+from tests.unit.controller.simulation.invariants import SERVING, InvariantChecker, Process
 from tests.unit.controller.simulation.poison import Poison
 from tests.unit.controller.simulation.serving import STEP, Serving, SimulatedFrontend
 
-SETTLE = 120.0  # this much after the last fault has begun all must be quiet
+SETTLE = 120.0  # the time after the last fault by which the simulation must be idle
 
 
 class SimulationError(AssertionError):
-    """An invariant does not hold. The message has the seed, and with `trace` all that happened."""
+    """An invariant was violated. The message has the seed, and optionally the trace."""
 
 
 def run(seed: int, *, trace: bool = False) -> World:
-    """Play one schedule to its end. Raises SimulationError."""
+    """Play one schedule to its end, or raise SimulationError."""
     world = World(seed)
     try:
         world.play()
     except Exception as error:
-        story = "\n".join(f"{at:9.3f}  {what}" for at, what in world.trace) + "\n" if trace else ""
+        history = "\n".join(f"{at:9.3f}  {entry}" for at, entry in world.trace) + "\n" if trace else ""
         replay = f"SIM_SEED={seed} pytest tests/unit/controller/simulation/test_simulation.py"
-        raise SimulationError(f"{story}seed {seed}, t={world.now:.3f}: {error!r}\nreplay: {replay}") from error
+        raise SimulationError(f"{history}seed {seed}, t={world.now:.3f}: {error!r}\nreplay: {replay}") from error
     return world
 
 
@@ -54,7 +52,7 @@ def first_placement(experts: int, layers: int, ranks: tuple[int, ...], slots: in
     return initial(experts, layers, ranks, slots)
 
 
-class World(Books):
+class World(InvariantChecker):
     def __init__(self, seed: int) -> None:
         self.rng = rng = random.Random(seed)
         self.trace: list[tuple[float, Any]] = []
@@ -69,25 +67,25 @@ class World(Books):
             max_ranks=ranks + 2, respread=rng.random() < 0.7, host_copies=rng.random() < 0.7, spread_timeout_s=2.0,
             drain_timeout_s=2.0,
         )  # fmt: skip
-        self.shards = 2 if seed % 4 == 1 else 1  # processes of a rank, each of which has a GPU
+        self.shards = 2 if seed % 4 == 1 else 1  # the TP size; each shard has its own GPU
         known = range(ranks * self.shards + rng.randint(0, 2)) if rng.random() < 0.5 else ()
-        hosts = ("", "@b", "@c", "@d") if seed % 5 < 2 else ("",) * 4  # two ranks on each
-        self.uuids = uuids = [f"GPU-{index}{hosts[index // (2 * self.shards)]}" for index in known]
-        self.gpus = dict.fromkeys(uuids, True)  # whether it is fit
-        self.unlisted = not uuids and seed % 3 == 0  # which GPUs there are is said later, by ranks and the watchdog
+        nodes = ("", "@b", "@c", "@d") if seed % 5 < 2 else ("",) * 4  # two ranks per node
+        self.uuids = uuids = [f"GPU-{index}{nodes[index // (2 * self.shards)]}" for index in known]
+        self.gpus = dict.fromkeys(uuids, True)  # True if fit
+        self.unlisted = not uuids and seed % 3 == 0  # the pool learns the GPUs later, from ranks and the watchdog
         if self.unlisted:
             self.gpus = {f"GPU-{rank}": True for rank in range(ranks + 2)}
         self.barred: Mapping[str, str] = {}
-        super().__init__(policy, self.make_pool(), sloppy=rng.choice((0.0, 0.0, 0.01, 0.04)), poison=Poison(rng))
+        super().__init__(policy, self.make_pool(), error_rate=rng.choice((0.0, 0.0, 0.01, 0.04)), poison=Poison(rng))
         self.faults = Faults(self)
         self.supervisors = Supervisors(self)
 
         self.queue: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self.sequence = 0
-        self.background = 0  # queued, but not worth waiting for: steps
+        self.background = 0  # queued steps and outputs, which do not keep the simulation running
         self.serving = Serving(self)
-        self.stalled_s = 0.0  # the controller has not been told of it yet
-        self.said: list[Any] = []  # and was heard: material for zombies
+        self.stalled_s = 0.0  # not yet reported to the controller
+        self.received: list[Any] = []  # rank events that `Faults.stale_event` can repeat
 
     def make_pool(self) -> GpuPool:
         return GpuPool(self.uuids or None, 1, 0.3, self.barred, self.shards, tuple(range(self.shards, 0, -1)))
@@ -96,167 +94,171 @@ class World(Books):
         self.faults.schedule()
         self.later(STEP, self.serving.step)
         self.background += 1
-        self.carry_out(self.controller.start(0.0))
+        self.execute(self.controller.start(0.0))
         lag = 0.0
-        while self.exit is None and not self.quiet():
-            if self.stalled_s and self.supervisors.is_at_path:
+        while self.exit is None and not self.is_idle():
+            if self.stalled_s and self.supervisors.is_running:
                 stalled_s, self.stalled_s = self.stalled_s, 0.0
-                self.tell(p.Stalled(stalled_s))
+                self.dispatch(p.Stalled(stalled_s))
                 continue
-            deadline = self.controller.next_deadline() if self.supervisors.is_at_path else None
+            deadline = self.controller.next_deadline() if self.supervisors.is_running else None
             if deadline is not None and (not self.queue or deadline + lag <= self.queue[0][0]):
                 self.now = max(self.now, deadline + lag)
-                self.tell(p.Tick())
+                self.dispatch(p.Tick())
                 lag = self.rng.choice((0.0, 0.0, 0.05))
             else:
-                at, _, call, arguments = heapq.heappop(self.queue)
-                self.now = max(self.now, at)  # it was due while the machine stood still
-                call(*arguments)
+                at, _, callback, args = heapq.heappop(self.queue)
+                self.now = max(self.now, at)  # it may have become due during a stall
+                callback(*args)
             assert self.now < HORIZON + SETTLE, f"never settles: {self.controller.describe()}"
         self.check_end()
 
-    def quiet(self) -> bool:
-        if not self.supervisors.is_at_path:
+    def is_idle(self) -> bool:
+        if not self.supervisors.is_running:
             return False
         idle = len(self.queue) == self.background and self.controller.next_deadline() is None
         return (idle and not self.poison_acts()) or self.poison_stays()
 
     def poison_stays(self) -> bool:
-        """A rank that spoils every step cannot be spared: nothing more will come of it."""
+        """Return True if a poison rank cannot be spared, so that the simulation would never become idle."""
         if self.now < HORIZON + SETTLE / 2:
             return False
         members = self.members.get(self.epoch, ())
-        serves = self.controller.phase is Phase.SERVING and not self.recovering
+        serves = self.controller.core.phase is Phase.SERVING and not self.recovering
         group = [self.process_of(identity) for identity in members]
         steps = all(peer and peer.works and peer.mode == "stepping" for peer in group)
-        starting = any(q.identity not in members and q.identity not in self.dead for q in self.processes.values())
+        starting = any(
+            process.identity not in members and process.identity not in self.dead for process in self.processes.values()
+        )
         return serves and steps and not starting and self.poison.rank in members
 
     def poison_acts(self) -> bool:
-        """Whether there is poison in the group that the controller can get rid of."""
+        """Return True if the group has a poison rank or request that the controller can remove."""
         members = self.members.get(self.epoch, ())
         frontend = self.serving.frontend
         if self.controller.status not in SERVING or frontend is None or not frontend.ready:
             return False
-        can_do_without = (len(members) - 1) * self.policy.slots >= self.policy.experts
-        return (can_do_without and self.poison.rank in members) or self.poison.request in frontend.owner
+        can_spare = (len(members) - 1) * self.policy.slots >= self.policy.experts
+        return (can_spare and self.poison.rank in members) or self.poison.request in frontend.owner
 
-    def later(self, delay: float, call: Callable[..., None], *arguments: Any) -> None:
+    def later(self, delay: float, callback: Callable[..., None], *args: Any) -> None:
         self.sequence += 1
-        heapq.heappush(self.queue, (self.now + delay, self.sequence, call, arguments))
+        heapq.heappush(self.queue, (self.now + delay, self.sequence, callback, args))
 
-    def stand_still(self, seconds: float) -> None:
-        self.trace.append((self.now, f"all stands still for {seconds:.3f} s"))
+    def stall(self, seconds: float) -> None:
+        self.trace.append((self.now, f"the machine stalls for {seconds:.3f} s"))
         self.now += seconds
         self.stalled_s += seconds
 
-    def rejoin_window_s(self) -> float:
+    def latency(self) -> float:
         return self.rng.uniform(0.001, 0.03)
 
-    def happens(self, weight: float = 1.0) -> bool:
-        """Whether something goes wrong here."""
-        return self.now < HORIZON and self.rng.random() < self.sloppy * weight
+    def should_fail(self, weight: float = 1.0) -> bool:
+        """Decide at random whether to inject an error."""
+        return self.now < HORIZON and self.rng.random() < self.error_rate * weight
 
-    def tell(self, event: p.Event, *, true: bool = False) -> None:
-        """The controller hears `event`, and what it wants is done. `true`: a rank's own words, as things were then."""
-        if self.exit is not None or not self.supervisors.is_at_path:
+    def dispatch(self, event: p.Event, *, genuine: bool = False) -> None:
+        """Pass an event to the controller, and execute its actions. A `genuine` event really came from its rank."""
+        if self.exit is not None or not self.supervisors.is_running:
             return
         self.trace.append((self.now, event))
         lost, epoch = self.lost_members(), self.epoch
-        self.note(event, true)
+        self.observe(event, genuine)
         actions = self.controller.handle(event, self.now)
         self.faults.stall_between()
-        self.carry_out(actions)
-        if self.exit is None and self.supervisors.is_at_path and len(self.lost_members(epoch)) > len(lost):
-            assert self.epoch > epoch or self.controller.phase is Phase.ABORTING, (
-                "lost a member, and stays in its epoch"
+        self.execute(actions)
+        if self.exit is None and self.supervisors.is_running and len(self.lost_members(epoch)) > len(lost):
+            assert self.epoch > epoch or self.controller.core.phase is Phase.ABORTING, (
+                "lost a member without starting a new epoch"
             )
 
-    def hear(self, event: Any) -> None:
-        if self.supervisors.is_at_path:
-            self.said.append(event)
-        self.tell(event, true=True)
+    def on_rank_event(self, event: Any) -> None:
+        if self.supervisors.is_running:
+            self.received.append(event)
+        self.dispatch(event, genuine=True)
 
-    def say(self, process: Process, event: p.Event) -> None:
-        """It says so promptly, late, twice, or hangs before it can."""
+    def send(self, process: Process, event: p.Event) -> None:
+        """Send an event from a rank: promptly, late or twice. The rank may also hang instead."""
         if not process.works:
             return
-        if self.happens():
+        if self.should_fail():
             return self.hang(process)
-        self.later(self.rng.uniform(0.3, 3.0) if self.happens(2) else self.rejoin_window_s(), self.hear, event)
-        if self.happens(3):
-            self.later(self.rng.uniform(0.0, 2.0), self.hear, event)
+        self.later(self.rng.uniform(0.3, 3.0) if self.should_fail(2) else self.latency(), self.on_rank_event, event)
+        if self.should_fail(3):
+            self.later(self.rng.uniform(0.0, 2.0), self.on_rank_event, event)
 
-    def carry_out(self, actions: tuple[p.Action, ...]) -> None:
-        for number, action in enumerate(actions):
+    def execute(self, actions: tuple[p.Action, ...]) -> None:
+        for index, action in enumerate(actions):
             if self.supervisors.dies_before(action):
-                self.unsaid = actions[number:]
+                self.unexecuted = actions[index:]
                 return
             self.trace.append((self.now, action))
             assert self.exit is None, "acts after its exit"
             self.check_action(action)
             match action:
                 case p.SaveSnapshot():
-                    assert action is actions[0], "what went before is not in it"
-                    self.legacy = action.legacy
+                    assert action is actions[0], "the snapshot must precede all other actions"
+                    self.snapshot = action.legacy
                 case p.StoreBarred():
                     self.barred = action.barred
                 case p.StartRank():
                     self.start_rank(action)
                 case p.KillRank():
                     self.dead.add((action.rank, action.incarnation))
-                    delay = self.rng.uniform(0.5, 3.0) if self.happens(5) else self.rejoin_window_s()
+                    delay = self.rng.uniform(0.5, 3.0) if self.should_fail(5) else self.latency()
                     self.later(delay, self.kill, self.processes[action.rank], "killed", self.rng.random() < 0.8)
                 case p.Quiesce() | p.Fence() | p.Regroup() | p.Resume() | p.Respread() | p.StoreExperts():
                     process = self.processes[action.rank]
-                    self.faults.spring_trap(type(action).__name__, process)
-                    self.later(self.rejoin_window_s(), self.receive, process, action)
+                    self.faults.trigger_trap(type(action).__name__, process)
+                    self.later(self.latency(), self.receive, process, action)
                 case p.PlanSpread():
-                    delay = self.rng.uniform(0.0, 1.0) if self.happens(5) else self.rejoin_window_s()
+                    delay = self.rng.uniform(0.0, 1.0) if self.should_fail(5) else self.latency()
                     self.later(delay, self.on_planned, self.controller, plan_respread(action))
                 case p.Publish():
                     self.serving.on_publish(action.membership)
                 case p.StartFrontend():
                     assert self.serving.frontend is None, "two front ends"
                     self.serving.frontend = SimulatedFrontend()
-                    if not self.happens(2):
+                    if not self.should_fail(2):
                         self.later(self.rng.uniform(0.05, 0.5), self.serving.on_frontend_up, self.serving.frontend)
                 case p.KillFrontend():
-                    self.serving.frontend_dies()
+                    self.serving.kill_frontend()
                 case p.Exit():
                     self.exit = action
         self.check_state()
 
-    def on_planned(self, asked: Controller, plan: p.SpreadPlanned) -> None:
-        if self.controller is asked:  # else its supervisor is gone, and what it has worked out
-            self.tell(plan)
+    def on_planned(self, requester: Controller, plan: p.SpreadPlanned) -> None:
+        if self.controller is requester:  # otherwise the plan was lost with its supervisor
+            self.dispatch(plan)
 
     def start_rank(self, action: p.StartRank) -> None:
         old = self.processes.get(action.rank)
         assert old is None or old.identity in self.dead, "starts a rank twice"
-        assert action.incarnation > self.last_incarnation, "an incarnation is used again"
+        assert action.incarnation > self.last_incarnation, "reuses an incarnation"
         self.last_incarnation = action.incarnation
         gpus = action.gpus or ((f"GPU-{action.rank}",) if self.unlisted and self.shards == 1 else ())
         assert len(set(gpus)) == (self.shards if self.uuids or gpus else 0)
         assert all(self.gpus[gpu] for gpu in action.gpus), f"starts on {action.gpus}, not all fit"
-        assert self.vouched is None or self.vouched.issuperset(action.gpus), f"one of {action.gpus} was not seen"
+        assert self.reported_fit is None or self.reported_fit.issuperset(action.gpus), (
+            f"one of {action.gpus} was not seen"
+        )
         others = {gpu for other in self.processes.values() if other.identity not in self.dead for gpu in other.gpus}
-        assert others.isdisjoint(gpus), f"starts on {gpus}, where another rank is"
+        assert others.isdisjoint(gpus), f"starts on {gpus}, which another rank uses"
         plan = first_placement(self.policy.experts, self.layers, action.members, action.slots)
         process = Process(action.rank, action.incarnation, plan.columns[action.rank].tolist(), gpus=gpus)
         self.processes[action.rank] = process
-        self.faults.spring_trap("StartRank", process)
-        if self.happens(5):
+        self.faults.trigger_trap("StartRank", process)
+        if self.should_fail(5):
             self.later(self.rng.uniform(0.0, 0.5), self.kill, process, "died while starting")
         self.later(self.rng.uniform(0.1, 0.6), self.on_constructed, process)
 
     def on_constructed(self, process: Process) -> None:
         if process.works and (failure := self.faults.start_failure(process)) is not None:
             process.mode = "faulted"
-            self.say(process, failure)
+            self.send(process, failure)
         elif process.works:
             process.mode, process.built = "parked", True
-            self.say(process, p.RankReady(*process.identity, self.layers, process.frozen_column, process.gpu))
+            self.send(process, p.RankReady(*process.identity, self.layers, process.frozen_expert_map, process.gpu))
 
     def receive(self, process: Process, action: RankAction) -> None:
         match action:
@@ -275,36 +277,36 @@ class World(Books):
                 self.on_store(process, action)
 
     def on_quiesce(self, process: Process, action: p.Quiesce) -> None:
-        """The last of them to be told lets all stand still, after a step that all have made."""
+        """Stop all members after the same step, once the last one has received the message."""
         if not process.works or process.mode != "stepping" or process.epoch != action.epoch:
             return
-        process.told_to_quiesce = True
+        process.quiesce_requested = True
         group = [self.process_of(identity) for identity in self.members[action.epoch]]
-        if all(peer and peer.works and peer.mode == "stepping" and peer.told_to_quiesce for peer in group):
+        if all(peer and peer.works and peer.mode == "stepping" and peer.quiesce_requested for peer in group):
             for peer in group:
                 assert peer is not None
                 peer.mode = "quiet"
-                self.say(peer, p.RankQuiesced(*peer.identity, action.epoch))
+                self.send(peer, p.RankQuiesced(*peer.identity, action.epoch))
 
     def on_store(self, process: Process, action: p.StoreExperts) -> None:
-        """What a slot does not hold any more is passed over."""
-        held = [(la, e) for la, slot, e in action.experts if process.column[la][slot] == e]
+        """Store the requested experts, skipping those that have left their slots."""
+        held = [(layer, expert) for layer, slot, expert in action.experts if process.expert_map[layer][slot] == expert]
         if process.works and process.mode == "stepping" and process.epoch == action.epoch and held:
             self.stored |= set(held)
-            self.say(process, p.RankStored(*process.identity, action.epoch, tuple(held), 0.01, 1))
+            self.send(process, p.RankStored(*process.identity, action.epoch, tuple(held), 0.01, 1))
 
     def on_fence(self, process: Process, action: p.Fence) -> None:
         if not process.works or action.epoch <= process.epoch:
             return
         if process.mode == "grouping" and process.loads and self.rng.random() < 0.5:
-            # Caught half-way: some loads done, one slot overwritten by half.
+            # Interrupt the repair: some loads are done, and one slot is partly overwritten.
             done = self.rng.randrange(len(process.loads))
             for load in process.loads[:done]:
-                process.column[load.layer][load.slot] = load.expert
-            torn = process.loads[done]
-            process.column[torn.layer][torn.slot] = EMPTY
+                process.expert_map[load.layer][load.slot] = load.expert
+            interrupted = process.loads[done]
+            process.expert_map[interrupted.layer][interrupted.slot] = EMPTY
         process.mode, process.epoch, process.loads, process.move = "parked", action.epoch, (), None
-        self.say(process, p.RankFenced(*process.identity, action.epoch, process.frozen_column))
+        self.send(process, p.RankFenced(*process.identity, action.epoch, process.frozen_expert_map))
 
     def on_regroup(self, process: Process, action: p.Regroup) -> None:
         if not process.works or process.mode != "parked" or action.epoch < process.epoch:
@@ -313,23 +315,23 @@ class World(Books):
         group = [self.process_of(identity) for identity in self.members[action.epoch]]
         if all(peer and peer.works and peer.mode == "grouping" and peer.epoch == action.epoch for peer in group):
             for peer in group:
-                self.later(self.rejoin_window_s(), self.on_group_built, peer, action.epoch)
+                self.later(self.latency(), self.on_group_built, peer, action.epoch)
 
     def on_group_built(self, process: Process, epoch: int) -> None:
         if not process.works or process.mode != "grouping" or process.epoch != epoch:
             return
-        if self.happens():
+        if self.should_fail():
             process.mode, process.loads = "faulted", ()
-            return self.say(process, p.RegroupFailed(*process.identity, epoch, "no luck"))
+            return self.send(process, p.RegroupFailed(*process.identity, epoch, "connection refused"))
         for load in process.loads:
-            process.column[load.layer][load.slot] = load.expert
+            process.expert_map[load.layer][load.slot] = load.expert
         process.mode, process.loads = "grouped", ()
-        self.say(process, p.RankRegrouped(*process.identity, epoch, {"group": 0.01, "repair": self.rejoin_window_s()}))
+        self.send(process, p.RankRegrouped(*process.identity, epoch, {"group": 0.01, "repair": self.latency()}))
 
     def on_resume(self, process: Process, action: p.Resume) -> None:
         if process.mode == "grouped" and process.epoch == action.epoch:
-            process.mode, process.told_to_quiesce = "stepping", False
-            if process.hung_incarnation:
+            process.mode, process.quiesce_requested = "stepping", False
+            if process.hung:
                 self.watch(process)
 
     def kill(self, process: Process, status: str, reported: bool = True) -> None:
@@ -337,30 +339,30 @@ class World(Books):
             return
         self.trace.append((self.now, f"rank {process.rank} ({process.incarnation}) dies: {status}"))
         process.alive = False
-        if reported or process.identity not in self.dead:  # one stuck in the driver is never reaped
-            delay = self.rng.uniform(0.1, 3.0) if self.rng.random() < 0.2 else self.rejoin_window_s()
-            self.later(delay, self.tell, p.RankExited(*process.identity, status))
+        if reported or process.identity not in self.dead:  # a process stuck in the driver is never reaped
+            delay = self.rng.uniform(0.1, 3.0) if self.rng.random() < 0.2 else self.latency()
+            self.later(delay, self.dispatch, p.RankExited(*process.identity, status))
         group = self.members.get(process.epoch, ())
         if process.mode in ("grouping", "stepping") and process.identity in group:
-            place = group.index(process.identity)
-            for neighbour in {group[place - 1], group[(place + 1) % len(group)]}:
-                peer = self.process_of(neighbour)
+            position = group.index(process.identity)
+            for neighbor in {group[position - 1], group[(position + 1) % len(group)]}:
+                peer = self.process_of(neighbor)
                 if peer and peer.epoch == process.epoch and self.rng.random() < 0.8:
                     self.fault(peer, "connection closed by peer")
 
     def fault(self, process: Process, error: str) -> None:
-        """A collective fails in it."""
+        """Fail a collective in the process."""
         if process.works and process.mode in ("grouping", "stepping"):
             kind = p.RankFault if process.mode == "stepping" else p.RegroupFailed
             process.mode, process.loads = "faulted", ()
-            self.say(process, kind(*process.identity, process.epoch, error))
+            self.send(process, kind(*process.identity, process.epoch, error))
 
     def hang(self, process: Process) -> None:
         self.trace.append((self.now, f"rank {process.rank} ({process.incarnation}) hangs, {process.mode}"))
-        process.hung_incarnation = True
+        process.hung = True
         if process.mode in ("stepping", "faulted"):
             self.watch(process)
 
     def watch(self, process: Process) -> None:
-        """Whoever hangs while the controller waits for nothing from it is found by the watchdog."""
+        """Simulate the watchdog, which finds the hangs that no controller timeout covers."""
         self.later(self.rng.uniform(1.0, 3.0), self.kill, process, "hung, killed by the watchdog")
