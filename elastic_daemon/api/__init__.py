@@ -1,1 +1,1 @@
-"""What is served over HTTP beside inference, and what both servers have in common: sockets, sizes, keys, paths."""
+"""HTTP code shared by the front end and the supervisor (auth, limits, TLS), and the supervisor's control routes."""

@@ -1,6 +1,6 @@
-"""Pages of other origins that may use the inference routes: what vLLM's flags allow holds for our refusals too.
+"""Applies vLLM's CORS flags to the daemon's own error responses on inference routes.
 
-A browser shows a page neither status nor `Retry-After` of an answer that does not name the page's origin.
+Without CORS headers, a browser hides the status and `Retry-After` of such a response from the page.
 """
 
 from __future__ import annotations
@@ -24,14 +24,13 @@ CORS_DEFAULTS: Mapping[str, Any] = {
     "allowed_methods": ["*"],
     "allowed_headers": ["*"],
 }
-"""vLLM's."""
+"""The defaults of vLLM's flags."""
 
 
 class ErrorCorsMiddleware(CORSMiddleware):
-    """Outermost ASGI middleware. Answers that name an origin already stay as they are; control routes allow none."""
+    """Adds CORS headers to responses that lack them, except on control routes. Must wrap auth and limits."""
 
     def __init__(self, app: ASGIApp, options: Mapping[str, Any]) -> None:
-        """`allowed`: vLLM's flags, by name."""
         super().__init__(
             app,
             allow_origins=options["allowed_origins"],
@@ -56,12 +55,12 @@ def _has_cors_headers(headers: Headers) -> bool:
 
 
 def parse_cors_flags(flags: Sequence[str]) -> Mapping[str, Any]:
-    """The same of a command line that vLLM has not parsed yet, or will refuse."""
+    """Extract the CORS options from flags that vLLM has not yet parsed. Invalid flags yield the defaults."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     for name in ("allowed-origins", "allowed-methods", "allowed-headers"):
         parser.add_argument(f"--{name}", type=json.loads)
     parser.add_argument("--allow-credentials", action=argparse.BooleanOptionalAction)
     with contextlib.suppress(argparse.ArgumentError):
-        given = vars(preparse_flags(parser, flags)[0])
-        return {**CORS_DEFAULTS, **{name: value for name, value in given.items() if value is not None}}
+        parsed = vars(preparse_flags(parser, flags)[0])
+        return {**CORS_DEFAULTS, **{name: value for name, value in parsed.items() if value is not None}}
     return CORS_DEFAULTS

@@ -1,78 +1,62 @@
-"""How much a client may send, bodies (413) and headers (431), and how long it may say nothing (408).
-
-For both processes that accept connections.
-"""
+"""Limits on client requests: body size (413), header size (431), stalled bodies (408) and idle connections."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import os
 import resource
 from collections.abc import Awaitable
-from typing import Any, cast
+from typing import cast
 
 from starlette.responses import JSONResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from elastic_daemon.api.error_responses import error_response
 from elastic_daemon.api.http_protocol import FlushingTlsTransport, NoUpgradeProtocol
 from elastic_daemon.api.listeners import RateLimitedLog
 from elastic_daemon.errors import ConfigError
 
-MAX_HEADER_BYTES = 64 << 10
-"""Of request line and headers together."""
-
+MAX_HEADER_BYTES = 64 << 10  # including the request line
 MAX_HEADERS = 128
-
 KEEP_ALIVE_ENV_VAR = "VLLM_HTTP_TIMEOUT_KEEP_ALIVE"
-
 DEFAULT_KEEP_ALIVE_S = 120
-"""How long a connection stays open without a request. Longer than proxies keep one to use it again (many 60 s, those in
-Go 90 s): who sends a request just as this side closes gets no answer, and their clients a 502."""
-
+"""Longer than the idle timeout of proxies (often 60 s, 90 s in Go). A request that a proxy sends just as this side
+closes the connection would fail with a 502."""
 HEADER_TIMEOUT_S = 10.0
-"""How long a client may pause before its first request and within a head, however short the time above is made."""
-
+"""The minimum time that a client may pause before its first request or within headers, whatever the keep-alive."""
 BODY_TIMEOUT_S = 60.0
 """How long a client may pause within a body."""
-
 BODY_DRAIN_TIMEOUT_S = 10.0
-"""How long an early answer waits for the end of a body that nobody reads."""
-
+"""How long an early response waits for the rest of an unread body."""
 RESERVED_FDS = 32
-"""Descriptors that connections do not take: what answers them needs some too."""
+"""File descriptors kept free of connections, because handling a request needs some too."""
 
 FD_SHORTAGE_LOG = RateLimitedLog()
 
-HEADERS_TOO_LARGE = f"request line and headers may have {MAX_HEADER_BYTES} bytes and {MAX_HEADERS} lines at most"
+HEADERS_TOO_LARGE = f"the request line and headers exceed {MAX_HEADER_BYTES} bytes or {MAX_HEADERS} lines"
+_BODY_TIMEOUT_RESPONSE = error_response(
+    408, "BadRequestError", f"the request body stalled for {BODY_TIMEOUT_S:g} s", Connection="close"
+)
 
 
 def get_keep_alive_s() -> int:
-    """vLLM's variable decides. Raises ConfigError."""
-    given = os.environ.get(KEEP_ALIVE_ENV_VAR, "").strip()
-    if not given:
+    """Return the keep-alive timeout from vLLM's environment variable. Raise ConfigError if it is invalid."""
+    value = os.environ.get(KEEP_ALIVE_ENV_VAR, "").strip()
+    if not value:
         return DEFAULT_KEEP_ALIVE_S
-    if not given.isascii() or not given.isdigit() or len(given) > 9:
-        raise ConfigError(f"{KEEP_ALIVE_ENV_VAR}: {given}: expected whole seconds")
-    return int(given)
-
-
-def _error_body(code: int, message: str) -> dict[str, Any]:
-    return {"error": {"message": message, "type": "BadRequestError", "code": code}}
+    if not value.isascii() or not value.isdigit() or len(value) > 9:
+        raise ConfigError(f"{KEEP_ALIVE_ENV_VAR}: expected a whole number of seconds, got {value}")
+    return int(value)
 
 
 class BoundedHttpProtocol(NoUpgradeProtocol):
-    """uvicorn's parser, which would collect headers without end: a client that sends too many is told and cut off.
-
-    And one that connects and says nothing would stay for ever.
-    """
+    """Limits header size and idle time. uvicorn would buffer headers, and wait for a first request, without limit."""
 
     _header_bytes = 0
     _in_headers = True
     _message_completed = False
     _in_request = False
-
     idle_since = 0.0
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
@@ -81,14 +65,14 @@ class BoundedHttpProtocol(NoUpgradeProtocol):
         super().connection_made(transport)
         self.idle_since = self.loop.time()
         self._arm_idle_timeout()
-        # The lowest free number is given: a high one says that few are left.
+        # The kernel assigns the lowest free file descriptor, so a high number means that few are left.
         if transport.get_extra_info("socket").fileno() >= resource.getrlimit(resource.RLIMIT_NOFILE)[0] - RESERVED_FDS:
             self._close_idle_connections()
 
     def _close_idle_connections(self) -> None:
-        """Close half of the idle connections, those first that have been idle for longest."""
-        others = (it for it in cast(set[BoundedHttpProtocol], self.connections) if it is not self and it.is_idle)
-        idle = sorted(others, key=lambda it: it.idle_since)
+        """Close the half of the idle connections that have been idle the longest."""
+        connections = cast(set[BoundedHttpProtocol], self.connections) - {self}
+        idle = sorted((other for other in connections if other.is_idle), key=lambda other: other.idle_since)
         for connection in idle[: (len(idle) + 1) // 2]:
             connection.shutdown()
         FD_SHORTAGE_LOG.error("descriptors_scarce", connections=len(self.connections), idle=len(idle), hint="ulimit -n")
@@ -96,13 +80,12 @@ class BoundedHttpProtocol(NoUpgradeProtocol):
     def on_response_complete(self) -> None:
         super().on_response_complete()
         self.idle_since = self.loop.time()
-        if self.scope is not self.cycle.scope:  # the next head has begun
+        if self.scope is not self.cycle.scope:  # the next request's headers have begun
             self._unset_keepalive_if_required()
             self._arm_idle_timeout()
 
     @property
     def is_idle(self) -> bool:
-        """Whether no request is being answered."""
         return self.cycle is None or self.cycle.response_complete
 
     def _arm_idle_timeout(self) -> None:
@@ -112,7 +95,7 @@ class BoundedHttpProtocol(NoUpgradeProtocol):
             )
 
     def data_received(self, data: bytes) -> None:
-        if self.transport.is_closing():  # with TLS it is still read
+        if self.transport.is_closing():  # a closing TLS transport still delivers data
             return
         self._message_completed = False
         super().data_received(data)
@@ -133,11 +116,11 @@ class BoundedHttpProtocol(NoUpgradeProtocol):
     def on_message_complete(self) -> None:
         super().on_message_complete()
         self._in_request = False
-        # What follows the message in the same read, if anything, is not counted: one read is bounded anyway.
+        # Data after this message in the same read is not counted, but a single read is bounded.
         self._header_bytes, self._in_headers, self._message_completed = 0, True, True
 
     def _send_431(self) -> None:
-        body = json.dumps(_error_body(431, HEADERS_TOO_LARGE)).encode()
+        body = bytes(error_response(431, "BadRequestError", HEADERS_TOO_LARGE).body)
         head = (
             "HTTP/1.1 431 Request Header Fields Too Large\r\ncontent-type: application/json\r\n"
             f"content-length: {len(body)}\r\nconnection: close\r\n\r\n"
@@ -147,34 +130,32 @@ class BoundedHttpProtocol(NoUpgradeProtocol):
 
 
 class SizeLimitMiddleware:
-    """ASGI middleware. It comes first: nothing reads more of a body than this lets through.
+    """ASGI middleware that limits header and body size. It must precede anything that reads the body.
 
-    An answer that comes before the client has sent all of its body waits for the rest, which is thrown away: a
-    connection that is closed with data unread is reset, and clients and proxies then lose the answer.
+    An early response waits until the rest of the body has been read and discarded. Closing a connection with unread
+    data resets it, and clients and proxies would lose the response.
     """
 
     def __init__(self, app: ASGIApp, max_body_bytes: int) -> None:
         self._app = app
-        self.max_body_bytes = max_body_bytes
-        """May be replaced while it serves."""
+        self.max_body_bytes = max_body_bytes  # replaced on reload
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             return await self._app(scope, receive, send)
-        exchange = _LimitedRequest(self.max_body_bytes, _expects_continue(scope), receive, send)
+        request = _LimitedRequest(self.max_body_bytes, _expects_continue(scope), receive, send)
         if _headers_too_large(scope):
-            return await JSONResponse(_error_body(431, HEADERS_TOO_LARGE), 431)(scope, receive, exchange.send)
+            return await error_response(431, "BadRequestError", HEADERS_TOO_LARGE)(scope, receive, request.send)
         if _content_length(scope) > self.max_body_bytes:
-            return await exchange.too_large_response(scope, receive, exchange.send)
-        await exchange.run(self._app, scope)
+            return await request.too_large_response(scope, receive, request.send)
+        await request.run(self._app, scope)
 
 
 def _headers_too_large(scope: Scope) -> bool:
     headers: list[tuple[bytes, bytes]] = scope["headers"]
     size = len(scope.get("raw_path") or b"") + len(scope.get("query_string") or b"")
-    return len(headers) > MAX_HEADERS or size + sum(len(name) + len(value) for name, value in headers) > (
-        MAX_HEADER_BYTES
-    )
+    size += sum(len(name) + len(value) for name, value in headers)
+    return len(headers) > MAX_HEADERS or size > MAX_HEADER_BYTES
 
 
 def _content_length(scope: Scope) -> int:
@@ -185,16 +166,15 @@ def _content_length(scope: Scope) -> int:
 
 
 def _expects_continue(scope: Scope) -> bool:
-    """Whether the client sends its body only when asked to."""
     return any(name == b"expect" and value.lower() == b"100-continue" for name, value in scope["headers"])
 
 
 class _BodyAborted(Exception):
-    """What the application gets in place of the rest of a body."""
+    """Raised into the application when it reads past the size limit or the timeout."""
 
 
 class _LimitedRequest:
-    """One request with its answer. The length of its body may not be known beforehand."""
+    """Enforces the body limits while a request is read, since a chunked body has no declared length."""
 
     def __init__(self, limit: int, expects_continue: bool, receive: Receive, send: Send) -> None:
         self._limit = self._remaining = limit
@@ -206,11 +186,8 @@ class _LimitedRequest:
 
     @property
     def too_large_response(self) -> JSONResponse:
-        return JSONResponse(
-            _error_body(413, f"the body is larger than {self._limit} bytes (see --max-body-size)"),
-            413,
-            {"Connection": "close"},
-        )
+        message = f"the body is larger than {self._limit} bytes (see --max-body-size)"
+        return error_response(413, "BadRequestError", message, Connection="close")
 
     async def run(self, app: ASGIApp, scope: Scope) -> None:
         try:
@@ -224,7 +201,7 @@ class _LimitedRequest:
     async def _receive(self) -> Message:
         if self._error_response is not None:
             raise _BodyAborted
-        if self._body_complete:  # who asks is told when the client leaves
+        if self._body_complete:  # the application is waiting for a disconnect
             return await self._receive_chunk()
         try:
             async with asyncio.timeout(BODY_TIMEOUT_S):
@@ -239,33 +216,25 @@ class _LimitedRequest:
         return message
 
     async def _receive_chunk(self) -> Message:
-        self._body_expected = True  # whoever waits to be asked is asked now
+        self._body_expected = True  # the first read sends "100 Continue"
         message = await self._raw_receive()
         self._body_complete = not message.get("more_body", False)
         return message
 
     def _send_unless_refused(self, message: Message) -> Awaitable[None]:
-        # No coroutine of its own: this is called for each token of a stream.
+        # Not a coroutine, because this runs for every token of a stream.
         return self._raw_send(message) if self._response_started else self._start_unless_refused(message)
 
     async def _start_unless_refused(self, message: Message) -> None:
-        if self._error_response is None:  # else it is what the application makes of a body that breaks off
+        if self._error_response is None:  # otherwise drop the application's own response to the aborted body
             await self.send(message)
 
     async def send(self, message: Message) -> None:
         if not self._response_started:
             self._response_started = True
+            timeout_s = 0 if self._error_response is _BODY_TIMEOUT_RESPONSE else BODY_DRAIN_TIMEOUT_S
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(
-                    BODY_DRAIN_TIMEOUT_S if self._error_response is not _BODY_TIMEOUT_RESPONSE else 0
-                ):
+                async with asyncio.timeout(timeout_s):
                     while self._body_expected and not self._body_complete:
                         await self._receive_chunk()
         await self._raw_send(message)
-
-
-_BODY_TIMEOUT_RESPONSE = JSONResponse(
-    _error_body(408, f"the body has not come to its end, and nothing of it for {BODY_TIMEOUT_S:g} s"),
-    408,
-    {"Connection": "close"},
-)

@@ -1,7 +1,4 @@
-"""Listening sockets: on which address, and what happens when the process has no descriptor left for a connection.
-
-Addresses that servers listen on: who reaches them, and by which URL. Pure.
-"""
+"""Listening sockets: address handling, binding, and backing off when file descriptors run out."""
 
 from __future__ import annotations
 
@@ -17,14 +14,29 @@ import structlog
 
 from elastic_daemon.errors import ConfigError, StartError
 
+log = structlog.get_logger(__name__)
+
+BACKLOG = 2048
+EXHAUSTED_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+"""Errors of accept() after which asyncio retries in one second."""
+ACCEPT_PAUSE_S = 0.9  # just below asyncio's retry delay
+LOG_INTERVAL_S = 60.0
+ASYNCIO_ACCEPT_ERROR = "socket.accept() out of system resource"
+
+BIND_HINTS = {
+    errno.EADDRINUSE: "choose another --port",
+    errno.EACCES: "low ports require privileges: choose another --port",
+    errno.EADDRNOTAVAIL: "no interface of this machine has this address: choose another --host",
+    errno.EAFNOSUPPORT: "this machine does not support this address family: choose another --host",
+}
+
 
 def strip_brackets(host: str) -> str:
-    """Without the brackets that an IPv6 address has in a URL."""
+    """Remove the brackets that enclose an IPv6 address in a URL."""
     return host[1:-1] if host.startswith("[") and host.endswith("]") else host
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches a server that listens on `host`."""
     host = strip_brackets(host).lower()
     if host == "localhost":
         return True
@@ -35,7 +47,7 @@ def is_loopback(host: str) -> bool:
 
 
 def local_url(host: str, port: int, *, secure: bool = False) -> str:
-    """How to reach, from the same machine, a server that listens on `host`."""
+    """Return the URL at which a local client reaches a server that listens on `host`."""
     host = strip_brackets(host)
     with contextlib.suppress(ValueError):
         address = ipaddress.ip_address(host)
@@ -45,34 +57,10 @@ def local_url(host: str, port: int, *, secure: bool = False) -> str:
     return f"{scheme}://[{host}]:{port}" if ":" in host else f"{scheme}://{host}:{port}"
 
 
-log = structlog.get_logger(__name__)
-
-BACKLOG = 2048
-
-EXHAUSTED_ERRNOS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
-"""Errors of accept() after which asyncio tries again a second later."""
-
-ACCEPT_PAUSE_S = 0.9
-"""Shorter than that second."""
-
-LOG_INTERVAL_S = 60.0
-
-ASYNCIO_ACCEPT_ERROR = "socket.accept() out of system resource"
-
-BIND_HINTS = {
-    errno.EADDRINUSE: "choose another --port",
-    errno.EACCES: "low ports need a privilege: choose another --port",
-    errno.EADDRNOTAVAIL: "no interface of this machine has this address: choose another --host",
-    errno.EAFNOSUPPORT: "this machine has no such addresses: choose another --host",
-}
-
-
 def bind_listener(host: str, port: int, *, listen: bool = True) -> Listener:
-    """The public socket. `::` is all addresses of both families, as for other servers.
+    """Bind a TCP socket. `::` means all IPv4 and IPv6 addresses.
 
-    Raises:
-        ConfigError: `host` is neither a name nor an address.
-        StartError: the address cannot be had; the message says why, and what to change.
+    Raise ConfigError if `host` is neither a name nor an address, and StartError if resolving or binding fails.
     """
     family, address = _resolve(host, port)
     listener = None
@@ -93,22 +81,21 @@ def bind_listener(host: str, port: int, *, listen: bool = True) -> Listener:
 
 
 def _resolve(host: str, port: int) -> tuple[socket.AddressFamily, Any]:
-    """Of a name that has addresses of both families, IPv4."""
+    """Resolve `host`, preferring IPv4."""
     if "/" in host or "@" in host:
-        raise ConfigError(f"--host {host}: expected a name or an address alone; a port goes into --port")
+        raise ConfigError(f"--host {host}: expected only a host name or an address; set the port with --port")
     try:
-        found = socket.getaddrinfo(strip_brackets(host), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        results = socket.getaddrinfo(strip_brackets(host), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except (OSError, UnicodeError) as error:
-        reason = getattr(error, "strerror", None) or "no name of a host"
-        raise StartError(
-            f"cannot listen on {host}:{port}: {reason}; --host takes a name or an address of this machine"
-        ) from error
-    family, *_, address = min(found, key=lambda entry: entry[0] != socket.AF_INET)
+        reason = getattr(error, "strerror", None) or "invalid host name"
+        hint = "--host takes a name or an address of this machine"
+        raise StartError(f"cannot listen on {host}:{port}: {reason}; {hint}") from error
+    family, *_, address = min(results, key=lambda entry: entry[0] != socket.AF_INET)
     return family, address
 
 
 class RateLimitedLog:
-    """A line of the log that is worth to be read once a minute."""
+    """Logs an error at most once per `LOG_INTERVAL_S`."""
 
     def __init__(self) -> None:
         self._logged_at = -LOG_INTERVAL_S
@@ -123,10 +110,10 @@ ACCEPT_FAILURE_LOG = RateLimitedLog()
 
 
 class Listener(socket.socket):
-    """Without a descriptor for the next connection it accepts none for a second, and says so once.
+    """A socket that pauses accepting for a second when file descriptors run out.
 
-    asyncio would call accept() again for the whole length of the queue, and log a traceback for each. uvloop does not
-    ask here: it closes such connections.
+    asyncio would retry accept() for the whole backlog and log a traceback each time. uvloop does not call this method,
+    and closes such connections instead.
     """
 
     _paused_until = 0.0
@@ -144,7 +131,7 @@ class Listener(socket.socket):
 
 
 def suppress_accept_tracebacks(loop: asyncio.AbstractEventLoop) -> None:
-    """Keep asyncio from logging, with a traceback each time, what a `Listener` has said already."""
+    """Stop asyncio from logging a traceback for each accept error, which `Listener` already reports."""
 
     def handle(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         if context.get("message") != ASYNCIO_ACCEPT_ERROR:

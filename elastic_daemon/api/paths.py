@@ -1,7 +1,4 @@
-"""What probes and people ask for when nobody has told them a path, or one with a slash at its end.
-
-Which paths belong to the supervisor, whoever accepts the connection.
-"""
+"""The paths of the control routes, which the supervisor serves, and aliases for the defaults of load balancers."""
 
 from __future__ import annotations
 
@@ -12,45 +9,25 @@ from starlette.responses import RedirectResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 PROBE_PATHS = frozenset({"/health", "/livez", "/readyz", "/metrics"})
-"""What load balancers and scrapers ask for, by GET, HEAD or OPTIONS."""
-
+"""Load balancers and scrapers request these with GET, HEAD or OPTIONS."""
 LIVENESS_TIMEOUT_S = 5.0
-"""`/livez` fails when the control loop has not turned for this long, whoever answers."""
+"""`/livez` fails once the control loop has stalled for this long, whichever process answers."""
 
-READ_PATHS = PROBE_PATHS | frozenset(
-    {
-        "/events",
-        "/experts",
-        "/experts/verify",
-        "/operations",
-        "/placement",
-        "/recoveries",
-        "/totals",
-        "/dashboard",
-        "/is_scaling_elastic_ep",
-    }
-)
-"""They change nothing, whatever the method. (vLLM asks with POST whether it is scaling.)"""
-
+READ_PATHS = PROBE_PATHS | {
+    "/events", "/experts", "/experts/verify", "/operations", "/placement", "/recoveries", "/totals", "/dashboard",
+    "/is_scaling_elastic_ep",
+}  # fmt: skip
+"""Read-only with any method. vLLM's `/is_scaling_elastic_ep` is a POST."""
 EXPENSIVE_PATHS = frozenset({"/experts/verify"})
-"""They change nothing, and slow serving down meanwhile: whoever may not give orders may not ask for them."""
-
+"""Read-only, but restricted to admins because they slow down serving."""
 CONTROL_PATHS = READ_PATHS | {"/scale_elastic_ep", "/automation", "/upgrade"}
-
-CONTROL_TEMPLATES = frozenset(
-    {
-        "/operations/{operation}",
-        "/dashboard/{file}",
-        "/ranks/{rank}/exclude",
-        "/ranks/{rank}/drain",
-        "/ranks/{rank}/release",
-        "/gpus/{uuid}/release",
-    }
-)
+CONTROL_TEMPLATES = frozenset({
+    "/operations/{operation}", "/dashboard/{file}", "/gpus/{uuid}/release",
+    "/ranks/{rank}/exclude", "/ranks/{rank}/drain", "/ranks/{rank}/release",
+})  # fmt: skip
 
 _SEGMENT = r"(?!\.{1,2}(?:/|$))(?:(?![/?#%\\])[!-~])+"
-"""No dot segments, and nothing that delimits a URL or has no place in one: what is forwarded is what was checked."""
-
+"""Excludes dot segments, URL delimiters and invalid characters, so that forwarding cannot change a checked path."""
 _PARAMETERIZED_PATH = re.compile(rf"/(?:(?:operations|dashboard)/{_SEGMENT}|(?:ranks|gpus)/{_SEGMENT}/{_SEGMENT})")
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -61,48 +38,35 @@ def is_control_path(path: str) -> bool:
 
 
 def is_dashboard_path(path: str) -> bool:
-    """The dashboard's own files: they are the same in every deployment."""
     return path == "/dashboard" or (path.startswith("/dashboard/") and is_control_path(path))
 
 
 def is_mutating_request(method: str, path: str) -> bool:
-    """Whether a request may change the deployment. Whatever is not known to change nothing counts."""
+    """Return whether a request may change the deployment. Any control route not known to be read-only may."""
     return method not in SAFE_METHODS and path not in READ_PATHS and is_control_path(path)
 
 
 def needs_admin(method: str, path: str) -> bool:
-    """Whether a request is for those only who may give orders."""
     return path in EXPENSIVE_PATHS or is_mutating_request(method, path)
 
 
-ROOT_ALIAS_TARGET = "/readyz"
-"""The root is the default of load balancers' checks: HAProxy's is `OPTIONS /`, others have `GET /`."""
-
-PING_PATH = "/ping"
-"""What SageMaker asks, by GET or POST, and what `vllm serve` answers like `/health`."""
-
-READY_PATH = "/ready"
-"""What `vllm serve` answers like `/readyz` where a balancer outside has a port for each rank."""
-
-DASHBOARD_PATH = "/dashboard"
-
-
 def resolve_path_alias(method: str, path: str) -> str:
-    """The path that is meant by `path`. Only for requests that change nothing."""
-    if path == PING_PATH:
+    """Return the canonical path for an alias of a read-only route, or for one with a trailing slash."""
+    if path == "/ping":  # SageMaker's health check, by GET or POST, which `vllm serve` also answers
         return "/health"
     if method not in SAFE_METHODS:
         return path
-    if path in ("/", READY_PATH):
-        return ROOT_ALIAS_TARGET
+    # Load balancers check `/` by default. `vllm serve` has `/ready` for external balancers with a port per rank.
+    if path in ("/", "/ready"):
+        return "/readyz"
     return path[:-1] if path.endswith("/") and path[:-1] in READ_PATHS else path
 
 
 class PathAliasMiddleware:
-    """ASGI middleware before the guard, which so checks the path that is answered."""
+    """ASGI middleware that resolves aliases. It precedes authentication, which must see the final path."""
 
     def __init__(self, app: ASGIApp, root_path: str | None = None) -> None:
-        """`root`: vLLM's `--root-path`, which a proxy may leave before the path."""
+        """`root_path` is vLLM's `--root-path`, a prefix that a proxy may leave in place."""
         self._app = app
         self._root_path = (root_path or "").rstrip("/")
 
@@ -110,16 +74,16 @@ class PathAliasMiddleware:
         if scope["type"] == "http" and (probe := self._strip_root_from_probe(scope)) is not None:
             scope = {**scope, "path": probe, "raw_path": probe.encode()}
         if scope["type"] == "http" and (path := resolve_path_alias(scope["method"], scope["path"])) != scope["path"]:
-            if path == DASHBOARD_PATH or (scope["path"] == "/" and _is_browser(scope)):
-                # Relative, since a proxy may have put all under another path; the page's files lie beside it.
-                target = "../dashboard" if path == DASHBOARD_PATH else "dashboard"
+            if path == "/dashboard" or (scope["path"] == "/" and _is_browser(scope)):
+                # Redirect, because the page's links are relative, and do so relatively, in case a proxy adds a prefix.
+                target = "../dashboard" if path == "/dashboard" else "dashboard"
                 return await RedirectResponse(target)(scope, receive, send)
-            method = "GET" if scope["path"] == PING_PATH and scope["method"] == "POST" else scope["method"]
+            method = "GET" if scope["path"] == "/ping" and scope["method"] == "POST" else scope["method"]
             scope = {**scope, "method": method, "path": path, "raw_path": path.encode()}
         await self._app(scope, receive, send)
 
     def _strip_root_from_probe(self, scope: Scope) -> str | None:
-        """Probes alone: a proxy that hands on the root for clients of inference is no way to give orders."""
+        """Strip the prefix only from probes, so that a proxy for inference clients does not expose control routes."""
         if not self._root_path or not scope["path"].startswith(self._root_path):
             return None
         rest: str = scope["path"].removeprefix(self._root_path)

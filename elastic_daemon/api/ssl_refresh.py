@@ -1,11 +1,11 @@
-"""Certificates that are renewed on disk, served without a reload: what vLLM's `--enable-ssl-refresh` does."""
+"""Picks up renewed TLS certificates from disk, like vLLM's `--enable-ssl-refresh`."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 from collections.abc import Callable, Iterable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -18,21 +18,15 @@ from watchdog.system import linux
 
 POLL_INTERVAL_S = 2.0
 
-FileStamp = tuple[int, int, int] | None
-"""Inode, size and time of the last write: what changes when a file is written or replaced. None: it is not there."""
-
 
 class ChangeDebouncer:
-    """Says when something that is looked at now and then has changed and stands still again.
-
-    A certificate and its key are two files, which are not replaced at once.
-    """
+    """Reports a polled value once it has changed and settled, since a certificate and its key are replaced in turn."""
 
     def __init__(self, initial: object) -> None:
         self._applied = self._last_seen = initial
 
     def update(self, current: object) -> bool:
-        """Whether it is not what was used before, and as it was at the last look; then it is what is used."""
+        """Return True, once per change, if `current` is new and equal to the previous sample."""
         changed = current == self._last_seen and current != self._applied
         if changed:
             self._applied = current
@@ -41,29 +35,25 @@ class ChangeDebouncer:
 
 
 async def watch_files(paths: Iterable[str], on_change: Callable[[], None], interval_s: float = POLL_INTERVAL_S) -> None:
-    """Call `changed` when files are not as they were, and have stood still since the last look. Until cancelled."""
-    watched = tuple(paths)
-    settled = ChangeDebouncer(read_stamps(watched))
+    """Call `on_change` whenever the files have changed and then stayed the same for one interval."""
+    read_stamps = partial(_read_stamps, tuple(paths))
+    debouncer = ChangeDebouncer(read_stamps())
     while True:
         await asyncio.sleep(interval_s)
-        if settled.update(await run_in_daemon_thread(partial(read_stamps, watched))):
+        if debouncer.update(await run_in_daemon_thread(read_stamps)):
             on_change()
 
 
 def reload_certificate(tls: TlsConfig | None, config: uvicorn.Config) -> None:
-    """Have a server use its certificate as the files have it now. One that has read none yet will read these.
-
-    Raises ConfigError.
-    """
+    """Load the current certificate files into a running server. Raise ConfigError if they are unusable."""
     if tls is not None and config.loaded and config.ssl is not None:
         tls.load_into(config.ssl)
 
 
 async def reload_certificate_async(tls: TlsConfig, config: uvicorn.Config) -> None:
-    """As `renew`, but the loop waits for no storage, and files that do not work leave the server as it is.
+    """Like `reload_certificate`, but without blocking the loop. On ConfigError or OSError the server is unchanged.
 
-    A thread only reads them: OpenSSL does not guard a context that changes while connections are made of it.
-    Raises ConfigError or OSError.
+    The thread only copies the files, because OpenSSL does not allow changing a context while another thread uses it.
     """
     copy, files = await run_in_daemon_thread(partial(_copy_to_memory, tls))
     with files:
@@ -71,28 +61,26 @@ async def reload_certificate_async(tls: TlsConfig, config: uvicorn.Config) -> No
 
 
 def _copy_to_memory(tls: TlsConfig) -> tuple[TlsConfig, ExitStack]:
-    """With copies of its files, which work, and what closes these."""
-    tls.check()  # its errors name the real files
+    """Return a validated config that points to in-memory copies of the files, and an ExitStack that closes them."""
+    tls.check()  # so that errors name the real files
     with ExitStack() as files:
 
-        def copied(path: str) -> str:
+        def copy_file(path: str) -> str:
             files.callback(os.close, fd := linux.memfd_create("certificate"))
             (copy := Path(f"/proc/self/fd/{fd}")).write_bytes(Path(path).read_bytes())
             return str(copy)
 
-        keyfile, ca_certs = tls.keyfile and copied(tls.keyfile), tls.ca_certs and copied(tls.ca_certs)
-        copy = replace(tls, certfile=copied(tls.certfile), keyfile=keyfile, ca_certs=ca_certs)
-        copy.check()  # they may have changed just now
+        keyfile, ca_certs = tls.keyfile and copy_file(tls.keyfile), tls.ca_certs and copy_file(tls.ca_certs)
+        copy = replace(tls, certfile=copy_file(tls.certfile), keyfile=keyfile, ca_certs=ca_certs)
+        copy.check()  # the files may have changed since the first check
         return copy, files.pop_all()
 
 
-def read_stamps(paths: Iterable[str]) -> tuple[FileStamp, ...]:
-    return tuple(_read_stamp(path) for path in paths)
-
-
-def _read_stamp(path: str) -> FileStamp:
-    try:
-        status = os.stat(path)
-    except OSError:
-        return None
-    return status.st_ino, status.st_size, status.st_mtime_ns
+def _read_stamps(paths: Iterable[str]) -> dict[str, tuple[int, int, int]]:
+    """Return the inode, size and modification time of each file that exists."""
+    stamps = {}
+    for path in paths:
+        with suppress(OSError):
+            stat = os.stat(path)
+            stamps[path] = stat.st_ino, stat.st_size, stat.st_mtime_ns
+    return stamps

@@ -1,1 +1,1 @@
-"""The supervisor's process: it carries out what the controller decides, and tells it what happens."""
+"""The supervisor process, which feeds events to the controller and executes its actions."""

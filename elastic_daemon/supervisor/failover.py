@@ -1,4 +1,4 @@
-"""How a supervisor takes over from one that has died, whose ranks and front end live."""
+"""Supervisor failover: the snapshot that a new supervisor starts from, and its wait for the running processes."""
 
 from __future__ import annotations
 
@@ -20,19 +20,17 @@ from elastic_daemon.settings.schema import Settings
 from elastic_daemon.watchdog_link.link import WatchdogSnapshot
 
 RECONNECT_TIMEOUT_S = 2.0
-"""A process that has not reported to the new supervisor after this long is left to the first fence, which it has to
-answer."""
+"""A process that has not reconnected by then is left to the first fence, which it must acknowledge."""
 
 _TIME_TYPES = (date, datetime, time)
-"""A settings file can have these among the values for vLLM."""
+"""The `vllm` table of a TOML settings file can contain these."""
 
 
 @dataclass(frozen=True)
 class SupervisorSnapshot:
-    """What a supervisor leaves to the next one: what neither ranks nor front end could tell it.
+    """The state that a new supervisor cannot recover from the ranks or the front end.
 
-    `settings`: as they were last reloaded. `watch`: which GPUs are there to be used. `barred`: those that are
-    not, and why. `barred_on_disk`: as far as the state directory knows of it.
+    `settings` include all reloads. `barred` maps GPUs to reasons, and `barred_on_disk` is its last persisted value.
     """
 
     controller: p.ControllerSnapshot
@@ -48,8 +46,7 @@ def save_snapshot(record: SharedRecord, snapshot: SupervisorSnapshot) -> None:
 
 
 def load_snapshot(record: SharedRecord) -> SupervisorSnapshot | None:
-    """Return the snapshot of the previous supervisor, which had the same protocol fingerprint, or None for the
-    first."""
+    """Return the snapshot of the previous supervisor, which had the same protocol fingerprint, if there was one."""
     data = record.read()
     return None if data is None else msgspec.convert(pickle.loads(data), SupervisorSnapshot, dec_hook=_restore_settings)
 
@@ -72,7 +69,7 @@ def _restore_settings(_: type, stored: Any) -> Settings:
 
 
 class PendingEvents:
-    """What is said before there is a controller, which hears it then."""
+    """Events that arrive before the controller exists."""
 
     def __init__(self) -> None:
         self._events: list[p.Event] = []
@@ -91,13 +88,12 @@ class PendingEvents:
         return any(isinstance(event, p.FrontendReady) for event in self._events)
 
     async def wait_for_reconnect(self, ranks: Collection[p.Identity], has_frontend: bool) -> None:
-        """Until these ranks, and the front end if there is one, have said that they are ready, or the time is over."""
+        """Wait until `ranks` and the front end, if any, report ready, for at most `RECONNECT_TIMEOUT_S`."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(RECONNECT_TIMEOUT_S):
-                while not (self._ready_ranks >= set(ranks) and (self.frontend_is_ready or not has_frontend)):
+                while True:
+                    ready = {(e.rank, e.incarnation) for e in self._events if isinstance(e, p.RankReady)}
+                    if ready.issuperset(ranks) and (self.frontend_is_ready or not has_frontend):
+                        return
                     self._added.clear()
                     await self._added.wait()
-
-    @property
-    def _ready_ranks(self) -> set[p.Identity]:
-        return {(event.rank, event.incarnation) for event in self._events if isinstance(event, p.RankReady)}

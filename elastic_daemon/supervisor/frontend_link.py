@@ -1,4 +1,4 @@
-"""The supervisor's end of the front end: what it is told of the membership, and what it says."""
+"""The supervisor's side of the control connection to the front end."""
 
 from __future__ import annotations
 
@@ -33,95 +33,87 @@ from elastic_daemon.wire.frontend_messages import (
 log = structlog.get_logger(__name__)
 
 APPLY_TIMEOUT_S = 10.0
-"""A front end that has not adopted new settings after this long is not waited for."""
-
+"""How long a reload waits for the front end to acknowledge new settings."""
 MAX_REPORTED_EXITS = 4096
-"""So many ends of ranks are remembered: far more than come between the first word on one of them and the last."""
+"""Far more exits than can occur between the first and the last report of one rank's exit."""
 
 
 class FrontendLink:
-    """Whoever connects as a front end is the only one there is, and is told at once how things are."""
+    """Sends membership and settings to the front end that connected last, and handles its reports."""
 
     def __init__(self, events: EventLog, metrics: Metrics, dispatch: Callable[[p.Event], None]) -> None:
         self.published: p.MembershipSnapshot | None = None
         self.in_flight = 0
         self.in_flight_by_rank: dict[int, int] = {}
-        self.refusal_reason: str | None = None
-        """Why it would refuse a request that came now, as of its last word."""
+        self.refusal_reason: str | None = None  # why a new request would be refused, as last reported
         self.hang_detector = HangDetector()
         self._events = events
         self._metrics = metrics
         self._dispatch = dispatch
-        self._refused_total: int | None = None  # by the front end that there is; None before its first report
+        self._refused_total: int | None = None  # None until the current front end's first report
         self._settings: FrontendSettings | None = None
-        self._unacked_settings = (
-            0  # how often the front end that there is was sent settings without saying that it has them
-        )
+        self._unacked_settings = 0
         self._apply_callbacks: list[tuple[Callable[[], None], asyncio.TimerHandle]] = []
         self._peer: FrontendPeer | None = None
-        self._reported_exits: deque[int] = deque(
-            maxlen=MAX_REPORTED_EXITS
-        )  # past `forget`: a rank is reaped after that
-        self._ready_responses: dict[int, str] = {}  # by incarnation: how vLLM's client gets to know a rank
+        self._reported_exits = deque[int](maxlen=MAX_REPORTED_EXITS)  # outlives `remove_rank`, which precedes reaping
+        self._ready_responses: dict[int, str] = {}  # vLLM's engine handshake, by incarnation
 
     def on_connect(self, peer: FrontendPeer) -> None:
         self._peer = peer
         self._refused_total = None
         self.refusal_reason = None
         self._unacked_settings = 0
-        self._send_settings()  # they may have changed since it was forked
+        self._send_settings()  # they may have changed since the fork
         self._send_membership()
 
     def apply_settings(self, settings: FrontendSettings) -> None:
-        """What changes while it serves, for this front end and those after it. Secret."""
+        """Send reloaded settings to the current front end and to any later one."""
         self._settings = settings
         self._send_settings()
 
     def call_when_applied(self, callback: Callable[[], None]) -> None:
-        """Call `then` once the front end goes by the settings that it was sent, is gone, or has had time enough."""
+        """Call `callback` once the front end has acknowledged its settings, exited or timed out."""
         if not self._unacked_settings:
             return callback()
-        self._apply_callbacks.append(
-            (callback, asyncio.get_running_loop().call_later(APPLY_TIMEOUT_S, self._on_apply_timeout))
-        )
+        timer = asyncio.get_running_loop().call_later(APPLY_TIMEOUT_S, self._on_apply_timeout)
+        self._apply_callbacks.append((callback, timer))
 
     def _on_apply_timeout(self) -> None:
         log.warning("settings_not_adopted", seconds=APPLY_TIMEOUT_S)
         self._run_apply_callbacks()
 
     def _run_apply_callbacks(self) -> None:
-        waiting, self._apply_callbacks = self._apply_callbacks, []
-        for then, timer in waiting:
+        callbacks, self._apply_callbacks = self._apply_callbacks, []
+        for callback, timer in callbacks:
             timer.cancel()
-            then()
+            callback()
 
     def on_exit(self) -> None:
-        """It has ended, and its requests with it: as many as it last told of."""
+        """Count the requests that the front end last reported in flight as lost."""
         self._peer = None
-        self._record_lost(self.in_flight, "the front end has ended")
+        self._record_lost(self.in_flight, "the front end exited")
         self.in_flight, self.in_flight_by_rank = 0, {}
         self.refusal_reason = None
         self._unacked_settings = 0
         self._run_apply_callbacks()
 
     def add_ready_response(self, incarnation: int, response: str) -> None:
-        """What a rank has to say to it, once it is a member."""
         self._ready_responses[incarnation] = response
 
     def remove_rank(self, incarnation: int) -> None:
         self._ready_responses.pop(incarnation, None)
 
     def report_exit_cause(self, identity: p.Identity, status: str) -> None:
-        """How a rank has ended, or the error for which it is to be killed. It may have crashed on a request.
+        """Tell the front end whether a request may have crashed a rank, given its exit status or fatal error.
 
-        The first word counts, and is best said before the group changes: else others are given that request.
+        Only the first report counts. It should precede the membership change, which replays the request elsewhere.
         """
         if identity[1] not in self._reported_exits and self._peer is not None:
             self._reported_exits.append(identity[1])
             self._peer.send(RankExitCause(identity[1], crashed=may_be_caused_by_request(status)))
 
     def report_gpu_fault(self, incarnation: int) -> None:
-        """The GPU of this rank is bad, which explains its end, whatever it has said or will say."""
+        """Attribute a rank's exit to its GPU instead of a request, overriding earlier and later reports."""
         if self._peer is not None:
             if incarnation not in self._reported_exits:
                 self._reported_exits.append(incarnation)
@@ -135,13 +127,13 @@ class FrontendLink:
 
     def on_message(self, peer: FrontendPeer, message: FrontendReport) -> None:
         if peer is not self._peer:
-            return  # a predecessor
+            return  # from a previous front end
         self.hang_detector.reset()
         match message:
             case p.FrontendReady() | p.FrontendSynced() | p.FrontendMoved():
                 self._dispatch(message)
             case RequestsMoved(rank=rank, count=count):
-                self._metrics.record_moved(count)
+                self._metrics.preserved.labels("moved").inc(count)
                 self._events.record("requests_moved", {"rank": rank, "count": count})
             case RequestsLost(count=count, reason=reason):
                 self._record_lost(count, reason)
@@ -158,16 +150,16 @@ class FrontendLink:
 
     def _record_stats(self, stats: FrontendStats) -> None:
         self.in_flight, self.in_flight_by_rank = stats.in_flight, stats.in_flight_by_rank
-        if self._refused_total is not None:  # else it has just started, or another supervisor has counted these
-            self._metrics.record_refused(stats.refused - self._refused_total)
+        if self._refused_total is not None:  # the first report may include refusals that a previous supervisor counted
+            self._metrics.refused.inc(stats.refused - self._refused_total)
         self._refused_total = stats.refused
         self.refusal_reason = stats.refusal_reason
         for gap in stats.token_gaps:
-            self._metrics.observe_client_gap(gap)
+            self._metrics.client_gap.observe(gap)
 
     def _record_lost(self, requests: int, reason: str) -> None:
         if requests:
-            self._metrics.record_lost(requests)
+            self._metrics.lost.inc(requests)
             self._events.record("requests_lost", {"count": requests, "reason": reason})
 
     def _send_settings(self) -> None:
@@ -179,7 +171,7 @@ class FrontendLink:
         snapshot = self.published
         if snapshot is None or self._peer is None:
             return
-        # One that has not introduced itself, or is forgotten, has just ended: the next membership says so.
+        # A rank without a handshake has just exited, and the next membership will omit it.
         ranks = {incarnation: rank for rank, incarnation in snapshot.active if incarnation in self._ready_responses}
         self._peer.send(
             Membership(
@@ -196,7 +188,6 @@ class FrontendLink:
 
 
 def make_frontend_settings(settings: Settings) -> FrontendSettings:
-    """What a front end needs of the settings, at its start and after a reload."""
     rules = make_auth_rules(settings)
     return FrontendSettings(
         keys=rules.keys,

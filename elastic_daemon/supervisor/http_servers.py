@@ -1,7 +1,4 @@
-"""The supervisor's HTTP servers.
-
-They answer on a socket of their own always, and on the public one while no front end accepts there.
-"""
+"""The supervisor's HTTP servers: always on its Unix socket, and on the public port while no front end accepts there."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from pathlib import Path
 
 import structlog
 import uvicorn
-import uvicorn.lifespan.off  # as below
+import uvicorn.lifespan.off
 from starlette.types import ASGIApp
 
 from elastic_daemon.api.auth import AuthMiddleware, make_auth_rules
@@ -29,21 +26,20 @@ from elastic_daemon.settings.early_flags import peek_flag
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.tls import TlsConfig, TlsError
 
-# uvicorn and FastAPI would import these late, in each new supervisor, from storage that may hang. So the keeper does.
-with contextlib.suppress(ImportError):  # pydantic is going to drop it
+# uvicorn and FastAPI import `uvicorn.lifespan.off` and `pydantic.v1` lazily. Import them before the master process
+# forks, so that a new supervisor does not have to read from storage that may hang.
+with contextlib.suppress(ImportError):  # future pydantic versions drop it
     import pydantic.v1  # noqa: F401
 
 log = structlog.get_logger(__name__)
 
 GRACEFUL_SHUTDOWN_S = 1
-"""When the supervisor ends."""
-
 INTERNAL_KEEP_ALIVE_S = 10**8
-"""Three years. Connections of our own processes stay: a new one needs the socket's file, which somebody may remove."""
+"""Three years. Internal connections stay open, because reconnecting needs the socket file, which may be deleted."""
 
 
 class HttpServers:
-    """`app` for the public, `internal` for this user. `listeners`: the public sockets, shared with the front end."""
+    """Serves `app` on the public `listeners`, which the front end shares, and `internal` on a Unix socket."""
 
     def __init__(
         self,
@@ -53,7 +49,7 @@ class HttpServers:
         settings: Settings,
         tasks: BackgroundTasks,
     ) -> None:
-        """Raises ConfigError for a variable that cannot be used."""
+        """Raise ConfigError for an invalid keep-alive environment variable."""
         self._auth = AuthMiddleware(app, make_auth_rules(settings))
         self._limits = SizeLimitMiddleware(self._auth, settings.max_body_size)
         flags = settings.vllm_flags
@@ -69,46 +65,40 @@ class HttpServers:
         self._public: uvicorn.Server | None = None
 
     def open_internal(self, path: str) -> None:
-        """Answer on the Unix socket at `path`, which only this user can reach: without keys.
-
-        May be called again when the file is gone; connections that there are go on.
-        """
+        """Serve without authentication on a Unix socket that only this user can access."""
         listener = Listener(socket.AF_UNIX, socket.SOCK_STREAM)
-        Path(path).unlink(missing_ok=True)  # that of a supervisor that has died
+        Path(path).unlink(missing_ok=True)  # left by a previous supervisor
         listener.bind(path)
-        os.chmod(path, 0o600)  # uvicorn would open it to everybody
+        os.chmod(path, 0o600)  # uvicorn would make it world-writable
         listener.listen(BACKLOG)
         self._internal.append(self._start_server(self._internal_app, [listener], INTERNAL_KEEP_ALIVE_S))
 
     def open_public(self) -> None:
-        """Accept on the public sockets too, until `close_public`."""
-        if self._public is None and self._has_certificate():
-            listeners: list[socket.socket] = [Listener(fileno=os.dup(one.fileno())) for one in self._listeners]
-            self._public = self._start_server(self._public_app, listeners, self._keep_alive_s, self._tls)
-
-    def _has_certificate(self) -> bool:
-        """If it needs one. The files may have changed since the start, and that is not worth the supervisor's end."""
+        """Accept connections on the public sockets until `close_public`."""
+        if self._public is not None:
+            return
         try:
             if self._tls is not None:
                 self._tls.check()
-        except TlsError as error:
+        except TlsError as error:  # the files changed since startup, which must not kill the supervisor
             log.warning("certificate_unreadable", reason=str(error))
-            return False
-        return True
+            return
+        listeners: list[socket.socket] = [Listener(fileno=os.dup(sock.fileno())) for sock in self._listeners]
+        self._public = self._start_server(self._public_app, listeners, self._keep_alive_s, self._tls)
 
     def apply_settings(self, settings: Settings) -> None:
-        """Raises ConfigError when the certificate cannot be read any more."""
+        """Apply reloaded keys, limits and certificate. Raise ConfigError if the certificate is unreadable."""
         if self._public is not None:
             reload_certificate(self._tls, self._public.config)
         self._auth.rules = make_auth_rules(settings)
         self._limits.max_body_bytes = settings.max_body_size
 
     def close_public(self, timeout_s: int | None = None) -> None:
-        """Accept nothing more at once, and end when what was accepted is answered: an order may take minutes."""
+        """Stop accepting at once, but finish accepted requests, since an operation may take minutes."""
         if self._public is not None:
             self._public.config.timeout_graceful_shutdown = timeout_s
-            for server in getattr(self._public, "servers", ()):  # there are none before it has started
-                server.close()  # it would go on accepting for a tenth of a second
+            for server in getattr(self._public, "servers", ()):  # the attribute is missing before startup
+                server.close()  # uvicorn would keep accepting for 0.1 s
             self._public.should_exit = True
             self._public = None
 
@@ -125,11 +115,11 @@ class HttpServers:
             lifespan="off",
             log_level="warning",
             access_log=False,
-            workers=1,  # else $WEB_CONCURRENCY, which is meant for other servers
+            workers=1,  # ignore $WEB_CONCURRENCY
             timeout_graceful_shutdown=GRACEFUL_SHUTDOWN_S,
             timeout_keep_alive=keep_alive_s,
             http=BoundedHttpProtocol,
-            ws="none",  # no route has any
+            ws="none",
             **(tls.uvicorn_options if tls is not None else {}),
         )
         server = EmbeddedServer(config)

@@ -1,10 +1,7 @@
-"""The supervisor: the impure shell around the controller.
+"""The supervisor process, which feeds events to the controller and executes its actions in order.
 
-It owns the rendezvous store, its HTTP servers (`http_servers.py`), and the watchdog; the keeper (`master/process.py`)
-has the listening socket, the runtime directory and the zygote. It turns what happens into events for the controller and
-carries out the actions that come back, in order.
-
-What a process of the daemon is told when it is forked.
+It owns the rendezvous store, the control routes and the watchdog. The listening socket, the runtime directory and the
+zygote belong to the master process, so that they outlive a supervisor.
 """
 
 from __future__ import annotations
@@ -13,15 +10,13 @@ import asyncio
 import gc
 import os
 import signal
-import socket
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
-from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar, get_args
+from typing import Any, assert_never
 
 import structlog
 
@@ -83,8 +78,14 @@ from elastic_daemon.telemetry.metrics import Metrics, monitor_loop_lag
 from elastic_daemon.watchdog_link.gpus import VISIBLE_DEVICES_ENV
 from elastic_daemon.watchdog_link.link import WatchdogLink
 from elastic_daemon.wire.control_server import ControlServer
-from elastic_daemon.wire.master_messages import RuntimeDirStatus, UpgradeRejected
-from elastic_daemon.wire.rank_messages import RankAction, Rendezvous
+from elastic_daemon.wire.master_messages import (
+    DaemonExiting,
+    RuntimeDirStatus,
+    SteppedDown,
+    UpgradeRejected,
+    UsePlainPath,
+)
+from elastic_daemon.wire.rank_messages import Rendezvous
 from elastic_daemon.wire.zygote_messages import (
     AccessResult,
     CheckAccess,
@@ -99,6 +100,13 @@ from watchdog.heartbeat.process_state import is_compiling
 from watchdog.system.linux import has_controlling_terminal
 from watchdog.system.sd_notify import SystemdNotifier
 from watchdog.system.threads import install_caller_runs_executor
+
+log = structlog.get_logger(__name__)
+
+LOOP_INTERVAL_S = 0.5
+CLEANUP_TIMEOUT_S = 3.0
+WATCHDOG_START_DELAY_S = 1.0
+"""Applies after a failover, when a starting watchdog would compete for CPU with regrouping ranks."""
 
 
 def make_fork_rank(action: p.StartRank, settings: Settings, runtime: RuntimePaths) -> ForkRank:
@@ -119,30 +127,11 @@ def make_fork_rank(action: p.StartRank, settings: Settings, runtime: RuntimePath
     )
 
 
-def make_fork_frontend(settings: Settings, runtime: RuntimePaths, listeners: Sequence[socket.socket]) -> ForkFrontend:
-    return ForkFrontend(
-        control_socket=runtime.control_socket,
-        http_socket=runtime.http_socket,
-        listen_fds=tuple(listener.fileno() for listener in listeners),
-        settings=make_frontend_settings(settings),
-        tls=settings.tls,
-        **runtime.zmq_addresses,
-    )
-
-
-log = structlog.get_logger(__name__)
-
-LOOP_INTERVAL_S = 0.5
-
-CLEANUP_TIMEOUT_S = 3.0
-
-WATCHDOG_START_DELAY_S = 1.0
-"""After a takeover: the start of a watchdog would compete with ranks that regroup."""
-
-
 class Supervisor:
-    def __init__(self, settings: Settings, sources: SettingsSources | None = None) -> None:
-        """`sources`: what the settings came from, to be read anew on SIGHUP."""
+    """Connects the controller to the ranks, the front end, worker nodes, the watchdog and the control routes."""
+
+    def __init__(self, settings: Settings, sources: SettingsSources) -> None:
+        """`sources` are read again on each reload."""
         self.settings = settings
         self.events = EventLog()
         self.metrics = Metrics()
@@ -152,12 +141,13 @@ class Supervisor:
         self.max_ranks = settings.effective_max_ranks
         self.automation = True
         self.operations = OperationTracker(self.dispatch_event)
+        self._systemd = SystemdReporter(settings)
+        self._reloader = Reloader(sources, settings, self._apply_settings, self.events)
         self._state_writer = StateWriter(settings, self._save_snapshot)
+        self._controller: Controller | None = None
         self._controller_snapshot: p.ControllerSnapshot | None = None
         self._started_at = time.monotonic()
         self._has_served = False
-        self.service = SystemdReporter(settings)
-        self._controller: Controller | None = None
         self._frontend = FrontendLink(self.events, self.metrics, self.dispatch_event)
         self._nodes = WorkerNodes(self.events, self.dispatch_event, settings.runtime_dir)
         self._nodes.on_rank_exit = self._on_rank_exit
@@ -170,26 +160,23 @@ class Supervisor:
         self._predecessor: SupervisorSnapshot | None = None
         self._startup_phase = "importing the engine"
         self._inherited_children: tuple[ChildInfo, ...] = ()
-        """Those of the supervisor before this one."""
         self._exit: asyncio.Future[p.Exit]
         self._tasks = BackgroundTasks(self._abort)
         self._wake = asyncio.Event()
-        self.reloader = Reloader(sources, settings, self._apply_settings, self.events)
-        self.reloader.reload_context = partial(self.service.reloading, self._frontend.call_when_applied)
 
     async def run(self, resources: SupervisorResources, predecessor: SupervisorSnapshot | None = None) -> int:
-        """Serve until stopped. `will`: of the supervisor before this one, whose ranks and front end live.
+        """Serve until stopped and return the exit code. Raise ElasticError if startup fails.
 
-        Returns the exit code; raises ElasticError when the start fails at once.
+        `predecessor` is the snapshot of the previous supervisor, whose ranks and front end are still running.
         """
         loop = asyncio.get_running_loop()
         install_caller_runs_executor()
-        # Until there is something to reload. An order that comes in a takeover waits for its end: it may revoke a key.
-        hang_ups: list[int] = []
-        before = signal.signal(
-            signal.SIGHUP, signal.SIG_IGN if predecessor is None else lambda one, _: hang_ups.append(one)
+        # There is nothing to reload yet. During a failover, defer SIGHUP instead of dropping it: it may revoke a key.
+        deferred_sighups: list[int] = []
+        previous_handler = signal.signal(
+            signal.SIGHUP, signal.SIG_IGN if predecessor is None else lambda signum, _: deferred_sighups.append(signum)
         )
-        self._terminal = TerminalMonitor(has_controlling_terminal, sighup_ignored=before is signal.SIG_IGN)
+        self._terminal = TerminalMonitor(has_controlling_terminal, sighup_ignored=previous_handler is signal.SIG_IGN)
         self._exit = loop.create_future()
         if predecessor is not None:
             self._restore_snapshot(predecessor)
@@ -201,18 +188,18 @@ class Supervisor:
             resources.master_link, self._on_runtime_dir_status, lambda: self._tasks.spawn(self._on_service_restart())
         )
         self._has_served = predecessor is not None and predecessor.controller.served
-        known = resources.ready_notified and self._has_served
-        self.service.notifier = SystemdNotifier(resources.supervision, self._master.notify, ready=known)
-        self.service.send_heartbeat = self._master.send_heartbeat
+        ready_notified = resources.ready_notified and self._has_served
+        self._systemd.notifier = SystemdNotifier(resources.supervision, self._master.notify, ready=ready_notified)
+        self._systemd.send_heartbeat = self._master.send_heartbeat
         self.events.attach_store(resources.events)
         self.recoveries.attach_store(resources.recoveries)
         self._earlier_recoveries = self.recoveries.latest
         if predecessor is None:
-            place = {"host": self.settings.host, "port": self.port, "runtime_dir": str(self._runtime.path)}
-            self.events.record("starting", place)
+            fields = {"host": self.settings.host, "port": self.port, "runtime_dir": str(self._runtime.path)}
+            self.events.record("starting", fields)
         else:
             self.events.record("supervisor_replaced", {"lives": resources.generation, "version": __version__})
-        self._zygote = ZygoteClient(resources.zygote, lambda news: self._report_progress(str(news)))
+        self._zygote = ZygoteClient(resources.zygote, lambda progress: self._report_progress(str(progress)))
         self._processes = ChildProcesses(
             self._zygote,
             self._tasks,
@@ -229,12 +216,10 @@ class Supervisor:
         self._nodes.on_verdict = self._watchdog.on_remote_verdict
         self._nodes.on_download = self._report_progress
         try:
-            for number in (signal.SIGTERM, signal.SIGINT):
-                loop.add_signal_handler(number, self._request_stop)
+            for signum in (signal.SIGTERM, signal.SIGINT):
+                loop.add_signal_handler(signum, self._request_stop)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED_SIGNALS)
-            await self._zygote.connect(
-                lambda: self._finish(p.Exit(1, "the zygote has ended, and its children with it"))
-            )
+            await self._zygote.connect(lambda: self._finish(p.Exit(1, "the zygote exited, which kills its children")))
             control = ControlServer(self._ranks, self._frontend, self._nodes if self.settings.hosts_listen else None)
             await control.start(self._runtime.control_socket)
             app = make_control_app(self)
@@ -244,236 +229,222 @@ class Supervisor:
                 self._http.open_public()
                 loop.add_signal_handler(signal.SIGHUP, self._on_sighup)
             preparing = asyncio.create_task(self._prepare(predecessor))
-            preparing.add_done_callback(_retrieve_exception)  # nobody waits for it when the daemon is stopped meanwhile
-            either: set[asyncio.Future[Any]] = {preparing, self._exit}
-            await self.service.wait_during_startup(either)
-            judged = None
+            # A stop during startup leaves the task unawaited. Retrieve its exception, or asyncio would log it.
+            preparing.add_done_callback(lambda task: task.cancelled() or task.exception())
+            await self._systemd.wait_during_startup(preparing, self._exit)
+            model_info = None
             if preparing.done():
                 if preparing.exception() is not None:
-                    await control.close()  # or asyncio writes a traceback for each child that is still connected
-                store, configured = await preparing
-                judged = configured.model_info
+                    await control.close()  # or asyncio logs a traceback for each child that is still connected
+                store, startup = await preparing
+                model_info = startup.model_info
                 self._ranks.set_rendezvous(store.address)
                 if predecessor is None:
                     self._tasks.spawn(self._watchdog.run())
-                    self._start_controller(configured)
+                    self._execute(self._make_controller(startup).start(time.monotonic()))
+                    if not self.automation:
+                        self.dispatch_event(p.AutomationSwitched(False))
                 else:
-                    await self._take_over(configured, predecessor, store.address)
+                    await self._take_over(startup, predecessor, store.address)
                     loop.add_signal_handler(signal.SIGHUP, self._on_sighup)
-                    if hang_ups:
+                    if deferred_sighups:
                         loop.call_soon(self._on_sighup)
                     loop.call_later(WATCHDOG_START_DELAY_S, lambda: self._tasks.spawn(self._watchdog.run()))
-            ended = await self._run_until_exit(judged)
-            self._master.announce_exit()
+            result = await self._run_until_exit(model_info)
+            self._master.send(DaemonExiting())
             self._http.close()
             await control.close()
-            return ended.code
+            return result.code
         except Exception as error:
             if predecessor is not None and not isinstance(error, ElasticError):
                 self._on_unexpected_error(error)
             raise
         finally:
-            self._master.announce_exit()
+            self._master.send(DaemonExiting())
             await self._watchdog.close()
             self._zygote.stop()
             await self._clean_up()
 
-    def _restore_snapshot(self, predecessor: SupervisorSnapshot) -> None:
-        """Before anybody can connect."""
-        self._predecessor = predecessor
-        hosts = {
-            (rank.rank, rank.incarnation): gpu_node(next(iter(rank.gpus), "")) for rank in predecessor.controller.ranks
-        }
-        self._nodes.expected_ranks = {identity: host for identity, host in hosts.items() if host}
-        self._frontend.apply_settings(
-            make_frontend_settings(predecessor.settings)
-        )  # it may have missed a reload that has revoked a key
-
     async def _clean_up(self) -> None:
-        """See the children's ends, and let tasks finish, before the runtime directory goes."""
-        self._tasks.spawn(self._state_writer.flush())  # a disk that was full may have room now
+        """Let children and tasks finish before the master process removes the runtime directory."""
+        self._tasks.spawn(self._state_writer.flush())  # a disk that was full may have space now
         await self._processes.wait_all(CLEANUP_TIMEOUT_S)
         await self._tasks.drain(CLEANUP_TIMEOUT_S)
 
+    def _restore_snapshot(self, predecessor: SupervisorSnapshot) -> None:
+        """Restore the state that must be in place before any process connects."""
+        self._predecessor = predecessor
+        self._nodes.expected_ranks = {
+            (rank.rank, rank.incarnation): node
+            for rank in predecessor.controller.ranks
+            if (node := gpu_node(next(iter(rank.gpus), "")))
+        }
+        # The front end may have missed a reload that revoked a key.
+        self._frontend.apply_settings(make_frontend_settings(predecessor.settings))
+
     async def _prepare(self, predecessor: SupervisorSnapshot | None) -> tuple[RendezvousStore, StartupConfig]:
-        """All that takes a while before there is anything to control."""
+        """Run the slow startup steps that precede the controller."""
         configuring = self._configure() if predecessor is None else self._restore_config(predecessor)
-        store, configured, _ = await asyncio.gather(
+        store, startup, _ = await asyncio.gather(
             run_in_daemon_thread(RendezvousStore), configuring, self._watchdog.discover_gpus()
         )
-        await self._watchdog.simulate_gpus(configured.model_info.tp_size)
+        await self._watchdog.simulate_gpus(startup.model_info.tp_size)
         if self.settings.hosts_listen is not None:
-            await self._accept_nodes(store.address, configured, predecessor)
-        return store, configured
+            await self._accept_nodes(store.address, startup.model_info, predecessor)
+        return store, startup
 
     def _report_progress(self, phase: str) -> None:
         self._startup_phase = phase
-        self.service.report_progress(phase)
+        self._systemd.report_progress(phase)
 
     async def _configure(self) -> StartupConfig:
-        configured = await configure_model(self._zygote, self.settings, self.events)
+        startup = await configure_model(self._zygote, self.settings, self.events)
         if not (await self._zygote.call(CheckAccess(str(self._runtime.stable_path)), AccessResult)).accessible:
             self._runtime.use_plain_path()
-            self._master.use_plain_path()
-        return configured
+            self._master.send(UsePlainPath())
+        return startup
+
+    async def _restore_config(self, predecessor: SupervisorSnapshot) -> StartupConfig:
+        listing = await self._zygote.list_children(self.settings.start_timeout)
+        assert listing.model_info is not None, "a snapshot exists only after the model is configured"
+        self._inherited_children = listing.children
+        return make_startup_config(listing.model_info, self.settings, len(predecessor.controller.wanted))
 
     async def _accept_nodes(
-        self, store: Rendezvous, startup: StartupConfig, predecessor: SupervisorSnapshot | None
+        self, store: Rendezvous, model_info: ModelInfo, predecessor: SupervisorSnapshot | None
     ) -> None:
-        """Let agents take part. The first time, wait for as many as there are ranks without a place here."""
+        """Let worker nodes join. On the first start, wait until they can run the ranks that do not fit locally."""
         settings = self.settings
         write_store_address(self._runtime.scratch, (store.host, store.port))
-        files = await self._zygote.call(GetModelDigest(), ModelDigest)
-        question = replace(make_configure_request(settings), commit=startup.model_info.commit)  # its branch may move on
-        terms = JoinRequirements(get_daemon_id(), question, startup.model_info, files.digest)
+        digest = (await self._zygote.call(GetModelDigest(), ModelDigest)).digest
+        configure = replace(make_configure_request(settings), commit=model_info.commit)  # the model's branch may move
+        requirements = JoinRequirements(get_daemon_id(), configure, model_info, digest)
         if predecessor is not None:
-            return self._nodes.accept_joins(terms)
+            return self._nodes.accept_joins(requirements)
         self._nodes.add_remote_gpus(p.GpusSeen(tuple(p.GpuSeen(gpu, True) for gpu in self._watchdog.uuids or ())))
         if settings.device is Device.CUDA:
             self._nodes.ranks_per_gpu = settings.ranks_per_gpu
-        self._nodes.accept_joins(terms)
-        if (missing := settings.data_parallel_size - self._local_rank_capacity(startup.model_info.tp_size)) > 0:
-            self._report_progress(f"waiting for further hosts: {missing} ranks have no place here")
+        self._nodes.accept_joins(requirements)
+        if (missing := settings.data_parallel_size - self._local_rank_capacity(model_info.tp_size)) > 0:
+            self._report_progress(f"waiting for worker nodes: {missing} ranks do not fit on the head node")
             self.events.record("waiting_for_hosts", {"ranks": missing, "hosts_listen": settings.hosts_listen})
             await self._nodes.wait_for_capacity(missing, settings.start_timeout)
 
     def _local_rank_capacity(self, tp_size: int) -> int:
-        """How many ranks this host has a place for. Raises StartError, ConfigError."""
+        """Return the number of ranks that fit on the head node. Raise StartError or ConfigError."""
         settings, uuids = self.settings, self._watchdog.uuids
         if settings.device is Device.CPU:
             return settings.local_ranks or settings.data_parallel_size
         if uuids is None:
-            raise StartError("--hosts-listen: the driver does not say which GPUs this host has")
-        room = len(uuids) * settings.ranks_per_gpu // tp_size
-        ranks = settings.local_ranks or room
-        if ranks < room:
-            raise ConfigError(
-                f"--local-ranks {settings.local_ranks}: this host has GPUs for {room}: name fewer in "
-                f"{VISIBLE_DEVICES_ENV}, or "
-                "leave the flag out"
-            )
-        if ranks > room:  # one that has failed must not keep the daemon from starting
-            log.warning("gpus_missing", reason=f"--local-ranks {ranks}: this host goes on with GPUs for {room}")
-        return room
-
-    async def _restore_config(self, predecessor: SupervisorSnapshot) -> StartupConfig:
-        """Of the supervisor before this one."""
-        living = await self._zygote.list_children(self.settings.start_timeout)
-        assert living.model_info is not None, "there is no will before the model is configured"
-        self._inherited_children = living.children
-        return make_startup_config(living.model_info, self.settings, len(predecessor.controller.wanted))
-
-    def _start_controller(self, startup: StartupConfig) -> None:
-        controller = self._make_controller(startup)
-        self._execute(controller.start(time.monotonic()))
-        if not self.automation:
-            self.dispatch_event(p.AutomationSwitched(False))
+            raise StartError("--hosts-listen needs the list of this node's GPUs, but the driver did not provide it")
+        capacity = len(uuids) * settings.ranks_per_gpu // tp_size
+        ranks = settings.local_ranks or capacity
+        mismatch = f"--local-ranks is {ranks}, but this node has GPUs for {capacity} ranks"
+        if ranks < capacity:
+            raise ConfigError(f"{mismatch}. List fewer GPUs in {VISIBLE_DEVICES_ENV}, or omit the flag.")
+        if ranks > capacity:  # a failed GPU must not prevent startup
+            log.warning("gpus_missing", reason=f"{mismatch}; continuing with those")
+        return capacity
 
     def _make_controller(self, startup: StartupConfig) -> Controller:
-        settings, judged = self.settings, startup.model_info
-        self.model, self.min_ranks = startup.model, startup.min_ranks
-        self._policy = update_policy(startup.policy, settings)  # which may have been reloaded meanwhile
-        self._state_writer.set_barred_on_disk(
+        settings, model_info = self.settings, startup.model_info
+        self.model, self.min_ranks = model_info.model, startup.min_ranks
+        self._policy = update_policy(startup.policy, settings)  # a reload may have happened during startup
+        self._state_writer.barred_on_disk = dict(
             self._watchdog.barred if self._predecessor is None else self._predecessor.barred_on_disk
         )
-        uuids = None if self._watchdog.uuids is None else (*self._watchdog.uuids, *self._nodes.gpus)
         self._gpus = GpuPool(
-            uuids,
+            None if self._watchdog.uuids is None else (*self._watchdog.uuids, *self._nodes.gpus),
             settings.ranks_per_gpu,
             settings.gpu_probation,
             self._watchdog.barred,
-            judged.tp_size,
-            judged.valid_tp_sizes,
+            model_info.tp_size,
+            model_info.valid_tp_sizes,
         )
         self._controller = Controller(self._policy, time.monotonic(), self._gpus)
         self._nodes.can_serve_without = self._controller.can_serve_without
         return self._controller
 
     async def _take_over(self, startup: StartupConfig, predecessor: SupervisorSnapshot, store: Rendezvous) -> None:
-        """Ranks and front end have gone on without a supervisor."""
-        legacy, unheard = predecessor.controller, self._pending_events
-        living = self._processes.adopt(
-            self._inherited_children, {(rank.rank, rank.incarnation) for rank in legacy.ranks}
+        """Adopt the ranks and the front end of the previous supervisor, and restore its controller."""
+        snapshot, pending = predecessor.controller, self._pending_events
+        alive = self._processes.adopt(
+            self._inherited_children, {(rank.rank, rank.incarnation) for rank in snapshot.ranks}
         )
-        ready = {(rank.rank, rank.incarnation) for rank in legacy.ranks if rank.ready}
+        ready = {(rank.rank, rank.incarnation) for rank in snapshot.ranks if rank.ready}
         if self._nodes.expected_ranks:
-            if legacy.stop_by is None:
-                able = ready & (living | self._nodes.expected_ranks.keys())
-                self._nodes.can_serve_without = lambda away: len(able.difference(away)) >= startup.min_ranks
-            self._report_progress("waiting for further hosts to come back")
-            back = asyncio.create_task(self._nodes.wait_for_reconnect(RECONNECT_TIMEOUT_S))
-            await self.service.wait_during_startup({back})  # or the keeper would take this one for hung
-            living |= back.result()
+            if snapshot.stop_by is None:
+                usable = ready & (alive | self._nodes.expected_ranks.keys())
+                self._nodes.can_serve_without = lambda absent: len(usable.difference(absent)) >= startup.min_ranks
+            self._report_progress("waiting for worker nodes to reconnect")
+            reconnected = asyncio.create_task(self._nodes.wait_for_reconnect(RECONNECT_TIMEOUT_S))
+            await self._systemd.wait_during_startup(reconnected)  # keeps sending heartbeats to the master process
+            alive |= reconnected.result()
             self._ranks.set_rendezvous(store)
-        await unheard.wait_for_reconnect(ready & living, self._processes.has_frontend)
-        frontend = self._processes.has_frontend and (
-            FrontendState.READY if unheard.frontend_is_ready else FrontendState.STARTING
-        )
-        self.automation = legacy.automatic
+        await pending.wait_for_reconnect(ready & alive, self._processes.has_frontend)
+        frontend = FrontendState.DOWN
+        if self._processes.has_frontend:
+            frontend = FrontendState.READY if pending.frontend_is_ready else FrontendState.STARTING
+        self.automation = snapshot.automatic
         controller = self._make_controller(startup)
         self._http.open_internal(self._runtime.http_socket)
         if frontend is not FrontendState.READY:
             self._http.open_public()
         copies = self._runtime.list_expert_copies()
-        now = time.monotonic()
-        not_found = self._runtime.error  # the keeper tells only of changes
-        self._execute(controller.restore(now, legacy, living, frontend or FrontendState.DOWN, copies, not_found))
+        dir_error = self._runtime.error  # the master process reports only changes
+        self._execute(controller.restore(time.monotonic(), snapshot, alive, frontend, copies, dir_error))
         if predecessor.barred != predecessor.barred_on_disk:
             self._persist_state(p.StoreBarred(dict(self._gpus.barred)))
-        for event in unheard.drain():
+        for event in pending.drain():
             self.dispatch_event(event)
 
     async def _run_until_exit(self, model_info: ModelInfo | None) -> p.Exit:
-        """The control loop: sends Tick when something is due, and proves with each turn that it lives.
-
-        `judged`: the model, if the start has come as far as that.
-        """
+        """Run the control loop and the background jobs. `model_info` is None if startup was interrupted."""
         gc.collect()
-        gc.freeze()  # what is here stays: to look for garbage in it would stop the loop for a tenth of a second
-        beside = [asyncio.create_task(run_with_restart(name, work)) for name, work in self._background_jobs(model_info)]
+        gc.freeze()  # scanning these long-lived objects would block the loop for 0.1 s
+        jobs = [asyncio.create_task(run_with_restart(name, job)) for name, job in self._background_jobs(model_info)]
         try:
             await self._control_loop()
         except Exception as error:
             self._on_unexpected_error(error)
         finally:
-            for task in beside:
-                task.cancel()
-        ended = self._exit.result()
-        self.events.record("stopped", {"code": ended.code, "reason": ended.reason})
-        return ended
+            for job in jobs:
+                job.cancel()
+        result = self._exit.result()
+        self.events.record("stopped", {"code": result.code, "reason": result.reason})
+        return result
 
     def _background_jobs(self, model_info: ModelInfo | None) -> Iterator[tuple[str, CoroutineFactory]]:
-        yield "loop_lag", partial(monitor_loop_lag, self.metrics.observe_loop_lag)
+        yield "loop_lag", partial(monitor_loop_lag, self.metrics.loop_lag.observe)
         yield "state_writer", self._state_writer.retry_failed_writes
         yield "checkpoint_watch", partial(watch_checkpoint, lambda: model_info)
         if model_info is not None and model_info.directory and self.settings.caches_checkpoint:
-            keeping = partial(
+            prefetch = partial(
                 keep_resident,
                 Path(model_info.directory),
                 self._should_prefetch_checkpoint,
                 self._nodes.prefetch_checkpoints,
                 vllm_flags=self.settings.vllm_flags,
             )
-            yield "resident_checkpoint", keeping
+            yield "resident_checkpoint", prefetch
         if self.settings.host_copies_for_peers:
             yield "copy_eviction", HostCopyEvictor(self._runtime, self.placement, self.dispatch_event).run
         if (tls := self.settings.tls) is not None and self.settings.enable_ssl_refresh:
             yield "ssl_refresh", partial(watch_files, tls.files, partial(self._renew_certificate, tls))
 
     def _should_prefetch_checkpoint(self) -> bool:
-        """Not while ranks start or recover, and need the disk themselves; nor while copies leave a loss nothing to
-        read."""
-        if (now := self.snapshot()) is None or now.status not in SERVING_STATUSES:
+        """Return False while starting or recovering ranks need the disk, or if a recovery would not read it."""
+        if (snapshot := self.snapshot()) is None or snapshot.status not in SERVING_STATUSES:
             return False
-        return not (self.settings.host_copies_for_peers and now.expert_safety)
+        return not (self.settings.host_copies_for_peers and snapshot.expert_safety)
 
     def _on_unexpected_error(self, error: Exception) -> None:
-        """After a defect of this process, half of something may be done. Another one begins anew, from what is so."""
+        """Abort after a bug, which may have left an action half done. A new supervisor starts from the actual state."""
         log.error("supervisor_failed", exc_info=error)
         self._abort(f"{type(error).__name__}: {error}")
 
     def _abort(self, error: str) -> None:
-        """Let another one take over, if this one has come as far as that."""
+        """Exit at once to trigger a failover, or stop the daemon if there is nothing to take over."""
         if (self._controller is None and self._predecessor is None) or self._exit.done():
             return self._finish(p.Exit(1, error))
         log.error("supervisor_broken", error=error)
@@ -481,58 +452,68 @@ class Supervisor:
         os._exit(EXIT_INTERNAL_ERROR)
 
     async def _control_loop(self) -> None:
-        pace = StallDetector(time.monotonic())
+        """Send the controller a Tick at each of its deadlines, and send heartbeats, until the daemon exits."""
+        stall_detector = StallDetector(time.monotonic())
         while not self._exit.done():
-            self.service.tick(self._controller)
+            self._systemd.tick(self._controller)
             if not self._has_served and self._controller is not None and self._controller.status in SERVING_STATUSES:
                 self._has_served = True
-                self.events.record(
-                    "serving", {"url": self._url, "seconds": round(time.monotonic() - self._started_at, 1)}
-                )
+                seconds = round(time.monotonic() - self._started_at, 1)
+                self.events.record("serving", {"url": self._url, "seconds": seconds})
             deadline = self._controller.next_deadline() if self._controller is not None else None
             delay = LOOP_INTERVAL_S if deadline is None else min(LOOP_INTERVAL_S, max(0.0, deadline - time.monotonic()))
             self._wake.clear()
-            waker = asyncio.ensure_future(self._wake.wait())
-            either: set[asyncio.Future[Any]] = {waker, self._exit}
-            await asyncio.wait(either, timeout=delay, return_when=asyncio.FIRST_COMPLETED)
+            waker: asyncio.Future[Any] = asyncio.ensure_future(self._wake.wait())
+            await asyncio.wait({waker, self._exit}, timeout=delay, return_when=asyncio.FIRST_COMPLETED)
             waker.cancel()
             self._check_liveness(time.monotonic())
-            now = time.monotonic()  # once: to stand still between here and the end must make nobody late
-            if (stalled_s := pace.measure_stall(now, delay)) > 0.0:
+            now = time.monotonic()  # read once, so that a stall below cannot make a rank miss its deadline
+            if (stalled_s := stall_detector.measure_stall(now, delay)) > 0.0:
                 self.dispatch_event(p.Stalled(stalled_s), now)
             if deadline is not None and now >= deadline:
                 self._extend_compile_deadlines(now)
                 self.dispatch_event(p.Tick(), now)
 
+    def _check_liveness(self, now: float) -> None:
+        """Poll for failures that send no notification: a closed terminal, a silent node or a hung front end."""
+        self._terminal.poll(now)
+        self._nodes.check_timeouts(now)
+        if self._controller is None or not self._controller.frontend.is_ready:
+            self._frontend.hang_detector.reset()  # its startup has a separate deadline
+        elif self._frontend.hang_detector.check_hung(now, HANG_TIMEOUT_S):
+            self.events.record("frontend_hung", {"seconds": HANG_TIMEOUT_S})
+            self._processes.kill_hung_frontend()
+
     def _extend_compile_deadlines(self, now: float) -> None:
-        """A rank cannot ask for time while a library's compiler holds it up, or one of its followers does."""
+        """Extend the deadlines of ranks that cannot request time because a compiler blocks them or a TP worker."""
         assert self._controller is not None
-        here = (identity for identity, pids in self._processes.rank_pids.items() if any(map(is_compiling, pids)))
-        for identity in (*here, *self._nodes.compiling_ranks):
+        local = (identity for identity, pids in self._processes.rank_pids.items() if any(map(is_compiling, pids)))
+        for identity in (*local, *self._nodes.compiling_ranks):
             if self._controller.is_starting(identity):
                 self.dispatch_event(p.RankReading(*identity), now)
-            else:  # once: clients wait
+            else:  # a single bounded extension, because clients are waiting
                 self.dispatch_event(p.RankBusy(*identity, self._controller.epoch, MAX_BUSY_EXTENSION_S), now)
 
     def _on_sighup(self) -> None:
-        """SIGHUP is an order to reload, and what a terminal that closes sends to whoever was started in it."""
+        """Reload the settings, or stop if the signal comes from a closing terminal."""
         if self._terminal.has_closed(time.monotonic()):
             return self._request_stop("the terminal was closed")
-        self.reloader.reload()
+        with self._systemd.reloading(self._frontend.call_when_applied):
+            self._reloader.reload()
 
     def _request_stop(self, cause: str | None = None) -> None:
-        """The daemon ends, whatever comes of those who are told."""
+        """Begin a graceful shutdown. The daemon exits even if notifying another process fails."""
         if self._controller is None and self._predecessor is None:
             return self._finish(p.Exit(0, f"stopped while starting{f': {cause}' if cause else ''}"))
         try:
             self._nodes.announce_shutdown(self.settings.shutdown_timeout + ABORT_TIMEOUT_S)
             self.dispatch_event(p.StopRequested(self.settings.shutdown_timeout, cause))
             self._release_waiters()
-            self.service.notify_stopping(self.settings.shutdown_timeout)
+            self._systemd.notify_stopping(self.settings.shutdown_timeout)
         except Exception as error:
             log.error("stop_disturbed", error=f"{type(error).__name__}: {error}")
             if self._controller is None or not self._controller.stop_requested:
-                self._finish(p.Exit(1, f"stopped, and could not drain: {error}"))
+                self._finish(p.Exit(1, f"stopped without draining: {error}"))
 
     def _finish(self, result: p.Exit) -> None:
         if not self._exit.done():
@@ -540,13 +521,13 @@ class Supervisor:
         self._release_waiters()
 
     def _release_waiters(self) -> None:
-        """Who waits for something would hold up the end of the servers."""
-        self.operations.close("the daemon stops")
-        self._master.disable_upgrades("the daemon stops")
+        """Complete all long-running control requests, which would delay the shutdown of the HTTP servers."""
+        self.operations.close("the daemon is stopping")
+        self._master.disable_upgrades("the daemon is stopping")
         self.events.close()
 
     def dispatch_event(self, event: p.Event, at: float | None = None) -> None:
-        """`at`: when this was so; None: it is so now."""
+        """Pass an event to the controller, or queue it until one exists. `at` defaults to the current time."""
         if isinstance(event, p.FrontendReady):
             self._http.close_public()
         if self._controller is None:
@@ -555,27 +536,26 @@ class Supervisor:
             if isinstance(event, p.GpusSeen):
                 event = self._nodes.add_remote_gpus(event)
             elif isinstance(event, p.RankFailed | p.RankExited):
-                self._notify_watchdog_of_exit(self._controller, (event.rank, event.incarnation))
+                self._notify_watchdog_of_exit(self._controller, event.rank, event.incarnation)
             try:
                 self._execute(self._controller.handle(event, time.monotonic() if at is None else at))
             except Exception as error:
                 self._on_unexpected_error(error)
             self._wake.set()
 
-    def _notify_watchdog_of_exit(self, controller: Controller, identity: p.Identity) -> None:
-        """Before the controller hears of it: afterwards the GPUs of the rank may be those of its next process."""
-        if controller.core.is_current(identity):
-            self._watchdog.on_rank_exit(identity[1], self._gpus.assigned(identity[0]))
+    def _notify_watchdog_of_exit(self, controller: Controller, rank: int, incarnation: int) -> None:
+        """Call this before the controller sees the exit and assigns the GPUs to the rank's next incarnation."""
+        if controller.core.is_current((rank, incarnation)):
+            self._watchdog.on_rank_exit(incarnation, self._gpus.assigned(rank))
 
     def clear_suspicion(self, incarnation: int) -> None:
         self._frontend.report_gpu_fault(incarnation)
 
-    def _apply_settings(self, settings: Settings, names: tuple[str, ...]) -> None:
-        """Go on with settings of which `names` have changed."""
-        self._http.apply_settings(settings)  # first: it may find that a certificate cannot be used
+    def _apply_settings(self, settings: Settings, changed: tuple[str, ...]) -> None:
+        self._http.apply_settings(settings)  # first, because it raises for an unusable certificate
         self.settings = settings
-        self._save_snapshot()  # or the next supervisor would take keys that were revoked
-        if "log_level" in names:
+        self._save_snapshot()  # or the next supervisor would accept revoked keys
+        if "log_level" in changed:
             configure_logging(settings.log_level)
             self._ranks.set_log_level(settings.log_level)
         self._frontend.apply_settings(make_frontend_settings(self.settings))
@@ -590,7 +570,7 @@ class Supervisor:
             tls.check()
             self._apply_settings(self.settings, ())
             self.events.record("certificate_renewed", {})
-        except ConfigError as error:  # it goes on with the certificate that it has
+        except ConfigError as error:  # keep the current certificate
             self.events.record("certificate_unreadable", {"reason": str(error)})
 
     def set_automation(self, enabled: bool) -> None:
@@ -598,55 +578,78 @@ class Supervisor:
         self.dispatch_event(p.AutomationSwitched(enabled))
 
     async def upgrade(self) -> str:
-        """Have a supervisor with the code that is installed now. Returns its version: it begins when this one resigns.
+        """Start a successor from the installed code and return its version, or raise StartError.
 
-        Raises StartError.
+        The successor takes over after `step_down`.
         """
         if self._snapshot_record.read() is None:
-            raise StartError("the daemon is still starting, and has nothing yet to hand over: try again when it serves")
-        self._tasks.spawn(self._state_writer.flush())  # while the heir starts, which would not write the target again
-        heir = await self._master.upgrade(protocol_fingerprint())
-        if isinstance(heir, UpgradeRejected):
-            self.events.record("upgrade_failed", {"reason": heir.reason})
-            raise StartError(heir.reason)
-        return heir.version
+            raise StartError("the daemon is still starting and has no state to hand over; retry once it is serving")
+        self._tasks.spawn(self._state_writer.flush())  # the successor would not retry a failed write of the target
+        result = await self._master.upgrade(protocol_fingerprint())
+        if isinstance(result, UpgradeRejected):
+            self.events.record("upgrade_failed", {"reason": result.reason})
+            raise StartError(result.reason)
+        return result.version
 
     def step_down(self) -> None:
-        self._master.step_down()
+        self._master.send(SteppedDown())
 
     async def _on_service_restart(self) -> None:
-        """After a restart of the service, which is to renew code and settings: unless that takes other ranks."""
+        """Handle `systemctl restart` by reloading and upgrading in place, unless the ranks must restart too."""
         try:
-            if waiting := self.reloader.reload_without_notify():
-                raise StartError(f"only new ranks can have these new settings: {', '.join(waiting)}")
+            if needs_restart := self._reloader.reload():
+                raise StartError(f"these changed settings require restarting the ranks: {', '.join(needs_restart)}")
             if not self.automation:
                 self.set_automation(True)
             await self.upgrade()
         except StartError as error:
-            self._master.reject_upgrade(str(error))
+            self._master.send(UpgradeRejected(str(error)))
         else:
             self.step_down()
 
     def release_gpu(self, uuid: str) -> None:
         self._nodes.release_gpu(self._watchdog.release_gpu(uuid, self._nodes.gpus))
-        self._save_snapshot()  # the watchdog may not have heard of it yet
+        self._save_snapshot()  # the watchdog may not have received the release yet
 
     def _execute(self, actions: tuple[p.Action, ...]) -> None:
         for action in actions:
-            self._handlers[type(action)](self, action)
-
-    def _start_rank(self, action: p.StartRank) -> None:
-        self._tasks.spawn(self._fork_rank(action))
-
-    def _check_liveness(self, now: float) -> None:
-        """At what may go without a word."""
-        self._terminal.poll(now)
-        self._nodes.check_timeouts(now)
-        if self._controller is None or not self._controller.frontend.is_ready:
-            self._frontend.hang_detector.reset()  # its start has a deadline of its own
-        elif self._frontend.hang_detector.check_hung(now, HANG_TIMEOUT_S):
-            self.events.record("frontend_hung", {"seconds": HANG_TIMEOUT_S})
-            self._processes.kill_hung_frontend()
+            match action:
+                case p.Quiesce() | p.Fence() | p.Regroup() | p.Resume() | p.Respread() | p.StoreExperts():
+                    self._ranks.send(action)
+                case p.StartRank():
+                    self._tasks.spawn(self._fork_rank(action))
+                case p.KillRank():
+                    identity = action.rank, action.incarnation
+                    if not self._nodes.kill_rank(identity, action.doubtful):
+                        self._processes.kill_rank(identity, action.doubtful)
+                case p.PlanSpread():
+                    self._tasks.spawn(self._plan_respread(action))
+                case p.Publish():
+                    self._frontend.publish(action.membership)
+                    if action.membership.left_s is not None:  # a draining front end accepts no connections
+                        self._http.open_public()
+                case p.StartFrontend():
+                    self._tasks.spawn(self._fork_frontend())
+                case p.KillFrontend():
+                    self._processes.kill_frontend()
+                case p.RecordEvent():
+                    self.events.record(action.name, action.fields)
+                case p.RecoveryDone():
+                    self._record_recovery(action.report)
+                case p.OperationChanged():
+                    self.operations.update(action.report)
+                case p.SaveSnapshot():
+                    self._controller_snapshot = action.legacy
+                    self._save_snapshot()
+                case p.StoreTarget() | p.StoreBarred():
+                    self._persist_state(action)
+                case p.StopAll():
+                    self._processes.kill_all()
+                    self._nodes.shut_down()
+                case p.Exit():
+                    self._finish(action)
+                case _:
+                    assert_never(action)
 
     def _on_runtime_dir_status(self, status: RuntimeDirStatus) -> None:
         if status.moved or status.error != self._runtime.error:
@@ -656,14 +659,14 @@ class Supervisor:
             self.dispatch_event(p.RuntimeDirLost(status.error))
 
     async def _fork_rank(self, action: p.StartRank) -> None:
-        order = make_fork_rank(action, self.settings, self._runtime)
-        if self._nodes.start_rank(action.gpus, order):
+        request = make_fork_rank(action, self.settings, self._runtime)
+        if self._nodes.start_rank(action.gpus, request):
             return
         await self._master.check_runtime_dir()
         try:
-            await self._processes.fork_rank(order)
+            await self._processes.fork_rank(request)
         except ControlClosed:
-            pass  # the end of the zygote is that of the daemon, and told elsewhere
+            pass  # the zygote exited, and its callback stops the daemon
         except ElasticError as error:
             self.dispatch_event(p.RankFailed(action.rank, action.incarnation, str(error), by_device=False))
 
@@ -678,36 +681,25 @@ class Supervisor:
         self._frontend.remove_rank(identity[1])
         self._watchdog.remove_page(identity[1])
 
-    def _kill_rank(self, action: p.KillRank) -> None:
-        identity = action.rank, action.incarnation
-        if not self._nodes.kill_rank(identity, action.doubtful):
-            self._processes.kill_rank(identity, action.doubtful)
-
     def _watch_lifeline(self, identity: p.Identity, lifeline: str) -> None:
         if not self._nodes.watch_lifeline(identity, lifeline):
             self._processes.watch_lifeline(identity, lifeline)
 
-    def _send_to_rank(self, action: RankAction) -> None:
-        self._ranks.send(action)
-
-    def _plan_spread(self, action: p.PlanSpread) -> None:
-        async def plan() -> None:
-            self.dispatch_event(await run_in_daemon_thread(partial(plan_respread, action)))
-
-        self._tasks.spawn(plan())
-
-    def _publish(self, action: p.Publish) -> None:
-        self._frontend.publish(action.membership)
-        if action.membership.left_s is not None:  # the front end accepts nobody now: clients would wait until the end
-            self._http.open_public()
-
-    def _start_frontend(self, _: p.StartFrontend) -> None:
-        self._tasks.spawn(self._fork_frontend())
+    async def _plan_respread(self, action: p.PlanSpread) -> None:
+        self.dispatch_event(await run_in_daemon_thread(partial(plan_respread, action)))
 
     async def _fork_frontend(self) -> None:
         await self._master.check_runtime_dir()
+        request = ForkFrontend(
+            control_socket=self._runtime.control_socket,
+            http_socket=self._runtime.http_socket,
+            listen_fds=tuple(listener.fileno() for listener in self._listeners),
+            settings=make_frontend_settings(self.settings),
+            tls=self.settings.tls,
+            **self._runtime.zmq_addresses,
+        )
         try:
-            await self._processes.fork_frontend(make_fork_frontend(self.settings, self._runtime, self._listeners))
+            await self._processes.fork_frontend(request)
         except ControlClosed:
             pass
         except ElasticError as error:
@@ -718,14 +710,7 @@ class Supervisor:
         if not self._exit.done():
             self._http.open_public()
 
-    def _kill_frontend(self, _: p.KillFrontend) -> None:
-        self._processes.kill_frontend()
-
-    def _record_event(self, action: p.RecordEvent) -> None:
-        self.events.record(action.name, action.fields)
-
-    def _record_recovery(self, action: p.RecoveryDone) -> None:
-        report = action.report
+    def _record_recovery(self, report: p.RecoveryReport) -> None:
         self.metrics.record_recovery(report)
         active = len(self._frontend.published.active) if self._frontend.published is not None else 0
         self.recoveries.record(report, active, time.time())
@@ -734,50 +719,19 @@ class Supervisor:
             "recovery_done", {"epoch": report.epoch, "kind": report.kind, "ranks": report.ranks, "seconds": seconds}
         )
 
-    def _update_operation(self, action: p.OperationChanged) -> None:
-        self.operations.update(action.report)
-
-    def _on_controller_snapshot(self, action: p.SaveSnapshot) -> None:
-        self._controller_snapshot = action.legacy
-        self._save_snapshot()
-
     def _save_snapshot(self) -> None:
         if self._controller_snapshot is not None:
             barred = dict(self._gpus.barred), self._state_writer.barred_on_disk
-            save_snapshot(
-                self._snapshot_record,
-                SupervisorSnapshot(self._controller_snapshot, self.settings, self._watchdog.saved_state, *barred),
-            )
+            snapshot = SupervisorSnapshot(self._controller_snapshot, self.settings, self._watchdog.saved_state, *barred)
+            save_snapshot(self._snapshot_record, snapshot)
 
     def _persist_state(self, action: p.StoreTarget | p.StoreBarred) -> None:
-        self._save_snapshot()  # the legacy may be the same, with other GPUs barred
+        self._save_snapshot()  # the barred GPUs can change without a new controller snapshot
         self._tasks.spawn(self._state_writer.store(action))
-
-    def _stop_all(self, _: p.StopAll) -> None:
-        self._processes.kill_all()
-        self._nodes.shut_down()
-
-    _handlers: ClassVar[dict[type, Callable[[Supervisor, Any], None]]] = {
-        p.StartRank: _start_rank,
-        p.KillRank: _kill_rank,
-        **dict.fromkeys(get_args(RankAction), _send_to_rank),
-        p.PlanSpread: _plan_spread,
-        p.Publish: _publish,
-        p.StartFrontend: _start_frontend,
-        p.KillFrontend: _kill_frontend,
-        p.RecordEvent: _record_event,
-        p.RecoveryDone: _record_recovery,
-        p.OperationChanged: _update_operation,
-        p.SaveSnapshot: _on_controller_snapshot,
-        p.StoreTarget: _persist_state,
-        p.StoreBarred: _persist_state,
-        p.StopAll: _stop_all,
-        p.Exit: _finish,
-    }
 
     @property
     def is_loop_alive(self) -> bool:
-        return self.service.is_loop_alive
+        return self._systemd.is_loop_alive
 
     def snapshot(self) -> p.HealthSnapshot | None:
         return self._controller.health_snapshot(time.monotonic()) if self._controller is not None else None
@@ -795,7 +749,7 @@ class Supervisor:
 
     def health(self) -> HealthView:
         watchdog = self._watchdog.view
-        trouble = "; ".join(filter(None, (watchdog.reason, *self._nodes.watchdog_errors)))
+        watchdog_errors = "; ".join(filter(None, (watchdog.reason, *self._nodes.watchdog_errors)))
         return HealthView(
             snapshot=self.snapshot(),
             model=self.model,
@@ -805,30 +759,24 @@ class Supervisor:
             pids={**self.rank_pids, **self._nodes.pids},
             hosts=self._nodes.rank_nodes,
             startup_step=self._startup_phase,
-            wall_clock_offset=datetime.now(UTC).timestamp() - time.monotonic(),
+            wall_clock_offset=time.time() - time.monotonic(),
             url=self._url,
-            watchdog=replace(watchdog, reason=trouble or None),
+            watchdog=replace(watchdog, reason=watchdog_errors or None),
             refusal_reason=self._frontend.refusal_reason,
             previous_reports=self._earlier_recoveries,
         )
 
     async def call_ranks(self, method: str, chunk: int = 0) -> dict[int, Any]:
-        """The answer of each active rank to one of the engine core's calls."""
+        """Send a `Call` to every active rank and return the results by rank."""
         if self._frontend.published is None:
             return {}
         return await self._ranks.call(self._frontend.published.active, method, chunk)
 
 
 async def run_supervisor(resources: SupervisorResources, settings: Settings, sources: SettingsSources) -> int:
-    """Be the supervisor, the first or the next one, until the daemon ends. As `Supervisor.run`."""
-    will = load_snapshot(resources.snapshot_record)
-    if will is not None:
-        settings = will.settings
+    """Run the first supervisor, or take over from the previous one, and return the daemon's exit code."""
+    predecessor = load_snapshot(resources.snapshot_record)
+    if predecessor is not None:
+        settings = predecessor.settings
         configure_logging(settings.log_level)
-    return await Supervisor(settings, sources).run(resources, will)
-
-
-def _retrieve_exception(future: asyncio.Future[Any]) -> None:
-    """What came of it is known, so that asyncio does not complain that nobody has asked."""
-    if not future.cancelled():
-        future.exception()
+    return await Supervisor(settings, sources).run(resources, predecessor)

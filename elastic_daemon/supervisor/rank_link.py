@@ -1,4 +1,4 @@
-"""The ranks that are connected: what they say, are told and are asked; and how their ends are told."""
+"""The supervisor's side of the control connections to the ranks."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from elastic_daemon.wire.rank_messages import EngineHandshake, RankAction, RankR
 
 
 class RankLinks:
-    """`fence`: what all ranks of this life of the daemon look at. `follow`: is given the lifeline of each.
+    """Routes actions to ranks and their reports to the controller.
 
-    Both are to be set before the first rank is forked.
+    `fence` and `watch_lifeline` must be set before the first rank is forked.
     """
 
     fence: FenceWord
@@ -41,8 +41,7 @@ class RankLinks:
         self._log_level = log_level
         self._peers: dict[p.Identity, RankPeer] = {}
         self._rendezvous: Rendezvous | None = None
-        self._pending_fences: dict[int, p.Fence] = {}
-        """Of ranks that are not connected, as it may be when the supervisor has just begun."""
+        self._pending_fences: dict[int, p.Fence] = {}  # for ranks that have not yet reconnected after a failover
 
     def on_connect(self, peer: RankPeer) -> None:
         identity = peer.rank, peer.incarnation
@@ -56,7 +55,7 @@ class RankLinks:
             peer.send(fence)
 
     def set_rendezvous(self, rendezvous: Rendezvous) -> None:
-        """To be called before the first group is built, and again when it is known which ranks are on other hosts."""
+        """Send the store's address to all ranks. After a failover, call this again once worker nodes are back."""
         self._rendezvous = rendezvous
         for peer in self._peers.values():
             self._send_rendezvous(peer, rendezvous)
@@ -64,9 +63,9 @@ class RankLinks:
     def _send_rendezvous(self, peer: RankPeer, rendezvous: Rendezvous) -> None:
         identity = peer.rank, peer.incarnation
         if identity in self._nodes.expected_ranks:
-            return  # where that is for it, its agent will say
-        gate = self._nodes.get_store_address(identity)
-        peer.send(rendezvous if gate is None else Rendezvous(*gate, rendezvous.prefix))
+            return  # its agent has not yet reported the store's address on that node
+        address = self._nodes.get_store_address(identity)
+        peer.send(rendezvous if address is None else Rendezvous(*address, rendezvous.prefix))
 
     def on_message(self, peer: RankPeer, message: RankReport) -> None:
         if isinstance(message, EngineHandshake):
@@ -80,22 +79,19 @@ class RankLinks:
         self._peers.pop(identity, None)
 
     def send(self, action: RankAction) -> None:
-        """The newest incarnation of the rank. If it is not connected, it only gets the last fence, later."""
+        """Send an action to the rank's newest incarnation. For a disconnected rank, keep only the last fence."""
         if isinstance(action, p.Fence) and action.epoch > self.fence.epoch:
-            self.fence.fence(action.epoch)  # the first fence of an epoch is one for all of its ranks
+            self.fence.fence(action.epoch)  # the first fence of an epoch applies to all ranks
             self._nodes.fence_epoch(action.epoch)
         self._send_all(self._nodes.submit_action(action))
 
     def _send_all(self, actions: Iterable[RankAction]) -> None:
         for action in actions:
-            self._send_one(action)
-
-    def _send_one(self, action: RankAction) -> None:
-        newest = max((identity for identity in self._peers if identity[0] == action.rank), default=None)
-        if newest is not None:
-            self._peers[newest].send(action)
-        elif isinstance(action, p.Fence):
-            self._pending_fences[action.rank] = action
+            newest = max((identity for identity in self._peers if identity[0] == action.rank), default=None)
+            if newest is not None:
+                self._peers[newest].send(action)
+            elif isinstance(action, p.Fence):
+                self._pending_fences[action.rank] = action
 
     def set_log_level(self, level: str) -> None:
         self._log_level = level
@@ -103,14 +99,13 @@ class RankLinks:
             peer.send(SetLogLevel(level))
 
     async def call(self, identities: Iterable[p.Identity], method: str, chunk: int = 0) -> dict[int, Any]:
-        """The answers by rank, of those that are connected. Raises as `RankPeer.call`."""
+        """Run `RankPeer.call` on each connected rank in `identities`, and return the results by rank."""
         peers = [self._peers[identity] for identity in identities if identity in self._peers]
-        answers = await asyncio.gather(*(peer.call(method, chunk) for peer in peers))
-        return {peer.rank: answer for peer, answer in zip(peers, answers, strict=True)}
+        results = await asyncio.gather(*(peer.call(method, chunk) for peer in peers))
+        return {peer.rank: result for peer, result in zip(peers, results, strict=True)}
 
 
 def make_exit_event(identity: p.Identity, exit_reason: str | None) -> p.RankExited:
-    """`ending`: how its process ends, None: that is not known."""
     if exit_reason == PROBE_TIMEOUT_REASON:
         return p.RankExited(*identity, "process ended: the device did not answer its probe", by_device=True)
     return p.RankExited(*identity, f"process ended: {exit_reason}" if exit_reason else "process ended")

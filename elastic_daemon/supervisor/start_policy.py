@@ -1,4 +1,4 @@
-"""From settings and a model to the policy that the controller starts with."""
+"""Configures the model in the zygote and derives the controller's policy from it and the settings."""
 
 from __future__ import annotations
 
@@ -15,23 +15,19 @@ from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire.zygote_messages import Configure, ModelInfo
 
 REGROUP_TIMEOUT_S = {Device.CPU: 3.0, Device.CUDA: 15.0}
-"""NCCL connects in a third of a second when it is warm, and in seconds when ranks share a GPU and have just started."""
+"""NCCL connects in 0.3 s when warm, but takes seconds when ranks share a GPU and have just started."""
 FENCE_TIMEOUT_PER_LAYER_S = {Device.CPU: 0.0, Device.CUDA: 0.06}
-"""Outside graphs, each queued kernel of NCCL takes up to 7 ms to see an abort: up to four a layer, in two steps."""
+"""Outside CUDA graphs, each queued NCCL kernel takes up to 7 ms to see an abort: up to four per layer, in two steps."""
 
 
 @dataclass(frozen=True)
 class StartupConfig:
-    """`model`: its name for clients. `min_ranks`: below them some expert has no slot."""
-
-    model: str
-    min_ranks: int
+    min_ranks: int  # fewer ranks have too few slots for all experts
     policy: Policy
     model_info: ModelInfo
 
 
 def make_configure_request(settings: Settings) -> Configure:
-    """What vLLM is to judge."""
     return Configure(
         arguments=settings.vllm_flags,
         ranks=settings.data_parallel_size,
@@ -46,33 +42,29 @@ def make_configure_request(settings: Settings) -> Configure:
 
 
 async def configure_model(zygote: ZygoteClient, settings: Settings, events: EventLog) -> StartupConfig:
-    """Have vLLM judge flags and model. Raises ElasticError."""
+    """Have vLLM validate the flags and the model, and choose the initial number of ranks. Raise ElasticError."""
     warn_if_oom_kills_cgroup()
     warn_if_no_home()
     started = time.monotonic()
-    judged = await zygote.call(make_configure_request(settings), ModelInfo)
-    seconds = round(time.monotonic() - started, 2)
-    events.record(
-        "configured",
-        {
-            "model": judged.model,
-            "experts": judged.experts,
-            "slots_per_rank": judged.slots,
-            "ranks": settings.data_parallel_size,
-            "seconds": seconds,
-        },
-    )
-    if judged.untested_format:
-        events.record("experimental", {"feature": f"weights in {judged.untested_format} on GPUs"})
-    min_ranks = minimum_ranks(judged.experts, judged.slots)
+    model_info = await zygote.call(make_configure_request(settings), ModelInfo)
+    fields = {
+        "model": model_info.model,
+        "experts": model_info.experts,
+        "slots_per_rank": model_info.slots,
+        "ranks": settings.data_parallel_size,
+        "seconds": round(time.monotonic() - started, 2),
+    }
+    events.record("configured", fields)
+    if model_info.untested_format:
+        events.record("experimental", {"feature": f"weights in {model_info.untested_format} on GPUs"})
+    min_ranks = minimum_ranks(model_info.experts, model_info.slots)
     start = choose_start_target(settings, load_target(settings), min_ranks, settings.effective_max_ranks)
     if start.event is not None:
         events.record(start.event, start.fields)
-    return make_startup_config(judged, settings, start.target)
+    return make_startup_config(model_info, settings, start.target)
 
 
 def make_startup_config(model_info: ModelInfo, settings: Settings, target: int) -> StartupConfig:
-    """`target`: the number of ranks that are wanted."""
     policy = Policy(
         target=target,
         max_ranks=settings.effective_max_ranks,
@@ -80,15 +72,14 @@ def make_startup_config(model_info: ModelInfo, settings: Settings, target: int) 
         slots=model_info.slots,
         fence_per_layer_s=FENCE_TIMEOUT_PER_LAYER_S[settings.device],
         regroup_timeout_s=REGROUP_TIMEOUT_S[settings.device],
-        # A rank that is always alone reads the checkpoint when it starts again, and has nobody to regroup with.
         host_copies=settings.host_copies_for_peers,
     )
     min_ranks = minimum_ranks(model_info.experts, model_info.slots)
-    return StartupConfig(model_info.model, min_ranks, update_policy(policy, settings), model_info)
+    return StartupConfig(min_ranks, update_policy(policy, settings), model_info)
 
 
 def update_policy(policy: Policy, settings: Settings) -> Policy:
-    """With what a reload may change as `settings` have it."""
+    """Return `policy` with its reloadable fields taken from `settings`."""
     return replace(
         policy,
         start_timeout_s=settings.start_timeout,

@@ -1,11 +1,11 @@
-"""What the supervisor's control loop tells systemd, and whether that loop turns."""
+"""Reports the supervisor's status and the liveness of its control loop to systemd and the master process."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 from elastic_daemon.api.paths import LIVENESS_TIMEOUT_S
@@ -14,16 +14,12 @@ from elastic_daemon.settings.schema import Settings
 from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
 
 STARTUP_POLL_INTERVAL_S = 1.0
-
 EXIT_TIMEOUT_S = 20.0
-"""From the end of the drain to that of the last process, at the most."""
-
+"""The longest time from the end of the drain until the last process has exited."""
 SERVING_STATUSES = (Status.OK, Status.DEGRADED)
 
 
 class StatusSource(Protocol):
-    """The controller, as far as it is told of."""
-
     @property
     def status(self) -> Status: ...
     @property
@@ -32,10 +28,7 @@ class StatusSource(Protocol):
 
 
 class SystemdReporter:
-    """`turn` belongs to the control loop, `reloading` to whoever reads the configuration anew.
-
-    `notifier` speaks to the service manager. `prove` is called by each turn, for whoever else looks at that.
-    """
+    """The supervisor replaces `notifier` and `send_heartbeat` once it is connected to the master process."""
 
     def __init__(self, settings: Settings, notifier: SystemdNotifier | None = None) -> None:
         self.notifier = notifier or SystemdNotifier(NotifyConfig())
@@ -45,17 +38,17 @@ class SystemdReporter:
         self.report_progress("reading the model's configuration")
 
     def report_progress(self, phase: str) -> None:
-        """The preparation has got further, and may take as long again."""
+        """Set the startup phase and restart the startup timeout."""
         self._phase, self._startup_deadline = phase, time.monotonic() + self._start_timeout_s
 
     @property
     def is_loop_alive(self) -> bool:
         return time.monotonic() - self._last_tick_at < LIVENESS_TIMEOUT_S
 
-    async def wait_during_startup(self, futures: Collection[asyncio.Future[Any]]) -> None:
-        """Wait for the first of `either`, before there is anything to control.
+    async def wait_during_startup(self, *futures: asyncio.Future[Any]) -> None:
+        """Wait for the first of `futures` while sending heartbeats.
 
-        More time is asked for as long as a rank would get to start: an import that hangs must not hang for ever.
+        systemd's timeout is extended for at most `start_timeout` per phase, so that a hung import fails eventually.
         """
         while not any(future.done() for future in futures):
             self._last_tick_at = time.monotonic()
@@ -72,10 +65,7 @@ class SystemdReporter:
 
     @contextlib.contextmanager
     def reloading(self, call_when_applied: Callable[[Callable[[], None]], None]) -> Iterator[None]:
-        """Around a reload, which is over however it went.
-
-        `call_when_applied` is given what to call once all processes go by what was read.
-        """
+        """Report a reload to systemd. It ends, even after an error, when `call_when_applied` calls back."""
         self.notifier.notify_reloading()
         try:
             yield
@@ -83,11 +73,10 @@ class SystemdReporter:
             call_when_applied(self.notifier.notify_ready)
 
     def notify_stopping(self, drain_s: float) -> None:
-        """An orderly end begins. `drain_s`: what running requests get."""
         self.notifier.notify_stopping(drain_s + EXIT_TIMEOUT_S)
 
 
 def format_status(controller: StatusSource) -> str:
-    """The controller's, and what is wrong although it serves."""
-    doing, reason = controller.describe(), controller.reason
-    return f"{doing} ({reason})" if reason and reason not in doing else doing
+    """Return the controller's current activity, followed by its status reason if that adds anything."""
+    activity, reason = controller.describe(), controller.reason
+    return f"{activity} ({reason})" if reason and reason not in activity else activity

@@ -1,8 +1,8 @@
-"""What the daemon tells of itself: events, logs, metrics, traces."""
+"""The daemon's events, logs, metrics and traces."""
 
 import os
 
+# These may be set for other programs, such as gunicorn. prometheus_client reads them on import, here and in children,
+# and would then store every metric in a file.
 for name in ("PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir"):
     os.environ.pop(name, None)
-"""Set for other programs, those of gunicorn say. prometheus_client goes by them as soon as it is imported, here and in
-children, and would keep each value of ours in a file there."""

@@ -1,13 +1,11 @@
-"""The text of a registry, as `prometheus_client.generate_latest` gives it, in a tenth of its time.
+"""Fast rendering and merging of Prometheus metrics, with the same output as `prometheus_client.generate_latest`.
 
-vLLM has some two thousand samples, whose names and labels stay: the library makes an object of each sample, writes and
-escapes it each time, and the event loop of the front end does nothing else for 20 ms. Counters, gauges and histograms
-are read here without that; for it this module knows their private attributes, and its tests compare with the library.
+The library builds and escapes every sample on every scrape, which blocks the front end's event loop for 20 ms with
+vLLM's 2,000 samples. This module caches the sample names and takes a tenth of that time. It reads private attributes
+of counters, gauges and histograms, so its tests compare it with the library.
 
-Metrics as numbers beside their names, so that those of several processes are sent and added up without any text.
-
-72 ranks have 24,000 samples in each API server. As text they would hold up the front end, and so all tokens, for half
-a second at each reading. Pure.
+Values stay in binary form until the end, so that those of several API servers can be sent and summed without text. With
+72 ranks each has 24,000 samples, and parsing them would delay all tokens by half a second per scrape.
 """
 
 from __future__ import annotations
@@ -27,13 +25,16 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.utils import floatToGoString
 
 _EXPONENT_THRESHOLD = 1e6
-"""Go, and so the format, writes larger numbers with an exponent."""
+"""The text format follows Go, which writes larger numbers with an exponent."""
 
 
 @dataclass(frozen=True)
 class MetricFamily:
-    """`heading`: its lines HELP and TYPE. `names`: a line for each sample, with its labels; null: as the last time on
-    this connection. `values`: theirs, in float64."""
+    """The samples of one metric.
+
+    `header` has the HELP and TYPE lines. `names` has one line per sample, with its labels, or is null if unchanged
+    since the last message on this connection. `values` is a float64 array.
+    """
 
     header: str
     names: str | None
@@ -53,11 +54,10 @@ class MetricFamily:
 
 
 def parse_families(text: str) -> Iterator[MetricFamily]:
-    for heading, lines in re.findall(r"^((?:# HELP .*\n)?# TYPE .*\n)((?:[^#\n].*\n)*)", text, flags=re.MULTILINE):
+    for header, lines in re.findall(r"^((?:# HELP .*\n)?# TYPE .*\n)((?:[^#\n].*\n)*)", text, flags=re.MULTILINE):
         samples = [line.rpartition(" ") for line in lines.split("\n")[:-1]]
-        yield MetricFamily.from_values(
-            heading, "\n".join(name for name, _, _ in samples), [float(value) for _, _, value in samples]
-        )
+        names = "\n".join(name for name, _, _ in samples)
+        yield MetricFamily.from_values(header, names, [float(value) for _, _, value in samples])
 
 
 def format_families(families: Iterable[MetricFamily]) -> str:
@@ -68,49 +68,49 @@ def format_families(families: Iterable[MetricFamily]) -> str:
 
 
 def merge_families(processes: Iterable[Iterable[MetricFamily]]) -> tuple[MetricFamily, ...]:
-    """The same metrics of several processes as those of one: counters and histograms add up, of gauges the largest
-    counts. A gauge that says what ranks do is set in one process only."""
-    alike: dict[str, list[MetricFamily]] = defaultdict(list)
+    """Merge the metrics of several processes: sum counters and histograms, and take the maximum of gauges.
+
+    The maximum is correct because only one process sets the gauges that describe ranks.
+    """
+    by_header: dict[str, list[MetricFamily]] = defaultdict(list)
     for family in chain.from_iterable(processes):
-        alike[family.header].append(family)
-    return tuple(map(_merge_family, alike.values()))
+        by_header[family.header].append(family)
+    return tuple(map(_merge_family, by_header.values()))
 
 
 def _merge_family(families: Sequence[MetricFamily]) -> MetricFamily:
-    """All processes have the same names in the families that are large."""
     if families[0].header.endswith("_info gauge\n"):
-        return families[0]  # its facts are labels: where processes differ, a rank would have two series, and joins fail
-    heading, join = families[0].header, np.maximum if families[0].is_gauge else np.add
-    values: dict[str, list[npt.NDArray[np.float64]]] = defaultdict(list)
+        return families[0]  # if the labels differed between processes, a rank would get two series and break joins
+    header, combine = families[0].header, np.maximum if families[0].is_gauge else np.add
+    # Large families have identical names in all processes, so they are merged as whole arrays.
+    by_names: dict[str, list[npt.NDArray[np.float64]]] = defaultdict(list)
     for family in families:
-        values[family.names or ""].append(np.frombuffer(family.values))
-    first, *others = (MetricFamily.from_values(heading, names, join.reduce(some)) for names, some in values.items())
+        by_names[family.names or ""].append(np.frombuffer(family.values))
+    first, *others = (MetricFamily.from_values(header, names, combine.reduce(rows)) for names, rows in by_names.items())
     if not others:
         return first
-    found = dict(first.samples())
+    merged = dict(first.samples())
     for name, value in chain.from_iterable(other.samples() for other in others):
-        found[name] = join(found[name], value) if name in found else value
-    return MetricFamily.from_values(heading, "\n".join(found), list(found.values()))
+        merged[name] = combine(merged[name], value) if name in merged else value
+    return MetricFamily.from_values(header, "\n".join(merged), list(merged.values()))
 
 
 class SampleNameCache:
-    """Those that one end of a connection has last said, or has last heard."""
+    """Omits unchanged sample names on one end of a connection (`compress`), and restores them on the other."""
 
     def __init__(self) -> None:
         self._last: dict[str, str | None] = {}
 
     def compress(self, families: Iterable[MetricFamily]) -> tuple[MetricFamily, ...]:
-        """To be said."""
         last, self._last = self._last, {}
-        shorter = []
+        compressed = []
         for family in families:
             self._last[family.header] = family.names
-            shorter.append(replace(family, names=None) if family.names == last.get(family.header) else family)
-        return tuple(shorter)
+            compressed.append(replace(family, names=None) if family.names == last.get(family.header) else family)
+        return tuple(compressed)
 
     def expand(self, families: Sequence[MetricFamily]) -> tuple[MetricFamily, ...]:
-        """As they were heard."""
-        # One object for the names of all processes: they are long, and compared at each reading.
+        # Interned, because the names are long and are compared across processes on every scrape.
         self._last |= {family.header: sys.intern(family.names) for family in families if family.names is not None}
         return tuple(replace(family, names=self._last[family.header]) for family in families)
 
@@ -121,15 +121,11 @@ def _format_value(value: float) -> str:
     return str(floatToGoString(value))  # type: ignore[no-untyped-call]
 
 
-FAST_PATH_TYPES = (Counter, Gauge, Histogram)
-
-
 class RegistryRenderer:
-    """What is asked for again and again of one registry."""
+    """Renders one registry repeatedly, caching its sample names."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
-        """From here on this process tells no times of creation: nobody looks at them, and they are not read here."""
-        disable_created_metrics()  # type: ignore[no-untyped-call]
+        disable_created_metrics()  # type: ignore[no-untyped-call]  # process-wide; the fast path omits `_created`
         self._registry = registry
         self._readers: dict[Any, _MetricReader] = {}
 
@@ -137,28 +133,21 @@ class RegistryRenderer:
         return format_families(self.collect())
 
     def collect(self) -> list[MetricFamily]:
-        return [family for collector in self._collectors for family in self._collect_families(collector)]
-
-    @property
-    def _collectors(self) -> list[Any]:
-        """In the order of the library."""
         with self._registry._lock:
-            return list(self._registry._collector_to_names)
+            collectors = list(self._registry._collector_to_names)
+        return [family for collector in collectors for family in self._collect_families(collector)]
 
     def _collect_families(self, collector: Any) -> Iterable[MetricFamily]:
-        if type(collector) in FAST_PATH_TYPES:
-            read = self._readers.get(collector)
-            if read is None:
-                read = self._readers[collector] = _MetricReader(collector)
-            if (family := read.collect()) is not None:
+        if type(collector) in (Counter, Gauge, Histogram):
+            if collector not in self._readers:
+                self._readers[collector] = _MetricReader(collector)
+            if (family := self._readers[collector].collect()) is not None:
                 return (family,)
-        return parse_families(
-            "".join(generate_latest(_SingleFamilyRegistry(family)).decode() for family in collector.collect())
-        )
+        return parse_families(generate_latest(collector).decode())
 
 
 class _MetricReader:
-    """A counter, gauge or histogram of the library, with the names of its samples."""
+    """Reads the values of a counter, gauge or histogram, and rebuilds its sample names only when its labels change."""
 
     def __init__(self, metric: Any) -> None:
         self._metric = metric
@@ -167,9 +156,9 @@ class _MetricReader:
         self._names, self._sample_count = "", 0
 
     def collect(self) -> MetricFamily | None:
-        """None where the library has other samples than those that are read here, such as times of creation."""
+        """Return None if the fast path does not apply, for example because the metric has `_created` samples."""
         metric = self._metric
-        if not metric._name.replace(":", "_").isidentifier():  # it needs quotes
+        if not metric._name.replace(":", "_").isidentifier():  # the name needs quoting
             return None
         if metric._labelnames:
             with metric._lock:
@@ -180,18 +169,18 @@ class _MetricReader:
             names = [name for labels, child in children.items() for name in self._sample_names(labels, child)]
             self._labels, self._names, self._sample_count = list(children), "\n".join(names), len(names)
         values = list(chain.from_iterable(map(_sample_values, children.values())))
-        return (
-            MetricFamily.from_values(self._header, self._names, values) if len(values) == self._sample_count else None
-        )
+        if len(values) != self._sample_count:
+            return None
+        return MetricFamily.from_values(self._header, self._names, values)
 
-    def _sample_names(self, labels: tuple[str, ...], child: Any) -> list[str]:
-        name, own = self._metric._name, dict(zip(self._metric._labelnames, labels, strict=True))
-        return [format_sample_name(name + sample.name, {**own, **sample.labels}) for sample in child._child_samples()]
+    def _sample_names(self, label_values: tuple[str, ...], child: Any) -> list[str]:
+        name, labels = self._metric._name, dict(zip(self._metric._labelnames, label_values, strict=True))
+        return [format_sample_name(name + sample.name, labels | sample.labels) for sample in child._child_samples()]
 
 
 def _sample_values(child: Any) -> list[float]:
-    """In the order of the library's samples."""
-    if "_child_samples" in vars(child):  # a gauge that asks a function
+    """Return the values in the order of `_child_samples`."""
+    if "_child_samples" in vars(child):  # a gauge with `set_function`
         return [sample.value for sample in child._child_samples()]
     if not isinstance(child, Histogram):
         return [child._value.get()]
@@ -211,16 +200,5 @@ def format_sample_name(name: str, labels: dict[str, str]) -> str:
         (label, value.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\""))
         for label, value in sorted(labels.items())
     )
-    told = ",".join(f'{label}="{value}"' for label, value in escaped)
-    return f"{name}{{{told}}}" if told else name
-
-
-class _SingleFamilyRegistry(CollectorRegistry):
-    """A registry of one family as it is now."""
-
-    def __init__(self, family: Metric) -> None:
-        super().__init__()
-        self._family = family
-
-    def collect(self):  # type: ignore[no-untyped-def]
-        yield self._family
+    pairs = ",".join(f'{label}="{value}"' for label, value in escaped)
+    return f"{name}{{{pairs}}}" if pairs else name

@@ -1,6 +1,7 @@
-"""Handlers of a logging configuration, such as vLLM reads. They write for as long as it takes: to a syslog that stands
-still, a pipe that nobody reads, or a file on storage that hangs. Ranks and front end do not wait that long, nor
-fail with a file that cannot be opened."""
+"""Keeps the handlers of a user's vLLM logging configuration from blocking or crashing ranks and the front end.
+
+A handler can block forever on a stalled syslog, an unread pipe or hung storage, and can raise when it opens its file.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +29,10 @@ _ORIGINAL_OPEN = logging.FileHandler._open
 
 
 class _ThreadedHandler:
-    """Has a thread do what a handler does. Who logs waits for it, so that the last lines of a process are written."""
+    """Runs a handler in a thread. The caller waits, up to a timeout, so that a process's last lines get written."""
 
     def __init__(self, handler: logging.Handler) -> None:
-        """Raises RuntimeError if there is no room for a thread."""
+        """Raise RuntimeError if the thread cannot be started."""
         self._handler, self._handle = handler, handler.handle
         self._queue: SimpleQueue[tuple[Context, logging.LogRecord, threading.Event]] = SimpleQueue()
         self._stalled_write: threading.Event | None = None
@@ -52,7 +53,7 @@ class _ThreadedHandler:
 
     def _run(self) -> None:
         while True:
-            self._write(*self._queue.get())  # keeps no record, whose error would keep its frames
+            self._write(*self._queue.get())  # no local variable: a record's exception would keep its frames alive
 
     def _write(self, context: Context, record: logging.LogRecord, written: threading.Event) -> None:
         try:
@@ -64,43 +65,44 @@ class _ThreadedHandler:
 
 
 def limit_handler_blocking() -> None:
-    """From here on a line holds this process up for `WRITE_TIMEOUT_S` at most, and later ones are dropped until it is
-    written. Once, and not in a process that has to do without threads."""
+    """Make a log call block for at most `WRITE_TIMEOUT_S`, and drop later records until the stalled one is written.
+
+    Call this once, and not in a process that must stay single-threaded.
+    """
     loggers = (logging.root, *logging.root.manager.loggerDict.values())
     for handler in {handler for logger in loggers for handler in getattr(logger, "handlers", ())}:
-        # Only a configuration gives names. It has two streams to choose from, and both are shielded.
+        # Only configured handlers have names. A plain StreamHandler writes to stdout or stderr, which never block.
         if handler.name is not None and type(handler) is not logging.StreamHandler:
             with contextlib.suppress(RuntimeError):
                 patches.apply("logging.bounded_wait", handler, handle=_ThreadedHandler(handler).handle)
 
 
 def patch_file_handlers() -> None:
-    """For all handlers of files, also those that are made later."""
+    """Make all current and future file handlers tolerate errors when they open their file."""
     patches.apply("logging.file_errors", logging.FileHandler, handle=_handle_ignoring_os_errors, _open=_open_file)
 
 
 def _handle_ignoring_os_errors(handler: logging.FileHandler, record: logging.LogRecord) -> bool:
-    """For the files of a logging configuration, such as vLLM reads. Python's handlers pass over errors as they write,
-    but not as they open a file again after a rotation: that would end a rank, or a request, for a line of its log."""
+    """Python's handlers ignore write errors, but raise if reopening after a rotation fails, which would kill a rank."""
     try:
-        taken = logging.Handler.handle(handler, record)
+        handled = logging.Handler.handle(handler, record)
     except OSError as error:
         if handler not in _UNWRITABLE_HANDLERS:
             _UNWRITABLE_HANDLERS.add(handler)
             log.warning("log_file_unwritable", file=handler.baseFilename, reason=error.strerror)
         return False
-    if taken:
+    if handled:
         _UNWRITABLE_HANDLERS.discard(handler)
-    return taken
+    return handled
 
 
 def _open_file(handler: logging.FileHandler) -> io.TextIOWrapper:
-    """Such a file may be /dev/stdout or /dev/stderr. They are sockets here, which cannot be opened by a name."""
+    """Also support /dev/stdout and /dev/stderr, which are sockets in the daemon and cannot be opened by name."""
     try:
         return _ORIGINAL_OPEN(handler)
     except OSError as error:
         for fd in (1, 2):
             if error.errno == errno.ENXIO and os.path.samestat(os.stat(handler.baseFilename), os.fstat(fd)):
-                outlet: Any = LossyStream(fd, format_lines_lost)
-                return io.TextIOWrapper(outlet, "utf-8", "backslashreplace")
+                stream: Any = LossyStream(fd, format_lines_lost)
+                return io.TextIOWrapper(stream, "utf-8", "backslashreplace")
         raise

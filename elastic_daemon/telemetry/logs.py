@@ -1,6 +1,7 @@
-"""Structured logs: for people on a terminal, for the journal under systemd, as JSON lines elsewhere.
+"""Structured logging: text on a terminal, journal entries under systemd, and JSON lines elsewhere.
 
-`ELASTIC_LOG_FORMAT=json|text|journal` decides otherwise.
+`ELASTIC_LOG_FORMAT=json|text|journal` overrides the format. `watchdog` is imported lazily, so that `serve` can report
+a clear error if the unrelated PyPI package of that name shadows it.
 """
 
 from __future__ import annotations
@@ -8,7 +9,6 @@ from __future__ import annotations
 import logging
 import os
 import sys
-from typing import Any
 
 import structlog
 
@@ -16,10 +16,7 @@ _PROCESS_FIELDS: dict[str, object] = {}
 
 
 def bind_process_fields(**fields: object) -> None:
-    """Have each line that this process logs from now on say this, in whatever thread. What a line itself says wins.
-
-    Context variables would not do: a thread begins without those of its parent.
-    """
+    """Add default fields to every later log line of this process. Context variables would not reach new threads."""
     _PROCESS_FIELDS.update(fields)
 
 
@@ -28,19 +25,16 @@ def _add_process_fields(_: object, __: str, event: structlog.types.EventDict) ->
 
 
 def configure_logging(level: str | None = None) -> None:
-    """Events go to standard error: a stable snake_case name plus fields. Idempotent.
+    """Configure structlog to write to standard error. Can be called repeatedly.
 
-    Without a `level`, at the start of a process: the environment has it, and from here on nobody who writes a log has
-    to wait for its reader, or can fail at it.
+    The call at process start passes no `level`. It reads the level from the environment, and also protects the process
+    from log readers that block or fail.
     """
-    from watchdog.system.logs import (
-        detect_log_format,  # not at the top: `serve` says it clearly where another `watchdog` is
-        format_lines_lost,
-    )
+    from watchdog.system.logs import detect_log_format, format_lines_lost
     from watchdog.system.output import redirect_to_relay
 
     if level is None:
-        from elastic_daemon.telemetry.log_handlers import patch_file_handlers  # it needs `watchdog` too
+        from elastic_daemon.telemetry.log_handlers import patch_file_handlers
 
         redirect_to_relay(format_lines_lost)
         patch_file_handlers()
@@ -61,29 +55,23 @@ def configure_logging(level: str | None = None) -> None:
 
 def _make_renderer(format_name: str) -> structlog.types.Processor:
     if format_name == "journal":
-        from watchdog.system.logs import stderr_is_journal
-
-        return _send_to_journal if stderr_is_journal() else _render_for_journal
+        return _make_journal_renderer()
     if format_name == "text":
         return structlog.dev.ConsoleRenderer(colors=sys.stderr.isatty() and not os.environ.get("NO_COLOR"))
     return structlog.processors.JSONRenderer()
 
 
-def _send_to_journal(logger: object, method: str, event: structlog.types.EventDict) -> str:
-    from watchdog.system.logs import send_to_journal
+def _make_journal_renderer() -> structlog.types.Processor:
+    """Send entries to the journal's socket if standard error is the journal. Otherwise, or on failure, format lines."""
+    from watchdog.system.logs import format_journal_line, send_to_journal, stderr_is_journal
 
-    if send_to_journal("elastic-daemon", *_split_event(event)):
-        raise structlog.DropEvent
-    return _render_for_journal(logger, method, event)
+    use_socket = stderr_is_journal()
 
+    def render(_: object, __: str, event: structlog.types.EventDict) -> str:
+        fields = {key: value for key, value in event.items() if key not in ("event", "level", "timestamp")}
+        entry = str(event["event"]), event["level"], fields
+        if use_socket and send_to_journal("elastic-daemon", *entry):
+            raise structlog.DropEvent
+        return format_journal_line(*entry)
 
-def _render_for_journal(_: object, __: str, event: structlog.types.EventDict) -> str:
-    from watchdog.system.logs import format_journal_line
-
-    return format_journal_line(*_split_event(event))
-
-
-def _split_event(event: structlog.types.EventDict) -> tuple[str, str, dict[str, Any]]:
-    """Event, level and fields. The journal has the time of its own."""
-    own = ("event", "level", "timestamp")
-    return str(event["event"]), event["level"], {k: v for k, v in event.items() if k not in own}
+    return render

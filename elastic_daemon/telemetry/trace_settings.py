@@ -1,4 +1,4 @@
-"""What is said of traces where OpenTelemetry is not imported: where they go, and how attempts end."""
+"""The parts of tracing that do not import OpenTelemetry: the endpoint, and the reasons why attempts end."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from collections.abc import MutableMapping
 OTLP_TRACES_PREFIX = "OTEL_EXPORTER_OTLP_TRACES_"
 OTLP_PREFIX = "OTEL_EXPORTER_OTLP_"
 
+# Values of the span attribute `elastic.ended`, in addition to vLLM's finish reasons.
 RANK_LOST, MOVED, ABORTED, GIVEN_UP = "rank lost", "moved off a draining rank", "aborted", "given up"
 REBALANCED = "moved to a rank with room"
-"""How attempts end, beside vLLM's reasons for which requests finish."""
 FAILURE_REASONS = (RANK_LOST, GIVEN_UP)
 
 
 def resolve_traces_endpoint(environment: MutableMapping[str, str]) -> str | None:
-    """The endpoint, None where no traces are wanted.
+    """Return the OTLP endpoint for traces, or None if tracing is off.
 
-    vLLM reads the protocol from the variable for traces only: what the one for all signals says is set there too.
+    This also copies the general protocol variable to the one for traces, which is the only one that vLLM reads.
     """
     if environment.get("OTEL_SDK_DISABLED", "").lower() == "true" or environment.get("OTEL_TRACES_EXPORTER") == "none":
         return None

@@ -1,1 +1,1 @@
-"""The control connection between the supervisor and its children: messages, and both ends."""
+"""Messages between the daemon's processes, their encoding, and both sides of the control connection."""

@@ -1,4 +1,4 @@
-"""A rank's end of the control connection."""
+"""A rank's side of the control connection."""
 
 from __future__ import annotations
 
@@ -15,33 +15,28 @@ from elastic_daemon.wire.rank_messages import FromRank, ToRank
 TO_RANK: Decoder[ToRank] = Decoder(ToRank)
 
 RECONNECT_TIMEOUT_S = 60.0
-"""So long a rank waits for a supervisor: a new one follows one that has died within seconds."""
-
+"""How long a rank waits for a supervisor. A failover takes seconds."""
 RETRY_INTERVAL_S = 0.02
-
 MAX_RETRY_INTERVAL_S = 1.5
-"""The longest pause after connections over which nothing came. On a further host the agent accepts each, and pays with
-the hub for a TLS handshake before it knows that there is no supervisor. The next one waits longer for its ranks."""
+"""The longest backoff after connections that closed without a message. On a worker node, each attempt costs the agent
+and the hub a TLS handshake even if there is no supervisor. A new supervisor waits longer than this for its ranks."""
 
 
 class ControlClient:
-    """Blocking. Sending is safe from any thread.
-
-    When the supervisor dies, the connection goes over to the next one. What is said meanwhile waits for it.
-    """
+    """A blocking connection that reconnects after a supervisor failover. Any thread may send."""
 
     def __init__(self, path: str, reconnect_timeout_s: float = RECONNECT_TIMEOUT_S) -> None:
-        """Raises ControlClosed when nobody listens there for `reconnect_timeout_s`."""
+        """Connect to `path`. Raise ControlClosed if no supervisor listens there within `reconnect_timeout_s`."""
         self._path = path
         self._reconnect_timeout_s = reconnect_timeout_s
-        self._lock = threading.Condition(threading.Lock())  # notified of each new connection
+        self._lock = threading.Condition(threading.Lock())  # notified on each new connection
         self._socket: socket.socket | None = None
         self._registration: list[bytes] = []
         self._pending: list[bytes] = []
         self._wait_connected()
 
     def register(self, message: FromRank) -> None:
-        """Say it now, and before all else to each supervisor that follows."""
+        """Send a message now, and again to each later supervisor before any other message."""
         line = encode(message)
         with self._lock:
             self._registration.append(line)
@@ -51,7 +46,7 @@ class ControlClient:
                 self._send(line)
 
     def send(self, message: FromRank) -> None:
-        """Never fails: without a supervisor it waits for the next one."""
+        """Send a message, or queue it for the next supervisor."""
         line = encode(message)
         with self._lock:
             if self._socket is None and not self._connect():
@@ -60,42 +55,40 @@ class ControlClient:
                 self._send(line)
 
     def messages(self) -> Iterator[ToRank]:
-        """Messages of the supervisors, one after the other. What was cut off is no message.
+        """Yield the messages of successive supervisors, dropping truncated lines.
 
-        Raises:
-            BadMessage: one that is not understood.
-            ControlClosed: there is no supervisor any more.
+        Raise InvalidMessage for a malformed line, and ControlClosed if no new supervisor appears in time.
         """
-        pause_s = 0.0
+        backoff_s = 0.0
         while True:
             connection = self._wait_connected()
             with connection.makefile("rb") as stream:
                 while (line := _read_line(stream)).endswith(b"\n"):
-                    pause_s = 0.0
+                    backoff_s = 0.0
                     if (message := TO_RANK.decode(line)) is not None:
                         yield message
             with self._lock:
                 self._disconnect(connection)
-                self._lock.wait_for(lambda: self._socket is not None, pause_s)  # `send` connects too
-            pause_s = min(max(2 * pause_s, RETRY_INTERVAL_S), MAX_RETRY_INTERVAL_S)
+                self._lock.wait_for(lambda: self._socket is not None, backoff_s)  # `send` may reconnect first
+            backoff_s = min(max(2 * backoff_s, RETRY_INTERVAL_S), MAX_RETRY_INTERVAL_S)
 
     def close(self) -> None:
         with self._lock:
             self._disconnect(self._socket)
 
     def _wait_connected(self) -> socket.socket:
-        until = time.monotonic() + self._reconnect_timeout_s
+        deadline = time.monotonic() + self._reconnect_timeout_s
         while True:
             with self._lock:
                 if self._socket is not None or self._connect():
                     assert self._socket is not None
                     return self._socket
-            if time.monotonic() > until:
-                raise ControlClosed(f"no supervisor at {self._path}")
+            if time.monotonic() > deadline:
+                raise ControlClosed(f"no supervisor is listening at {self._path}")
             time.sleep(RETRY_INTERVAL_S)
 
     def _connect(self) -> bool:
-        """Say who this is, and what has waited. False: there is nobody, or not any more."""
+        """Connect and send the registration and all queued messages. Return whether that succeeded."""
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             connection.connect(self._path)
@@ -104,8 +97,8 @@ class ControlClient:
             return False
         self._socket = connection
         self._lock.notify_all()
-        waiting, self._pending = self._pending, []
-        for line in (*self._registration, *waiting):
+        pending, self._pending = self._pending, []
+        for line in (*self._registration, *pending):
             self._send(line)
         return self._socket is not None
 
@@ -128,5 +121,5 @@ class ControlClient:
 def _read_line(stream: IO[bytes]) -> bytes:
     try:
         return stream.readline(MAX_LINE_BYTES)
-    except OSError:  # a reset: the supervisor died before it had read all that was sent to it
+    except OSError:  # connection reset: the supervisor died with unread input
         return b""

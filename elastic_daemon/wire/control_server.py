@@ -1,7 +1,4 @@
-"""The supervisor's end of the control connections.
-
-Who is at the other end of a Unix socket, as the kernel says it.
-"""
+"""The supervisor's server for control connections from ranks, the front end and agents."""
 
 from __future__ import annotations
 
@@ -18,26 +15,6 @@ from elastic_daemon.wire.frontend_messages import FrontendHello, FrontendReport,
 from elastic_daemon.wire.node_messages import AgentHello, AgentReport, ToAgent
 from elastic_daemon.wire.rank_messages import Call, RankHello, RankReport, Reply, ToRank
 
-_UCRED: Final = struct.Struct("iII")
-"""Ids go up to 2^32 - 2."""
-
-
-class PeerCredentials(NamedTuple):
-    pid: int
-    uid: int
-    gid: int
-
-
-def get_stream_credentials(writer: asyncio.StreamWriter) -> PeerCredentials:
-    """Of the process that has connected."""
-    return get_peer_credentials(writer.get_extra_info("socket"))
-
-
-def get_peer_credentials(connection: socket.socket) -> PeerCredentials:
-    """Of the process at the other end, which has connected or listens."""
-    return PeerCredentials(*_UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)))
-
-
 CALL_TIMEOUT_S = 60.0
 
 HELLO: Decoder[RankHello | FrontendHello | AgentHello] = Decoder(RankHello | FrontendHello | AgentHello)
@@ -49,21 +26,37 @@ MessageT = TypeVar("MessageT")
 PeerT_contra = TypeVar("PeerT_contra", contravariant=True)
 MessageT_contra = TypeVar("MessageT_contra", contravariant=True)
 
+_UCRED: Final = struct.Struct("iII")  # uid and gid are unsigned, up to 2^32 - 2
+
+
+class PeerCredentials(NamedTuple):
+    pid: int
+    uid: int
+    gid: int
+
+
+def get_stream_credentials(writer: asyncio.StreamWriter) -> PeerCredentials:
+    return get_peer_credentials(writer.get_extra_info("socket"))
+
+
+def get_peer_credentials(connection: socket.socket) -> PeerCredentials:
+    """Return the credentials of the process at the other end of a Unix socket, as reported by the kernel."""
+    return PeerCredentials(*_UCRED.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _UCRED.size)))
+
 
 class Peer(Generic[MessageT]):
-    """A connected child, which can be told messages of one direction."""
+    """A connected process that accepts messages of type `MessageT`."""
 
     def __init__(self, writer: asyncio.StreamWriter) -> None:
         self._writer = writer
 
     def send(self, message: MessageT) -> None:
-        """Queue a message. A child that is gone gets nothing, and its death is reported by the kernel."""
+        """Queue a message, or drop it if the connection is closed. The peer's exit is detected separately."""
         if not self._writer.is_closing():
             self._writer.write(encode(message))
 
 
-class FrontendPeer(Peer[ToFrontend]):
-    pass
+FrontendPeer = Peer[ToFrontend]
 
 
 class RankPeer(Peer[ToRank]):
@@ -79,10 +72,8 @@ class RankPeer(Peer[ToRank]):
     async def call(self, name: str, chunk: int = 0) -> Any:
         """Run a call in the rank and return its result.
 
-        Raises:
-            ControlClosed: the rank has ended, or ends first.
-            TimeoutError: no answer within `CALL_TIMEOUT_S`.
-            RuntimeError: the call failed there.
+        Raise ControlClosed if the rank exits first, TimeoutError after `CALL_TIMEOUT_S`, and RuntimeError if the call
+        fails in the rank.
         """
         if self._closed or self._writer.is_closing():
             raise self._closed_error()
@@ -110,7 +101,7 @@ class RankPeer(Peer[ToRank]):
                 future.set_exception(self._closed_error())
 
     def _closed_error(self) -> ControlClosed:
-        return ControlClosed(f"rank {self.rank} ended before it answered")
+        return ControlClosed(f"rank {self.rank} exited before it replied")
 
 
 class AgentPeer(Peer[ToAgent]):
@@ -119,13 +110,10 @@ class AgentPeer(Peer[ToAgent]):
         self.hello = hello
 
     def close(self) -> None:
-        """Nothing more is said, nor heard."""
         self._writer.close()
 
 
 class PeerHandler(Protocol[PeerT_contra, MessageT_contra]):
-    """Who is told of children of one kind, and what they say."""
-
     def on_connect(self, peer: PeerT_contra, /) -> None: ...
     def on_message(self, peer: PeerT_contra, message: MessageT_contra, /) -> None: ...
 
@@ -135,7 +123,7 @@ class AgentHandler(PeerHandler[AgentPeer, AgentReport], Protocol):
 
 
 class ControlServer:
-    """Accepts children and hands on what they say."""
+    """Accepts connections from processes of the same user, and passes their messages to the matching handler."""
 
     def __init__(
         self,
@@ -143,7 +131,7 @@ class ControlServer:
         frontend: PeerHandler[FrontendPeer, FrontendReport],
         agents: AgentHandler | None = None,
     ) -> None:
-        """`agents`: of other hosts, where there may be some."""
+        """`agents` is None for a single-node daemon, which rejects agents."""
         self._ranks = ranks
         self._frontend = frontend
         self._agents = agents
@@ -172,13 +160,13 @@ class ControlServer:
             case FrontendHello():
                 frontend = FrontendPeer(writer)
                 self._frontend.on_connect(frontend)
-                async for news in FROM_FRONTEND.messages(reader):
-                    self._frontend.on_message(frontend, news)
+                async for message in FROM_FRONTEND.messages(reader):
+                    self._frontend.on_message(frontend, message)
             case AgentHello():
                 if self._agents is not None:
                     await self._serve_agent(AgentPeer(hello, writer), reader, self._agents)
             case None:
-                pass  # it ended before it said who it is
+                pass  # closed before its hello message
             case _:
                 assert_never(hello)
 
@@ -202,7 +190,7 @@ class ControlServer:
             agents.on_disconnect(agent)
 
     async def close(self) -> None:
-        """Stop accepting, and end all connections."""
+        """Stop accepting and close all connections."""
         self._server.close()
         for writer in tuple(self._writers):
             writer.close()

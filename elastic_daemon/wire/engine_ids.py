@@ -1,25 +1,24 @@
-"""Wave numbers, by which vLLM's engines and their client tell one common start of stepping from the next.
-
-What the front end's ZMQ socket calls a rank.
-
-What engines call a request that has had another owner. To its first one it goes under its own id.
-"""
+"""Identifiers that the front end and the engines share: attempt ids, ZMQ identities and DP wave numbers."""
 
 from __future__ import annotations
 
+WAVES_PER_EPOCH = 10**12
+"""vLLM starts a new wave for each request to an idle server, and an epoch may last for years."""
+
 
 def retry_attempt_id(request_id: str, number: int) -> str:
+    """Return the engine-side id of a request that changed ranks. Its first attempt uses the request id itself."""
     return f"{request_id}~{number}"
 
 
 def is_retry_attempt(attempt_id: str) -> bool:
-    """vLLM ends the ids of requests with a random part of its own, whatever a client has called them."""
+    # A client cannot forge the suffix, because vLLM appends a random part to every request id.
     _, mark, number = attempt_id.rpartition("~")
     return bool(mark) and number.isdigit()
 
 
 def encode_zmq_identity(incarnation: int) -> bytes:
-    """vLLM's two bytes, and more where they do not suffice: a rank that fails at each start uses them up in weeks."""
+    """Encode in two bytes as vLLM does, or in more if needed: a crash-looping rank exhausts two bytes in weeks."""
     return incarnation.to_bytes(max(2, (incarnation.bit_length() + 7) // 8), "little")
 
 
@@ -27,10 +26,6 @@ def decode_zmq_identity(identity: bytes) -> int:
     return int.from_bytes(identity, "little")
 
 
-WAVES_PER_EPOCH = 10**12
-"""Each request to an idle server is a wave, and an epoch may last for years."""
-
-
 def first_wave(epoch: int) -> int:
-    """No epoch has the numbers of another, so that a late START_DP_WAVE of an old one starts nothing."""
+    """Return the first wave of an epoch. Ranges are disjoint, so a late START_DP_WAVE of an old epoch is ignored."""
     return epoch * WAVES_PER_EPOCH

@@ -1,7 +1,4 @@
-"""What the front end and the supervisor tell each other. Pure.
-
-What the controller hears of the front end is a message as it is.
-"""
+"""Messages between the front end and the supervisor. Some controller events are sent as messages unchanged."""
 
 from __future__ import annotations
 
@@ -12,14 +9,14 @@ from elastic_daemon.controller import protocol as p
 
 @dataclass(frozen=True)
 class FrontendHello:
-    """The first message."""
+    """The first message on each connection."""
 
     wire_tag = "FrontendHello"
 
 
 @dataclass(frozen=True)
 class RequestsMoved:
-    """So many requests (`count`) were moved off the draining `rank`. Said before `FrontendMoved`."""
+    """`count` requests were moved off the draining `rank`. Precedes `FrontendMoved`."""
 
     wire_tag = "RequestsMoved"
     rank: int
@@ -28,7 +25,7 @@ class RequestsMoved:
 
 @dataclass(frozen=True)
 class RequestsLost:
-    """So many requests (`count`) have just ended with an error, or were cut, for this `reason`."""
+    """`count` requests failed or were truncated, for the given `reason`."""
 
     wire_tag = "RequestsLost"
     count: int
@@ -37,18 +34,18 @@ class RequestsLost:
 
 @dataclass(frozen=True)
 class SettingsApplied:
-    """It goes by the `FrontendSettings` that it was sent. Said once for each."""
+    """Acknowledges one `FrontendSettings` message, which is now in effect."""
 
     wire_tag = "SettingsApplied"
 
 
 @dataclass(frozen=True)
 class FrontendStats:
-    """Said twice a second, and after a loss.
+    """Sent twice a second and after a rank is lost.
 
-    `in_flight`: requests; `in_flight_by_rank`: those of each rank. `refused`: requests, since it started.
-    `refusal_reason`: why one that came now would be refused, or null. `token_gaps`: seconds of silence that clients
-    have seen over a recovery, a join or a drain since the last one.
+    `in_flight` and `in_flight_by_rank` count current requests, and `refused` counts refusals since the front end
+    started. `refusal_reason` is why a new request would be refused, or null. `token_gaps` are the pauses, in seconds,
+    that clients saw across a recovery, join or drain since the last report.
     """
 
     wire_tag = "FrontendStats"
@@ -81,12 +78,12 @@ FromFrontend = FrontendHello | FrontendReport
 
 @dataclass(frozen=True)
 class Membership:
-    """The members of the group, and whether they are `serving`. Requests of incarnations that are no members are void.
+    """The group's members, and whether they are `serving`. Requests on any other incarnation are invalid.
 
-    `hold`: while nobody serves, hold requests; else refuse them, with `reason`. `ranks`: the rank of each member, by
-    incarnation. `ready_responses`: the `response` of its `Introduction`. `draining`: members whose requests go to the
-    others; it may change within an epoch. `drain_grace_s`: for so long their answers may go on there while the others
-    have no room.
+    While the group is not serving, requests are held if `hold` is set, and otherwise refused with `reason`. `ranks` and
+    `ready_responses` map each incarnation to its rank and its `EngineHandshake` response. `draining` members hand their
+    requests to the others, and may keep them for `drain_grace_s` while the others are full. The set can change within
+    an epoch.
     """
 
     wire_tag = "Membership"
@@ -101,18 +98,17 @@ class Membership:
 
     @property
     def target_ranks(self) -> tuple[int, ...]:
-        """Who gets requests. Everybody, if all are draining: there is nobody else."""
+        """The incarnations that receive new requests. Draining ones are included only if there are no others."""
         return tuple(incarnation for incarnation in self.ranks if incarnation not in self.draining) or tuple(self.ranks)
 
 
 @dataclass(frozen=True)
 class FrontendSettings:
-    """What a reload may change. Secret: it has the keys.
+    """The front end's reloadable settings. Contains secrets.
 
-    `keys`: API keys; `admin_key`: opens everything; `loopback`: only this machine reaches the port. `hold_timeout_s`:
-    how long requests are held while nobody serves. `max_waiting`, `queue_timeout_s`: how many wait for a place, and how
-    long. `max_body_bytes`: larger bodies are refused. `log_level`: log from it on. `ignore_rank_header`: the rank that
-    a request asks for does not count.
+    `keys` are the API keys, and `admin_key` authorizes every route. `loopback` means that the port is only reachable
+    locally. `hold_timeout_s` limits how long requests are held. `max_waiting` and `queue_timeout_s` bound the admission
+    queue. `max_body_bytes`, `log_level` and `ignore_rank_header` mirror the daemon's settings.
     """
 
     wire_tag = "FrontendSettings"
@@ -129,8 +125,8 @@ class FrontendSettings:
 
 @dataclass(frozen=True)
 class RankExitCause:
-    """How the process of a lost rank ends: `crashed`, or killed from outside. Said before the `Membership` without it,
-    where that is known by then. Said again, as no crash, when its GPU is found to be bad."""
+    """Whether a lost rank `crashed` or was killed externally. If known in time, it precedes the `Membership` without
+    that rank. It is sent again, with `crashed` false, if the rank's GPU turns out to be faulty."""
 
     wire_tag = "RankExitCause"
     incarnation: int
@@ -139,7 +135,7 @@ class RankExitCause:
 
 @dataclass(frozen=True)
 class Drain:
-    """Take nothing new, and finish what runs within `timeout_s`."""
+    """Stop accepting requests, and finish the running ones within `timeout_s`."""
 
     wire_tag = "Drain"
     timeout_s: float

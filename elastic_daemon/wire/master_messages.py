@@ -1,7 +1,4 @@
-"""What a supervisor and the keeper tell each other, in packets. Pure.
-
-One that is to take the place of another, after an upgrade, has a line of its own meanwhile.
-"""
+"""Packets between the master process and a supervisor, or a successor on its own connection during an upgrade."""
 
 from __future__ import annotations
 
@@ -10,19 +7,18 @@ from dataclasses import dataclass
 from elastic_daemon.wire.codec import Decoder
 
 MAX_PACKET_BYTES = 1 << 16
-"""None is larger."""
 
 
 @dataclass(frozen=True)
 class SupervisorHeartbeat:
-    """Said twice a second by the control loop: a supervisor that is silent for long is replaced."""
+    """Sent twice a second by the control loop. The master process replaces a supervisor that stays silent."""
 
     wire_tag = "SupervisorHeartbeat"
 
 
 @dataclass(frozen=True)
 class Notify:
-    """Words for the service manager (`fields`, see sd_notify(3)), which listens to the keeper alone."""
+    """sd_notify(3) `fields` to forward to systemd, which does not accept them from the supervisor."""
 
     wire_tag = "Notify"
     fields: dict[str, str | int]
@@ -30,29 +26,29 @@ class Notify:
 
 @dataclass(frozen=True)
 class CheckRuntimeDir:
-    """Is the runtime directory still there? Answered by `RuntimeDirStatus`."""
+    """Check that the runtime directory still exists. The reply is `RuntimeDirStatus`."""
 
     wire_tag = "CheckRuntimeDir"
 
 
 @dataclass(frozen=True)
 class UsePlainPath:
-    """Children cannot reach the runtime directory through a descriptor of the keeper, and get its path."""
+    """Use the runtime directory's plain path, because children cannot reach it through the master's file descriptor."""
 
     wire_tag = "UsePlainPath"
 
 
 @dataclass(frozen=True)
 class DaemonExiting:
-    """The daemon ends. However this process does from now on, no other takes its place."""
+    """The daemon is exiting. Do not replace this supervisor, whatever its exit status."""
 
     wire_tag = "DaemonExiting"
 
 
 @dataclass(frozen=True)
 class RuntimeDirStatus:
-    """Said when asked, and when something has changed. `moved`: the runtime directory had vanished, and has another
-    place by now. `error`: why operators do not find the daemon there."""
+    """Sent on request and after a change. `moved` means that the runtime directory was deleted and has been recreated.
+    `error` is why operators cannot reach the daemon at the configured path."""
 
     wire_tag = "RuntimeDirStatus"
     moved: bool
@@ -61,8 +57,8 @@ class RuntimeDirStatus:
 
 @dataclass(frozen=True)
 class StartUpgrade:
-    """Start a supervisor with the code that is installed now, if its `fingerprint` are these. Answered by what that one
-    says, `SuccessorReady` or `UpgradeRejected`."""
+    """Start a successor from the installed code, which must have this protocol `fingerprint`. The reply is the
+    successor's `SuccessorReady` or `UpgradeRejected`."""
 
     wire_tag = "StartUpgrade"
     fingerprint: str
@@ -70,14 +66,14 @@ class StartUpgrade:
 
 @dataclass(frozen=True)
 class SteppedDown:
-    """This supervisor has nothing more to say: the heir may take its place."""
+    """The supervisor is done, and the successor may replace it."""
 
     wire_tag = "SteppedDown"
 
 
 @dataclass(frozen=True)
 class SuccessorReady:
-    """Said by an heir of this `version`: it can take over, once the supervisor has resigned."""
+    """A successor of this `version` can take over once the supervisor steps down."""
 
     wire_tag = "SuccessorReady"
     version: str
@@ -85,7 +81,7 @@ class SuccessorReady:
 
 @dataclass(frozen=True)
 class UpgradeRejected:
-    """Said by an heir that cannot take over, with the `reason`, and by a supervisor that cannot be replaced."""
+    """The `reason` why a successor cannot take over, or why a supervisor cannot be replaced."""
 
     wire_tag = "Unfit"
     reason: str
@@ -93,30 +89,23 @@ class UpgradeRejected:
 
 @dataclass(frozen=True)
 class ReplaceSupervisor:
-    """The service was restarted: read the settings anew, and have a supervisor with the code that is installed now.
-    Answered by `SteppedDown`, or by `UpgradeRejected` if that takes other ranks."""
+    """The service was restarted: reload the settings and upgrade to the installed code. The reply is `SteppedDown`, or
+    `UpgradeRejected` if the ranks must restart too."""
 
     wire_tag = "ReplaceSupervisor"
 
 
 @dataclass(frozen=True)
 class ActivateSuccessor:
-    """Said to an heir: the supervisor before it has ended."""
+    """Tells the successor that the previous supervisor has exited."""
 
     wire_tag = "ActivateSuccessor"
 
 
 FromSupervisor = (
-    SupervisorHeartbeat
-    | Notify
-    | CheckRuntimeDir
-    | UsePlainPath
-    | DaemonExiting
-    | StartUpgrade
-    | SteppedDown
-    | SuccessorReady
-    | UpgradeRejected
-)
+    SupervisorHeartbeat | Notify | CheckRuntimeDir | UsePlainPath | DaemonExiting
+    | StartUpgrade | SteppedDown | SuccessorReady | UpgradeRejected
+)  # fmt: skip
 FromMaster = RuntimeDirStatus | SuccessorReady | UpgradeRejected | ReplaceSupervisor | ActivateSuccessor
 FROM_SUPERVISOR: Decoder[FromSupervisor] = Decoder(FromSupervisor)
 FROM_MASTER: Decoder[FromMaster] = Decoder(FromMaster)

@@ -1,4 +1,4 @@
-"""What the supervisor and the agents of other hosts tell each other, and how an agent asks for a connection. Pure."""
+"""Messages between the supervisor and the agents of worker nodes, and the handshake of connections to the hub."""
 
 from __future__ import annotations
 
@@ -10,31 +10,28 @@ from elastic_daemon.wire.codec import Decoder
 from elastic_daemon.wire.zygote_messages import Configure, DownloadProgress, ForkRank, ModelInfo
 
 Endpoint = Literal["control", "input", "output", "store", "clients"]
-"""What a connection from another host leads to: the supervisor, the front end's two ends, the rendezvous store, or the
-daemon's own port, where clients come in."""
+"""A connection's target on the head node: the supervisor, the front end's ZMQ sockets, the store or the public port."""
 
 
 @dataclass(frozen=True)
 class OpenConnection:
-    """The first line of each connection from another host: what comes after it goes to `place`. One for a client has
-    the byte `C` before TLS begins."""
+    """The first line on each connection from a worker node. The hub forwards the rest to the endpoint `place`. A
+    connection for a client sends the byte `C` before the TLS handshake."""
 
     wire_tag = "Open"
     place: Endpoint
 
 
 CLIENT_MARKER = b"C"
-"""Comes before TLS on a connection that is to carry a client, so that the hub can hand it to another process."""
-
+"""Precedes TLS on a connection that carries a client, so that the hub can pass it to another process."""
 OPEN_DECODER: Decoder[OpenConnection] = Decoder(OpenConnection)
-
 OPEN_ACK = b"\n"
-"""The answer to `OpenConnection`. Where nobody answers at `place`, the connection ends instead. Framed bytes follow."""
+"""The reply to `OpenConnection`, followed by framed data. If the endpoint is down, the connection closes instead."""
 
 
 @dataclass(frozen=True)
 class RemoteRank:
-    """A process of a rank that lives on an agent's host; `pids` begin with that of the engine core."""
+    """A rank on a worker node. The first of its `pids` is the engine core."""
 
     rank: int
     incarnation: int
@@ -43,11 +40,11 @@ class RemoteRank:
 
 @dataclass(frozen=True)
 class AgentHello:
-    """The first message to each supervisor, and the answer is `JoinConfig` or `JoinRejected`.
+    """The first message to each supervisor. The reply is `JoinConfig` or `JoinRejected`.
 
-    `host`: its name. `release`: of the daemon's code. `gpus`: what ranks can run on there, as far as it is
-    known before `AgentReady`. `ranks`: those that live.
-    `life`: of the daemon that they belong to. `store_port`, `store_host`: where its ranks find the rendezvous store.
+    `host` is the node's name and `release` the agent's version. `gpus` are its GPUs, as far as known before
+    `AgentReady`. `ranks` are its running ranks, and `life` is the id of the daemon that they belong to. They reach the
+    rendezvous store at `store_host` and `store_port`.
     """
 
     wire_tag = "AgentHello"
@@ -62,8 +59,7 @@ class AgentHello:
 
 @dataclass(frozen=True)
 class AgentReady:
-    """It can start ranks. `model_info`: what its vLLM says of flags and model. `model_digest`: what tells those of the
-    model. `gpus`: what they can run on."""
+    """The node can start ranks on `gpus`. Its `model_info` and `model_digest` must match the head node's."""
 
     wire_tag = "AgentReady"
     model_info: ModelInfo
@@ -73,7 +69,7 @@ class AgentReady:
 
 @dataclass(frozen=True)
 class AgentFailed:
-    """It cannot serve this model (`error`)."""
+    """The node cannot serve this model, because of `error`."""
 
     wire_tag = "AgentFailed"
     error: str
@@ -81,7 +77,7 @@ class AgentFailed:
 
 @dataclass(frozen=True)
 class RankForked:
-    """The answer to `StartRemoteRank`: the process of the `rank`, as in `AgentHello`."""
+    """The reply to a successful `StartRemoteRank`, with the pids of the `rank`."""
 
     wire_tag = "RankForked"
     rank: RemoteRank
@@ -89,7 +85,7 @@ class RankForked:
 
 @dataclass(frozen=True)
 class RankForkFailed:
-    """The other answer to `StartRemoteRank`: why (`error`)."""
+    """The reply to a `StartRemoteRank` that failed with `error`."""
 
     wire_tag = "RankForkFailed"
     rank: int
@@ -99,7 +95,7 @@ class RankForkFailed:
 
 @dataclass(frozen=True)
 class RemoteRankExited:
-    """The process of a rank is dead, or dying. `exit_reason`: how, as far as that is known."""
+    """A rank's process has exited or is exiting. `exit_reason` is null if unknown."""
 
     wire_tag = "RemoteRankExited"
     rank: int
@@ -109,7 +105,7 @@ class RemoteRankExited:
 
 @dataclass(frozen=True)
 class RankReaped:
-    """How it has ended (`status`), now that it is reaped."""
+    """A rank's process was reaped with this exit `status`."""
 
     wire_tag = "RankReaped"
     rank: int
@@ -119,7 +115,7 @@ class RankReaped:
 
 @dataclass(frozen=True)
 class EpochFenced:
-    """No rank of this host counts a step of an epoch before `epoch` any more."""
+    """All ranks on this node now discard steps of epochs before `epoch`."""
 
     wire_tag = "EpochFenced"
     epoch: int
@@ -127,7 +123,7 @@ class EpochFenced:
 
 @dataclass(frozen=True)
 class NodeGpus:
-    """What the watchdog there says of all `gpus` of its host."""
+    """The state of all the node's `gpus`, as seen by its watchdog."""
 
     wire_tag = "NodeGpus"
     gpus: tuple[GpuSeen, ...]
@@ -135,7 +131,7 @@ class NodeGpus:
 
 @dataclass(frozen=True)
 class NodeVerdict:
-    """A verdict of the watchdog there. `body`: as in docs/watchdog.md, with the names that GPUs have there."""
+    """A verdict of the node's watchdog. `body` is as in docs/watchdog.md, with GPU names that lack the node suffix."""
 
     wire_tag = "NodeVerdict"
     body: dict[str, Any]
@@ -143,8 +139,7 @@ class NodeVerdict:
 
 @dataclass(frozen=True)
 class NodeWatchdogStatus:
-    """Why nobody watches the GPUs there (`error`), or None when somebody does again. `final`: its watchdog is given
-    up."""
+    """The node's watchdog is down with `error`, or up again if that is null. If `final`, it is not restarted."""
 
     wire_tag = "NodeWatchdogStatus"
     error: str | None = None
@@ -153,7 +148,7 @@ class NodeWatchdogStatus:
 
 @dataclass(frozen=True)
 class AgentHeartbeat:
-    """Said ten times a second. `pages`: the heartbeat page of each rank, in base64, by incarnation."""
+    """Sent ten times a second. `pages` has each rank's heartbeat page in base64, by incarnation."""
 
     wire_tag = "AgentHeartbeat"
     pages: dict[int, str]
@@ -168,8 +163,7 @@ FromAgent = AgentHello | AgentReport
 
 @dataclass(frozen=True)
 class JoinConfig:
-    """`daemon_id`: of this daemon; ranks of another one are to be ended. `configure`: for its zygote, as the first
-    host's was asked."""
+    """`configure` is the request for the node's zygote. The agent kills ranks of any daemon but `daemon_id`."""
 
     wire_tag = "JoinConfig"
     daemon_id: str
@@ -178,7 +172,7 @@ class JoinConfig:
 
 @dataclass(frozen=True)
 class JoinRejected:
-    """It cannot take part (`reason`). `final`: nor later, as it is; else it may ask again."""
+    """The node cannot join, for the given `reason`. The agent may retry unless the rejection is `final`."""
 
     wire_tag = "Unwelcome"
     reason: str
@@ -187,14 +181,14 @@ class JoinRejected:
 
 @dataclass(frozen=True)
 class JoinAccepted:
-    """The answer to `AgentReady`: ranks may start there."""
+    """The reply to `AgentReady`: the node has joined."""
 
     wire_tag = "JoinAccepted"
 
 
 @dataclass(frozen=True)
 class StartRemoteRank:
-    """Fork a rank. The agent puts its own places for those in `request`. `gpus`: where, by their names there."""
+    """Fork a rank on the node's `gpus`. The agent replaces the paths and addresses in `request` with its own."""
 
     wire_tag = "StartRemoteRank"
     request: ForkRank
@@ -203,7 +197,7 @@ class StartRemoteRank:
 
 @dataclass(frozen=True)
 class KillRemoteRank:
-    """Kill a rank; `dump_stacks`: its stacks are worth a look."""
+    """Kill a rank, after logging its stacks if `dump_stacks` is set."""
 
     wire_tag = "KillRemoteRank"
     rank: int
@@ -223,7 +217,7 @@ class WatchLifeline:
 
 @dataclass(frozen=True)
 class FenceEpoch:
-    """Void all epochs before `epoch`, for all ranks of the host at once. It is answered by `EpochFenced`."""
+    """Fence all epochs before `epoch` for all ranks of the node at once. The reply is `EpochFenced`."""
 
     wire_tag = "FenceEpoch"
     epoch: int
@@ -231,7 +225,7 @@ class FenceEpoch:
 
 @dataclass(frozen=True)
 class ReleaseGpu:
-    """An operator takes a `gpu` out of quarantine."""
+    """An operator released this `gpu` from quarantine."""
 
     wire_tag = "ReleaseGpu"
     gpu: str
@@ -239,15 +233,15 @@ class ReleaseGpu:
 
 @dataclass(frozen=True)
 class PrefetchCheckpoint:
-    """Read what the page cache lacks of the checkpoint."""
+    """Read the uncached parts of the checkpoint into the page cache."""
 
     wire_tag = "PrefetchCheckpoint"
 
 
 @dataclass(frozen=True)
 class ShutdownStarted:
-    """The daemon lets its requests finish, for `remaining_s` at most. An agent that is told to stop too keeps its ranks
-    until `Shutdown`."""
+    """The daemon is draining for at most `remaining_s`. An agent that is stopped too keeps its ranks until
+    `Shutdown`."""
 
     wire_tag = "ShutdownStarted"
     remaining_s: float
@@ -255,13 +249,12 @@ class ShutdownStarted:
 
 @dataclass(frozen=True)
 class Shutdown:
-    """The daemon ends, and so do its ranks."""
+    """The daemon is exiting. Kill its ranks."""
 
     wire_tag = "Shutdown"
 
 
 ToAgent = (
-    JoinConfig | JoinRejected | JoinAccepted | StartRemoteRank | KillRemoteRank | WatchLifeline | FenceEpoch |
-    ReleaseGpu | PrefetchCheckpoint
-    | ShutdownStarted | Shutdown
+    JoinConfig | JoinRejected | JoinAccepted | StartRemoteRank | KillRemoteRank | WatchLifeline | FenceEpoch
+    | ReleaseGpu | PrefetchCheckpoint | ShutdownStarted | Shutdown
 )  # fmt: skip

@@ -1,7 +1,4 @@
-"""What a rank and the supervisor tell each other. Pure.
-
-What the controller hears of a rank, and what it asks of one, are messages as they are.
-"""
+"""Messages between a rank and the supervisor. Most are controller events and actions, sent unchanged."""
 
 from __future__ import annotations
 
@@ -14,8 +11,7 @@ from elastic_daemon.placement import IntArray
 
 @dataclass(frozen=True)
 class RankHello:
-    """The first message to each supervisor. `lifeline`: the file by which its death is noticed; null: it is noticed a
-    little later."""
+    """The first message to each supervisor. `lifeline` is the lifeline's file; without one, exits are seen later."""
 
     wire_tag = "RankHello"
     rank: int
@@ -25,7 +21,7 @@ class RankHello:
 
 @dataclass(frozen=True)
 class EngineHandshake:
-    """Said before `RankReady`, and meant for the front end. `response`: vLLM's ready response, in base64."""
+    """vLLM's ready `response` in base64, to be forwarded to the front end. Precedes `RankReady`."""
 
     wire_tag = "EngineHandshake"
     response: str
@@ -33,7 +29,7 @@ class EngineHandshake:
 
 @dataclass(frozen=True)
 class Reply:
-    """The answer to the `Call` with this `id`: a `result`, or the `error` that it failed with."""
+    """The `result` or the `error` of the `Call` with this `id`."""
 
     wire_tag = "Reply"
     id: int
@@ -42,28 +38,16 @@ class Reply:
 
 
 RankReport = (
-    EngineHandshake
-    | p.RankReading
-    | p.RankLoaded
-    | p.RankReady
-    | p.RankFailed
-    | p.RankFault
-    | p.RankQuiesced
-    | p.RankBusy
-    | p.RankFenced
-    | p.RankRegrouped
-    | p.RegroupFailed
-    | p.RankRespread
-    | p.RankStored
-    | p.LoadCounted
+    EngineHandshake | p.RankReading | p.RankLoaded | p.RankReady | p.RankFailed | p.RankFault | p.RankQuiesced
+    | p.RankBusy | p.RankFenced | p.RankRegrouped | p.RegroupFailed | p.RankRespread | p.RankStored | p.LoadCounted
     | p.ExpertMapChanged
-)
+)  # fmt: skip
 FromRank = RankHello | RankReport | Reply
 
 
 @dataclass(frozen=True)
 class SetLogLevel:
-    """Log from this `level` on. Said after `RankHello`, and when a reload changes it."""
+    """Set the log `level`. Sent after `RankHello` and when a reload changes the level."""
 
     wire_tag = "SetLogLevel"
     level: str
@@ -71,10 +55,7 @@ class SetLogLevel:
 
 @dataclass(frozen=True)
 class Rendezvous:
-    """The store where ranks meet to build a group: at `host` and `port`, with names that begin with `prefix`.
-
-    Said after `RankHello`. It lives with the supervisor, and the next one has another.
-    """
+    """The rendezvous store's `host`, `port` and key `prefix`. Sent after `RankHello`; each supervisor has its own."""
 
     wire_tag = "Rendezvous"
     host: str
@@ -84,9 +65,10 @@ class Rendezvous:
 
 @dataclass(frozen=True)
 class Call:
-    """A question, for `/experts` and `/experts/verify`; it is answered by a `Reply` with the same `id`.
+    """A query for `/experts` or `/experts/verify`. The `Reply` has the same `id`.
 
-    `name`: `column` or `wrong_slots`. The latter is about one `chunk` of the slots, and null behind the last.
+    `name` is `column`, for the local expert map, or `wrong_slots`, which verifies one `chunk` of the slots and returns
+    null after the last chunk.
     """
 
     wire_tag = "Call"
@@ -97,10 +79,10 @@ class Call:
 
 RankAction = p.Quiesce | p.Fence | p.Regroup | p.Resume | p.Respread | p.StoreExperts
 Instruction = RankAction | Call
-"""What the main thread of a rank follows."""
+"""The messages that a rank's main thread executes."""
 ToRank = Instruction | SetLogLevel | Rendezvous
 
 
 def to_expert_map(slots: IntArray) -> p.ExpertMap:
-    """What a rank holds, [layers, S], as it says it."""
+    """Convert an array of shape [layers, slots] to the form used in messages."""
     return tuple(map(tuple, slots.tolist()))

@@ -1,6 +1,6 @@
-"""What the keeper and the main process of a systemd service tell each other, in packets. Pure.
+"""Packets between the master process and the systemd shim, which is the service's main process.
 
-The two may be of different versions. Where they do not understand each other, the daemon ends and starts again.
+The two may run different versions. If they cannot decode each other's messages, the daemon does a full restart.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from elastic_daemon.wire.master_messages import Notify, UpgradeRejected
 
 @dataclass(frozen=True)
 class LaunchEnvironment:
-    """What a daemon was started in, and cannot change while it lives. Said first to a main process that has found it.
+    """The parts of a daemon's environment that only a full restart can change. The first message to a new shim.
 
-    `command`, `variables` (digests, since some are secret), `unit` (settings of the unit that hold for processes from
-    their start on), `packages` (versions of what ranks have imported), `files` (digests of what the flags name).
+    They are the `command`, digests of the environment `variables` (some are secret), the `unit` settings that apply at
+    process start, the versions of the `packages` that ranks import, and digests of the `files` that flags refer to.
     """
 
     wire_tag = "Circumstances"
@@ -29,15 +29,14 @@ class LaunchEnvironment:
 
 @dataclass(frozen=True)
 class Detach:
-    """The service is restarted, and this main process ends: go on without it until the next one comes. Answered by
-    `DetachReply`."""
+    """The service is restarting and this shim will exit. Keep running until the next one. `DetachReply` follows."""
 
     wire_tag = "LetGo"
 
 
 @dataclass(frozen=True)
 class DetachReply:
-    """Whether the keeper goes on by itself (`so`). If not, the daemon has to be stopped."""
+    """`so` is true if the master process keeps running without the shim. Otherwise the shim must stop the daemon."""
 
     wire_tag = "OnItsOwn"
     so: bool
@@ -45,15 +44,14 @@ class DetachReply:
 
 @dataclass(frozen=True)
 class RenewSupervisor:
-    """Have a supervisor with the code and the settings that are there now. Answered by `UpgradeRejected` if that cannot
-    be."""
+    """Replace the supervisor with one that has the current code and settings. A failure returns `UpgradeRejected`."""
 
     wire_tag = "Renew"
 
 
 @dataclass(frozen=True)
 class DaemonExited:
-    """The daemon has ended with this `status`."""
+    """The daemon exited with this `status`."""
 
     wire_tag = "Ended"
     status: int

@@ -1,4 +1,4 @@
-"""What the supervisor asks of the zygote, one question at a time, and what it is answered. Pure."""
+"""Requests from the supervisor to the zygote, which handles one at a time, and their replies."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from elastic_daemon.wire.frontend_messages import FrontendSettings
 
 @dataclass(frozen=True)
 class Configure:
-    """The first question, answered by `ModelInfo`: have vLLM judge its flags (`arguments`) and the model.
+    """The first request: have vLLM validate its flags (`arguments`) and the model. The reply is `ModelInfo`.
 
-    `ranks` are started and `max_ranks` may come to serve, `ranks_per_gpu` on each `device`; `survive_losses`: so many
-    may go at once. `experimental`: take what is only not proven. `single_node`: all of them are here. `commit`: of a
-    model of the hub, if another host has chosen it. `stall_timeout_s`: for how long a download may stand still.
+    The daemon starts `ranks` ranks and can grow to `max_ranks`, with `ranks_per_gpu` on each `device`. It must survive
+    `survive_losses` simultaneous losses. `experimental` allows untested features, and `single_node` rules out worker
+    nodes. `commit` pins a Hugging Face model to the head node's revision. `stall_timeout_s` limits a stalled download.
     """
 
     wire_tag = "Configure"
@@ -34,8 +34,7 @@ class Configure:
 
 @dataclass(frozen=True)
 class CheckAccess:
-    """Can children use the directory at `path`? It leads through a descriptor of the supervisor. Answered by
-    `AccessResult`."""
+    """Check that children can access `path`, which leads through a file descriptor. The reply is `AccessResult`."""
 
     wire_tag = "CheckAccess"
     path: str
@@ -43,13 +42,12 @@ class CheckAccess:
 
 @dataclass(frozen=True)
 class ForkRank:
-    """Become a rank in a fork. Answered by `Forked`.
+    """Fork a rank. The reply is `Forked`.
 
-    `members`: who is planned to be in the group. `slots`: for experts, in each layer. `tp_size`: its processes, 0: as
-    many as were configured. `gpus`: the UUID of each one's, none on CPU or where they are not known. `log_level`: log
-    from it on. It finds the supervisor at `control_socket`, and the front end at `input_address` and `output_address`.
-    Its files are `fence_word` and those in `scratch_dir`, `heartbeat_dir` and `host_copies_dir`, which is null where no
-    experts are kept in host memory.
+    `members` is the planned group, and `slots` the number of expert slots per layer. `tp_size` is the number of TP
+    shards (0: as configured), and `gpus` has their UUIDs (empty on CPU or if unknown). The rank logs at `log_level`,
+    and connects to the supervisor at `control_socket` and to the front end at `input_address` and `output_address`. Its
+    paths are `fence_word`, `scratch_dir`, `heartbeat_dir` and `host_copies_dir` (null without host copies).
     """
 
     wire_tag = "ForkRank"
@@ -75,11 +73,10 @@ class ForkRank:
 
 @dataclass(frozen=True)
 class ForkFrontend:
-    """Become the front end in a fork, and accept on the inherited sockets `listen_fds`. Answered by `Forked`.
+    """Fork the front end, which accepts on the inherited sockets `listen_fds`. The reply is `Forked`.
 
-    `control_socket` and `http_socket`: the supervisor's sockets. `settings`: a `FrontendSettings`. `tls`: where the
-    certificate is, and what is asked of clients; null: no TLS. `input_address`, `output_address`: where it meets
-    the ranks.
+    `control_socket` and `http_socket` belong to the supervisor. Ranks connect to `input_address` and `output_address`.
+    `settings` is a `FrontendSettings`, and `tls` is null for plain HTTP.
     """
 
     wire_tag = "ForkFrontend"
@@ -98,7 +95,7 @@ class ForkFrontend:
 
 @dataclass(frozen=True)
 class Reap:
-    """Wait for the end of the child `pid`, and free its number. Its followers are ended. Answered by `Reaped`."""
+    """Wait for the child `pid` to exit, reap it and kill its TP workers. The reply is `Reaped`."""
 
     wire_tag = "Reap"
     pid: int
@@ -106,8 +103,8 @@ class Reap:
 
 @dataclass(frozen=True)
 class ListChildren:
-    """The first question of a supervisor that follows one that has died. Answered by `ChildList` with the same `token`:
-    answers to its predecessor may still come."""
+    """A supervisor's first request after a failover. The `ChildList` reply echoes `token`, because replies to the
+    previous supervisor may still arrive."""
 
     wire_tag = "ListChildren"
     token: str
@@ -115,7 +112,7 @@ class ListChildren:
 
 @dataclass(frozen=True)
 class GetModelDigest:
-    """What are the files of the model? Asked where hosts have to agree on it, and answered by `ModelDigest`."""
+    """Request the `ModelDigest`, which all nodes must agree on."""
 
     wire_tag = "GetModelDigest"
 
@@ -126,11 +123,13 @@ ToZygote = Configure | CheckAccess | ForkRequest | Reap | ListChildren | GetMode
 
 @dataclass(frozen=True)
 class ModelInfo:
-    """`model`: its name for clients. `slots`: what each layer of a rank has for its `experts`. `tp_size`: processes of
-    each rank. `untested_format`: their format, if it is not proven on GPUs. `valid_tp_sizes`: over so many GPUs the
-    model can be split, the most first. `directory`: of its checkpoint on this host, if that is known. `commit`: of a
-    model of the hub. `required_config`: names and values of what else all hosts must have alike. `files`: what
-    `directory` had at the start; none for a model of the hub."""
+    """The configured model, which clients know as `model`.
+
+    Each layer has `experts` experts and `slots` slots per rank. `tp_size` is the tensor-parallel size, and
+    `valid_tp_sizes` lists the possible ones, largest first. `untested_format` names the weight format if it is untested
+    on GPUs. `directory` is the local checkpoint, if known, and `files` its contents at startup; a Hugging Face model
+    has a `commit` instead of `files`. `required_config` lists further values that must match on all nodes.
+    """
 
     wire_tag = "ModelInfo"
     model: str
@@ -147,8 +146,8 @@ class ModelInfo:
 
 @dataclass(frozen=True)
 class DownloadProgress:
-    """Comes before `ModelInfo`, each second in which a download gets on: `done_bytes` of the `repository` are here.
-    `total_bytes`: 0 if they are not known."""
+    """Sent each second in which a download of `repository` progresses, before `ModelInfo`. It has reached `done_bytes`
+    of `total_bytes`, which is 0 if unknown."""
 
     wire_tag = "DownloadProgress"
     repository: str
@@ -162,7 +161,7 @@ class DownloadProgress:
 
 @dataclass(frozen=True)
 class AccessResult:
-    """Whether they can (`accessible`)."""
+    """Whether the path is `accessible` to children."""
 
     wire_tag = "AccessResult"
     accessible: bool
@@ -170,7 +169,7 @@ class AccessResult:
 
 @dataclass(frozen=True)
 class Forked:
-    """`pid` of the child; `worker_pids`: of the processes that belong to it, and end with it."""
+    """The child's `pid`, and the `worker_pids` of its TP workers, which exit with it."""
 
     wire_tag = "Forked"
     pid: int
@@ -179,7 +178,7 @@ class Forked:
 
 @dataclass(frozen=True)
 class Reaped:
-    """How the child ended, in words (`status`)."""
+    """A description of the child's exit `status`."""
 
     wire_tag = "Reaped"
     status: str
@@ -187,7 +186,7 @@ class Reaped:
 
 @dataclass(frozen=True)
 class ChildInfo:
-    """`rank` and `incarnation`: null for the front end. `followers`: as in `Forked`."""
+    """A child of the zygote, as in `Forked`. `rank` and `incarnation` are null for the front end."""
 
     pid: int
     rank: int | None = None
@@ -197,8 +196,8 @@ class ChildInfo:
 
 @dataclass(frozen=True)
 class ChildList:
-    """All `children` that have not been reaped, also those that have ended. `token`: of the question. `model_info`: the
-    answer to `Configure`, null if there was none."""
+    """All `children` that have not been reaped, including exited ones. `token` echoes the request. `model_info` is the
+    reply to `Configure`, or null if there was none."""
 
     wire_tag = "ChildList"
     token: str
@@ -208,7 +207,7 @@ class ChildList:
 
 @dataclass(frozen=True)
 class ModelDigest:
-    """`digest`: of what they say, wherever they lie; for a model of the hub, its commit."""
+    """A `digest` of the model's files that is independent of their location, or a Hugging Face model's commit."""
 
     wire_tag = "ModelDigest"
     digest: str
@@ -216,7 +215,7 @@ class ModelDigest:
 
 @dataclass(frozen=True)
 class ZygoteError:
-    """The answer to a question that cannot be followed. `error`: why. `exit_code`: what the daemon ends with for it."""
+    """The reply to a request that failed with `error`. `exit_code` is the daemon's exit status for that error."""
 
     wire_tag = "ZygoteError"
     error: str

@@ -1,5 +1,1 @@
-"""`/dashboard`: a page for operators. It has no data of its own: its scripts ask the daemon's other routes."""
-
-from elastic_daemon.api.dashboard.routes import make_dashboard_router
-
-__all__ = ["make_dashboard_router"]
+"""The operator dashboard: a static page whose scripts fetch all data from the other control routes."""

@@ -1,14 +1,14 @@
-"""The page and its files, as they lie in `static/`: no build, nothing from another host."""
+"""Serves the files in `static/` unchanged. The page needs no build step and loads nothing from other origins."""
 
 from __future__ import annotations
 
 import hashlib
 from importlib import resources
+from pathlib import PurePath
 
-from fastapi import APIRouter, Request, Response
-from fastapi.responses import JSONResponse
+from fastapi import FastAPI, Request, Response
 
-from elastic_daemon.api.error_responses import error_response
+from elastic_daemon.api.error_responses import not_found
 
 INDEX_FILE = "index.html"
 
@@ -19,21 +19,10 @@ CONTENT_TYPES = {
     ".svg": "image/svg+xml",
 }
 
-CONTENT_SECURITY_POLICY = "; ".join(
-    (
-        "default-src 'none'",
-        "script-src 'self'",
-        "style-src 'self'",
-        "img-src 'self'",
-        "connect-src 'self'",
-        "base-uri 'none'",
-        "form-action 'none'",
-        "frame-ancestors 'none'",
-        "require-trusted-types-for 'script'",
-        "trusted-types 'none'",
-    )
+CONTENT_SECURITY_POLICY = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
+    "form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
 )
-"""Nothing inline, nothing from elsewhere, no frame around it, no text that becomes code."""
 
 RESPONSE_HEADERS = {
     "Content-Security-Policy": CONTENT_SECURITY_POLICY,
@@ -42,50 +31,33 @@ RESPONSE_HEADERS = {
     "Referrer-Policy": "no-referrer",
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
-    "Cache-Control": "no-cache",  # ask each time: the daemon may be another version by now
+    "Cache-Control": "no-cache",  # always revalidate, since the daemon may have been upgraded
 }
 
-
-class _StaticFile:
-    def __init__(self, name: str, content: bytes) -> None:
-        self.content = content
-        self.type = CONTENT_TYPES[name[name.rindex(".") :]]
-        self.etag = f'"{hashlib.sha256(content).hexdigest()[:16]}"'
-
-
-def load_static_files() -> dict[str, _StaticFile]:
-    """All of `static/`, by name."""
-    folder = resources.files("elastic_daemon.api.dashboard") / "static"
-    return {entry.name: _StaticFile(entry.name, entry.read_bytes()) for entry in folder.iterdir() if entry.is_file()}
+STATIC_FILES = {
+    entry.name: entry.read_bytes()
+    for entry in (resources.files("elastic_daemon.api.dashboard") / "static").iterdir()
+    if entry.is_file()
+}
+"""Read at import time, because a supervisor that is forked later could find the files of another version on disk."""
 
 
-STATIC_FILES = load_static_files()
-"""Read with this code: a supervisor that is forked later may find those of another version."""
-
-
-def make_dashboard_router() -> APIRouter:
-    router = APIRouter()
-
-    @router.api_route("/dashboard", methods=["GET", "HEAD"])
+def add_dashboard_routes(app: FastAPI) -> None:
+    @app.api_route("/dashboard", methods=["GET", "HEAD"])
     async def page(request: Request) -> Response:
-        return _file_response(STATIC_FILES[INDEX_FILE], request)
+        return _file_response(INDEX_FILE, request)
 
-    @router.api_route("/dashboard/{file}", methods=["GET", "HEAD"])
+    @app.api_route("/dashboard/{file}", methods=["GET", "HEAD"])
     async def part(file: str, request: Request) -> Response:
-        """A script, a style sheet, the icon."""
+        """Return one of the dashboard's scripts, its style sheet or its icon."""
         if file not in STATIC_FILES or file == INDEX_FILE:
-            return _not_found(file)
-        return _file_response(STATIC_FILES[file], request)
-
-    return router
+            return not_found(f"the dashboard has no file {file}")
+        return _file_response(file, request)
 
 
-def _file_response(file: _StaticFile, request: Request) -> Response:
-    headers = {**RESPONSE_HEADERS, "ETag": file.etag}
-    if request.headers.get("if-none-match") == file.etag:
+def _file_response(name: str, request: Request) -> Response:
+    etag = f'"{hashlib.sha256(STATIC_FILES[name]).hexdigest()[:16]}"'
+    headers = {**RESPONSE_HEADERS, "ETag": etag}
+    if request.headers.get("if-none-match") == etag:
         return Response(status_code=304, headers=headers)
-    return Response(file.content, headers={**headers, "Content-Type": file.type})
-
-
-def _not_found(file: str) -> JSONResponse:
-    return error_response(404, "NotFoundError", f"the dashboard has no file {file}")
+    return Response(STATIC_FILES[name], headers={**headers, "Content-Type": CONTENT_TYPES[PurePath(name).suffix]})

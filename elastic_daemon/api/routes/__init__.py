@@ -1,1 +1,1 @@
-"""The control routes: what the supervisor answers over HTTP."""
+"""The control routes, which the supervisor serves."""

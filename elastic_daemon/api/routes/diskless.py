@@ -1,7 +1,7 @@
-"""Routes that read no file when they are called.
+"""Keeps FastAPI from reading source files while it serves.
 
-At the first call of a route FastAPI looks for the source of its function, for the text of an error. That would be on
-the control loop, where storage that hangs holds up a recovery, or on the front end's, where it holds up all streams.
+On a route's first call, FastAPI looks up the endpoint's source for use in error messages. Hung storage would then block
+the supervisor's loop, and with it a recovery, or the front end's loop, and with it all streams.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ from elastic_daemon import patches
 
 
 class NoSourceLookupRoute(APIRoute):
-    """The `route_class` of a router."""
+    """Use this as a router's `route_class`."""
 
-    def __init__(self, path: str, endpoint: Callable[..., Any], **options: Any) -> None:
-        super().__init__(path, _hide_source(endpoint), **options)
+    def __init__(self, path: str, endpoint: Callable[..., Any], **kwargs: Any) -> None:
+        super().__init__(path, _hide_source(endpoint), **kwargs)
 
 
 def disable_source_lookup(routes: Iterable[BaseRoute]) -> None:
-    """For routes that others have made."""
+    """Patch existing routes, such as vLLM's."""
     for route in routes:
         if isinstance(route, APIRoute):
             patches.apply("http.no_source_lookup", route.dependant, call=_hide_source(route.endpoint))
 
 
 def _hide_source(endpoint: Callable[..., Any]) -> Callable[..., Any]:
-    """`inspect` knows no file of a `partial`, so FastAPI does without."""
+    """Wrap the endpoint in a `partial`, for which `inspect` finds no source file."""
     return update_wrapper(partial(endpoint), endpoint)

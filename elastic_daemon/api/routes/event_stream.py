@@ -1,8 +1,7 @@
-"""`/events` as server-sent events, to any number of readers of whom none can hold up the others.
+"""`/events` as server-sent events, without letting a slow reader delay the others.
 
-A reader has a place in the log and nothing else: what it has not taken waits there, and is gone when the log has no
-room for it any more. The transport buffers a few dozen kilobytes beside that. Who takes nothing for a while, or is
-overtaken by the end of the log, is cut off, and may come back with its `Last-Event-ID`.
+A reader has only a position in the event log, plus the transport's buffer of a few dozen kilobytes. It is disconnected
+if it stops reading or falls behind the oldest retained event, and can resume with `Last-Event-ID`.
 """
 
 from __future__ import annotations
@@ -15,44 +14,37 @@ import structlog
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from elastic_daemon.telemetry.events import Event, EventLog
+from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics
 
 log = structlog.get_logger(__name__)
 
 MAX_STREAMS = 64
-
+MAX_BURST_EVENTS = 32  # written to one reader before yielding to the event loop
 SSE_HEADERS = [
     (b"content-type", b"text/event-stream; charset=utf-8"),
     (b"cache-control", b"no-store"),
     (b"x-accel-buffering", b"no"),
 ]
 
-MAX_BURST_EVENTS = 32
-"""Events that are written before others get their turn."""
-
 
 @dataclass(frozen=True)
 class StreamTimeouts:
-    """`heartbeat_s`: the longest silence. `send_s`: how long a reader may take nothing."""
-
-    heartbeat_s: float = 15.0
-    send_s: float = 20.0
+    heartbeat_s: float = 15.0  # an idle stream gets a comment this often
+    send_s: float = 20.0  # a reader that blocks a write for this long is disconnected
 
 
 class SlowReaderError(Exception):
-    """A reader that is cut off. The message says why."""
+    pass
 
 
 class EventSource(Protocol):
-    """Where events are recorded, and readers counted."""
-
     events: EventLog
     metrics: Metrics
 
 
 class EventStreams:
-    """All readers of one log. It asks `source` for nothing before the first reader comes."""
+    """Serves all readers of an event log. `source` is not accessed before the first reader connects."""
 
     def __init__(self, source: EventSource, timeouts: StreamTimeouts | None = None) -> None:
         self._source = source
@@ -63,51 +55,48 @@ class EventStreams:
     def is_full(self) -> bool:
         return self._readers >= MAX_STREAMS
 
-    def open(self, since: int) -> EventStream:
-        """An ASGI response: events after `since`, and then each as it happens."""
-        return EventStream(self, since)
-
     async def serve(self, since: int, receive: Receive, send: Send) -> None:
+        """Send the events after `since`, then each new one, until the reader disconnects or the log is closed."""
         self._add_readers(+1)
-        writing = asyncio.ensure_future(self._write(since, send))
-        leaving = asyncio.ensure_future(_wait_for_disconnect(receive))
+        writer = asyncio.ensure_future(self._write(since, send))
+        disconnect = asyncio.ensure_future(_wait_for_disconnect(receive))
         try:
-            await asyncio.wait({writing, leaving}, return_when=asyncio.FIRST_COMPLETED)
-            if writing.done():
-                writing.result()
+            await asyncio.wait({writer, disconnect}, return_when=asyncio.FIRST_COMPLETED)
+            if writer.done():
+                writer.result()
         except SlowReaderError as error:
-            self._source.metrics.record_stream_dropped()
+            self._source.metrics.event_streams_dropped.inc()
             log.warning("event_stream_dropped", reason=str(error))
         finally:
             self._add_readers(-1)
-            for task in (writing, leaving):
-                task.cancel()
-            await asyncio.gather(writing, leaving, return_exceptions=True)
+            writer.cancel()
+            disconnect.cancel()
+            await asyncio.gather(writer, disconnect, return_exceptions=True)
 
     def _add_readers(self, change: int) -> None:
         self._readers += change
-        self._source.metrics.set_event_streams(self._readers)
+        self._source.metrics.event_streams.set(self._readers)
 
     async def _write(self, since: int, send: Send) -> None:
         await send({"type": "http.response.start", "status": 200, "headers": SSE_HEADERS})
         events = self._source.events
-        at = since if since <= events.newest_id else 0
-        if at < events.oldest_id - 1:
-            await self._send(send, f": events {at + 1} to {events.oldest_id - 1} are no longer kept\n\n")
-            at = events.oldest_id - 1
+        last_id = since if since <= events.newest_id else 0
+        if last_id < events.oldest_id - 1:
+            await self._send(send, f": events {last_id + 1} to {events.oldest_id - 1} are no longer kept\n\n")
+            last_id = events.oldest_id - 1
         while True:
-            for number, event in enumerate(events.after(at)):
-                await self._send(send, _encode(event))
-                at = event.id
-                if number % MAX_BURST_EVENTS == MAX_BURST_EVENTS - 1:
+            for count, event in enumerate(events.after(last_id), 1):
+                await self._send(send, f"id: {event.id}\nevent: {event.name}\ndata: {event.text}\n\n")
+                last_id = event.id
+                if count % MAX_BURST_EVENTS == 0:
                     await asyncio.sleep(0)
-                if at < events.oldest_id - 1:
-                    raise SlowReaderError(f"it has got event {at}, and the first one kept is {events.oldest_id}")
+                if last_id < events.oldest_id - 1:
+                    raise SlowReaderError(f"the reader is at event {last_id}, but the log starts at {events.oldest_id}")
             if events.closed:
                 return await send({"type": "http.response.body", "body": b""})
             try:
                 async with asyncio.timeout(self._timeouts.heartbeat_s):
-                    await events.wait_for_event(at)
+                    await events.wait_for_event(last_id)
             except TimeoutError:
                 await self._send(send, ": still here\n\n")
 
@@ -116,7 +105,7 @@ class EventStreams:
             async with asyncio.timeout(self._timeouts.send_s):
                 await send({"type": "http.response.body", "body": text.encode(), "more_body": True})
         except TimeoutError as error:
-            raise SlowReaderError(f"it has taken nothing for {self._timeouts.send_s:g} s") from error
+            raise SlowReaderError(f"the reader accepted no data for {self._timeouts.send_s:g} s") from error
 
 
 class EventStream(Response):
@@ -132,7 +121,3 @@ class EventStream(Response):
 async def _wait_for_disconnect(receive: Receive) -> None:
     while (await receive())["type"] != "http.disconnect":
         pass
-
-
-def _encode(event: Event) -> str:
-    return f"id: {event.id}\nevent: {event.name}\ndata: {event.text}\n\n"

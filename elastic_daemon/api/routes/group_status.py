@@ -1,7 +1,4 @@
-"""What there is to see of the group: `/placement` and `/recoveries` (docs/api.md). They change nothing.
-
-The latest recoveries, for `/recoveries`.
-"""
+"""The read-only routes `/placement` and `/recoveries`."""
 
 from __future__ import annotations
 
@@ -24,17 +21,19 @@ MAX_RECOVERIES = 64
 
 
 class RecoveryHistory:
+    """The latest recovery reports, oldest first."""
+
     def __init__(self) -> None:
         self._rows: deque[dict[str, Any]] = deque(maxlen=MAX_RECOVERIES)
         self._store: LineStore | None = None
 
     def attach_store(self, store: LineStore) -> None:
-        """As `EventLog.keep_in`."""
+        """Load the stored reports, and store all later ones."""
         self._rows.extend(map(json.loads, store.lines()))
         self._store = store
 
     def record(self, report: RecoveryReport, active: int, ended_at: float) -> None:
-        """`active`: ranks in the group that it led to; `wall`: Unix seconds of its end."""
+        """Add a recovery that ended with `active` ranks at the Unix time `ended_at`."""
         ended = datetime.fromtimestamp(ended_at, UTC).isoformat(timespec="milliseconds")
         self._rows.append(row := {**recovery_to_json(report), "active": active, "ended": ended})
         if self._store is not None:
@@ -42,23 +41,20 @@ class RecoveryHistory:
 
     @property
     def latest(self) -> dict[str, dict[str, Any]]:
-        """The last one of any kind, that lost ranks, and in which ranks joined, as `/health` has and names them."""
-        found = {}
+        """The `last_recovery`, `last_shrink` and `last_grow` fields of `/health`, as far as they exist."""
+        latest = {}
         for row in self._rows:
             report = {name: value for name, value in row.items() if name not in ("active", "ended")}
-            found["last_recovery"] = report
+            latest["last_recovery"] = report
             if row["kind"] in (RecoveryKind.SHRINK, RecoveryKind.GROW):
-                found[f"last_{row['kind']}"] = report
-        return found
+                latest[f"last_{row['kind']}"] = report
+        return latest
 
     def to_json(self) -> list[dict[str, Any]]:
-        """Oldest first."""
         return list(self._rows)
 
 
 class GroupPlane(Protocol):
-    """What the routes need of the supervisor."""
-
     @property
     def recoveries(self) -> RecoveryHistory: ...
 
@@ -67,28 +63,28 @@ class GroupPlane(Protocol):
 
 def make_group_router(plane: GroupPlane) -> APIRouter:
     router = APIRouter(route_class=NoSourceLookupRoute)
-    bodies = _PlacementCache()
+    cache = _PlacementCache()
 
     @router.get("/placement")
     async def placement(layer: int | None = None) -> Response:
-        """How many copies of each expert there are, and in which ranks: in one layer, or in all."""
+        """Return the number of replicas of each expert and the ranks that hold them, for one layer or for all."""
         view = plane.placement()
         if view is None:
             return unavailable("there is no group yet")
         if layer is not None and not 0 <= layer < view.layers:
             return bad_request(f"layer: expected 0 to {view.layers - 1}, got {layer}")
-        return Response(await bodies.get(view, layer), media_type="application/json")
+        return Response(await cache.get(view, layer), media_type="application/json")
 
     @router.get("/recoveries")
     async def recoveries() -> JSONResponse:
-        """The latest 64, oldest first."""
+        """List the latest 64 recoveries, oldest first."""
         return JSONResponse(plane.recoveries.to_json())
 
     return router
 
 
 class _PlacementCache:
-    """Keeps what was last computed: many may look at a placement that seldom changes."""
+    """Caches the encoded responses until the placement changes, which is rare."""
 
     def __init__(self) -> None:
         self._view: PlacementView | None = None
@@ -99,7 +95,7 @@ class _PlacementCache:
             self._view, self._bodies = view, {}
         bodies = self._bodies
         if layer not in bodies:
-            # Of a large model it takes longer than the control loop should wait.
+            # For a large model, encoding would block the control loop for too long.
             bodies[layer] = await asyncio.to_thread(_encode_placement, view, layer)
         return bodies[layer]
 

@@ -1,4 +1,4 @@
-"""The OpenAPI document of the control routes. Bodies are read by hand, so their schemas are put in here."""
+"""The OpenAPI document of the control routes, including the request bodies, which FastAPI does not parse."""
 
 from __future__ import annotations
 
@@ -12,16 +12,15 @@ from pydantic import BaseModel
 
 from elastic_daemon import __version__
 from elastic_daemon.api.paths import is_mutating_request, needs_admin
-from elastic_daemon.api.routes.request_bodies import AutomationBody, OrderBody, ScaleBody
+from elastic_daemon.api.routes.request_bodies import AutomationBody, OperationBody, ScaleBody
 
 REQUEST_BODIES: Mapping[str, type[BaseModel]] = {
     "/scale_elastic_ep": ScaleBody,
-    "/ranks/{rank}/exclude": OrderBody,
-    "/ranks/{rank}/drain": OrderBody,
-    "/ranks/{rank}/release": OrderBody,
+    "/ranks/{rank}/exclude": OperationBody,
+    "/ranks/{rank}/drain": OperationBody,
+    "/ranks/{rank}/release": OperationBody,
     "/automation": AutomationBody,
 }
-"""Of POST. An empty body is an empty object."""
 
 ERROR_SCHEMA = {
     "type": "object",
@@ -30,39 +29,33 @@ ERROR_SCHEMA = {
         "error": {
             "type": "object",
             "required": ["message", "type", "code"],
-            "properties": {
-                "message": {"type": "string"},
-                "type": {"type": "string"},
-                "code": {"type": "integer"},
-            },
+            "properties": {"message": {"type": "string"}, "type": {"type": "string"}, "code": {"type": "integer"}},
         },
         "operation_id": {"type": "string"},
     },
 }
 
-READ_ERRORS = {"401": "a key is required", "403": "this key or address is not enough", "503": "cannot be told now"}
+READ_ERRORS = {"401": "a key is required", "403": "forbidden for this key or address", "503": "temporarily unavailable"}
 OPERATION_ERRORS = {
     **READ_ERRORS,
-    "400": "the order makes no sense",
-    "404": "nothing of this name",
-    "408": "not done in time, and undone",
+    "400": "the request is invalid",
+    "404": "not found",
+    "408": "the operation timed out and was rolled back",
     "409": "another operation is running",
     "413": "the body is too large",
     "415": "Content-Type is not application/json",
-    "500": "the operation failed, and is undone",
+    "500": "the operation failed and was rolled back",
 }
-
-SECURITY_SCHEMES = {"key": {"type": "http", "scheme": "bearer", "description": "an API key; for orders the admin key"}}
+SECURITY_SCHEMES = {"key": {"type": "http", "scheme": "bearer", "description": "an API key, or the admin key"}}
 
 
 def build_control_openapi(app: FastAPI) -> dict[str, Any]:
-    """Of all routes of `app` that have a path of their own."""
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)  # GET and HEAD of a probe share their name
+        warnings.simplefilter("ignore", UserWarning)  # a probe's GET and HEAD have the same operation id
         document = get_openapi(title="elastic-daemon", version=__version__, routes=app.routes)
     for path, methods in document["paths"].items():
-        for probes in ("head", "options"):
-            methods.pop(probes, None)
+        methods.pop("head", None)
+        methods.pop("options", None)
         for method, operation in methods.items():
             _annotate_operation(operation, method.upper(), path)
     components = document.setdefault("components", {})
@@ -72,18 +65,18 @@ def build_control_openapi(app: FastAPI) -> dict[str, Any]:
 
 
 def _annotate_operation(operation: dict[str, Any], method: str, path: str) -> None:
-    order = is_mutating_request(method, path.replace("{", "").replace("}", ""))
+    is_mutating = is_mutating_request(method, path.replace("{", "").replace("}", ""))
     if method == "POST" and path in REQUEST_BODIES:
         schema = REQUEST_BODIES[path].model_json_schema()
         operation["requestBody"] = {"content": {"application/json": {"schema": schema}}}
     reference = {"application/json": {"schema": {"$ref": "#/components/schemas/Error"}}}
-    for code, meaning in (OPERATION_ERRORS if order else READ_ERRORS).items():
-        operation["responses"].setdefault(code, {"description": meaning, "content": reference})
+    for code, description in (OPERATION_ERRORS if is_mutating else READ_ERRORS).items():
+        operation["responses"].setdefault(code, {"description": description, "content": reference})
     operation["security"] = [{"key": []}] if needs_admin(method, path) else [{}, {"key": []}]
 
 
 def merge_openapi(base: dict[str, Any], control: dict[str, Any]) -> dict[str, Any]:
-    """vLLM's document with the control routes in it. What both have is the control routes'."""
+    """Add the control routes to vLLM's document, replacing any of the same path."""
     components = dict(base.get("components", {}))
     for kind, entries in control["components"].items():
         components[kind] = {**components.get(kind, {}), **entries}

@@ -1,6 +1,6 @@
-"""Operators' orders: handed to the controller, awaited, and remembered.
+"""Submits operations to the controller, waits for them and keeps their reports.
 
-The controller answers every order at once with a first report, be it a refusal, and reports each change after that.
+The controller answers each request at once with a first report, which may be a rejection, and then reports each change.
 """
 
 from __future__ import annotations
@@ -14,33 +14,20 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import OperationUnavailable
 
 MAX_REPORTS = 256
-"""Reports that are remembered."""
-
 FIRST_REPORT_TIMEOUT_S = 5.0
-"""How long the first report may take. It comes while the controller is told, unless there is none."""
-
+"""The first report arrives during dispatch, unless there is no controller yet."""
 ROLLBACK_GRACE_S = 30.0
-"""Beyond an order's own deadline: what was begun has to be undone first."""
-
-HTTP_STATUS = {
-    p.OperationState.RUNNING: 200,
-    p.OperationState.DONE: 200,
-    p.OperationState.INVALID: 400,
-    p.OperationState.TIMED_OUT: 408,
-    p.OperationState.BUSY: 409,
-    p.OperationState.ROLLED_BACK: 500,
-}
+"""Added to an operation's timeout, because a timed-out operation must first be rolled back."""
 
 OperationRequest = p.ScaleCommand | p.RankCommand
 
 
 def new_operation_id() -> str:
-    """Of an operation: short, unique, and no path of its own."""
     return f"op-{secrets.token_hex(4)}"
 
 
 class OperationTracker:
-    """`tell` hands an event to the controller, which calls `changed` back, at the latest when the loop next turns."""
+    """Sends requests through `dispatch`, and receives the controller's reports through `update`."""
 
     def __init__(self, dispatch: Callable[[p.Event], None]) -> None:
         self._dispatch = dispatch
@@ -49,19 +36,17 @@ class OperationTracker:
         self._close_reason: str | None = None
 
     async def submit(self, request: OperationRequest, wait: bool) -> p.OperationReport:
-        """Give an order. Returns its first report, or with `wait` the one that it ends with.
+        """Start an operation and return its first report, or with `wait` its final one.
 
-        With `wait` that may still be a running one, `ROLLBACK_GRACE_S` after the order's deadline.
-
-        Raises:
-            OrderUnanswered: the daemon stops, or does not take orders.
+        If it has not ended `ROLLBACK_GRACE_S` after its timeout, the result is a running report. Raise
+        OperationUnavailable if the daemon is stopping or the controller does not respond.
         """
         if self._close_reason is not None:
             raise OperationUnavailable(self._close_reason)
         self._dispatch(request)
         first = await self._wait_for_report(request.operation, FIRST_REPORT_TIMEOUT_S, lambda report: True)
         if first is None:
-            raise OperationUnavailable(f"the controller has not taken the order within {FIRST_REPORT_TIMEOUT_S:g} s")
+            raise OperationUnavailable(f"the controller did not respond within {FIRST_REPORT_TIMEOUT_S:g} s")
         if not wait or first.state.ended:
             return first
         timeout_s = MAX_TIMEOUT_S if isinstance(request, p.ScaleCommand) and request.patient else request.timeout_s
@@ -72,14 +57,16 @@ class OperationTracker:
 
     def update(self, report: p.OperationReport) -> None:
         self._reports[report.operation] = report
-        self._evict_old_reports()
+        ended = [operation for operation, stored in self._reports.items() if stored.state.ended]
+        for operation in ended[: max(0, len(self._reports) - MAX_REPORTS)]:  # never evict a running operation
+            del self._reports[operation]
         self._notify_waiters()
 
     def get(self, operation: str) -> p.OperationReport | None:
         return self._reports.get(operation)
 
     def all(self) -> tuple[p.OperationReport, ...]:
-        """The latest ones, oldest first."""
+        """Return the retained reports, oldest first."""
         return tuple(self._reports.values())
 
     @property
@@ -87,7 +74,7 @@ class OperationTracker:
         return any(not report.state.ended for report in self._reports.values())
 
     def close(self, reason: str) -> None:
-        """Take no more orders, and let nobody wait any longer."""
+        """Reject new operations, and fail all pending waits."""
         self._close_reason = reason
         self._notify_waiters()
 
@@ -95,25 +82,18 @@ class OperationTracker:
         self._updated.set()
         self._updated = asyncio.Event()
 
-    def _evict_old_reports(self) -> None:
-        """The oldest go first, but none that runs."""
-        ended = [operation for operation, report in self._reports.items() if report.state.ended]
-        for operation in ended[: max(0, len(self._reports) - MAX_REPORTS)]:
-            del self._reports[operation]
-
     async def _wait_for_report(
         self, operation: str, timeout_s: float, predicate: Callable[[p.OperationReport], bool]
     ) -> p.OperationReport | None:
-        """The first report that is `enough`; None: not within `timeout_s`. Raises OrderUnanswered once closed."""
+        """Return the first report that satisfies `predicate`, or None on timeout. Raise OperationUnavailable."""
         try:
             async with asyncio.timeout(timeout_s):
                 while True:
-                    news = self._updated
                     report = self._reports.get(operation)
                     if report is not None and predicate(report):
                         return report
                     if self._close_reason is not None:
-                        raise OperationUnavailable(f"{self._close_reason}; operation {operation} was under way")
-                    await news.wait()
+                        raise OperationUnavailable(f"{self._close_reason}; operation {operation} was in progress")
+                    await self._updated.wait()
         except TimeoutError:
             return None

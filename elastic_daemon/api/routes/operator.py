@@ -1,28 +1,19 @@
-"""Operators' routes: manual scaling, single ranks and GPUs, automation, and what has come of it (docs/api.md)."""
+"""Routes for operators: scaling, actions on ranks and GPUs, automation, upgrades and operation status."""
 
 from __future__ import annotations
 
 import time
 from datetime import UTC, datetime
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from fastapi import APIRouter, Request
 from fastapi.responses import JSONResponse
-from pydantic import BaseModel
 from starlette.background import BackgroundTask
 
-from elastic_daemon.api.error_responses import bad_request, error_response, unavailable
+from elastic_daemon.api.error_responses import bad_request, error_response, not_found, unavailable
 from elastic_daemon.api.routes.diskless import NoSourceLookupRoute
-from elastic_daemon.api.routes.operations import HTTP_STATUS, OperationRequest, OperationTracker, new_operation_id
-from elastic_daemon.api.routes.request_bodies import (
-    MAX_BODY_BYTES,
-    AutomationBody,
-    InvalidBody,
-    OrderBody,
-    ScaleBody,
-    parse_body,
-    validate_scale,
-)
+from elastic_daemon.api.routes.operations import OperationRequest, OperationTracker, new_operation_id
+from elastic_daemon.api.routes.request_bodies import AutomationBody, OperationBody, ScaleBody, read_body, validate_scale
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.health import HealthView
 from elastic_daemon.controller.membership import Status
@@ -30,46 +21,30 @@ from elastic_daemon.errors import OperationUnavailable, StartError
 
 MAX_RANK_DIGITS = 6
 
-ERROR_TYPES = {
-    400: "BadRequestError",
-    408: "TimeoutError",
-    409: "ConflictError",
-    500: "InternalServerError",
+FAILURES = {
+    p.OperationState.INVALID: (400, "BadRequestError"),
+    p.OperationState.TIMED_OUT: (408, "TimeoutError"),
+    p.OperationState.BUSY: (409, "ConflictError"),
+    p.OperationState.ROLLED_BACK: (500, "InternalServerError"),
 }
-
-BodyT = TypeVar("BodyT", bound=BaseModel)
+"""The HTTP status and error type for each way in which an operation can fail."""
 
 
 class OperatorPlane(Protocol):
-    """What the routes need of the supervisor."""
-
-    @property
-    def operations(self) -> OperationTracker: ...
-
-    @property
-    def min_ranks(self) -> int: ...
-
-    @property
-    def max_ranks(self) -> int: ...
-
-    @property
-    def automation(self) -> bool: ...
-
-    def set_automation(self, enabled: bool) -> None: ...
-
-    def release_gpu(self, uuid: str) -> None:
-        """Raises LookupError, with the reason, where nothing is known of it."""
-
-    async def upgrade(self) -> str:
-        """The version that takes over when this one resigns. Raises StartError."""
-
-    def step_down(self) -> None: ...
+    operations: OperationTracker
+    min_ranks: int
+    max_ranks: int
+    automation: bool
 
     def health(self) -> HealthView: ...
+    def set_automation(self, enabled: bool) -> None: ...
+    def step_down(self) -> None: ...
 
+    def release_gpu(self, uuid: str) -> None:
+        """Raise LookupError for an unknown GPU."""
 
-class _BodyTooLarge(Exception):
-    pass
+    async def upgrade(self) -> str:
+        """Return the version of the successor, which takes over after `step_down`. Raise StartError."""
 
 
 def make_operator_router(plane: OperatorPlane) -> APIRouter:
@@ -77,19 +52,13 @@ def make_operator_router(plane: OperatorPlane) -> APIRouter:
 
     @router.post("/scale_elastic_ep")
     async def scale_elastic_ep(request: Request) -> JSONResponse:
-        """vLLM's request, answered when the new number of ranks serves, or with `wait` false at once."""
-        body = await _read_body(request, ScaleBody)
-        if isinstance(body, JSONResponse):
-            return body
-        try:
-            validate_scale(body, plane.min_ranks, plane.max_ranks)
-        except InvalidBody as error:
-            return bad_request(str(error))
-        patient = "drain_timeout" not in body.model_fields_set
-        order = p.ScaleCommand(
-            new_operation_id(), body.new_data_parallel_size, body.retire_ranks, body.drain_timeout, patient
-        )
-        return await _submit(plane, order, body.wait)
+        """Change the number of ranks, as in vLLM. Responds on completion, or at once if `wait` is false."""
+        body = await read_body(request, ScaleBody)
+        validate_scale(body, plane.min_ranks, plane.max_ranks)
+        extensible = "drain_timeout" not in body.model_fields_set  # only the default timeout may be extended
+        size = body.new_data_parallel_size
+        command = p.ScaleCommand(new_operation_id(), size, body.retire_ranks, body.drain_timeout, extensible)
+        return await _submit(plane, command, body.wait)
 
     @router.post("/is_scaling_elastic_ep")
     async def is_scaling_elastic_ep() -> JSONResponse:
@@ -97,7 +66,7 @@ def make_operator_router(plane: OperatorPlane) -> APIRouter:
 
     @router.get("/operations")
     async def operations() -> JSONResponse:
-        """The latest 256, oldest first."""
+        """List the latest 256 operations, oldest first."""
         active = _active_rank_count(plane)
         return JSONResponse([operation_json(report, active) for report in plane.operations.all()])
 
@@ -105,34 +74,29 @@ def make_operator_router(plane: OperatorPlane) -> APIRouter:
     async def one_operation(operation: str) -> JSONResponse:
         report = plane.operations.get(operation)
         if report is None:
-            return error_response(
-                404, "NotFoundError", f"no operation {operation} is known; GET /operations lists them"
-            )
+            return not_found(f"unknown operation {operation}; GET /operations lists the known ones")
         return JSONResponse(operation_json(report, _active_rank_count(plane)))
 
-    def add_rank_route(deed: p.RankAction) -> None:
-        @router.post(f"/ranks/{{rank}}/{deed.value}", name=f"{deed.value}_rank")
-        async def order_rank(rank: str, request: Request) -> JSONResponse:
-            body = await _read_body(request, OrderBody)
-            if isinstance(body, JSONResponse):
-                return body
+    def add_rank_route(action: p.RankAction) -> None:
+        @router.post(f"/ranks/{{rank}}/{action.value}", name=f"{action.value}_rank")
+        async def run_rank_action(rank: str, request: Request) -> JSONResponse:
+            body = await read_body(request, OperationBody)
             if not (rank.isascii() and rank.isdigit() and len(rank) <= MAX_RANK_DIGITS):
-                return bad_request(f"expected /ranks/RANK/{deed.value} with the number of a rank, as in GET /health")
-            return await _submit(
-                plane, p.RankCommand(new_operation_id(), int(rank), deed, body.drain_timeout), body.wait
-            )
+                return bad_request(f"expected /ranks/RANK/{action.value} with a rank number from GET /health")
+            command = p.RankCommand(new_operation_id(), int(rank), action, body.drain_timeout)
+            return await _submit(plane, command, body.wait)
 
-    for deed in p.RankAction:
-        add_rank_route(deed)
+    for action in p.RankAction:
+        add_rank_route(action)
 
     @router.post("/gpus/{uuid}/release")
     async def release_gpu(uuid: str) -> JSONResponse:
-        """Out of quarantine: what happened on it before is forgiven."""
+        """Release a quarantined or barred GPU, and reset its failure history."""
         try:
             plane.release_gpu(uuid)
         except LookupError as error:
-            return error_response(404, "NotFoundError", str(error.args[0]))
-        return JSONResponse({"message": f"{uuid} is released: the watchdog judges it anew", "gpu": uuid})
+            return not_found(str(error.args[0]))
+        return JSONResponse({"message": f"{uuid} is released; the watchdog will assess it again", "gpu": uuid})
 
     @router.get("/automation")
     async def automation() -> JSONResponse:
@@ -140,78 +104,44 @@ def make_operator_router(plane: OperatorPlane) -> APIRouter:
 
     @router.post("/automation")
     async def set_automation(request: Request) -> JSONResponse:
-        body = await _read_body(request, AutomationBody)
-        if isinstance(body, JSONResponse):
-            return body
-        plane.set_automation(body.enabled)
+        plane.set_automation((await read_body(request, AutomationBody)).enabled)
         return JSONResponse({"enabled": plane.automation})
 
     @router.post("/upgrade")
     async def upgrade() -> JSONResponse:
-        """Supervise with the code that is installed now. Ranks, front end and requests go on."""
+        """Replace the supervisor with the installed version. Ranks, the front end and requests keep running."""
         try:
             version = await plane.upgrade()
         except StartError as error:
             return error_response(409, "ConflictError", str(error))
-        message = f"version {version} takes over: ranks and their weights stay"
+        message = f"version {version} is taking over; ranks keep running"
         return JSONResponse({"message": message, "version": version}, background=BackgroundTask(plane.step_down))
 
     return router
 
 
-async def _read_body(request: Request, model: type[BodyT]) -> BodyT | JSONResponse:
-    """The body, or what to answer instead. An empty one is `{}`."""
-    try:
-        return parse_body(model, await _read_bytes(request) or b"{}")
-    except InvalidBody as error:
-        return bad_request(str(error))
-    except _BodyTooLarge:
-        return error_response(413, "BadRequestError", f"the body is larger than {MAX_BODY_BYTES} bytes")
-
-
-async def _read_bytes(request: Request) -> bytes:
-    text = bytearray()
-    async for chunk in request.stream():
-        text += chunk
-        if len(text) > MAX_BODY_BYTES:
-            raise _BodyTooLarge
-    return bytes(text)
-
-
 async def _submit(plane: OperatorPlane, request: OperationRequest, wait: bool) -> JSONResponse:
     view = plane.health()
     if view.snapshot is None or view.status is Status.STOPPING:
-        return unavailable(f"the daemon takes no orders: it is {view.status.value}")
+        return unavailable(f"the daemon accepts no operations while it is {view.status.value}")
     try:
         report = await plane.operations.submit(request, wait)
     except OperationUnavailable as error:
         return unavailable(str(error))
-    return _report_response(report, waited=wait)
-
-
-def _report_response(report: p.OperationReport, *, waited: bool) -> JSONResponse:
-    code = HTTP_STATUS[report.state]
-    if waited and not report.state.ended:
-        return _operation_error(500, f"it has not ended in time, it is still at: {report.phase}", report.operation)
-    if code != 200:
-        return _operation_error(code, _failure_message(report), report.busy_with or report.operation)
+    if wait and not report.state.ended:
+        message = f"the operation did not finish in time; current phase: {report.phase}"
+        return _operation_error(500, "InternalServerError", message, report.operation)
+    if report.state in FAILURES:
+        message, blocker = report.message, report.busy_with
+        if blocker is not None and blocker not in message:
+            message = f"{message or 'another operation is running'} (operation {blocker})"
+        return _operation_error(*FAILURES[report.state], message, blocker or report.operation)
     message = report.message if report.state.ended else report.phase
-    return JSONResponse(
-        {"message": message, "operation_id": report.operation, "data_parallel_size": report.target}, code
-    )
+    return JSONResponse({"message": message, "operation_id": report.operation, "data_parallel_size": report.target})
 
 
-def _failure_message(report: p.OperationReport) -> str:
-    other = report.busy_with
-    if other is None or other in report.message:
-        return report.message
-    return f"{report.message or 'another operation is running'} (operation {other})"
-
-
-def _operation_error(code: int, message: str, operation: str) -> JSONResponse:
-    """`operation`: which one to look at."""
-    error = {"message": message, "type": ERROR_TYPES[code], "code": code}
-    return JSONResponse({"error": error, "operation_id": operation}, code)
+def _operation_error(code: int, type_: str, message: str, operation: str) -> JSONResponse:
+    return JSONResponse({"error": {"message": message, "type": type_, "code": code}, "operation_id": operation}, code)
 
 
 def _active_rank_count(plane: OperatorPlane) -> int:
@@ -220,8 +150,7 @@ def _active_rank_count(plane: OperatorPlane) -> int:
 
 
 def operation_json(report: p.OperationReport, active: int) -> dict[str, Any]:
-    """The body of `GET /operations/{id}`. `active`: ranks that serve now."""
-    wall = time.time() - time.monotonic()
+    """Return the body of `GET /operations/{id}`. `active` is the current number of serving ranks."""
     failed = report.state.ended and report.state is not p.OperationState.DONE
     return {
         "id": report.operation,
@@ -233,11 +162,11 @@ def operation_json(report: p.OperationReport, active: int) -> dict[str, Any]:
         "message": report.message,
         "error": report.message if failed else None,
         "busy_with": report.busy_with,
-        "started": _format_timestamp(report.started + wall),
-        "ended": _format_timestamp(report.ended + wall) if report.ended is not None else None,
+        "started": _format_timestamp(report.started),
+        "ended": _format_timestamp(report.ended) if report.ended is not None else None,
         "seconds": round((report.ended if report.ended is not None else time.monotonic()) - report.started, 3),
     }
 
 
-def _format_timestamp(timestamp: float) -> str:
-    return datetime.fromtimestamp(timestamp, UTC).isoformat(timespec="milliseconds")
+def _format_timestamp(monotonic: float) -> str:
+    return datetime.fromtimestamp(monotonic + time.time() - time.monotonic(), UTC).isoformat(timespec="milliseconds")

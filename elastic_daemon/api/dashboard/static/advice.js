@@ -1,83 +1,88 @@
-// From /health to what a person who was just woken needs: what is going on, and what to do. No DOM in here.
+// Turns a /health response into a summary and a recommended action. Does not touch the DOM.
 
-import { ago, list, plural } from "./dom.js";
+import { ago, formatRanks } from "./dom.js";
 
-const COMING = ["starting", "standby", "joining"];
+export const SILENCE_LIMIT_S = 3;
+const SLOW_RECOVERY_S = 10;
 
-export const WORDS = {
+// [label, icon, tone]
+export const STATUS_STYLES = {
   ok: ["OK", "full", "good"],
   degraded: ["Degraded", "warn", "warn"],
   recovering: ["Recovering", "half", "warn"],
   unavailable: ["Unavailable", "cross", "bad"],
   starting: ["Starting", "dashed", "quiet"],
   stopping: ["Stopping", "dash", "quiet"],
-  silent: ["No answer", "cross", "bad"],
+  silent: ["No response", "cross", "bad"],
 };
 
-const sentence = (text) => (text ? text.charAt(0).toUpperCase() + text.slice(1) + (/[.!?]$/.test(text) ? "" : ".") : "");
-const named = (ranks) => `${ranks.length === 1 ? "rank" : "ranks"} ${list(ranks)}`;
+const capitalize = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+const sentence = (text) => (text ? capitalize(text) + (/[.!?]$/.test(text) ? "" : ".") : "");
+const ranksAre = (ranks) => `${capitalize(formatRanks(ranks))} ${ranks.length === 1 ? "is" : "are"}`;
+const ranksIn = (health, ...states) => health.ranks.filter((row) => states.includes(row.state)).map((row) => row.rank);
+const startingRanks = (health) => ranksIn(health, "starting", "standby", "joining");
 
-// `silence`: seconds since the daemon last answered; `automation`: whether it acts by itself, null if not known;
-// `lasted`: seconds in this status.
+// `silence` is the time without a response and `lasted` the time in this status, in seconds. `automation` is null if
+// unknown.
 export function advise(health, { silence = 0, automation = null, lasted = 0 } = {}) {
-  if (silence > 3 || !health) {
+  if (silence > SILENCE_LIMIT_S || !health) {
     return {
       status: "silent",
-      text: health ? `The daemon has not answered for ${ago(silence)}. What is below is what it said last.` : "The daemon does not answer.",
-      advice: "See whether it runs: systemctl status elastic-daemon, then its log.",
+      text: health ? `The daemon has not responded for ${ago(silence)}. The data below is stale.` : "The daemon is not responding.",
+      advice: "Run systemctl status elastic-daemon, then check its log.",
     };
   }
   const { status } = health;
-  if (!health.ranks) {
-    return { status, text: "The daemon tells strangers no more than this.", advice: "Give an API key or the admin key to see the rest: the Key button." };
-  }
+  const result = (text, advice) => ({ status, text, advice });
+  if (!health.ranks) return result("Without a key, only the status is visible.", "Click Key and enter an API key or the admin key.");
   const { target, active } = health.data_parallel_size;
-  const reason = health.reason ?? "";
-  const says = {
-    ok: () => ({ text: `${target === 1 ? "The rank serves" : `All ${target} ranks serve`}.${reason ? ` ${sentence(reason)}` : ""}`, advice: fine(health, reason, automation) }),
-    degraded: () => ({ text: `${active} of ${target} ranks serve, and no request is refused. ${sentence(reason)}`, advice: degraded(health, reason, automation) }),
-    recovering: () => ({
-      text: `Requests are held while the ranks regroup; none fails. ${sentence(reason)}`,
-      advice: lasted > 10 ? `This has lasted ${ago(lasted)}, which is too long: see below what it waits for.` : "Wait: this takes about a second.",
-    }),
-    unavailable: () => ({
-      text: `Nothing is served. ${sentence(reason)}`,
-      advice: missing(health).coming.length
-        ? `${sentence(named(missing(health).coming))} ${missing(health).coming.length === 1 ? "is" : "are"} starting: wait.`.replace(". ", " ")
-        : "Bring ranks back: release those that are excluded, or free a GPU. Requests are held, then answered with 503.",
-    }),
-    starting: () => ({ text: sentence(reason || "ranks are starting"), advice: "Wait until the ranks have loaded the model." }),
-    stopping: () => ({ text: `No new requests are taken. ${sentence(reason)}`, advice: "Running requests may finish, then the daemon ends." }),
-  };
-  return { status, ...(says[status] ?? (() => ({ text: sentence(reason), advice: "" })))() };
+  const reason = sentence(health.reason);
+  switch (status) {
+    case "ok":
+      return result(`${target === 1 ? "The rank is" : `All ${target} ranks are`} serving. ${reason}`.trim(), adviseOk(health, automation));
+    case "degraded":
+      return result(`${active} of ${target} ranks are serving, and no request is refused. ${reason}`, adviseDegraded(health, automation));
+    case "recovering":
+      return result(
+        `Requests are held, not failed, while the ranks regroup. ${reason}`,
+        lasted > SLOW_RECOVERY_S ? `This recovery has taken ${ago(lasted)}, which is too long. See below what it is waiting for.` : "Wait: this takes about a second.",
+      );
+    case "unavailable": {
+      const starting = startingRanks(health);
+      return result(
+        `No requests are being served. ${reason}`,
+        starting.length ? `${ranksAre(starting)} starting: wait.` : "Release excluded ranks, or free a GPU. Requests are held, then fail with 503.",
+      );
+    }
+    case "starting":
+      return result(reason || "Ranks are starting.", "Wait until the ranks have loaded the model.");
+    case "stopping":
+      return result(`New requests are refused. ${reason}`, "The daemon exits once running requests have finished.");
+    default:
+      return result(reason, "");
+  }
 }
 
-function fine(health, reason, automation) {
-  if (automation === false) return "Automation is off: a lost rank would not come back by itself. Switch it on after the maintenance.";
-  if (health.expert_safety === -1) return "An expert is in no memory any more: the next recovery reads it from the checkpoint.";
-  if (health.survivable_losses === 0) return "The next loss stops the service: add a rank if you can.";
-  return reason ? "Nothing is urgent; look into the reason." : "Nothing to do.";
+function adviseOk(health, automation) {
+  if (automation === false) return "Automation is off, so a lost rank would not be restarted. Turn it on after the maintenance.";
+  if (health.expert_safety === -1) return "An expert is no longer in memory. The next recovery reads it from the checkpoint.";
+  if (health.survivable_losses === 0) return "The next rank loss stops the service. Add a rank if you can.";
+  return health.reason ? "Not urgent, but investigate the reason." : "No action needed.";
 }
 
-function missing(health) {
-  const rows = health.ranks.filter((row) => row.state !== "retired");
-  return {
-    coming: rows.filter((row) => COMING.includes(row.state)).map((row) => row.rank),
-    out: rows.filter((row) => row.state === "excluded").map((row) => row.rank),
-    leaving: rows.filter((row) => row.state === "draining").map((row) => row.rank),
-  };
-}
-
-function degraded(health, reason, automation) {
-  const { coming, out, leaving } = missing(health);
-  const restarting = /restarting ranks|probation of a GPU/.test(health.doing ?? "");
+// The regular expressions match texts from controller/capacity.py and controller/deadlines.py.
+function adviseDegraded(health, automation) {
+  const [starting, excluded, draining] = [startingRanks(health), ranksIn(health, "excluded"), ranksIn(health, "draining")];
   const parts = [];
-  if (automation === false) parts.push("Automation is off: nothing is restored until it is switched on.");
-  if (leaving.length) parts.push(`${sentence(named(leaving)).slice(0, -1)} ${leaving.length === 1 ? "is" : "are"} being drained: wait.`);
-  if (coming.length) parts.push(`${sentence(named(coming)).slice(0, -1)} ${coming.length === 1 ? "is" : "are"} on the way back: nothing to do.`);
-  else if (out.length && /waits for a usable GPU/.test(reason)) parts.push("It waits for a GPU: replace one, or release one from quarantine.");
-  else if (out.length && restarting) parts.push(`${sentence(named(out)).slice(0, -1)} ${out.length === 1 ? "comes" : "come"} back by ${out.length === 1 ? "itself" : "themselves"}: nothing to do.`);
-  else if (out.length && automation !== false) parts.push(`Release ${named(out)} to start ${out.length === 1 ? "it" : "them"} again, or scale to ${health.data_parallel_size.active} to do without.`);
-  if (health.survivable_losses === 0) parts.push("The next loss stops the service.");
+  if (automation === false) parts.push("Automation is off: no rank is restarted until it is turned on.");
+  if (draining.length) parts.push(`${ranksAre(draining)} being drained: wait.`);
+  if (starting.length) {
+    parts.push(`${ranksAre(starting)} rejoining: no action needed.`);
+  } else if (excluded.length) {
+    if (/waits for a usable GPU/.test(health.reason)) parts.push("No usable GPU is left: replace one, or release one from quarantine.");
+    else if (/restarting ranks|probation of a GPU/.test(health.doing)) parts.push(`${capitalize(formatRanks(excluded))} will restart automatically: no action needed.`);
+    else if (automation !== false) parts.push(`Release ${formatRanks(excluded)} to restart ${excluded.length === 1 ? "it" : "them"}, or scale to ${health.data_parallel_size.active}.`);
+  }
+  if (health.survivable_losses === 0) parts.push("The next rank loss stops the service.");
   return parts.join(" ");
 }

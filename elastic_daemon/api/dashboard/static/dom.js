@@ -1,45 +1,37 @@
-// Small things that all parts use. Text goes in as text, never as markup.
+// DOM and formatting helpers. Data is always inserted as text, never as markup.
 
 const SVG = "http://www.w3.org/2000/svg";
 
 export const byId = (id) => document.getElementById(id);
 
-export function el(tag, attributes = {}, ...children) {
-  const node = document.createElement(tag);
-  for (const [name, value] of Object.entries(attributes)) {
-    if (value !== null && value !== undefined && value !== false) node.setAttribute(name, value === true ? "" : value);
-  }
-  node.append(...children.filter((child) => child !== null && child !== undefined));
-  return node;
-}
-
-export function svg(tag, attributes = {}, ...children) {
-  const node = document.createElementNS(SVG, tag);
+function populate(node, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) node.setAttribute(name, value);
   node.append(...children);
   return node;
 }
 
+export const el = (tag, attributes = {}, ...children) => populate(document.createElement(tag), attributes, children);
+export const svg = (tag, attributes = {}, ...children) => populate(document.createElementNS(SVG, tag), attributes, children);
 export const icon = (name) => svg("svg", { class: "icon", "aria-hidden": "true" }, svg("use", { href: `#i-${name}` }));
 
 export function setIcon(use, name) {
   if (use.getAttribute("href") !== `#i-${name}`) use.setAttribute("href", `#i-${name}`);
 }
 
-// Screen readers speak what changes: what stays the same is not written again.
+// Skips unchanged text, which screen readers would announce again.
 export function setText(node, text) {
   if (node.textContent !== text) node.textContent = text;
 }
 
-// One child for each key, made once and updated ever after, so that focus stays where it is.
-export function keyed(parent, rows, keyOf, make, update) {
+// Renders one child per row. Children are reused by key, so that they keep the focus.
+export function keyed(parent, rows, keyOf, create, update = () => {}) {
   const old = new Map([...parent.children].map((node) => [node.dataset.key, node]));
   let previous = null;
   for (const row of rows) {
     const key = String(keyOf(row));
     let node = old.get(key);
     if (!node) {
-      node = make(row);
+      node = create(row);
       node.dataset.key = key;
     }
     old.delete(key);
@@ -51,7 +43,7 @@ export function keyed(parent, rows, keyOf, make, update) {
   for (const node of old.values()) node.remove();
 }
 
-export const plural = (count, one, many = `${one}s`) => `${count} ${count === 1 ? one : many}`;
+export const plural = (count, singular, pluralForm = `${singular}s`) => `${count} ${count === 1 ? singular : pluralForm}`;
 
 export function duration(seconds) {
   if (seconds < 0.9995) return `${seconds * 1000 < 10 ? (seconds * 1000).toFixed(1) : Math.round(seconds * 1000)} ms`;
@@ -70,3 +62,5 @@ export function ago(seconds) {
 export const clock = (milliseconds) => new Date(milliseconds).toLocaleTimeString([], { hour12: false });
 
 export const list = (numbers) => numbers.join(", ");
+
+export const formatRanks = (ranks) => `${ranks.length === 1 ? "rank" : "ranks"} ${list(ranks)}`;

@@ -1,32 +1,31 @@
-// The row of figures. What became of requests, and how long clients waited, is as the daemon has counted since it started.
+// The row of key figures. Request counts and client gaps are totals since the daemon started.
 
 import { duration, el, keyed, plural, setText } from "./dom.js";
 
-// The share of gaps and the bucket that holds it, of the histogram in /totals: `{ atMost, count }`, null where nothing
-// was measured yet.
-export function clientGap(histogram, share = 0.99) {
-  if (!histogram?.count) return null;
-  const buckets = Object.entries(histogram.buckets).map(([le, count]) => [le === "+Inf" ? Infinity : Number(le), count]);
-  buckets.sort(([one], [other]) => one - other);
-  return { atMost: buckets.find(([, below]) => below >= share * histogram.count)[0], count: histogram.count };
+// Formats the upper bound of the histogram bucket that contains the 99th percentile.
+function formatP99({ buckets, count }) {
+  const covering = Object.keys(buckets).filter((bound) => buckets[bound] >= 0.99 * count);
+  const bound = Math.min(...covering.map((le) => (le === "+Inf" ? Infinity : Number(le))));
+  return bound === Infinity ? "very long" : `≤ ${duration(bound)}`;
 }
 
-// `totals`: null until they have come.
+// `totals` is null until it has been fetched.
 export function showFigures(parent, { health, recoveries, totals }) {
   const { target, active } = health.data_parallel_size;
   const report = recoveries.filter((row) => row.kind !== "start").at(-1);
-  const counted = (...names) => (totals ? String(names.reduce((sum, name) => sum + totals.requests[name], 0)) : "—");
-  const gap = clientGap(totals?.client_gap);
+  const total = (...names) => (totals ? String(names.reduce((sum, name) => sum + totals.requests[name], 0)) : "—");
+  const gaps = totals?.client_gap;
   const safety = health.expert_safety;
+  // [name, value, tone, note]
   const rows = [
-    ["Ranks serving", `${active} / ${target}`, active < target ? "warn" : "", "of those wanted"],
-    ["May still be lost", health.survivable_losses < 0 ? "too few" : String(health.survivable_losses), health.survivable_losses < 1 ? "warn" : "", safety === null ? "ranks" : safety < 0 ? "ranks; an expert is on disk only" : `ranks; ${safety} without reading the disk`],
-    ["In flight", String(health.in_flight), "", "requests, held ones included"],
-    ["Kept", counted("kept"), "", "requests, since the daemon started"],
-    ["Replayed", counted("replayed", "restarted"), "", "of lost ranks, elsewhere"],
-    ["Lost", counted("lost"), totals?.requests.lost ? "bad" : "", "requests, since the daemon started"],
-    ["Last pause", report ? duration(report.seconds.total) : "none yet", "", report ? `${report.kind}, until all requests were placed` : "no recovery so far"],
-    ["Client gap", gapText(gap), "", gap ? `99 % of ${plural(gap.count, "gap")} between tokens` : "none measured yet"],
+    ["Ranks serving", `${active} / ${target}`, active < target ? "warn" : "", "of the target"],
+    ["Survivable losses", health.survivable_losses < 0 ? "too few" : String(health.survivable_losses), health.survivable_losses < 1 ? "warn" : "", safety === null ? "ranks" : safety < 0 ? "ranks; an expert is only on disk" : `ranks; ${safety} without a disk read`],
+    ["In flight", String(health.in_flight), "", "requests, including held ones"],
+    ["Kept", total("kept"), "", "requests, since the daemon started"],
+    ["Replayed", total("replayed", "restarted"), "", "requests of lost ranks"],
+    ["Lost", total("lost"), totals?.requests.lost ? "bad" : "", "requests, since the daemon started"],
+    ["Last pause", report ? duration(report.seconds.total) : "none yet", "", report ? `${report.kind}, until all requests resumed` : "no recovery so far"],
+    ["Client gap", gaps?.count ? formatP99(gaps) : "—", "", gaps?.count ? `p99 of ${plural(gaps.count, "token gap")}` : "none measured yet"],
   ];
   keyed(
     parent,
@@ -40,5 +39,3 @@ export function showFigures(parent, { health, recoveries, totals }) {
     },
   );
 }
-
-const gapText = (gap) => (gap ? (gap.atMost === Infinity ? "very long" : `≤ ${duration(gap.atMost)}`) : "—");

@@ -1,276 +1,269 @@
-// The page: asks, listens, shows. An event from the daemon wakes a refresh. With a stream of events and while all is
-// well, what no event tells of, such as requests in flight, is asked for every five seconds; else all of it every second.
+// The entry point: polls the daemon, follows its event stream and renders the page. Each event triggers a refresh. The
+// page also polls every second, or every five while the stream is connected and the status is "ok".
 
-import { WORDS, advise } from "./advice.js";
+import { SILENCE_LIMIT_S, STATUS_STYLES, advise } from "./advice.js";
 import { ago, byId, clock, el, keyed, list, setIcon, setText } from "./dom.js";
 import { showFigures } from "./figures.js";
 import { HeatMap } from "./heatmap.js";
-import { askDeed, askScale } from "./orders.js";
-import { follow, get, hasKey, setKey } from "./source.js";
+import { confirmRankAction, confirmScale } from "./operations.js";
+import { get, hasKey, setKey, streamEvents } from "./source.js";
 import { showTiles } from "./tiles.js";
 import { drawStrip, showRecoveries } from "./timeline.js";
 
 const POLL_MS = 1000;
-const CALM_MS = 5000;
-const SLOW_MS = 10000;
-const WAKE_MS = 60;
-const RETRY_MS = 2000;
-const EVENTS = 60;
+const IDLE_POLL_MS = 5000;
+const GROUP_POLL_MS = 10000;
+const DEBOUNCE_MS = 60;
+const RECONNECT_MS = 2000;
+const MAX_EVENTS = 60;
 
-const MOVES = new Set(["regrouping", "recovery_done", "experts_spread", "experts_stored", "rank_left", "rank_excluded", "automation_switched"]);
+// Events after which the placement, the recoveries or the automation setting may have changed.
+const GROUP_EVENTS = new Set(["regrouping", "recovery_done", "experts_spread", "experts_stored", "rank_left", "rank_excluded", "automation_switched"]);
 
-const world = {
+const state = {
   health: null,
   placement: null, // of all layers
   recoveries: [],
   events: [],
   automation: null,
   totals: null,
-  heard: 0, // when the daemon last answered, or its stream brought something, ms
-  asked: 0, // since when there is a question without an answer, ms; 0: there is none
+  lastResponseAt: 0, // of /health or the event stream
+  pendingSince: 0, // when the oldest unanswered /health request was sent, or 0
   statusSince: Date.now(),
-  live: false,
-  locked: false,
+  streaming: false,
+  needsKey: false,
 };
-const map = new HeatMap();
-let layer = null;
-let stream = null;
+const heatMap = new HeatMap();
+let layer = null; // null shows all layers
+let streamAbort = null;
+let timer = 0;
+let groupStale = true;
+let nextGroupPollAt = 0;
+let refreshing = false;
+let refreshAgain = false;
 
-// --- asking ----------------------------------------------------------------------------------------------------------
+// Fetching
 
-async function refresh() {
-  world.asked ||= Date.now();
-  const health = await get("health", [200, 503]);
-  world.asked = 0;
-  if (health.status !== world.health?.status) world.statusSince = Date.now();
-  world.health = health;
-  world.heard = Date.now();
-  world.locked = !health.ranks;
-}
-
-async function refreshGroup() {
-  if (world.locked) return;
-  const [placement, recoveries, automation] = await Promise.all([quietly("placement"), quietly("recoveries"), quietly("automation")]);
-  if (recoveries) world.recoveries = recoveries;
-  if (automation) world.automation = automation.enabled;
-  if (placement) {
-    world.placement = placement;
-    const slider = byId("layer");
-    slider.max = String(placement.layers - 1);
-    if (layer !== null && layer >= placement.layers) layer = null;
-    const shown = layer === null ? placement : await quietly(`placement?layer=${layer}`);
-    if (shown) map.show(shown);
-  }
-}
-
-async function refreshEvents() {
-  if (world.locked) return;
-  const newest = await quietly(`events?last=${EVENTS}`);
-  if (!newest) return;
-  const known = world.events.at(-1);
-  const same = newest.find((event) => event.id === known?.id);
-  // A daemon that was started again numbers its events anew.
-  if (known && (same ? same.time !== known.time : (newest.at(-1)?.id ?? 0) < known.id)) {
-    world.events = [];
-    groupDue = true;
-  }
-  for (const event of newest) if (take(event) && known && MOVES.has(event.event)) groupDue = true;
-}
-
-async function refreshTotals() {
-  if (world.locked) return;
-  world.totals = (await quietly("totals")) ?? world.totals;
-}
-
-async function quietly(path) {
+async function tryGet(path) {
+  if (state.needsKey) return null;
   try {
     return await get(path);
   } catch (error) {
-    if (error.wantsKey) world.locked = true;
+    if (error.needsKey) state.needsKey = true;
     return null;
   }
 }
 
-function take(event) {
-  if (event.id <= (world.events.at(-1)?.id ?? 0)) return false;
-  world.events.push(event);
-  world.events.splice(0, world.events.length - EVENTS);
+async function refreshHealth() {
+  state.pendingSince ||= Date.now();
+  const health = await get("health", [200, 503]);
+  state.pendingSince = 0;
+  if (health.status !== state.health?.status) state.statusSince = Date.now();
+  state.health = health;
+  state.lastResponseAt = Date.now();
+  state.needsKey = !health.ranks;
+}
+
+async function refreshGroup() {
+  const [placement, recoveries, automation] = await Promise.all(["placement", "recoveries", "automation"].map(tryGet));
+  if (recoveries) state.recoveries = recoveries;
+  if (automation) state.automation = automation.enabled;
+  if (placement) {
+    state.placement = placement;
+    byId("layer").max = String(placement.layers - 1);
+    if (layer !== null && layer >= placement.layers) layer = null;
+    await refreshHeatMap();
+  }
+}
+
+async function refreshHeatMap() {
+  const requested = layer;
+  const placement = layer === null ? state.placement : await tryGet(`placement?layer=${layer}`);
+  if (placement && requested === layer) heatMap.show(placement);
+}
+
+async function refreshEvents() {
+  const events = await tryGet(`events?last=${MAX_EVENTS}`);
+  if (!events) return;
+  const last = state.events.at(-1);
+  const sameId = events.find((event) => event.id === last?.id);
+  // A restarted daemon numbers its events from 1 again.
+  if (last && (sameId ? sameId.time !== last.time : (events.at(-1)?.id ?? 0) < last.id)) {
+    state.events = [];
+    groupStale = true;
+  }
+  for (const event of events) if (addEvent(event) && last && GROUP_EVENTS.has(event.event)) groupStale = true;
+}
+
+async function refreshTotals() {
+  state.totals = (await tryGet("totals")) ?? state.totals;
+}
+
+const lastEventId = () => state.events.at(-1)?.id ?? 0;
+
+// Returns whether the event is new.
+function addEvent(event) {
+  if (event.id <= lastEventId()) return false;
+  state.events = [...state.events, event].slice(-MAX_EVENTS);
   return true;
 }
 
-// --- when ------------------------------------------------------------------------------------------------------------
+// Scheduling
 
-let timer = 0;
-let groupDue = true;
-let running = false;
-let again = false;
-let slowAt = 0;
-
-function wake(delay) {
+function scheduleRefresh(delay) {
   clearTimeout(timer);
-  timer = setTimeout(turn, delay);
+  timer = setTimeout(refresh, delay);
 }
 
-async function turn() {
-  if (running) {
-    again = true;
-    return;
-  }
-  running = true;
-  again = false;
+async function refresh() {
+  refreshAgain = refreshing;
+  if (refreshing) return;
+  refreshing = true;
   try {
-    const first = !world.health;
-    const group = groupDue || Date.now() > slowAt;
-    groupDue = false;
-    if (group) slowAt = Date.now() + SLOW_MS;
-    await refresh();
-    if (first) show();
-    await Promise.all([refreshTotals(), group ? refreshGroup() : null, world.live ? null : refreshEvents()]);
+    const isFirst = !state.health;
+    const withGroup = groupStale || Date.now() > nextGroupPollAt;
+    groupStale = false;
+    if (withGroup) nextGroupPollAt = Date.now() + GROUP_POLL_MS;
+    await refreshHealth();
+    if (isFirst) render();
+    await Promise.all([refreshTotals(), withGroup ? refreshGroup() : null, state.streaming ? null : refreshEvents()]);
   } catch {
-    groupDue = true; // no answer: it is shown how long that lasts
+    groupStale = true; // `render` shows how long the daemon has been silent
   }
-  running = false;
-  show();
-  if (world.placement && !performance.getEntriesByName("usable").length) performance.mark("usable");
-  if (again) wake(WAKE_MS);
-  else if (!document.hidden) wake(isCalm() ? CALM_MS : POLL_MS);
+  refreshing = false;
+  render();
+  if (state.placement && !performance.getEntriesByName("usable").length) performance.mark("usable");
+  // In any status but "ok", `doing` has a countdown that would look stuck with slow polling.
+  const isIdle = state.streaming && !state.pendingSince && state.health?.status === "ok";
+  if (refreshAgain) scheduleRefresh(DEBOUNCE_MS);
+  else if (!document.hidden) scheduleRefresh(isIdle ? IDLE_POLL_MS : POLL_MS);
 }
 
-// `doing` counts seconds down, so that it would look stuck.
-const isCalm = () => world.live && !world.asked && world.health?.status === "ok";
-
-// In seconds. Only a question can be left without an answer: who asks seldom hears seldom.
-const silence = () => (world.asked ? (Date.now() - Math.max(world.asked, world.heard)) / 1000 : 0);
-
-function hear(event) {
-  world.heard = Date.now();
-  if (!take(event)) return;
-  if (MOVES.has(event.event)) groupDue = true;
-  wake(WAKE_MS);
+function onStreamEvent(event) {
+  state.lastResponseAt = Date.now();
+  if (!addEvent(event)) return;
+  if (GROUP_EVENTS.has(event.event)) groupStale = true;
+  scheduleRefresh(DEBOUNCE_MS);
 }
 
-async function listen() {
+function setStreaming(streaming) {
+  state.streaming = streaming;
+  scheduleRefresh(0);
+}
+
+async function followEvents() {
   for (;;) {
-    stream = new AbortController();
-    if (!world.locked && world.health && !document.hidden) {
+    streamAbort = new AbortController();
+    if (!state.needsKey && state.health && !document.hidden) {
       try {
         await refreshEvents();
-        const last = world.events.at(-1)?.id ?? 0;
-        await follow(last, hear, () => { world.live = true; wake(0); }, stream.signal);
+        await streamEvents(lastEventId(), onStreamEvent, () => setStreaming(true), streamAbort.signal);
       } catch {
-        // the next turn asks without it
+        // poll until the stream reconnects
       }
-      world.live = false;
-      wake(0);
+      setStreaming(false);
     }
-    await new Promise((done) => setTimeout(done, world.health ? RETRY_MS : 100));
+    await new Promise((resolve) => setTimeout(resolve, state.health ? RECONNECT_MS : 100));
   }
 }
 
 document.addEventListener("visibilitychange", () => {
-  if (document.hidden) return stream?.abort();
-  groupDue = true;
-  wake(0);
+  if (document.hidden) return streamAbort?.abort();
+  groupStale = true;
+  scheduleRefresh(0);
 });
 
-// --- showing ---------------------------------------------------------------------------------------------------------
+// Rendering
 
-function show() {
-  const { health } = world;
-  const quiet = silence();
-  const said = advise(health, { silence: quiet, automation: world.automation, lasted: (Date.now() - world.statusSince) / 1000 });
-  const [word, shape, tone] = WORDS[said.status] ?? [said.status, "dashed", "quiet"];
-  byId("state").dataset.tone = tone;
-  document.body.classList.toggle("stale", quiet > 3);
-  byId("state").dataset.status = said.status;
-  setIcon(byId("state-icon"), shape);
-  setText(byId("state-word"), word);
-  setText(byId("state-text"), said.text);
-  setText(byId("state-advice"), said.advice ?? "");
-  setText(byId("doing"), health?.doing && said.status !== "silent" ? `Now: ${health.doing}` : "");
-  showLink(quiet);
-  document.title = `${word}${health?.model ? ` · ${health.model}` : ""} · elastic-daemon`;
+function render() {
+  const { health } = state;
+  // Silence counts only while a request is pending, or slow polling would look like an outage.
+  const silence = state.pendingSince ? (Date.now() - Math.max(state.pendingSince, state.lastResponseAt)) / 1000 : 0;
+  const { status, text, advice } = advise(health, { silence, automation: state.automation, lasted: (Date.now() - state.statusSince) / 1000 });
+  const [label, icon, tone] = STATUS_STYLES[status] ?? [status, "dashed", "quiet"];
+  Object.assign(byId("state").dataset, { tone, status });
+  document.body.classList.toggle("stale", silence > SILENCE_LIMIT_S);
+  setIcon(byId("state-icon"), icon);
+  setText(byId("state-word"), label);
+  setText(byId("state-text"), text);
+  setText(byId("state-advice"), advice);
+  setText(byId("doing"), health?.doing && status !== "silent" ? `Now: ${health.doing}` : "");
+  const [linkText, linkIcon] = describeConnection(silence);
+  setText(byId("link-text"), linkText);
+  setIcon(byId("link-icon"), linkIcon);
+  document.title = `${label}${health?.model ? ` · ${health.model}` : ""} · elastic-daemon`;
   byId("key-button").dataset.set = String(hasKey());
   setText(byId("key-button"), hasKey() ? "Key ✓" : "Key");
   if (!health?.ranks) return;
   setText(byId("model"), `${health.model}, epoch ${health.epoch}`);
-  showFigures(byId("figures"), world);
-  showTiles(byId("tiles"), health, world.placement, (deed, rank) => askDeed(deed, rank, world));
+  showFigures(byId("figures"), state);
+  showTiles(byId("tiles"), health, state.placement, (action, rank) => confirmRankAction(action, rank, state));
   const size = byId("scale-size");
   if (document.activeElement !== size && !size.dataset.edited) size.value = String(health.data_parallel_size.target);
-  showRecoveries(world.recoveries);
-  drawStrip(world.recoveries, Date.now());
-  showEvents();
+  showRecoveries(state.recoveries);
+  drawStrip(state.recoveries, Date.now());
+  keyed(byId("events"), [...state.events].reverse(), (event) => `${event.id}-${event.time}`, createEventRow);
 }
 
-function showLink(quiet) {
-  const [text, shape] =
-    quiet > 3 ? [`no answer for ${ago(quiet)}`, "cross"] : world.live ? ["live", "full"] : world.heard ? ["asking every second", "half"] : ["connecting", "dashed"];
-  setText(byId("link-text"), text);
-  setIcon(byId("link-icon"), shape);
+function describeConnection(silence) {
+  if (silence > SILENCE_LIMIT_S) return [`no response for ${ago(silence)}`, "cross"];
+  if (state.streaming) return ["live", "full"];
+  return state.lastResponseAt ? ["polling", "half"] : ["connecting", "dashed"];
 }
 
-const words = (value) => (Array.isArray(value) ? list(value.map(words)) : value !== null && typeof value === "object" ? Object.entries(value).map(([name, inner]) => `${name} ${words(inner)}`).join(" ") : String(value));
+function formatValue(value) {
+  if (Array.isArray(value)) return list(value.map(formatValue));
+  return value !== null && typeof value === "object" ? Object.entries(value).map(formatField).join(" ") : String(value);
+}
 
-function showEvents() {
-  const latest = [...world.events].reverse();
-  keyed(
-    byId("events"),
-    latest,
-    (event) => `${event.id}-${event.time}`,
-    ({ id, time, event, ...fields }) =>
-      el(
-        "li",
-        {},
-        el("time", { datetime: new Date(time * 1000).toISOString() }, clock(time * 1000)),
-        el("span", { class: "what mono" }, event),
-        el("span", { class: "fields" }, Object.entries(fields).filter(([, value]) => value !== null && value !== "").map(([name, value]) => `${name} ${words(value)}`).join(" · ")),
-      ),
-    () => {},
+const formatField = ([name, value]) => `${name} ${formatValue(value)}`;
+
+function createEventRow({ id, time, event, ...fields }) {
+  const nonEmpty = Object.entries(fields).filter(([, value]) => value !== null && value !== "");
+  return el(
+    "li",
+    {},
+    el("time", { datetime: new Date(time * 1000).toISOString() }, clock(time * 1000)),
+    el("span", { class: "what mono" }, event),
+    el("span", { class: "fields" }, nonEmpty.map(formatField).join(" · ")),
   );
 }
 
-// --- acting ----------------------------------------------------------------------------------------------------------
+// Controls
 
 byId("scale-size").addEventListener("input", (event) => { event.target.dataset.edited = "yes"; });
 byId("scale-size").addEventListener("keydown", (event) => { if (event.key === "Enter") byId("scale-button").click(); });
 byId("scale-button").addEventListener("click", () => {
   const size = byId("scale-size");
-  if (!world.health?.ranks) return;
-  if (!size.reportValidity() || size.value === "") return;
-  askScale(Number(size.value), world);
+  if (!state.health?.ranks || !size.reportValidity() || size.value === "") return;
+  confirmScale(Number(size.value), state);
   delete size.dataset.edited;
 });
 
-byId("layer").addEventListener("input", async (event) => {
+byId("layer").addEventListener("input", (event) => {
   const value = Number(event.target.value);
   layer = value < 0 ? null : value;
   setText(byId("layer-text"), layer === null ? "all" : String(layer));
   event.target.setAttribute("aria-valuetext", layer === null ? "all layers" : `layer ${layer}`);
-  const asked = layer;
-  const shown = layer === null ? world.placement : await quietly(`placement?layer=${layer}`);
-  if (shown && asked === layer) map.show(shown);
+  refreshHeatMap();
 });
 
-const keys = byId("keys");
-byId("key-button").addEventListener("click", () => { byId("keys-input").value = ""; keys.showModal(); byId("keys-input").focus(); });
-byId("keys-no").addEventListener("click", () => keys.close());
-function useKey() {
-  setKey(byId("keys-input").value);
-  byId("keys-input").value = "";
-  keys.close();
-  world.locked = false;
-  groupDue = true;
-  stream?.abort();
-  wake(0);
-}
+const keyDialog = byId("keys");
+byId("key-button").addEventListener("click", () => { byId("keys-input").value = ""; keyDialog.showModal(); byId("keys-input").focus(); });
+byId("keys-no").addEventListener("click", () => keyDialog.close());
 byId("keys-form").addEventListener("submit", (event) => {
   event.preventDefault();
-  useKey();
+  setKey(byId("keys-input").value);
+  byId("keys-input").value = "";
+  keyDialog.close();
+  state.needsKey = false;
+  groupStale = true;
+  streamAbort?.abort();
+  scheduleRefresh(0);
 });
 
-new ResizeObserver(() => drawStrip(world.recoveries, Date.now())).observe(byId("strip"));
+new ResizeObserver(() => drawStrip(state.recoveries, Date.now())).observe(byId("strip"));
 
-turn();
-listen();
-setInterval(() => document.hidden || show(), 1000); // ages and silence grow although nobody answers
+refresh();
+followEvents();
+setInterval(() => document.hidden || render(), 1000); // keeps ages current without new data

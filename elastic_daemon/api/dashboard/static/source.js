@@ -1,99 +1,74 @@
-// What the daemon says: requests with the key, and the stream of events. The key is nowhere but in this module.
-
-let key = "";
-
-export const setKey = (given) => {
-  key = given.trim();
-};
-export const hasKey = () => key !== "";
+// The client for the daemon's routes and its event stream. The key is stored only in this module's memory.
 
 const TIMEOUT_MS = 10000;
 
-function headers(more = {}, given = key) {
-  return given ? { ...more, Authorization: `Bearer ${given}` } : more;
-}
+let key = "";
 
-export class Refused extends Error {
-  constructor(status, message, body) {
+export const setKey = (value) => {
+  key = value.trim();
+};
+export const hasKey = () => key !== "";
+
+class ApiError extends Error {
+  constructor(status, message = `the daemon responded with ${status}`) {
     super(message);
-    this.status = status;
-    this.body = body;
-  }
-
-  get wantsKey() {
-    return this.status === 401 || (this.status === 403 && /key/.test(this.message));
+    this.needsKey = status === 401 || (status === 403 && /key/.test(message));
   }
 }
 
-// Relative to the page, so that a proxy may put it under another path.
-const address = (path) => new URL(path, new URL(".", document.baseURI));
+function request(path, { headers = {}, ...options } = {}, token = key) {
+  // The path is relative to the page, so that a proxy may add a prefix.
+  return fetch(path, {
+    headers: token ? { ...headers, Authorization: `Bearer ${token}` } : headers,
+    cache: "no-store",
+    credentials: "omit",
+    signal: AbortSignal.timeout(TIMEOUT_MS),
+    ...options,
+  });
+}
 
-async function answer(response) {
+async function readJson(response) {
   const body = await response.json().catch(() => null);
-  if (body === null) throw new Refused(response.status, `${response.status} without a readable body`, null);
+  if (body === null) throw new ApiError(response.status, `${response.status} without a JSON body`);
   return body;
 }
 
-export async function get(path, accept = [200]) {
-  const response = await fetch(address(path), {
-    headers: headers(),
-    cache: "no-store",
-    credentials: "omit",
-    signal: AbortSignal.timeout(TIMEOUT_MS),
-  });
-  const body = await answer(response);
-  if (!accept.includes(response.status)) throw refusal(response.status, body);
+export async function get(path, acceptedStatuses = [200]) {
+  const response = await request(path);
+  const body = await readJson(response);
+  if (!acceptedStatuses.includes(response.status)) throw new ApiError(response.status, body.error?.message);
   return body;
 }
 
-// A JSON body and its content type: what the daemon asks of all orders, and what no foreign page can send. A key that is
-// given with the order is remembered once it has opened the door.
-export async function order(path, body, given = "") {
-  const used = given.trim() || key;
-  const response = await fetch(address(path), {
-    method: "POST",
-    headers: headers({ "Content-Type": "application/json" }, used),
-    body: JSON.stringify(body),
-    credentials: "omit",
-    signal: AbortSignal.timeout(TIMEOUT_MS),
-  });
-  const said = await answer(response);
-  if (response.status !== 401 && response.status !== 403) key = used;
-  if (!response.ok) throw refusal(response.status, said);
-  return said;
+// The daemon requires the JSON content type, which a cross-origin page cannot send. `newKey` is kept if it is accepted.
+export async function post(path, payload, newKey = "") {
+  const token = newKey.trim() || key;
+  const response = await request(path, { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(payload) }, token);
+  const body = await readJson(response);
+  if (response.status !== 401 && response.status !== 403) key = token;
+  if (!response.ok) throw new ApiError(response.status, body.error?.message);
+  return body;
 }
 
-const refusal = (status, body) => new Refused(status, body?.error?.message ?? `the daemon answered ${status}`, body);
-
-// Server-sent events over fetch: EventSource cannot send a key. Calls `hear(event)` for each, `live(true)` once it
-// stands; ends when the connection does.
-export async function follow(last, hear, live, signal) {
-  const response = await fetch(address("events?since=" + last), {
-    headers: headers({ Accept: "text/event-stream", "Last-Event-ID": String(last) }),
-    cache: "no-store",
-    credentials: "omit",
-    signal,
-  });
-  if (!response.ok || !(response.headers.get("content-type") ?? "").startsWith("text/event-stream")) {
+// Reads server-sent events until the connection closes. Uses fetch, because EventSource cannot send a key.
+export async function streamEvents(lastId, onEvent, onOpen, signal) {
+  const response = await request(`events?since=${lastId}`, { headers: { Accept: "text/event-stream", "Last-Event-ID": String(lastId) }, signal });
+  if (!response.ok || !response.headers.get("content-type")?.startsWith("text/event-stream")) {
     await response.body?.cancel();
-    throw new Refused(response.status, "no stream of events", null);
+    throw new ApiError(response.status, "no event stream");
   }
-  live(true);
-  let text = "";
+  onOpen();
+  let buffer = "";
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   for (;;) {
     const { done, value } = await reader.read();
     if (done) return;
-    text += value;
-    const blocks = text.split(/\r?\n\r?\n/);
-    text = blocks.pop();
+    const blocks = (buffer + value).split(/\r?\n\r?\n/);
+    buffer = blocks.pop();
     for (const block of blocks) {
-      const data = block
-        .split(/\r?\n/)
-        .filter((line) => line.startsWith("data:"))
-        .map((line) => line.slice(5).trimStart())
-        .join("\n");
-      if (data) hear(JSON.parse(data));
+      const lines = block.split(/\r?\n/).filter((line) => line.startsWith("data:"));
+      const data = lines.map((line) => line.slice("data:".length).trimStart()).join("\n");
+      if (data) onEvent(JSON.parse(data));
     }
   }
 }

@@ -1,7 +1,9 @@
-// The ranks, one tile each.
+// One tile per rank.
 
 import { ago, el, icon, keyed, plural, setIcon, setText } from "./dom.js";
+import { ACTION_LABELS } from "./operations.js";
 
+// [icon, tone]
 const STATES = {
   active: ["full", "good"],
   suspect: ["warn", "warn"],
@@ -13,35 +15,33 @@ const STATES = {
   retired: ["dash", "quiet"],
 };
 
-const DEEDS = {
+const ACTIONS = {
   active: ["drain", "exclude"],
   suspect: ["drain", "exclude"],
   draining: ["exclude"],
   excluded: ["release"],
 };
 
-const DENSE = 16; // more ranks than this: small tiles
+const MAX_LARGE_TILES = 16;
 
-const LABELS = { drain: "Drain…", exclude: "Exclude…", release: "Release…" };
+const shortGpu = (gpu) => (gpu ? (gpu.length > 12 ? `${gpu.slice(0, 4)}…${gpu.slice(-4)}` : gpu) : "—");
 
-export const shortGpu = (gpu) => (gpu ? (gpu.length > 12 ? `${gpu.slice(0, 4)}…${gpu.slice(-4)}` : gpu) : "—");
-
-// `placement`: of all layers, or null. `give(deed, rank)`: an order is wanted.
-export function showTiles(parent, health, placement, give) {
+// `placement` covers all layers, or is null. A button click calls `onAction(action, rank)`.
+export function showTiles(parent, health, placement, onAction) {
   const rows = health.ranks ?? [];
-  parent.classList.toggle("dense", rows.length > DENSE);
-  const most = Math.max(1, ...rows.map((row) => row.in_flight));
-  const held = new Map((placement?.ranks ?? []).map((rank, at) => [rank, at]));
+  parent.classList.toggle("dense", rows.length > MAX_LARGE_TILES);
+  const maxInFlight = Math.max(1, ...rows.map((row) => row.in_flight));
+  const indexByRank = new Map((placement?.ranks ?? []).map((rank, index) => [rank, index]));
   keyed(
     parent,
     rows,
     (row) => row.rank,
-    (row) => make(row.rank, give),
-    (tile, row) => update(tile, row, most, placement, held.get(row.rank)),
+    (row) => createTile(row.rank, onAction),
+    (tile, row) => updateTile(tile, row, maxInFlight, placement, indexByRank.get(row.rank)),
   );
 }
 
-function make(rank, give) {
+function createTile(rank, onAction) {
   const tile = el(
     "li",
     { class: "tile", "aria-labelledby": `rank-${rank}` },
@@ -60,53 +60,48 @@ function make(rank, give) {
       el("div", { class: "gpu-row" }, el("dt", {}, "GPU"), el("dd", { class: "gpu mono" })),
       el("div", {}, el("dt", {}, "Process"), el("dd", { class: "pid mono" })),
     ),
-    el("div", { class: "deeds" }),
+    el("div", { class: "actions" }),
   );
   tile.addEventListener("click", (event) => {
     const button = event.target.closest("button[data-deed]");
-    if (button) give(button.dataset.deed, rank, button);
+    if (button) onAction(button.dataset.deed, rank);
   });
   return tile;
 }
 
-function update(tile, row, most, placement, at) {
+function updateTile(tile, row, maxInFlight, placement, index) {
   const [shape, tone] = STATES[row.state] ?? ["dashed", "quiet"];
-  const part = (selector) => tile.querySelector(selector);
+  const find = (selector) => tile.querySelector(selector);
   tile.dataset.tone = tone;
   tile.dataset.state = row.state;
-  setIcon(part(".is use"), shape);
-  setText(part(".state-name"), row.state);
-  const why = part(".why");
-  setText(why, row.reason ?? "");
-  why.hidden = !row.reason;
-  setText(part(".count"), String(row.in_flight));
-  part(".bar i").style.inlineSize = `${(100 * row.in_flight) / most}%`;
-  setText(part(".experts"), experts(placement, at));
-  part(".experts").classList.toggle("alone", Boolean(placement && at !== undefined && placement.sole[at]));
-  const gpu = part(".gpu");
+  setIcon(find(".is use"), shape);
+  setText(find(".state-name"), row.state);
+  const reason = find(".why");
+  setText(reason, row.reason ?? "");
+  reason.hidden = !row.reason;
+  setText(find(".count"), String(row.in_flight));
+  find(".bar i").style.inlineSize = `${(100 * row.in_flight) / maxInFlight}%`;
+  setText(find(".experts"), describeExperts(placement, index));
+  find(".experts").classList.toggle("alone", Boolean(placement && index !== undefined && placement.sole[index]));
+  const gpu = find(".gpu");
   const gpus = [...new Set(row.gpus ?? [])];
   setText(gpu, gpus.length > 1 ? `${shortGpu(gpus[0])} +${gpus.length - 1}` : shortGpu(row.gpu));
   gpu.title = gpus.length > 1 ? gpus.join("\n") : (row.gpu ?? "");
-  part(".gpu-row").hidden = !row.gpu; // a small tile has no room to say what is not known
+  find(".gpu-row").hidden = !row.gpu; // saves space in a small tile
   const since = Math.max(0, (Date.now() - Date.parse(row.since)) / 1000);
-  setText(part(".pid"), `${row.pids.length ? row.pids.join(", ") : "none"} · ${ago(since)}`);
-  part(".pid").title = `in this state since ${row.since}`;
-  buttons(part(".deeds"), row);
+  setText(find(".pid"), `${row.pids.length ? row.pids.join(", ") : "none"} · ${ago(since)}`);
+  find(".pid").title = `in this state since ${row.since}`;
+  keyed(find(".actions"), ACTIONS[row.state] ?? [], String, (action) => createButton(action, row.rank));
 }
 
-function experts(placement, at) {
-  if (!placement || at === undefined) return "—";
-  const held = placement.held[at].reduce((sum, count) => sum + count, 0);
-  const per = `${held} in ${plural(placement.layers, "layer")}`;
-  return placement.sole[at] ? `${per}, ${placement.sole[at]} nowhere else` : per;
+function describeExperts(placement, index) {
+  if (!placement || index === undefined) return "—";
+  const held = placement.held[index].reduce((sum, count) => sum + count, 0);
+  const text = `${held} in ${plural(placement.layers, "layer")}`;
+  return placement.sole[index] ? `${text}, ${placement.sole[index]} on no other rank` : text;
 }
 
-function buttons(parent, row) {
-  keyed(
-    parent,
-    DEEDS[row.state] ?? [],
-    (deed) => deed,
-    (deed) => el("button", { type: "button", "data-deed": deed, "aria-haspopup": "dialog", "aria-label": `${LABELS[deed].slice(0, -1)} rank ${row.rank}` }, LABELS[deed]),
-    () => {},
-  );
+function createButton(action, rank) {
+  const label = ACTION_LABELS[action];
+  return el("button", { type: "button", "data-deed": action, "aria-haspopup": "dialog", "aria-label": `${label} rank ${rank}` }, `${label}…`);
 }
