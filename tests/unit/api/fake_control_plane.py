@@ -1,7 +1,4 @@
-"""A control plane for the routes: the real controller and the real desk, with ranks that answer at once, or when told.
-
-Time is simulated: it passes with `tick` only.
-"""
+"""A fake supervisor with a real controller and operation tracker, and simulated ranks. Only `tick` advances time."""
 
 from __future__ import annotations
 
@@ -21,6 +18,7 @@ from elastic_daemon.errors import StartError
 from elastic_daemon.placement import initial
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics
+from elastic_daemon.wire.rank_messages import to_expert_map
 
 LAYERS = 2
 POLICY = Policy(target=4, experts=16, slots=8, max_ranks=6, join_delay_s=0.0)
@@ -28,7 +26,7 @@ GPU = "GPU-00000000-0000-0000-0000-000000000001"
 
 
 class OperatorPlane:
-    """`play` off: what ranks and the front end would answer is kept until `resume`."""
+    """Ranks and the front end reply at once. While `play` is false, their replies are queued until `resume`."""
 
     def __init__(self, policy: Policy = POLICY) -> None:
         self.events = EventLog()
@@ -42,17 +40,16 @@ class OperatorPlane:
         self.released: list[str] = []
         self.stored: list[int] = []
         self.play = True
-        self.operations = OperationTracker(self.tell)
+        self.operations = OperationTracker(self.dispatch)
         self._policy = policy
-        self._now = 0.0
-        self._answers: deque[p.Event] = deque()
-        self._columns: dict[int, p.ExpertMap] = {}
-        self.controller: Controller | None = Controller(policy, self._now)
-        self._carry_out(self.controller.start(self._now))
-        self._settle()
+        self.now = 0.0
+        self._replies: deque[p.Event] = deque()
+        self._expert_maps: dict[int, p.ExpertMap] = {}
+        self.controller: Controller | None = Controller(policy, self.now)
+        self.execute(self.controller.start(self.now))
 
     def health(self) -> HealthView:
-        snapshot = self.controller.health_snapshot(self._now) if self.controller is not None else None
+        snapshot = self.controller.health_snapshot(self.now) if self.controller is not None else None
         return HealthView(snapshot, "tiny-moe", 4, 0, {}, {}, 1e9)
 
     def placement(self) -> PlacementView | None:
@@ -71,64 +68,60 @@ class OperatorPlane:
 
     def set_automation(self, enabled: bool) -> None:
         self.automation = enabled
-        self.tell(p.AutomationSwitched(enabled))
+        self.dispatch(p.AutomationSwitched(enabled))
 
     def release_gpu(self, uuid: str) -> None:
         if uuid != GPU:
             raise LookupError(f"no GPU {uuid} is known")
         self.released.append(uuid)
 
-    def tell(self, event: p.Event) -> None:
+    def dispatch(self, event: p.Event) -> None:
         if self.controller is not None:
-            self._carry_out(self.controller.handle(event, self._now))
+            self._apply_actions(self.controller.handle(event, self.now))
             if self.play:
                 self._settle()
 
     @property
     def active(self) -> list[int]:
         assert self.controller is not None
-        return [row.rank for row in self.controller.health_snapshot(self._now).ranks if row.state.value == "active"]
+        return [row.rank for row in self.controller.health_snapshot(self.now).ranks if row.state.value == "active"]
 
     def resume(self) -> None:
         self.play = True
         self._settle()
 
-    @property
-    def now(self) -> float:
-        return self._now
-
-    def carry_out(self, actions: tuple[p.Action, ...]) -> None:
-        self._carry_out(actions)
+    def execute(self, actions: tuple[p.Action, ...]) -> None:
+        self._apply_actions(actions)
         self._settle()
 
     def tick(self, seconds: float) -> None:
         assert self.controller is not None
-        end = self._now + seconds
+        end = self.now + seconds
         while (deadline := self.controller.next_deadline()) is not None and deadline <= end:
-            self._now = max(self._now, deadline)
-            self.tell(p.Tick())
-        self._now = end
+            self.now = max(self.now, deadline)
+            self.dispatch(p.Tick())
+        self.now = end
 
     def lose(self, rank: int) -> None:
-        """Its process dies."""
+        """Simulate the exit of a rank's process."""
         assert self.controller is not None
-        (row,) = [row for row in self.controller.health_snapshot(self._now).ranks if row.rank == rank]
-        self.tell(p.RankExited(rank, row.incarnation, "process ended"))
+        (row,) = [row for row in self.controller.health_snapshot(self.now).ranks if row.rank == rank]
+        self.dispatch(p.RankExited(rank, row.incarnation, "process ended"))
 
     def _settle(self) -> None:
-        """Let everybody answer, and what is due now happen."""
+        """Deliver all queued replies and due ticks."""
         assert self.controller is not None
         while True:
             deadline = self.controller.next_deadline()
-            if self._answers:
-                event = self._answers.popleft()
-            elif deadline is not None and deadline <= self._now:
+            if self._replies:
+                event = self._replies.popleft()
+            elif deadline is not None and deadline <= self.now:
                 event = p.Tick()
             else:
                 return
-            self._carry_out(self.controller.handle(event, self._now))
+            self._apply_actions(self.controller.handle(event, self.now))
 
-    def _carry_out(self, actions: tuple[p.Action, ...]) -> None:
+    def _apply_actions(self, actions: tuple[p.Action, ...]) -> None:
         for action in actions:
             match action:
                 case p.OperationChanged():
@@ -136,41 +129,41 @@ class OperatorPlane:
                 case p.StoreTarget():
                     self.stored.append(action.target)
                 case _:
-                    self._answers.extend(self._answer(action))
+                    self._replies.extend(self._replies_to(action))
 
-    def _answer(self, action: p.Action) -> list[p.Event]:
+    def _replies_to(self, action: p.Action) -> list[p.Event]:
         assert self.controller is not None
-        incarnations = {row.rank: row.incarnation for row in self.controller.health_snapshot(self._now).ranks}
+        incarnations = {row.rank: row.incarnation for row in self.controller.health_snapshot(self.now).ranks}
         match action:
             case p.StartRank():
                 placement = initial(self._policy.experts, LAYERS, sorted({*action.members, action.rank}), action.slots)
-                self._columns[action.rank] = tuple(map(tuple, placement.columns[action.rank].tolist()))
-                return [p.RankReady(action.rank, action.incarnation, LAYERS, self._columns[action.rank])]
+                self._expert_maps[action.rank] = to_expert_map(placement.columns[action.rank])
+                return [p.RankReady(action.rank, action.incarnation, LAYERS, self._expert_maps[action.rank])]
             case p.KillRank():
                 return [p.RankExited(action.rank, action.incarnation, "killed")]
             case p.Quiesce():
                 return [p.RankQuiesced(action.rank, incarnations[action.rank], action.epoch)]
             case p.Fence():
-                column = self._columns[action.rank]
-                return [p.RankFenced(action.rank, incarnations[action.rank], action.epoch, column)]
+                expert_map = self._expert_maps[action.rank]
+                return [p.RankFenced(action.rank, incarnations[action.rank], action.epoch, expert_map)]
             case p.Regroup():
-                self._columns[action.rank] = tuple(map(tuple, action.placement.columns[action.rank].tolist()))
+                self._expert_maps[action.rank] = to_expert_map(action.placement.columns[action.rank])
                 seconds = {"group": 0.0, "repair": 0.0}
                 return [p.RankRegrouped(action.rank, incarnations[action.rank], action.epoch, seconds)]
             case p.Respread():
-                self._columns[action.rank] = column = tuple(map(tuple, action.placement.columns[action.rank].tolist()))
-                at = (action.rank, incarnations[action.rank], action.epoch, action.serial)
-                return [p.RankRespread(*at, column, 0.0, 0)]
+                self._expert_maps[action.rank] = expert_map = to_expert_map(action.placement.columns[action.rank])
+                header = (action.rank, incarnations[action.rank], action.epoch, action.serial)
+                return [p.RankRespread(*header, expert_map, 0.0, 0)]
             case p.PlanSpread():
                 return [plan_respread(action)]
             case p.StartFrontend():
                 return [p.FrontendReady()]
             case p.Publish():
-                return self._published(action.membership)
+                return self._replies_to_membership(action.membership)
         return []
 
     @staticmethod
-    def _published(membership: p.MembershipSnapshot) -> list[p.Event]:
+    def _replies_to_membership(membership: p.MembershipSnapshot) -> list[p.Event]:
         if membership.status not in (Status.OK, Status.DEGRADED):
             return []
         synced: list[p.Event] = [p.FrontendSynced(membership.epoch, 0, 0, 0, 0, 0)]

@@ -1,4 +1,4 @@
-"""An application behind a real server, with the daemon's own way of reading HTTP."""
+"""Runs an ASGI app in a real server with the daemon's HTTP protocol."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import uvicorn
 from starlette.types import ASGIApp
 
 from elastic_daemon.api.limits import BoundedHttpProtocol
+from elastic_daemon.api.server import EmbeddedServer
 
 
 @contextlib.asynccontextmanager
-async def serving(app: ASGIApp, **options: Any) -> AsyncIterator[tuple[str, int]]:
-    """Its address, while it serves."""
+async def serving(app: ASGIApp, **kwargs: Any) -> AsyncIterator[tuple[str, int]]:
+    """Serve `app` on a free loopback port and yield its address."""
     listener = socket.create_server(("127.0.0.1", 0))
-    server = uvicorn.Server(uvicorn.Config(app, http=BoundedHttpProtocol, log_level="error", lifespan="off", **options))
-    server.capture_signals = contextlib.nullcontext  # type: ignore[method-assign, assignment]
+    server = EmbeddedServer(uvicorn.Config(app, http=BoundedHttpProtocol, log_level="error", lifespan="off", **kwargs))
     task = asyncio.create_task(server.serve([listener]))
     while not server.started:
         await asyncio.sleep(0.005)

@@ -1,4 +1,4 @@
-"""The supervisor's HTTP routes over a stub of the supervisor."""
+"""The supervisor's probes and read-only routes, and the classification of control paths."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.protocol import RecoveryKind, RecoveryReport, RequestCounts
 from elastic_daemon.errors import ControlClosed
 from elastic_daemon.telemetry.events import MAX_EVENTS
-from tests.unit.supervisor.supervised_plane import SNAPSHOT, Plane, asking
+from tests.support.messages import numbers_in
+from tests.unit.supervisor.supervised_plane import SNAPSHOT, Plane, control_client
 
 
 @pytest.fixture
@@ -27,11 +28,11 @@ def plane() -> Plane:
 
 @pytest.fixture
 async def client(plane: Plane) -> AsyncIterator[httpx.AsyncClient]:
-    async with asking(plane) as client:
+    async with control_client(plane) as client:
         yield client
 
 
-CODES = {
+HTTP_STATUSES = {
     Status.STARTING: 503,
     Status.OK: 200,
     Status.DEGRADED: 200,
@@ -42,47 +43,48 @@ CODES = {
 
 
 @pytest.mark.parametrize("status", Status)
-async def test_health_and_readyz_of_each_status(plane: Plane, client: httpx.AsyncClient, status: Status) -> None:
+async def test_health_and_readyz_for_each_status(plane: Plane, client: httpx.AsyncClient, status: Status) -> None:
     plane.snapshot = dataclasses.replace(SNAPSHOT, status=status)
     health = await client.get("/health")
-    assert health.status_code == CODES[status]
+    assert health.status_code == HTTP_STATUSES[status]
     assert health.json() == plane.health().to_json()
     ready = await client.get("/readyz")
-    assert ready.status_code == CODES[status]
-    reason = None if CODES[status] == 200 else SNAPSHOT.reason
-    assert ready.json() == {"ready": CODES[status] == 200, "status": status.value, "reason": reason}
+    assert ready.status_code == HTTP_STATUSES[status]
+    reason = None if HTTP_STATUSES[status] == 200 else SNAPSHOT.reason
+    assert ready.json() == {"ready": HTTP_STATUSES[status] == 200, "status": status.value, "reason": reason}
 
 
-async def test_nobody_is_ready_without_a_front_end(plane: Plane, client: httpx.AsyncClient) -> None:
-    """Ranks live, so that it recovers soon; who asks meanwhile gets 503 at once, as a request does."""
+async def test_not_ready_without_a_front_end(plane: Plane, client: httpx.AsyncClient) -> None:
+    """/health stays 200 because the ranks are alive, but /readyz returns 503, as a request would."""
     plane.snapshot = dataclasses.replace(SNAPSHOT, status=Status.RECOVERING, frontend_ready=False)
     assert (await client.get("/health")).status_code == 200
     ready = await client.get("/readyz")
-    reason = "the front end is starting"
+    reason = plane.health().unready_reason
+    assert "front end" in reason
     assert (ready.status_code, ready.json()) == (503, {"ready": False, "status": "recovering", "reason": reason})
     assert (await client.head("/readyz")).status_code == 503
     refused = await client.post("/v1/completions", json={})
-    assert (refused.status_code, refused.json()["error"]["message"]) == (503, f"not serving: {reason}")
+    assert refused.status_code == 503 and reason in refused.json()["error"]["message"]
 
 
-async def test_nobody_is_ready_while_a_request_would_be_refused(plane: Plane, client: httpx.AsyncClient) -> None:
-    plane.refusing = "4096 requests wait already, and no more may"
+async def test_not_ready_while_requests_are_refused(plane: Plane, client: httpx.AsyncClient) -> None:
+    plane.refusal_reason = "the queue is full"
     ready = await client.get("/readyz")
-    assert (ready.status_code, ready.json()) == (503, {"ready": False, "status": "ok", "reason": plane.refusing})
+    assert (ready.status_code, ready.json()) == (503, {"ready": False, "status": "ok", "reason": plane.refusal_reason})
     assert (await client.get("/health")).status_code == 200
-    plane.refusing = None
+    plane.refusal_reason = None
     assert (await client.get("/readyz")).json() == {"ready": True, "status": "ok", "reason": None}
 
 
-async def test_before_the_engine_is_known(plane: Plane, client: httpx.AsyncClient) -> None:
+async def test_probes_before_the_controller_exists(plane: Plane, client: httpx.AsyncClient) -> None:
     plane.snapshot = None
     assert (await client.get("/health")).status_code == 503
     ready = await client.get("/readyz")
-    assert ready.json() == {"ready": False, "status": "starting", "reason": "importing the engine"}
+    assert ready.json() == {"ready": False, "status": "starting", "reason": plane.health().startup_step}
     metrics = await client.get("/metrics")
     assert metrics.status_code == 200
     families = {family.name: family for family in text_string_to_metric_families(metrics.text)}
-    assert math.isnan(families["elastic_expert_safety"].samples[0].value), "0 would say that a loss costs a disk read"
+    assert math.isnan(families["elastic_expert_safety"].samples[0].value), "0 would mean that a loss needs a disk read"
     assert (await client.get("/livez")).status_code == 200
 
 
@@ -108,11 +110,11 @@ async def test_metrics_parse_and_agree_with_health(plane: Plane, client: httpx.A
             3, RecoveryKind.SHRINK, (2,), "killed", {"detect": 0.02, "total": 0.3}, RequestCounts(4, 2, 1, 0)
         )
     )
-    answer = await client.get("/metrics")
-    assert answer.headers["content-type"].startswith("text/plain; version=0.0.4")
+    response = await client.get("/metrics")
+    assert response.headers["content-type"].startswith("text/plain; version=0.0.4")
     samples = {
         (sample.name, tuple(sorted(sample.labels.items()))): sample.value
-        for family in text_string_to_metric_families(answer.text)
+        for family in text_string_to_metric_families(response.text)
         for sample in family.samples
     }
     assert samples["elastic_epoch", ()] == 3
@@ -157,44 +159,44 @@ async def test_events_are_kept_up_to_a_limit(plane: Plane, client: httpx.AsyncCl
 
 
 async def test_experts(plane: Plane, client: httpx.AsyncClient) -> None:
-    plane.answers["column"] = {0: [[0, 1]], 3: [[2, 0]]}
+    plane.replies["column"] = {0: [[0, 1]], 3: [[2, 0]]}
     assert (await client.get("/experts")).json() == {"ranks": {"0": [[0, 1]], "3": [[2, 0]]}}
 
 
 async def test_verify_experts(plane: Plane, client: httpx.AsyncClient) -> None:
-    plane.answers["wrong_slots"] = {0: [], 1: []}
+    plane.replies["wrong_slots"] = {0: [], 1: []}
     assert (await client.get("/experts/verify")).json() == {"ok": True, "wrong_slots": {"0": [], "1": []}}
-    plane.answers["wrong_slots"] = {0: [], 1: [[2, 7, 5]]}
+    plane.replies["wrong_slots"] = {0: [], 1: [[2, 7, 5]]}
     assert (await client.get("/experts/verify")).json() == {"ok": False, "wrong_slots": {"0": [], "1": [[2, 7, 5]]}}
 
 
-async def test_experts_are_verified_piece_by_piece(plane, client):
+async def test_experts_are_verified_in_chunks(plane, client):
     joined = {0: [], 1: [[2, 0, 3]], 2: []}
-    plane.answers["wrong_slots"] = [{0: [], 1: [[0, 7, 5]]}, {0: [], 1: []}, joined]
+    plane.replies["wrong_slots"] = [{0: [], 1: [[0, 7, 5]]}, {0: [], 1: []}, joined]
     assert (await client.get("/experts/verify")).json()["wrong_slots"] == {"0": [], "1": [[0, 7, 5], [2, 0, 3]]}
-    plane.answers["wrong_slots"] = [{0: [], 1: []}, {0: []}]
-    answer = await client.get("/experts/verify")
-    assert answer.status_code == 503
-    assert "rank 1 left" in answer.json()["error"]["message"]
+    plane.replies["wrong_slots"] = [{0: [], 1: []}, {0: []}]
+    response = await client.get("/experts/verify")
+    assert response.status_code == 503
+    assert numbers_in(response.json()["error"]["message"]) == [1], "the rank that left"
 
 
 @pytest.mark.parametrize("path", ["/experts", "/experts/verify"])
 @pytest.mark.parametrize(
     ("error", "message"),
     [
-        (ControlClosed("rank 2 ended before it answered"), "rank 2 ended"),
+        (ControlClosed("rank 2 exited"), "rank 2 exited"),
         (RuntimeError("rank 1: OSError: no checkpoint"), "rank 1: OSError"),
-        (TimeoutError(), "in time"),
+        (TimeoutError(), "time"),
     ],
     ids=lambda value: type(value).__name__,
 )
-async def test_ranks_that_cannot_answer(
+async def test_failed_rank_calls_return_503(
     plane: Plane, client: httpx.AsyncClient, path: str, error: Exception, message: str
 ) -> None:
-    plane.answers = {"column": error, "wrong_slots": error}
-    answer = await client.get(path)
-    assert answer.status_code == 503
-    assert message in answer.json()["error"]["message"]
+    plane.replies = {"column": error, "wrong_slots": error}
+    response = await client.get(path)
+    assert response.status_code == 503
+    assert message in response.json()["error"]["message"]
 
 
 @pytest.mark.parametrize("path", ["/health", "/livez", "/readyz", "/metrics"])
@@ -221,22 +223,22 @@ ALLOWED = {
 
 
 @pytest.mark.parametrize("template", sorted(ALLOWED))
-async def test_other_methods_on_control_paths(client: httpx.AsyncClient, template: str) -> None:
+async def test_wrong_method_returns_405(client: httpx.AsyncClient, template: str) -> None:
     path = template.replace("{", "").replace("}", "")
     for method in ("GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS"):
         if method in ALLOWED[template].split(", "):
             continue
-        answer = await client.request(method, path)
-        assert (answer.status_code, answer.headers["allow"]) == (405, ALLOWED[template]), method
+        response = await client.request(method, path)
+        assert (response.status_code, response.headers["allow"]) == (405, ALLOWED[template]), method
 
 
 @pytest.mark.parametrize("path", ["/ranks/1/restart", "/gpus/GPU-1/exclude"])
-async def test_what_looks_like_a_control_path_but_is_none(client: httpx.AsyncClient, path: str) -> None:
-    answer = await client.post(path)
-    assert (answer.status_code, answer.json()["error"]["code"]) == (404, 404)
+async def test_unknown_action_returns_404(client: httpx.AsyncClient, path: str) -> None:
+    response = await client.post(path)
+    assert (response.status_code, response.json()["error"]["code"]) == (404, 404)
 
 
-def test_all_routes_are_known_as_control_paths(plane: Plane) -> None:
+def test_all_routes_are_control_paths(plane: Plane) -> None:
     paths = {route.path for route in make_control_app(plane).routes if isinstance(route, Route)}
     assert paths - {"/{path:path}"} == CONTROL_PATHS | CONTROL_TEMPLATES
     assert all(is_control_path(path.replace("{", "").replace("}", "")) for path in CONTROL_PATHS | CONTROL_TEMPLATES)
@@ -269,11 +271,11 @@ def test_all_routes_are_known_as_control_paths(plane: Plane) -> None:
         "//scale_elastic_ep",
     ],
 )
-def test_other_paths_are_none(path: str) -> None:
+def test_other_paths_are_not_control_paths(path: str) -> None:
     assert not is_control_path(path)
 
 
-def test_whatever_may_change_something_is_an_order() -> None:
+def test_unknown_methods_count_as_mutating() -> None:
     read = {"/health", "/livez", "/readyz", "/metrics", "/events", "/experts", "/experts/verify", "/operations"}
     read |= {"/placement", "/recoveries", "/totals", "/dashboard"}
     for path in CONTROL_PATHS | CONTROL_TEMPLATES:
@@ -288,13 +290,13 @@ def test_whatever_may_change_something_is_an_order() -> None:
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS"])
 @pytest.mark.parametrize("path", ["/", "/openapi.json", "/docs", "/v1/models", "/v1/chat/completions", "/invocations"])
-async def test_what_only_a_front_end_serves(plane: Plane, client: httpx.AsyncClient, method: str, path: str) -> None:
+async def test_inference_routes_return_503(plane: Plane, client: httpx.AsyncClient, method: str, path: str) -> None:
     plane.snapshot = dataclasses.replace(SNAPSHOT, status=Status.UNAVAILABLE, reason="expert 3 has no slot")
-    answer = await client.request(method, path, content=b"{}")
-    assert answer.status_code == 503
-    assert int(answer.headers["retry-after"]) > 0
+    response = await client.request(method, path, content=b"{}")
+    assert response.status_code == 503
+    assert int(response.headers["retry-after"]) > 0
     if method == "HEAD":
         return
-    error = answer.json()["error"]
+    error = response.json()["error"]
     assert (error["type"], error["code"]) == ("ServiceUnavailableError", 503)
     assert "expert 3 has no slot" in error["message"]

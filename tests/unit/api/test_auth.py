@@ -1,4 +1,4 @@
-"""Who may ask what, for each kind of bind, key, method, origin and host."""
+"""Authorization for each combination of listen address, key, method, Origin and Host."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from elastic_daemon.api.auth import AuthMiddleware, AuthRules
 from elastic_daemon.api.listeners import is_loopback
 
 PATHS = ("/health", "/livez", "/readyz", "/metrics", "/events", "/experts", "/v1/completions", "/tokenize", "/docs")
-ORDERS = (
+OPERATION_PATHS = (
     "/scale_elastic_ep",
     "/ranks/1/drain",
     "/ranks/1/exclude",
@@ -28,8 +28,8 @@ ORDERS = (
     "/automation",
     "/operations/op-1",
 )
-PAGES = ("/dashboard", "/dashboard/main.js", "/dashboard/no-such-file")
-NO_PAGES = (
+DASHBOARD_PATHS = ("/dashboard", "/dashboard/main.js", "/dashboard/no-such-file")
+NON_DASHBOARD_PATHS = (
     "/dashboard/",
     "/dashboard/a/b",
     "/dashboard/../events",
@@ -48,11 +48,11 @@ OPERATOR_READS = (
 
 
 def client(rules: AuthRules) -> httpx.AsyncClient:
-    async def answer(request: Request) -> JSONResponse:
+    async def endpoint(request: Request) -> JSONResponse:
         return JSONResponse({"status": "ok", "secret": "layout"})
 
     methods = ["GET", "HEAD", "POST", "PUT", "DELETE", "PATCH", "OPTIONS"]
-    app = AuthMiddleware(Starlette(routes=[Route("/{path:path}", answer, methods=methods)]), rules)
+    app = AuthMiddleware(Starlette(routes=[Route("/{path:path}", endpoint, methods=methods)]), rules)
     return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://test")
 
 
@@ -64,8 +64,8 @@ async def statuses(rules: AuthRules, key: str | None = None) -> dict[str, int]:
 
 async def test_with_keys_only_probes_are_open() -> None:
     rules = AuthRules(("one", "two"), loopback=True)
-    opened = {"/health", "/livez", "/readyz", "/metrics"}
-    assert await statuses(rules) == {path: 200 if path in opened else 401 for path in PATHS}
+    public = {"/health", "/livez", "/readyz", "/metrics"}
+    assert await statuses(rules) == {path: 200 if path in public else 401 for path in PATHS}
     assert await statuses(rules, "wrong") == await statuses(rules)
     assert set((await statuses(rules, "two")).values()) == {200}
 
@@ -77,8 +77,8 @@ PREFLIGHT = {
 }
 
 
-async def test_browsers_may_ask_whether_a_page_may_ask() -> None:
-    """As in vLLM, whose check of keys lets OPTIONS through: a preflight has no credentials, by its standard."""
+async def test_cors_preflight_needs_no_key() -> None:
+    """A preflight carries no credentials by definition. vLLM's key check also lets it through."""
 
     async def completed(_: Request) -> JSONResponse:
         return JSONResponse({})
@@ -88,25 +88,25 @@ async def test_browsers_may_ask_whether_a_page_may_ask() -> None:
     guarded = AuthMiddleware(app, AuthRules(("one",), loopback=False, admin_key="two"))
     async with httpx.AsyncClient(transport=httpx.ASGITransport(guarded), base_url="http://test") as http:
         for path in ("/v1/completions", "/v1/chat/completions", "/v1/models"):
-            asked = await http.options(path, headers=PREFLIGHT)
-            assert asked.status_code == 200
-            assert asked.headers["access-control-allow-origin"] == "*"
-            assert (await http.post(path, headers=PREFLIGHT)).status_code == 401, "a preflight is OPTIONS"
+            preflight = await http.options(path, headers=PREFLIGHT)
+            assert preflight.status_code == 200
+            assert preflight.headers["access-control-allow-origin"] == "*"
+            assert (await http.post(path, headers=PREFLIGHT)).status_code == 401, "only OPTIONS is a preflight"
         for missing in PREFLIGHT.keys() - {"Access-Control-Request-Headers"}:
-            less = {name: value for name, value in PREFLIGHT.items() if name != missing}
-            assert (await http.options("/v1/completions", headers=less)).status_code == 401
+            incomplete = {name: value for name, value in PREFLIGHT.items() if name != missing}
+            assert (await http.options("/v1/completions", headers=incomplete)).status_code == 401
         for path in ("/events", "/experts", "/experts/verify", "/automation", "/ranks/1/drain", "/operations/op-1"):
             assert (await http.options(path, headers=PREFLIGHT)).status_code == 401, path
 
 
-async def test_health_tells_strangers_the_status_only() -> None:
+async def test_health_without_a_key_has_only_the_status() -> None:
     async with client(AuthRules(("one",), loopback=True)) as http:
         assert (await http.get("/health")).json() == {"status": "ok"}
-        known = await http.get("/health", headers={"Authorization": "bearer one"})
-        assert known.json() == {"status": "ok", "secret": "layout"}
+        authenticated = await http.get("/health", headers={"Authorization": "bearer one"})
+        assert authenticated.json() == {"status": "ok", "secret": "layout"}
 
 
-async def test_operator_routes_stay_on_this_machine_without_a_key() -> None:
+async def test_control_routes_need_a_key_on_a_public_address() -> None:
     assert set((await statuses(AuthRules((), loopback=True))).values()) == {200}
     reachable = await statuses(AuthRules((), loopback=False))
     assert {path for path, status in reachable.items() if status == 403} == {"/events", "/experts"}
@@ -120,21 +120,21 @@ def test_loopback(host: str, loopback: bool) -> None:
     assert is_loopback(host) is loopback
 
 
-def test_an_empty_scheme_or_key_opens_nothing() -> None:
+def test_malformed_authorization_is_rejected() -> None:
     rules = AuthRules(("one",), loopback=True)
     for authorization in (None, "", "one", "Basic one", "Bearer", "Bearer "):
         assert not rules.has_key(authorization)
 
 
-async def test_anthropic_clients_have_a_header_of_their_own_for_inference_alone() -> None:
+async def test_x_api_key_header_works_except_for_admin_routes() -> None:
     rules = AuthRules(("one",), loopback=True)
     for headers, status in (
         ({"X-Api-Key": "one"}, 200),
         ({"X-Api-Key": "two"}, 401),
         ({"X-Api-Key": "one", "Authorization": "Bearer two"}, 401),
     ):
-        assert (await ask(rules, "GET", "/v1/models", headers)).status_code == status, headers
-    assert await order(rules, X_Api_Key="one") == 401
+        assert (await send_request(rules, "GET", "/v1/models", headers)).status_code == status, headers
+    assert await operation_status(rules, X_Api_Key="one") == 401
 
 
 API_KEY, ADMIN_KEY = "api-key", "admin-key"
@@ -143,11 +143,13 @@ LOOPBACK_HOSTS = ("localhost", "localhost:8000", "LOCALHOST:8000", "127.0.0.1:80
 OTHER_HOSTS = ("gpu-host:8000", "10.0.0.1:8000", "evil.example", "localhost.evil.example", "127.0.0.1.evil.example")
 
 
-async def order(rules: AuthRules, path: str = "/scale_elastic_ep", method: str = "POST", **headers: str) -> int:
-    return (await ask(rules, method, path, {**JSON, **_headers(headers)})).status_code
+async def operation_status(
+    rules: AuthRules, path: str = "/scale_elastic_ep", method: str = "POST", **headers: str
+) -> int:
+    return (await send_request(rules, method, path, {**JSON, **_headers(headers)})).status_code
 
 
-async def ask(rules: AuthRules, method: str, path: str, headers: dict[str, str]) -> httpx.Response:
+async def send_request(rules: AuthRules, method: str, path: str, headers: dict[str, str]) -> httpx.Response:
     async with client(rules) as http:
         return await http.request(method, path, headers=headers)
 
@@ -157,7 +159,7 @@ def _headers(names: dict[str, str]) -> dict[str, str]:
 
 
 def expected(rules: AuthRules, key: str | None, host: str, origin: str | None, content_type: str | None) -> int:
-    """As docs/security.md has it, written in another way than the code."""
+    """An independent implementation of the rules in docs/security.md."""
     loopback_host = host in LOOPBACK_HOSTS
     if rules.admin_key is None and not rules.loopback:
         return 403
@@ -175,7 +177,7 @@ def expected(rules: AuthRules, key: str | None, host: str, origin: str | None, c
 @pytest.mark.parametrize("loopback", [True, False])
 @pytest.mark.parametrize("keys", [(), (API_KEY,)])
 @pytest.mark.parametrize("admin_key", [None, ADMIN_KEY])
-async def test_orders(loopback: bool, keys: tuple[str, ...], admin_key: str | None) -> None:
+async def test_operation_authorization_matrix(loopback: bool, keys: tuple[str, ...], admin_key: str | None) -> None:
     rules = AuthRules(keys, loopback, admin_key)
     seen = set()
     async with client(rules) as http:
@@ -190,54 +192,57 @@ async def test_orders(loopback: bool, keys: tuple[str, ...], admin_key: str | No
             headers |= {"Authorization": f"Bearer {key}"} if key else {}
             headers |= {"Origin": origin} if origin else {}
             headers |= {"Content-Type": content_type} if content_type else {}
-            want = 403 if origin and origin_kind != "same" else None
+            required = 403 if origin and origin_kind != "same" else None
             for method, path in (("POST", "/scale_elastic_ep"), ("POST", "/ranks/1/drain"), ("DELETE", "/automation")):
                 status = (await http.request(method, path, headers=headers)).status_code
                 assert status == expected(rules, key, host, origin, content_type), (method, path, headers)
-                assert want is None or status in (401, 403)
+                assert required is None or status in (401, 403)
                 seen.add(status)
     closed = not loopback and admin_key is None
     assert seen == ({403} if closed else {200, 403, 415} | ({401} if keys or admin_key else set()))
 
 
-@pytest.mark.parametrize("path", ORDERS)
-async def test_every_order_is_guarded(path: str) -> None:
-    assert await order(AuthRules((), loopback=False), path) == 403
+@pytest.mark.parametrize("path", OPERATION_PATHS)
+async def test_every_operation_path_is_protected(path: str) -> None:
+    assert await operation_status(AuthRules((), loopback=False), path) == 403
     keyed = AuthRules((API_KEY,), loopback=False, admin_key=ADMIN_KEY)
-    assert await order(keyed, path) == 401
-    assert await order(keyed, path, authorization=f"Bearer {API_KEY}") == 403
-    assert await order(keyed, path, authorization=f"Bearer {ADMIN_KEY}") == 200
+    assert await operation_status(keyed, path) == 401
+    assert await operation_status(keyed, path, authorization=f"Bearer {API_KEY}") == 403
+    assert await operation_status(keyed, path, authorization=f"Bearer {ADMIN_KEY}") == 200
     for method in ("PUT", "DELETE", "PATCH"):
-        assert await order(keyed, path, method) == 401
+        assert await operation_status(keyed, path, method) == 401
 
 
 @pytest.mark.parametrize("host", LOOPBACK_HOSTS)
-async def test_hosts_of_this_machine(host: str) -> None:
-    assert await order(AuthRules((), loopback=True), host=host) == 200
+async def test_loopback_host_header_is_accepted(host: str) -> None:
+    assert await operation_status(AuthRules((), loopback=True), host=host) == 200
 
 
 @pytest.mark.parametrize("host", [*OTHER_HOSTS, "", "evil@127.0.0.1", "[::1", "localhost:x@evil", "2130706433", "::"])
-async def test_other_hosts_need_a_key(host: str) -> None:
-    assert await order(AuthRules((), loopback=True), host=host) == 403
+async def test_other_host_headers_need_a_key(host: str) -> None:
+    assert await operation_status(AuthRules((), loopback=True), host=host) == 403
     bearer = f"Bearer {ADMIN_KEY}"
-    assert await order(AuthRules((), loopback=True, admin_key=ADMIN_KEY), host=host, authorization=bearer) == 200
+    assert (
+        await operation_status(AuthRules((), loopback=True, admin_key=ADMIN_KEY), host=host, authorization=bearer)
+        == 200
+    )
 
 
 @pytest.mark.parametrize(
     "origin",
     ["http://evil.example", "https://evil.example", "null", "", "file://", "localhost:8000", "ws://localhost:8000"],
 )
-async def test_foreign_origins(origin: str) -> None:
-    assert await order(AuthRules((), loopback=True), host="localhost:8000", origin=origin) == 403
+async def test_foreign_origin_is_rejected(origin: str) -> None:
+    assert await operation_status(AuthRules((), loopback=True), host="localhost:8000", origin=origin) == 403
 
 
 @pytest.mark.parametrize("origin", ["http://localhost:8000", "https://localhost:8000", "HTTP://LocalHost:8000"])
-async def test_our_own_origin(origin: str) -> None:
-    assert await order(AuthRules((), loopback=True), host="localhost:8000", origin=origin) == 200
+async def test_same_origin_is_accepted(origin: str) -> None:
+    assert await operation_status(AuthRules((), loopback=True), host="localhost:8000", origin=origin) == 200
 
 
-async def raw(rules: AuthRules, headers: list[tuple[bytes, bytes]]) -> int:
-    """With headers as they are, repeated ones too."""
+async def raw_status(rules: AuthRules, headers: list[tuple[bytes, bytes]]) -> int:
+    """Send raw headers, which may be repeated, and return the status."""
     statuses: list[int] = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -248,32 +253,32 @@ async def raw(rules: AuthRules, headers: list[tuple[bytes, bytes]]) -> int:
             statuses.append(message["status"])
 
     scope = {"type": "http", "method": "POST", "path": "/automation", "headers": headers, "query_string": b""}
-    await AuthMiddleware(app, rules)(scope, _nothing, send)
+    await AuthMiddleware(app, rules)(scope, _empty_body, send)
     return statuses[0]
 
 
-async def _nothing() -> Any:
+async def _empty_body() -> Any:
     return {"type": "http.request", "body": b"", "more_body": False}
 
 
-async def test_repeated_headers_open_nothing() -> None:
+async def test_repeated_headers_do_not_bypass_checks() -> None:
     rules = AuthRules((), loopback=True)
     json, good, evil = (b"content-type", b"application/json"), (b"host", b"localhost"), (b"host", b"evil.example")
-    assert await raw(rules, [json, good]) == 200
-    assert await raw(rules, [json]) == 403
+    assert await raw_status(rules, [json, good]) == 200
+    assert await raw_status(rules, [json]) == 403
     for hosts in ([good, evil], [evil, good], [good, good]):
-        assert await raw(rules, [json, *hosts]) == 403
+        assert await raw_status(rules, [json, *hosts]) == 403
     own, foreign = (b"origin", b"http://localhost"), (b"origin", b"http://evil.example")
-    assert await raw(rules, [json, good, own]) == 200
+    assert await raw_status(rules, [json, good, own]) == 200
     for origins in ([own, foreign], [foreign, own]):
-        assert await raw(rules, [json, good, *origins]) == 403
+        assert await raw_status(rules, [json, good, *origins]) == 403
 
 
 @pytest.mark.parametrize("path", OPERATOR_READS)
 async def test_operator_reads(path: str) -> None:
     async def read(rules: AuthRules, key: str | None = None) -> int:
         headers = {"Authorization": f"Bearer {key}"} if key else {}
-        return (await ask(rules, "GET", path, headers)).status_code
+        return (await send_request(rules, "GET", path, headers)).status_code
 
     assert await read(AuthRules((), loopback=True)) == 200
     assert await read(AuthRules((), loopback=False)) == 403
@@ -284,31 +289,31 @@ async def test_operator_reads(path: str) -> None:
 
 
 @pytest.mark.parametrize("rules", [AuthRules((API_KEY,), True), AuthRules((), False), AuthRules((), True)])
-async def test_the_page_is_open_and_what_it_shows_is_not(rules: AuthRules) -> None:
-    nobody = Headers({})
-    for path in PAGES:
-        assert rules.check("GET", path, nobody) is rules.check("HEAD", path, nobody) is None
-    for path in NO_PAGES:
-        assert (rules.check("GET", path, nobody) is None) is not bool(rules.keys), f"{path}: as for any other path"
+async def test_dashboard_files_are_public_but_its_data_is_not(rules: AuthRules) -> None:
+    anonymous = Headers({})
+    for path in DASHBOARD_PATHS:
+        assert rules.check("GET", path, anonymous) is rules.check("HEAD", path, anonymous) is None
+    for path in NON_DASHBOARD_PATHS:
+        assert (rules.check("GET", path, anonymous) is None) is not bool(rules.keys), f"{path} is an ordinary path"
     for path in ("/placement", "/recoveries", "/totals", "/events"):
-        assert (rules.check("GET", path, nobody) is None) is (rules.loopback and not rules.keys)
-    assert await order(rules, "/dashboard/main.js", host="evil.example") in (401, 403)
+        assert (rules.check("GET", path, anonymous) is None) is (rules.loopback and not rules.keys)
+    assert await operation_status(rules, "/dashboard/main.js", host="evil.example") in (401, 403)
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "POST", "OPTIONS"])
-async def test_whoever_has_experts_verified_needs_what_an_order_needs(method: str) -> None:
-    """It changes nothing, but all ranks read their checkpoint for it between two steps."""
+async def test_verify_experts_needs_admin_rights(method: str) -> None:
+    """It is read-only, but makes all ranks read their checkpoint between steps."""
 
     async def verify(rules: AuthRules, **headers: str) -> int:
-        return (await ask(rules, method, "/experts/verify", _headers(headers))).status_code
+        return (await send_request(rules, method, "/experts/verify", _headers(headers))).status_code
 
-    bare = AuthRules((), loopback=True)
-    assert await verify(bare, host="localhost:8000") == 200, "no Content-Type is needed: there is no body"
-    assert await verify(bare, host="evil.example") == 403
-    assert await verify(bare, host="localhost:8000", origin="http://localhost:8000") == 200
-    assert await verify(bare, host="localhost:8000", origin="http://evil.example") == 403
+    keyless = AuthRules((), loopback=True)
+    assert await verify(keyless, host="localhost:8000") == 200, "it has no body, and so needs no Content-Type"
+    assert await verify(keyless, host="evil.example") == 403
+    assert await verify(keyless, host="localhost:8000", origin="http://localhost:8000") == 200
+    assert await verify(keyless, host="localhost:8000", origin="http://evil.example") == 403
     for site, status in (("same-origin", 200), ("none", 200), ("same-site", 403), ("cross-site", 403)):
-        assert await verify(bare, host="localhost:8000", sec_fetch_site=site) == status
+        assert await verify(keyless, host="localhost:8000", sec_fetch_site=site) == status
     assert await verify(AuthRules((), loopback=False), host="localhost:8000") == 403
     keyed = AuthRules((API_KEY,), loopback=True)
     assert [await verify(keyed, authorization=f"Bearer {key}") for key in ("wrong", API_KEY)] == [401, 200]
@@ -316,63 +321,71 @@ async def test_whoever_has_experts_verified_needs_what_an_order_needs(method: st
     assert [await verify(both, authorization=f"Bearer {key}") for key in ("", API_KEY, ADMIN_KEY)] == [401, 403, 200]
 
 
-async def test_a_page_of_another_origin_gives_no_orders_even_without_an_origin() -> None:
-    assert await order(AuthRules((), loopback=True), host="localhost:8000", sec_fetch_site="cross-site") == 403
-    assert await order(AuthRules((), loopback=True), host="localhost:8000", sec_fetch_site="same-origin") == 200
+async def test_cross_site_request_without_origin_is_rejected() -> None:
+    assert (
+        await operation_status(AuthRules((), loopback=True), host="localhost:8000", sec_fetch_site="cross-site") == 403
+    )
+    assert (
+        await operation_status(AuthRules((), loopback=True), host="localhost:8000", sec_fetch_site="same-origin") == 200
+    )
 
 
-async def test_the_dashboard_behind_a_proxy_that_has_changed_the_host() -> None:
-    """The browser's word is enough where a key is needed: a page under a rebound name is of the same origin too."""
+async def test_dashboard_behind_a_proxy_that_rewrites_host() -> None:
+    """Sec-Fetch-Site is trusted only together with a key, because a DNS-rebound page is same-origin too."""
     page = {"host": "upstream:8000", "origin": "https://ops.example"}
     admin = AuthRules((), loopback=False, admin_key=ADMIN_KEY)
     keyed = AuthRules((API_KEY,), loopback=True)
     for rules, key in ((admin, ADMIN_KEY), (keyed, API_KEY)):
         bearer = {"authorization": f"Bearer {key}"}
-        assert await order(rules, **page, **bearer, sec_fetch_site="same-origin") == 200
+        assert await operation_status(rules, **page, **bearer, sec_fetch_site="same-origin") == 200
         for site in ({}, {"sec_fetch_site": "none"}, {"sec_fetch_site": "cross-site"}):
-            assert await order(rules, **page, **bearer, **site) == 403
-        assert await order(rules, **page, sec_fetch_site="same-origin") == 401
+            assert await operation_status(rules, **page, **bearer, **site) == 403
+        assert await operation_status(rules, **page, sec_fetch_site="same-origin") == 401
     rebound = {"host": "localhost:8000", "origin": "http://evil.example"}
-    assert await order(AuthRules((), loopback=True), **rebound, sec_fetch_site="same-origin") == 403
+    assert await operation_status(AuthRules((), loopback=True), **rebound, sec_fetch_site="same-origin") == 403
     headers = _headers({**page, "authorization": f"Bearer {ADMIN_KEY}"})
-    refused = await ask(admin, "POST", "/automation", headers)
-    assert refused.json()["error"]["message"].endswith("a proxy has to hand on the Host of the browser")
+    refused = await send_request(admin, "POST", "/automation", headers)
+    message = refused.json()["error"]["message"]
+    assert refused.status_code == 403 and "Host" in message and "http://upstream:8000" in message
 
 
-async def test_a_key_is_asked_for_by_the_standard() -> None:
+async def test_401_has_a_www_authenticate_header() -> None:
     async with client(AuthRules((API_KEY,), loopback=True)) as http:
         refused = await http.get("/v1/models")
         assert (refused.status_code, refused.headers["www-authenticate"]) == (401, 'Bearer realm="elastic-daemon"')
         assert "www-authenticate" not in (await http.get("/livez")).headers
 
 
-async def test_to_ask_whether_it_scales_is_no_order() -> None:
-    assert (await ask(AuthRules((), loopback=True), "POST", "/is_scaling_elastic_ep", {})).status_code == 200
-    assert (await ask(AuthRules((API_KEY,), loopback=True), "POST", "/is_scaling_elastic_ep", {})).status_code == 401
-    assert (await ask(AuthRules((), loopback=False), "POST", "/is_scaling_elastic_ep", {})).status_code == 403
+async def test_is_scaling_is_read_only() -> None:
+    assert (await send_request(AuthRules((), loopback=True), "POST", "/is_scaling_elastic_ep", {})).status_code == 200
+    assert (
+        await send_request(AuthRules((API_KEY,), loopback=True), "POST", "/is_scaling_elastic_ep", {})
+    ).status_code == 401
+    assert (await send_request(AuthRules((), loopback=False), "POST", "/is_scaling_elastic_ep", {})).status_code == 403
 
 
-async def test_an_admin_key_alone_closes_nothing_else() -> None:
+async def test_admin_key_does_not_restrict_other_routes() -> None:
     rules = AuthRules((), loopback=True, admin_key=ADMIN_KEY)
     assert set((await statuses(rules)).values()) == {200}
     assert set((await statuses(AuthRules((API_KEY,), loopback=True, admin_key=ADMIN_KEY), ADMIN_KEY)).values()) == {200}
 
 
-async def test_a_refusal_says_what_to_do() -> None:
+async def test_rejections_name_what_is_missing() -> None:
     async def reason(rules: AuthRules, **headers: str) -> str:
-        answer = await ask(rules, "POST", "/automation", _headers(headers))
-        error = answer.json()["error"]
-        assert error["code"] == answer.status_code
+        response = await send_request(rules, "POST", "/automation", _headers(headers))
+        error = response.json()["error"]
+        assert error["code"] == response.status_code
         text: str = error["message"]
         return text
 
     assert "ELASTIC_ADMIN_KEY" in await reason(AuthRules((), loopback=False))
     admin = AuthRules((API_KEY,), loopback=True, admin_key=ADMIN_KEY)
-    assert "admin key is required" in await reason(admin)
-    assert "API key does not open" in await reason(admin, authorization=f"Bearer {API_KEY}")
+    assert "admin key" in (without_key := await reason(admin)) and "API key" not in without_key
+    assert "admin key" in (api_key_only := await reason(admin, authorization=f"Bearer {API_KEY}"))
+    assert "API key" in api_key_only
     assert "application/json" in await reason(admin, authorization=f"Bearer {ADMIN_KEY}")
 
 
-def test_secrets_are_not_shown() -> None:
+def test_repr_hides_keys() -> None:
     rules = AuthRules((API_KEY,), loopback=True, admin_key=ADMIN_KEY)
     assert API_KEY not in repr(rules) and ADMIN_KEY not in repr(rules)

@@ -1,4 +1,4 @@
-"""No route of the supervisor looks for its source on the control loop."""
+"""The supervisor's routes must not look up their source files on the event loop."""
 
 import os
 from unittest.mock import Mock
@@ -15,11 +15,11 @@ from tests.unit.api.fake_control_plane import OperatorPlane
     "route",
     ["PUT /watchdog/verdicts/1", "GET /health", "GET /operations", "GET /placement", "GET /dashboard", "GET /other"],
 )
-async def test_the_first_call_asks_for_no_file(route, monkeypatch):
+async def test_first_call_does_not_access_files(route, monkeypatch):
     app = build_watchdog_app(make_control_app(OperatorPlane()), None)
-    monkeypatch.setattr("fastapi.routing._endpoint_context_cache", {}, raising=False)  # by id(), which comes again
+    monkeypatch.setattr("fastapi.routing._endpoint_context_cache", {}, raising=False)  # keyed by id(), which is reused
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://daemon") as client:
-        await client.get("/livez")  # httpx imports some
+        await client.get("/livez")  # triggers httpx's lazy imports
         with monkeypatch.context() as patch:
             patch.setattr(os, "stat", stat := Mock(wraps=os.stat))
             await client.request(*route.split())

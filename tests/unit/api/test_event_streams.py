@@ -1,4 +1,4 @@
-"""/events as a stream: old and new, for several readers, for slow ones, until the daemon stops."""
+"""/events as a stream: backlog, multiple and slow readers, and shutdown."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from prometheus_client.parser import text_string_to_metric_families
 from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.api.routes.event_stream import MAX_STREAMS, StreamTimeouts
 from elastic_daemon.telemetry.events import MAX_EVENTS
-from tests.unit.supervisor.supervised_plane import Plane, asking
+from tests.support.messages import numbers_in
+from tests.unit.supervisor.supervised_plane import Plane, control_client
 
 pytestmark = pytest.mark.long
 
@@ -26,26 +27,26 @@ def plane() -> Plane:
 
 @pytest.fixture
 async def client(plane: Plane) -> AsyncIterator[httpx.AsyncClient]:
-    async with asking(plane) as client:
+    async with control_client(plane) as client:
         yield client
 
 
 class Stream:
-    """A reader of `/events` as a stream; httpx's ASGI transport would wait for its end."""
+    """Reads `/events` as a stream, which httpx's ASGI transport cannot. Clearing `reading` blocks the server's send."""
 
     def __init__(
         self,
         plane: Plane,
         headers: dict[str, str],
         query: str = "",
-        patience: StreamTimeouts | None = None,
+        timeouts: StreamTimeouts | None = None,
         app: Any = None,
     ) -> None:
         self.status = 0
-        self.allow_extra_time = asyncio.Event()
-        self.allow_extra_time.set()
+        self.reading = asyncio.Event()
+        self.reading.set()
         self.headers: dict[str, str] = {}
-        self._gone = asyncio.Event()
+        self._disconnected = asyncio.Event()
         self._received: asyncio.Queue[str] = asyncio.Queue()
         scope: dict[str, Any] = {
             "type": "http",
@@ -59,10 +60,10 @@ class Stream:
             "query_string": query.encode(),
             "headers": [(k.encode(), v.encode()) for k, v in {"accept": "text/event-stream", **headers}.items()],
         }
-        self.task = asyncio.create_task((app or make_control_app(plane, patience))(scope, self._receive, self._send))
+        self.task = asyncio.create_task((app or make_control_app(plane, timeouts))(scope, self._receive, self._send))
 
     async def _receive(self) -> dict[str, Any]:
-        await self._gone.wait()
+        await self._disconnected.wait()
         return {"type": "http.disconnect"}
 
     async def _send(self, message: Any) -> None:
@@ -70,7 +71,7 @@ class Stream:
             self.status = message["status"]
             self.headers = {k.decode(): v.decode() for k, v in message["headers"]}
         elif message.get("body"):
-            await self.allow_extra_time.wait()
+            await self.reading.wait()
             await self._received.put(message["body"].decode())
 
     async def text(self) -> str:
@@ -86,11 +87,11 @@ class Stream:
         return self._received.empty()
 
     async def close(self) -> None:
-        self._gone.set()
+        self._disconnected.set()
         await asyncio.wait_for(self.task, 10)
 
 
-async def test_event_stream_gives_old_and_new_events(plane: Plane) -> None:
+async def test_stream_has_old_and_new_events(plane: Plane) -> None:
     plane.events.record("first", {"n": 1})
     plane.events.record("second", {"n": 2})
     stream = Stream(plane, {}, "since=1")
@@ -107,7 +108,7 @@ async def test_event_stream_gives_old_and_new_events(plane: Plane) -> None:
     await stream.close()
 
 
-async def test_event_stream_goes_on_where_a_client_was_cut_off(plane: Plane) -> None:
+async def test_stream_resumes_after_last_event_id(plane: Plane) -> None:
     for name in ("first", "second", "third"):
         plane.events.record(name, {})
     stream = Stream(plane, {"last-event-id": "2"}, "since=0")
@@ -115,7 +116,7 @@ async def test_event_stream_goes_on_where_a_client_was_cut_off(plane: Plane) -> 
     await stream.close()
 
 
-async def test_two_streams_both_get_everything(plane: Plane) -> None:
+async def test_two_streams_get_all_events(plane: Plane) -> None:
     streams = [Stream(plane, {}), Stream(plane, {})]
     for number in range(20):
         plane.events.record(f"e{number}", {})
@@ -126,8 +127,8 @@ async def test_two_streams_both_get_everything(plane: Plane) -> None:
         await stream.close()
 
 
-async def test_id_of_an_earlier_daemon(plane: Plane, client: httpx.AsyncClient) -> None:
-    """Ids start anew with the daemon: who asks for what followed event 500 would wait for 500 events otherwise."""
+async def test_id_from_an_earlier_daemon_returns_all_events(plane: Plane, client: httpx.AsyncClient) -> None:
+    """Ids restart with the daemon. Otherwise a client with id 500 would miss the first 500 events."""
     plane.events.record("first", {})
     plane.events.record("second", {})
     assert [e["id"] for e in (await client.get("/events", params={"since": 500})).json()] == [1, 2]
@@ -136,18 +137,21 @@ async def test_id_of_an_earlier_daemon(plane: Plane, client: httpx.AsyncClient) 
     await stream.close()
 
 
-async def test_a_stream_says_what_it_cannot_give(plane: Plane) -> None:
+async def test_stream_reports_evicted_events(plane: Plane) -> None:
     for number in range(MAX_EVENTS + 5):
         plane.events.record("counted", {"number": number})
     stream = Stream(plane, {"last-event-id": "2"})
-    assert await stream.text() == ": events 3 to 5 are no longer kept\n\n"
+    comment = await stream.text()
+    assert comment.startswith(":") and comment.endswith("\n\n") and numbers_in(comment) == [3, 5]
     assert (await stream.event())["id"] == "6"
     await stream.close()
 
 
-async def test_a_silent_stream_has_a_pulse(plane: Plane) -> None:
-    stream = Stream(plane, {}, patience=StreamTimeouts(heartbeat_s=0.05))
-    assert [await stream.text() for _ in range(3)] == [": still here\n\n"] * 3
+async def test_idle_stream_sends_heartbeats(plane: Plane) -> None:
+    stream = Stream(plane, {}, timeouts=StreamTimeouts(heartbeat_s=0.05))
+    for _ in range(3):
+        comment = await stream.text()
+        assert comment.startswith(":") and comment.endswith("\n\n")
     plane.events.record("first", {})
     while (text := await stream.text()).startswith(":"):
         pass
@@ -160,10 +164,10 @@ def _samples(plane: Plane) -> dict[str, float]:
     return {sample.name: sample.value for family in text_string_to_metric_families(text) for sample in family.samples}
 
 
-async def test_who_takes_nothing_is_cut_off_and_holds_up_nobody(plane: Plane) -> None:
-    patience = StreamTimeouts(heartbeat_s=5.0, send_s=0.2)
-    slow, other = Stream(plane, {}, patience=patience), Stream(plane, {}, patience=patience)
-    slow.allow_extra_time.clear()
+async def test_blocked_reader_is_dropped_without_delaying_others(plane: Plane) -> None:
+    timeouts = StreamTimeouts(heartbeat_s=5.0, send_s=0.2)
+    slow, other = Stream(plane, {}, timeouts=timeouts), Stream(plane, {}, timeouts=timeouts)
+    slow.reading.clear()
     for number in range(100):
         plane.events.record(f"e{number}", {})
     assert [(await other.event())["event"] for _ in range(100)] == [f"e{number}" for number in range(100)]
@@ -175,38 +179,38 @@ async def test_who_takes_nothing_is_cut_off_and_holds_up_nobody(plane: Plane) ->
     await other.close()
 
 
-async def test_who_is_overtaken_by_the_end_of_the_log_is_cut_off(plane: Plane) -> None:
+async def test_reader_behind_the_oldest_event_is_dropped(plane: Plane) -> None:
     stream = Stream(plane, {})
     plane.events.record("first", {})
     assert (await stream.event())["event"] == "first"
-    stream.allow_extra_time.clear()
+    stream.reading.clear()
     plane.events.record("second", {})
     await asyncio.sleep(0.01)
     for number in range(MAX_EVENTS + 5):
         plane.events.record("counted", {"number": number})
-    stream.allow_extra_time.set()
+    stream.reading.set()
     assert (await stream.event())["event"] == "second"
     await asyncio.wait_for(stream.task, 5)
     assert stream.idle
     assert _samples(plane)["elastic_event_streams_dropped_total"] == 1
 
 
-async def test_a_backlog_lets_others_have_their_turn(plane: Plane) -> None:
+async def test_backlog_yields_to_the_event_loop(plane: Plane) -> None:
     for number in range(MAX_EVENTS):
         plane.events.record("counted", {"number": number})
-    turns = 0
+    iterations = 0
 
     async def count() -> None:
-        nonlocal turns
+        nonlocal iterations
         while True:
-            turns += 1
+            iterations += 1
             await asyncio.sleep(0)
 
     counting = asyncio.create_task(count())
     stream = Stream(plane, {})
     for _ in range(MAX_EVENTS):
         await stream.event()
-    assert turns > MAX_EVENTS / 40
+    assert iterations > MAX_EVENTS / 40
     counting.cancel()
     await stream.close()
 
@@ -239,9 +243,9 @@ async def test_streams_end_when_the_daemon_stops(plane: Plane) -> None:
     await asyncio.wait_for(late.task, 5)
 
 
-async def test_event_stream_with_a_bad_last_event_id(client: httpx.AsyncClient) -> None:
+async def test_invalid_last_event_id(client: httpx.AsyncClient) -> None:
     headers = {"accept": "text/event-stream", "last-event-id": "x"}
-    answer = await client.get("/events", headers=headers)
-    assert answer.status_code == 400
-    assert "Last-Event-ID" in answer.json()["error"]["message"]
+    response = await client.get("/events", headers=headers)
+    assert response.status_code == 400
+    assert "Last-Event-ID" in response.json()["error"]["message"]
     assert (await client.get("/events", params={"since": "x"}, headers=headers)).status_code == 422

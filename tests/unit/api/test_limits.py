@@ -1,4 +1,4 @@
-"""What a client may send, over real sockets; TLS; and who may read what the daemon writes."""
+"""Request size limits, timeouts and TLS of the HTTP servers, over real sockets."""
 
 from __future__ import annotations
 
@@ -31,46 +31,46 @@ from tests.unit.api.http_server import serving
 
 pytestmark = pytest.mark.long
 
-BODY = 2000
+MAX_BODY_BYTES = 2000
 
 
-async def answer(request: Request) -> JSONResponse:
+async def report_size(request: Request) -> JSONResponse:
     return JSONResponse({"size": len(await request.body())})
 
 
-APP = Starlette(routes=[Route("/{path:path}", answer, methods=["GET", "POST"])])
-LIMITED = SizeLimitMiddleware(APP, BODY)
+APP = Starlette(routes=[Route("/{path:path}", report_size, methods=["GET", "POST"])])
+LIMITED = SizeLimitMiddleware(APP, MAX_BODY_BYTES)
 
 
 async def raw(address: tuple[str, int], *parts: bytes) -> bytes:
-    """What comes back, until the other side closes."""
+    """Send `parts` and return everything received until the server closes the connection."""
     reader, writer = await asyncio.open_connection(*address)
     with contextlib.suppress(ConnectionError):
         for part in parts:
             writer.write(part)
             await writer.drain()
-    answer = b""
+    response = b""
     with contextlib.suppress(ConnectionError):
-        answer = await asyncio.wait_for(reader.read(), 10)
+        response = await asyncio.wait_for(reader.read(), 10)
     writer.close()
-    return answer
+    return response
 
 
-async def test_bodies() -> None:
+async def test_body_size_limit() -> None:
     async def chunks(number: int) -> AsyncIterator[bytes]:
         for _ in range(number):
             yield b"x" * 100
 
     async with serving(LIMITED) as (host, port), httpx.AsyncClient(base_url=f"http://{host}:{port}") as http:
-        assert (await http.post("/", content=b"x" * BODY)).json() == {"size": BODY}
-        assert (await http.post("/", content=chunks(20))).json() == {"size": BODY}
-        for content in (b"x" * (BODY + 1), chunks(21)):
+        assert (await http.post("/", content=b"x" * MAX_BODY_BYTES)).json() == {"size": MAX_BODY_BYTES}
+        assert (await http.post("/", content=chunks(20))).json() == {"size": MAX_BODY_BYTES}
+        for content in (b"x" * (MAX_BODY_BYTES + 1), chunks(21)):
             refused = await http.post("/", content=content)
             assert refused.status_code == 413
             assert refused.json()["error"]["code"] == 413 and "--max-body-size" in refused.text
 
 
-async def test_headers() -> None:
+async def test_header_size_limit() -> None:
     async with serving(LIMITED) as address:
         host, port = address
         async with httpx.AsyncClient(base_url=f"http://{host}:{port}") as http:
@@ -87,7 +87,7 @@ async def test_headers() -> None:
         assert (await raw(address, *lines)).startswith(b"HTTP/1.1 431 ")
 
 
-async def test_large_bodies_are_no_headers() -> None:
+async def test_body_does_not_count_toward_the_header_limit() -> None:
     sent: list[int] = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:
@@ -101,8 +101,8 @@ async def test_large_bodies_are_no_headers() -> None:
     assert sent == [1 << 20] * 3
 
 
-async def test_an_early_answer_reaches_who_is_still_sending() -> None:
-    """A connection that is closed with data unread is reset, and the answer is lost with it."""
+async def test_early_response_reaches_a_client_that_is_still_sending() -> None:
+    """Closing a connection with unread data resets it, and the client would lose the response."""
 
     async def refuse(scope: Any, receive: Any, send: Any) -> None:
         await JSONResponse({"error": "no"}, 503)(scope, receive, send)
@@ -111,60 +111,60 @@ async def test_an_early_answer_reaches_who_is_still_sending() -> None:
     async with serving(SizeLimitMiddleware(refuse, 8 << 20)) as address:
         for version, size in ((0, 4 << 20), (1, 4 << 20), (0, 12 << 20), (1, 12 << 20)):
             status = 503 if size < 8 << 20 else 413
-            answer = await raw(address, head % (version, size), *[b"x" * (1 << 20)] * (size >> 20))
-            assert answer.startswith(b"HTTP/1.1 %d " % status), (version, size)
-        asks = head.replace(b"connection: close", b"expect: 100-continue") % (1, 4 << 20)
+            response = await raw(address, head % (version, size), *[b"x" * (1 << 20)] * (size >> 20))
+            assert response.startswith(b"HTTP/1.1 %d " % status), (version, size)
+        expect_continue = head.replace(b"connection: close", b"expect: 100-continue") % (1, 4 << 20)
         reader, writer = await asyncio.open_connection(*address)
-        writer.write(asks)
-        assert (await asyncio.wait_for(reader.readline(), 5)).startswith(b"HTTP/1.1 503 "), "it has not begun to send"
+        writer.write(expect_continue)
+        assert (await asyncio.wait_for(reader.readline(), 5)).startswith(b"HTTP/1.1 503 "), "no body is awaited"
         writer.close()
 
 
-async def test_a_body_that_stops_coming(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_body_returns_408(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "BODY_TIMEOUT_S", 0.2)
     async with serving(LIMITED) as address:
-        answer = await raw(address, b"POST / HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\nx")
-        assert answer.startswith(b"HTTP/1.1 408 ")
+        response = await raw(address, b"POST / HTTP/1.1\r\nhost: x\r\ncontent-length: 9\r\n\r\nx")
+        assert response.startswith(b"HTTP/1.1 408 ")
 
 
-@pytest.mark.parametrize("said", [b"", b"GET / HTTP/1.1\r\n"])
-async def test_who_connects_and_asks_nothing_is_let_go(said: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("prefix", [b"", b"GET / HTTP/1.1\r\n"])
+async def test_idle_connection_is_closed(prefix: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HEADER_TIMEOUT_S", 0.2)
     async with serving(APP, timeout_keep_alive=1) as address:
-        assert await raw(address, said) == b""
+        assert await raw(address, prefix) == b""
 
 
-async def test_without_keep_alive_a_client_still_has_time_for_its_request(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_zero_keep_alive_leaves_time_for_headers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "HEADER_TIMEOUT_S", 600.0)
     async with serving(APP, timeout_keep_alive=0) as address:
         reader, writer = await asyncio.open_connection(*address)
         for part in (b"GET / HT", b"TP/1.1\r\n\r\nGET / HT", b"TP/1.1\r\n\r\n"):
-            await raw(address, b"GET / HTTP/1.1\r\n\r\n")  # one that came later has been let go
+            await raw(address, b"GET / HTTP/1.1\r\n\r\n")  # returns once a later connection has timed out
             writer.write(part)
         assert (await asyncio.wait_for(reader.read(), 30)).count(b"200 OK") == 2
         writer.close()
 
 
-def test_how_long_a_connection_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keep_alive_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("VLLM_HTTP_TIMEOUT_KEEP_ALIVE", raising=False)
-    assert limits.get_keep_alive_s() > 90, "proxies in Go keep them so long"
+    assert limits.get_keep_alive_s() > 90, "the idle timeout of Go proxies"
     for text, seconds in (("620", 620), ("", limits.DEFAULT_KEEP_ALIVE_S), ("0", 0)):
         monkeypatch.setenv("VLLM_HTTP_TIMEOUT_KEEP_ALIVE", text)
         assert limits.get_keep_alive_s() == seconds
     for text in ("-1", "1.5", "a minute", "9" * 20):
         monkeypatch.setenv("VLLM_HTTP_TIMEOUT_KEEP_ALIVE", text)
-        with pytest.raises(ConfigError, match=r"VLLM_HTTP_TIMEOUT_KEEP_ALIVE: .*expected whole seconds"):
+        with pytest.raises(ConfigError, match=f"VLLM_HTTP_TIMEOUT_KEEP_ALIVE: .*{text}"):
             limits.get_keep_alive_s()
 
 
-async def test_connections_are_kept_as_long_as_they_should(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On the public socket as the variable says; our own processes keep theirs."""
+async def test_keep_alive_applies_only_to_the_public_socket(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The variable applies to the public socket. Connections to the Unix socket stay open."""
     monkeypatch.setenv("VLLM_HTTP_TIMEOUT_KEEP_ALIVE", "1")
     tasks = BackgroundTasks(pytest.fail)  # type: ignore[arg-type]
     listener = socket.create_server(("127.0.0.1", 0))
-    answering = HttpServers(APP, APP, [listener], SettingsSources({}, {}).load().settings, tasks)
-    answering.open_internal(str(socket_dir / "http.sock"))
-    answering.open_public()
+    servers = HttpServers(APP, APP, [listener], SettingsSources({}, {}).load().settings, tasks)
+    servers.open_internal(str(socket_dir / "http.sock"))
+    servers.open_public()
     await asyncio.sleep(0.1)
     streams = (
         await asyncio.open_unix_connection(socket_dir / "http.sock"),
@@ -181,32 +181,32 @@ async def test_connections_are_kept_as_long_as_they_should(socket_dir: Path, mon
     assert await reader.readuntil(b"\r\n") == b"HTTP/1.1 200 OK\r\n"
     for _, writer in streams:
         writer.close()
-    answering.close()
+    servers.close()
     await tasks.drain(5)
     listener.close()
 
 
-async def test_a_certificate_that_has_gone_bad_does_not_end_the_supervisor(tmp_path: Path) -> None:
+async def test_invalid_certificate_does_not_kill_the_supervisor(tmp_path: Path) -> None:
     cert, key = write_self_signed(tmp_path)
     settings = SettingsSources({"ssl_certfile": cert, "ssl_keyfile": key}, {}).load().settings
     failures: list[str] = []
     tasks = BackgroundTasks(failures.append)
     with socket.create_server(("127.0.0.1", 0)) as listener, capture_logs() as logs:
-        answering = HttpServers(APP, APP, [listener], settings, tasks)
+        servers = HttpServers(APP, APP, [listener], settings, tasks)
         cert.write_text("nonsense")
-        answering.open_public()
+        servers.open_public()
         await tasks.drain(5)
     assert (failures, [line["event"] for line in logs]) == ([], ["certificate_unreadable"])
 
 
-async def test_the_supervisor_speaks_tls_and_takes_a_new_certificate(tmp_path: Path, socket_dir: Path) -> None:
+async def test_supervisor_serves_tls_and_reloads_the_certificate(tmp_path: Path, socket_dir: Path) -> None:
     cert, key = write_self_signed(tmp_path)
     settings = SettingsSources({"ssl_certfile": cert, "ssl_keyfile": key}, {}).load().settings
     tasks = BackgroundTasks(pytest.fail)  # type: ignore[arg-type]
     listener = socket.create_server(("127.0.0.1", 0))
-    answering = HttpServers(APP, APP, [listener], settings, tasks)
-    answering.open_internal(str(socket_dir / "http.sock"))
-    answering.open_public()
+    servers = HttpServers(APP, APP, [listener], settings, tasks)
+    servers.open_internal(str(socket_dir / "http.sock"))
+    servers.open_public()
     url = f"https://localhost:{listener.getsockname()[1]}"
 
     async def status() -> int:
@@ -216,36 +216,36 @@ async def test_the_supervisor_speaks_tls_and_takes_a_new_certificate(tmp_path: P
                 with contextlib.suppress(httpx.ConnectError):
                     return (await http.get(url)).status_code
                 await asyncio.sleep(0.01)
-        raise AssertionError("no answer that this certificate proves")
+        raise AssertionError("no connection could be verified with this certificate")
 
     assert await status() == 200
     with pytest.raises(httpx.TransportError):
         async with httpx.AsyncClient() as http:
             await http.get(url.replace("https", "http"))
     write_self_signed(tmp_path)
-    answering.apply_settings(settings)
-    assert await status() == 200, "the new one proves it"
+    servers.apply_settings(settings)
+    assert await status() == 200, "the new certificate is served"
     cert.write_text("nonsense")
     with pytest.raises(ConfigError, match="--ssl-certfile"):
-        answering.apply_settings(settings)
+        servers.apply_settings(settings)
     assert stat.S_IMODE((socket_dir / "http.sock").stat().st_mode) == 0o600
-    answering.close()
+    servers.close()
     await tasks.drain(5)
 
 
-@pytest.mark.parametrize("source", ["flag", "variable", "line"])
-def test_tls_that_cannot_work_is_named_where_it_was_given(tmp_path: Path, source: str) -> None:
+@pytest.mark.parametrize("source", ["flag", "variable", "file"])
+def test_tls_errors_name_the_source_of_the_setting(tmp_path: Path, source: str) -> None:
     cert, key = write_self_signed(tmp_path)
-    other = write_self_signed(_made(tmp_path / "other"))[1]
-    locked, passphrase = write_self_signed(_made(tmp_path / "locked"), passphrase=b"secret")
-    nowhere, file = tmp_path / "nowhere", tmp_path / "c.toml"
+    other = write_self_signed(_mkdir(tmp_path / "other"))[1]
+    locked, locked_key = write_self_signed(_mkdir(tmp_path / "locked"), passphrase=b"secret")
+    missing, file = tmp_path / "nowhere", tmp_path / "c.toml"
 
-    def problem(bad: str, **given: Any) -> str:
-        """What is said, without the place where `bad` was given, which it must begin with."""
-        texts = {name: str(value) for name, value in given.items()}
-        line = list(given).index(bad) + 1
+    def problem(bad: str, **values: Any) -> str:
+        """Check that the error starts with the location of the setting `bad`, and return the rest."""
+        texts = {name: str(value) for name, value in values.items()}
+        line = list(values).index(bad) + 1
         if source == "flag":
-            sources, label = SettingsSources(given, {}), "--" + bad.replace("_", "-")
+            sources, label = SettingsSources(values, {}), "--" + bad.replace("_", "-")
         elif source == "variable":
             sources = SettingsSources({}, {f"ELASTIC_{name.upper()}": text for name, text in texts.items()})
             label = f"ELASTIC_{bad.upper()}"
@@ -254,31 +254,33 @@ def test_tls_that_cannot_work_is_named_where_it_was_given(tmp_path: Path, source
             sources, label = SettingsSources({"config": file}, {}), f"{file}:{line}: {bad}"
         with pytest.raises(ConfigError) as error:
             sources.load()
-        said = str(error.value)
-        assert said.startswith(f"{label}: ")
-        return said.removeprefix(f"{label}: ")
+        message = str(error.value)
+        assert message.startswith(f"{label}: ")
+        return message.removeprefix(f"{label}: ")
 
     pair = {"ssl_certfile": cert, "ssl_keyfile": key}
-    assert problem("ssl_keyfile", ssl_keyfile=key).startswith("without the daemon's certificate")
-    assert problem("ssl_certfile", ssl_certfile=nowhere) == f"{nowhere}: No such file or directory"
-    assert problem("ssl_certfile", ssl_certfile=nowhere, ssl_keyfile=key) == f"{nowhere}: No such file or directory"
-    assert problem("ssl_keyfile", ssl_certfile=cert, ssl_keyfile=nowhere) == f"{nowhere}: No such file or directory"
-    mismatch = f"{other}: not the key of the certificate in {cert}"
-    assert problem("ssl_keyfile", ssl_certfile=cert, ssl_keyfile=other) == mismatch
-    assert problem("ssl_ca_certs", **pair, ssl_ca_certs=nowhere) == f"{nowhere}: No such file or directory"
-    assert problem("ssl_cert_reqs", **pair, ssl_cert_reqs=2).startswith("2: clients are checked against --ssl-ca-certs")
+    assert "cert" in problem("ssl_keyfile", ssl_keyfile=key)
+    assert problem("ssl_certfile", ssl_certfile=missing) == f"{missing}: No such file or directory"
+    assert problem("ssl_certfile", ssl_certfile=missing, ssl_keyfile=key) == f"{missing}: No such file or directory"
+    assert problem("ssl_keyfile", ssl_certfile=cert, ssl_keyfile=missing) == f"{missing}: No such file or directory"
+    mismatch = problem("ssl_keyfile", ssl_certfile=cert, ssl_keyfile=other)
+    assert mismatch.startswith(f"{other}: ") and str(cert) in mismatch
+    assert problem("ssl_ca_certs", **pair, ssl_ca_certs=missing) == f"{missing}: No such file or directory"
+    without_ca = problem("ssl_cert_reqs", **pair, ssl_cert_reqs=2)
+    assert without_ca.startswith("2: ") and "--ssl-ca-certs" in without_ca
     assert problem("ssl_ciphers", **pair, ssl_ciphers="none").startswith("none: ")
-    said = problem("ssl_keyfile", ssl_certfile=locked, ssl_keyfile=passphrase)
-    assert said == f"{passphrase}: a key with a passphrase cannot be used"
-    whole = tmp_path / "whole.pem"
-    whole.write_bytes(locked.read_bytes() + passphrase.read_bytes())
-    assert problem("ssl_certfile", ssl_certfile=whole) == f"{whole}: a key with a passphrase cannot be used"
+    encrypted = problem("ssl_keyfile", ssl_certfile=locked, ssl_keyfile=locked_key)
+    assert encrypted.startswith(f"{locked_key}: ") and "passphrase" in encrypted
+    bundle = tmp_path / "bundle.pem"
+    bundle.write_bytes(locked.read_bytes() + locked_key.read_bytes())
+    encrypted = problem("ssl_certfile", ssl_certfile=bundle)
+    assert encrypted.startswith(f"{bundle}: ") and "passphrase" in encrypted
 
 
-def test_without_a_certificate_there_is_no_tls() -> None:
+def test_no_tls_by_default() -> None:
     assert Settings().tls is None
 
 
-def _made(directory: Path) -> Path:
+def _mkdir(directory: Path) -> Path:
     directory.mkdir()
     return directory

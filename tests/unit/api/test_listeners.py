@@ -1,4 +1,4 @@
-"""Where the daemon listens, what it says when it cannot, and what it does without descriptors."""
+"""Binding the public socket, its error messages, and behavior when file descriptors run out."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import socket
 import sys
 import textwrap
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import pytest
 
@@ -33,41 +34,44 @@ needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6
 
 @needs_ipv6
 @pytest.mark.parametrize(
-    ("host", "four", "six"),
+    ("host", "ipv4", "ipv6"),
     [("::", True, True), ("[::]", True, True), ("::1", False, True), ("[::1]", False, True), ("0.0.0.0", True, False)],
 )
-def test_families(host: str, four: bool, six: bool) -> None:
+def test_address_families(host: str, ipv4: bool, ipv6: bool) -> None:
     with bind_listener(host, 0) as listener:
         port = listener.getsockname()[1]
-        assert reaches(socket.AF_INET, "127.0.0.1", port) is four
-        assert reaches(socket.AF_INET6, "::1", port) is six
+        assert reaches(socket.AF_INET, "127.0.0.1", port) is ipv4
+        assert reaches(socket.AF_INET6, "::1", port) is ipv6
 
 
-def test_a_name_is_an_ipv4_address_first() -> None:
+def test_host_name_prefers_ipv4() -> None:
     with bind_listener("localhost", 0) as listener:
         assert listener.getsockname()[0] == "127.0.0.1"
 
 
-def test_brackets_are_no_part_of_an_address() -> None:
+def test_ipv6_brackets_are_stripped() -> None:
     assert [strip_brackets(host) for host in ("[::1]", "::1", "localhost")] == ["::1", "::1", "localhost"]
     assert is_loopback("[::1]") and is_loopback("LocalHost") and not is_loopback("[::]")
 
 
-def test_what_is_said_fits_the_trouble() -> None:
+def test_bind_errors_name_the_flag_to_change(monkeypatch: pytest.MonkeyPatch) -> None:
     with bind_listener("127.0.0.1", 0) as taken:
         port = taken.getsockname()[1]
-        with pytest.raises(StartError, match=f"cannot listen on 127.0.0.1:{port}: .*choose another --port"):
+        with pytest.raises(StartError, match=f"127.0.0.1:{port}: .*--port") as raised:
             bind_listener("127.0.0.1", port)
-    with pytest.raises(StartError, match="no interface of this machine has this address: choose another --host"):
+    assert "--host" not in str(raised.value)
+    with pytest.raises(StartError, match=r"192\.0\.2\.1:0: .*--host") as raised:
         bind_listener("192.0.2.1", 0)
-    with pytest.raises(StartError, match="--host takes a name or an address of this machine"):
-        bind_listener("no-such-host.invalid", 0)
+    assert "--port" not in str(raised.value)
     for url in ("http://es:9200", "user@host"):
-        with pytest.raises(ConfigError, match=r"--host .*expected a name or an address alone"):
+        with pytest.raises(ConfigError, match=f"--host {url}"):
             bind_listener(url, 0)
+    monkeypatch.setattr(socket, "getaddrinfo", Mock(side_effect=socket.gaierror(socket.EAI_NONAME, "unknown name")))
+    with pytest.raises(StartError, match=r"no-such-host\.invalid:0: unknown name.*--host"):
+        bind_listener("no-such-host.invalid", 0)
 
 
-WITHOUT_DESCRIPTORS = textwrap.dedent(
+LIMITED_SERVER = textwrap.dedent(
     """
     import asyncio, contextlib, resource, socket, sys
     import uvicorn, uvloop
@@ -98,24 +102,24 @@ WITHOUT_DESCRIPTORS = textwrap.dedent(
 
 
 @contextlib.asynccontextmanager
-async def scarce(loop: str) -> AsyncIterator[tuple[int, list[str]]]:
-    """The port of a server with 64 descriptors, and what it says."""
+async def limited_server(loop: str) -> AsyncIterator[tuple[int, list[str]]]:
+    """Start a server that is limited to 64 file descriptors. Yield its port and a growing list of its log lines."""
     server = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-c", WITHOUT_DESCRIPTORS, loop),
+        *(sys.executable, "-c", LIMITED_SERVER, loop),
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
     )
     assert server.stdout is not None and server.stderr is not None
-    said: list[str] = []
+    log_lines: list[str] = []
 
-    async def listen(lines: asyncio.StreamReader) -> None:
+    async def collect(lines: asyncio.StreamReader) -> None:
         async for line in lines:
-            said.append(line.decode())
+            log_lines.append(line.decode())
 
     async with asyncio.TaskGroup() as tasks:
-        tasks.create_task(listen(server.stderr))
+        tasks.create_task(collect(server.stderr))
         try:
-            yield int(await server.stdout.readline()), said
+            yield int(await server.stdout.readline()), log_lines
         finally:
             server.terminate()
     await server.wait()
@@ -125,8 +129,8 @@ async def scarce(loop: str) -> AsyncIterator[tuple[int, list[str]]]:
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop"])
 @pytest.mark.slow
 @pytest.mark.ci
-async def test_idle_connections_make_room_when_descriptors_are_scarce(loop: str) -> None:
-    async with scarce(loop) as (port, said):
+async def test_idle_connections_are_closed_when_fds_run_low(loop: str) -> None:
+    async with limited_server(loop) as (port, log_lines):
         idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(200)]
         async with asyncio.timeout(30):
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -134,21 +138,21 @@ async def test_idle_connections_make_room_when_descriptors_are_scarce(loop: str)
             assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
         for _, connection in (*idle, (reader, writer)):
             connection.close()
-    assert len([line for line in said if "descriptors_scarce" in line]) == 1
-    assert not [line for line in said if "Traceback" in line]
+    assert len([line for line in log_lines if "descriptors_scarce" in line]) == 1
+    assert not [line for line in log_lines if "Traceback" in line]
 
 
 @pytest.mark.long
-async def test_without_descriptors_it_waits_and_says_so_once() -> None:
-    """With requests under way on all connections, none of them can make room."""
-    async with scarce("asyncio") as (port, said):
+async def test_accept_pauses_and_logs_once_without_fds() -> None:
+    """All connections have a request in progress, so none can be closed."""
+    async with limited_server("asyncio") as (port, log_lines):
         busy = []
         async with asyncio.timeout(60):
-            while not any("connections_not_accepted" in line for line in said):
+            while not any("connections_not_accepted" in line for line in log_lines):
                 reader, writer = await asyncio.open_connection("127.0.0.1", port)
                 writer.write(b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\nExpect: 100-continue\r\n\r\n")
                 busy.append(writer)
-                with contextlib.suppress(TimeoutError):  # it is not accepted: the server is about to say so
+                with contextlib.suppress(TimeoutError):  # not accepted, which the server is about to log
                     assert await asyncio.wait_for(reader.readline(), 1) == b"HTTP/1.1 100 Continue\r\n"
         for writer in busy:
             writer.close()
@@ -157,11 +161,13 @@ async def test_without_descriptors_it_waits_and_says_so_once() -> None:
             writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
             assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
         writer.close()
-    assert len([line for line in said if "connections_not_accepted" in line and "Too many open files" in line]) == 1
-    assert not [line for line in said if "Traceback" in line]
+    assert (
+        len([line for line in log_lines if "connections_not_accepted" in line and "Too many open files" in line]) == 1
+    )
+    assert not [line for line in log_lines if "Traceback" in line]
 
 
-def test_other_errors_of_accept_are_not_held_back() -> None:
+def test_other_accept_errors_propagate() -> None:
     with Listener(socket.AF_INET, socket.SOCK_STREAM) as listener, pytest.raises(OSError) as error:
-        listener.accept()  # it does not listen
+        listener.accept()  # the socket is not listening
     assert error.value.errno == errno.EINVAL

@@ -1,4 +1,4 @@
-"""A request that offers another protocol is read as the same request without the offer."""
+"""A request with an `Upgrade` header is handled exactly like the same request without it."""
 
 from __future__ import annotations
 
@@ -13,8 +13,10 @@ from uvicorn.server import ServerState
 
 from elastic_daemon.api.limits import BoundedHttpProtocol
 
-OFFER = b"Upgrade: h2c\r\n"
-POST = b"POST /a?b HTTP/1.1\r\nConnection: Upgrade, HTTP2-Settings\r\n" + OFFER + b"X-Empty:\r\nHTTP2-Settings: AA\r\n"
+UPGRADE = b"Upgrade: h2c\r\n"
+POST = (
+    b"POST /a?b HTTP/1.1\r\nConnection: Upgrade, HTTP2-Settings\r\n" + UPGRADE + b"X-Empty:\r\nHTTP2-Settings: AA\r\n"
+)
 GET = b"GET /next HTTP/1.1\r\n\r\n"
 SIZED = b"Content-Length: %d\r\n\r\n%s" % (len(GET), GET)
 CHUNKED = b"Transfer-Encoding: chunked\r\n\r\n2\r\nab\r\n1\r\nc\r\n0\r\n\r\n"
@@ -29,8 +31,8 @@ async def echo(scope, receive, send):
     await Response(repr((scope["path"], scope["query_string"], headers, body)))(scope, receive, send)
 
 
-class Wire(asyncio.Transport):
-    """Tests decide where reads end, which they could not with a socket."""
+class FakeTransport(asyncio.Transport):
+    """A fake transport, because a real socket would not let the test choose the read boundaries."""
 
     written, closed = b"", False
 
@@ -60,19 +62,19 @@ class Wire(asyncio.Transport):
     resume_reading = pause_reading
 
 
-async def answers(*reads: bytes) -> bytes:
-    state, wire = ServerState(), Wire()
+async def responses(*reads: bytes) -> bytes:
+    state, transport = ServerState(), FakeTransport()
     http = BoundedHttpProtocol(uvicorn.Config(echo, ws="none", log_config=None), state, {})
-    http.connection_made(wire)
+    http.connection_made(transport)
     for read in reads:
         http.data_received(read)
-    if wire.closed:
+    if transport.closed:
         http.connection_lost(None)
     async with asyncio.timeout(10):
         while state.tasks:
             await asyncio.sleep(0)
     http.connection_lost(None)
-    return wire.written
+    return transport.written
 
 
 @pytest.mark.parametrize(
@@ -90,9 +92,9 @@ async def answers(*reads: bytes) -> bytes:
         (b"CONNECT / HTTP/1.1\r\n\r\n" + GET, [400]),
     ],
 )
-async def test_the_offer_changes_nothing_wherever_a_read_ends(sent, statuses):
-    plain = await answers(sent.replace(OFFER, b""))
+async def test_upgrade_header_is_ignored_at_any_read_boundary(sent, statuses):
+    plain = await responses(sent.replace(UPGRADE, b""))
     assert [int(status) for status in re.findall(rb"HTTP/1.1 (\d+) ", plain)] == statuses
     for cut in range(len(sent)):
-        assert await answers(sent[:cut], sent[cut:]) == plain, cut
-    assert await answers(*(bytes([byte]) for byte in sent)) == plain
+        assert await responses(sent[:cut], sent[cut:]) == plain, cut
+    assert await responses(*(bytes([byte]) for byte in sent)) == plain

@@ -1,4 +1,4 @@
-"""The document has all control routes, and nothing that it says or forbids makes the daemon fail."""
+"""The OpenAPI document covers all control routes, and fuzzing it causes no server error."""
 
 from __future__ import annotations
 
@@ -30,36 +30,36 @@ def test_every_control_route_is_in_the_document() -> None:
     assert set(document()["paths"]) >= CONTROL_PATHS | CONTROL_TEMPLATES
 
 
-def test_the_routes_can_be_described_where_nobody_stands_behind_them() -> None:
-    """As the front end does, which has no supervisor in its process."""
+def test_document_needs_no_supervisor() -> None:
+    """The front end builds the document this way."""
     assert build_control_openapi(make_control_app(cast(ControlPlane, None))) == document()
 
 
-def test_every_order_has_a_body_or_takes_none_and_needs_a_key() -> None:
+def test_operations_document_their_body_security_and_errors() -> None:
     for path, methods in document()["paths"].items():
         for method, operation in methods.items():
-            order = is_mutating_request(method.upper(), re.sub(r"[{}]", "", path))
-            admin = order or path == "/experts/verify"
+            mutating = is_mutating_request(method.upper(), re.sub(r"[{}]", "", path))
+            admin = mutating or path == "/experts/verify"
             assert (operation["security"] == [{"key": []}]) == admin, path
-            assert ("requestBody" in operation) == (order and path in REQUEST_BODIES), path
-            assert set(operation["responses"]) >= ({"400", "401", "409", "503"} if order else {"401", "503"})
+            assert ("requestBody" in operation) == (mutating and path in REQUEST_BODIES), path
+            assert set(operation["responses"]) >= ({"400", "401", "409", "503"} if mutating else {"401", "503"})
     ids = [operation["operationId"] for methods in document()["paths"].values() for operation in methods.values()]
     assert len(ids) == len(set(ids))
 
 
 def test_documents_are_merged() -> None:
-    own = {"openapi": "3.1.0", "paths": {"/v1/x": {"get": 1}}, "components": {"schemas": {"X": 2}}}
-    whole = merge_openapi(own, document())
-    assert whole["paths"]["/v1/x"] == {"get": 1} and "/automation" in whole["paths"]
-    assert {"X", "Error"} <= set(whole["components"]["schemas"])
-    assert own["components"] == {"schemas": {"X": 2}}
+    base = {"openapi": "3.1.0", "paths": {"/v1/x": {"get": 1}}, "components": {"schemas": {"X": 2}}}
+    merged = merge_openapi(base, document())
+    assert merged["paths"]["/v1/x"] == {"get": 1} and "/automation" in merged["paths"]
+    assert {"X", "Error"} <= set(merged["components"]["schemas"])
+    assert base["components"] == {"schemas": {"X": 2}}
 
 
 PING = {"openapi": "3.1.0", "info": {"title": "x", "version": "1"}, "paths": {"/ping": {"get": {"responses": {}}}}}
 
 
 @pytest.mark.long
-def test_fuzzing_takes_a_dropped_connection_for_a_fault_and_a_long_answer_for_none() -> None:
+def test_fuzzer_fails_on_dropped_connections_but_not_on_timeouts() -> None:
     def failing(error: Exception) -> Callable[[Any], Any]:
         def call(_: Any) -> Any:
             raise error
@@ -67,8 +67,8 @@ def test_fuzzing_takes_a_dropped_connection_for_a_fault_and_a_long_answer_for_no
         return call
 
     schema = schemathesis.openapi.from_dict(PING)
-    in_a_body = ConnectionError(ReadTimeoutError(None, "/", "Read timed out."))  # type: ignore[arg-type]
-    for slow in (ReadTimeout("slow"), in_a_body):
+    body_timeout = ConnectionError(ReadTimeoutError(None, "/", "Read timed out."))  # type: ignore[arg-type]
+    for slow in (ReadTimeout("slow"), body_timeout):
         assert fuzz(schema, 2, failing(slow)) == {"GET /ping": set()}
     for broken in (ConnectionError("reset by peer"), ChunkedEncodingError("broken off"), ConnectionError()):
         with pytest.raises(type(broken)):

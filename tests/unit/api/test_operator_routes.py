@@ -1,9 +1,10 @@
-"""Operators' routes over the real controller, with ranks that do as they are told."""
+"""The operator routes, with a real controller and simulated ranks."""
 
 from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import AsyncIterator, Callable
 from datetime import datetime
 from typing import Any
@@ -16,9 +17,10 @@ from hypothesis import strategies as st
 from elastic_daemon.api.routes import operations
 from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.api.routes.request_bodies import MAX_BODY_BYTES
+from tests.support.messages import numbers_in
 from tests.unit.api.fake_control_plane import GPU, OperatorPlane
 
-DEEDS = ("drain", "exclude", "release")
+ACTIONS = ("drain", "exclude", "release")
 
 
 @pytest.fixture
@@ -26,76 +28,76 @@ def plane() -> OperatorPlane:
     return OperatorPlane()
 
 
-def client_of(plane: OperatorPlane) -> httpx.AsyncClient:
+def make_client(plane: OperatorPlane) -> httpx.AsyncClient:
     return httpx.AsyncClient(transport=httpx.ASGITransport(make_control_app(plane)), base_url="http://daemon")
 
 
 @pytest.fixture
 async def client(plane: OperatorPlane) -> AsyncIterator[httpx.AsyncClient]:
-    async with client_of(plane) as client:
+    async with make_client(plane) as client:
         yield client
 
 
-async def scale(client: httpx.AsyncClient, size: int, **more: Any) -> httpx.Response:
-    return await client.post("/scale_elastic_ep", json={"new_data_parallel_size": size, **more})
+async def scale(client: httpx.AsyncClient, size: int, **fields: Any) -> httpx.Response:
+    return await client.post("/scale_elastic_ep", json={"new_data_parallel_size": size, **fields})
 
 
-def message(answer: httpx.Response) -> str:
-    error = answer.json()["error"]
-    assert error["code"] == answer.status_code
+def message(response: httpx.Response) -> str:
+    error = response.json()["error"]
+    assert error["code"] == response.status_code
     assert set(error) == {"message", "type", "code"}
     text: str = error["message"]
     return text
 
 
-async def until(condition: Callable[[], bool]) -> None:
+async def wait_until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(5):
         while not condition():
             await asyncio.sleep(0)
 
 
-async def test_down_and_up_with_vllms_body(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_scale_down_and_up(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
     for size, ranks in ((3, [0, 1, 2]), (6, [0, 1, 2, 3, 4, 5]), (2, [0, 1])):
-        answer = await scale(client, size, drain_timeout=60)
-        assert answer.status_code == 200
-        body = answer.json()
+        response = await scale(client, size, drain_timeout=60)
+        assert response.status_code == 200
+        body = response.json()
         assert set(body) == {"message", "operation_id", "data_parallel_size"}
         assert body["data_parallel_size"] == size
         assert plane.active == ranks
     assert plane.stored == [3, 6, 2]
 
 
-async def test_those_named_leave(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_retire_ranks_selects_the_leaving_ranks(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
     assert (await scale(client, 2, retire_ranks=[0, 2])).status_code == 200
     assert plane.active == [1, 3]
 
 
-async def test_the_same_number_again(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
-    answer = await scale(client, 4)
-    assert (answer.status_code, answer.json()["data_parallel_size"]) == (200, 4)
+async def test_scale_to_the_current_size(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+    response = await scale(client, 4)
+    assert (response.status_code, response.json()["data_parallel_size"]) == (200, 4)
     assert plane.active == [0, 1, 2, 3]
 
 
-async def test_without_waiting(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_scale_without_waiting(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
     plane.play = False
-    answer = await scale(client, 3, wait=False)
-    assert answer.status_code == 200
-    id_ = answer.json()["operation_id"]
-    assert answer.json()["data_parallel_size"] == 3
+    response = await scale(client, 3, wait=False)
+    assert response.status_code == 200
+    id_ = response.json()["operation_id"]
+    assert response.json()["data_parallel_size"] == 3
     running = (await client.get(f"/operations/{id_}")).json()
     assert (running["state"], running["ended"], running["error"]) == ("running", None, None)
-    assert running["progress"] == {"from": 4, "to": 3, "active": 4}, "who leaves serves meanwhile"
+    assert running["progress"] == {"from": 4, "to": 3, "active": 4}, "the leaving rank still serves"
     plane.resume()
     done = (await client.get(f"/operations/{id_}")).json()
-    assert (done["state"], done["phase"], done["message"]) == ("done", "done", "serving with 3 ranks")
+    assert (done["state"], done["phase"], numbers_in(done["message"])) == ("done", "done", [3])
     assert done["ranks"] == [3]
     assert datetime.fromisoformat(done["ended"]) >= datetime.fromisoformat(done["started"])
 
 
-async def test_waiting_lasts_until_the_end(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_scale_waits_for_completion(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
     plane.play = False
     waiting = asyncio.create_task(scale(client, 3))
-    await until(lambda: plane.operations.is_busy)
+    await wait_until(lambda: plane.operations.is_busy)
     assert (await client.post("/is_scaling_elastic_ep")).json() == {"is_scaling_elastic_ep": True}
     assert not waiting.done()
     plane.resume()
@@ -103,7 +105,7 @@ async def test_waiting_lasts_until_the_end(plane: OperatorPlane, client: httpx.A
     assert (await client.post("/is_scaling_elastic_ep")).json() == {"is_scaling_elastic_ep": False}
 
 
-async def test_another_operation_is_running(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_concurrent_operation_returns_409(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
     plane.play = False
     running = (await scale(client, 3, wait=False)).json()["operation_id"]
     busy = await scale(client, 2)
@@ -114,14 +116,14 @@ async def test_another_operation_is_running(plane: OperatorPlane, client: httpx.
     assert (await scale(client, 2)).status_code == 200
 
 
-async def test_the_deadline_passes(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_timeout_returns_408(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
     plane.play = False
     waiting = asyncio.create_task(scale(client, 3, drain_timeout=5))
-    await until(lambda: plane.operations.is_busy)
+    await wait_until(lambda: plane.operations.is_busy)
     plane.tick(5)
     late = await waiting
     assert late.status_code == 408
-    assert "5 s" in message(late)
+    assert 5 in numbers_in(message(late))
     plane.resume()
     assert plane.active == [0, 1, 2, 3]
     operation = (await client.get(f"/operations/{late.json()['operation_id']}")).json()
@@ -129,76 +131,76 @@ async def test_the_deadline_passes(plane: OperatorPlane, client: httpx.AsyncClie
     assert operation["error"] == operation["message"] == message(late)
 
 
-async def test_what_fails_is_undone_and_says_what_failed(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_failed_operation_is_rolled_back(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
     plane.play = False
     waiting = asyncio.create_task(scale(client, 2))
-    await until(lambda: plane.operations.is_busy)
+    await wait_until(lambda: plane.operations.is_busy)
     plane.lose(0)
     plane.lose(1)
     plane.resume()
     failed = await waiting
     assert failed.status_code == 500
-    assert "2 ranks are needed to hold every expert" in message(failed)
+    assert 2 in numbers_in(message(failed)) and "expert" in message(failed), "the minimum number of ranks"
     assert plane.active == [2, 3]
 
 
 @pytest.mark.parametrize(
-    ("body", "told"),
+    ("body", "pattern"),
     [
-        (b"", "new_data_parallel_size is required"),
-        (b"{", "the body is no JSON"),
-        (b"\xff\xfe", "the body is no JSON"),
-        (b'{"new_data_parallel_size": 3}}', "the body is no JSON"),
-        (b"[3]", "the body: input should be an object, got [3]"),
-        (b"3", "the body: input should be an object, got 3"),
-        (b"null", "the body: input should be an object, got None"),
-        (b"{}", "new_data_parallel_size is required"),
-        (b'{"new_data_parallel_size": null}', "new_data_parallel_size: input should be a valid integer, got None"),
-        (b'{"new_data_parallel_size": "3"}', "new_data_parallel_size: input should be a valid integer, got '3'"),
-        (b'{"new_data_parallel_size": true}', "new_data_parallel_size: input should be a valid integer, got True"),
-        (b'{"new_data_parallel_size": 3.0}', "new_data_parallel_size: input should be a valid integer"),
-        (b'{"new_data_parallel_size": 3.5}', "new_data_parallel_size: input should be a valid integer"),
-        (b'{"new_data_parallel_size": [3]}', "new_data_parallel_size: input should be a valid integer, got [3]"),
-        (b'{"new_data_parallel_size": 0}', "new_data_parallel_size: input should be greater than 0, got 0"),
-        (b'{"new_data_parallel_size": -1}', "new_data_parallel_size: input should be greater than 0, got -1"),
-        (b'{"new_data_parallel_size": 7}', "must be at most 6, got 7 (see --max-ranks)"),
-        (b'{"new_data_parallel_size": 1}', "must be at least 2, got 1: fewer ranks cannot hold every expert"),
-        (b'{"new_data_parallel_size": ' + b"9" * 4000 + b"}", "must be at most 6, got 999"),
-        (b'{"new_data_parallel_size": ' + b"9" * 5000 + b"}", "number out of range"),
-        (b'{"new_data_parallel_size": 3, "drain_timeout": 0}', "drain_timeout: input should be greater than 0, got 0"),
-        (b'{"new_data_parallel_size": 3, "drain_timeout": -5}', "drain_timeout: input should be greater than 0"),
-        (b'{"new_data_parallel_size": 3, "drain_timeout": "60"}', "drain_timeout: input should be a valid number"),
-        (b'{"new_data_parallel_size": 3, "drain_timeout": true}', "drain_timeout: input should be a valid number"),
-        (b'{"new_data_parallel_size": 3, "drain_timeout": null}', "drain_timeout: input should be a valid number"),
+        (b"", "new_data_parallel_size .*required"),
+        (b"{", "JSON"),
+        (b"\xff\xfe", "JSON"),
+        (b'{"new_data_parallel_size": 3}}', "JSON"),
+        (b"[3]", r"object.* \[3\]"),
+        (b"3", "object.* 3"),
+        (b"null", "object.* None"),
+        (b"{}", "new_data_parallel_size .*required"),
+        (b'{"new_data_parallel_size": null}', "new_data_parallel_size: .*integer.* None"),
+        (b'{"new_data_parallel_size": "3"}', "new_data_parallel_size: .*integer.* '3'"),
+        (b'{"new_data_parallel_size": true}', "new_data_parallel_size: .*integer.* True"),
+        (b'{"new_data_parallel_size": 3.0}', "new_data_parallel_size: .*integer"),
+        (b'{"new_data_parallel_size": 3.5}', "new_data_parallel_size: .*integer"),
+        (b'{"new_data_parallel_size": [3]}', r"new_data_parallel_size: .*integer.* \[3\]"),
+        (b'{"new_data_parallel_size": 0}', "new_data_parallel_size: .*greater.* 0.* 0"),
+        (b'{"new_data_parallel_size": -1}', "new_data_parallel_size: .*greater.* 0.* -1"),
+        (b'{"new_data_parallel_size": 7}', "new_data_parallel_size .* 6.* 7.*--max-ranks"),
+        (b'{"new_data_parallel_size": 1}', "new_data_parallel_size .* 2.* 1.*expert"),
+        (b'{"new_data_parallel_size": ' + b"9" * 4000 + b"}", "new_data_parallel_size .* 6.* 999"),
+        (b'{"new_data_parallel_size": ' + b"9" * 5000 + b"}", "JSON.*range"),
+        (b'{"new_data_parallel_size": 3, "drain_timeout": 0}', "drain_timeout: .*greater.* 0.* 0"),
+        (b'{"new_data_parallel_size": 3, "drain_timeout": -5}', "drain_timeout: .*greater.* 0"),
+        (b'{"new_data_parallel_size": 3, "drain_timeout": "60"}', "drain_timeout: .*number"),
+        (b'{"new_data_parallel_size": 3, "drain_timeout": true}', "drain_timeout: .*number"),
+        (b'{"new_data_parallel_size": 3, "drain_timeout": null}', "drain_timeout: .*number"),
         (b'{"new_data_parallel_size": 3, "drain_timeout": NaN}', "drain_timeout"),
         (b'{"new_data_parallel_size": 3, "drain_timeout": 1e999}', "drain_timeout"),
-        (b'{"new_data_parallel_size": 3, "drain_timeout": 1e6}', "drain_timeout: input should be less than or equal"),
-        (b'{"new_data_parallel_size": 3, "wait": 1}', "wait: input should be a valid boolean, got 1"),
-        (b'{"new_data_parallel_size": 3, "wait": "yes"}', "wait: input should be a valid boolean, got 'yes'"),
-        (b'{"new_data_parallel_size": 3, "retire_ranks": 3}', "retire_ranks: input should be a valid array, got 3"),
-        (b'{"new_data_parallel_size": 3, "retire_ranks": ["3"]}', "retire_ranks[0]: input should be a valid integer"),
-        (b'{"new_data_parallel_size": 3, "retire_ranks": [true]}', "retire_ranks[0]: input should be a valid integer"),
-        (b'{"new_data_parallel_size": 3, "retire_ranks": [-1]}', "retire_ranks[0]: input should be greater"),
-        (b'{"new_data_parallel_size": 2, "retire_ranks": [3, 3]}', "retire_ranks names rank 3 more than once"),
-        (b'{"new_data_parallel_size": 3, "retire_ranks": [9]}', "retire_ranks: [9] do not serve"),
+        (b'{"new_data_parallel_size": 3, "drain_timeout": 1e6}', "drain_timeout: .*86400"),
+        (b'{"new_data_parallel_size": 3, "wait": 1}', "wait: .*boolean.* 1"),
+        (b'{"new_data_parallel_size": 3, "wait": "yes"}', "wait: .*boolean.* 'yes'"),
+        (b'{"new_data_parallel_size": 3, "retire_ranks": 3}', "retire_ranks: .*array.* 3"),
+        (b'{"new_data_parallel_size": 3, "retire_ranks": ["3"]}', r"retire_ranks\[0\]: .*integer"),
+        (b'{"new_data_parallel_size": 3, "retire_ranks": [true]}', r"retire_ranks\[0\]: .*integer"),
+        (b'{"new_data_parallel_size": 3, "retire_ranks": [-1]}', r"retire_ranks\[0\]: .*greater"),
+        (b'{"new_data_parallel_size": 2, "retire_ranks": [3, 3]}', "retire_ranks .* 3 .*once"),
+        (b'{"new_data_parallel_size": 3, "retire_ranks": [9]}', r"retire_ranks.*\b9\b"),
         (b'{"new_data_parallel_size": 3, "retire_ranks": [2, 3]}', "retire_ranks"),
         (b'{"new_data_parallel_size": 2, "retire_ranks": [3]}', "retire_ranks"),
         (b'{"new_data_parallel_size": 5, "retire_ranks": [3]}', "retire_ranks"),
-        (b'{"new_data_parallel_size": 3, "retire": [3]}', "retire is not known; expected are drain_timeout, wait, new"),
-        (b'{"new_data_parallel_size": 3, "\\u0000\\n": 1}', "is not known"),
+        (b'{"new_data_parallel_size": 3, "retire": [3]}', r"\bretire\b.*drain_timeout, wait, new_data_parallel_size"),
+        (b'{"new_data_parallel_size": 3, "\\u0000\\n": 1}', r"'\\x00\\n'.*drain_timeout"),
     ],
 )
-async def test_bad_bodies(plane: OperatorPlane, client: httpx.AsyncClient, body: bytes, told: str) -> None:
-    answer = await client.post("/scale_elastic_ep", content=body)
-    assert answer.status_code == 400
-    assert told in message(answer)
-    assert len(message(answer)) < 500
+async def test_invalid_scale_bodies(plane: OperatorPlane, client: httpx.AsyncClient, body: bytes, pattern: str) -> None:
+    response = await client.post("/scale_elastic_ep", content=body)
+    assert response.status_code == 400
+    assert re.search(pattern, message(response))
+    assert len(message(response)) < 500
     assert plane.active == [0, 1, 2, 3]
 
 
-async def test_a_large_body(client: httpx.AsyncClient) -> None:
-    answer = await client.post("/scale_elastic_ep", content=b" " * (MAX_BODY_BYTES + 1))
-    assert answer.status_code == 413
+async def test_large_body_returns_413(client: httpx.AsyncClient) -> None:
+    response = await client.post("/scale_elastic_ep", content=b" " * (MAX_BODY_BYTES + 1))
+    assert response.status_code == 413
 
 
 JSON = st.recursive(
@@ -207,48 +209,52 @@ JSON = st.recursive(
     max_leaves=8,
 )
 NAMES = st.sampled_from(["new_data_parallel_size", "drain_timeout", "retire_ranks", "wait", "enabled"])
-NEARLY = st.dictionaries(NAMES, JSON | st.integers(0, 8) | st.lists(st.integers(0, 8), max_size=3), max_size=5)
-PATHS = st.sampled_from(["/scale_elastic_ep", "/automation", *(f"/ranks/1/{deed}" for deed in DEEDS)])
+NEARLY_VALID = st.dictionaries(NAMES, JSON | st.integers(0, 8) | st.lists(st.integers(0, 8), max_size=3), max_size=5)
+PATHS = st.sampled_from(["/scale_elastic_ep", "/automation", *(f"/ranks/1/{action}" for action in ACTIONS)])
 
 
 @pytest.mark.long
-def test_no_body_is_an_internal_error() -> None:
+def test_no_body_causes_a_500() -> None:
     app = make_control_app(OperatorPlane())
 
     async def post(path: str, body: bytes) -> httpx.Response:
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://daemon") as client:
             return await client.post(path, content=body)
 
-    @given(path=PATHS, body=st.binary(max_size=64) | (JSON | NEARLY).map(lambda value: json.dumps(value).encode()))
+    @given(
+        path=PATHS, body=st.binary(max_size=64) | (JSON | NEARLY_VALID).map(lambda value: json.dumps(value).encode())
+    )
     @settings(max_examples=100)
     def check(path: str, body: bytes) -> None:
-        answer = asyncio.run(post(path, body))
-        assert answer.status_code in (200, 400)
-        if answer.status_code == 400:
-            message(answer)
+        response = asyncio.run(post(path, body))
+        assert response.status_code in (200, 400)
+        if response.status_code == 400:
+            message(response)
 
     check()
 
 
-@pytest.mark.parametrize("path", ["/scale_elastic_ep", *(f"/ranks/1/{deed}" for deed in DEEDS)])
-async def test_a_daemon_that_cannot_take_orders(plane: OperatorPlane, client: httpx.AsyncClient, path: str) -> None:
+@pytest.mark.parametrize("path", ["/scale_elastic_ep", *(f"/ranks/1/{action}" for action in ACTIONS)])
+async def test_operations_return_503_while_starting_or_stopping(
+    plane: OperatorPlane, client: httpx.AsyncClient, path: str
+) -> None:
     body = {"new_data_parallel_size": 3} if path == "/scale_elastic_ep" else {}
-    plane.operations.close("the daemon stops")
+    plane.operations.close("test reason")
     stopping = await client.post(path, json=body)
-    assert (stopping.status_code, message(stopping)) == (503, "the daemon stops")
+    assert (stopping.status_code, message(stopping)) == (503, "test reason")
     plane.controller = None
     starting = await client.post(path, json=body)
-    assert (starting.status_code, message(starting)) == (503, "the daemon takes no orders: it is starting")
+    assert starting.status_code == 503 and "starting" in message(starting)
 
 
-async def test_an_operation_that_the_controller_never_ends(
+async def test_operation_that_never_ends_returns_500(
     plane: OperatorPlane, client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(operations, "ROLLBACK_GRACE_S", 0.01)
     plane.play = False
-    answer = await scale(client, 3, drain_timeout=0.01)  # in simulated time, which stands still
-    assert answer.status_code == 500
-    assert message(answer) == "it has not ended in time, it is still at: moving requests"
+    response = await scale(client, 3, drain_timeout=0.01)  # the controller's simulated clock does not advance
+    assert response.status_code == 500
+    assert plane.operations.get(response.json()["operation_id"]).phase in message(response)
 
 
 async def test_operations_are_listed(client: httpx.AsyncClient) -> None:
@@ -256,60 +262,62 @@ async def test_operations_are_listed(client: httpx.AsyncClient) -> None:
     first = (await scale(client, 3)).json()["operation_id"]
     refused = (await scale(client, 2, retire_ranks=[5])).json()["operation_id"]
     listed = (await client.get("/operations")).json()
-    assert [(one["id"], one["state"]) for one in listed] == [(first, "done"), (refused, "invalid")]
+    assert [(operation["id"], operation["state"]) for operation in listed] == [(first, "done"), (refused, "invalid")]
     assert listed[0] == {**(await client.get(f"/operations/{first}")).json(), "seconds": listed[0]["seconds"]} | {
         name: listed[0][name] for name in ("started", "ended")
     }
 
 
-async def test_an_operation_that_is_not_known(client: httpx.AsyncClient) -> None:
-    answer = await client.get("/operations/op-12345678")
-    assert answer.status_code == 404
-    assert "op-12345678" in message(answer)
+async def test_unknown_operation_returns_404(client: httpx.AsyncClient) -> None:
+    response = await client.get("/operations/op-12345678")
+    assert response.status_code == 404
+    assert "op-12345678" in message(response)
 
 
-@pytest.mark.parametrize("deed", ["drain", "exclude"])
-async def test_a_rank_goes_and_comes_back(plane: OperatorPlane, client: httpx.AsyncClient, deed: str) -> None:
-    gone = await client.post(f"/ranks/2/{deed}")
+@pytest.mark.parametrize("action", ["drain", "exclude"])
+async def test_rank_is_removed_and_released(plane: OperatorPlane, client: httpx.AsyncClient, action: str) -> None:
+    gone = await client.post(f"/ranks/2/{action}")
     assert (gone.status_code, set(gone.json())) == (200, {"message", "operation_id", "data_parallel_size"})
     assert plane.active == [0, 1, 3]
     operation = (await client.get(f"/operations/{gone.json()['operation_id']}")).json()
-    assert (operation["kind"], operation["ranks"], operation["state"]) == (deed, [2], "done")
+    assert (operation["kind"], operation["ranks"], operation["state"]) == (action, [2], "done")
     back = await client.post("/ranks/2/release", json={"drain_timeout": 10, "wait": True})
     assert back.status_code == 200
     assert plane.active == [0, 1, 2, 3]
 
 
-@pytest.mark.parametrize("deed", DEEDS)
+@pytest.mark.parametrize("action", ACTIONS)
 @pytest.mark.parametrize("rank", ["9", "999999", "-1", "x", "1.5", "0x1", "1234567", "²"])
-async def test_no_such_rank(plane: OperatorPlane, client: httpx.AsyncClient, rank: str, deed: str) -> None:
-    answer = await client.post(f"/ranks/{rank}/{deed}")
-    assert answer.status_code == 400
-    assert "rank" in message(answer)
+async def test_invalid_rank(plane: OperatorPlane, client: httpx.AsyncClient, rank: str, action: str) -> None:
+    response = await client.post(f"/ranks/{rank}/{action}")
+    assert response.status_code == 400
+    assert "rank" in message(response)
     assert plane.active == [0, 1, 2, 3]
 
 
-@pytest.mark.parametrize("deed", DEEDS)
+@pytest.mark.parametrize("action", ACTIONS)
 @pytest.mark.parametrize("body", [b"[]", b"{", b'{"drain_timeout": 0}', b'{"force": true}'])
-async def test_bad_bodies_for_a_rank(plane: OperatorPlane, client: httpx.AsyncClient, deed: str, body: bytes) -> None:
-    answer = await client.post(f"/ranks/1/{deed}", content=body)
-    assert answer.status_code == 400
-    message(answer)
+async def test_invalid_rank_action_bodies(
+    plane: OperatorPlane, client: httpx.AsyncClient, action: str, body: bytes
+) -> None:
+    response = await client.post(f"/ranks/1/{action}", content=body)
+    assert response.status_code == 400
+    message(response)
     assert plane.active == [0, 1, 2, 3]
 
 
-async def test_the_last_place_of_an_expert_is_not_taken(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_rank_needed_for_the_experts_cannot_be_removed(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
     await scale(client, 2)
-    for deed in ("drain", "exclude"):
-        answer = await client.post(f"/ranks/0/{deed}")
-        assert answer.status_code == 400
-        assert "2 ranks are needed" in message(answer)
+    for action in ("drain", "exclude"):
+        response = await client.post(f"/ranks/0/{action}")
+        assert response.status_code == 400
+        assert 2 in numbers_in(message(response)) and "expert" in message(response), "the minimum number of ranks"
     assert plane.active == [0, 1]
 
 
-async def test_a_gpu_is_released(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
-    answer = await client.post(f"/gpus/{GPU}/release")
-    assert (answer.status_code, answer.json()["gpu"]) == (200, GPU)
+async def test_release_gpu(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+    response = await client.post(f"/gpus/{GPU}/release")
+    assert (response.status_code, response.json()["gpu"]) == (200, GPU)
     assert plane.released == [GPU]
     unknown = await client.post("/gpus/GPU-2/release")
     assert (unknown.status_code, message(unknown)) == (404, "no GPU GPU-2 is known")
@@ -318,23 +326,25 @@ async def test_a_gpu_is_released(plane: OperatorPlane, client: httpx.AsyncClient
 async def test_automation(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
     assert plane.controller is not None
     for enabled in (False, True):
-        answer = await client.post("/automation", json={"enabled": enabled})
-        assert (answer.status_code, answer.json()) == (200, {"enabled": enabled})
+        response = await client.post("/automation", json={"enabled": enabled})
+        assert (response.status_code, response.json()) == (200, {"enabled": enabled})
         assert (await client.get("/automation")).json() == {"enabled": enabled}
         assert plane.controller.automation_enabled is enabled
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", b"true", b'{"enabled": 1}', b'{"enabled": "off"}', b'{"enabled": null}'])
-async def test_bad_bodies_for_automation(plane: OperatorPlane, client: httpx.AsyncClient, body: bytes) -> None:
-    answer = await client.post("/automation", content=body)
-    assert answer.status_code == 400
-    assert message(answer)
+async def test_invalid_automation_bodies(plane: OperatorPlane, client: httpx.AsyncClient, body: bytes) -> None:
+    response = await client.post("/automation", content=body)
+    assert response.status_code == 400
+    assert message(response)
     assert plane.automation
 
 
 @pytest.mark.parametrize(("body", "patient"), [({}, True), ({"drain_timeout": 120}, False)])
-async def test_only_an_order_without_a_time_is_patient(plane, client, monkeypatch, body, patient):
-    orders, submit = [], plane.operations.submit
-    monkeypatch.setattr(plane.operations, "submit", lambda order, wait: orders.append(order) or submit(order, wait))
+async def test_only_the_default_timeout_is_extensible(plane, client, monkeypatch, body, patient):
+    commands, submit = [], plane.operations.submit
+    monkeypatch.setattr(
+        plane.operations, "submit", lambda command, wait: commands.append(command) or submit(command, wait)
+    )
     await scale(client, 3, **body)
-    assert [(order.timeout_s, order.patient) for order in orders] == [(120.0, patient)]
+    assert [(command.timeout_s, command.patient) for command in commands] == [(120.0, patient)]

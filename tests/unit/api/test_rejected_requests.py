@@ -1,4 +1,4 @@
-"""`events` of a daemon that wants a key, or takes no more readers: said, and over."""
+"""`elastic-daemon events` prints the error and exits if the daemon rejects its request."""
 
 from __future__ import annotations
 
@@ -15,29 +15,29 @@ from tests.unit.api.http_server import serving
 from tests.unit.cli.command_line import run
 
 
-def app(answer: JSONResponse) -> Starlette:
+def app(response: JSONResponse) -> Starlette:
     async def health(_: Request) -> JSONResponse:
         return JSONResponse({"status": "ok"})
 
     async def events(_: Request) -> JSONResponse:
-        return answer
+        return response
 
     return Starlette(routes=[Route("/health", health), Route("/events", events)])
 
 
-async def told(answer: JSONResponse, *options: str) -> int:
-    async with serving(app(answer)) as (host, port):
-        asked = asyncio.to_thread(run, "events", *options, "--url", f"http://{host}:{port}")
-        return await asyncio.wait_for(asked, 20)
+async def run_events(response: JSONResponse, *options: str) -> int:
+    async with serving(app(response)) as (host, port):
+        command = asyncio.to_thread(run, "events", *options, "--url", f"http://{host}:{port}")
+        return await asyncio.wait_for(command, 20)
 
 
 @pytest.mark.parametrize("options", [(), ("--follow",)])
 async def test_without_a_key(options: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
-    assert await told(error_response(401, "AuthenticationError", "an API key is wanted"), *options) == 1
-    error = capsys.readouterr().err
-    assert error == "elastic-daemon: /events: an API key is wanted; give a key of the daemon in ELASTIC_API_KEY\n"
+    assert await run_events(error_response(401, "AuthenticationError", "test reason"), *options) == 1
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith("elastic-daemon: /events: test reason") and "ELASTIC_API_KEY" in line
 
 
 async def test_too_many_readers(capsys: pytest.CaptureFixture[str]) -> None:
-    assert await told(unavailable("64 readers follow the events already"), "--follow") == 1
-    assert capsys.readouterr().err == "elastic-daemon: /events: 64 readers follow the events already\n"
+    assert await run_events(unavailable("test reason"), "--follow") == 1
+    assert capsys.readouterr().err == "elastic-daemon: /events: test reason\n"

@@ -1,4 +1,4 @@
-"""Files that are renewed on disk are noticed: once, and not halfway."""
+"""Renewed certificate files are reported once, and only after they have settled."""
 
 from __future__ import annotations
 
@@ -12,31 +12,31 @@ from unittest.mock import Mock
 
 import pytest
 
-from elastic_daemon.api.ssl_refresh import ChangeDebouncer, read_stamps, reload_certificate_async, watch_files
+from elastic_daemon.api.ssl_refresh import ChangeDebouncer, _read_stamps, reload_certificate_async, watch_files
 
-LOOK_S = 0.02
+POLL_S = 0.02
 
 
 @contextlib.asynccontextmanager
 async def watched(*paths: Path) -> AsyncIterator[list[tuple[str, ...]]]:
-    """What the files had each time that a change was told."""
-    told: list[tuple[str, ...]] = []
+    """Watch `paths`, and yield a list that receives their contents at each reported change."""
+    changes: list[tuple[str, ...]] = []
 
     def changed() -> None:
-        told.append(tuple(path.read_text() if path.exists() else "-" for path in paths))
+        changes.append(tuple(path.read_text() if path.exists() else "-" for path in paths))
 
-    task = asyncio.create_task(watch_files(map(str, paths), changed, LOOK_S))
+    task = asyncio.create_task(watch_files(map(str, paths), changed, POLL_S))
     await asyncio.sleep(0)
     try:
-        yield told
+        yield changes
     finally:
         task.cancel()
 
 
-async def until(reached: Callable[[], bool]) -> None:
+async def wait_until(condition: Callable[[], bool]) -> None:
     async with asyncio.timeout(5):
-        while not reached():
-            await asyncio.sleep(LOOK_S / 4)
+        while not condition():
+            await asyncio.sleep(POLL_S / 4)
 
 
 @pytest.fixture
@@ -47,84 +47,84 @@ def pair(tmp_path: Path) -> tuple[Path, Path]:
     return certificate, key
 
 
-async def test_a_change_is_told_once(pair: tuple[Path, Path]) -> None:
-    async with watched(*pair) as told:
-        await asyncio.sleep(3 * LOOK_S)
-        assert told == []
+async def test_change_is_reported_once(pair: tuple[Path, Path]) -> None:
+    async with watched(*pair) as changes:
+        await asyncio.sleep(3 * POLL_S)
+        assert changes == []
         for path in pair:
             path.write_text("new!")
-        await until(lambda: bool(told))
-        await asyncio.sleep(4 * LOOK_S)
-        assert told == [("new!", "new!")]
+        await wait_until(lambda: bool(changes))
+        await asyncio.sleep(4 * POLL_S)
+        assert changes == [("new!", "new!")]
 
 
-async def test_a_file_that_takes_the_place_of_another(pair: tuple[Path, Path], tmp_path: Path) -> None:
-    """Of the same size, and with the times of the old one."""
+async def test_replaced_file_is_detected(pair: tuple[Path, Path], tmp_path: Path) -> None:
+    """The new file has the same size and timestamps, so only its inode differs."""
     old = pair[0].stat()
     (fresh := tmp_path / "fresh").write_text("new")
     os.utime(fresh, ns=(old.st_atime_ns, old.st_mtime_ns))
-    async with watched(*pair) as told:
+    async with watched(*pair) as changes:
         fresh.replace(pair[0])
-        await until(lambda: bool(told))
-    assert told == [("new", "old")]
+        await wait_until(lambda: bool(changes))
+    assert changes == [("new", "old")]
 
 
 @pytest.mark.parametrize(
-    ("looks", "told"),
+    ("samples", "changes"),
     [
         ("aaaa", "    "),
         ("aabbb", "   b "),
         ("abcdd", "    d"),  # still being written
-        ("abaab", "     "),  # back to what is used
+        ("abaab", "     "),  # back to the applied value
         ("abbcc", "  b c"),
         ("abbaa", "  b a"),
     ],
 )
-def test_what_has_changed_and_stands_still(looks: str, told: str) -> None:
-    settled = ChangeDebouncer("a")
-    assert "".join(look if settled.update(look) else " " for look in looks) == told
+def test_debouncer(samples: str, changes: str) -> None:
+    debouncer = ChangeDebouncer("a")
+    assert "".join(sample if debouncer.update(sample) else " " for sample in samples) == changes
 
 
-async def test_a_file_that_goes_and_comes_back(pair: tuple[Path, Path]) -> None:
-    async with watched(*pair) as told:
+async def test_deleted_and_recreated_file(pair: tuple[Path, Path]) -> None:
+    async with watched(*pair) as changes:
         pair[0].unlink()
-        await until(lambda: len(told) == 1)
+        await wait_until(lambda: len(changes) == 1)
         pair[0].write_text("back")
-        await until(lambda: len(told) == 2)
-    assert told == [("-", "old"), ("back", "old")]
+        await wait_until(lambda: len(changes) == 2)
+    assert changes == [("-", "old"), ("back", "old")]
 
 
-async def test_the_loop_does_not_wait_for_a_look(pair: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch) -> None:
-    lookers: list[threading.Thread] = []
-    async with watched(*pair):
-        monkeypatch.setattr(
-            "elastic_daemon.api.ssl_refresh._read_stamp", lambda _: lookers.append(threading.current_thread())
-        )
-        await until(lambda: bool(lookers))
-    assert threading.current_thread() not in lookers
+async def test_polling_runs_off_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    threads: list[threading.Thread] = []
+    monkeypatch.setattr(
+        "elastic_daemon.api.ssl_refresh._read_stamps", lambda _: threads.append(threading.current_thread())
+    )
+    async with watched():
+        await wait_until(lambda: len(threads) > 1)
+    assert threading.current_thread() not in threads[1:], "only the initial sample is taken on the loop"
 
 
-def test_stamps_of_nothing(tmp_path: Path) -> None:
-    assert read_stamps([str(tmp_path / "none")]) == (None,)
+def test_missing_file_has_no_stamp(tmp_path: Path) -> None:
+    assert _read_stamps([str(tmp_path / "none")]) == {}
 
 
-@pytest.mark.parametrize("reading", ["read_stamps", "_copy_to_memory"])
-def test_the_end_of_a_loop_does_not_wait_for_storage_that_hangs(reading: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked, answers, answered = threading.Event(), threading.Event(), threading.Event()
+@pytest.mark.parametrize("function", ["_read_stamps", "_copy_to_memory"])
+def test_loop_shutdown_does_not_wait_for_hung_storage(function: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    entered, release, returned = threading.Event(), threading.Event(), threading.Event()
 
     def hang(_: object) -> None:
         if threading.current_thread() is not threading.main_thread():
-            asked.set()
-            answers.wait(10.0)
-            answered.set()
+            entered.set()
+            release.wait(10.0)
+            returned.set()
 
     async def serve() -> None:
-        work = watch_files((), Mock(), 0.0) if reading == "read_stamps" else reload_certificate_async(Mock(), Mock())
+        work = watch_files((), Mock(), 0.0) if function == "_read_stamps" else reload_certificate_async(Mock(), Mock())
         task = asyncio.create_task(work)
-        await until(asked.is_set)
+        await wait_until(entered.is_set)
         task.cancel()
 
-    monkeypatch.setattr(f"elastic_daemon.api.ssl_refresh.{reading}", hang)
+    monkeypatch.setattr(f"elastic_daemon.api.ssl_refresh.{function}", hang)
     asyncio.run(serve())
-    assert not answered.is_set()
-    answers.set()
+    assert not returned.is_set()
+    release.set()

@@ -1,4 +1,4 @@
-"""How connections with TLS end, in the loops of both processes that accept them."""
+"""Closing TLS connections, with both asyncio (the supervisor) and uvloop (the front end)."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.unit.api.http_server import serving
 
 pytestmark = pytest.mark.long
 
-PIECE = b"x" * (8 << 20)
-"""More than the kernel takes."""
+CHUNK = b"x" * (8 << 20)
+"""Larger than the kernel's socket buffers."""
 
 
 @pytest.fixture
@@ -25,7 +25,7 @@ def tls(tmp_path):
     return {"ssl_certfile": str(cert), "ssl_keyfile": str(key)}
 
 
-def ask(address, tls, request):
+def send_request(address, tls, request):
     context = ssl.create_default_context(cafile=tls["ssl_certfile"])
     client = context.wrap_socket(socket.create_connection(address, 30), server_hostname="localhost")
     client.sendall(request)
@@ -33,36 +33,36 @@ def ask(address, tls, request):
 
 
 def body(client):
-    with client, client.makefile("rb") as answer:
-        return answer.read().partition(b"\r\n\r\n")[2]
+    with client, client.makefile("rb") as response:
+        return response.read().partition(b"\r\n\r\n")[2]
 
 
-def answering(pieces, written):
+def make_app(chunks, written):
     async def app(scope, receive, send):
-        length = b"%d" % sum(map(len, pieces))
+        length = b"%d" % sum(map(len, chunks))
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-length", length)]})
-        for number, piece in enumerate(pieces, 1):
-            await send({"type": "http.response.body", "body": piece, "more_body": number < len(pieces)})
+        for number, chunk in enumerate(chunks, 1):
+            await send({"type": "http.response.body", "body": chunk, "more_body": number < len(chunks)})
         written.set()
 
     return app
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_a_stop_does_not_wait_for_a_client_that_has_all_and_reads_nothing(run, tls):
+def test_shutdown_does_not_wait_for_an_idle_client(run, tls):
     async def main():
         written = asyncio.Event()
-        async with asyncio.timeout(20), serving(answering([b"all"], written), **tls) as address:  # the loop waits 30 s
-            client = await asyncio.to_thread(ask, address, tls, b"GET / HTTP/1.1\r\n\r\n")
+        async with asyncio.timeout(20), serving(make_app([b"all"], written), **tls) as address:  # the loop waits 30 s
+            client = await asyncio.to_thread(send_request, address, tls, b"GET / HTTP/1.1\r\n\r\n")
             await written.wait()
         assert body(client) == b"all"
 
     run(main())
 
 
-@pytest.mark.parametrize("pieces", [[PIECE], [PIECE, PIECE]], ids=["below TLS", "in TLS"])
+@pytest.mark.parametrize("chunks", [[CHUNK], [CHUNK, CHUNK]], ids=["buffered below TLS", "buffered in TLS"])
 @pytest.mark.parametrize("stops", [False, True])
-def test_a_slow_reader_gets_all_that_waits_for_it(tls, monkeypatch, pieces, stops):
+def test_slow_reader_gets_the_whole_response(tls, monkeypatch, chunks, stops):
     limit_s = 0.05
     monkeypatch.setattr(
         uvloop.Loop,
@@ -77,21 +77,21 @@ def test_a_slow_reader_gets_all_that_waits_for_it(tls, monkeypatch, pieces, stop
     async def main():
         written = asyncio.Event()
         request = b"GET / HTTP/1.1\r\n%s\r\n" % (b"" if stops else b"Connection: close\r\n")
-        async with asyncio.timeout(60), serving(answering(pieces, written), **tls) as address:
-            client = await asyncio.to_thread(ask, address, tls, request)
+        async with asyncio.timeout(60), serving(make_app(chunks, written), **tls) as address:
+            client = await asyncio.to_thread(send_request, address, tls, request)
             await written.wait()
             reading = asyncio.ensure_future(read_late(client))
             if not stops:
                 await reading
-        assert len(await reading) == sum(map(len, pieces))
+        assert len(await reading) == sum(map(len, chunks))
 
     uvloop.run(main())
 
 
-def test_a_client_that_still_sends_gets_its_refusal(tls):
+def test_client_that_is_still_sending_gets_its_431(tls):
     async def main():
-        async with asyncio.timeout(60), serving(answering([b""], asyncio.Event()), **tls) as address:
-            client = await asyncio.to_thread(ask, address, tls, b"GET / HTTP/1.1\r\nLong: " + PIECE)
+        async with asyncio.timeout(60), serving(make_app([b""], asyncio.Event()), **tls) as address:
+            client = await asyncio.to_thread(send_request, address, tls, b"GET / HTTP/1.1\r\nLong: " + CHUNK)
             assert b"431" in await asyncio.to_thread(body, client)
 
     uvloop.run(main())

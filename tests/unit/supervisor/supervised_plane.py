@@ -1,4 +1,4 @@
-"""A supervisor behind its HTTP routes, in a state that the test sets."""
+"""A fake supervisor with a fixed health snapshot, and a client for its control routes."""
 
 from __future__ import annotations
 
@@ -32,29 +32,26 @@ SNAPSHOT = HealthSnapshot(
 
 
 class Plane(OperatorPlane):
-    """A supervisor whose state the test sets."""
-
     def __init__(self) -> None:
         super().__init__()
         self.snapshot: HealthSnapshot | None = SNAPSHOT
-        self.refusing: str | None = None
-        self.answers: dict[str, dict[int, Any] | Exception] = {}
+        self.refusal_reason: str | None = None
+        self.replies: dict[str, dict[int, Any] | Exception] = {}
 
     def health(self) -> HealthView:
         pids = {(0, 1): (10,), (1, 2): (11,)}
-        return HealthView(self.snapshot, "tiny-moe", 2, 5, {0: 2, 1: 3}, pids, 1e9, refusal_reason=self.refusing)
+        return HealthView(self.snapshot, "tiny-moe", 2, 5, {0: 2, 1: 3}, pids, 1e9, refusal_reason=self.refusal_reason)
 
     async def call_ranks(self, method: str, chunk: int = 0) -> dict[int, Any]:
-        """A list has an answer for each piece."""
-        if isinstance(answer := self.answers[method], Exception):
-            raise answer
-        pieces = answer if isinstance(answer, list) else [answer]
-        return pieces[chunk] if chunk < len(pieces) else dict.fromkeys(pieces[-1])
+        """Return or raise `replies[method]`. A list has one reply per chunk."""
+        if isinstance(reply := self.replies[method], Exception):
+            raise reply
+        chunks = reply if isinstance(reply, list) else [reply]
+        return chunks[chunk] if chunk < len(chunks) else dict.fromkeys(chunks[-1])
 
 
 @contextlib.asynccontextmanager
-async def asking(plane: Plane) -> AsyncIterator[httpx.AsyncClient]:
-    """A client of its control routes."""
+async def control_client(plane: Plane) -> AsyncIterator[httpx.AsyncClient]:
     transport = httpx.ASGITransport(make_control_app(plane))
     async with httpx.AsyncClient(transport=transport, base_url="http://daemon") as client:
         yield client

@@ -1,4 +1,4 @@
-"""Copies of experts on a tmpfs, while the rest of a memory of 100 units fills and empties."""
+"""Eviction of host copies from a tmpfs, in a simulated memory of 100 units."""
 
 from __future__ import annotations
 
@@ -30,110 +30,110 @@ from elastic_daemon.supervisor.copy_eviction import (
 
 UNIT, GB = 1000, 10**9
 PLACEMENT = Placement(20, {0: np.array([range(14)]), 1: np.array([range(6, 20)])})
-SPARE = {(0, expert) for expert in range(6, 14)}
-NEEDED = {(0, expert) for expert in range(20)} - SPARE
+REDUNDANT = {(0, expert) for expert in range(6, 14)}
+ESSENTIAL = {(0, expert) for expert in range(20)} - REDUNDANT
 
 
 class Host:
-    """Has a copy of each expert, of one unit. `others`: units that all else takes."""
+    """Starts with a one-unit copy of each expert. `other_usage` is the number of units that other processes use."""
 
-    def __init__(self, home):
-        self.runtime = InheritedRuntimeDir(home, home, None)
+    def __init__(self, directory):
+        self.runtime = InheritedRuntimeDir(directory, directory, None)
         self.runtime.experts_dir.mkdir()
-        self.known = SPARE | NEEDED
+        self.known = REDUNDANT | ESSENTIAL
         for copy in self.known:
             self.runtime.expert_copy_path(*copy).write_bytes(bytes(UNIT))
-        self.ranks, self.others, self.told = (0, 1), 0, []
-        self.eviction = HostCopyEvictor(self.runtime, self.view, self.tell, self.rooms)
+        self.ranks, self.other_usage, self.dispatched = (0, 1), 0, []
+        self.evictor = HostCopyEvictor(self.runtime, self.view, self.dispatch, self.capacities)
 
     @property
     def free(self):
-        return 100 - self.others - len(self.runtime.list_expert_copies())
+        return 100 - self.other_usage - len(self.runtime.list_expert_copies())
 
-    def rooms(self, _):
+    def capacities(self, _):
         return [Capacity(GB, GB), Capacity(self.free * UNIT, 100 * UNIT)]
 
     def view(self):
         return PlacementView(1, PLACEMENT, self.ranks, frozenset(self.known))
 
-    def tell(self, event):
-        self.told.append(type(event))
+    def dispatch(self, event):
+        self.dispatched.append(type(event))
         if isinstance(event, p.CopiesDropped):
             self.known -= set(event.experts)
 
-    def beside(self, others):
-        """The copies that are left after some looks."""
-        self.others, self.told = others, []
+    def settle(self, other_usage):
+        """Set the memory use of other processes, run three checks, and return the remaining copies."""
+        self.other_usage, self.dispatched = other_usage, []
         for _ in range(3):
-            asyncio.run(self.eviction.check())
+            asyncio.run(self.evictor.check())
         assert self.known == self.runtime.list_expert_copies()
         return self.known
 
 
 @pytest.fixture
 def host():
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as home:
-        yield Host(Path(home))
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
+        yield Host(Path(directory))
 
 
-def test_all_stay_while_there_is_room(host):
-    assert (host.beside(65), host.told) == (SPARE | NEEDED, [])
+def test_no_eviction_with_enough_free_memory(host):
+    assert (host.settle(65), host.dispatched) == (REDUNDANT | ESSENTIAL, [])
 
 
-def test_spare_ones_go_first_and_make_room_for_those_that_are_missing(host):
-    assert host.beside(66) > NEEDED
-    assert (host.free, host.told) == (20, [p.CopiesDropped])
+def test_redundant_copies_are_evicted_first(host):
+    assert host.settle(66) > ESSENTIAL
+    assert (host.free, host.dispatched) == (20, [p.CopiesDropped])
 
 
-def test_the_others_go_only_when_a_rank_might_be_killed(host):
-    assert host.beside(80) == NEEDED
-    assert host.beside(81) < NEEDED
-    assert (host.free, host.told) == (10, [p.CopiesDropped])
-    assert host.beside(99) == set()
-    assert (host.beside(100), host.told) == (set(), [])
+def test_essential_copies_are_evicted_only_below_the_critical_watermark(host):
+    assert host.settle(80) == ESSENTIAL
+    assert host.settle(81) < ESSENTIAL
+    assert (host.free, host.dispatched) == (10, [p.CopiesDropped])
+    assert host.settle(99) == set()
+    assert (host.settle(100), host.dispatched) == (set(), [])
 
 
-def test_none_is_spare_while_the_other_holder_is_away(host):
+def test_copy_is_not_redundant_while_its_other_rank_is_out(host):
     host.ranks = (0,)
-    assert host.beside(70) == SPARE | NEEDED
+    assert host.settle(70) == REDUNDANT | ESSENTIAL
     host.ranks = (0, 1)
-    assert host.beside(70) == NEEDED
+    assert host.settle(70) == ESSENTIAL
 
 
-def test_copies_that_somebody_has_deleted_are_forgotten(host):
-    for copy in SPARE:
+def test_externally_deleted_copies_are_forgotten(host):
+    for copy in REDUNDANT:
         host.runtime.expert_copy_path(*copy).unlink()
-    assert host.beside(78) == NEEDED
+    assert host.settle(78) == ESSENTIAL
 
 
-async def test_copies_go_while_the_threads_of_the_loop_wait_for_a_disk(host):
+async def test_eviction_works_while_the_default_executor_is_busy(host):
     loop, written = asyncio.get_running_loop(), threading.Event()
     loop.set_default_executor(ThreadPoolExecutor(1))
     writing = loop.run_in_executor(None, written.wait)
-    host.others = 70
+    host.other_usage = 70
     try:
-        await asyncio.wait_for(host.eviction.check(), 10)
+        await asyncio.wait_for(host.evictor.check(), 10)
     finally:
         written.set()
         await writing
-    assert host.known == NEEDED
+    assert host.known == ESSENTIAL
 
 
-def test_a_tmpfs_may_be_full_before_the_memory_is(host, monkeypatch):
-    totals = {room.total for room in directory_capacities(host.runtime.experts_dir)}
+def test_tmpfs_size_counts_as_a_capacity(host, monkeypatch):
+    totals = {capacity.total for capacity in directory_capacities(host.runtime.experts_dir)}
     assert totals >= {shutil.disk_usage("/dev/shm").total, psutil.virtual_memory().total}
-    # The two may be of one size.
+    # The two sizes may be equal, so check the order with a fake.
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=UNIT, used=99 * UNIT))
     assert directory_capacities(host.runtime.experts_dir)[-1] == Capacity(UNIT, 100 * UNIT)
 
 
-@pytest.mark.parametrize("folder", ["/proc", "/dev/shm/elastic-test-none"])
-def test_no_other_folder_has_to_make_room(folder):
-    assert directory_capacities(Path(folder)) == []
+@pytest.mark.parametrize("directory", ["/proc", "/dev/shm/elastic-test-none"])
+def test_no_eviction_outside_tmpfs(directory):
+    assert directory_capacities(Path(directory)) == []
     assert (CRITICAL_WATERMARKS.bytes_to_free([]), next_check_delay_s([])) == (0, MAX_INTERVAL_S)
 
 
-def test_the_less_memory_is_free_the_sooner_it_looks_again():
+def test_check_interval_shrinks_with_free_memory():
     machine, full_tmpfs = Capacity(500 * GB, 1000 * GB), Capacity(GB, 10 * GB)
-    pauses = [next_check_delay_s([machine, Capacity(free * GB, 100 * GB), full_tmpfs]) for free in (50, 10, 8, 0)]
-    assert pauses == [MAX_INTERVAL_S, pytest.approx(0.2), MIN_INTERVAL_S, MIN_INTERVAL_S]
+    delays = [next_check_delay_s([machine, Capacity(free * GB, 100 * GB), full_tmpfs]) for free in (50, 10, 8, 0)]
+    assert delays == [MAX_INTERVAL_S, pytest.approx(0.2), MIN_INTERVAL_S, MIN_INTERVAL_S]

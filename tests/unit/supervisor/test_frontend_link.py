@@ -1,4 +1,4 @@
-"""What the front end says: that it goes by new settings, if somebody is there to say so; what it would refuse."""
+"""FrontendLink: acknowledgment of reloaded settings, reported statistics and rank exit causes."""
 
 from __future__ import annotations
 
@@ -33,11 +33,11 @@ class FakePeer:
         self.sent.append(message)
 
 
-class Link(FrontendLink):
+class RecordingLink(FrontendLink):
     def __init__(self) -> None:
         self.log = EventLog()
         super().__init__(self.log, Metrics(), lambda event: None)
-        self.over = 0
+        self.completed_reloads = 0
 
     def connect(self) -> FrontendPeer:
         peer = cast(FrontendPeer, FakePeer())
@@ -49,49 +49,49 @@ class Link(FrontendLink):
         self.call_when_applied(self._count)
 
     def _count(self) -> None:
-        self.over += 1
+        self.completed_reloads += 1
 
 
 def sent(peer: FrontendPeer) -> list[ToFrontend]:
     return cast(FakePeer, peer).sent
 
 
-async def test_it_is_over_when_the_front_end_has_adopted_all_that_it_was_sent() -> None:
-    link = Link()
+async def test_reload_completes_when_all_settings_are_acknowledged() -> None:
+    link = RecordingLink()
     peer = link.connect()
     link.reload()
     link.reload()
     assert sent(peer) == [make_frontend_settings(Settings())] * 2
     link.on_message(peer, SettingsApplied())
-    assert link.over == 0, "those of the second reload are on their way"
+    assert link.completed_reloads == 0, "the second reload is not yet acknowledged"
     link.on_message(peer, SettingsApplied())
-    assert link.over == 2
+    assert link.completed_reloads == 2
 
 
-def test_without_a_front_end_nobody_is_waited_for() -> None:
-    link = Link()
+def test_reload_completes_at_once_without_a_front_end() -> None:
+    link = RecordingLink()
     link.reload()
-    assert link.over == 1
+    assert link.completed_reloads == 1
 
 
-async def test_one_that_ends_is_not_waited_for_and_the_next_one_is_told() -> None:
-    link = Link()
+async def test_exit_completes_the_reload_and_the_next_front_end_gets_the_settings() -> None:
+    link = RecordingLink()
     first = link.connect()
     link.reload()
     link.on_exit()
-    assert link.over == 1
+    assert link.completed_reloads == 1
     second = link.connect()
     assert sent(second) == [make_frontend_settings(Settings())]
     link.reload()
     link.on_message(first, SettingsApplied())
     link.on_message(second, SettingsApplied())
-    assert link.over == 1, "what it was told first, it says first"
+    assert link.completed_reloads == 1, "the first acknowledgment is for the settings sent on connect"
     link.on_message(second, SettingsApplied())
-    assert link.over == 2
+    assert link.completed_reloads == 2
 
 
-def test_what_it_would_refuse_ends_with_it() -> None:
-    link = Link()
+def test_refusal_reason_follows_the_current_front_end() -> None:
+    link = RecordingLink()
     stats = FrontendStats(2, {}, 1, None, ())
     first = link.connect()
     assert link.refusal_reason is None
@@ -103,7 +103,7 @@ def test_what_it_would_refuse_ends_with_it() -> None:
     link.on_exit()
     assert link.refusal_reason is None
     second = link.connect()
-    link.on_message(first, replace(stats, refusal_reason="of a predecessor"))
+    link.on_message(first, replace(stats, refusal_reason="from the previous front end"))
     assert link.refusal_reason is None
     link.on_message(second, replace(stats, refusal_reason="4 requests wait already"))
     link.connect()
@@ -111,11 +111,11 @@ def test_what_it_would_refuse_ends_with_it() -> None:
 
 
 @pytest.mark.parametrize("lost", [0, 3])
-def test_what_the_end_of_a_drain_cost_is_counted_once(lost: int) -> None:
-    link = Link()
+def test_requests_lost_in_a_drain_are_counted_once(lost: int) -> None:
+    link = RecordingLink()
     peer = link.connect()
     link.on_message(peer, FrontendStats(3, {}, 0, None, ()))
-    link.on_message(peer, RequestsLost(lost, "the daemon stops"))
+    link.on_message(peer, RequestsLost(lost, "the daemon is stopping"))
     link.on_message(peer, FrontendStats(0, {}, 0, None, ()))
     link.on_message(peer, Drained())
     link.on_exit()
@@ -123,22 +123,22 @@ def test_what_the_end_of_a_drain_cost_is_counted_once(lost: int) -> None:
     assert counts == ([lost] if lost else [])
 
 
-async def test_one_that_says_nothing_is_not_waited_for_long(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reload_times_out_without_an_acknowledgment(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(frontend_link, "APPLY_TIMEOUT_S", 0.01)
-    link = Link()
+    link = RecordingLink()
     peer = link.connect()
     with capture_logs() as logs:
         link.reload()
         async with asyncio.timeout(5):
-            while not link.over:
+            while not link.completed_reloads:
                 await asyncio.sleep(0.005)
-    assert [(line["event"], line["log_level"]) for line in logs] == [("settings_not_adopted", "warning")]
+    assert [(entry["event"], entry["log_level"]) for entry in logs] == [("settings_not_adopted", "warning")]
     link.on_message(peer, SettingsApplied())
-    assert link.over == 1, "once"
+    assert link.completed_reloads == 1, "a late acknowledgment does not call back again"
 
 
 @pytest.mark.parametrize(
-    ("words", "crashed"),
+    ("statuses", "crashed"),
     [
         (["killed by SIGSEGV"], True),
         (["killed by SIGKILL", "already reaped"], False),
@@ -150,22 +150,22 @@ async def test_one_that_says_nothing_is_not_waited_for_long(monkeypatch: pytest.
         (["AcceleratorError: CUDA error: an illegal memory access was encountered"], True),
     ],
 )
-async def test_the_first_word_on_how_a_rank_ended_is_told_once(words: list[str], crashed: bool) -> None:
-    """One that says that it has failed is killed, which is not what it died of."""
-    link = Link()
+async def test_only_the_first_exit_cause_is_sent(statuses: list[str], crashed: bool) -> None:
+    """A rank that reports a failure is then killed, but SIGKILL is not the cause of its exit."""
+    link = RecordingLink()
     peer = link.connect()
-    for word in words:
-        link.report_exit_cause((1, 7), word)
+    for status in statuses:
+        link.report_exit_cause((1, 7), status)
     assert sent(peer) == [RankExitCause(7, crashed)]
 
 
-async def test_only_the_latest_ends_are_remembered() -> None:
-    link = Link()
+async def test_reported_exits_are_bounded() -> None:
+    link = RecordingLink()
     peer = link.connect()
-    ends = frontend_link.MAX_REPORTED_EXITS + 10
-    for incarnation in range(1, ends + 1):
+    exits = frontend_link.MAX_REPORTED_EXITS + 10
+    for incarnation in range(1, exits + 1):
         link.report_exit_cause((1, incarnation), "ValueError: a defect")
         link.remove_rank(incarnation)
-        link.report_exit_cause((1, max(1, incarnation - 100)), "killed by SIGKILL")  # reaped long after
-    assert sent(peer) == [RankExitCause(incarnation, True) for incarnation in range(1, ends + 1)]
+        link.report_exit_cause((1, max(1, incarnation - 100)), "killed by SIGKILL")  # reaped much later
+    assert sent(peer) == [RankExitCause(incarnation, True) for incarnation in range(1, exits + 1)]
     assert len(link._reported_exits) == frontend_link.MAX_REPORTED_EXITS

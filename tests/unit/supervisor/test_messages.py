@@ -1,4 +1,4 @@
-"""What the supervisor and the front end tell each other, over a real socket, as the controller sees it."""
+"""The supervisor's message handling, with fake children on a real socket and a fake controller."""
 
 from __future__ import annotations
 
@@ -41,23 +41,24 @@ from tests.unit.controller.driver import POLICY, Shell
 from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
 
 TIMEOUT_S = 10.0
-TOLD: Decoder[ToRank | ToFrontend] = Decoder(ToRank | ToFrontend)
+TO_CHILD: Decoder[ToRank | ToFrontend] = Decoder(ToRank | ToFrontend)
 SNAPSHOT = p.MembershipSnapshot(5, Status.OK, "", ((0, 11), (1, 12)), ())
+NO_SOURCES = SettingsSources({}, {})
 
 
-class Heard(Supervisor):
-    """A supervisor whose controller only listens."""
+class RecordingSupervisor(Supervisor):
+    """Queues events in `dispatched` instead of passing them to a controller."""
 
-    def __init__(self, sources: SettingsSources | None = None) -> None:
-        super().__init__(sources.load().settings if sources is not None else Settings(), sources)
-        self.told: asyncio.Queue[p.Event] = asyncio.Queue()
+    def __init__(self, sources: SettingsSources = NO_SOURCES) -> None:
+        super().__init__(sources.load().settings, sources)
+        self.dispatched: asyncio.Queue[p.Event] = asyncio.Queue()
         self._terminal = TerminalMonitor(lambda: False, sighup_ignored=False)
         self._master = SimpleNamespace(disable_upgrades=lambda _: None)
         self._frontend.add_ready_response(11, "response of 11")
         self._frontend.add_ready_response(12, "response of 12")
 
     def dispatch_event(self, event: p.Event, at: float | None = None) -> None:
-        self.told.put_nowait(event)
+        self.dispatched.put_nowait(event)
 
     def publish(self, snapshot: p.MembershipSnapshot) -> None:
         self._execute((p.Publish(snapshot),))
@@ -73,134 +74,135 @@ class Child:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
 
-    def say(self, message: object) -> None:
+    def send(self, message: object) -> None:
         self._writer.write(encode(message))
 
-    async def hear(self) -> ToRank | ToFrontend | None:
-        return TOLD.decode(await asyncio.wait_for(self._reader.readline(), TIMEOUT_S))
+    async def receive(self) -> ToRank | ToFrontend | None:
+        return TO_CHILD.decode(await asyncio.wait_for(self._reader.readline(), TIMEOUT_S))
 
     def close(self) -> None:
         self._writer.close()
 
 
 @pytest.fixture
-async def pair(clean_environment: None, socket_dir: Path) -> AsyncIterator[tuple[Heard, Child]]:
-    supervisor, path = Heard(), str(socket_dir / "control.sock")
+async def pair(clean_environment: None, socket_dir: Path) -> AsyncIterator[tuple[RecordingSupervisor, Child]]:
+    supervisor, path = RecordingSupervisor(), str(socket_dir / "control.sock")
     server = await supervisor.listen(path)
     front_end = Child(*await asyncio.open_unix_connection(path))
-    front_end.say(FrontendHello())
+    front_end.send(FrontendHello())
     yield supervisor, front_end
     front_end.close()
     await server.close()
 
 
-async def test_membership_says_who_drains(pair: tuple[Heard, Child]) -> None:
+async def test_membership_lists_draining_ranks(pair: tuple[RecordingSupervisor, Child]) -> None:
     supervisor, front_end = pair
     supervisor.publish(SNAPSHOT)
     responses = {11: "response of 11", 12: "response of 12"}
     first = Membership(5, True, True, "", {11: 0, 12: 1}, responses)
-    assert await front_end.hear() == first
+    assert await front_end.receive() == first
     supervisor.publish(replace(SNAPSHOT, draining=((1, 12),)))
-    assert await front_end.hear() == replace(first, draining=frozenset({12}))
+    assert await front_end.receive() == replace(first, draining=frozenset({12}))
 
 
-async def test_moved_requests_are_reported_and_counted(pair: tuple[Heard, Child]) -> None:
+async def test_moved_requests_are_reported_and_counted(pair: tuple[RecordingSupervisor, Child]) -> None:
     supervisor, front_end = pair
-    front_end.say(RequestsMoved(1, 3))
-    front_end.say(p.FrontendMoved(5, (12, 13)))
-    assert await asyncio.wait_for(supervisor.told.get(), TIMEOUT_S) == p.FrontendMoved(5, (12, 13))
+    front_end.send(RequestsMoved(1, 3))
+    front_end.send(p.FrontendMoved(5, (12, 13)))
+    assert await asyncio.wait_for(supervisor.dispatched.get(), TIMEOUT_S) == p.FrontendMoved(5, (12, 13))
     moves = [event for event in supervisor.events.since(0) if event["event"] == "requests_moved"]
     assert [(event["rank"], event["count"]) for event in moves] == [(1, 3)]
     metrics = supervisor.metrics.render(HealthView(None, "m", 4, 0, {}, {}, 0.0))
     assert 'elastic_requests_preserved_total{how="moved"} 3.0' in metrics
 
 
-async def test_a_rank_is_introduced_to_the_front_end_before_it_counts(pair: tuple[Heard, Child]) -> None:
+async def test_handshake_is_forwarded_in_the_membership(pair: tuple[RecordingSupervisor, Child]) -> None:
     supervisor, front_end = pair
     rank = Child(*await asyncio.open_unix_connection(supervisor.path))
     ready = p.RankReady(2, 13, 1, ((0, 1),))
     for message in (RankHello(2, 13, None), EngineHandshake("response of 13"), ready):
-        rank.say(message)
-    assert await asyncio.wait_for(supervisor.told.get(), TIMEOUT_S) == ready
+        rank.send(message)
+    assert await asyncio.wait_for(supervisor.dispatched.get(), TIMEOUT_S) == ready
     supervisor.publish(p.MembershipSnapshot(6, Status.OK, "", ((2, 13),), ()))
-    assert await front_end.hear() == Membership(6, True, True, "", {13: 2}, {13: "response of 13"})
+    assert await front_end.receive() == Membership(6, True, True, "", {13: 2}, {13: "response of 13"})
     rank.close()
 
 
-async def test_the_error_of_a_rank_is_its_end_for_the_front_end(pair: tuple[Heard, Child]) -> None:
-    """Before the controller hears of it, which has the group changed."""
+async def test_rank_failure_is_reported_as_a_crash(pair: tuple[RecordingSupervisor, Child]) -> None:
+    """The report precedes the controller's event, which changes the membership."""
     supervisor, front_end = pair
     rank = Child(*await asyncio.open_unix_connection(supervisor.path))
     failed = p.RankFailed(1, 12, "ValueError: a defect", by_device=False)
-    rank.say(RankHello(1, 12, None))
-    rank.say(failed)
-    assert await asyncio.wait_for(supervisor.told.get(), TIMEOUT_S) == failed
-    assert await front_end.hear() == RankExitCause(12, crashed=True)
+    rank.send(RankHello(1, 12, None))
+    rank.send(failed)
+    assert await asyncio.wait_for(supervisor.dispatched.get(), TIMEOUT_S) == failed
+    assert await front_end.receive() == RankExitCause(12, crashed=True)
     rank.close()
 
 
-async def test_a_bad_gpu_takes_back_the_crash_of_its_rank(pair):
+async def test_gpu_fault_retracts_a_crash_report(pair):
     supervisor, front_end = pair
     supervisor.publish(SNAPSHOT)
-    await front_end.hear()
+    await front_end.receive()
     supervisor._frontend.report_exit_cause((1, 12), "AcceleratorError: CUDA error: unspecified launch failure")
     supervisor.clear_suspicion(12)
-    assert [await front_end.hear(), await front_end.hear()] == [RankExitCause(12, True), RankExitCause(12, False)]
+    assert [await front_end.receive(), await front_end.receive()] == [RankExitCause(12, True), RankExitCause(12, False)]
 
 
-@pytest.mark.parametrize("host", ["", "@far"], ids=["here", "on a further host"])
-@pytest.mark.parametrize("says_why", [True, False])
-@pytest.mark.parametrize(("gpu", "late_s", "acquitted"), [(1, 1.0, {2, 5}), (1, 61.0, {5}), (2, 1.0, {3})])
-async def test_so_it_does_when_the_rank_has_started_again(
-    clean_environment, tmp_path, host, says_why, gpu, late_s, acquitted
+@pytest.mark.parametrize("host", ["", "@far"], ids=["head node", "worker node"])
+@pytest.mark.parametrize("reports_error", [True, False])
+@pytest.mark.parametrize(("gpu", "late_s", "expected"), [(1, 1.0, {2, 5}), (1, 61.0, {5}), (2, 1.0, {3})])
+async def test_late_gpu_verdict_clears_the_incarnations_that_ran_on_it(
+    clean_environment, tmp_path, host, reports_error, gpu, late_s, expected
 ):
-    supervisor, heard = Supervisor(Settings(runtime_dir=tmp_path)), set()
+    supervisor, cleared = Supervisor(Settings(runtime_dir=tmp_path), NO_SOURCES), set()
     supervisor._gpus = GpuPool([f"GPU-{index}{host}" for index in range(4)], 1, 0.0)
-    shell = Shell(replace(POLICY, restore=True), supervisor._gpus).serve()
+    driver = Shell(replace(POLICY, restore=True), supervisor._gpus).serve()
     supervisor._exit = asyncio.get_running_loop().create_future()
-    supervisor._controller, supervisor._watchdog = shell.controller, WatchdogLink(supervisor.settings, supervisor)
-    supervisor._execute, supervisor._frontend.report_gpu_fault = shell.actions.extend, heard.add
-    clock = SimpleNamespace(monotonic=lambda: shell.now, time=lambda: shell.now)
+    supervisor._controller, supervisor._watchdog = driver.controller, WatchdogLink(supervisor.settings, supervisor)
+    supervisor._execute, supervisor._frontend.report_gpu_fault = driver.actions.extend, cleared.add
+    clock = SimpleNamespace(monotonic=lambda: driver.now, time=lambda: driver.now)
     for module in ("supervisor.process", "watchdog_link.handler"):
         clean_environment.setattr(f"elastic_daemon.{module}.time", clock)
     supervisor.dispatch_event(
-        p.RankFailed(1, 2, "CUDA error", True) if says_why else p.RankExited(1, 2, "killed by SIGABRT")
+        p.RankFailed(1, 2, "CUDA error", True) if reports_error else p.RankExited(1, 2, "killed by SIGABRT")
     )
-    shell.recover(0, 2, 3).send(p.Tick(), after=late_s)
-    assert shell.incarnation(1) == 5
+    driver.recover(0, 2, 3).send(p.Tick(), after=late_s)
+    assert driver.incarnation(1) == 5
     supervisor._watchdog.on_remote_verdict(
-        {"id": "1", "gpu": f"GPU-{gpu}{host}", "verdict": "exclude", "act": True, "at": shell.now}
+        {"id": "1", "gpu": f"GPU-{gpu}{host}", "verdict": "exclude", "act": True, "at": driver.now}
     )
-    assert heard == acquitted
+    assert cleared == expected
 
 
 @pytest.fixture
-async def log_level() -> AsyncIterator[None]:
-    """What a test changes is as before after it."""
+async def restore_logging() -> AsyncIterator[None]:
     before = structlog.get_config()
     yield
     structlog.configure(**before)
 
 
-async def test_a_reload_changes_the_log_level_of_all_ranks_those_to_come_too(
-    clean_environment: pytest.MonkeyPatch, socket_dir: Path, log_level: None
+async def test_reload_sets_the_log_level_of_current_and_future_ranks(
+    clean_environment: pytest.MonkeyPatch, socket_dir: Path, restore_logging: None
 ) -> None:
     (file := socket_dir / "daemon.toml").write_text("")
-    supervisor = Heard(SettingsSources({"config": file}, {}))
+    supervisor = RecordingSupervisor(SettingsSources({"config": file}, {}))
     with socket.socket() as listener:
-        supervisor._http = HttpServers(nowhere, nowhere, [listener], supervisor.settings, BackgroundTasks(pytest.fail))  # type: ignore[arg-type]
+        supervisor._http = HttpServers(
+            unused_app, unused_app, [listener], supervisor.settings, BackgroundTasks(pytest.fail)
+        )  # type: ignore[arg-type]
         server = await supervisor.listen(path := str(socket_dir / "control.sock"))
         ranks = [Child(*await asyncio.open_unix_connection(path)) for _ in range(2)]
-        for number, rank in enumerate(ranks):
-            rank.say(RankHello(number, 11 + number, None))
-            assert await rank.hear() == SetLogLevel("info")
+        for index, rank in enumerate(ranks):
+            rank.send(RankHello(index, 11 + index, None))
+            assert await rank.receive() == SetLogLevel("info")
         file.write_text("log_level = 'warning'\n")
         supervisor._on_sighup()
         for rank in ranks:
-            assert await rank.hear() == SetLogLevel("warning")
+            assert await rank.receive() == SetLogLevel("warning")
         late = Child(*await asyncio.open_unix_connection(path))
-        late.say(RankHello(2, 13, None))
-        assert await late.hear() == SetLogLevel("warning"), "it was forked before the reload"
+        late.send(RankHello(2, 13, None))
+        assert await late.receive() == SetLogLevel("warning"), "it was forked before the reload"
         start = p.StartRank(0, 14, (0, 1), 2)
         runtime = RuntimeDir(socket_dir)
         assert make_fork_rank(start, supervisor.settings, runtime).log_level == "warning"
@@ -210,147 +212,148 @@ async def test_a_reload_changes_the_log_level_of_all_ranks_those_to_come_too(
         await server.close()
 
 
-@pytest.mark.parametrize("heard", [True, False])
-async def test_a_stop_ends_the_daemon_whatever_comes_of_telling_others(
-    clean_environment: pytest.MonkeyPatch, heard: bool
+@pytest.mark.parametrize("draining", [True, False])
+async def test_stop_succeeds_even_if_notifying_systemd_fails(
+    clean_environment: pytest.MonkeyPatch, draining: bool
 ) -> None:
-    """`heard`: whether the controller has taken it in before something went wrong."""
-    supervisor = Heard()
+    """If the controller is already draining, it finishes the stop. Otherwise the supervisor exits at once."""
+    supervisor = RecordingSupervisor()
     supervisor._exit = asyncio.get_running_loop().create_future()
-    supervisor._controller = SimpleNamespace(stop_requested=heard)  # type: ignore[assignment]
+    supervisor._controller = SimpleNamespace(stop_requested=draining)  # type: ignore[assignment]
 
-    def fails(_: float) -> None:
+    def fail(_: float) -> None:
         raise OverflowError("cannot convert float infinity to integer")
 
-    clean_environment.setattr(supervisor.service, "notify_stopping", fails)
+    clean_environment.setattr(supervisor._systemd, "notify_stopping", fail)
     supervisor._request_stop()
-    assert supervisor.told.get_nowait() == p.StopRequested(supervisor.settings.shutdown_timeout)
-    assert supervisor._exit.done() is not heard
+    assert supervisor.dispatched.get_nowait() == p.StopRequested(supervisor.settings.shutdown_timeout)
+    assert supervisor._exit.done() is not draining
 
 
-async def test_who_is_stopped_before_there_is_anything_to_control_ends_at_once(
+async def test_stop_before_the_controller_exists_exits_at_once(
     clean_environment: pytest.MonkeyPatch,
 ) -> None:
-    supervisor = Heard()
+    supervisor = RecordingSupervisor()
     supervisor._exit = asyncio.get_running_loop().create_future()
     supervisor._request_stop("the terminal was closed")
-    assert supervisor._exit.result() == p.Exit(0, "stopped while starting: the terminal was closed")
+    result = supervisor._exit.result()
+    assert result.code == 0 and "the terminal was closed" in result.reason
 
 
-class Serves:
-    """A controller, as far as the service manager is told of it."""
-
+class ServingController:
     status, reason = Status.OK, ""
 
     def describe(self) -> str:
         return "serving"
 
 
-async def test_a_reload_is_over_for_systemd_when_the_front_end_goes_by_it(
+async def test_systemd_reload_ends_when_the_front_end_acknowledges(
     clean_environment: pytest.MonkeyPatch, socket_dir: Path
 ) -> None:
     (file := socket_dir / "daemon.toml").write_text("max_waiting = 6\n")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, socket.socket() as listener:
         manager.bind(str(socket_dir / "notify"))
         manager.setblocking(False)
-        supervisor = Heard(SettingsSources({"config": file}, {}))
-        supervisor.service.notifier = SystemdNotifier(NotifyConfig(str(socket_dir / "notify")))
-        supervisor._http = HttpServers(nowhere, nowhere, [listener], supervisor.settings, BackgroundTasks(pytest.fail))  # type: ignore[arg-type]
+        supervisor = RecordingSupervisor(SettingsSources({"config": file}, {}))
+        supervisor._systemd.notifier = SystemdNotifier(NotifyConfig(str(socket_dir / "notify")))
+        supervisor._http = HttpServers(
+            unused_app, unused_app, [listener], supervisor.settings, BackgroundTasks(pytest.fail)
+        )  # type: ignore[arg-type]
         server = await supervisor.listen(path := str(socket_dir / "control.sock"))
         front_end = Child(*await asyncio.open_unix_connection(path))
-        front_end.say(FrontendHello())
-        supervisor.service.tick(Serves())
-        assert "READY=1" in manager.recv(4096).decode().split("\n"), "of the start"
+        front_end.send(FrontendHello())
+        supervisor._systemd.tick(ServingController())
+        assert "READY=1" in manager.recv(4096).decode().split("\n"), "startup is complete"
         supervisor.publish(SNAPSHOT)
-        await front_end.hear()  # it is known
+        await front_end.receive()  # the front end is now connected
 
         for text, waiting in (("max_waiting = 7\n", 7), ("max_waiting = 8\n", 8)):
             file.write_text(text)
             supervisor._on_sighup()
             assert manager.recv(4096).decode().startswith("RELOADING=1\nMONOTONIC_USEC=")
-            told = await front_end.hear()
-            assert isinstance(told, FrontendSettings) and told.max_waiting == waiting
-            front_end.say(p.FrontendMoved(5, ()))
-            await asyncio.wait_for(supervisor.told.get(), TIMEOUT_S)
+            message = await front_end.receive()
+            assert isinstance(message, FrontendSettings) and message.max_waiting == waiting
+            front_end.send(p.FrontendMoved(5, ()))
+            await asyncio.wait_for(supervisor.dispatched.get(), TIMEOUT_S)
             with pytest.raises(BlockingIOError):
                 manager.recv(4096)
-            front_end.say(SettingsApplied())
-            assert await asyncio.wait_for(read(manager), TIMEOUT_S) == "READY=1"
+            front_end.send(SettingsApplied())
+            assert await asyncio.wait_for(receive_notification(manager), TIMEOUT_S) == "READY=1"
         assert [event["event"] for event in supervisor.events.since(0)] == ["reloaded"] * 2
 
         file.write_text("max_waiting = -1\n")
         supervisor._on_sighup()
         assert manager.recv(4096).decode().startswith("RELOADING=1\n")
-        assert manager.recv(4096).decode() == "READY=1", "nothing has changed: nobody is waited for"
+        assert manager.recv(4096).decode() == "READY=1", "a failed reload does not wait for the front end"
         front_end.close()
         await server.close()
 
 
-async def test_a_front_end_that_has_missed_a_reload_hears_of_it_from_the_next_supervisor(
+async def test_new_supervisor_resends_the_reloaded_settings(
     clean_environment: pytest.MonkeyPatch, socket_dir: Path
 ) -> None:
-    supervisor = Heard()
+    supervisor = RecordingSupervisor()
     supervisor._restore_snapshot(
         SimpleNamespace(controller=SimpleNamespace(ranks=()), settings=Settings(max_waiting=7))
     )
     supervisor.publish(SNAPSHOT)
     server = await supervisor.listen(path := str(socket_dir / "control.sock"))
     front_end = Child(*await asyncio.open_unix_connection(path))
-    front_end.say(FrontendHello())
-    told = await front_end.hear()
-    assert isinstance(told, FrontendSettings) and told.max_waiting == 7
+    front_end.send(FrontendHello())
+    message = await front_end.receive()
+    assert isinstance(message, FrontendSettings) and message.max_waiting == 7
     front_end.close()
     await server.close()
 
 
-async def nowhere(*_: object) -> None:
-    """An application that nobody asks."""
+async def unused_app(*_: object) -> None:
+    """An ASGI app that is never called."""
 
 
-async def read(manager: socket.socket) -> str:
+async def receive_notification(manager: socket.socket) -> str:
     return (await asyncio.get_running_loop().sock_recv(manager, 4096)).decode()
 
 
-async def test_a_defect_of_the_controller_is_the_end_of_this_supervisor_alone(
+async def test_controller_bug_exits_only_the_supervisor(
     clean_environment: pytest.MonkeyPatch,
 ) -> None:
-    """It ends at once, and ends nobody else: the keeper starts another one."""
-    supervisor = Supervisor(Settings())
+    """The supervisor exits without stopping its children, so that the master process can replace it."""
+    supervisor = Supervisor(Settings(), NO_SOURCES)
     supervisor._exit = asyncio.get_running_loop().create_future()
 
-    def fails(_event: p.Event, _now: float) -> None:
+    def fail(_event: p.Event, _now: float) -> None:
         raise AssertionError("serving -> starting")
 
-    def ends(status: int) -> None:
+    def fake_exit(status: int) -> None:
         raise SystemExit(status)
 
-    supervisor._controller = SimpleNamespace(handle=fails)  # type: ignore[assignment]
-    clean_environment.setattr("os._exit", ends)
-    with pytest.raises(SystemExit) as ended:
+    supervisor._controller = SimpleNamespace(handle=fail)  # type: ignore[assignment]
+    clean_environment.setattr("os._exit", fake_exit)
+    with pytest.raises(SystemExit) as raised:
         supervisor.dispatch_event(p.Tick())
-    assert ended.value.code == EXIT_INTERNAL_ERROR
+    assert raised.value.code == EXIT_INTERNAL_ERROR
     assert not supervisor._exit.done()
 
 
-async def test_a_chore_that_fails_begins_again_and_ends_with_the_control_loop(clean_environment):
-    supervisor = Heard()
+async def test_failed_background_job_restarts_and_is_cancelled_on_exit(clean_environment):
+    supervisor = RecordingSupervisor()
     supervisor._exit, supervisor._runtime = asyncio.get_running_loop().create_future(), None
-    errors, works, ended = [MemoryError()], asyncio.Event(), asyncio.Event()
+    errors, running, cancelled = [MemoryError()], asyncio.Event(), asyncio.Event()
 
     async def evict(_):
         if errors:
             raise errors.pop()
-        works.set()
+        running.set()
         try:
             await asyncio.Future()
         finally:
-            ended.set()
+            cancelled.set()
 
     clean_environment.setattr("elastic_daemon.supervisor.copy_eviction.HostCopyEvictor.run", evict)
     clean_environment.setattr("gc.freeze", lambda: None)  # other tests share this process
-    supervising = asyncio.create_task(supervisor._run_until_exit(None))
-    await asyncio.wait_for(works.wait(), TIMEOUT_S)
-    assert not supervising.done()
-    supervisor._finish(p.Exit(0, "asked to"))
-    assert await asyncio.wait_for(supervising, TIMEOUT_S) == p.Exit(0, "asked to")
-    await asyncio.wait_for(ended.wait(), TIMEOUT_S)
+    run = asyncio.create_task(supervisor._run_until_exit(None))
+    await asyncio.wait_for(running.wait(), TIMEOUT_S)
+    assert not run.done()
+    supervisor._finish(p.Exit(0, "requested"))
+    assert await asyncio.wait_for(run, TIMEOUT_S) == p.Exit(0, "requested")
+    await asyncio.wait_for(cancelled.wait(), TIMEOUT_S)

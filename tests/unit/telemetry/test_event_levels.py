@@ -1,7 +1,8 @@
-"""Events reach the log at the level that docs/events.md promises: what `journalctl -p warning` finds."""
+"""Events are logged at the levels that docs/events.md lists, which `journalctl -p warning` depends on."""
 
 from __future__ import annotations
 
+import logging
 import re
 from typing import Any
 
@@ -9,7 +10,7 @@ import pytest
 import structlog
 from structlog.testing import capture_logs
 
-from elastic_daemon.telemetry.events import EVENT_LEVELS, INFO_OVERRIDES, EventLog, get_event_level
+from elastic_daemon.telemetry.events import ERROR_EVENTS, INFO_OVERRIDES, WARNING_EVENTS, EventLog, get_event_level
 from elastic_daemon.telemetry.logs import configure_logging
 from tests.support.documents import ROOT
 
@@ -17,22 +18,24 @@ ROW = re.compile(r"^\| (`\w+`(?:, `\w+`)*) \| (\w+)(; .*?)? \|", re.MULTILINE)
 
 
 def documented() -> dict[str, tuple[str, str]]:
-    """The level of each event, and under what condition it is info after all."""
+    """Return each documented event's level, and the condition, if any, under which it is only info."""
     table = (ROOT / "docs" / "events.md").read_text(encoding="utf-8").partition("## All events")[2]
-    rows = [(name, level, but) for names, level, but in ROW.findall(table) for name in re.findall(r"\w+", names)]
+    rows = [
+        (name, level, exception) for names, level, exception in ROW.findall(table) for name in re.findall(r"\w+", names)
+    ]
     assert len(rows) > 40
-    return {name: (level, but) for name, level, but in rows}
+    return {name: (level, exception) for name, level, exception in rows}
 
 
-def test_the_documents_have_the_level_of_each_event() -> None:
-    told = documented()
-    assert {name: level for name, (level, _) in told.items()} == {
-        name: get_event_level(name, {}).name.lower() for name in told
+def test_docs_list_the_level_of_each_event() -> None:
+    levels = documented()
+    assert {name: level for name, (level, _) in levels.items()} == {
+        name: logging.getLevelName(get_event_level(name, {})).lower() for name in levels
     }
-    assert told.keys() >= EVENT_LEVELS.keys()
-    assert {name for name, (_, but) in told.items() if but} == INFO_OVERRIDES.keys()
+    assert levels.keys() >= WARNING_EVENTS | ERROR_EVENTS
+    assert {name for name, (_, exception) in levels.items() if exception} == INFO_OVERRIDES.keys()
     for name, (_, values) in INFO_OVERRIDES.items():
-        assert {str(value) for value in values} <= set(re.findall(r"\w+", told[name][1]))
+        assert {str(value) for value in values} <= set(re.findall(r"\w+", levels[name][1]))
 
 
 @pytest.mark.parametrize(
@@ -47,12 +50,12 @@ def test_the_documents_have_the_level_of_each_event() -> None:
         ("verdict_refused", {"ranks": (2,), "verdict": "ok"}, "warning"),
         ("operation_ended", {"operation": "op-1", "state": "rolled back"}, "warning"),
         ("operation_ended", {"operation": "op-1", "state": "done"}, "info"),
-        ("exit", {"code": 4, "reason": "the front end ended 6 times"}, "error"),
+        ("exit", {"code": 4, "reason": "the front end exited 6 times"}, "error"),
         ("exit", {"code": 0, "reason": "drained"}, "info"),
-        ("one_of_tomorrow", {"code": 4}, "info"),
+        ("unlisted_event", {"code": 4}, "info"),
     ],
 )
-def test_each_reaches_the_log_at_its_level(name: str, fields: dict[str, Any], level: str) -> None:
+def test_event_is_logged_at_its_level(name: str, fields: dict[str, Any], level: str) -> None:
     with capture_logs() as logs:
         EventLog().record(name, fields)
     assert logs == [{"event": name, "log_level": level, **fields}]
@@ -65,13 +68,11 @@ def restored_logging() -> Any:
 
 
 @pytest.mark.usefixtures("restored_logging")
-def test_a_threshold_hides_what_is_below_it(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_log_level_filters_events(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ELASTIC_LOG_FORMAT", "journal")
     configure_logging("warning")
     events = EventLog()
     for name in ("rank_standby", "rank_excluded", "unavailable"):
         events.record(name, {"rank": 2})
     assert capsys.readouterr().err == "<4>rank_excluded rank=2\n<3>unavailable rank=2\n"
-    assert len(events.since(0)) == 3, "the list has all of them"
+    assert len(events.since(0)) == 3, "the event log keeps all of them"

@@ -1,4 +1,4 @@
-"""What all lines of a process say, whichever of its threads writes them."""
+"""Fields bound to a process appear in the log lines of all its threads."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def journal(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("journal")
-def test_threads_say_what_their_process_is_bound_to(capsys: pytest.CaptureFixture[str]) -> None:
+def test_process_fields_appear_in_all_threads(capsys: pytest.CaptureFixture[str]) -> None:
     log = structlog.get_logger("somewhere")
     logs.configure_logging("info")
     log.info("early")

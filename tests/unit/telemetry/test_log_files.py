@@ -1,4 +1,4 @@
-"""Files that a logging configuration names, and that cannot be opened."""
+"""Log files from a logging configuration that cannot be opened."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ from elastic_daemon.telemetry.logs import configure_logging
 
 
 @pytest.fixture
-def started(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def isolated_logging(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setenv("ELASTIC_LOG_FORMAT", "journal")
     monkeypatch.setattr("watchdog.system.output.redirect_to_relay", lambda _: None)
-    monkeypatch.setattr(logging.FileHandler, "handle", logging.Handler.handle)  # to have it undone
+    monkeypatch.setattr(logging.FileHandler, "handle", logging.Handler.handle)  # so that the patch is undone
     monkeypatch.setattr(logging.FileHandler, "_open", logging.FileHandler._open)
     yield
     structlog.reset_defaults()
 
 
-@pytest.mark.usefixtures("started")
+@pytest.mark.usefixtures("isolated_logging")
 @pytest.mark.parametrize("kind", [logging.FileHandler, WatchedFileHandler])
-def test_a_file_that_cannot_be_opened_again_costs_its_lines_alone(
+def test_failed_reopen_drops_lines_and_warns_once(
     kind: type[logging.FileHandler], tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     configure_logging()
@@ -39,18 +39,18 @@ def test_a_file_that_cannot_be_opened_again_costs_its_lines_alone(
     with closing(kind(file)) as handler:
         logger.addHandler(handler)
         for _ in range(2):
-            handler.close()  # as uvicorn has it done, when it configures its own log
+            handler.close()  # as happens when uvicorn configures its logging
             shutil.rmtree(file.parent)
             logger.error("lost")
             logger.error("lost too")
             file.parent.mkdir()
             logger.error("written")
             assert file.read_text() == "written\n"
-            (said,) = capsys.readouterr().err.splitlines()
-            assert "log_file_unwritable" in said and str(file) in said and "No such file" in said
+            (warning,) = capsys.readouterr().err.splitlines()
+            assert "log_file_unwritable" in warning and str(file) in warning and "No such file" in warning
 
 
-def test_standard_output_and_error_may_be_named_as_files() -> None:
+def test_stdout_and_stderr_work_as_log_files() -> None:
     program = """
 import logging
 from elastic_daemon.telemetry.logs import configure_logging
@@ -59,5 +59,5 @@ for name in ("/dev/stdout", "/dev/stderr"):
     logging.basicConfig(filename=name, format="%(message)s", force=True)
     logging.error(name)
 """
-    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
-    assert (ran.stdout, ran.stderr) == ("/dev/stdout\n", "/dev/stderr\n")
+    result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+    assert (result.stdout, result.stderr) == ("/dev/stdout\n", "/dev/stderr\n")

@@ -1,4 +1,4 @@
-"""Handlers of a logging configuration that stand still, or fail."""
+"""Configured log handlers that stall or fail."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 
 from elastic_daemon.telemetry.log_handlers import limit_handler_blocking
 
-PATIENCE = "elastic_daemon.telemetry.log_handlers.WRITE_TIMEOUT_S"
+TIMEOUT_TARGET = "elastic_daemon.telemetry.log_handlers.WRITE_TIMEOUT_S"
 REQUEST: ContextVar[str] = ContextVar("request", default="")
 
 logger = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ class Sink(logging.Handler):
 
 @pytest.fixture
 def sink(monkeypatch: pytest.MonkeyPatch) -> Iterator[Sink]:
-    monkeypatch.setattr(PATIENCE, 10)
+    monkeypatch.setattr(TIMEOUT_TARGET, 10)
     monkeypatch.setattr(logging, "raiseExceptions", True)  # importing nixl, as an earlier test may, turns it off
     monkeypatch.setattr(logger, "handlers", [sink := Sink()])
     monkeypatch.setattr(logger, "propagate", False)
@@ -48,35 +48,35 @@ def sink(monkeypatch: pytest.MonkeyPatch) -> Iterator[Sink]:
     sink.reading.set()
 
 
-def test_lines_are_dropped_while_a_handler_stands_still(sink: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lines_are_dropped_while_a_handler_is_stalled(sink: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
     sink.reading.clear()
-    with monkeypatch.context() as hurried, capture_logs() as logs:
-        hurried.setattr(PATIENCE, 0)
+    with monkeypatch.context() as patch, capture_logs() as logs:
+        patch.setattr(TIMEOUT_TARGET, 0)
         logger.error("late")
         logger.error("dropped")
     assert not sink.lines
-    assert [(said["event"], said["handler"]) for said in logs] == [("log_handler_stalled", "sink")]
+    assert [(entry["event"], entry["handler"]) for entry in logs] == [("log_handler_stalled", "sink")]
     sink.reading.set()
     assert sink.handle.__self__._stalled_write.wait(10)
     logger.error("written")
     assert sink.lines == ["late", "written"]
 
 
-def test_a_handler_sees_the_context_of_who_logs_and_may_log_itself(sink: Sink) -> None:
+def test_handler_sees_the_callers_context_and_may_log(sink: Sink) -> None:
     token = REQUEST.set(" of 7")
     logger.error("outer")
     REQUEST.reset(token)
     assert sink.lines == ["inner of 7", "outer of 7"]
 
 
-def test_an_error_of_a_handler_costs_its_line_alone(sink: Sink, capsys: pytest.CaptureFixture[str]) -> None:
+def test_handler_error_drops_only_that_line(sink: Sink, capsys: pytest.CaptureFixture[str]) -> None:
     logger.error("unwanted")
     logger.error("written")
     assert sink.lines == ["written"]
     assert "no such lines here" in capsys.readouterr().err
 
 
-def test_a_fork_has_no_thread_to_wait_for(sink: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forked_child_writes_directly(sink: Sink, monkeypatch: pytest.MonkeyPatch) -> None:
     writers = []
     sink.addFilter(lambda _: writers.append(threading.current_thread()))
     monkeypatch.setattr(os, "getpid", os.getppid)
@@ -84,9 +84,9 @@ def test_a_fork_has_no_thread_to_wait_for(sink: Sink, monkeypatch: pytest.Monkey
     assert writers == [threading.current_thread()]
 
 
-def test_the_usual_handlers_get_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    of_vllm, of_a_library = logging.StreamHandler(sys.stdout), logging.NullHandler()
-    of_vllm.name = "console"
-    monkeypatch.setattr(logger, "handlers", [of_vllm, of_a_library])
+def test_default_handlers_get_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    vllm_handler, library_handler = logging.StreamHandler(sys.stdout), logging.NullHandler()
+    vllm_handler.name = "console"
+    monkeypatch.setattr(logger, "handlers", [vllm_handler, library_handler])
     limit_handler_blocking()
     assert [handler.handle.__self__ for handler in logger.handlers] == logger.handlers

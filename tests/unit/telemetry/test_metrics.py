@@ -1,4 +1,4 @@
-"""The metrics that others rely on: names, types and labels, in one list, and what they say."""
+"""The names, types, labels and values of the supervisor's metrics."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from elastic_daemon.api.routes.group_status import MAX_RECOVERIES
 from elastic_daemon.controller.health import HealthView, WatchdogView
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.protocol import RecoveryKind, RecoveryReport, RequestCounts
-from elastic_daemon.settings.schema import Settings
-from elastic_daemon.supervisor.process import Supervisor
+from elastic_daemon.supervisor.frontend_link import FrontendLink
 from elastic_daemon.telemetry import exposition
+from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics, TokenGapTracker, monitor_loop_lag
 from elastic_daemon.wire.frontend_messages import FrontendStats
 from tests.unit.api.fake_control_plane import OperatorPlane
@@ -52,7 +52,7 @@ VIEW = HealthView(None, "m", 4, 0, {}, {}, 0.0)
 
 
 def _rendered(metrics: Metrics, view: HealthView = VIEW) -> dict[tuple[str, str], float]:
-    """Name and value of the only label, if any -> value."""
+    """Return the sample values by name and comma-joined label values."""
     return {
         (sample.name, ",".join(sample.labels.values())): sample.value
         for family in text_string_to_metric_families(metrics.render(view))
@@ -60,81 +60,78 @@ def _rendered(metrics: Metrics, view: HealthView = VIEW) -> dict[tuple[str, str]
     }
 
 
-def test_all_are_there_and_no_others() -> None:
+def test_exported_metrics() -> None:
     collectors: Any = Metrics()._renderer._registry._collector_to_names
-    found = {
+    exported = {
         collector._name + "_total" * (collector._type == "counter"): (collector._type, tuple(collector._labelnames))
         for collector in collectors
     }
-    assert found == EXPORTED
+    assert exported == EXPORTED
 
 
-def test_none_of_them_takes_the_slow_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Which costs a millisecond of the control loop for a dozen metrics."""
+def test_all_metrics_use_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The library's path would block the control loop for a millisecond per dozen metrics."""
     metrics = Metrics()
     metrics.record_verdict("xid", "failed")
-    metrics.record_moved(2)
-    metrics.observe_client_gap(0.1)
+    metrics.preserved.labels("moved").inc(2)
+    metrics.client_gap.observe(0.1)
 
     def slow(_: object) -> bytes:
-        raise AssertionError("left to the library")
+        raise AssertionError("fell back to the library")
 
     monkeypatch.setattr(exposition, "generate_latest", slow)
     assert "elastic_watchdog_verdicts_total" in metrics.render(VIEW)
 
 
-def test_what_is_there_before_the_engine_is_known() -> None:
+def test_gauges_before_the_controller_exists() -> None:
     samples = _rendered(Metrics())
     assert samples["elastic_ranks_wanted", ""] == 4
     assert samples["elastic_status", "starting"] == 1
     assert sum(samples["elastic_status", status.value] for status in Status) == 1
     assert str(samples["elastic_survivable_losses", ""]) == "nan"
-    assert samples["elastic_watchdog_up", ""] == 1, "nobody is to watch"
+    assert samples["elastic_watchdog_up", ""] == 1, "no watchdog is configured"
 
 
-def test_a_watchdog_that_is_missing() -> None:
-    view = HealthView(None, "m", 4, 0, {}, {}, 0.0, watchdog=WatchdogView("spawn", "down", None, "it is gone"))
+def test_watchdog_down() -> None:
+    view = HealthView(None, "m", 4, 0, {}, {}, 0.0, watchdog=WatchdogView("spawn", "down", None, "exited"))
     assert _rendered(Metrics(), view)["elastic_watchdog_up", ""] == 0
 
 
-def test_gaps_and_refusals_come_from_the_front_end(tmp_path: Any) -> None:
-    supervisor = Supervisor(Settings(runtime_dir=tmp_path))
-    peer: Any = object()
-    supervisor._frontend._peer = peer
-    supervisor._frontend.on_message(
-        peer, FrontendStats(0, {}, refused=500, refusal_reason=None, token_gaps=())
-    )  # under another supervisor
-    supervisor._frontend.on_message(
-        peer, FrontendStats(2, {0: 2}, refused=501, refusal_reason=None, token_gaps=(0.12, 3.0))
-    )
-    samples = _rendered(supervisor.metrics)
+def test_front_end_stats_feed_gaps_and_refusals() -> None:
+    metrics = Metrics()
+    link = FrontendLink(EventLog(), metrics, lambda event: None)
+    link.on_connect(peer := object())
+    # A previous supervisor has counted the first 500 refusals.
+    link.on_message(peer, FrontendStats(0, {}, refused=500, refusal_reason=None, token_gaps=()))
+    link.on_message(peer, FrontendStats(2, {0: 2}, refused=501, refusal_reason=None, token_gaps=(0.12, 3.0)))
+    samples = _rendered(metrics)
     assert samples["elastic_requests_refused_total", ""] == 1
     assert samples["elastic_client_gap_seconds_count", ""] == 2
     assert samples["elastic_client_gap_seconds_bucket", "0.15"] == 1
     assert samples["elastic_client_gap_seconds_sum", ""] == pytest.approx(3.12)
 
 
-async def test_lag_of_a_loop_that_was_held_up() -> None:
+async def test_blocked_loop_shows_as_lag() -> None:
     lags: list[float] = []
-    watching = asyncio.create_task(monitor_loop_lag(lags.append, 0.01))
+    task = asyncio.create_task(monitor_loop_lag(lags.append, 0.01))
     await asyncio.sleep(0.05)
     time.sleep(0.2)  # noqa: ASYNC251
     await asyncio.sleep(0.03)
-    watching.cancel()
+    task.cancel()
     assert len(lags) > 2
     assert max(lags) > 0.15
     assert min(lags) >= 0
 
 
-def test_a_gap_lasts_from_the_last_token_before_to_the_first_after() -> None:
+def test_gap_spans_the_tokens_around_a_change() -> None:
     gaps = TokenGapTracker()
     assert gaps.on_tokens("a", 1.1) is None
     gaps.start_gaps({"a": 1.1})
     assert gaps.on_tokens("a", 1.5) == pytest.approx(0.4)
-    assert gaps.on_tokens("a", 1.6) is None, "it was closed"
+    assert gaps.on_tokens("a", 1.6) is None, "the gap is closed"
 
 
-def test_two_changes_in_one_silence_are_one_gap() -> None:
+def test_two_changes_without_a_token_are_one_gap() -> None:
     gaps = TokenGapTracker()
     gaps.start_gaps({"a": 1.0})
     gaps.start_gaps({"a": 1.0})
@@ -142,42 +139,42 @@ def test_two_changes_in_one_silence_are_one_gap() -> None:
     assert gaps.on_tokens("a", 4.0) is None
 
 
-def test_no_gap_without_a_token_after_it() -> None:
+def test_removed_request_has_no_gap() -> None:
     gaps = TokenGapTracker()
     gaps.start_gaps({"gone": 1.0})
     gaps.remove("gone")
-    assert gaps.on_tokens("gone", 5.0) is None, "another request of the same name"
+    assert gaps.on_tokens("gone", 5.0) is None, "a new request with the same id"
 
 
 async def test_totals_agree_with_the_metrics() -> None:
-    """And go on where `/recoveries` forgets: they never fall."""
+    """The totals also cover recoveries that `/recoveries` no longer lists."""
     plane = OperatorPlane()
     for epoch in range(2 * MAX_RECOVERIES):
         counts = RequestCounts(3, 2, 1, epoch % 2)
         report = RecoveryReport(epoch, RecoveryKind.SHRINK, (2,), "killed", {"total": 0.05}, counts)
         plane.metrics.record_recovery(report)
         plane.recoveries.record(report, 3, 1e9)
-    plane.metrics.record_moved(5)
-    plane.metrics.record_lost(7)
-    plane.metrics.record_refused(4)
+    plane.metrics.preserved.labels("moved").inc(5)
+    plane.metrics.lost.inc(7)
+    plane.metrics.refused.inc(4)
     for seconds in (0.004, 0.12, 0.12, 700.0):
-        plane.metrics.observe_client_gap(seconds)
+        plane.metrics.client_gap.observe(seconds)
     app = make_control_app(plane)
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://daemon") as client:
-        answer = await client.get("/totals")
-        told = answer.json()
-        remembered = (await client.get("/recoveries")).json()
-    assert len(answer.content) < 1000, "it is asked for again and again"
+        response = await client.get("/totals")
+        totals = response.json()
+        recoveries = (await client.get("/recoveries")).json()
+    assert len(response.content) < 1000, "the dashboard polls this route"
     samples = _rendered(plane.metrics)
-    requests = told["requests"]
+    requests = totals["requests"]
     assert requests == {
         **{how: samples["elastic_requests_preserved_total", how] for how in ("kept", "replayed", "restarted", "moved")},
         "lost": samples["elastic_requests_lost_total", ""],
         "refused": samples["elastic_requests_refused_total", ""],
     }
-    assert requests["kept"] == 6 * MAX_RECOVERIES > sum(row["requests"]["kept"] for row in remembered)
-    assert requests["lost"] == 7, "what a recovery has lost was counted when it happened"
-    gap = told["client_gap"]
+    assert requests["kept"] == 6 * MAX_RECOVERIES > sum(row["requests"]["kept"] for row in recoveries)
+    assert requests["lost"] == 7, "requests lost in a recovery are not counted twice"
+    gap = totals["client_gap"]
     name = "elastic_client_gap_seconds"
     assert gap["buckets"] == {le: value for (sample, le), value in samples.items() if sample == f"{name}_bucket"}
     assert (gap["count"], gap["sum"]) == (samples[f"{name}_count", ""], samples[f"{name}_sum", ""]) == (4, 700.244)
@@ -185,20 +182,17 @@ async def test_totals_agree_with_the_metrics() -> None:
 
 
 @pytest.mark.long
-def test_a_folder_that_is_meant_for_others_is_left_alone(tmp_path: Path) -> None:
-    """gunicorn's users set it for a whole host. Once it is not there, prometheus_client fails."""
-    told = (
-        "import elastic_daemon.cli; from elastic_daemon.supervisor.process import Metrics; Metrics().record_refused(2)"
-    )
-    for name, folder in (("PROMETHEUS_MULTIPROC_DIR", tmp_path), ("prometheus_multiproc_dir", tmp_path / "missing")):
-        subprocess.run([sys.executable, "-c", told], env={**os.environ, name: str(folder)}, check=True)
+def test_multiproc_dir_variable_is_ignored(tmp_path: Path) -> None:
+    """gunicorn users set this machine-wide. prometheus_client would write there, and fail if it is missing."""
+    code = "import elastic_daemon.cli; from elastic_daemon.supervisor.process import Metrics; Metrics().refused.inc(2)"
+    for name, directory in (("PROMETHEUS_MULTIPROC_DIR", tmp_path), ("prometheus_multiproc_dir", tmp_path / "missing")):
+        subprocess.run([sys.executable, "-c", code], env={**os.environ, name: str(directory)}, check=True)
     assert not list(tmp_path.iterdir())
 
 
-def test_totals_of_nothing() -> None:
-    """Asking leaves no trace in the metrics."""
+def test_empty_totals_leave_the_metrics_unchanged() -> None:
     metrics = Metrics()
     before = metrics.render(VIEW)
-    told = metrics.totals()
-    assert set(told["requests"].values()) == {0} and told["client_gap"]["count"] == 0
+    totals = metrics.totals()
+    assert set(totals["requests"].values()) == {0} and totals["client_gap"]["count"] == 0
     assert metrics.render(VIEW) == before

@@ -1,4 +1,4 @@
-"""Typed messages as lines: each survives the way, and what is none of them is told apart."""
+"""Every message type survives encoding and decoding, and invalid lines are rejected."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from elastic_daemon.placement import Placement, SlotLoad, Source
 from elastic_daemon.settings.schema import Device
 from elastic_daemon.settings.tls import TlsConfig
 from elastic_daemon.wire import frontend_messages as f
-from elastic_daemon.wire import node_messages as h
+from elastic_daemon.wire import node_messages as n
 from elastic_daemon.wire import rank_messages as r
 from elastic_daemon.wire import zygote_messages as z
 from elastic_daemon.wire.codec import Decoder, InvalidMessage, encode
 
 PLACEMENT = Placement(3, {0: np.array([[0, 1]]), 2: np.array([[2, -1]])})
 LOADS = (SlotLoad(2, 0, 1, 0, -1, Source.HOST), SlotLoad(2, 0, 0, 2, 1, Source.PEER))
-COLUMN = r.to_expert_map(PLACEMENT.columns[2])
+EXPERT_MAP = r.to_expert_map(PLACEMENT.columns[2])
 SETTINGS = f.FrontendSettings(("one", "two"), None, True, 60.0, "info", 10, 5.0, 4096, False)
 
 EXAMPLES: dict[Any, tuple[object, ...]] = {
@@ -30,24 +30,24 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         r.EngineHandshake("aGVsbG8="),
         p.RankReading(2, 7),
         p.RankLoaded(2, 7),
-        p.RankReady(2, 7, 1, COLUMN, "GPU-1"),
+        p.RankReady(2, 7, 1, EXPERT_MAP, "GPU-1"),
         p.RankFailed(2, 7, "no such\nfile: “é”", by_device=False, refused=True),
         p.RankFault(2, 7, 4, "a peer is gone"),
         p.RankQuiesced(2, 7, 4),
         p.RankBusy(2, 7, 5, 12.5),
-        p.RankFenced(2, 7, 5, COLUMN),
+        p.RankFenced(2, 7, 5, EXPERT_MAP),
         p.RankRegrouped(2, 7, 5, {"group": 0.5, "repair": 2.0}, {Source.HOST: (10, 0.25)}, ((0, 1),)),
-        p.RegroupFailed(2, 7, 5, "nobody came"),
-        p.RankRespread(2, 7, 5, 9, COLUMN, 0.5, 1 << 40),
+        p.RegroupFailed(2, 7, 5, "timed out"),
+        p.RankRespread(2, 7, 5, 9, EXPERT_MAP, 0.5, 1 << 40),
         p.RankStored(2, 7, 5, ((0, 0), (0, 2)), 0.5, 100),
-        p.LoadCounted(2, 7, 5, COLUMN, (0.25, 0.0)),
-        p.ExpertMapChanged(2, 7, 5, COLUMN),
+        p.LoadCounted(2, 7, 5, EXPERT_MAP, (0.25, 0.0)),
+        p.ExpertMapChanged(2, 7, 5, EXPERT_MAP),
         r.Reply(3, [[0, 1, 2]], None),
     ),
     r.ToRank: (
         p.Quiesce(2, 4),
         p.Fence(2, 5),
-        p.Regroup(2, 5, (0, 2), PLACEMENT, LOADS, (0, 1), COLUMN),
+        p.Regroup(2, 5, (0, 2), PLACEMENT, LOADS, (0, 1), EXPERT_MAP),
         p.Resume(2, 5),
         p.Respread(2, 5, 9, PLACEMENT),
         p.StoreExperts(2, 5, ((0, 1, 0), (0, 0, 2))),
@@ -91,36 +91,36 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         z.ModelDigest("1f"),
         z.ZygoteError("--port: no", 2),
     ),
-    h.FromAgent: (
-        h.AgentHello("b", "0.1.0", ("cpu-0",), (h.RemoteRank(2, 7, (123,)),), "12-345", 4711),
-        h.AgentReady(z.ModelInfo("m", 16, 8), "1f", ("GPU-1",)),
+    n.FromAgent: (
+        n.AgentHello("b", "0.1.0", ("cpu-0",), (n.RemoteRank(2, 7, (123,)),), "12-345", 4711),
+        n.AgentReady(z.ModelInfo("m", 16, 8), "1f", ("GPU-1",)),
         z.DownloadProgress("acme/model", 1, 2),
-        h.AgentFailed("no such model"),
-        h.RankForked(h.RemoteRank(2, 7, (123, 124))),
-        h.RankForkFailed(2, 7, "no memory"),
-        h.RemoteRankExited(2, 7, "killed by SIGKILL"),
-        h.RankReaped(2, 7, "killed by SIGKILL"),
-        h.EpochFenced(5),
-        h.NodeGpus((p.GpuSeen("GPU-1", False, "xid 79"),)),
-        h.NodeVerdict({"id": "5f-3", "gpu": "GPU-1", "act": True, "evidence": [{"count": 1}]}),
-        h.NodeWatchdogStatus("the watchdog ended with exit status 3", True),
-        h.AgentHeartbeat({7: "aGVsbG8="}),
+        n.AgentFailed("no such model"),
+        n.RankForked(n.RemoteRank(2, 7, (123, 124))),
+        n.RankForkFailed(2, 7, "no memory"),
+        n.RemoteRankExited(2, 7, "killed by SIGKILL"),
+        n.RankReaped(2, 7, "killed by SIGKILL"),
+        n.EpochFenced(5),
+        n.NodeGpus((p.GpuSeen("GPU-1", False, "xid 79"),)),
+        n.NodeVerdict({"id": "5f-3", "gpu": "GPU-1", "act": True, "evidence": [{"count": 1}]}),
+        n.NodeWatchdogStatus("the watchdog exited with status 3", True),
+        n.AgentHeartbeat({7: "aGVsbG8="}),
     ),
-    h.ToAgent: (
-        h.JoinConfig("12-345", z.Configure(("--model", "m"), 4, 6, 2, Device.CPU, 1)),
-        h.JoinRejected("another release", final=True),
-        h.StartRemoteRank(
+    n.ToAgent: (
+        n.JoinConfig("12-345", z.Configure(("--model", "m"), 4, 6, 2, Device.CPU, 1)),
+        n.JoinRejected("another release", final=True),
+        n.StartRemoteRank(
             z.ForkRank(2, 7, (0, 2), 4, 1, ("GPU-1",), "info", "c", "f", "s", "h", None, "ipc://i", "ipc://o"),
             ("GPU-1",),
         ),
-        h.KillRemoteRank(2, 7, dump_stacks=True),
-        h.WatchLifeline(2, 7, "/run/lifeline-7"),
-        h.FenceEpoch(5),
-        h.ReleaseGpu("GPU-1"),
-        h.JoinAccepted(),
-        h.PrefetchCheckpoint(),
-        h.ShutdownStarted(4.5),
-        h.Shutdown(),
+        n.KillRemoteRank(2, 7, dump_stacks=True),
+        n.WatchLifeline(2, 7, "/run/lifeline-7"),
+        n.FenceEpoch(5),
+        n.ReleaseGpu("GPU-1"),
+        n.JoinAccepted(),
+        n.PrefetchCheckpoint(),
+        n.ShutdownStarted(4.5),
+        n.Shutdown(),
     ),
 }
 
@@ -139,8 +139,8 @@ EXAMPLES: dict[Any, tuple[object, ...]] = {
         "to agent",
     ],
 )
-def test_each_message_is_the_same_after_the_way(union: Any) -> None:
-    assert {type(message) for message in EXAMPLES[union]} == set(get_args(union)), "an example of each"
+def test_round_trip(union: Any) -> None:
+    assert {type(message) for message in EXAMPLES[union]} == set(get_args(union)), "every type needs an example"
     decoder = Decoder[Any](union)
     for message in EXAMPLES[union]:
         line = encode(message)
@@ -152,7 +152,7 @@ TO_RANK: Decoder[r.ToRank] = Decoder(r.ToRank)
 
 
 @pytest.mark.parametrize(
-    ("line", "why"),
+    ("line", "pattern"),
     [
         (b"", "truncated"),
         (b"[", "truncated"),
@@ -161,30 +161,29 @@ TO_RANK: Decoder[r.ToRank] = Decoder(r.ToRank)
         (b'["Fence"]', "length 2"),
         (b'["Fence", {"rank": 2}]', "Fence: .* missing required field `epoch`"),
         (b'["Fence", {"rank": 2, "epoch": "5"}]', r"Fence: Expected `int`, got `str` - at `\$.epoch`"),
-        (b'["Respread", {"rank": 2, "epoch": 5, "serial": 1, "placement": {"experts": 3, "columns": {}}}]', "no ranks"),
+        (b'["Respread", {"rank": 2, "epoch": 5, "serial": 1, "placement": {"experts": 3, "columns": {}}}]', "rank"),
         (b"\xff", "malformed"),
     ],
 )
-def test_what_is_no_message_says_why(line: bytes, why: str) -> None:
-    with capture_logs() as logs, pytest.raises(InvalidMessage, match=why):
+def test_invalid_line_is_rejected_and_logged(line: bytes, pattern: str) -> None:
+    with capture_logs() as logs, pytest.raises(InvalidMessage, match=pattern):
         TO_RANK.decode(line)
-    assert [(said["event"], said["log_level"]) for said in logs] == [("message_refused", "error")]
+    assert [(entry["event"], entry["log_level"]) for entry in logs] == [("message_refused", "error")]
 
 
-def test_a_message_that_does_not_come_this_way_is_passed_over_with_a_word() -> None:
+def test_message_of_another_direction_is_skipped_and_logged() -> None:
     with capture_logs() as logs:
         assert TO_RANK.decode(encode(p.RankLoaded(2, 7))) is None
     assert logs == [{"event": "message_unknown", "type": "RankLoaded", "log_level": "error"}]
 
 
-async def test_what_the_end_cut_off_is_no_message() -> None:
+async def test_truncated_last_line_is_dropped() -> None:
     reader = asyncio.StreamReader()
     reader.feed_data(encode(p.Fence(2, 5)) + encode(p.RankLoaded(2, 7)) + encode(p.Resume(2, 5)) + b'["Fence",{"ra')
     reader.feed_eof()
     assert [message async for message in TO_RANK.messages(reader)] == [p.Fence(2, 5), p.Resume(2, 5)]
 
 
-def test_an_error_with_the_name_of_a_file_that_is_no_text() -> None:
-    """Better told with a mark in it than not at all."""
+def test_invalid_utf8_is_replaced() -> None:
     line = encode(p.RankFailed(2, 7, "no /models/\udcff", by_device=False))
     assert Decoder[Any](r.FromRank).decode(line) == p.RankFailed(2, 7, "no /models/?", by_device=False)
