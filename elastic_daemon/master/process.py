@@ -205,7 +205,7 @@ class Master:
                 wait_readable(self._signal_reader, max(0.0, retry_at - time.monotonic()))
 
     def _fork_with_retry(self, serving: bool) -> tuple[int, socket.socket] | None:
-        """Retry `_fork_supervisor` while the daemon is `serving` and not told to stop; otherwise return None.
+        """Retry `_fork_supervisor` while the daemon is `serving` and no stop is requested; otherwise return None.
 
         The shortage that killed a supervisor may also prevent the next fork.
         """

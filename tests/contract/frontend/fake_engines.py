@@ -1,4 +1,4 @@
-"""The ends of vLLM's ZMQ protocol that ranks have, for tests of the client of the engines."""
+"""The rank side of vLLM's ZMQ protocol, for tests of the engine client."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ from tests.contract.rank.installed import has
 TIMEOUT_S = 10.0
 
 
-class EngineEnd:
-    """What a rank of this incarnation receives and sends. It computes nothing."""
+class FakeEngine:
+    """A rank's sockets, without any computation."""
 
     def __init__(self, context: zmq.asyncio.Context, directory: Path, incarnation: int) -> None:
         self.incarnation = incarnation
@@ -41,12 +41,12 @@ class EngineEnd:
         self._output.connect(output_address(directory))
         self._requests, self._messages = MsgpackDecoder(EngineCoreRequest), MsgpackDecoder()
 
-    async def greet(self) -> None:
-        """As vLLM's engines do when they connect."""
+    async def send_ready(self) -> None:
+        """Send the message that vLLM's engines send on connecting."""
         await self._input.send(b"ready")
 
-    async def uses(self, share: float) -> None:
-        await self._send_step(scheduler_stats=SchedulerStats(kv_cache_usage=share))
+    async def report_usage(self, usage: float) -> None:
+        await self._send_step(scheduler_stats=SchedulerStats(kv_cache_usage=usage))
 
     async def next(self) -> tuple[EngineCoreRequestType, Any]:
         kind, *frames = await asyncio.wait_for(self._input.recv_multipart(copy=False), TIMEOUT_S)
@@ -66,15 +66,17 @@ class EngineEnd:
         assert isinstance(attempts, list)
         return attempts
 
-    async def say(self, attempt_id: str, *tokens: int, end: bool = False) -> None:
-        await self.send(EngineCoreOutput(attempt_id, list(tokens), finish_reason=FinishReason.STOP if end else None))
+    async def send_tokens(self, attempt_id: str, *tokens: int, finished: bool = False) -> None:
+        await self.send(
+            EngineCoreOutput(attempt_id, list(tokens), finish_reason=FinishReason.STOP if finished else None)
+        )
 
     async def send(self, output: EngineCoreOutput) -> None:
         await self._send_step(outputs=[output])
 
-    async def say_with_logprobs(self, **tokens: list[int]) -> None:
-        """One step for these attempts. The logprob of a token is its negative."""
-        outputs = [EngineCoreOutput(attempt_id, own) for attempt_id, own in tokens.items()]
+    async def send_with_logprobs(self, **tokens: list[int]) -> None:
+        """Send one step for these attempts. Each token's logprob is its negated id."""
+        outputs = [EngineCoreOutput(attempt_id, token_ids) for attempt_id, token_ids in tokens.items()]
         if has(V0_36):
             *starts, _ = accumulate(map(len, tokens.values()), initial=0)
             await self._send_step(outputs=outputs, packed_logprobs=_logprobs([*chain(*tokens.values())], starts))

@@ -1,4 +1,4 @@
-"""Prepares a front end as a fork of the zygote does, and prints as JSON what that has done to the process."""
+"""Prepares a front end as a fork of the zygote does, and prints the side effects on the process as JSON."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ if __name__ == "__main__":
     preload_grammar_backends(deployment.config)
 
     async def prepare() -> None:
-        order = SimpleNamespace(settings=make_frontend_settings(Settings()), tls=None, http_socket="")
+        fork_request = SimpleNamespace(settings=make_frontend_settings(Settings()), tls=None, http_socket="")
         client = ElasticClient(deployment.config, "inproc://input", "inproc://output", 0.0)
         with mock.patch.object(ControlProxy, "connect"):
-            await ApiServer(deployment, order, client).prepare()
+            await ApiServer(deployment, fork_request, client).prepare()
 
-    logging.config.dictConfig({"version": 1})  # as vLLM does with a file
+    logging.config.dictConfig({"version": 1})  # as vLLM does with a logging config file
     before = set(sys.modules)
     with mock.patch.object(logging, "shutdown") as closing:
         asyncio.run(prepare())

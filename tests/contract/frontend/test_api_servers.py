@@ -1,4 +1,4 @@
-"""Processes that speak with clients, and the one that has the ledger: what goes between them, over real sockets."""
+"""The API server pool and the API servers' engine clients, over real sockets."""
 
 from __future__ import annotations
 
@@ -53,27 +53,28 @@ from elastic_daemon.frontend.http_server import ApiServer
 from elastic_daemon.frontend.load_metrics import GroupLoad
 from elastic_daemon.frontend.process import Frontend
 from elastic_daemon.frontend.requests.admission import MIN_RATE_SAMPLES, MIN_RATE_WINDOW_S, SharedRequestCounts
+from elastic_daemon.frontend.requests.availability import describe_send_failure
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.supervisor.frontend_link import make_frontend_settings
 from elastic_daemon.telemetry.exposition import SampleNameCache, format_families, parse_families
 from elastic_daemon.wire.frontend_messages import FrontendSettings, Membership
-from tests.contract.frontend.fake_engines import TIMEOUT_S, EngineEnd, input_address, output_address, request
-from tests.contract.frontend.test_engine_client import ready_with_blocks_of
+from tests.contract.frontend.fake_engines import TIMEOUT_S, FakeEngine, input_address, output_address, request
+from tests.contract.frontend.test_engine_client import make_ready_response
 
 RANK = 11
 
 
 @dataclass
-class Process:
-    """One that speaks with clients, without a server."""
+class FakeApiServer:
+    """An API server's side of the protocol, without an HTTP server."""
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
     connections: socket.socket
     client: ApiServerEngineClient
-    covered_gpus: asyncio.Queue[ToApiServer] = field(default_factory=asyncio.Queue)
+    inbox: asyncio.Queue[ToApiServer] = field(default_factory=asyncio.Queue)
 
-    async def follow(self) -> None:
+    async def receive_loop(self) -> None:
         while True:
             kind, frames = await read_packet(self.reader)
             if kind is PacketType.OUTPUTS:
@@ -81,10 +82,10 @@ class Process:
             elif (message := TO_API_SERVER.decode(frames[0])) is not None:
                 if isinstance(message, Membership):
                     self.client.on_membership(message)
-                self.covered_gpus.put_nowait(message)
+                self.inbox.put_nowait(message)
 
-    async def told(self, kind: type) -> ToApiServer:
-        while not isinstance(message := await asyncio.wait_for(self.covered_gpus.get(), TIMEOUT_S), kind):
+    async def expect(self, kind: type) -> ToApiServer:
+        while not isinstance(message := await asyncio.wait_for(self.inbox.get(), TIMEOUT_S), kind):
             pass
         return message
 
@@ -93,32 +94,30 @@ class Process:
 
 
 @dataclass
-class World:
+class Harness:
     api: ApiServerPool
     client: ElasticClient
-    rank: EngineEnd
-    processes: list[Process]
+    rank: FakeEngine
+    processes: list[FakeApiServer]
     port: int
     lost: list[int]
     waiting: SharedRequestCounts
     zygote: socket.socket
-    following: list[asyncio.Future]
+    receivers: list[asyncio.Future]
 
-    async def start(self, end: ApiServerSockets) -> Process:
+    async def start(self, end: ApiServerSockets) -> FakeApiServer:
         reader, writer = await asyncio.open_connection(sock=end.messages)
         remote = ApiServerEngineClient(VllmConfig(), TIMEOUT_S, self.waiting, writer.write)
-        process = Process(reader, writer, end.connections, remote)
+        process = FakeApiServer(reader, writer, end.connections, remote)
         writer.write(encode_control(ApiServerReady(os.getpid())))
         self.processes.append(process)
-        self.following.append(asyncio.ensure_future(process.follow()))
+        self.receivers.append(asyncio.ensure_future(process.receive_loop()))
         return process
 
-    async def asked_to_fork(self) -> tuple[int, ApiServerSockets]:
+    async def next_fork_request(self) -> tuple[int, ApiServerSockets]:
         self.zygote.settimeout(TIMEOUT_S)
-        said, found, _, _ = await asyncio.to_thread(socket.recv_fds, self.zygote, 4, 2)
-        return int.from_bytes(said, "little"), ApiServerSockets(
-            *(socket.socket(fileno=descriptor) for descriptor in found)
-        )
+        data, fds, _, _ = await asyncio.to_thread(socket.recv_fds, self.zygote, 4, 2)
+        return int.from_bytes(data, "little"), ApiServerSockets(*(socket.socket(fileno=fd) for fd in fds))
 
     async def serve(self, *, serving: bool = True, hold: bool = True) -> None:
         ranks = {RANK: 0} if serving else {}
@@ -126,91 +125,91 @@ class World:
         await self.client.apply_membership(membership)
         await self.api.on_membership(membership)
         for process in self.processes:
-            await process.told(Membership)
+            await process.expect(Membership)
 
 
 @pytest.fixture
-async def world(socket_dir: Path) -> AsyncIterator[World]:
+async def harness(socket_dir: Path) -> AsyncIterator[Harness]:
     client = ElasticClient(VllmConfig(), input_address(socket_dir), output_address(socket_dir), TIMEOUT_S)
     context, waiting = zmq.asyncio.Context(), SharedRequestCounts(2)
-    ours, theirs = zip(*(create_socket_pairs() for _ in range(2)), strict=True)
+    frontend_ends, server_ends = zip(*(create_socket_pairs() for _ in range(2)), strict=True)
     lost: list[int] = []
-    asking, asked = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    api = ApiServerPool(client, ApiServerLauncher(ours, waiting, asking), lost.append)
+    launcher_end, zygote_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    api = ApiServerPool(client, ApiServerLauncher(frontend_ends, waiting, launcher_end), lost.append)
     listener = bind_listener("127.0.0.1", 0)
-    world = World(
-        api, client, EngineEnd(context, socket_dir, RANK), [], listener.getsockname()[1], lost, waiting, asked, []
+    harness = Harness(
+        api, client, FakeEngine(context, socket_dir, RANK), [], listener.getsockname()[1], lost, waiting, zygote_end, []
     )
-    for end in theirs:
-        await world.start(end)
+    for end in server_ends:
+        await harness.start(end)
     await api.prepare()
     serving = asyncio.ensure_future(api.serve([listener]))
     async with asyncio.timeout(TIMEOUT_S):
         while not api.started:
             await asyncio.sleep(0.01)
-    yield world
+    yield harness
     if not api.stopping:
         api.stop()
-    for process in world.processes:
+    for process in harness.processes:
         process.writer.close()
         process.connections.close()
         process.client.shutdown()
         process.client.resources.ctx.destroy(linger=0)
     await asyncio.wait_for(serving, TIMEOUT_S)
-    for one in world.following:
-        one.cancel()
-    asking.close()
-    asked.close()
+    for item in harness.receivers:
+        item.cancel()
+    launcher_end.close()
+    zygote_end.close()
     await api.aclose()
     client.resources.ctx.destroy(linger=0)
     context.destroy(linger=0)
 
 
-async def test_each_process_gets_the_tokens_of_its_clients(world: World) -> None:
-    await world.serve()
-    first, second = world.processes
+async def test_outputs_go_to_the_requesting_server(harness: Harness) -> None:
+    await harness.serve()
+    first, second = harness.processes
     await first.client.add_request_async(request("one"))
-    assert (await world.rank.added()).request_id == "one"
+    assert (await harness.rank.added()).request_id == "one"
     await second.client.add_request_async(request("other"))
-    assert (await world.rank.added()).sampling_params.extra_args == {"of": "the user"}
+    assert (await harness.rank.added()).sampling_params.extra_args == {"of": "the user"}
     assert second.client.observer.queue.waiting == 1
-    await world.rank.say("other", 5)
-    assert [one.new_token_ids for one in (await second.outputs()).outputs] == [[5]]
+    await harness.rank.send_tokens("other", 5)
+    assert [item.new_token_ids for item in (await second.outputs()).outputs] == [[5]]
     assert second.client.observer.queue.waiting == 0, "it has a token"
-    await world.rank.say("one", 7, end=True)
+    await harness.rank.send_tokens("one", 7, finished=True)
     (last,) = (await first.outputs()).outputs
     assert (last.request_id, last.new_token_ids, last.finished) == ("one", [7], True)
     assert first.client.outputs_queue.empty() and second.client.outputs_queue.empty()
     await second.client.abort_requests_async(["other"])
-    assert await world.rank.aborted() == ["other"]
-    assert len(world.client.ledger) == 0
+    assert await harness.rank.aborted() == ["other"]
+    assert len(harness.client.ledger) == 0
 
 
-async def test_each_process_is_told_the_load_of_the_whole_group(world):
-    await world.serve()
-    first, second = world.processes
-    await first.client.add_request_async(request("waits on its rank"))
-    await world.rank.added()
-    await world.rank.uses(0.5)
+async def test_servers_receive_group_load(harness):
+    await harness.serve()
+    first, second = harness.processes
+    await first.client.add_request_async(request("waiting"))
+    await harness.rank.added()
+    await harness.rank.report_usage(0.5)
     await first.outputs()
     second.writer.write(encode_control(ApiServerStatus(0, 0, 2, 0, None)))
-    assert await second.told(GroupLoad) == GroupLoad(waiting=3, kv_cache_usage=0.5)
-    await world.serve(serving=False)
+    assert await second.expect(GroupLoad) == GroupLoad(waiting=3, kv_cache_usage=0.5)
+    await harness.serve(serving=False)
     second.writer.write(encode_control(ApiServerStatus(0, 0, 2, 0, None)))
-    assert await second.told(GroupLoad) == GroupLoad(waiting=3, kv_cache_usage=0.0), (
-        "the rank is lost, and its request is not"
+    assert await second.expect(GroupLoad) == GroupLoad(waiting=3, kv_cache_usage=0.0), (
+        "the rank is lost, but its request still waits"
     )
 
 
 @pytest.mark.newer_vllm
-async def test_each_client_gets_its_own_logprobs(world):
-    """Of a step that also has tokens for nobody. vLLM 0.36 finds them by the place of an output in its message."""
-    await world.serve()
-    first, second = world.processes
+async def test_logprobs_are_split_per_server(harness):
+    """The step also has tokens of an unknown request. vLLM 0.36 indexes logprobs by an output's position."""
+    await harness.serve()
+    first, second = harness.processes
     for process, name in ((first, "a"), (second, "b"), (first, "c")):
         await process.client.add_request_async(request(name))
-        await world.rank.added()
-    await world.rank.say_with_logprobs(unknown=[1, 2], a=[3], b=[4, 5, 6], c=[7, 8])
+        await harness.rank.added()
+    await harness.rank.send_with_logprobs(unknown=[1, 2], a=[3], b=[4, 5, 6], c=[7, 8])
     assert dict(tokens_with_logprobs(await first.outputs())) == {"a": [[3, -3]], "c": [[7, -7], [8, -8]]}
     assert dict(tokens_with_logprobs(await second.outputs())) == {"b": [[4, -4], [5, -5], [6, -6]]}
 
@@ -224,378 +223,383 @@ def torch_warns_always():
 
 @pytest.mark.filterwarnings("error:The given buffer is not writable")
 @pytest.mark.parametrize("size", [1, 10_000])
-async def test_tensors_come_without_a_warning_of_torch(size, torch_warns_always):
+async def test_tensor_frames_are_writable(size, torch_warns_always):
     reader, sent = asyncio.StreamReader(), torch.arange(size)
     reader.feed_data(encode_packet(PacketType.OUTPUTS, MsgpackEncoder().encode(sent)))
     _, frames = await read_packet(reader)
     assert MsgpackDecoder(torch.Tensor).decode(frames).equal(sent)
 
 
-async def test_requests_of_one_token_leave_the_queue_too(world: World) -> None:
-    """Whoever comes is refused if nobody seems to leave."""
-    await world.serve()
-    process = world.processes[0]
-    for client in (process.client, world.client):
-        client.observer.queue.add("waits on")  # an empty queue forgets who has left it
+async def test_single_token_requests_count_as_dequeues(harness: Harness) -> None:
+    """Otherwise the dequeue rate would look too low, and new requests would be rejected."""
+    await harness.serve()
+    process = harness.processes[0]
+    for client in (process.client, harness.client):
+        client.observer.queue.add("waiting")  # an empty queue discards its dequeue times
     for number in range(MIN_RATE_SAMPLES):
         await process.client.add_request_async(request(str(number)))
-        await world.rank.added()
-        await world.rank.say(str(number), 5, end=True)
+        await harness.rank.added()
+        await harness.rank.send_tokens(str(number), 5, finished=True)
         await process.outputs()
     assert process.client.observer.queue.waiting == 1
-    for client in (process.client, world.client):
-        departures, now = client.observer.queue.dequeue_rate, time.monotonic()
-        assert departures.rate(now, MIN_RATE_WINDOW_S) is not None
-        assert departures.rate(now + MIN_RATE_WINDOW_S + 1, MIN_RATE_WINDOW_S) is None, "they have left long ago"
+    for client in (process.client, harness.client):
+        dequeues, now = client.observer.queue.dequeue_rate, time.monotonic()
+        assert dequeues.rate(now, MIN_RATE_WINDOW_S) is not None
+        assert dequeues.rate(now + MIN_RATE_WINDOW_S + 1, MIN_RATE_WINDOW_S) is None, "the samples have expired"
 
 
-async def test_what_ranks_say_of_themselves_is_counted_once(world: World) -> None:
-    await world.serve()
-    world.client.outputs_queue.put_nowait(EngineCoreOutputs(scheduler_stats=SchedulerStats(num_running_reqs=3)))
-    first, second = world.processes
+async def test_scheduler_stats_go_to_one_server(harness: Harness) -> None:
+    await harness.serve()
+    harness.client.outputs_queue.put_nowait(EngineCoreOutputs(scheduler_stats=SchedulerStats(num_running_reqs=3)))
+    first, second = harness.processes
     stats = (await first.outputs()).scheduler_stats
     assert stats is not None and stats.num_running_reqs == 3
     assert second.client.outputs_queue.empty()
 
 
-async def test_steps_that_wait_go_in_one_message_and_in_their_order(world, monkeypatch):
-    await world.serve()
-    client, messages = world.processes[0].client, []
-    take = client.on_outputs
-    monkeypatch.setattr(client, "on_outputs", lambda frames: messages.append(take(frames)))
+async def test_queued_steps_are_batched_in_order(harness, monkeypatch):
+    await harness.serve()
+    client, messages = harness.processes[0].client, []
+    on_outputs = client.on_outputs
+    monkeypatch.setattr(client, "on_outputs", lambda frames: messages.append(on_outputs(frames)))
     for rank in range(3):
-        world.client.outputs_queue.put_nowait(EngineCoreOutputs(engine_index=rank, scheduler_stats=SchedulerStats()))
-    assert [(await world.processes[0].outputs()).engine_index for _ in range(3)] == [0, 1, 2]
+        harness.client.outputs_queue.put_nowait(EngineCoreOutputs(engine_index=rank, scheduler_stats=SchedulerStats()))
+    assert [(await harness.processes[0].outputs()).engine_index for _ in range(3)] == [0, 1, 2]
     assert len(messages) == 1
 
 
-async def test_a_request_that_nobody_can_serve_is_ended_with_the_reason(world: World) -> None:
-    """It was sent just before the group was lost for good."""
-    await world.serve()
-    process = world.processes[0]
-    await world.client.apply_membership(Membership(2, False, False, "no ranks", {}, {}))
+async def test_unservable_request_fails_with_reason(harness: Harness) -> None:
+    """The request was sent just before the supervisor lifted the hold."""
+    await harness.serve()
+    process = harness.processes[0]
+    await harness.client.apply_membership(Membership(2, False, False, "no ranks", {}, {}))
     await process.client.add_request_async(request("late"))
-    assert await process.told(FailRequests) == FailRequests(0, ("late",), "no ranks")
-    assert len(world.client.ledger) == 0
+    assert await process.expect(FailRequests) == FailRequests(0, ("late",), "no ranks")
+    assert len(harness.client.ledger) == 0
 
 
-async def test_no_client_waits_for_a_request_that_could_not_be_taken(world, monkeypatch):
+async def test_request_fails_if_it_cannot_be_admitted(harness, monkeypatch):
     def admit(*_):
         raise MemoryError
 
-    await world.serve()
-    monkeypatch.setattr(world.client.ledger, "admit", admit)
-    process = world.processes[0]
+    await harness.serve()
+    monkeypatch.setattr(harness.client.ledger, "admit", admit)
+    process = harness.processes[0]
     await process.client.add_request_async(request("one"))
-    told = await process.told(FailRequests)
-    assert told.request_ids == ("one",) and "MemoryError" in told.reason
+    message = await process.expect(FailRequests)
+    assert message.request_ids == ("one",) and "MemoryError" in message.reason
 
 
-async def test_no_client_waits_for_a_request_that_could_not_be_sent(world, monkeypatch):
+async def test_request_fails_if_it_cannot_be_sent(harness, monkeypatch):
     def encode(_):
         raise MemoryError
 
     front = Frontend(None, None)
-    front._client, front._api = world.client, world.api
-    ending = asyncio.create_task(front._fail_unsent_loop())
-    await world.serve()
-    first, second = world.processes
-    monkeypatch.setattr(world.client.encoder, "encode", encode)
+    front._client, front._api = harness.client, harness.api
+    fail_loop = asyncio.create_task(front._fail_unsent_loop())
+    await harness.serve()
+    first, second = harness.processes
+    monkeypatch.setattr(harness.client.encoder, "encode", encode)
     await second.client.add_request_async(request("one"))
-    told = await second.told(FailRequests)
-    ending.cancel()
-    assert told.request_ids == ("one",) and "could not hand the request to a rank (MemoryError)" in told.reason
-    assert first.covered_gpus.empty()
+    message = await second.expect(FailRequests)
+    fail_loop.cancel()
+    assert message.request_ids == ("one",) and message.reason == describe_send_failure(MemoryError())
+    assert "MemoryError" in message.reason
+    assert first.inbox.empty()
 
 
-async def test_requests_are_ended_by_who_asked_for_them(world: World) -> None:
-    await world.serve()
-    first, second = world.processes
+async def test_fail_requests_targets_owning_server(harness: Harness) -> None:
+    await harness.serve()
+    first, second = harness.processes
     await second.client.add_request_async(request("poison"))
-    await world.rank.added()
-    failing = asyncio.ensure_future(world.api.fail_requests(["poison", "gone already"], "no luck"))
-    asked = await second.told(FailRequests)
-    assert isinstance(asked, FailRequests) and (asked.request_ids, asked.reason) == (("poison",), "no luck")
-    second.writer.write(encode_control(FailRequestsReply(asked.call_id, 3)))
-    assert await asyncio.wait_for(failing, TIMEOUT_S) == 3, "with others that the same client has asked for"
-    assert first.covered_gpus.empty()
-    failing = asyncio.ensure_future(world.api.fail_requests(None, "too late"))
+    await harness.rank.added()
+    failing = asyncio.ensure_future(harness.api.fail_requests(["poison", "gone already"], "no luck"))
+    call = await second.expect(FailRequests)
+    assert isinstance(call, FailRequests) and (call.request_ids, call.reason) == (("poison",), "no luck")
+    second.writer.write(encode_control(FailRequestsReply(call.call_id, 3)))
+    assert await asyncio.wait_for(failing, TIMEOUT_S) == 3, "including the request's other choices"
+    assert first.inbox.empty()
+    failing = asyncio.ensure_future(harness.api.fail_requests(None, "too late"))
     for process, count in ((first, 0), (second, 2)):
-        asked = await process.told(FailRequests)
-        assert isinstance(asked, FailRequests) and asked.request_ids is None
-        process.writer.write(encode_control(FailRequestsReply(asked.call_id, count)))
+        call = await process.expect(FailRequests)
+        assert isinstance(call, FailRequests) and call.request_ids is None
+        process.writer.write(encode_control(FailRequestsReply(call.call_id, count)))
     assert await asyncio.wait_for(failing, TIMEOUT_S) == 2
 
 
-async def test_settings_are_adopted_when_all_have_done_so(world: World) -> None:
-    adopting = asyncio.ensure_future(world.api.apply_settings(make_frontend_settings(Settings(api_key=("new",)))))
-    for process in world.processes:
-        told = await process.told(FrontendSettings)
-        assert isinstance(told, FrontendSettings) and told.keys == ("new",)
-        assert not adopting.done()
-        asked = await process.told(Sync)
-        assert isinstance(asked, Sync)
-        process.writer.write(encode_control(SyncReply(asked.call_id)))
-    await asyncio.wait_for(adopting, TIMEOUT_S)
+async def test_apply_settings_waits_for_all_servers(harness: Harness) -> None:
+    applying = asyncio.ensure_future(harness.api.apply_settings(make_frontend_settings(Settings(api_key=("new",)))))
+    for process in harness.processes:
+        message = await process.expect(FrontendSettings)
+        assert isinstance(message, FrontendSettings) and message.keys == ("new",)
+        assert not applying.done()
+        call = await process.expect(Sync)
+        assert isinstance(call, Sync)
+        process.writer.write(encode_control(SyncReply(call.call_id)))
+    await asyncio.wait_for(applying, TIMEOUT_S)
 
 
-def received(process: Process) -> int:
-    """How many connections it has been given since."""
+def count_connections(process: FakeApiServer) -> int:
+    """Consume and count the connections that were passed to the API server."""
     count = 0
     with contextlib.suppress(BlockingIOError):
         while True:
-            _, found, _, _ = socket.recv_fds(process.connections, 1, 1)
-            count += len(found)
-            for descriptor in found:
-                socket.close(descriptor)
+            _, fds, _, _ = socket.recv_fds(process.connections, 1, 1)
+            count += len(fds)
+            for fd in fds:
+                socket.close(fd)
     return count
 
 
-async def test_connections_go_to_the_process_that_has_fewest(world: World) -> None:
-    """As far as each has said how many have ended."""
-    first = world.processes[0]
+async def test_connections_go_to_least_loaded_server(harness: Harness) -> None:
+    """The counts come from each API server's last status."""
+    first = harness.processes[0]
     first.writer.write(encode_control(ApiServerStatus(2, 2, 0, 0, None)))
     first.writer.write(encode_control(ApiServerStatus(2, 0, 0, 4, "full")))
     async with asyncio.timeout(TIMEOUT_S):
-        while world.api.admission_stats.rejected != 4:
+        while harness.api.admission_stats.rejected != 4:
             await asyncio.sleep(0.01)
-    assert world.api.admission_stats.rejection_reason is None, "the other takes requests"
+    assert harness.api.admission_stats.rejection_reason is None, "the other API server accepts requests"
     clients, taken = [], [0, 0]
-    for process in world.processes:
+    for process in harness.processes:
         process.connections.setblocking(False)
     async with asyncio.timeout(TIMEOUT_S):
         for number in range(1, 5):
-            clients.append(await asyncio.open_connection("127.0.0.1", world.port))
+            clients.append(await asyncio.open_connection("127.0.0.1", harness.port))
             while sum(taken) < number:
                 await asyncio.sleep(0.01)
-                taken = [count + received(process) for count, process in zip(taken, world.processes, strict=True)]
+                taken = [
+                    count + count_connections(process) for count, process in zip(taken, harness.processes, strict=True)
+                ]
     assert taken == [1, 3]
     for _, writer in clients:
         writer.close()
 
 
-async def test_no_connection_goes_to_a_process_that_says_nothing(world):
-    silent, busy = world.processes
+async def test_unresponsive_server_gets_no_connections(harness):
+    silent, busy = harness.processes
     busy.connections.setblocking(False)
     async with asyncio.timeout(TIMEOUT_S):
-        while world.api._processes[0].hang_detector.silent_s <= CALL_TIMEOUT_S:
+        while harness.api._processes[0].hang_detector.silent_s <= CALL_TIMEOUT_S:
             busy.writer.write(encode_control(ApiServerStatus(100, 0, 0, 0, None)))
             await asyncio.sleep(0.05)
-        _, writer = await asyncio.open_connection("127.0.0.1", world.port)
-        while not received(busy):
+        _, writer = await asyncio.open_connection("127.0.0.1", harness.port)
+        while not count_connections(busy):
             await asyncio.sleep(0.01)
     silent.connections.setblocking(False)
-    assert not received(silent)
+    assert not count_connections(silent)
     writer.close()
 
 
-async def test_settings_do_not_wait_for_a_process_that_says_nothing(world, monkeypatch):
-    """After a takeover the membership comes behind them."""
+async def test_apply_settings_skips_unresponsive_server(harness, monkeypatch):
+    """After a supervisor failover, the membership is queued behind the settings."""
     monkeypatch.setattr("elastic_daemon.frontend.api_servers.pool.CALL_TIMEOUT_S", TIMEOUT_S + 1)
-    for handle in world.api._processes:
+    for handle in harness.api._processes:
         handle.hang_detector.silent_s = TIMEOUT_S + 2
     async with asyncio.timeout(TIMEOUT_S):
-        await world.api.apply_settings(make_frontend_settings(Settings(hold_timeout=77)))
-    assert world.api._client.availability.hold_timeout_s == 77
+        await harness.api.apply_settings(make_frontend_settings(Settings(hold_timeout=77)))
+    assert harness.api._client.availability.hold_timeout_s == 77
 
 
 @pytest.mark.parametrize("stops", [False, True])
-async def test_connections_wait_while_no_process_has_room(world, monkeypatch, stops):
-    """One of the two never takes any."""
+async def test_connections_wait_while_all_servers_are_full(harness, monkeypatch, stops):
+    """The first API server never takes a connection."""
     monkeypatch.setattr("elastic_daemon.frontend.api_servers.pool.CALL_TIMEOUT_S", 600.0)
-    handles, taker, refused = world.api._processes, world.processes[1], asyncio.Event()
-    taker.connections.setblocking(False)
+    handles, target, rejected = harness.api._processes, harness.processes[1], asyncio.Event()
+    target.connections.setblocking(False)
     for handle in handles:
-        handle.sockets.connections.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)  # room for a handful
-    hand = handles[1].pass_connection
-    monkeypatch.setattr(handles[1], "pass_connection", lambda connection: hand(connection) or refused.set())
+        handle.sockets.connections.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1)  # fits only a few
+    pass_connection = handles[1].pass_connection
+    monkeypatch.setattr(handles[1], "pass_connection", lambda connection: pass_connection(connection) or rejected.set())
     with contextlib.ExitStack() as stack:
-        clients = [stack.enter_context(socket.create_connection(("127.0.0.1", world.port))) for _ in range(60)]
+        clients = [stack.enter_context(socket.create_connection(("127.0.0.1", harness.port))) for _ in range(60)]
         async with asyncio.timeout(TIMEOUT_S):
-            await refused.wait()
+            await rejected.wait()
             if stops:
-                world.api.stop()
+                harness.api.stop()
                 kept = clients[sum(handle.connections_sent for handle in handles)]
                 kept.setblocking(False)
                 assert await asyncio.get_running_loop().sock_recv(kept, 1) == b""
                 return
             taken = 0
             while taken + handles[0].connections_sent < len(clients):
-                taken += received(taker)
+                taken += count_connections(target)
                 await asyncio.sleep(0.01)
 
 
-async def test_the_others_go_on_when_one_crashes(world: World) -> None:
-    await world.serve()
-    first, second = world.processes
+async def test_other_servers_survive_a_crash(harness: Harness) -> None:
+    await harness.serve()
+    first, second = harness.processes
     await first.client.add_request_async(request("lost"))
     await second.client.add_request_async(request("kept"))
-    assert {(await world.rank.added()).request_id for _ in range(2)} == {"lost", "kept"}
+    assert {(await harness.rank.added()).request_id for _ in range(2)} == {"lost", "kept"}
     first.writer.close()
-    assert await world.rank.aborted() == ["lost"]
-    assert world.lost == [1]
-    await world.rank.say("kept", 5)
-    assert [one.new_token_ids for one in (await second.outputs()).outputs] == [[5]]
-    world.client.outputs_queue.put_nowait(EngineCoreOutputs(scheduler_stats=SchedulerStats(num_running_reqs=3)))
-    assert (await second.outputs()).scheduler_stats is not None, "it tells what ranks say of themselves now"
+    assert await harness.rank.aborted() == ["lost"]
+    assert harness.lost == [1]
+    await harness.rank.send_tokens("kept", 5)
+    assert [item.new_token_ids for item in (await second.outputs()).outputs] == [[5]]
+    harness.client.outputs_queue.put_nowait(EngineCoreOutputs(scheduler_stats=SchedulerStats(num_running_reqs=3)))
+    assert (await second.outputs()).scheduler_stats is not None, "it now gets the scheduler stats"
 
 
-async def test_those_who_waited_in_one_that_has_crashed_take_no_room_in_the_queue(world):
-    world.waiting.set_process_index(1)
-    world.waiting.set_waiting(64)
-    world.waiting.set_process_index(0)
-    assert world.waiting.waiting_in_others == 64
-    world.processes[1].writer.close()
-    _, end = await world.asked_to_fork()
+async def test_crashed_server_frees_queue_capacity(harness):
+    harness.waiting.set_process_index(1)
+    harness.waiting.set_waiting(64)
+    harness.waiting.set_process_index(0)
+    assert harness.waiting.waiting_in_others == 64
+    harness.processes[1].writer.close()
+    _, end = await harness.next_fork_request()
     with end.messages, end.connections:
-        assert world.waiting.waiting_in_others == 0
+        assert harness.waiting.waiting_in_others == 0
 
 
-async def test_a_new_one_gets_clients_when_it_knows_all_that_the_others_do(world, monkeypatch):
+async def test_replacement_gets_clients_only_after_sync(harness, monkeypatch):
     monkeypatch.setattr("elastic_daemon.frontend.api_servers.pool.CALL_TIMEOUT_S", 0.1)
-    await world.serve()
-    await world.api.apply_settings(make_frontend_settings(Settings(api_key=("second",))))
-    world.processes[1].writer.close()
-    number, end = await world.asked_to_fork()
-    new = await world.start(end)
-    assert (number, (await new.told(Membership)).serving, (await new.told(FrontendSettings)).keys) == (
+    await harness.serve()
+    await harness.api.apply_settings(make_frontend_settings(Settings(api_key=("second",))))
+    harness.processes[1].writer.close()
+    number, end = await harness.next_fork_request()
+    new = await harness.start(end)
+    assert (number, (await new.expect(Membership)).serving, (await new.expect(FrontendSettings)).keys) == (
         1,
         True,
         ("second",),
     )
-    asked = await new.told(Sync)
-    await world.api.apply_settings(make_frontend_settings(Settings(api_key=("third",))))
-    world.api.on_supervisor_lost()
-    new.writer.write(encode_control(SyncReply(asked.call_id)))
-    assert (await new.told(FrontendSettings)).keys == ("third",)
-    await new.told(SupervisorLost)
-    asked = await new.told(Sync)
-    assert len(world.api._processes) == 1
-    new.writer.write(encode_control(SyncReply(asked.call_id)))
+    call = await new.expect(Sync)
+    await harness.api.apply_settings(make_frontend_settings(Settings(api_key=("third",))))
+    harness.api.on_supervisor_lost()
+    new.writer.write(encode_control(SyncReply(call.call_id)))
+    assert (await new.expect(FrontendSettings)).keys == ("third",)
+    await new.expect(SupervisorLost)
+    call = await new.expect(Sync)
+    assert len(harness.api._processes) == 1
+    new.writer.write(encode_control(SyncReply(call.call_id)))
     await new.client.add_request_async(request("new"))
-    await world.rank.added()
-    await world.rank.say("new", 5)
-    assert [one.new_token_ids for one in (await new.outputs()).outputs] == [[5]]
-    assert len(world.api._processes) == 2
+    await harness.rank.added()
+    await harness.rank.send_tokens("new", 5)
+    assert [item.new_token_ids for item in (await new.outputs()).outputs] == [[5]]
+    assert len(harness.api._processes) == 2
 
 
 @pytest.mark.parametrize("hangs", [False, True])
-async def test_a_new_one_that_does_not_come_to_serve_is_tried_again(world, monkeypatch, hangs):
+async def test_failed_replacement_is_retried(harness, monkeypatch, hangs):
     monkeypatch.setattr("elastic_daemon.frontend.api_servers.handle.RESTART_BACKOFF_S", (0.01, 0.01))
     monkeypatch.setattr("elastic_daemon.frontend.api_servers.handle.START_TIMEOUT_S", 0.2 if hangs else 600)
-    world.processes[0].writer.close()
-    _, end = await world.asked_to_fork()
-    with end.messages, end.connections, capture_logs() as said:
+    harness.processes[0].writer.close()
+    _, end = await harness.next_fork_request()
+    with end.messages, end.connections, capture_logs() as logs:
         if not hangs:
             end.messages.close()
-        number, again = await world.asked_to_fork()
+        number, again = await harness.next_fork_request()
     with again.messages, again.connections:
-        assert (number, world.lost) == (0, [0])
-    assert [(line["number"], line["again_s"]) for line in said if line["event"] == "api_server_not_started"] == [
+        assert (number, harness.lost) == (0, [0])
+    assert [(line["number"], line["again_s"]) for line in logs if line["event"] == "api_server_not_started"] == [
         (0, 0.01)
     ]
 
 
-async def test_no_count_falls_when_one_is_silent_or_crashes(world, monkeypatch):
+async def test_counters_never_decrease_after_hang_or_crash(harness, monkeypatch):
     def text(tokens, running):
         return f"# TYPE tokens_total counter\ntokens_total {tokens}\n# TYPE running gauge\nrunning {running}\n"
 
-    async def metrics(*answers):
+    async def metrics(*replies):
         second.writer.write(encode_control(GetAllMetrics(1)))
-        for process, answer in answers:
+        for process, reply in replies:
             process.writer.write(
-                encode_control(MetricsReply((await process.told(GetLocalMetrics)).call_id, (*parse_families(answer),)))
+                encode_control(MetricsReply((await process.expect(GetLocalMetrics)).call_id, (*parse_families(reply),)))
             )
-        return format_families(heard.expand((await second.told(MetricsReply)).families))
+        return format_families(name_cache.expand((await second.expect(MetricsReply)).families))
 
     monkeypatch.setattr("elastic_daemon.frontend.api_servers.pool.CALL_TIMEOUT_S", 0.5)
-    (first, second), heard = world.processes, SampleNameCache()
+    (first, second), name_cache = harness.processes, SampleNameCache()
     first.writer.write(encode_control(ApiServerStatus(0, 0, 0, 7, None)))
     assert await metrics((first, text(5.0, 3.0)), (second, text(1.0, 0.0))) == text(6.0, 3.0)
     assert await metrics((second, text(2.0, 0.0))) == text(7.0, 3.0)
     first.writer.close()
     async with asyncio.timeout(TIMEOUT_S):
-        while not world.lost:
+        while not harness.lost:
             await asyncio.sleep(0.01)
     assert await metrics((second, text(3.0, 1.0))) == text(8.0, 1.0)
-    assert world.api.admission_stats.rejected == 7
+    assert harness.api.admission_stats.rejected == 7
 
 
-async def test_who_asks_for_metrics_during_a_reading_shares_the_next(world):
-    async def reading(tokens):
-        for process in world.processes:
-            told = (*parse_families(f"# TYPE t counter\nt {tokens}\n"),)
-            process.writer.write(encode_control(MetricsReply((await process.told(GetLocalMetrics)).call_id, told)))
+async def test_concurrent_scrapes_share_next_collection(harness):
+    async def reply_with(tokens):
+        for process in harness.processes:
+            message = (*parse_families(f"# TYPE t counter\nt {tokens}\n"),)
+            process.writer.write(encode_control(MetricsReply((await process.expect(GetLocalMetrics)).call_id, message)))
 
-    async def answer():
-        said = await asker.told(MetricsReply)
-        return said.call_id, format_families(heard.expand(said.families)).split()[-1]
+    async def reply():
+        message = await scraper.expect(MetricsReply)
+        return message.call_id, format_families(name_cache.expand(message.families)).split()[-1]
 
-    asker, heard = world.processes[0], SampleNameCache()
-    asker.writer.write(encode_control(GetAllMetrics(1)))
-    asker.covered_gpus.put_nowait(await asker.told(GetLocalMetrics))
-    asker.writer.write(encode_control(GetAllMetrics(2)) + encode_control(GetAllMetrics(3)))
-    await reading(1)
-    assert await answer() == (1, "2.0")
-    await reading(5)
-    assert [await answer(), await answer()] == [(2, "10.0"), (3, "10.0")]
+    scraper, name_cache = harness.processes[0], SampleNameCache()
+    scraper.writer.write(encode_control(GetAllMetrics(1)))
+    scraper.inbox.put_nowait(await scraper.expect(GetLocalMetrics))
+    scraper.writer.write(encode_control(GetAllMetrics(2)) + encode_control(GetAllMetrics(3)))
+    await reply_with(1)
+    assert await reply() == (1, "2.0")
+    await reply_with(5)
+    assert [await reply(), await reply()] == [(2, "10.0"), (3, "10.0")]
 
 
-async def test_metrics_name_the_adapters_of_all_processes(world):
-    await world.serve()
-    world.client.vllm_config.lora_config = LoRAConfig(max_loras=3)
-    first, second = world.processes
+async def test_lora_gauge_covers_all_servers(harness):
+    await harness.serve()
+    harness.client.vllm_config.lora_config = LoRAConfig(max_loras=3)
+    first, second = harness.processes
     for number, (process, name) in enumerate([(second, "b"), (first, "a"), (second, "c"), (second, None)], 1):
-        asked = request(str(name))
-        asked.lora_request = name and LoRARequest(name, number, "/adapter")
-        await process.client.add_request_async(asked)
-        await world.rank.added()
+        incoming = request(str(name))
+        incoming.lora_request = name and LoRARequest(name, number, "/adapter")
+        await process.client.add_request_async(incoming)
+        await harness.rank.added()
     for process, name in ((first, "a"), (second, "b")):
-        await world.rank.say(name, 5)
+        await harness.rank.send_tokens(name, 5)
         await process.outputs()
-    gauge, began = "vllm:lora_requests_info", time.time()
+    gauge, started_at = "vllm:lora_requests_info", time.time()
     series = gauge + '{max_lora="3",running_lora_adapters="%s",waiting_lora_adapters="%s"}'
     first.writer.write(encode_control(GetAllMetrics(1)))
-    for process, own in ((first, series % ("a", "a") + " 1\n"), (second, "")):
-        told = (*parse_families(f"# TYPE {gauge} gauge\n{own}"),)
-        process.writer.write(encode_control(MetricsReply((await process.told(GetLocalMetrics)).call_id, told)))
-    (family,) = (await first.told(MetricsReply)).families
+    for process, samples in ((first, series % ("a", "a") + " 1\n"), (second, "")):
+        message = (*parse_families(f"# TYPE {gauge} gauge\n{samples}"),)
+        process.writer.write(encode_control(MetricsReply((await process.expect(GetLocalMetrics)).call_id, message)))
+    (family,) = (await first.expect(MetricsReply)).families
     ((name, value),) = family.samples()
-    assert name == series % ("a,b", "c") and value >= began
+    assert name == series % ("a,b", "c") and value >= started_at
 
 
-async def test_the_metric_of_the_caches_follows_the_group(world):
-    """With several processes, and in a server that is alone."""
+async def test_cache_gauge_follows_membership(harness):
+    """This holds both for a pool and for a single API server."""
     written = (*parse_families('# TYPE vllm:cache_config_info gauge\nvllm:cache_config_info{engine="0"} 1\n'),)
-    world.api._processes[0].metrics = written
-    world.client.vllm_config.model_config = Mock(max_model_len=1)
-    alone = ApiServer(None, None, world.client)
-    alone.exposition = Mock(collect=lambda: written)
-    ready = {one: ready_with_blocks_of(None, num_gpu_blocks=one, kv_cache_size_tokens=16 * one) for one in (1, 2, 4)}
+    harness.api._processes[0].metrics = written
+    harness.client.vllm_config.model_config = Mock(max_model_len=1)
+    single = ApiServer(None, None, harness.client)
+    single.exposition = Mock(collect=lambda: written)
+    ready = {item: make_ready_response(None, num_gpu_blocks=item, kv_cache_size_tokens=16 * item) for item in (1, 2, 4)}
     for epoch, ranks, expected in (
         (1, {1: 0, 2: 1}, [("0", "3", "16"), ("1", "3", "32")]),
         (2, {2: 1}, [("1", "2", "32")]),
         (3, {2: 1, 4: 0}, [("0", "6", "64"), ("1", "6", "32")]),
         (4, {}, []),
     ):
-        await world.client.apply_membership(Membership(epoch, bool(ranks), True, "", ranks, ready))
-        for text in (format_families(world.api._aggregate_metrics()), await alone.render_local_metrics()):
+        await harness.client.apply_membership(Membership(epoch, bool(ranks), True, "", ranks, ready))
+        for text in (format_families(harness.api._aggregate_metrics()), await single.render_local_metrics()):
             (family,) = text_string_to_metric_families(text)
             series = [sample.labels for sample in family.samples]
-            assert [(one["engine"], one["num_gpu_blocks"], one["kv_cache_size_tokens"]) for one in series] == expected
+            assert [
+                (item["engine"], item["num_gpu_blocks"], item["kv_cache_size_tokens"]) for item in series
+            ] == expected
 
 
-async def test_one_that_says_nothing_for_long_is_ended(world, monkeypatch):
-    children = [await asyncio.create_subprocess_exec("sleep", "60") for _ in world.processes]
-    for process, child in zip(world.processes, children, strict=True):
+async def test_hung_server_is_killed(harness, monkeypatch):
+    children = [await asyncio.create_subprocess_exec("sleep", "60") for _ in harness.processes]
+    for process, child in zip(harness.processes, children, strict=True):
         process.writer.write(encode_control(ApiServerReady(child.pid)))
     monkeypatch.setattr("elastic_daemon.frontend.api_servers.pool.HANG_TIMEOUT_S", 1.5)  # until here both had our pid
     try:
         async with asyncio.timeout(TIMEOUT_S):
             while children[0].returncode is None:
-                world.processes[1].writer.write(encode_control(ApiServerStatus(0, 0, 0, 0, None)))
+                harness.processes[1].writer.write(encode_control(ApiServerStatus(0, 0, 0, 0, None)))
                 await asyncio.sleep(0.05)
-        assert [child.returncode for child in children] == [-signal.SIGUSR1, None], "asked for its stacks first"
+        assert [child.returncode for child in children] == [-signal.SIGUSR1, None], "stacks are requested first"
     finally:
         for child in children:
             if child.returncode is None:
@@ -603,39 +607,39 @@ async def test_one_that_says_nothing_for_long_is_ended(world, monkeypatch):
             await child.wait()
 
 
-async def test_all_are_told_to_stop(world: World) -> None:
-    world.api.stop(3.0)
-    for process in world.processes:
-        assert await process.told(StopApiServer) == StopApiServer(3.0)
+async def test_stop_is_broadcast(harness: Harness) -> None:
+    harness.api.stop(3.0)
+    for process in harness.processes:
+        assert await process.expect(StopApiServer) == StopApiServer(3.0)
 
 
-async def test_one_that_has_ended_in_a_stop_is_not_waited_for(world, monkeypatch):
-    """The front end would end before it has counted the requests that the others have cut off."""
+async def test_server_that_exited_during_stop_is_not_awaited(harness, monkeypatch):
+    """Otherwise the front end would exit before counting the requests that the other API servers cut off."""
     monkeypatch.setattr("elastic_daemon.frontend.api_servers.pool.CALL_TIMEOUT_S", 10 * TIMEOUT_S)
-    idle, busy = world.processes
+    idle, busy = harness.processes
     with capture_logs() as logs:
-        world.api.stop()
-        await idle.told(StopApiServer)
+        harness.api.stop()
+        await idle.expect(StopApiServer)
         idle.writer.write(encode_control(ApiServerStatus(0, 0, 0, 7, None)))
         idle.writer.write_eof()
         with pytest.raises(asyncio.IncompleteReadError):  # the front end closes its side
-            await asyncio.wait_for(world.following[0], TIMEOUT_S)
-    failing = asyncio.ensure_future(world.api.fail_requests(None, "too late"))
-    busy.writer.write(encode_control(FailRequestsReply((await busy.told(FailRequests)).call_id, 2)))
+            await asyncio.wait_for(harness.receivers[0], TIMEOUT_S)
+    failing = asyncio.ensure_future(harness.api.fail_requests(None, "too late"))
+    busy.writer.write(encode_control(FailRequestsReply((await busy.expect(FailRequests)).call_id, 2)))
     assert await asyncio.wait_for(failing, TIMEOUT_S) == 2
-    assert (logs, world.lost, world.api.admission_stats.rejected) == ([], [], 7)
+    assert (logs, harness.lost, harness.api.admission_stats.rejected) == ([], [], 7)
 
 
 @pytest.mark.parametrize("stops", [False, True])
-async def test_what_one_has_held_is_lost_with_it_too_also_in_a_stop(world, stops):
-    await world.serve()
-    first, _ = world.processes
+async def test_held_requests_are_lost_with_their_server(harness, stops):
+    await harness.serve()
+    first, _ = harness.processes
     await first.client.add_request_async(request("lost"))
-    await world.rank.added()
+    await harness.rank.added()
     first.writer.write(encode_control(ApiServerStatus(3, 3, 2, 0, None)))
-    await first.told(GroupLoad)
+    await first.expect(GroupLoad)
     if stops:
-        world.api.stop()
+        harness.api.stop()
     first.writer.close()
-    assert await world.rank.aborted() == ["lost"]
-    assert (world.lost, world.api.admission_stats.held_in_api_servers) == ([3], 0)
+    assert await harness.rank.aborted() == ["lost"]
+    assert (harness.lost, harness.api.admission_stats.held_in_api_servers) == ([3], 0)

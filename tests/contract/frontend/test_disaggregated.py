@@ -1,4 +1,4 @@
-"""What requests may say of blocks that another server has prefilled, and who may read them."""
+"""Validation of `kv_transfer_params`, and which requests may read remote blocks."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ BLOCKS = {
     "transfer_mode": "pull",
     "remote_prefill_cached_tokens": 0,
 }
-"""As vLLM 0.32 answers."""
+"""As returned by vLLM 0.32."""
 
 
 def request(transfer: Any) -> EngineCoreRequest:
@@ -42,26 +42,26 @@ def request(transfer: Any) -> EngineCoreRequest:
     return EngineCoreRequest("r", [1, 2], None, SamplingParams(extra_args=extra), None, time.time(), None, None, None)
 
 
-def reads(judged: EngineCoreRequest) -> bool:
-    assert judged.sampling_params is not None
-    assert judged.sampling_params.extra_args is not None
-    assert judged.sampling_params.extra_args["own"] == 1
-    return bool(judged.sampling_params.extra_args["kv_transfer_params"]["do_remote_prefill"])
+def reads_remote_blocks(validated: EngineCoreRequest) -> bool:
+    assert validated.sampling_params is not None
+    assert validated.sampling_params.extra_args is not None
+    assert validated.sampling_params.extra_args["own"] == 1
+    return bool(validated.sampling_params.extra_args["kv_transfer_params"]["do_remote_prefill"])
 
 
-def test_one_request_reads_them_and_only_soon() -> None:
-    prefilled = RemotePrefillGuard(lease_s=7.5)
+def test_blocks_are_read_once_and_within_the_lease() -> None:
+    guard = RemotePrefillGuard(lease_s=7.5)
     first, again, other, late = (request(BLOCKS | {"remote_request_id": name}) for name in "aabc")
-    for one in (first, again, other):
-        prefilled.validate(one)
-    assert (reads(first), reads(again), reads(other)) == (True, False, True)
+    for candidate in (first, again, other):
+        guard.validate(candidate)
+    assert (reads_remote_blocks(first), reads_remote_blocks(again), reads_remote_blocks(other)) == (True, False, True)
     token = ARRIVAL_TIME.set(time.monotonic() - 8)
-    prefilled.validate(late)
+    guard.validate(late)
     ARRIVAL_TIME.reset(token)
-    assert not reads(late)
+    assert not reads_remote_blocks(late)
 
 
-def test_a_request_that_moves_does_not_read_them() -> None:
+def test_moved_request_does_not_read_remote_blocks() -> None:
     params = request(BLOCKS).sampling_params
     moved = without_remote_blocks(params)
     assert moved is not None
@@ -73,10 +73,10 @@ def test_a_request_that_moves_does_not_read_them() -> None:
 
 
 @pytest.mark.parametrize(
-    ("transfer", "why"),
+    ("transfer", "pattern"),
     [
         ("text", "object"),
-        ({"do_remote_decode": True}, "prefills for no other one"),
+        ({"do_remote_decode": True}, "do_remote_decode.*kv_consumer"),
         ({"do_remote_prefill": True, "remote_block_ids": [[1]]}, "missing required field `remote_engine_id`"),
         (BLOCKS | {"remote_port": "5600"}, "Expected `int`"),
         (BLOCKS | {"remote_block_ids": [[-1]]}, ">= 0"),
@@ -85,47 +85,47 @@ def test_a_request_that_moves_does_not_read_them() -> None:
         (BLOCKS | {"tp_size": 1 << 30}, "<= 1024"),
     ],
 )
-def test_what_would_end_a_rank_is_refused(transfer: Any, why: str) -> None:
-    prefilled = RemotePrefillGuard(lease_s=7.5)
-    with pytest.raises(InvalidTransferParamsError, match=why) as refused:
-        prefilled.validate(request(transfer))
-    assert refused.value.http_status == 400
-    assert not prefilled.claim_for_release(request(transfer))
+def test_invalid_transfer_params_are_rejected(transfer: Any, pattern: str) -> None:
+    guard = RemotePrefillGuard(lease_s=7.5)
+    with pytest.raises(InvalidTransferParamsError, match=pattern) as rejected:
+        guard.validate(request(transfer))
+    assert rejected.value.http_status == 400
+    assert not guard.claim_for_release(request(transfer))
 
 
-def test_a_server_that_is_read_prefills() -> None:
-    asked = request({"do_remote_decode": True})
-    RemotePrefillGuard(lease_s=7.5, is_producer=True).validate(asked)
-    assert asked.sampling_params == request({"do_remote_decode": True}).sampling_params
+def test_producer_accepts_remote_decode() -> None:
+    incoming = request({"do_remote_decode": True})
+    RemotePrefillGuard(lease_s=7.5, is_producer=True).validate(incoming)
+    assert incoming.sampling_params == request({"do_remote_decode": True}).sampling_params
 
 
-def test_blocks_of_a_refused_request_can_be_freed_once() -> None:
-    prefilled = RemotePrefillGuard(lease_s=7.5)
-    assert prefilled.claim_for_release(request(BLOCKS))
-    assert not prefilled.claim_for_release(request(BLOCKS))
-    assert not prefilled.claim_for_release(request({"do_remote_prefill": True}))
+def test_rejected_request_blocks_are_released_once() -> None:
+    guard = RemotePrefillGuard(lease_s=7.5)
+    assert guard.claim_for_release(request(BLOCKS))
+    assert not guard.claim_for_release(request(BLOCKS))
+    assert not guard.claim_for_release(request({"do_remote_prefill": True}))
 
 
 @pytest.mark.parametrize(
-    ("prompt", "said", "pictures", "refused"),
+    ("prompt", "extra_params", "mm_features", "rejected"),
     [
         ([1, 9, 9, 9, 9, 2], {}, None, True),
         ([1, 2], {"mrope_position_delta": -240}, None, True),
-        ([1, 9, 9, 9, 9, 2], {"mrope_position_delta": -2}, ["a picture"], False),
+        ([1, 9, 9, 9, 9, 2], {"mrope_position_delta": -2}, ["an image"], False),
         ([9, 1, 1, 1, 1, 9], {"mrope_position_delta": 0}, None, False),
     ],
 )
-def test_a_prompt_has_to_bring_its_pictures(prompt, said, pictures, refused):
-    judge = RemotePrefillGuard(
+def test_placeholders_require_multimodal_inputs(prompt, extra_params, mm_features, rejected):
+    validate = RemotePrefillGuard(
         7.5, placeholder_ids=get_placeholder_token_ids(Qwen3VLMoeConfig(image_token_id=9))
     ).validate
-    asked = request({**BLOCKS, **said})
-    asked.prompt_token_ids, asked.mm_features = prompt, pictures
-    with pytest.raises(InvalidTransferParamsError, match="pictures") if refused else contextlib.nullcontext():
-        judge(asked)
+    incoming = request({**BLOCKS, **extra_params})
+    incoming.prompt_token_ids, incoming.mm_features = prompt, mm_features
+    with pytest.raises(InvalidTransferParamsError, match="multimodal") if rejected else contextlib.nullcontext():
+        validate(incoming)
 
 
-def test_placeholders_are_found_in_parts_of_a_configuration_too():
+def test_placeholder_ids_are_found_in_nested_configs():
     config = Qwen3OmniMoeConfig()
     thinker = config.thinker_config
     assert get_placeholder_token_ids(config) >= {thinker.image_token_id, thinker.video_token_id, thinker.audio_token_id}

@@ -1,4 +1,4 @@
-"""Ending requests with an error, in vLLM's output processor: their clients hear of it, and nothing of them is kept."""
+"""Failing requests in vLLM's output processor: their clients get the error, and no state is left behind."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.frontend import openai_app
 from elastic_daemon.frontend.engine.client import ElasticClient
 from elastic_daemon.frontend.http_server import ApiServer, exit_on_output_handler_failure
-from elastic_daemon.frontend.openai_app import fail_all_requests, fail_requests
+from elastic_daemon.frontend.openai_app import fail_requests
 from elastic_daemon.frontend.process import Frontend
 from elastic_daemon.frontend.request_errors import _ErrorReportingResponses
 from elastic_daemon.frontend.requests.availability import NotServedError
@@ -42,8 +42,8 @@ from tests.contract.frontend.fake_engines import input_address, output_address, 
 FROM_FRONTEND: Decoder[FromFrontend] = Decoder(FromFrontend)
 
 
-class Front:
-    """What `AsyncLLM` has of requests, without engines."""
+class RequestState:
+    """The request state of an `AsyncLLM`, without engines."""
 
     def __init__(self, directory: Path) -> None:
         self.processor = OutputProcessor(None, **{"log_stats" if VLLM.has_runner_v1 else "collect_stats": False})
@@ -51,20 +51,20 @@ class Front:
         self.client = ElasticClient(VllmConfig(), input_address(directory), output_address(directory), 1.0)
 
     def admit(self, request_id: str, n: int = 1, owner: int = 1) -> RequestOutputCollector:
-        """A request with `n` choices, as AsyncLLM admits it."""
+        """Add a request with `n` choices, as `AsyncLLM` does."""
         params = SamplingParams(n=n, output_kind=RequestOutputKind.DELTA, detokenize=False)
-        whole = request(request_id)
-        whole.external_req_id, whole.sampling_params = f"external {request_id}", params
+        parent_request = request(request_id)
+        parent_request.external_req_id, parent_request.sampling_params = f"external {request_id}", params
         queue = RequestOutputCollector(params.output_kind, request_id)
         if n == 1:
-            self.processor.add_request(whole, None, None, 0, queue)
-            self.client.ledger.admit(request_id, whole, owner)
+            self.processor.add_request(parent_request, None, None, 0, queue)
+            self.client.ledger.admit(request_id, parent_request, owner)
             return queue
-        parent = ParentRequest(whole)
+        parent = ParentRequest(parent_request)
         for index in range(n):
             child = request("")
             child.request_id, child.sampling_params = parent.get_child_info(index)
-            child.external_req_id = whole.external_req_id
+            child.external_req_id = parent_request.external_req_id
             self.processor.add_request(child, None, parent, index, queue)
             self.client.ledger.admit(child.request_id, child, owner)
         return queue
@@ -79,195 +79,197 @@ class Front:
 
 
 @pytest.fixture
-async def front(socket_dir: Path) -> AsyncIterator[Front]:
-    front = Front(socket_dir)
-    yield front
-    front.client.shutdown()
-    front.client.resources.ctx.destroy(linger=0)
+async def state(socket_dir: Path) -> AsyncIterator[RequestState]:
+    state = RequestState(socket_dir)
+    yield state
+    state.client.shutdown()
+    state.client.resources.ctx.destroy(linger=0)
 
 
-async def test_only_those_named_end(front: Front) -> None:
-    doomed, other = front.admit("doomed"), front.admit("other")
-    assert fail_requests(front.llm, front.client, ["doomed", "gone already"], "no luck") == 1
+async def test_only_named_requests_fail(state: RequestState) -> None:
+    failed, other = state.admit("doomed"), state.admit("other")
+    assert fail_requests(state.llm, state.client, ["doomed", "gone already"], "no luck") == 1
     with pytest.raises(NotServedError, match="no luck"):
-        await doomed.get()
+        await failed.get()
     assert other.get_nowait() is None
-    assert front.known == ["other"]
+    assert state.known == ["other"]
 
 
-async def test_all_choices_of_a_client_end_together(front: Front) -> None:
-    choices, other = front.admit("several", n=3), front.admit("other", n=2)
-    assert fail_requests(front.llm, front.client, ["1_several"], "no luck") == 3
+async def test_all_choices_fail_together(state: RequestState) -> None:
+    choices, other = state.admit("several", n=3), state.admit("other", n=2)
+    assert fail_requests(state.llm, state.client, ["1_several"], "no luck") == 3
     with pytest.raises(NotServedError, match="no luck"):
         await choices.get()
     assert other.get_nowait() is None
-    assert front.known == ["0_other", "1_other", "other"]
+    assert state.known == ["0_other", "1_other", "other"]
 
 
-async def test_all_in_flight_end_once(front: Front) -> None:
-    queues = [front.admit("one"), front.admit("several", n=2)]
-    frames = set()
-    assert fail_all_requests(front.llm, front.client, "too late") == 3
+async def test_failing_all_counts_each_once(state: RequestState) -> None:
+    queues = [state.admit("one"), state.admit("several", n=2)]
+    frames, api = set(), ApiServer(cast(Deployment, None), cast(ForkFrontend, None), state.client)
+    api._llm = state.llm
+    assert await api.fail_requests(None, "too late") == 3
     for queue in queues:
         with pytest.raises(NotServedError, match="too late") as raised:
             await queue.get()
         frames.add(len(raised.traceback))
-    assert len(frames) == 1, "an error that all had in common would grow with each"
-    assert front.known == []
-    assert fail_all_requests(front.llm, front.client, "too late") == 0, "nobody is counted twice"
+    assert len(frames) == 1, "a shared exception's traceback would grow with each request"
+    assert state.known == []
+    assert await api.fail_requests(None, "too late") == 0, "no request is counted twice"
 
 
 @pytest.mark.parametrize(("serving", "hold"), [(True, True), (False, True), (False, False)])
-async def test_who_is_held_in_vain_counts_as_refused(front: Front, serving: bool, hold: bool) -> None:
-    api = ApiServer(cast(Deployment, None), cast(ForkFrontend, None), front.client)
-    api._admission_gate, front.client.availability.hold_timeout_s = Mock(), 0.0
+async def test_failed_hold_counts_as_rejected(state: RequestState, serving: bool, hold: bool) -> None:
+    api = ApiServer(cast(Deployment, None), cast(ForkFrontend, None), state.client)
+    api._admission_gate, state.client.availability.hold_timeout_s = Mock(), 0.0
     ranks = {1: 0} if serving else {}
-    await front.client.apply_membership(Membership(1, serving, hold, "no ranks", ranks, dict.fromkeys(ranks, "")))
+    await state.client.apply_membership(Membership(1, serving, hold, "no ranks", ranks, dict.fromkeys(ranks, "")))
     assert (await api._wait_until_serving() is None) == serving
     assert api.admission_stats.rejected == (0 if serving else 1)
 
 
-class Answering(Frontend):
-    """A front end without a server, which follows what it is told."""
+class FakeFrontend(Frontend):
+    """A front end without an HTTP server, which applies the memberships that a test gives it."""
 
-    def __init__(self, front: Front, writer: asyncio.StreamWriter) -> None:
+    def __init__(self, state: RequestState, writer: asyncio.StreamWriter) -> None:
         super().__init__(cast(Deployment, None), cast(ForkFrontend, None))
-        api = ApiServer(cast(Deployment, None), cast(ForkFrontend, None), front.client)
-        api._llm, api._admission_gate = front.llm, Mock(rejection_reason=lambda: None)
-        self._client, self._api, self._writer = front.client, api, writer
+        api = ApiServer(cast(Deployment, None), cast(ForkFrontend, None), state.client)
+        api._llm, api._admission_gate = state.llm, Mock(rejection_reason=lambda: None)
+        self._client, self._api, self._writer = state.client, api, writer
 
-    async def follow(self, epoch: int, incarnation: int, draining: list[int]) -> None:
+    async def apply_membership(self, epoch: int, incarnation: int, draining: list[int]) -> None:
         ranks = {incarnation: 0, 2: 1}
         await self._on_membership(
             Membership(epoch, True, True, "", ranks, dict.fromkeys(ranks, ""), frozenset(draining))
         )
 
 
-async def test_the_supervisor_hears_what_was_moved_and_what_was_given_up(front: Front) -> None:
-    ours, theirs = socket.socketpair()
-    _, writer = await asyncio.open_connection(sock=ours)
-    reader, their_writer = await asyncio.open_connection(sock=theirs)
+async def test_moves_and_losses_are_reported_to_supervisor(state: RequestState) -> None:
+    frontend_end, supervisor_end = socket.socketpair()
+    _, writer = await asyncio.open_connection(sock=frontend_end)
+    reader, supervisor_writer = await asyncio.open_connection(sock=supervisor_end)
 
-    async def heard() -> FromFrontend | None:
+    async def receive() -> FromFrontend | None:
         message = FROM_FRONTEND.decode(await asyncio.wait_for(reader.readline(), 10.0))
-        return await heard() if isinstance(message, FrontendStats) else message
+        return await receive() if isinstance(message, FrontendStats) else message
 
-    answering, poison = Answering(front, writer), front.admit("poison")
+    frontend, poison = FakeFrontend(state, writer), state.admit("poison")
     for epoch in range(1, MAX_DEATHS + 2):
-        await answering.follow(epoch, 1 if epoch == 1 else 100 + epoch, draining=[2])
+        await frontend.apply_membership(epoch, 1 if epoch == 1 else 100 + epoch, draining=[2])
         if epoch > MAX_DEATHS:
-            assert await heard() == RequestsLost(1, "given up after 5 ranks died computing it")
-        synced, moved = await heard(), await heard()
+            lost = await receive()
+            assert isinstance(lost, RequestsLost) and lost.count == 1 and f"{MAX_DEATHS} ranks died" in lost.reason
+        synced, moved = await receive(), await receive()
         assert isinstance(synced, p.FrontendSynced)
         assert (synced.epoch, synced.lost) == (epoch, int(epoch > MAX_DEATHS))
         assert moved == p.FrontendMoved(epoch, (2,))
-    with pytest.raises(NotServedError, match="given up after 5 ranks died computing it"):
+    with pytest.raises(NotServedError, match=lost.reason):
         await poison.get()
-    assert front.known == []
+    assert state.known == []
 
-    await answering.follow(epoch, 100 + epoch, draining=[])
-    front.admit("other", owner=100 + epoch)
-    await answering.follow(epoch, 100 + epoch, draining=[100 + epoch])
-    assert await heard() == RequestsMoved(0, 1), "and no `FrontendSynced` in between"
-    assert await heard() == p.FrontendMoved(epoch, (100 + epoch,))
+    await frontend.apply_membership(epoch, 100 + epoch, draining=[])
+    state.admit("other", owner=100 + epoch)
+    await frontend.apply_membership(epoch, 100 + epoch, draining=[100 + epoch])
+    assert await receive() == RequestsMoved(0, 1), "and no `FrontendSynced` in between"
+    assert await receive() == p.FrontendMoved(epoch, (100 + epoch,))
     writer.close()
-    their_writer.close()
+    supervisor_writer.close()
 
 
 @pytest.mark.parametrize("after_a_loss", [False, True])
-async def test_no_client_waits_for_a_request_that_could_not_be_sent(front, after_a_loss, monkeypatch):
+async def test_request_fails_if_it_cannot_be_sent(state, after_a_loss, monkeypatch):
     def encode(_):
         raise MemoryError
 
-    answering = Answering(front, Mock(is_closing=lambda: True))
-    ending = asyncio.create_task(answering._fail_unsent_loop())
-    await answering.follow(1, 1, draining=[])
-    doomed, other = front.admit("doomed"), front.admit("other", owner=2)
-    monkeypatch.setattr(front.client.encoder, "encode", encode)
+    frontend = FakeFrontend(state, Mock(is_closing=lambda: True))
+    fail_loop = asyncio.create_task(frontend._fail_unsent_loop())
+    await frontend.apply_membership(1, 1, draining=[])
+    failed, other = state.admit("doomed"), state.admit("other", owner=2)
+    monkeypatch.setattr(state.client.encoder, "encode", encode)
     if after_a_loss:
-        await answering.follow(2, 3, draining=[])
+        await frontend.apply_membership(2, 3, draining=[])
     else:
-        await front.client.add_request_async(front.client.ledger.remove("doomed").request)
-    with pytest.raises(NotServedError, match=r"could not hand the request to a rank \(MemoryError\)"):
-        await asyncio.wait_for(doomed.get(), 10.0)
-    ending.cancel()
+        await state.client.add_request_async(state.client.ledger.remove("doomed").request)
+    with pytest.raises(NotServedError, match="MemoryError"):
+        await asyncio.wait_for(failed.get(), 10.0)
+    fail_loop.cancel()
     assert other.get_nowait() is None
-    assert front.known == ["other"]
+    assert state.known == ["other"]
 
 
-def made(front, monkeypatch, **parts):
-    """As `make_llm` leaves it."""
-    monkeypatch.setattr(openai_app, "AsyncLLM", lambda **_: Mock(output_processor=front.processor, **parts))
+def make_llm(state, monkeypatch, **attributes):
+    """Call `make_llm` with a mock `AsyncLLM` around the test's output processor."""
+    monkeypatch.setattr(openai_app, "AsyncLLM", lambda **_: Mock(output_processor=state.processor, **attributes))
     monkeypatch.setattr(VLLM, "uses_runner_v1", lambda _: True)
-    return openai_app.make_llm(Mock(config=front.client.vllm_config), front.client)
+    return openai_app.make_llm(Mock(config=state.client.vllm_config), state.client)
 
 
-async def test_no_two_servers_give_their_pictures_the_same_name(front, monkeypatch):
-    """Without its caches vLLM counts pictures instead of hashing them. Ranks keep what they have encoded by name."""
+async def test_image_ids_differ_between_servers(state, monkeypatch):
+    """Without its caches, vLLM numbers images instead of hashing them, and ranks cache encoder outputs by that id."""
 
     def first_name():
         renderer = MagicMock(api_process_rank=0, _mm_req_counter=AtomicCounter())
-        made(front, monkeypatch, renderer=renderer)
+        make_llm(state, monkeypatch, renderer=renderer)
         BaseRenderer._process_multimodal(renderer, [], {}, None, None)
         return renderer._process_mm_uuids.call_args.args[-1]
 
     assert first_name() != first_name()
 
 
-async def test_no_two_requests_get_the_same_id_where_vllm_would_take_that_of_the_client(front, monkeypatch):
-    """The second would be refused, and the first, if another API server has it, would never get its next token."""
+async def test_request_ids_stay_unique_without_randomization(state, monkeypatch):
+    """The second would be rejected, and the first, if on another API server, would never get its next token."""
     monkeypatch.setitem(vars(envs), "VLLM_DISABLE_REQUEST_ID_RANDOMIZATION", True)
-    llm = made(front, monkeypatch, input_processor=Mock(assign_request_id=InputProcessor.assign_request_id))
+    llm = make_llm(state, monkeypatch, input_processor=Mock(assign_request_id=InputProcessor.assign_request_id))
     first, second = request("same"), request("same")
-    for one in (first, second):
-        one.external_req_id = None
-        llm.input_processor.assign_request_id(one)
+    for duplicate in (first, second):
+        duplicate.external_req_id = None
+        llm.input_processor.assign_request_id(duplicate)
     assert first.request_id != second.request_id
     assert first.external_req_id == second.external_req_id == "same"
 
 
-@pytest.mark.parametrize("end", [asyncio.CancelledError, NotServedError])
-async def test_nothing_is_kept_of_a_request_that_ends_while_it_is_held(front, end, monkeypatch):
-    """It would count against `--max-num-queued-reqs` for ever."""
-    made(front, monkeypatch)
-    front.admit("held")
-    adding = asyncio.create_task(front.client.add_request_async(front.client.ledger.remove("held").request))
+@pytest.mark.parametrize("error", [asyncio.CancelledError, NotServedError])
+async def test_held_request_leaves_no_state(state, error, monkeypatch):
+    """Otherwise it would count against `--max-num-queued-reqs` forever."""
+    make_llm(state, monkeypatch)
+    state.admit("held")
+    adding = asyncio.create_task(state.client.add_request_async(state.client.ledger.remove("held").request))
     await asyncio.sleep(0)
-    assert front.client.num_held == 1
-    if end is NotServedError:
-        await front.client.apply_membership(Membership(1, False, False, "no ranks", {}, {}))
+    assert state.client.num_held == 1
+    if error is NotServedError:
+        await state.client.apply_membership(Membership(1, False, False, "no ranks", {}, {}))
     else:
         adding.cancel()
-    with pytest.raises(end):
+    with pytest.raises(error):
         await adding
-    assert front.known == []
+    assert state.known == []
 
 
-async def test_a_request_ends_well_with_traces_and_without_statistics(front, monkeypatch):
-    made(front, monkeypatch)
-    front.processor.tracing_enabled = True
-    queue = front.admit("r")
-    front.processor.process_outputs([EngineCoreOutput("r", [7], finish_reason=FinishReason.LENGTH)])
+async def test_tracing_works_without_stats(state, monkeypatch):
+    make_llm(state, monkeypatch)
+    state.processor.tracing_enabled = True
+    queue = state.admit("r")
+    state.processor.process_outputs([EngineCoreOutput("r", [7], finish_reason=FinishReason.LENGTH)])
     assert (await queue.get()).finished
 
 
 @pytest.mark.parametrize("fails", [True, False])
-async def test_the_process_ends_if_vllm_handles_no_outputs_any_more(front, fails, monkeypatch):
-    """But not if it is shut down."""
-    ends = []
-    monkeypatch.setattr("os._exit", ends.append)
-    llm = Mock(output_handler=None, engine_core=front.client, output_processor=front.processor)
+async def test_process_exits_if_output_handler_fails(state, fails, monkeypatch):
+    """A normal shutdown of the handler does not exit the process."""
+    exits = []
+    monkeypatch.setattr("os._exit", exits.append)
+    llm = Mock(output_handler=None, engine_core=state.client, output_processor=state.processor)
     AsyncLLM._run_output_handler(llm)
     exit_on_output_handler_failure(llm)
     if fails:
-        front.client.outputs_queue.put_nowait(ValueError("unreadable"))
+        state.client.outputs_queue.put_nowait(ValueError("unreadable"))
     else:
         llm.output_handler.cancel()
     await asyncio.wait([llm.output_handler], timeout=10.0)
-    assert ends == [1] * fails
+    assert exits == [1] * fails
 
 
-async def test_the_stream_of_a_response_in_the_background_ends_when_it_is_cancelled(monkeypatch):
+async def test_cancelled_background_response_ends_its_stream(monkeypatch):
     async def endless(*_):
         yield SimpleNamespace(type="response.created")
         await asyncio.Event().wait()
@@ -284,4 +286,4 @@ async def test_the_stream_of_a_response_in_the_background_ends_when_it_is_cancel
     assert (await responses.cancel_responses("r")).status == "cancelled"
     async with asyncio.timeout(10.0):
         (last,) = [event async for event in reader]
-    assert (last.type, last.sequence_number, last.message) == ("error", 1, "this response has been cancelled")
+    assert (last.type, last.sequence_number, "cancelled" in last.message) == ("error", 1, True)

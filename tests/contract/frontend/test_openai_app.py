@@ -1,4 +1,4 @@
-"""vLLM's application as it is served: every route in it is listed, whether or not its document tells of it."""
+"""The served application has exactly the listed routes, whether or not they are in its OpenAPI document."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ async def bare_handlers(_llm, state, *_):
     state.anthropic_serving_messages = object.__new__(AnthropicServingMessages)
 
 
-async def make(*flags: str) -> FastAPI:
-    """Without an engine behind it."""
+async def make_app(*flags: str) -> FastAPI:
+    """Build the application without an engine."""
     deployment: Any = mock.Mock(args=parse_vllm_flags(flags))
     with mock.patch.object(openai_app, "init_app_state", bare_handlers):
         return await openai_app.make_app(deployment, mock.Mock())
@@ -42,7 +42,7 @@ async def make(*flags: str) -> FastAPI:
 
 @pytest.fixture
 async def app() -> FastAPI:
-    return await make()
+    return await make_app()
 
 
 def paths(app: FastAPI) -> set[str]:
@@ -52,7 +52,7 @@ def paths(app: FastAPI) -> set[str]:
 ALL = openai_app.SERVED_ROUTES | openai_app.DOCS_ROUTES
 
 
-async def test_nothing_is_mounted_but_what_is_listed(app: FastAPI) -> None:
+async def test_only_listed_routes_are_mounted(app: FastAPI) -> None:
     assert all(isinstance(route, Route) for route in app.routes), "no mount, no WebSocket"
     assert paths(app) == ALL
 
@@ -66,34 +66,34 @@ async def test_nothing_is_mounted_but_what_is_listed(app: FastAPI) -> None:
         ("--disable-fastapi-docs", openai_app.SERVED_ROUTES),
     ],
 )
-async def test_flags_that_add_routes_or_take_some_away(flag: str, routes: set[str]) -> None:
-    assert paths(await make(flag)) == routes
+async def test_flags_add_or_remove_routes(flag: str, routes: set[str]) -> None:
+    assert paths(await make_app(flag)) == routes
 
 
-async def test_the_id_of_a_request_is_in_its_answer_where_it_is_wanted() -> None:
-    for flags, found in (((), None), (("--enable-request-id-headers",), "abc")):
-        transport = httpx.ASGITransport(await make(*flags))
+async def test_request_id_header_is_optional() -> None:
+    for flags, expected in (((), None), (("--enable-request-id-headers",), "abc")):
+        transport = httpx.ASGITransport(await make_app(*flags))
         async with httpx.AsyncClient(transport=transport, base_url="http://x") as client:
-            answer = await client.get("/docs", headers={"X-Request-Id": "abc"})
-        assert (answer.status_code, answer.headers.get("X-Request-Id")) == (200, found)
+            response = await client.get("/docs", headers={"X-Request-Id": "abc"})
+        assert (response.status_code, response.headers.get("X-Request-Id")) == (200, expected)
 
 
-async def test_the_first_call_of_a_route_reads_no_source(app: FastAPI) -> None:
-    """All streams would wait for the storage of the installation."""
+async def test_first_call_reads_no_source(app: FastAPI) -> None:
+    """Otherwise all streams would wait for the storage that holds the installation."""
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
         with mock.patch("inspect.getsourcelines") as reading:
             assert (await client.get("/version")).status_code == 200
     reading.assert_not_called()
 
 
-async def test_requests_are_logged_where_it_is_wanted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The daemon has vLLM log errors only."""
+async def test_request_logging_is_optional(monkeypatch: pytest.MonkeyPatch) -> None:
+    """By default, the daemon makes vLLM log only errors."""
     monkeypatch.setattr(logging.getLogger("vllm"), "handlers", [handler := logging.StreamHandler(io.StringIO())])
     handler.setLevel(logging.ERROR)
     request_logger = logging.getLogger(RequestLogger.__module__)
     try:
         for flags, lines in (((), 0), (("--enable-log-requests",), 1)):
-            await make(*flags)
+            await make_app(*flags)
             RequestLogger(max_log_len=None).log_inputs("an-id", "text", None, None, None, None)
             assert handler.stream.getvalue().count("an-id") == lines
     finally:
@@ -102,9 +102,9 @@ async def test_requests_are_logged_where_it_is_wanted(monkeypatch: pytest.Monkey
     assert request_logger.level == logging.NOTSET
 
 
-async def test_requests_that_were_not_served_leave_no_stacks_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_not_served_errors_log_no_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logging.getLogger("vllm"), "handlers", [handler := logging.StreamHandler(io.StringIO())])
-    await make()
+    await make_app()
     for error in (NotServedError("the daemon stops"), ValueError("a defect")):
         try:
             raise error
@@ -114,41 +114,41 @@ async def test_requests_that_were_not_served_leave_no_stacks_in_the_log(monkeypa
     assert "a defect" in logged and "the daemon stops" not in logged
 
 
-async def test_an_unexpected_error_is_answered_by_vllms_handler(app):
+async def test_unexpected_error_uses_vllm_handler(app):
     async def fails():
         raise EngineGenerateError
 
     app.add_api_route("/fails", fails)
     app.state.engine_client = mock.Mock(errored=False)
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
-        answer = await client.get("/fails")
-    assert (answer.status_code, answer.json()["error"]["type"]) == (500, "InternalServerError")
+        response = await client.get("/fails")
+    assert (response.status_code, response.json()["error"]["type"]) == (500, "InternalServerError")
 
 
-async def test_no_middleware_of_vllms_answers_before_ours(app: FastAPI) -> None:
+async def test_only_cors_middleware_is_installed(app: FastAPI) -> None:
     assert [middleware.cls for middleware in app.user_middleware] == [CORSMiddleware]
 
 
-async def test_every_route_wants_a_key(app: FastAPI) -> None:
+async def test_every_route_requires_a_key(app: FastAPI) -> None:
     rules = AuthRules(("secret",), loopback=True)
     for route in app.routes:
         assert isinstance(route, Route)
         for method in route.methods or ():
-            refusal = rules.check(method, route.path, Headers())
-            assert refusal is not None and refusal.status == 401, (method, route.path)
+            rejection = rules.check(method, route.path, Headers())
+            assert rejection is not None and rejection.status == 401, (method, route.path)
 
 
-async def test_streams_go_on_while_the_document_is_made(app: FastAPI, monkeypatch: pytest.MonkeyPatch) -> None:
-    made_in = []
+async def test_openapi_document_is_built_once_in_a_thread(app: FastAPI, monkeypatch: pytest.MonkeyPatch) -> None:
+    threads = []
 
     def control_document(routes: FastAPI) -> dict[str, Any]:
-        made_in.append(threading.current_thread())
-        return stock(routes)
+        threads.append(threading.current_thread())
+        return original(routes)
 
-    stock = openai_app.build_control_openapi
+    original = openai_app.build_control_openapi
     monkeypatch.setattr(openai_app, "build_control_openapi", control_document)
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://x") as client:
-        answers = await asyncio.gather(*(client.get("/openapi.json") for _ in range(3)))
-    assert {"/v1/chat/completions", "/health"} <= answers[0].json()["paths"].keys()
-    assert answers[0].content == answers[1].content == answers[2].content
-    assert len(made_in) == 1 and made_in[0] is not threading.current_thread()
+        responses = await asyncio.gather(*(client.get("/openapi.json") for _ in range(3)))
+    assert {"/v1/chat/completions", "/health"} <= responses[0].json()["paths"].keys()
+    assert responses[0].content == responses[1].content == responses[2].content
+    assert len(threads) == 1 and threads[0] is not threading.current_thread()

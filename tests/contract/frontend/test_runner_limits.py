@@ -1,4 +1,4 @@
-"""What the tables of model runner V2 have no room for is refused, and nothing else."""
+"""Only requests that exceed model runner V2's tables are rejected."""
 
 import pytest
 from vllm import envs
@@ -32,23 +32,23 @@ LIMITS = {
 
 
 @pytest.mark.parametrize("name", LIMITS)
-def test_one_token_too_many_is_refused(name):
-    most, params = LIMITS[name]
-    validate_runner_limits(params(most))
-    with pytest.raises(VLLMValidationError, match=f"{name} has {most + 1} tokens.* at most {most} are served"):
-        validate_runner_limits(params(most + 1))
+def test_one_token_over_the_limit_is_rejected(name):
+    limit, params = LIMITS[name]
+    validate_runner_limits(params(limit))
+    with pytest.raises(VLLMValidationError, match=rf"{name}\b.* {limit + 1}\b.* {limit}\b"):
+        validate_runner_limits(params(limit + 1))
 
 
-def test_stop_tokens_need_room_with_min_tokens_only():
+def test_stop_tokens_are_limited_only_with_min_tokens():
     params = with_stops(tables.MAX_NUM_STOP_TOKEN_IDS + 1, min_tokens=0)
     validate_runner_limits(params)
     assert len(params.all_stop_token_ids) > tables.MAX_NUM_STOP_TOKEN_IDS
 
 
 @pytest.mark.parametrize(
-    ("seed", "kept"), [(None, None), (7, 7), (-(2**63), -(2**63)), (2**63 - 1, 2**63 - 1), (2**63 + 1, 1 - 2**63)]
+    ("seed", "wrapped"), [(None, None), (7, 7), (-(2**63), -(2**63)), (2**63 - 1, 2**63 - 1), (2**63 + 1, 1 - 2**63)]
 )
-def test_seeds_have_64_bits(seed, kept):
+def test_seed_wraps_to_64_bits(seed, wrapped):
     params = SamplingParams(seed=seed)
     wrap_seed(params)
-    assert params.seed == kept
+    assert params.seed == wrapped

@@ -1,4 +1,4 @@
-"""The real front end, told of new settings: it goes by them, and then says so."""
+"""The front end applies reloaded settings and certificates, and then acknowledges them."""
 
 from __future__ import annotations
 
@@ -30,40 +30,38 @@ from elastic_daemon.wire.zygote_messages import ForkFrontend
 from tests.support.certificates import write_self_signed
 
 
-class Front(Frontend):
-    """A front end without engines and without a server."""
+class FakeFrontend(Frontend):
+    """A front end without engines or a running HTTP server."""
 
     def __init__(self, writer: asyncio.StreamWriter, control: Path) -> None:
         super().__init__(cast(Deployment, None), cast(ForkFrontend, SimpleNamespace(control_socket=str(control))))
         client: Any = SimpleNamespace(availability=SimpleNamespace())
-        parts: Any = ApiServer(cast(Deployment, None), cast(ForkFrontend, SimpleNamespace(tls=None)), client)
-        parts._guard, parts._admission_gate, parts._size_limits = (
+        api: Any = ApiServer(cast(Deployment, None), cast(ForkFrontend, SimpleNamespace(tls=None)), client)
+        api._auth, api._admission_gate, api._size_limits = (
             SimpleNamespace(),
             SimpleNamespace(),
             SimpleNamespace(),
         )
-        parts._batch_gate = SimpleNamespace()
-        parts._proxy = ControlProxy(
-            cast(ASGIApp, None), str(control), parts.render_local_metrics, parts._serving_status
-        )
-        parts._server = uvicorn.Server(uvicorn.Config("no.app:app"))
-        self.parts = self._api = parts
+        api._batch_gate = SimpleNamespace()
+        api._proxy = ControlProxy(cast(ASGIApp, None), str(control), api.render_local_metrics, api._serving_status)
+        api._server = uvicorn.Server(uvicorn.Config("no.app:app"))
+        self.api = self._api = api
         self._client, self._writer = client, writer
 
-    async def follow(self, reader: asyncio.StreamReader) -> None:
+    async def run_supervisor_loop(self, reader: asyncio.StreamReader) -> None:
         await self._supervisor_loop(reader)
 
 
-async def test_new_settings_hold_before_they_are_said_to(monkeypatch: pytest.MonkeyPatch, socket_dir: Path) -> None:
-    """And the next supervisor is told who this is, until none comes any more."""
+async def test_settings_apply_before_acknowledgement(monkeypatch: pytest.MonkeyPatch, socket_dir: Path) -> None:
+    """The front end also reconnects to each new supervisor, and stops when none appears."""
     monkeypatch.setattr("elastic_daemon.frontend.process.RECONNECT_TIMEOUT_S", 0.2)
     levels: list[str] = []
     monkeypatch.setattr("elastic_daemon.frontend.http_server.configure_logging", levels.append)
-    ours, theirs = socket.socketpair()
-    reader, writer = await asyncio.open_connection(sock=ours)
-    their_reader, their_writer = await asyncio.open_connection(sock=theirs)
-    front = Front(writer, socket_dir / "control.sock")
-    following = asyncio.create_task(front.follow(reader))
+    frontend_end, supervisor_end = socket.socketpair()
+    reader, writer = await asyncio.open_connection(sock=frontend_end)
+    supervisor_reader, supervisor_writer = await asyncio.open_connection(sock=supervisor_end)
+    frontend = FakeFrontend(writer, socket_dir / "control.sock")
+    supervisor_loop = asyncio.create_task(frontend.run_supervisor_loop(reader))
     settings = Settings(
         api_key=("one",),
         log_level="debug",
@@ -73,36 +71,36 @@ async def test_new_settings_hold_before_they_are_said_to(monkeypatch: pytest.Mon
         max_body_size=2048,
         ignore_rank_header=True,
     )
-    their_writer.write(encode(make_frontend_settings(settings)))
-    assert await asyncio.wait_for(their_reader.readline(), 10) == encode(SettingsApplied())
-    assert front.parts._guard.rules == AuthRules(("one",), loopback=True)
-    assert front.parts._client.availability.hold_timeout_s == 7.0
-    assert front.parts._client.ignore_rank_header
-    assert front.parts._batch_gate.limits == front.parts._admission_gate.limits
-    assert (front.parts._admission_gate.limits.max_waiting, front.parts._admission_gate.limits.queue_timeout_s) == (
+    supervisor_writer.write(encode(make_frontend_settings(settings)))
+    assert await asyncio.wait_for(supervisor_reader.readline(), 10) == encode(SettingsApplied())
+    assert frontend.api._auth.rules == AuthRules(("one",), loopback=True)
+    assert frontend.api._client.availability.hold_timeout_s == 7.0
+    assert frontend.api._client.ignore_rank_header
+    assert frontend.api._batch_gate.limits == frontend.api._admission_gate.limits
+    assert (frontend.api._admission_gate.limits.max_waiting, frontend.api._admission_gate.limits.queue_timeout_s) == (
         3,
         4.0,
     )
-    assert (front.parts._size_limits.max_body_bytes, levels) == (2048, ["debug"])
-    heard: asyncio.Queue[bytes] = asyncio.Queue()
+    assert (frontend.api._size_limits.max_body_bytes, levels) == (2048, ["debug"])
+    received: asyncio.Queue[bytes] = asyncio.Queue()
 
     async def next_supervisor(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        heard.put_nowait(await reader.readline())
+        received.put_nowait(await reader.readline())
         writer.close()
 
     server = await asyncio.start_unix_server(next_supervisor, socket_dir / "control.sock")
-    their_writer.close()
+    supervisor_writer.close()
     for _ in range(2):  # the first of them dies too
-        assert await asyncio.wait_for(heard.get(), 10) == encode(FrontendHello())
+        assert await asyncio.wait_for(received.get(), 10) == encode(FrontendHello())
     server.close()
-    await asyncio.wait_for(following, 10)
-    assert front.parts.stopping, "without a supervisor it ends"
+    await asyncio.wait_for(supervisor_loop, 10)
+    assert frontend.api.stopping, "it stops without a supervisor"
     writer.close()
 
 
-@pytest.mark.parametrize("mended", [True, False])
-async def test_a_new_server_waits_for_a_certificate_that_works(mended, monkeypatch, tmp_path):
-    """Or until it is told to stop."""
+@pytest.mark.parametrize("fixed", [True, False])
+async def test_new_server_waits_for_valid_certificate(fixed, monkeypatch, tmp_path):
+    """It waits until the files are fixed or it is stopped."""
     monkeypatch.setattr("elastic_daemon.vllm_compat.checkpoint.auxiliary_files.MAX_RETRY_DELAY_S", 0)
     cert, key = write_self_signed(tmp_path)
     key.write_text("")
@@ -113,62 +111,62 @@ async def test_a_new_server_waits_for_a_certificate_that_works(mended, monkeypat
         for _ in range(3):
             await asyncio.sleep(0)
         api._server.serve.assert_not_called()
-        if mended:
+        if fixed:
             write_self_signed(tmp_path)
         else:
             api.stop()
         await asyncio.wait_for(serving, 10.0)
-    assert api._server.serve.called == mended
+    assert api._server.serve.called == fixed
     assert [line["event"] for line in logs] == ["certificate_unreadable"]
 
 
 @pytest.fixture
-def certified(monkeypatch, tmp_path):
-    """A server that has read its certificate."""
+def tls_server(monkeypatch, tmp_path):
+    """An API server that has loaded its certificate."""
     monkeypatch.setattr("elastic_daemon.frontend.http_server.configure_logging", Mock())
     cert, key = write_self_signed(tmp_path)
     api = ApiServer(None, SimpleNamespace(tls=(tls := TlsConfig(str(cert), str(key), str(cert)))), Mock())
-    api._guard = api._admission_gate = api._batch_gate = api._size_limits = Mock()
+    api._auth = api._admission_gate = api._batch_gate = api._size_limits = Mock()
     api._server = uvicorn.Server(uvicorn.Config(lambda: None, log_config=None, **tls.uvicorn_options))
     api._server.config.load()
     return api
 
 
-async def served(api: ApiServer) -> str:
-    """The certificate that a new connection gets, once all renewals are over."""
+async def served_certificate(api: ApiServer) -> str:
+    """Return the certificate that a new connection gets once all reloads have finished."""
     await asyncio.wait_for(asyncio.gather(*api._cert_reload_tasks), 10.0)
     async with await asyncio.start_server(lambda *_: None, "127.0.0.1", ssl=api._server.config.ssl) as server:
         return await asyncio.to_thread(ssl.get_server_certificate, server.sockets[0].getsockname(), timeout=10.0)
 
 
-async def test_a_reload_does_not_wait_for_the_storage_of_the_certificate(certified, monkeypatch, tmp_path):
+async def test_reload_does_not_wait_for_slow_certificate_storage(tls_server, monkeypatch, tmp_path):
     monkeypatch.setattr("elastic_daemon.frontend.http_server.CERT_RELOAD_WAIT_S", 0)
-    answers, load_into = threading.Event(), TlsConfig.load_into
+    storage_ready, load_into = threading.Event(), TlsConfig.load_into
 
     def slowly(tls, context):
-        assert not tls.certfile.startswith(str(tmp_path)) or answers.wait(10.0)
+        assert not tls.certfile.startswith(str(tmp_path)) or storage_ready.wait(10.0)
         load_into(tls, context)
 
     monkeypatch.setattr(TlsConfig, "load_into", slowly)
     cert, _ = write_self_signed(tmp_path)
-    await certified.apply_settings(make_frontend_settings(Settings()))
-    answers.set()
-    assert await served(certified) == cert.read_text()
+    await tls_server.apply_settings(make_frontend_settings(Settings()))
+    storage_ready.set()
+    assert await served_certificate(tls_server) == cert.read_text()
 
 
-async def test_a_certificate_without_its_key_leaves_the_one_before(certified, tmp_path):
-    """A supervisor that takes over sends the settings whatever the files have."""
+async def test_mismatched_key_keeps_old_certificate(tls_server, tmp_path):
+    """A new supervisor sends the settings regardless of the files' state."""
     cert, key = tmp_path / "cert.pem", tmp_path / "key.pem"
     old_cert, old_key = cert.read_text(), key.read_text()
     write_self_signed(tmp_path)
     key.write_text(old_key)
     with capture_logs() as logs:
-        await certified.apply_settings(make_frontend_settings(Settings()))
-        assert await served(certified) == old_cert
+        await tls_server.apply_settings(make_frontend_settings(Settings()))
+        assert await served_certificate(tls_server) == old_cert
     assert [(line["event"], str(key) in line["reason"]) for line in logs] == [("certificate_unreadable", True)]
 
 
-async def test_a_new_server_waits_for_its_tool_server(monkeypatch):
+async def test_new_server_waits_for_tool_server(monkeypatch):
     down, slow, app = ConnectionRefusedError("refused"), TimeoutError("late"), object()
     monkeypatch.setattr("elastic_daemon.vllm_compat.checkpoint.auxiliary_files.MAX_RETRY_DELAY_S", 0)
     monkeypatch.setattr("elastic_daemon.frontend.http_server.make_app", AsyncMock(side_effect=[down, down, slow, app]))
@@ -181,7 +179,7 @@ async def test_a_new_server_waits_for_its_tool_server(monkeypatch):
 
 
 @pytest.mark.parametrize(("tool_server", "error"), [("tools:1", ValueError()), (None, ConnectionRefusedError())])
-async def test_a_new_server_waits_for_nothing_else(tool_server, error, monkeypatch):
+async def test_other_startup_errors_are_not_retried(tool_server, error, monkeypatch):
     monkeypatch.setattr("elastic_daemon.frontend.http_server.make_app", AsyncMock(side_effect=[error, object()]))
     with pytest.raises(type(error)):
         await make_app_with_retry(SimpleNamespace(args=SimpleNamespace(tool_server=tool_server)), None)

@@ -1,4 +1,4 @@
-"""What a front end does between its fork and its first request."""
+"""Side effects of a front end's startup, between its fork and its first request."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ def prepared() -> Any:
     return fork_server.run_for_json("tests.contract.frontend.prepared_frontend", timeout_s=120)
 
 
-def test_it_closes_no_handler_of_the_log(prepared: Any) -> None:
-    """It would wait for one that stands still."""
+def test_no_log_handler_is_closed(prepared: Any) -> None:
+    """Closing a stalled handler would block."""
     assert not prepared["closed_handlers"]
 
 
-def test_a_logging_configuration_silences_no_errors_of_the_server(prepared: Any) -> None:
+def test_logging_config_does_not_disable_server_errors(prepared: Any) -> None:
     assert prepared["silent"] == []
 
 
-def test_it_imports_nothing_of_vllm(prepared: Any) -> None:
-    """After an upgrade it would mix two versions."""
+def test_no_vllm_module_is_imported_after_fork(prepared: Any) -> None:
+    """After an upgrade, a late import would mix two versions."""
     assert prepared["imported"] == []

@@ -51,7 +51,7 @@ async def events(_: Request) -> Response:
 
 
 async def metrics(_: Request) -> Response:
-    return PlainTextResponse("theirs 1\n")
+    return PlainTextResponse("remote 1\n")
 
 
 SUPERVISOR = Starlette(
@@ -68,7 +68,7 @@ async def inference(scope: Scope, receive: Receive, send: Send) -> None:
 
 
 async def local_metrics() -> str:
-    return "ours 1\n"
+    return "local 1\n"
 
 
 def serving_status() -> ServingStatus:
@@ -117,7 +117,7 @@ async def test_request_and_response_forwarding(socket_dir: Path) -> None:
                 assert len(response.headers.get_list(name)) == 1, name
             assert "keep-alive" not in response.headers
         assert (await client.post("/automation", content=b"x" * 300_000)).status_code == 413
-        assert (await client.get("/metrics")).text == "ours 1\ntheirs 1\n"
+        assert (await client.get("/metrics")).text == "local 1\nremote 1\n"
 
 
 async def test_client_disconnect_closes_supervisor_stream(socket_dir: Path) -> None:
@@ -140,11 +140,11 @@ async def test_probes_survive_deleted_socket_file(socket_dir: Path, monkeypatch:
             await anext(aiter(busy.aiter_lines()))
             path.unlink()
             for _ in range(2):
-                answers = await asyncio.gather(
+                responses = await asyncio.gather(
                     *(client.get(probe) for probe in ("/livez", "/readyz", "/health", "/livez"))
                 )
-                assert [response.status_code for response in answers] == [200] * 4
-            assert (await client.get("/metrics")).text == "ours 1\ntheirs 1\n"
+                assert [response.status_code for response in responses] == [200] * 4
+            assert (await client.get("/metrics")).text == "local 1\nremote 1\n"
             rejected = await client.get("/placement")
             error = rejected.json()["error"]
             assert (rejected.status_code, error["code"]) == (503, 503)
@@ -205,7 +205,7 @@ async def test_probes_are_answered_while_the_supervisor_hangs(socket_dir, monkey
             ready, health, metrics = [await client.get(path) for path in ("/readyz", "/health", "/metrics")]
             assert [result.status_code for result in (ready, health, metrics)] == [200] * 3
             assert ready.json() == {"ready": True, "status": "recovering", "reason": None}
-            assert (health.json()["status"], health.json()["epoch"], metrics.text) == ("recovering", 3, "ours 1\n")
+            assert (health.json()["status"], health.json()["epoch"], metrics.text) == ("recovering", 3, "local 1\n")
             assert len(received) <= 3, "at most one probe and one scrape wait for the supervisor"
             unblocked.set()
             async with asyncio.timeout(30):
@@ -222,7 +222,7 @@ async def test_scrape_waits_longer_than_probes(socket_dir, monkeypatch):
         if b"/metrics" in await reader.readuntil(b"\r\n\r\n"):
             scraped.set()
         await unblocked.wait()
-        writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 9\r\n\r\ntheirs 1\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 9\r\n\r\nremote 1\n")
         await reader.read()
         writer.close()
 
@@ -235,11 +235,11 @@ async def test_scrape_waits_longer_than_probes(socket_dir, monkeypatch):
         httpx.AsyncClient(base_url=f"http://{host}:{port}", timeout=30) as client,
     ):
         assert (await client.get("/readyz")).json()["status"] == "recovering"
-        assert (await client.get("/metrics")).text == "ours 1\n", "a gateway does not wait"
+        assert (await client.get("/metrics")).text == "local 1\n", "a gateway does not wait"
         scrape = asyncio.ensure_future(client.get("/metrics", headers={"X-Prometheus-Scrape-Timeout-Seconds": "10"}))
         await asyncio.wait_for(scraped.wait(), 30)
         unblocked.set()
-        assert (await scrape).text == "ours 1\ntheirs 1\n"
+        assert (await scrape).text == "local 1\nremote 1\n"
     await proxy.aclose()
 
 
@@ -258,7 +258,7 @@ async def test_probe_burst_uses_few_connections(socket_dir):
         await asyncio.start_unix_server(response, socket_dir / "http.sock"),
         httpx.AsyncClient(transport=httpx.ASGITransport(proxy), base_url="http://front") as client,
     ):
-        answers = await asyncio.gather(*map(client.get, targets))
+        responses = await asyncio.gather(*map(client.get, targets))
         await proxy.aclose()
-    assert [result.text for result in answers] == targets
+    assert [result.text for result in responses] == targets
     assert len(connections) < len(targets) / 4

@@ -239,7 +239,7 @@ def test_lost_directory_is_restored(tmp_path: Path, loss: str) -> None:
                 shutil.rmtree(path)
         if loss == "replaced":
             path.mkdir()
-            (path / "theirs").touch()
+            (path / "foreign").touch()
         gone = loss != "emptied"
         assert directory.check() is gone
         assert directory.check() is False, "missing files are restored only on the second check"
@@ -251,7 +251,7 @@ def test_lost_directory_is_restored(tmp_path: Path, loss: str) -> None:
         with pytest.raises(StartError, match=f"pid {os.getpid()}"):
             RuntimeDir(path)
     directory.close()
-    assert {name for root, _, files in os.walk(tmp_path) for name in files} == ({"theirs"} if path.exists() else set())
+    assert {name for root, _, files in os.walk(tmp_path) for name in files} == ({"foreign"} if path.exists() else set())
 
 
 def test_falls_back_while_another_daemon_has_the_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
