@@ -1,1 +1,1 @@
-"""The checkpoint and copies of experts in host memory."""
+"""Checkpoint monitoring and prefetching, and expert copies in host memory. Imports no vLLM."""

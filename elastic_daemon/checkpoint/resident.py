@@ -1,10 +1,7 @@
-"""Keeps a checkpoint in host memory for experts without a copy there: all clients wait while ranks read them.
+"""Keeps the checkpoint in the page cache, because all clients wait while a repair reads experts from it.
 
-A start leaves in the page cache what the ranks of this host hold, which is the least that they will need after a loss,
-and it may be lost in the months until a GPU fails. So the disk is asked now and then for what is missing. Nothing is
-locked: whoever needs the memory gets it.
-
-Whether a mount keeps what was read of a file: FUSE forgets it at each open, unless it is told otherwise.
+Startup caches only the experts that this node's ranks already hold, which a repair needs least, and pages may be
+evicted in the months before a GPU fails. So missing pages are read periodically. Nothing is locked in memory.
 """
 
 from __future__ import annotations
@@ -28,12 +25,18 @@ from elastic_daemon.model_size.safetensors_io import Extent, read_ahead
 from elastic_daemon.process.resources import require_memory
 from elastic_daemon.settings.early_flags import peek_flag
 
-_libc = ctypes.CDLL(None)  # unlike the module mmap, it lets other threads run while the storage hangs
+log = structlog.get_logger(__name__)
+
+PREFETCH_INTERVAL_S = 600.0
+POLL_INTERVAL_S = 1.0
+
+_libc = ctypes.CDLL(None)  # unlike the mmap module, ctypes releases the GIL while the storage hangs
 _libc.mmap.restype = ctypes.c_ssize_t
 
 
 def drops_cache_on_open(path: Path) -> bool:
-    """True only if it surely is: seen twice, since memory may be short at any moment. Raises OSError."""
+    """Return True if opening the file evicts it from the page cache, which is FUSE's default. Raises OSError."""
+    # Test twice, because memory pressure can evict a page at any moment.
     return _is_evicted_on_reopen(path) and _is_evicted_on_reopen(path)
 
 
@@ -47,7 +50,7 @@ def _is_evicted_on_reopen(path: Path) -> bool:
 
 
 def _is_first_page_cached(fd: int) -> bool | None:
-    """None: not known. Linux says yes to whoever neither owns the file nor may write it."""
+    """Return None if unknown. Linux always reports True to a user who neither owns the file nor may write it."""
     size, state = ctypes.c_size_t(mmap.PAGESIZE), ctypes.c_ubyte()
     if (address := _libc.mmap(None, size, mmap.PROT_READ, mmap.MAP_SHARED, fd, ctypes.c_int64(0))) == -1:
         return None
@@ -57,54 +60,44 @@ def _is_first_page_cached(fd: int) -> bool | None:
         _libc.munmap(ctypes.c_void_p(address), size)
 
 
-log = structlog.get_logger(__name__)
-
-PREFETCH_INTERVAL_S = 600.0
-POLL_INTERVAL_S = 1.0
-
-
 def prefetch_checkpoint(directory: Path, vllm_flags: Sequence[str] = ()) -> None:
-    """Raises ConfigError; and OSError, also where the weights would not stay: if not all fit, the last ones push the
-    first ones out."""
+    """Read the weight files into the page cache.
+
+    Raises ConfigError or OSError, also if they would not stay cached: unless all fit, the last evict the first.
+    """
     wait_for_storage(directory)
-    files = [
-        Extent(str(path), 0, path.stat().st_size) for path in vllm_weight_files(directory, _get_load_format(vllm_flags))
-    ]
+    load_format = (peek_flag(vllm_flags, "--load-format") or "auto").lower()
+    files = [Extent(str(path), 0, path.stat().st_size) for path in vllm_weight_files(directory, load_format)]
     require_memory(sum(file.size for file in files))
-    if files and drops_cache_on_open(Path(files[0].path)):  # or all of it would be fetched each time, for nothing
+    if files and drops_cache_on_open(Path(files[0].path)):  # every round would fetch all files again
         raise OSError(
-            f"the mount of {directory} drops the page cache whenever a file is opened: mount it so that it keeps it "
+            f"the mount of {directory} drops the page cache whenever a file is opened. Mount it with caching "
             "(FUSE: kernel_cache), or serve a copy on a local disk"
         )
     read_ahead(files)
 
 
-def _get_load_format(vllm_flags: Sequence[str]) -> str:
-    """Of flags that vLLM has taken."""
-    return (peek_flag(vllm_flags, "--load-format") or "auto").lower()
-
-
 class ResidentCheckpoint:
-    """On this host."""
+    """Prefetches the checkpoint on this node, and logs when that starts or stops working."""
 
     def __init__(self) -> None:
         self._is_resident: bool | None = None
         self._reading = False
 
     async def prefetch(self, directory: Path, vllm_flags: Sequence[str]) -> None:
-        """Nothing while the disk is still at the last time."""
+        """Prefetch once, unless the previous call is still running."""
         if self._reading:
             return
-        self._reading, began = True, time.monotonic()
+        self._reading, started = True, time.monotonic()
         try:
             await run_in_daemon_thread(partial(prefetch_checkpoint, directory, vllm_flags))
         except (OSError, ConfigError) as error:
             if self._is_resident is not False:
-                log.warning("checkpoint_not_kept", reason=str(error), hint="after a loss it may come from the disk")
+                log.warning("checkpoint_not_kept", reason=str(error), hint="a recovery may have to read from disk")
             self._is_resident = False
         else:
             if not self._is_resident:
-                log.info("checkpoint_kept", seconds=round(time.monotonic() - began, 1))
+                log.info("checkpoint_kept", seconds=round(time.monotonic() - started, 1))
             self._is_resident = True
         finally:
             self._reading = False
@@ -117,11 +110,11 @@ async def keep_resident(
     interval_s: float = PREFETCH_INTERVAL_S,
     vllm_flags: Sequence[str] = (),
 ) -> None:
-    """Until it is cancelled. `elsewhere`: has the other hosts do the same, once."""
-    here = ResidentCheckpoint()
+    """Prefetch periodically until cancelled. `prefetch_remote` triggers one prefetch on the worker nodes."""
+    local = ResidentCheckpoint()
     while True:
         while not is_wanted():
             await asyncio.sleep(min(POLL_INTERVAL_S, interval_s))
         prefetch_remote()
-        await here.prefetch(directory, vllm_flags)
+        await local.prefetch(directory, vllm_flags)
         await asyncio.sleep(interval_s)

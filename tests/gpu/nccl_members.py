@@ -1,4 +1,4 @@
-"""Processes that form groups over real NCCL, on one GPU that they share. Builds of torch for CPUs cannot import it."""
+"""Processes that share one GPU and form real NCCL groups. This module needs torch's CUDA build."""
 
 from __future__ import annotations
 
@@ -12,37 +12,37 @@ from elastic_daemon.process.launcher import CHILD_ENV_DEFAULTS
 from elastic_daemon.rank.distributed import nccl
 
 ENVIRONMENT = {**CHILD_ENV_DEFAULTS, **nccl.REQUIRED_NCCL_ENV, "NCCL_MULTI_RANK_GPU_ENABLE": "1"}
-STARTED_S, MET_S, FREED_S = 120.0, 30.0, 10.0
+START_TIMEOUT_S, CONNECT_TIMEOUT_S, ABORT_TIMEOUT_S = 120.0, 30.0, 10.0
 
 
 @contextlib.contextmanager
-def started_members(take_part, count=3, environment=ENVIRONMENT):
-    """Each runs `take_part(orders, void, port of the store)`, and has said that it is ready."""
+def started_members(run_member, count=3, environment=ENVIRONMENT):
+    """Start processes that run `run_member(pipe, aborted, store_port)`, and wait until they are ready."""
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     with pytest.MonkeyPatch.context() as patched:
         for name, value in environment.items():
             patched.setenv(name, value)
-        started = [spawn_child(take_part, store.port) for _ in range(count)]
+        started = [spawn_child(run_member, store.port) for _ in range(count)]
     try:
         for member in started:
-            assert member.receive(STARTED_S) == "ready"
+            assert member.receive(START_TIMEOUT_S) == "ready"
         yield started
     finally:
         for member in started:
             member.kill()
 
 
-def abort_when(void, group):
-    """As a rank's control thread does, which hears of a fence."""
-    void.wait()
+def abort_when(aborted, group):
+    """Abort the group on a fence, like a rank's control thread."""
+    aborted.wait()
     group.abort()
 
 
-def lose(victim, survivors):
-    """Both survivors leave their group, and may meet in another one afterwards."""
+def kill_and_abort(victim, survivors):
+    """Kill `victim`, and wait until both survivors have left the group and can join another."""
     victim.kill()
     for survivor in survivors:
         survivor.stop_event.set()
-    assert [survivor.receive(FREED_S + 2.0) for survivor in survivors] == [True, True]
+    assert [survivor.receive(ABORT_TIMEOUT_S + 2.0) for survivor in survivors] == [True, True]
     for survivor in survivors:
         survivor.stop_event.clear()

@@ -1,4 +1,4 @@
-"""What experts say of a token is the same sum, whichever ranks hold the experts."""
+"""The sum of a token's expert outputs does not depend on which ranks hold the experts."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from elastic_daemon.patches.exact_sums import partial_sums
 
 pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(), reason="no CUDA device")]
 
-TOKENS, CHOSEN, WIDTH, EXPERTS = 37, 8, 2000, 128
+TOKENS, TOP_K, WIDTH, EXPERTS = 37, 8, 2000, 128
 
 
 @pytest.mark.parametrize("ranks", [1, 2, 3, 4])
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
-def test_any_ranks_make_the_same_sum(ranks: int, dtype: torch.dtype) -> None:
+def test_sum_is_independent_of_group_size(ranks: int, dtype: torch.dtype) -> None:
     from elastic_daemon.patches.exact_sums import exact_moe_sum
 
     torch.manual_seed(0)
-    outputs = torch.randn(TOKENS, CHOSEN, WIDTH, device="cuda").to(dtype)
-    chosen = torch.rand(TOKENS, EXPERTS, device="cuda").topk(CHOSEN).indices.int()
+    outputs = torch.randn(TOKENS, TOP_K, WIDTH, device="cuda").to(dtype)
+    topk_ids = torch.rand(TOKENS, EXPERTS, device="cuda").topk(TOP_K).indices.int()
     total = torch.zeros(TOKENS, WIDTH, dtype=torch.float64, device="cuda")
     for rank in range(ranks):
-        held = torch.full((EXPERTS,), -1, dtype=torch.int32, device="cuda")
-        held[rank::ranks] = torch.arange(len(held[rank::ranks]), device="cuda").int()
-        of_rank, rounded = outputs.clone(), torch.empty(TOKENS, WIDTH, dtype=dtype, device="cuda")
-        of_rank[held[chosen.long()] < 0] = float("nan")  # nobody has written there
-        exact_moe_sum(None, of_rank, rounded, chosen, held)  # type: ignore[arg-type]
+        expert_map = torch.full((EXPERTS,), -1, dtype=torch.int32, device="cuda")
+        expert_map[rank::ranks] = torch.arange(len(expert_map[rank::ranks]), device="cuda").int()
+        rank_outputs, rounded = outputs.clone(), torch.empty(TOKENS, WIDTH, dtype=dtype, device="cuda")
+        rank_outputs[expert_map[topk_ids.long()] < 0] = float("nan")  # never written by a real kernel
+        exact_moe_sum(None, rank_outputs, rounded, topk_ids, expert_map)  # type: ignore[arg-type]
         exact = partial_sums.take(rounded)
         assert torch.equal(exact.to(dtype), rounded)
         total += exact

@@ -1,4 +1,4 @@
-"""Pieces that are captured while a rank serves keep their workspace, whichever other graph is destroyed."""
+"""Graph pieces captured while serving keep their cuBLAS workspace when another graph is destroyed."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from elastic_daemon.rank.cuda_graphs.capture import piecewise_capture
 pytestmark = pytest.mark.gpu
 
 
-def test_a_piece_is_right_after_another_has_ended_and_the_cache_was_given_back():
-    # Few, long rows: cuBLAS splits the sum, which takes its workspace.
+def test_piece_survives_destruction_of_another_and_empty_cache():
+    # With few, long rows, cuBLAS splits the sum and so uses its workspace.
     left, right = torch.ones(8, 1 << 16, device="cuda"), torch.ones(1 << 16, 8, device="cuda")
     expected = left @ right
     pool, stream = torch.cuda.graph_pool_handle(), torch.cuda.Stream()
@@ -22,7 +22,7 @@ def test_a_piece_is_right_after_another_has_ended_and_the_cache_was_given_back()
     with torch.cuda.stream(stream), piecewise_capture():
         with torch.cuda.graph(first := torch.cuda.CUDAGraph(), pool=pool, stream=stream):
             left + 1
-        left @ right  # as attention between two pieces
+        left @ right  # like attention between two pieces
         with torch.cuda.graph(second := torch.cuda.CUDAGraph(), pool=pool, stream=stream):
             product = left @ right
     torch.cuda.synchronize()

@@ -1,4 +1,4 @@
-"""Kernels of graphs that are launched already can be switched off, and no others are."""
+"""Recorded kernels of graphs that are already launched can be disabled, without affecting other kernels."""
 
 import pytest
 import torch
@@ -11,25 +11,24 @@ from elastic_daemon.rank.distributed.graph_nodes import GraphNodes, NodeDisabler
 pytestmark = pytest.mark.gpu
 
 LAYERS = 48
-CYCLES = 10**9
-"""Half a second, in which the device waits as for a peer."""
+CYCLES = 10**9  # half a second, which simulates waiting for a peer
 
 
-def test_queued_graphs_run_without_them():
-    noted, others = torch.zeros(2, device="cuda")
-    graph, nodes = torch.cuda.CUDAGraph(), GraphNodes(NodeDisabler(noted.device))
+def test_queued_graphs_skip_disabled_nodes():
+    recorded, others = torch.zeros(2, device="cuda")
+    graph, nodes = torch.cuda.CUDAGraph(), GraphNodes(NodeDisabler(recorded.device))
     with torch.cuda.graph(graph):
         torch.cuda._sleep(CYCLES)
         for _ in range(LAYERS):
             others.add_(1)
             with nodes.recording():
-                pass  # as a collective of one member
+                pass  # like a collective in a group of one
             with nodes.recording():
-                noted.add_(1)
+                recorded.add_(1)
     graph.replay()
     nodes.on_launched()
-    assert (noted.item(), others.item()) == (LAYERS, LAYERS)
+    assert (recorded.item(), others.item()) == (LAYERS, LAYERS)
     graph.replay()
     graph.replay()
     nodes.disable()
-    assert (noted.item(), others.item()) == (LAYERS, 3 * LAYERS)
+    assert (recorded.item(), others.item()) == (LAYERS, 3 * LAYERS)

@@ -1,4 +1,4 @@
-"""vLLM's kernels for GPUs compute the right experts wherever their rank is, and have room for larger groups."""
+"""vLLM's GPU kernels compute the right experts at any position, and have enough memory for larger groups."""
 
 import json
 import subprocess
@@ -16,19 +16,27 @@ pytestmark = [
 ]
 
 
-def assert_right(tmp_path, members, backend, *more):
-    flags = ("--dtype", "bfloat16", "--moe-backend", backend, "--no-enable-flashinfer-autotune", *more)
-    command = [sys.executable, "-m", "tests.contract.rank.experts.moved_rank", str(tmp_path), members, "vllm", *flags]
-    ended = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert ended.returncode == 0, ended.stderr[-4000:]
-    found = json.loads(ended.stdout.splitlines()[-1])
-    assert (found["refused"], found["wrong"]) == (None, []), found
+def assert_kernel_correct(tmp_path, group_size, backend, *extra_flags):
+    flags = ("--dtype", "bfloat16", "--moe-backend", backend, "--no-enable-flashinfer-autotune", *extra_flags)
+    command = [
+        sys.executable,
+        "-m",
+        "tests.contract.rank.experts.moved_rank",
+        str(tmp_path),
+        group_size,
+        "vllm",
+        *flags,
+    ]
+    process = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert process.returncode == 0, process.stderr[-4000:]
+    report = json.loads(process.stdout.splitlines()[-1])
+    assert (report["refused"], report["wrong"]) == (None, []), report
 
 
 @pytest.mark.parametrize("backend", ["auto", "triton"])
-@pytest.mark.parametrize("members", ["1", "2"])
-def test_a_kernel_is_right_in_each_place_of_smaller_and_larger_groups(tmp_path, members, backend):
-    assert_right(tmp_path, members, backend)
+@pytest.mark.parametrize("group_size", ["1", "2"])
+def test_kernel_is_correct_at_every_position_and_group_size(tmp_path, group_size, backend):
+    assert_kernel_correct(tmp_path, group_size, backend)
 
 
 @pytest.mark.parametrize("backend", ["auto", "triton"])
@@ -37,4 +45,4 @@ def test_two_ranks_hold_512_experts_each(tmp_path, backend):
         tmp_path / "model",
         ModelShape(layers=1, hidden=256, experts=512, expert=128, heads=4, kv_heads=2, vocabulary=256),
     )
-    assert_right(tmp_path, "2", backend, "--model", str(tmp_path / "model"))
+    assert_kernel_correct(tmp_path, "2", backend, "--model", str(tmp_path / "model"))

@@ -1,4 +1,4 @@
-"""A member dies while NCCL connects: the others leave, and connect without it. Real NCCL, on one GPU that all share."""
+"""A member dies while NCCL connects, and the others abort and connect without it. All share one GPU."""
 
 from __future__ import annotations
 
@@ -31,10 +31,9 @@ pytestmark = [pytest.mark.gpu, pytest.mark.timeout(300)]
 
 ENVIRONMENT = {**nccl.REQUIRED_NCCL_ENV, "NCCL_MULTI_RANK_GPU_ENABLE": "1", "NCCL_CUMEM_ENABLE": "0"}
 SURVIVORS = 2
-BEFORE, MADE = "before it connects", "between the communicator and its first collectives"
-AT_S = (0.02, 0.1, 0.3, 0.6)
-"""After the victim has begun to connect: wherever that is."""
-STOPPED_S, LEFT_S, MET_S = 20.0, 1.0, 20.0
+BEFORE_CONNECT, AFTER_CREATE = "before connecting", "after creating the communicator"
+STOP_DELAYS_S = (0.02, 0.1, 0.3, 0.6)  # after the victim starts to connect, at whichever stage it is then
+STOP_TIMEOUT_S, ABORT_TIMEOUT_S, CONNECT_TIMEOUT_S = 20.0, 1.0, 20.0
 
 
 def stop_self() -> None:
@@ -42,86 +41,85 @@ def stop_self() -> None:
 
 
 def stop_at(point: str | float) -> None:
-    if point == BEFORE:
+    if point == BEFORE_CONNECT:
         stop_self()
-    elif point == MADE:
-        made = nccl_lifecycle.PendingCommunicator.on_created
+    elif point == AFTER_CREATE:
+        on_created = nccl_lifecycle.PendingCommunicator.on_created
 
-        def made_and_stopped(meeting: Any, group: Any) -> None:
-            made(meeting, group)
+        def create_and_stop(pending: Any, group: Any) -> None:
+            on_created(pending, group)
             stop_self()
 
-        nccl_lifecycle.PendingCommunicator.on_created = made_and_stopped  # type: ignore[method-assign,assignment]
+        nccl_lifecycle.PendingCommunicator.on_created = create_and_stop  # type: ignore[method-assign,assignment]
     elif isinstance(point, float):
         threading.Timer(point, stop_self).start()
 
 
-def connect_all(orders: Connection, void: Any, port: int) -> None:
-    """A member: meets whom it is told to meet, and says what came of it."""
+def run_member(pipe: Connection, aborted: Any, port: int) -> None:
+    """Connect to each requested group, and report the outcome."""
     device = torch.device("cuda", 0)
     torch.ones(1, device=device)
     store = TCPStore("127.0.0.1", port, is_master=False, timeout=timedelta(seconds=30))
-    orders.send("ready")
-    while (order := orders.recv()) is not None:
-        prefix, position, members, point, adds = order
+    pipe.send("ready")
+    while (command := pipe.recv()) is not None:
+        prefix, group_rank, members, point, reduce = command
         stop_at(point)
-        began = time.monotonic()
+        started = time.monotonic()
         try:
-            group = nccl.NcclProcessGroup(PrefixStore(prefix, store), position, members, device, void.is_set)
+            group = nccl.NcclProcessGroup(PrefixStore(prefix, store), group_rank, members, device, aborted.is_set)
         except PeerLost:
-            orders.send({"met": False, "seconds": time.monotonic() - began})
+            pipe.send({"connected": False, "seconds": time.monotonic() - started})
             continue
-        summed = torch.full((8,), float(position + 1), device=device)
-        if adds:  # else one of the members may be stopped by now
+        summed = torch.full((8,), float(group_rank + 1), device=device)
+        if reduce:  # otherwise a member may already be stopped
             group.allreduce([summed]).wait()
             group.synchronize()
-        met = {"met": True, "seconds": time.monotonic() - began, "sum": summed[0].item()}
+        result = {"connected": True, "seconds": time.monotonic() - started, "sum": summed[0].item()}
         group.close()
-        orders.send(met)
+        pipe.send(result)
     for abort in NcclAbort.in_progress():
         abort.wait(5.0)
-    orders.send([thread.name for thread in threading.enumerate()])
+    pipe.send([thread.name for thread in threading.enumerate()])
 
 
 @pytest.fixture(scope="module")
 def members() -> Iterator[list[ChildProcess]]:
-    """The survivors first, and a victim for each case behind them."""
-    with started_members(connect_all, SURVIVORS + 2 * (2 + len(AT_S)), ENVIRONMENT) as started:
+    """The survivors, followed by one victim per test case."""
+    with started_members(run_member, SURVIVORS + 2 * (2 + len(STOP_DELAYS_S)), ENVIRONMENT) as started:
         yield started
 
 
 @pytest.mark.parametrize("first", [False, True], ids=["a-later-member", "position-0"])
-@pytest.mark.parametrize("point", [BEFORE, MADE, *AT_S])
-def test_survivors_leave_and_connect_without_it(members: list[ChildProcess], point: str | float, first: bool) -> None:
+@pytest.mark.parametrize("point", [BEFORE_CONNECT, AFTER_CREATE, *STOP_DELAYS_S])
+def test_survivors_abort_and_reconnect(members: list[ChildProcess], point: str | float, first: bool) -> None:
     survivors, victim = members[:SURVIVORS], members.pop()
     everyone = [victim, *survivors] if first else [*survivors, victim]
-    for position, member in enumerate(everyone):
-        member.pipe.send((f"{point}/{first}", position, len(everyone), point if member is victim else None, False))
+    for group_rank, member in enumerate(everyone):
+        member.pipe.send((f"{point}/{first}", group_rank, len(everyone), point if member is victim else None, False))
     _wait_until_stopped(victim)
     victim.kill()
     for survivor in survivors:
         survivor.stop_event.set()
-    left = [survivor.receive(LEFT_S) for survivor in survivors]
-    assert isinstance(point, float) or not any(said["met"] for said in left)
+    interrupted = [survivor.receive(ABORT_TIMEOUT_S) for survivor in survivors]
+    assert isinstance(point, float) or not any(result["connected"] for result in interrupted)
     for survivor in survivors:
         survivor.stop_event.clear()
-    for position, survivor in enumerate(survivors):
-        survivor.pipe.send((f"{point}/{first}/again", position, SURVIVORS, None, True))
-    again = [survivor.receive(MET_S) for survivor in survivors]
-    print(f"{point}, first {first}: left {left}, again {again}")
-    assert [said.get("sum") for said in again] == [3.0, 3.0]
+    for group_rank, survivor in enumerate(survivors):
+        survivor.pipe.send((f"{point}/{first}/again", group_rank, SURVIVORS, None, True))
+    reconnected = [survivor.receive(CONNECT_TIMEOUT_S) for survivor in survivors]
+    print(f"{point}, first {first}: left {interrupted}, again {reconnected}")
+    assert [result.get("sum") for result in reconnected] == [3.0, 3.0]
 
 
 def _wait_until_stopped(victim: ChildProcess) -> None:
-    deadline = time.monotonic() + STOPPED_S
+    deadline = time.monotonic() + STOP_TIMEOUT_S
     while proc.state(victim.pid) not in ("T", "t"):
-        assert time.monotonic() < deadline, "the victim never got there"
+        assert time.monotonic() < deadline, "the victim did not stop"
         time.sleep(0.005)
 
 
-def test_nothing_is_left_but_threads_without_a_communicator(members: list[ChildProcess]) -> None:
-    """After all others. A thread that was left before there was a communicator goes on, as
-    docs/gpu-recovery.md says."""
+def test_no_abort_thread_remains(members: list[ChildProcess]) -> None:
+    """Must run last. Connect threads that never got a communicator may remain (docs/gpu-recovery.md)."""
     for survivor in members[:SURVIVORS]:
         survivor.pipe.send(None)
         names = survivor.receive(20.0)

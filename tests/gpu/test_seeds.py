@@ -1,4 +1,4 @@
-"""What vLLM's sampler (model runner V1) takes from the generator of a seeded request on a GPU."""
+"""`advance_generator` consumes as much of a seeded GPU generator as the sampler of model runner V1."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def generator() -> torch.Generator:
 
 @pytest.mark.parametrize("fp64_noise", [False, True])
 @pytest.mark.parametrize("vocabulary", [71, 151_936, 5_000_000])
-def test_as_many_draws_as_tokens(vocabulary: int, fp64_noise: bool) -> None:
+def test_advance_matches_sampling(vocabulary: int, fp64_noise: bool) -> None:
     from vllm.v1.sample.ops.topk_topp_sampler import random_sample
 
     drawn, advanced = generator(), generator()

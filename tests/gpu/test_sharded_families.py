@@ -1,4 +1,4 @@
-"""Two ranks of two processes each say what stock vLLM says in one, over NCCL, also after one of them was killed."""
+"""Two ranks with two shards each match stock vLLM in one process, over NCCL, before and after a kill."""
 
 import json
 import os
@@ -18,26 +18,27 @@ from tests.contract.models.families import ON_GPU
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(900)]
 
-ROUNDING = 0.1
-"""Of a logprob in bfloat16. Half of a sum that is missing changes it by 0.5."""
+LOGPROB_TOLERANCE = 0.1  # for bfloat16; a missing partial sum changes a logprob by 0.5
 
 
-def deviations(found):
-    """From stock vLLM, of each process in each of its groups."""
-    first, second = found["stock"]
-    pairs = list(zip((first, first, second, second), found["together"], strict=True))
-    for said in [one["alone"] for one in found["survivors"]] + [one["said"] for one in found["lone"]]:
-        pairs += zip(found["stock"], said, strict=True)
+def deviations(report):
+    """Return the logprob deviation from stock vLLM, for each process in each of its groups."""
+    first, second = report["stock"]
+    pairs = list(zip((first, first, second, second), report["together"], strict=True))
+    for outputs in [process_report["alone"] for process_report in report["survivors"]] + [
+        process_report["said"] for process_report in report["lone"]
+    ]:
+        pairs += zip(report["stock"], outputs, strict=True)
     return [compare_outputs(*pair)[1] for pair in pairs]
 
 
 @pytest.mark.parametrize("family", sorted(ON_GPU - {"jamba"}))  # which vLLM 0.35 lacks
-def test_ranks_of_two_processes_say_what_one_says(family, tmp_path):
+def test_tensor_parallel_ranks_match_stock_vllm(family, tmp_path):
     command = [sys.executable, "-m", "tests.contract.rank.tensor_parallel.tp_ranks", str(tmp_path), f"{family}:2"]
     environment = {**CHILD_ENV_DEFAULTS, **GPU_ENVIRONMENT, **os.environ}
-    ended = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
-    assert ended.returncode == 0, ended.stderr[-4000:]
-    found = json.loads(ended.stdout.splitlines()[-1])
-    assert "failed" not in found, found
-    assert [one.get("peer_fault", one) for one in found["survivors"]] == [True, True]
-    assert max(deviations(found)) <= ROUNDING
+    process = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
+    assert process.returncode == 0, process.stderr[-4000:]
+    report = json.loads(process.stdout.splitlines()[-1])
+    assert "failed" not in report, report
+    assert [process_report.get("peer_fault", process_report) for process_report in report["survivors"]] == [True, True]
+    assert max(deviations(report)) <= LOGPROB_TOLERANCE

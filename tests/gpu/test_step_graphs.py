@@ -1,4 +1,4 @@
-"""CUDA graphs that hold collectives end with their group. Real NCCL, on one GPU that all members share."""
+"""CUDA graphs with NCCL collectives stop when their group is aborted. All members share one GPU."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ if not torch.cuda.is_available():
     pytest.skip("no CUDA device", allow_module_level=True)
 
 from elastic_daemon.rank.distributed import nccl
-from tests.gpu.nccl_members import FREED_S, MET_S, abort_when, lose, started_members
+from tests.gpu.nccl_members import ABORT_TIMEOUT_S, CONNECT_TIMEOUT_S, abort_when, kill_and_abort, started_members
 
 pytestmark = [pytest.mark.gpu, pytest.mark.timeout(300)]
 
@@ -29,12 +29,12 @@ LAYERS, ROWS, WIDTH = 24, 8, 256
 
 
 class Step:
-    """Layers that gather, compute and scatter, captured as a whole."""
+    """Layers that gather, compute and scatter, captured in one graph."""
 
     def __init__(self, group: Any, members: int, device: torch.device) -> None:
         self.tokens = torch.ones(ROWS, WIDTH, device=device)
         self._group, self._members = group, members
-        self.run()  # with the others
+        self.run()  # eager warm-up, together with the peers
         self.graph = torch.cuda.CUDAGraph()
         stream = torch.cuda.Stream()
         stream.wait_stream(torch.cuda.current_stream())
@@ -60,21 +60,21 @@ class Step:
         return tokens
 
 
-def take_part(orders: Connection, void: Any, port: int) -> None:
-    """A member: captures a step in each group that it is told to meet, and replays it until that is over."""
+def run_member(pipe: Connection, aborted: Any, port: int) -> None:
+    """For each requested group, capture a step and replay it until the group is aborted."""
     device = torch.device("cuda", 0)
     torch.ones(1, device=device)
     store = TCPStore("127.0.0.1", port, is_master=False, timeout=timedelta(seconds=30))
-    orders.send("ready")
-    while (order := orders.recv()) is not None:
-        name, position, members = order
-        group = nccl.NcclProcessGroup(PrefixStore(name, store), position, members, device, void.is_set)
+    pipe.send("ready")
+    while (command := pipe.recv()) is not None:
+        name, group_rank, members = command
+        group = nccl.NcclProcessGroup(PrefixStore(name, store), group_rank, members, device, aborted.is_set)
         step = Step(group, members, device)
-        step.tokens.fill_(float(position))
+        step.tokens.fill_(float(group_rank))
         step.graph.replay()
         torch.cuda.synchronize()
-        orders.send(step.output.mean().item())
-        threading.Thread(target=abort_when, args=(void, group), daemon=True).start()  # this one may wait on the device
+        pipe.send(step.output.mean().item())
+        threading.Thread(target=abort_when, args=(aborted, group), daemon=True).start()  # this thread may block
         with contextlib.suppress(PeerLost):
             while True:
                 with group.replaying(step.captured):
@@ -82,22 +82,22 @@ def take_part(orders: Connection, void: Any, port: int) -> None:
                 group.synchronize()
         group.close()
         del step
-        orders.send(group.abort_handle.wait(FREED_S))
+        pipe.send(group.abort_handle.wait(ABORT_TIMEOUT_S))
 
 
 @pytest.fixture
 def members() -> Iterator[list[ChildProcess]]:
-    with started_members(take_part) as started:
+    with started_members(run_member) as started:
         yield started
 
 
-def test_survivors_leave_graphs_whose_collectives_lost_a_member(members: list[ChildProcess]) -> None:
-    for position, member in enumerate(members):
-        member.pipe.send(("three", position, 3))
-    assert [member.receive(MET_S) for member in members] == [1.0, 1.0, 1.0]
-    time.sleep(0.3)  # replays are under way, whichever
+def test_survivors_leave_graph_replay_when_a_peer_dies(members: list[ChildProcess]) -> None:
+    for group_rank, member in enumerate(members):
+        member.pipe.send(("three", group_rank, 3))
+    assert [member.receive(CONNECT_TIMEOUT_S) for member in members] == [1.0, 1.0, 1.0]
+    time.sleep(0.3)  # the kill may hit any replay
     *survivors, victim = members
-    lose(victim, survivors)
-    for position, survivor in enumerate(survivors):
-        survivor.pipe.send(("two", position, 2))
-    assert [survivor.receive(MET_S) for survivor in survivors] == [0.5, 0.5]
+    kill_and_abort(victim, survivors)
+    for group_rank, survivor in enumerate(survivors):
+        survivor.pipe.send(("two", group_rank, 2))
+    assert [survivor.receive(CONNECT_TIMEOUT_S) for survivor in survivors] == [0.5, 0.5]

@@ -1,4 +1,4 @@
-"""A stopwatch counts what a device does after its start, and not the step that was queued before."""
+"""A stopwatch times the device work after its start, but not the step that was already queued."""
 
 import pytest
 import torch
@@ -10,11 +10,11 @@ pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not torch.cuda.is_available(),
 CYCLES = 100_000_000
 
 
-def test_it_leaves_out_what_was_queued():
+def test_stopwatch_excludes_queued_work():
     device = torch.device("cuda", 0)
     torch.cuda._sleep(1)  # the first launch of a kernel waits for all others
-    whole = start_stopwatch(device)
+    total = start_stopwatch(device)
     torch.cuda._sleep(9 * CYCLES)
     last = start_stopwatch(device)
     torch.cuda._sleep(CYCLES)
-    assert 0.01 < last() / whole() < 0.5
+    assert 0.01 < last() / total() < 0.5

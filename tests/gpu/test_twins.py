@@ -1,4 +1,4 @@
-"""Each published command serves the twin of its model on one GPU, says what stock vLLM says, and survives a kill."""
+"""Each published command serves its scaled-down model on one GPU, matches stock vLLM, and survives a kill."""
 
 import asyncio
 
@@ -19,9 +19,11 @@ pytestmark = [pytest.mark.gpu, pytest.mark.timeout(3 * scaled_down_drill.START_T
 
 
 @pytest.mark.parametrize(
-    "published", [one for one in PUBLISHED if "AMD" not in one.model], ids=lambda one: f"{one.model} on {one.gpus}"
+    "published",
+    [entry for entry in PUBLISHED if "AMD" not in entry.model],
+    ids=lambda entry: f"{entry.model} on {entry.gpus}",
 )
-def test_a_published_command_survives(published, tmp_path, monkeypatch):
+def test_published_command_survives_a_kill(published, tmp_path, monkeypatch):
     for name, value in {
         **GPU_ENVIRONMENT,
         "ELASTIC_EXPERIMENTAL": str(int(not VLLM.scaled_down_models_tested)),
@@ -31,5 +33,5 @@ def test_a_published_command_survives(published, tmp_path, monkeypatch):
     if command.decodes:
         require_nixl()
     expected = asyncio.run(scaled_down_drill.generate_with_stock(command, "cuda", tmp_path / "stock.log"))
-    found = asyncio.run(scaled_down_drill.run_drill(command, "cuda", tmp_path / "daemon.log"))
-    scaled_down_drill.assert_survived(command, expected, found)
+    report = asyncio.run(scaled_down_drill.run_drill(command, "cuda", tmp_path / "daemon.log"))
+    scaled_down_drill.assert_survived(command, expected, report)

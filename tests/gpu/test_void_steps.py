@@ -1,5 +1,4 @@
-"""Requests go on after void steps, whatever these have left in the KV cache. Attention kernels of GPUs read past the
-last token of a request."""
+"""Requests resume after aborted steps despite garbage in the KV cache, which GPU attention reads past the end."""
 
 from __future__ import annotations
 
@@ -23,21 +22,21 @@ pytestmark = [
 ]
 
 
-CELLS = (
+CASES = (
     [("0", None), ("1", None)]
     if VLLM.has_runner_v1
     else [("1", method) for method in (None, "ngram", "draft_model", "eagle3", "mtp")]
 )
-"""Whether the model runner is the second one, and how tokens are drafted."""
+"""Pairs of VLLM_USE_V2_MODEL_RUNNER and the speculative decoding method."""
 
 
-@pytest.mark.parametrize(("runner", "method"), CELLS)
-def test_requests_go_on_behind_what_is_no_number(tmp_path: Path, runner: str, method: str | None) -> None:
+@pytest.mark.parametrize(("runner", "method"), CASES)
+def test_requests_resume_after_aborted_steps_leave_nan(tmp_path: Path, runner: str, method: str | None) -> None:
     flags = drafting_flags(method, tmp_path / "model") if method else ()
     command = [sys.executable, "-m", "tests.contract.rank.engine.aborted_steps", str(tmp_path), *flags]
     environment = {**os.environ, "VLLM_USE_V2_MODEL_RUNNER": runner}
-    ended = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
-    assert ended.returncode == 0, ended.stderr[-4000:]
-    said = json.loads(ended.stdout.splitlines()[-1])
-    assert [len(tokens) for tokens in said["undisturbed"]] == [TOKENS] * len(PROMPTS)
-    assert said["void"] == said["undisturbed"]
+    process = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
+    assert process.returncode == 0, process.stderr[-4000:]
+    report = json.loads(process.stdout.splitlines()[-1])
+    assert [len(tokens) for tokens in report["undisturbed"]] == [TOKENS] * len(PROMPTS)
+    assert report["void"] == report["undisturbed"]

@@ -1,0 +1,1 @@
+"""Process groups that can be aborted from another thread and replaced in every epoch."""

@@ -1,4 +1,4 @@
-"""Process groups whose collectives may be in CUDA graphs."""
+"""Process groups whose collectives can be captured in CUDA graphs."""
 
 from __future__ import annotations
 
@@ -6,65 +6,61 @@ import contextlib
 import threading
 from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
-MAX_QUEUED_STEPS = 3
-"""That a device may have before it: one that runs, the next, and one without requests."""
+if TYPE_CHECKING:
+    from elastic_daemon.rank.distributed.graph_nodes import GraphNodes
+
+MAX_QUEUED_STEPS = 3  # on a device: the running step, the next one, and a dummy step
 
 
 @runtime_checkable
 class CapturableGroup(Protocol):
-    """That of an epoch on GPUs. What `capturing` yields is for `replaying` of the same graphs."""
+    """An epoch's GPU process group. Pass the value that `capturing` yields to `replaying` for the same graphs."""
 
     def capturing(self) -> contextlib.AbstractContextManager[Any]: ...
     def replaying(self, captured: Any) -> contextlib.AbstractContextManager[None]: ...
 
 
 class CompositeCapturableGroup:
-    """Several groups with collectives in the same graphs."""
+    """Combines several groups that have collectives in the same graphs."""
 
     def __init__(self, *groups: CapturableGroup) -> None:
-        """The first one counts for all. It comes last, so that nothing is counted of a graph that is not started."""
+        # The first group has the heartbeat counter. Enter it last, so a graph that never launches is not counted.
         self._groups = groups[::-1]
 
     @contextlib.contextmanager
     def capturing(self) -> Iterator[Sequence[Any]]:
-        with contextlib.ExitStack() as all_of_them:
-            yield [all_of_them.enter_context(group.capturing()) for group in self._groups]
+        with contextlib.ExitStack() as stack:
+            yield [stack.enter_context(group.capturing()) for group in self._groups]
 
     @contextlib.contextmanager
     def replaying(self, captured: Sequence[Any]) -> Iterator[None]:
-        """Raises PeerLost once any of the groups is over."""
-        with contextlib.ExitStack() as in_use:
-            for group, own in zip(self._groups, captured, strict=True):
-                in_use.enter_context(group.replaying(own))
+        """Raise PeerLost if any of the groups is aborted."""
+        with contextlib.ExitStack() as stack:
+            for group, collectives in zip(self._groups, captured, strict=True):
+                stack.enter_context(group.replaying(collectives))
             yield
 
 
-class CollectiveNodes(Protocol):
-    """The collectives of one group in the graphs of one step (`graph_nodes.py`)."""
-
-    def disable(self) -> None: ...
-
-
 class QueuedGraphs:
-    """Those that one group has launched last. An abort of another group, however late, does not touch them."""
+    """The graphs that one group launched last. They are kept per group, so that a late abort cannot affect another."""
 
     def __init__(self) -> None:
-        self._graphs: deque[CollectiveNodes] = deque(maxlen=MAX_QUEUED_STEPS)
+        self._graphs: deque[GraphNodes] = deque(maxlen=MAX_QUEUED_STEPS)
         self._lock = threading.Lock()
 
-    def add(self, nodes: CollectiveNodes) -> None:
-        """Before it is launched: a launch may wait for the device."""
+    def add(self, nodes: GraphNodes) -> None:
+        """Register a graph. Call this before the launch, which may block on the device."""
         self._graphs.append(nodes)
 
     def skip_collectives_async(self) -> None:
-        """The driver may hold up a launch until NCCL's kernel has ended, so an abort must not wait for this."""
+        """Skip in a thread: the driver may delay a launch until NCCL's kernel exits, and an abort must not wait."""
         if self._graphs:
             threading.Thread(target=self.skip_collectives, name="skip-collectives", daemon=True).start()
 
     def skip_collectives(self) -> None:
-        """Have the device pass over their collectives. When this returns, no thread does that any more."""
+        """Make the device skip the queued collectives. On return, no other thread is still doing so."""
         with self._lock:
             while self._graphs:
                 self._graphs.popleft().disable()

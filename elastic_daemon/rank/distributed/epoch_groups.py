@@ -1,9 +1,8 @@
-"""Communication groups that survive a change of membership.
+"""vLLM group coordinators that survive membership changes.
 
-vLLM keeps references to its DP, EP and EPLB groups in layers, managers and metadata. An `EpochGroup` is created once
-per process and stays; what changes with every epoch are the process groups that it is bound to, one for tensors in host
-memory and one for those on the device. Binding costs an attribute swap or two, so a regroup never has to hunt for stale
-references inside vLLM.
+vLLM keeps references to its DP, EP and EPLB groups in layers, managers and metadata. So each `EpochGroup` is created
+once per process, and every epoch binds it to new process groups, one for CPU tensors and one for device tensors. A
+regroup then leaves no stale references inside vLLM.
 """
 
 from __future__ import annotations
@@ -21,29 +20,42 @@ from vllm.forward_context import get_forward_context
 from vllm.v1.worker.dp_utils import skip_dp_coordination
 
 from elastic_daemon.patches.exact_sums import partial_sums
-from elastic_daemon.rank.distributed.host_group import CompletedWork, HierarchicalExchange, HostProcessGroup
+from elastic_daemon.rank.distributed.hierarchical import HierarchicalExchange
+from elastic_daemon.rank.distributed.host_group import CompletedWork, HostProcessGroup
+
+NO_EXPERT = -1  # vLLM's expert id for padding tokens; kernels skip it
+TENSOR_ALIGNMENT = 512  # bytes, for tensors that share an allocation: kernels expect the alignment of torch's allocator
+ROW_ALIGNMENT = 16  # NCCL copies a rank's part byte by byte if it is misaligned, as per-token scales would make it
+
+GATHER_FILL_BYTE = 0x80
+"""Prefills a gather's output, and remains if the gather is aborted or skipped. As an id it is negative, so no expert;
+as a float of any width it is almost zero. Zeros would route the tokens of all ranks to expert 0, several times each,
+and the recovery would wait for the rank that holds it."""
+
+LARGE_GATHER_BYTES = 32 << 20
+"""Gathered hidden states of this size are neither prefilled nor packed, which for long prompts would copy gigabytes per
+layer. If their gather is skipped, so is that of the ids, and no expert reads them."""
 
 
 class EpochConnections(Protocol):
-    """The connections among the members of one epoch, and the means to get out of them."""
+    """The connections between the members of one epoch."""
 
-    host: HostProcessGroup
-    """For tensors in host memory: what the engines agree on."""
+    host: HostProcessGroup  # for CPU tensors, such as the state that engines synchronize
 
     @property
     def device(self) -> Any:
-        """For tensors on the device of the rank; on CPU the same group as `host`."""
+        """The process group for device tensors. On CPU it is `host`."""
 
     def abort(self) -> int:
-        """Free whoever is blocked in a collective. Safe from any thread. Returns how much was still open."""
+        """Unblock every thread that is in a collective, and return how many connections were open. Thread-safe."""
 
     def close(self) -> None:
-        """Abort, and give back what the connections hold. Called by the thread that starts the collectives."""
+        """Abort and release the connections. Call this from the thread that starts the collectives."""
 
 
 @dataclass(frozen=True)
 class PlaceholderProcessGroup:
-    """Stands for a process group that does not exist yet: layers are built from its size and rank alone."""
+    """Stands in for a process group that does not exist yet. Building layers needs only its size and rank."""
 
     group_size: int
     group_rank: int
@@ -55,38 +67,15 @@ class PlaceholderProcessGroup:
         return self.group_rank
 
 
-NO_EXPERT = -1
-"""What vLLM has for expert id where a batch is only padded; kernels pass over it."""
-
-GATHER_FILL_BYTE = 0x80
-"""Each byte of what a gather is to fill, and all there is after one that was aborted or passed over. As an id it is
-negative, so of no expert; as a float of any width it is next to nothing. Zeros would send the tokens of all ranks to
-the first expert, several times each, and the recovery would wait for the rank that has it."""
-
-LARGE_GATHER_BYTES = 32 << 20
-"""Hidden states of all ranks that take so much are neither filled nor packed: with long prompts that would be gigabytes
-of copies in each layer. If a gather of them is passed over, so is that of the ids, and no expert reads them."""
-
-TENSOR_ALIGNMENT = 512
-"""Bytes, of tensors that share an allocation: kernels expect what torch's allocator gives."""
-
-ROW_ALIGNMENT = 16
-"""Bytes. NCCL copies the part of a rank byte by byte if it begins elsewhere, as with a scale for each token."""
-
-
 @dataclass(frozen=True)
 class WarmupProcessGroup(PlaceholderProcessGroup):
-    """A group whose other members seem to do what this one does: a rank warms up alone, with the shapes to come.
+    """Simulates peers that mirror this rank, so that it can warm up alone with the shapes of a real group."""
 
-    `missing`: so many of them, fewer than all, seem to have a token less.
-    """
-
-    num_short_ranks: int = 0
+    num_short_ranks: int = 0  # peers that have one token less, to simulate an uneven step
 
     def adjust_token_counts(self, counts: list[int]) -> list[int]:
-        """Tokens of each member. `counts`: if none were missing."""
-        fewer = {(self.group_rank + 1 + number) % self.group_size for number in range(self.num_short_ranks)}
-        return [count - (member in fewer) for member, count in enumerate(counts)]
+        short_ranks = {(self.group_rank + 1 + i) % self.group_size for i in range(self.num_short_ranks)}
+        return [count - (rank in short_ranks) for rank, count in enumerate(counts)]
 
     def _allgather_base(self, output: torch.Tensor, tensor: torch.Tensor) -> CompletedWork:
         output.view(self.group_size, *tensor.shape).copy_(tensor.expand(self.group_size, *tensor.shape))
@@ -112,25 +101,24 @@ class WarmupProcessGroup(PlaceholderProcessGroup):
 
 
 class EpochCommunicator:
-    """Dispatch and combine of expert-parallel layers, for groups of any size including one.
+    """Expert-parallel dispatch and combine for groups of any size, including one.
 
-    vLLM's CPU communicator has neither `all_gatherv` nor `reduce_scatterv`, and its all2all managers are bound to
-    groups of the start. Here one collective moves hidden states, weights and ids together, or two in a large uneven
-    step, and one brings the sums of partial outputs home. None pads: where one rank has the thousands of tokens of a
-    prompt, most have few.
+    vLLM's CPU communicator lacks `all_gatherv` and `reduce_scatterv`, and its all2all managers are bound to the initial
+    groups. Here dispatch sends hidden states, weights and ids in one collective (two in a large uneven step), and
+    combine takes one more. Neither pads, because one rank may have a prompt of thousands of tokens while most have few.
     """
 
     def __init__(self, group: EpochGroup) -> None:
         self._group = group
         self.all2all_manager = self
-        self.support_fault_tolerance = False  # of vLLM's kind, which masks ranks inside kernels
+        self.support_fault_tolerance = False  # vLLM's own mechanism, which masks ranks inside kernels
 
     @property
     def world_size(self) -> int:
         return self._group.world_size
 
     def destroy(self) -> None:
-        """Nothing of its own to release; the group owns the connections."""
+        """Do nothing: the epoch's connections own all resources."""
 
     def _token_counts(self, num_tokens: int) -> list[int]:
         metadata = get_forward_context().dp_metadata
@@ -142,13 +130,13 @@ class EpochCommunicator:
         return group.adjust_token_counts(counts) if isinstance(group, WarmupProcessGroup) else counts
 
     def _get_hierarchical(self, tensor: torch.Tensor) -> HierarchicalExchange | None:
-        """The rings of NCCL enter each host once by themselves."""
+        """Return the two-stage exchange for CPU tensors. NCCL's rings already enter each node only once."""
         return self._group.hierarchical if tensor.is_cpu else None
 
     def all_gatherv(self, tensors: list[torch.Tensor], counts: list[int]) -> list[torch.Tensor]:
-        """Concatenate every rank's rows. `tensors[i]` is [rows, ...]; `counts` are the rows of each rank, or zero."""
+        """Concatenate the rows of all ranks, for each of `tensors`. `counts` has each rank's rows, which may be 0."""
         if not any(counts):
-            return list(tensors)  # on every rank alike: nobody waits for a collective
+            return list(tensors)  # all ranks take this branch, so none waits for a collective
         first, *others = tensors
         large = bool(others) and sum(counts) * math.prod(first.shape[1:]) * first.itemsize >= LARGE_GATHER_BYTES
         if first.is_cuda and len(set(counts)) == 1:
@@ -160,14 +148,14 @@ class EpochCommunicator:
     def _gather_packed(
         self, tensors: list[torch.Tensor], counts: list[int], prefill_output: bool = True
     ) -> list[torch.Tensor]:
-        """In one kernel of NCCL: each that is queued would hold up a recovery."""
+        """Gather all tensors in one NCCL kernel, because every queued kernel delays a recovery."""
         flat = [t.reshape(t.shape[0], math.prod(t.shape[1:])).contiguous().view(torch.uint8) for t in tensors]
         widths = [t.shape[1] for t in flat]
-        if len(flat) > 1 and (short := -sum(widths) % ROW_ALIGNMENT):
-            flat.append(flat[0].new_empty((len(flat[0]), short)))
+        if len(flat) > 1 and (padding := -sum(widths) % ROW_ALIGNMENT):
+            flat.append(flat[0].new_empty((len(flat[0]), padding)))
         packed = torch.cat(flat, dim=1) if len(flat) > 1 else flat[0]
-        if (by_host := self._get_hierarchical(packed)) is not None:
-            gathered = by_host.all_gather(self._group.device_group, packed, counts)
+        if (hierarchical := self._get_hierarchical(packed)) is not None:
+            gathered = hierarchical.all_gather(self._group.device_group, packed, counts)
         else:
             shape = sum(counts), packed.shape[1]
             gathered = packed.new_full(shape, GATHER_FILL_BYTE) if prefill_output else packed.new_empty(shape)
@@ -180,27 +168,27 @@ class EpochCommunicator:
         return outputs
 
     def _gather_uniform(self, tensors: list[torch.Tensor], large: bool = False) -> list[torch.Tensor]:
-        """Where all ranks have as many rows, as in each CUDA graph: two kernels, and nothing is packed or unpacked."""
+        """Gather equal row counts, as in every CUDA graph, with two kernels and no packing."""
         sizes = [self.world_size * tensor.nbytes for tensor in tensors]
-        rooms = [size + -size % TENSOR_ALIGNMENT for size in sizes]
-        memory = tensors[0].new_empty((sum(rooms),), dtype=torch.uint8)
-        (memory[rooms[0] :] if large else memory).fill_(GATHER_FILL_BYTE)
-        parts = [room[:size] for room, size in zip(memory.split_with_sizes(rooms), sizes, strict=True)]
+        aligned = [size + -size % TENSOR_ALIGNMENT for size in sizes]
+        memory = tensors[0].new_empty((sum(aligned),), dtype=torch.uint8)
+        (memory[aligned[0] :] if large else memory).fill_(GATHER_FILL_BYTE)
+        parts = [part[:size] for part, size in zip(memory.split_with_sizes(aligned), sizes, strict=True)]
         self._group.device_group.allgather_batch(parts, [byte_view(tensor.contiguous()) for tensor in tensors]).wait()
         return [part.view(t.dtype).view(-1, *t.shape[1:]) for part, t in zip(parts, tensors, strict=True)]
 
     def reduce_scatterv(
         self, tensor: torch.Tensor, counts: list[int], into: torch.Tensor | None = None
     ) -> torch.Tensor:
-        """Sum [total rows, width] over ranks; returns this rank's rows. `into`: memory that it may use for them."""
+        """Sum `tensor` [total rows, width] over all ranks and return this rank's rows, in `into` if possible."""
         if not any(counts):
             return tensor
-        if (by_host := self._get_hierarchical(tensor)) is not None:
-            return by_host.reduce_scatter(self._group.device_group, tensor, counts)
-        # Where no other rank has a token, vLLM has experts write to the output of the layer: the two may be one.
+        if (hierarchical := self._get_hierarchical(tensor)) is not None:
+            return hierarchical.reduce_scatter(self._group.device_group, tensor, counts)
+        # If no other rank has tokens, vLLM's experts write straight to the layer's output, so `into` may be `tensor`.
         if into is None or into.dtype != tensor.dtype or not into.is_contiguous() or len(into) == len(tensor):
             into = tensor.new_empty((counts[self._group.rank_in_group], tensor.shape[1]))
-        summed = into.zero_()  # or NaN of old memory might be sampled after an abort
+        summed = into.zero_()  # after an abort, NaNs in uninitialized memory could reach the sampler
         self._group.device_group.reduce_scatterv(summed, tensor.contiguous(), counts).wait()
         return summed
 
@@ -212,13 +200,13 @@ class EpochCommunicator:
         is_sequence_parallel: bool = False,
         extra_tensors: list[torch.Tensor] | None = None,
     ) -> tuple[Any, ...]:
-        """Every rank gets the tokens, routing weights and physical expert ids of all ranks."""
+        """Gather the tokens, routing weights and physical expert ids of all ranks."""
         tensors = [hidden_states, topk_weights, topk_ids, *(extra_tensors or [])]
         if self.world_size > 1:
             tensors = self.all_gatherv(tensors, self._token_counts(hidden_states.shape[0]))
             if self._group.num_physical_experts is not None and topk_ids.dtype in (torch.int32, torch.int64):
-                # A gather that was aborted may leave what was in NCCL's buffers. The kernels behind it still run, and
-                # an id without an expert would end the device's context, and with it this rank.
+                # An aborted gather may leave garbage from NCCL's buffers, and the kernels queued after it still run. An
+                # id out of range would corrupt the CUDA context and kill this rank.
                 tensors[2].clamp_(NO_EXPERT, self._group.num_physical_experts - 1)
         head = tuple(tensors[:3])
         return head if extra_tensors is None else (*head, tensors[3:])
@@ -226,7 +214,7 @@ class EpochCommunicator:
     def combine(
         self, hidden_states: torch.Tensor, is_sequence_parallel: bool = False, into: torch.Tensor | None = None
     ) -> torch.Tensor:
-        """Bring each token's partial expert outputs back to its rank and add them."""
+        """Sum each token's partial expert outputs on the rank that owns the token."""
         partial = partial_sums.take(hidden_states)
         if self.world_size > 1:
             counts = self._token_counts(hidden_states.shape[0] // self.world_size)
@@ -245,54 +233,48 @@ class EpochCommunicator:
     def all_reduce(self, tensor: torch.Tensor) -> torch.Tensor:
         if self.world_size > 1:
             group = self._group.cpu_group if tensor.is_cpu else self._group.device_group
-            group.allreduce([tensor]).wait()  # a sum, as by torch's default
+            group.allreduce([tensor]).wait()
         return tensor
 
     def all_gather(self, tensor: torch.Tensor, dim: int = -1) -> torch.Tensor:
-        """What all ranks have, side by side along `dim`. Only for tensors of one shape."""
+        """Concatenate the tensors of all ranks along `dim`. They must have the same shape."""
         gathered = tensor.new_zeros((self.world_size * tensor.shape[0], *tensor.shape[1:]))
         self._group.device_group._allgather_base(gathered, tensor.contiguous()).wait()
         return gathered if dim == 0 else torch.cat(gathered.chunk(self.world_size), dim)
 
     def reduce_scatter(self, tensor: torch.Tensor, dim: int = -1) -> torch.Tensor:
-        """The sum over all ranks of this rank's part along `dim`, of which all have as much."""
+        """Sum over all ranks and return this rank's equal share along `dim`."""
         moved = tensor.movedim(dim, 0)
-        own = moved.shape[0] // self.world_size
-        summed = self.reduce_scatterv(moved.reshape(moved.shape[0], -1), [own] * self.world_size)
-        return summed.view(own, *moved.shape[1:]).movedim(0, dim)
+        rows = moved.shape[0] // self.world_size
+        summed = self.reduce_scatterv(moved.reshape(moved.shape[0], -1), [rows] * self.world_size)
+        return summed.view(rows, *moved.shape[1:]).movedim(0, dim)
 
 
 def byte_view(tensor: torch.Tensor) -> torch.Tensor:
-    """A view of a contiguous tensor as bytes."""
+    """Return a flat uint8 view of a contiguous tensor. Unlike `as_bytes`, this never copies."""
     return tensor.view(-1).view(torch.uint8)
 
 
 class EpochGroup(GroupCoordinator):
-    """A vLLM group coordinator whose process groups are replaced with every epoch.
-
-    `experts`: the physical experts of all its ranks, once that is known.
-    """
+    """A vLLM group coordinator whose process groups are replaced in every epoch."""
 
     def __init__(self, name: str, group_rank: int, group_size: int, device: torch.device) -> None:
         self.unique_name = f"{name}:elastic"
-        self.local_rank = device.index or 0
-        self.device_index = device.index or 0
+        self.local_rank = self.device_index = device.index or 0
         self.device = device
         self.backend = "gloo" if device.type == "cpu" else "nccl"
         self.mq_broadcaster = None
-        self.cpu_timeout = None  # the connections have their own
-        self.dead_dp_ranks: set[int] = set()  # none is ever masked: a group without it takes the place of this one
-        self.use_custom_op_call = False
-        self.use_cpu_custom_send_recv = False
+        self.cpu_timeout = None  # the connections have their own timeouts
+        self.dead_dp_ranks: set[int] = set()  # stays empty: a regroup removes dead ranks instead of masking them
+        self.use_custom_op_call = self.use_cpu_custom_send_recv = False
         self.device_communicator: Any = EpochCommunicator(self)
-        self.num_physical_experts: int | None = None
-        self.hierarchical: HierarchicalExchange | None = None
-        """Where its ranks are on several hosts."""
-        planned = PlaceholderProcessGroup(group_size, group_rank)
-        self.bind(planned, planned)
+        self.num_physical_experts: int | None = None  # of the whole group
+        self.hierarchical: HierarchicalExchange | None = None  # set if the group spans several nodes
+        placeholder = PlaceholderProcessGroup(group_size, group_rank)
+        self.bind(placeholder, placeholder)
 
     def bind(self, cpu_group: Any, device_group: Any) -> None:
-        """Use these process groups from now on. All attributes that depend on size or rank follow."""
+        """Switch to these process groups, and update the size and rank."""
         self.cpu_group: Any = cpu_group
         self.device_group: Any = device_group
         self.world_size = cpu_group.size()
@@ -301,13 +283,13 @@ class EpochGroup(GroupCoordinator):
         self.hierarchical = None
 
     def cpu_all_reduce_(self, tensor: torch.Tensor) -> torch.Tensor:
-        """What vLLM 0.35 has the ranks agree on before each step. Its own way sends to single members."""
+        """Serve vLLM 0.35's DP sync before each step. vLLM's own implementation needs point-to-point sends."""
         self.cpu_group.allreduce([tensor]).wait()
         return tensor
 
     @contextlib.contextmanager
     def graph_capture(self, graph_capture_context: GraphCaptureContext | None = None) -> Iterator[GraphCaptureContext]:
-        """Capture on the stream of the context. vLLM asks for it while a rank starts, alone: nothing is exchanged."""
+        """Capture on the context's stream. vLLM calls this only at rank startup, so no peer takes part."""
         context = graph_capture_context or GraphCaptureContext(torch.cuda.Stream())
         if (current := torch.cuda.current_stream()) != context.stream:
             context.stream.wait_stream(current)
@@ -315,15 +297,12 @@ class EpochGroup(GroupCoordinator):
             yield context
 
     def destroy(self) -> None:
-        """The epoch's connections own what there is to release."""
+        """Do nothing: the epoch's connections own all resources."""
 
 
 @dataclass
 class EpochGroups:
-    """DP, EP and EPLB groups of a rank. The same connections serve all three: their collectives come from one thread.
-
-    `current`: the connections of this epoch.
-    """
+    """A rank's DP, EP and EPLB groups. They share connections, because one thread starts all their collectives."""
 
     dp: EpochGroup
     ep: EpochGroup
@@ -332,13 +311,12 @@ class EpochGroups:
 
     @classmethod
     def install(cls, group_rank: int, group_size: int, device: torch.device) -> EpochGroups:
-        """Replace vLLM's size-one groups of this process by planned groups of `members`."""
+        """Replace vLLM's size-one groups in this process with unconnected groups of the planned size."""
         groups = cls(*(EpochGroup(name, group_rank, group_size, device) for name in ("dp", "ep", "eplb")))
         groups.register_with_vllm()
         return groups
 
     def register_with_vllm(self) -> None:
-        """Have vLLM use these groups."""
         world = parallel_state.get_world_group()
         replaced = parallel_state._replace_active_groups(
             world=world, dp=self.dp, ep=self.ep, eplb=self.eplb, node_count=1
@@ -349,45 +327,42 @@ class EpochGroups:
 
     @contextlib.contextmanager
     def warmup_mode(self, group_rank: int, group_size: int, num_short_ranks: int = 0) -> Iterator[None]:
-        """Let this rank run its model alone, as if the others of such a group did the same. `missing`: so many others
-        have a token less."""
-        planned = PlaceholderProcessGroup(self.dp.world_size, self.dp.rank_in_group)
+        """Let this rank run its model alone, in a `WarmupProcessGroup`."""
+        previous = PlaceholderProcessGroup(self.dp.world_size, self.dp.rank_in_group)
         self._bind_placeholder(WarmupProcessGroup(group_size, group_rank, num_short_ranks))
         try:
             with skip_dp_coordination():
                 yield
         finally:
-            self._bind_placeholder(planned)
+            self._bind_placeholder(previous)
 
     def bind(self, connections: EpochConnections) -> None:
         self.connections = connections
-        for member in (self.dp, self.ep, self.eplb):
-            member.bind(connections.host, connections.device)
+        for group in (self.dp, self.ep, self.eplb):
+            group.bind(connections.host, connections.device)
 
     def set_num_physical_experts(self, num_experts: int) -> None:
-        """All ranks have so many physical experts. Where they have several processes, either group may dispatch."""
+        """Set the total on both groups, because with tensor parallelism either may dispatch."""
         self.dp.num_physical_experts = self.ep.num_physical_experts = num_experts
 
     def set_topology(self, hosts: Sequence[int]) -> None:
-        """Where the ranks of the group that is bound now are; empty: all on one host."""
+        """Set the node id of each rank in the bound group. `hosts` is empty if all share one node."""
         if hosts:
+            ep_nodes = [node for node in hosts for _ in range(self.ep.world_size // len(hosts))]
             self.dp.hierarchical = HierarchicalExchange(hosts, self.dp.rank_in_group)
-            size = self.ep.world_size // len(hosts)  # processes of a rank
-            self.ep.hierarchical = HierarchicalExchange(
-                [host for host in hosts for _ in range(size)], self.ep.rank_in_group
-            )
+            self.ep.hierarchical = HierarchicalExchange(ep_nodes, self.ep.rank_in_group)
 
     def _bind_placeholder(self, placeholder: PlaceholderProcessGroup) -> None:
-        for member in (self.dp, self.ep, self.eplb):
-            member.bind(placeholder, placeholder)
+        for group in (self.dp, self.ep, self.eplb):
+            group.bind(placeholder, placeholder)
 
     def abort(self) -> int:
-        """Free this rank from whatever collective it is in. Called from the control thread."""
+        """Unblock this rank from any collective. The control thread calls this."""
         connections = self.connections
         return connections.abort() if connections is not None else 0
 
     def release(self) -> None:
-        """Drop the broken connections; vLLM holds no reference to them afterwards."""
+        """Close the connections, and leave vLLM no reference to them."""
         connections, self.connections = self.connections, None
         if connections is None:
             return

@@ -1,6 +1,6 @@
-"""Expert weights on their way between ranks, in rounds for which a full GPU has room.
+"""Transfers expert weights between ranks, in rounds that fit on a full GPU.
 
-A rank may send and receive gigabytes of one layer, and vLLM gives the KV cache what a step leaves free.
+A rank may send and receive gigabytes for one layer, and vLLM gives all memory that a step leaves free to the KV cache.
 """
 
 from __future__ import annotations
@@ -12,61 +12,59 @@ import torch
 
 from elastic_daemon.rank.distributed.epoch_groups import TENSOR_ALIGNMENT, EpochGroup
 
-ROUND_BYTES = 128 << 20
-"""What a rank sends in one collective. That takes memory for as long."""
+ROUND_BYTES = 128 << 20  # the most that a rank sends in one collective, and so the size of its send buffer
 
-TensorsByRank = Sequence[Sequence[torch.Tensor]]
-"""Vectors of bytes for each rank of the group, this one included."""
+TensorsByRank = Sequence[Sequence[torch.Tensor]]  # flat byte tensors for each rank, including this one
 
 
 @dataclass(frozen=True)
 class ReceivedWeights:
-    """Bytes that wait in the spare memory, and where each piece of them belongs."""
+    """Weights that wait in the receive buffer, and their destinations."""
 
     sources: Sequence[torch.Tensor]
     destinations: Sequence[torch.Tensor]
 
     def commit(self) -> None:
-        """Needs no peer, so that no death cuts it short."""
-        if self.destinations:  # in one launch: the GPU waits for the host here
+        """Copy the weights to their destinations. This involves no peer, so a peer's failure cannot interrupt it."""
+        if self.destinations:  # in one launch, because the GPU is idle until then
             torch._foreach_copy_(list(self.destinations), list(self.sources))
 
 
 class ExpertTransfer:
-    """Moves expert weights between ranks over the group of the current epoch, as bytes: layers may differ in format.
+    """Moves expert weights over the current epoch's group, as raw bytes, because layers may differ in format.
 
-    vLLM's communicators are bound to groups that torch knows globally, for good.
+    vLLM's EPLB communicators are permanently bound to torch's global process groups. `buffer_bytes` is the most that
+    this rank can receive in one exchange.
     """
 
     def __init__(self, group: EpochGroup, buffer_bytes: int, round_bytes: int = ROUND_BYTES) -> None:
-        """`buffer_bytes`: the most that this rank is ever to get in one exchange."""
         self._group = group
         self._round_bytes = round_bytes
         self._recv_buffer = torch.empty(buffer_bytes, dtype=torch.uint8, device=group.device)
-        pieces, places = self._recv_buffer.new_zeros((2, 2, TENSOR_ALIGNMENT))
-        ReceivedWeights(pieces.unbind(), places.unbind()).commit()  # or clients would wait while a GPU loads its kernel
+        sources, destinations = self._recv_buffer.new_zeros((2, 2, TENSOR_ALIGNMENT))
+        ReceivedWeights(sources.unbind(), destinations.unbind()).commit()  # load the kernel before clients wait for it
 
     def exchange(self, sends: TensorsByRank, receives: TensorsByRank, max_send_bytes: int) -> ReceivedWeights:
-        """With all other ranks. Nothing is written to `receives` yet. Raises PeerLost.
+        """Exchange weights with all ranks. `receives` is written only when the result is committed. Raises PeerLost.
 
-        What two ranks exchange is matched by order. `most`: the bytes of the rank that sends most, as all know them.
+        Sends and receives are matched by order. `max_send_bytes` is the largest total of any sender, on all ranks.
         """
         rounds = -(-max_send_bytes // self._round_bytes)
         outgoing, incoming = ([_split_into_rounds(tensors, rounds) for tensors in side] for side in (sends, receives))
-        places: list[torch.Tensor] = []
+        destinations: list[torch.Tensor] = []
         filled = 0
         for _ in range(rounds):
             sent, received = ([next(shares) for shares in side] for side in (outgoing, incoming))
             splits = [[total_bytes(parts) for parts in side] for side in (received, sent)]
             packed = torch.cat([self._recv_buffer[:0], *(part for parts in sent for part in parts)])
-            room = self._recv_buffer.narrow(0, filled, sum(splits[0]))
-            self._group.device_group.alltoall_base(room, packed, *splits).wait()
-            del packed  # before the next one is made
-            places += [part for parts in received for part in parts]
-            filled += len(room)
-        pieces = self._recv_buffer[:filled].split_with_sizes([place.nbytes for place in places])
+            output = self._recv_buffer.narrow(0, filled, sum(splits[0]))
+            self._group.device_group.alltoall_base(output, packed, *splits).wait()
+            del packed  # before the next round allocates its own
+            destinations += [part for parts in received for part in parts]
+            filled += len(output)
+        sources = self._recv_buffer[:filled].split_with_sizes([part.nbytes for part in destinations])
         self._group.device_group.synchronize()
-        return ReceivedWeights(pieces, places)
+        return ReceivedWeights(sources, destinations)
 
 
 def total_bytes(tensors: Sequence[torch.Tensor]) -> int:
@@ -74,16 +72,16 @@ def total_bytes(tensors: Sequence[torch.Tensor]) -> int:
 
 
 def _split_into_rounds(tensors: Sequence[torch.Tensor], rounds: int) -> Iterator[list[torch.Tensor]]:
-    """Views of vectors of bytes, for one round after the other. Sender and receiver cut alike."""
+    """Yield the views of `tensors` to transfer in each round. Sender and receiver split identically."""
     share = -(-total_bytes(tensors) // (rounds * TENSOR_ALIGNMENT)) * TENSOR_ALIGNMENT
-    left = list(reversed(tensors))
+    remaining = list(reversed(tensors))
     for _ in range(rounds):
-        parts, room = [], share
-        while left and room:
-            part = left.pop()
-            if part.nbytes > room:
-                left.append(part[room:])
-                part = part[:room]
+        parts, capacity = [], share
+        while remaining and capacity:
+            part = remaining.pop()
+            if part.nbytes > capacity:
+                remaining.append(part[capacity:])
+                part = part[:capacity]
             parts.append(part)
-            room -= part.nbytes
+            capacity -= part.nbytes
         yield parts

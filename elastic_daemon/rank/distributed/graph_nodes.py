@@ -1,8 +1,8 @@
-"""Collectives in CUDA graphs that are queued when their group is aborted: the device passes over them.
+"""Makes the GPU skip the collectives of CUDA graphs that are still queued when their group is aborted.
 
-A kernel of NCCL looks for an abort only after it has waited for milliseconds, also one that starts after the abort, and
-two steps of a large model have hundreds. The host cannot change a graph that it has launched. But a kernel on another
-stream can switch off nodes that were made for it (CUDA driver API, CU_LAUNCH_ATTRIBUTE_DEVICE_UPDATABLE_KERNEL_NODE).
+An NCCL kernel checks for an abort only after it has waited for milliseconds, even if it starts after the abort, and two
+steps of a large model have hundreds of them. The host cannot change a launched graph, but a kernel on another stream
+can disable its device-updatable nodes (CU_LAUNCH_ATTRIBUTE_DEVICE_UPDATABLE_KERNEL_NODE in the CUDA driver API).
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ DISABLE_NODES_PTX = b"""
     ret;
 }
 \0"""
-"""`if (nodes[blockIdx.x]) cudaGraphKernelNodeSetEnabled(nodes[blockIdx.x], false)`, as any driver can compile it."""
+"""`if (nodes[blockIdx.x]) cudaGraphKernelNodeSetEnabled(nodes[blockIdx.x], false)`, as PTX for the driver's JIT."""
 
 PERMANENT_ERRORS = frozenset(
     f"CUDA_ERROR_{name}"
@@ -60,54 +60,49 @@ PERMANENT_ERRORS = frozenset(
         "UNSUPPORTED_PTX_VERSION",
     )
 )
-"""What a driver says that will never run this kernel."""
 
 
 class UnsupportedDriverError(RuntimeError):
-    """An error of the driver that cannot pass."""
+    """The driver returned one of PERMANENT_ERRORS, so it will never run the kernel."""
 
 
-def _call_driver(function: Any, *arguments: Any) -> list[Any]:
-    """What a function of the driver returns. Raises RuntimeError, as torch does."""
-    status, *returned = function(*arguments)
+def _call_driver(function: Any, *args: Any) -> list[Any]:
+    """Call a driver function and return its outputs. Raises RuntimeError on failure, as torch does."""
+    status, *outputs = function(*args)
     if status != driver.CUresult.CUDA_SUCCESS:
-        raise (UnsupportedDriverError if status.name in PERMANENT_ERRORS else RuntimeError)(
-            f"{function.__name__}: {status.name}"
-        )
-    return returned
+        error_type = UnsupportedDriverError if status.name in PERMANENT_ERRORS else RuntimeError
+        raise error_type(f"{function.__name__}: {status.name}")
+    return outputs
 
 
 @functools.cache
 def _load_kernel(device: torch.device) -> Any:
-    """Of the current device. Compiled once, also if the rest of a switch takes several attempts."""
+    """Compile the kernel for the current device, only once even if creating a `NodeDisabler` is retried."""
     (module,) = _call_driver(driver.cuModuleLoadData, DISABLE_NODES_PTX)
     (kernel,) = _call_driver(driver.cuModuleGetFunction, module, b"switch_off")
     return kernel
 
 
 class NodeDisabler:
-    """The kernel that switches nodes off, and its stream.
-
-    Raises RuntimeError: Unsupported where the driver has no such nodes.
-    """
+    """Launches the kernel that disables graph nodes. Creating one raises RuntimeError or UnsupportedDriverError."""
 
     def __init__(self, device: torch.device) -> None:
-        self._stream = torch.cuda.Stream(device, priority=-1)  # one like that of the steps might share its queue
+        self._stream = torch.cuda.Stream(device, priority=-1)  # at default priority it might share the steps' queue
         (self._context,) = _call_driver(driver.cuCtxGetCurrent)
         self._kernel = _load_kernel(device)
-        nothing = _make_handle_table([0])
-        self.disable(nothing)  # the first launch of a kernel may wait for all others
+        table = _make_handle_table([0])
+        self.disable(table)  # warm up: a kernel's first launch may wait for all other kernels
         self._stream.synchronize()
 
     def disable(self, table: torch.Tensor) -> None:
-        """From any thread. The device has done it when it is next synchronized."""
+        """Disable the nodes in `table`, at the latest by the next device synchronization. Thread-safe."""
         _call_driver(driver.cuCtxSetCurrent, self._context)
-        grid, block, arguments = (len(table), 1, 1), (1, 1, 1), ((table.data_ptr(),), (ctypes.c_void_p,))
-        _call_driver(driver.cuLaunchKernel, self._kernel, *grid, *block, 0, self._stream.cuda_stream, arguments, 0)
+        grid, block, args = (len(table), 1, 1), (1, 1, 1), ((table.data_ptr(),), (ctypes.c_void_p,))
+        _call_driver(driver.cuLaunchKernel, self._kernel, *grid, *block, 0, self._stream.cuda_stream, args, 0)
 
 
 def get_node_disabler(device: torch.device) -> NodeDisabler | None:
-    """Without one, a fence waits for each collective. After an error that may pass, the next group tries again."""
+    """Return None on failure, so that fences wait for each collective. The next group retries a transient error."""
     try:
         return _create_node_disabler(device)
     except RuntimeError as error:
@@ -117,7 +112,7 @@ def get_node_disabler(device: torch.device) -> NodeDisabler | None:
 
 @functools.cache
 def _create_node_disabler(device: torch.device) -> NodeDisabler | None:
-    """None where there will never be one: no recovery is to wait for the compiler in vain. Raises RuntimeError."""
+    """Return and cache None for an unsupported driver, so that no later recovery waits for the compiler."""
     try:
         return NodeDisabler(device)
     except UnsupportedDriverError as error:
@@ -126,18 +121,18 @@ def _create_node_disabler(device: torch.device) -> NodeDisabler | None:
 
 
 def _make_handle_table(handles: list[int]) -> torch.Tensor:
-    """In memory of the host that the device reads: a copy to the device would be queued behind the steps."""
+    """Return the handles in pinned host memory, because a copy to the device would queue behind the steps."""
     return torch.tensor(handles, dtype=torch.int64, device="cpu").pin_memory()
 
 
 def _get_capture_tail_nodes() -> set[int]:
-    """Of the graph that the current stream captures; none between the pieces of a step."""
+    """Return the last nodes of the graph being captured, or none between the pieces of a piecewise capture."""
     _, _, _, nodes, *_ = _call_driver(driver.cuStreamGetCaptureInfo, torch.cuda.current_stream().cuda_stream)
     return {int(node) for node in nodes or ()}
 
 
 class GraphNodes:
-    """The kernels of one group in the graphs of one step."""
+    """The NCCL kernel nodes of one group in the CUDA graphs of one step."""
 
     def __init__(self, disabler: NodeDisabler) -> None:
         self._disabler = disabler
@@ -146,27 +141,27 @@ class GraphNodes:
 
     @contextlib.contextmanager
     def recording(self) -> Iterator[None]:
-        """A collective is captured meanwhile. Raises RuntimeError."""
+        """Make the collective that is captured in this block device-updatable. Raises RuntimeError."""
         before = _get_capture_tail_nodes()
         yield
         for node in _get_capture_tail_nodes() - before:
             if _call_driver(driver.cuGraphNodeGetType, node) == [driver.CUgraphNodeType.CU_GRAPH_NODE_TYPE_KERNEL]:
-                wanted = driver.CUkernelNodeAttrValue()
-                wanted.deviceUpdatableKernelNode.deviceUpdatable = 1
-                _call_driver(driver.cuGraphKernelNodeSetAttribute, node, DEVICE_UPDATABLE_ATTR, wanted)
-                (made,) = _call_driver(driver.cuGraphKernelNodeGetAttribute, node, DEVICE_UPDATABLE_ATTR)
-                self._handles.append(int(made.deviceUpdatableKernelNode.devNode))
+                value = driver.CUkernelNodeAttrValue()
+                value.deviceUpdatableKernelNode.deviceUpdatable = 1
+                _call_driver(driver.cuGraphKernelNodeSetAttribute, node, DEVICE_UPDATABLE_ATTR, value)
+                (value,) = _call_driver(driver.cuGraphKernelNodeGetAttribute, node, DEVICE_UPDATABLE_ATTR)
+                self._handles.append(int(value.deviceUpdatableKernelNode.devNode))
 
     def on_launched(self) -> None:
-        """The graphs are on the current stream."""
+        """Record that the graphs were launched on the current stream."""
         if self._first_run is None and self._handles:
             self._first_run = _make_handle_table(self._handles), torch.cuda.current_stream().record_event()
 
     def disable(self) -> None:
-        """For good, from any thread. The graphs have to live until the device is next synchronized."""
+        """Disable the nodes permanently, from any thread. The graphs must live until the next synchronization."""
         if self._first_run is None:
             return
         table, done = self._first_run
-        # A node is on the device only when its graph has run. torch would ask with the GIL held.
+        # A node exists on the device only after its graph has run once. torch's Event.query would hold the GIL.
         if driver.cuEventQuery(done.cuda_event) == (driver.CUresult.CUDA_SUCCESS,):
             self._disabler.disable(table)

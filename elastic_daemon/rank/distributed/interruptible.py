@@ -1,4 +1,4 @@
-"""Work that can be left: it has a thread of its own, since nothing interrupts it where it waits."""
+"""Runs blocking calls that cannot be cancelled in a thread, so that a fence can abandon them."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from typing import TypeVar
 
 from elastic_daemon.errors import PeerLost
 
-ABORT_POLL_INTERVAL_S = 0.05
-"""How often it is looked up whether somebody still waits for the work. Work that ends is taken up at once."""
+ABORT_POLL_INTERVAL_S = 0.05  # delays only an abort; a result wakes the caller immediately
 
 T = TypeVar("T")
 
@@ -20,39 +19,39 @@ def always_false() -> bool:
 
 
 def run_interruptible(fn: Callable[[], T], is_aborted: Callable[[], bool], thread_name: str) -> T:
-    """What `work` makes. What it makes, or raises, after it was left goes nowhere.
+    """Run `fn` in a thread and return its result, or raise its exception.
 
-    `name`: of the thread. Raises what `work` raises, and PeerLost when `is_void()` says that nobody waits for it.
+    Raise PeerLost once `is_aborted()` is true. A late result or exception is discarded.
     """
     if is_aborted():
-        raise PeerLost("void before it began")
+        raise PeerLost("aborted before it started")
     return wait_interruptible(run_in_thread(fn, thread_name), is_aborted)
 
 
 def run_in_thread(fn: Callable[[], T], thread_name: str) -> Future[T]:
-    """In a thread of this name, which the end of the process does not wait for."""
+    """Run `fn` in a daemon thread, which does not delay process exit."""
 
-    def run(outcome: Future[T]) -> None:
+    def run(future: Future[T]) -> None:
         try:
-            made = fn()
+            result = fn()
         except BaseException as error:
-            outcome.set_exception(error.with_traceback(None))
+            future.set_exception(error.with_traceback(None))
         else:
-            outcome.set_result(made)
+            future.set_result(result)
 
-    outcome: Future[T] = Future()
-    threading.Thread(target=run, args=(outcome,), name=thread_name, daemon=True).start()
-    return outcome
+    future: Future[T] = Future()
+    threading.Thread(target=run, args=(future,), name=thread_name, daemon=True).start()
+    return future
 
 
 def wait_interruptible(future: Future[T], is_aborted: Callable[[], bool]) -> T:
-    """Raises as `run_interruptible` does."""
+    """Return the future's result, or raise PeerLost once `is_aborted()` is true."""
     try:
         while True:
             try:
                 return future.result(ABORT_POLL_INTERVAL_S)
             except TimeoutError:
                 if is_aborted():
-                    raise PeerLost("left before it was complete") from None
+                    raise PeerLost("aborted while waiting") from None
     finally:
-        del future  # it holds the error whose traceback holds this frame: a cycle would keep sockets open
+        del future  # break the cycle future -> exception -> traceback -> this frame, which would keep sockets open

@@ -1,9 +1,9 @@
-"""The connections of one epoch on GPUs: NCCL for tensors on the device, sockets for what the hosts agree on.
+"""Abortable NCCL process groups, and the connections of one epoch on GPUs.
 
-A collective whose peer died does not fail on NCCL: its kernel waits on the device for ever, and the host waits in the
-next synchronization. Aborting the communicator from another thread ends the kernel, and the host comes back, with
-rubbish in the tensors that the kernel was to fill. So everything that leaves a step is checked against the abort
-first: a group is marked as aborted before its kernels are. Nobody waits for the rest of an abort (`nccl_abort.py`).
+An NCCL collective does not fail when a peer dies: its kernel waits forever, and the host blocks at the next
+synchronization. Aborting the communicator from another thread stops the kernel, but leaves garbage in its output. So a
+group is marked as aborted before its kernels are stopped, and that mark is checked before any result leaves a step. The
+rest of the abort runs in the background (`nccl_lifecycle.py`).
 """
 
 from __future__ import annotations
@@ -24,12 +24,17 @@ from torch.distributed import AllreduceOptions, HashStore, PrefixStore, ProcessG
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.distributed.capturable import QueuedGraphs
 from elastic_daemon.rank.distributed.graph_nodes import GraphNodes, get_node_disabler
-from elastic_daemon.rank.distributed.host_group import COLLECTIVE_KINDS, HostConnections
+from elastic_daemon.rank.distributed.host_group import HostConnections
 from elastic_daemon.rank.distributed.interruptible import always_false
 from elastic_daemon.rank.distributed.nccl_bindings import AsyncErrorPoller, NcclGroupCalls, make_async_error_reader
 from elastic_daemon.rank.distributed.nccl_gpus import stable_nvml_indices
-from elastic_daemon.rank.distributed.nccl_lifecycle import NcclAbort, PendingCommunicator, connect_interruptible
-from elastic_daemon.rank.distributed.nccl_memory import get_free_gpu_bytes, wait_for_gpu_memory
+from elastic_daemon.rank.distributed.nccl_lifecycle import (
+    NcclAbort,
+    PendingCommunicator,
+    connect_interruptible,
+    get_free_gpu_bytes,
+    wait_for_gpu_memory,
+)
 from elastic_daemon.rank.distributed.store_client import borrow_connection
 from elastic_daemon.rank.heartbeat.reporter import HeartbeatPage
 from elastic_daemon.rank.heartbeat.stream_counters import CollectiveCounter
@@ -37,68 +42,63 @@ from watchdog.heartbeat.layout import Collective
 
 log = structlog.get_logger(__name__)
 
+# Must be in a rank's environment before it creates its first communicator.
 REQUIRED_NCCL_ENV = {
-    # torch's own watchdog ends a process whose collective fails or lasts too long: here, the survivor's.
+    # torch's watchdog kills a process whose collective fails or times out, which here is a survivor.
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
     "TORCH_NCCL_ENABLE_MONITORING": "0",
     "TORCH_NCCL_DUMP_ON_TIMEOUT": "0",
     "TORCH_NCCL_PROPAGATE_ERROR": "0",
-    "TORCH_NCCL_DESYNC_DEBUG": "0",  # it would switch the first of these on again
-    # The host would wait for each collective, also in the capture of a graph, and abort a failed one by itself.
+    "TORCH_NCCL_DESYNC_DEBUG": "0",  # would turn async error handling back on
+    # The host would wait for every collective, even during graph capture, and abort a failed one itself.
     "TORCH_NCCL_BLOCKING_WAIT": "0",
-    # The rubbish of a void step would end the survivors.
-    "TORCH_NCCL_NAN_CHECK": "0",
-    # It would abort the process at an error of the device, before the rank has said what it was.
-    "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0",
-    # It would sleep four times as long, with the lock that every collective takes, when NCCL has found an error.
+    "TORCH_NCCL_NAN_CHECK": "0",  # the garbage of an aborted step would kill the survivors
+    "TORCH_NCCL_RETHROW_CUDA_ERRORS": "0",  # a device error would kill the rank before it is reported
+    # After an NCCL error, torch sleeps four times this long while it holds a lock that every collective needs.
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",
-    # A batch of collectives would end before its kernel is on the stream.
-    "TORCH_NCCL_USE_COMM_NONBLOCKING": "0",
-    "NCCL_COMM_BLOCKING": "1",  # it wins over what torch asks for, and torch does not notice
-    # Before it aborts, torch would take its memory back from the peers, also from one that hangs.
+    "TORCH_NCCL_USE_COMM_NONBLOCKING": "0",  # a batch of collectives would return before its kernel is enqueued
+    "NCCL_COMM_BLOCKING": "1",  # silently overrides torch's setting
+    # Before an abort, torch would deregister its memory from all peers, including a hung one.
     "TORCH_NCCL_USE_TENSOR_REGISTER_ALLOCATOR_HOOK": "0",
-    # A step without a graph is launched while the graph before it still runs, on the same communicator.
-    "NCCL_GRAPH_MIXING_SUPPORT": "1",
+    "NCCL_GRAPH_MIXING_SUPPORT": "1",  # an eager step may launch while a graph still runs on the same communicator
 }
-"""What a rank on a GPU needs in its environment before its first NCCL communicator is made."""
 
-COLLECTIVE_TIMEOUT = timedelta(minutes=10)
-"""What NCCL is told. Survivors are freed long before; this is the last resort."""
+COLLECTIVE_TIMEOUT = timedelta(minutes=10)  # a last resort: a fence frees survivors much earlier
+RENDEZVOUS_TIMEOUT = timedelta(seconds=30)  # for NCCL's unique id; bounds the life of an abandoned connect thread
+WARMUP_COLLECTIVE_BYTES = 1 << 16  # per pair of members
 
-RENDEZVOUS_TIMEOUT = timedelta(seconds=30)
-"""How long NCCL's id is waited for at the store. Who gives it has met the others just before; so this bounds
-the life of a thread that was left there."""
-
-WARMUP_COLLECTIVE_BYTES = 1 << 16
-"""What each member sends to each in the first collectives, which are there to connect them."""
-
-DEVICE_COLLECTIVE_KINDS = {**COLLECTIVE_KINDS, "allreduce": Collective.COMBINE}
-"""The counters of syncs are the host's: a device would write its own numbers over them."""
+COLLECTIVE_KINDS = {
+    "_allgather_base": Collective.DISPATCH,
+    "allgather": Collective.DISPATCH,
+    "alltoall_base": Collective.COMBINE,
+    "reduce_scatter": Collective.COMBINE,
+    "_reduce_scatter_base": Collective.COMBINE,
+    "allreduce": Collective.COMBINE,  # not SYNC: the device would overwrite the counter that the host writes
+}
 
 
 @dataclass(frozen=True)
 class CapturedCollectives:
-    """The collectives of a group in the graphs of a step. `counts`: of each kind."""
+    """A group's collectives in the graphs of one step. `counts` has the number of each kind."""
 
     counts: Sequence[int]
     nodes: GraphNodes | None
 
 
+@dataclass
 class NcclWork:
-    """A collective that was put on a stream. `work` is None where the current stream has it already."""
+    """The work handle of an enqueued collective."""
 
-    def __init__(self, work: Any, on_complete: Callable[[], None]) -> None:
-        """`complete`: puts the count of completed collectives on the stream."""
-        self._work = work
-        self._on_complete = on_complete
+    work: Any  # None if the collective is already on the current stream
+    on_complete: Callable[[], None]  # enqueues the update of the heartbeat counter
 
     def wait(self, *_: Any) -> bool:
-        """Let the stream wait, not the host. Raises PeerLost where torch can say already that it has failed."""
+        """Make the current stream wait, not the host. Raises PeerLost if torch already knows of a failure."""
         try:
-            waited = self._work is None or bool(self._work.wait())
+            waited = self.work is None or bool(self.work.wait())
         except RuntimeError as error:
             raise PeerLost(str(error)) from error
-        self._on_complete()
+        self.on_complete()
         return waited
 
 
@@ -108,43 +108,42 @@ def _connect(
     group_size: int,
     device: torch.device,
     connect_p2p: bool,
-    pending: PendingCommunicator[Any],
+    pending: PendingCommunicator,
 ) -> Any:
-    """A group whose first collectives are complete. Waits for members, for ever if one is gone. Raises RuntimeError.
+    """Create a ProcessGroupNCCL and warm it up. Blocks forever if a member is gone. Raises RuntimeError.
 
-    What a communicator needs for a kind of collective it makes in the first of that kind: so there is one here of each
-    that a step has. Later, the main thread would wait there for members. `pairs`: an all-to-all too.
+    NCCL sets up each kind of collective on first use, and waits for all members to do so. Running every kind here keeps
+    that wait out of the main thread.
     """
-    torch.cuda.set_device(device)  # which is current differs from thread to thread
+    torch.cuda.set_device(device)  # the current device is per thread
     options = ProcessGroupNCCL.Options()
     options._timeout = COLLECTIVE_TIMEOUT
     group = ProcessGroupNCCL(store, group_rank, group_size, options)
     try:
         group.eager_connect_single_device(device)
     finally:
-        pending.on_created(group)  # also one that has failed: its end would have to be waited for
+        pending.on_created(group)  # even after a failure, or its destruction would block
     group.allreduce([torch.ones(1, device=device)]).wait()
     if group_size > 1:
         sent, received = torch.zeros(2, group_size * WARMUP_COLLECTIVE_BYTES, dtype=torch.uint8, device=device)
         group._allgather_base(received, sent[:WARMUP_COLLECTIVE_BYTES]).wait()
         group._reduce_scatter_base(sent[:WARMUP_COLLECTIVE_BYTES], received).wait()
         uneven = list(received[:-1].split(WARMUP_COLLECTIVE_BYTES))
-        own = sent[: len(uneven[group_rank])]
-        group.allgather([uneven], [own]).wait()
-        group.reduce_scatter([own], [uneven]).wait()
+        own_part = sent[: len(uneven[group_rank])]
+        group.allgather([uneven], [own_part]).wait()
+        group.reduce_scatter([own_part], [uneven]).wait()
         if connect_p2p:
-            group.alltoall_base(
-                received, sent, [WARMUP_COLLECTIVE_BYTES] * group_size, [WARMUP_COLLECTIVE_BYTES] * group_size
-            ).wait()
-    # Not asked for with `query`: that holds the GIL, while the driver may hold it up until an older group is freed.
-    first = torch.cuda.Event(blocking=True)
-    first.record()
-    first.synchronize()
+            splits = [WARMUP_COLLECTIVE_BYTES] * group_size
+            group.alltoall_base(received, sent, splits, splits).wait()
+    # Do not poll with `query`: it holds the GIL, and the driver may block it until an older group is freed.
+    done = torch.cuda.Event(blocking=True)
+    done.record()
+    done.synchronize()
     return group
 
 
 class NcclProcessGroup:
-    """An NCCL process group that another thread may abort. Passes for a torch ProcessGroup where vLLM wants one."""
+    """A duck-typed torch ProcessGroup over NCCL that another thread can abort."""
 
     def __init__(
         self,
@@ -157,13 +156,10 @@ class NcclProcessGroup:
         connect_p2p: bool = True,
         prefix: str = "",
     ) -> None:
-        """Meet the others and make the communicator, first collective included, which does not count.
+        """Create and warm up the communicator. Raises PeerLost if that fails or `is_aborted()` turns true.
 
-        `pairs`: connect each member to each other, for experts to move. That takes time and memory for each of them.
-        `prefix`: of its names, in a `store` that later groups meet at too.
-
-        Raises:
-            PeerLost: NCCL could not connect all members; or `is_void()` said meanwhile that nobody waits for it.
+        `connect_p2p` also connects every pair of members for expert transfers, which costs time and memory per peer.
+        `prefix` separates this group's keys from those of later groups in `store`.
         """
         self._device = device
         self._group_rank, self._group_size = group_rank, group_size
@@ -175,15 +171,15 @@ class NcclProcessGroup:
         self._group_calls = NcclGroupCalls()
         wait_for_gpu_memory(device, group_size, is_aborted)
         try:
-            with borrow_connection(store, is_aborted) as own:
-                own.set_timeout(RENDEZVOUS_TIMEOUT)
-                place = PrefixStore(prefix, own) if prefix else own
-                self._group, self._abort = connect_interruptible(
-                    partial(_connect, place, group_rank, group_size, device, connect_p2p), is_aborted
+            with borrow_connection(store, is_aborted) as connection:
+                connection.set_timeout(RENDEZVOUS_TIMEOUT)
+                group_store = PrefixStore(prefix, connection) if prefix else connection
+                self._group, self.abort_handle = connect_interruptible(
+                    partial(_connect, group_store, group_rank, group_size, device, connect_p2p), is_aborted
                 )
         except (RuntimeError, PeerLost) as error:
-            raise PeerLost(f"NCCL group of {group_size} was not complete: {error}") from error
-        self._async_error = make_async_error_reader(self._group)
+            raise PeerLost(f"NCCL group of {group_size} members failed to connect: {error}") from error
+        self._read_async_error = make_async_error_reader(self._group)
 
     def size(self) -> int:
         return self._group_size
@@ -191,53 +187,41 @@ class NcclProcessGroup:
     def rank(self) -> int:
         return self._group_rank
 
-    def mark_aborted(self) -> None:
-        """From here on nothing is started, and nothing that was started counts."""
-        self._abort.mark_aborted()
-
     def abort(self) -> bool:
-        """Have the kernels of this group ended, which takes milliseconds. Returns whether this call did it."""
-        self.mark_aborted()
+        """Stop this group's kernels, which takes milliseconds. Return False if an abort was already started."""
+        self.abort_handle.mark_aborted()
         self._queued_graphs.skip_collectives_async()
-        return self._abort.start()
-
-    @property
-    def abort_handle(self) -> NcclAbort:
-        """The abort of this group."""
-        return self._abort
+        return self.abort_handle.start()
 
     def async_error(self) -> int | None:
-        """What NCCL has found by itself, 0 for nothing; None when the group is over, or NCCL cannot be asked.
+        """Return NCCL's asynchronous error code: 0 for no error, or None if aborted or unavailable.
 
-        From any thread. This call never waits for an abort, nor for a collective that is being started.
+        Thread-safe. It never waits for an abort or for a collective that is being launched.
         """
-        return None if self._async_error is None else self._abort.query_unless_aborted(self._async_error.read)
+        return self._read_async_error and self.abort_handle.query_unless_aborted(self._read_async_error)
 
     def synchronize(self) -> None:
-        """Wait until all that was started is complete.
-
-        Raises PeerLost if it may not have been completed but aborted, here or by a peer: that is after the fence.
-        """
+        """Wait for all enqueued work. Raises PeerLost after a fence, when this rank or a peer may have aborted it."""
         torch.cuda.current_stream(self._device).synchronize()
         self._raise_if_aborted()
 
     def record_completion(self) -> Callable[[], None]:
-        """What waits as `synchronize` does, for what was started until now alone."""
-        behind = torch.cuda.Event()
-        behind.record(torch.cuda.current_stream(self._device))
+        """Return a function like `synchronize` that waits only for the work enqueued so far."""
+        event = torch.cuda.Event()
+        event.record(torch.cuda.current_stream(self._device))
 
         def wait() -> None:
-            behind.synchronize()
+            event.synchronize()
             self._raise_if_aborted()
 
         return wait
 
     def _raise_if_aborted(self) -> None:
-        if self._abort.is_aborted or self._is_aborted():
+        if self.abort_handle.is_aborted or self._is_aborted():
             raise PeerLost("the group was aborted")
 
     def close(self) -> None:
-        """Abort, and wait until the device is done with what was started: buffers and graphs may go afterwards."""
+        """Abort and wait until the device is idle, after which buffers and graphs can be freed."""
         self.abort()
         self._queued_graphs.skip_collectives()
         torch.cuda.synchronize(self._device)
@@ -245,7 +229,7 @@ class NcclProcessGroup:
 
     @contextlib.contextmanager
     def capturing(self) -> Iterator[CapturedCollectives]:
-        """Collectives go into CUDA graphs meanwhile. What it yields is complete in the end."""
+        """Record the collectives that are captured in this block. The yielded value is complete on exit."""
         self._capture_nodes = GraphNodes(self._node_disabler) if self._node_disabler else None
         try:
             with self._counter.capturing() if self._counter else contextlib.nullcontext(()) as counts:
@@ -255,9 +239,9 @@ class NcclProcessGroup:
 
     @contextlib.contextmanager
     def replaying(self, captured: CapturedCollectives) -> Iterator[None]:
-        """The graphs with these collectives are started meanwhile. Raises PeerLost once the group is over."""
+        """Guard the launch of the graphs that contain `captured`. Raises PeerLost if the group is aborted."""
         with (
-            self._abort.in_use(),
+            self.abort_handle.in_use(),
             self._counter.replaying(captured.counts) if self._counter else contextlib.nullcontext(),
         ):
             if captured.nodes:
@@ -273,7 +257,7 @@ class NcclProcessGroup:
         return self._start("_allgather_base", output, tensor, _use_current_stream(AllgatherOptions()))
 
     def allgather_batch(self, outputs: Sequence[torch.Tensor], tensors: Sequence[torch.Tensor]) -> NcclWork:
-        """In one kernel of NCCL, which counts as one collective."""
+        """Run several all-gathers in one NCCL kernel, which counts as one collective."""
 
         def gather() -> None:
             options = _use_current_stream(AllgatherOptions())
@@ -284,14 +268,16 @@ class NcclProcessGroup:
         return self._launch_tracked(Collective.DISPATCH, gather)
 
     def allgatherv(self, output: torch.Tensor, tensor: torch.Tensor, counts: list[int]) -> NcclWork:
-        """`counts`: the rows of each member. Where they differ, torch has NCCL make a broadcast from each, all in one
-        kernel. That is on a stream of its own, and in no graph."""
+        """Gather `counts[i]` rows from rank i.
+
+        For uneven counts, torch issues one broadcast per rank in one kernel, on a separate stream, outside graphs.
+        """
         return self._start("allgather", [list(output.split_with_sizes(counts))], [tensor])
 
     def reduce_scatterv(self, output: torch.Tensor, tensor: torch.Tensor, counts: list[int]) -> NcclWork:
-        """`counts`: the rows of `tensor` whose sums each member gets. Where they differ, it is a reduction to each.
+        """Send rank i the sum of its `counts[i]` rows. For uneven counts, torch issues one reduce per rank.
 
-        Sums grow on their way round the ring: with an all-to-all, a member would get its rows once from each other.
+        Sums accumulate along the ring, whereas an all-to-all would send a rank its rows once from every peer.
         """
         if len(set(counts)) == 1:
             return self._reduce_scatter_base(output, tensor)
@@ -300,18 +286,18 @@ class NcclProcessGroup:
     def alltoall_base(
         self, output: torch.Tensor, tensor: torch.Tensor, output_splits: list[int], input_splits: list[int]
     ) -> NcclWork:
-        return self._start(
-            "alltoall_base", output, tensor, output_splits, input_splits, _use_current_stream(AllToAllOptions())
-        )
+        options = _use_current_stream(AllToAllOptions())
+        return self._start("alltoall_base", output, tensor, output_splits, input_splits, options)
 
     def _reduce_scatter_base(self, output: torch.Tensor, tensor: torch.Tensor) -> NcclWork:
         return self._start("_reduce_scatter_base", output, tensor, _use_current_stream(ReduceScatterOptions()))
 
-    def _start(self, name: str, *arguments: Any) -> NcclWork:
-        return self._launch_tracked(DEVICE_COLLECTIVE_KINDS[name], lambda: getattr(self._group, name)(*arguments))
+    def _start(self, name: str, *args: Any) -> NcclWork:
+        return self._launch_tracked(COLLECTIVE_KINDS[name], lambda: getattr(self._group, name)(*args))
 
     def _launch_tracked(self, kind: Collective, start: Callable[[], Any]) -> NcclWork:
-        with self._abort.in_use(), self._capture_nodes.recording() if self._capture_nodes else contextlib.nullcontext():
+        nodes = self._capture_nodes
+        with self.abort_handle.in_use(), nodes.recording() if nodes else contextlib.nullcontext():
             if self._counter is not None:
                 self._counter.enter(kind)
             try:
@@ -327,15 +313,15 @@ class NcclProcessGroup:
 
 
 def _use_current_stream(options: Any) -> Any:
-    """On one of its own, a collective would have both streams wait for each other, which takes longer than it does."""
+    """Avoid a separate NCCL stream: synchronizing two streams takes longer than the collective itself."""
     options.asyncOp = False
     return options
 
 
 def warm_up_nccl(device: torch.device) -> NcclAbort:
-    """Do now what NCCL does once in a process, with a group of this rank alone: later, all members would wait for it.
+    """Run NCCL's once-per-process setup in a group of one, so that no regroup has to wait for it.
 
-    Returns the abort of that group, which holds memory of the GPU until it is over. Raises PeerLost if NCCL fails.
+    Return that group's abort, which holds GPU memory until it finishes. Raises PeerLost if NCCL fails.
     """
     started = time.monotonic()
     with stable_nvml_indices():
@@ -346,7 +332,7 @@ def warm_up_nccl(device: torch.device) -> NcclAbort:
 
 
 class NcclConnections:
-    """The connections among the members of one epoch on GPUs."""
+    """The `EpochConnections` of a GPU rank: NCCL for device tensors, and sockets for CPU tensors."""
 
     def __init__(
         self,
@@ -360,36 +346,30 @@ class NcclConnections:
         counter: CollectiveCounter | None = None,
         connect_p2p: bool = True,
     ) -> None:
-        """Meet the other members at `store` under `prefix`, first over sockets: NCCL has no patience of its own.
+        """Connect the sockets first, because NCCL would wait forever for a missing member. Raises PeerLost.
 
-        `page`: heartbeat of this rank. What the hosts agree on is counted in it, and NCCL's asynchronous error is
-        reported there. `count`: counts collectives on the device, where it can; else the engine core counts steps.
-        `pairs`: experts move over this group.
-
-        Raises:
-            PeerLost: a member did not show up in time.
+        `page` receives the counts of CPU collectives and NCCL's asynchronous error. `counter` counts collectives on the
+        device; without one, the engine core counts steps instead.
         """
-        self._host_connections = HostConnections(store, prefix, group_rank, group_size, is_aborted, page)
-        self.host = self._host_connections.host
+        self.host = HostConnections(store, prefix, group_rank, group_size, is_aborted, page).host
         started, free = time.monotonic(), get_free_gpu_bytes(device)
         try:
             self.device = NcclProcessGroup(
                 store, group_rank, group_size, device, is_aborted, counter, connect_p2p, f"{prefix}/nccl"
             )
         except PeerLost:
-            self._host_connections.close()
+            self.host.close()
             raise
         self._error_poller = AsyncErrorPoller(self.device.async_error, page) if page is not None else None
         seconds, mib = round(time.monotonic() - started, 3), (free - get_free_gpu_bytes(device)) >> 20
         log.info("nccl_connected", position=group_rank, members=group_size, seconds=seconds, mib=mib)
 
     def abort(self) -> int:
-        """Free whoever is blocked in a collective of either kind. Returns how much was still open."""
-        self.device.mark_aborted()  # first: a host that is freed must not go on with tensors of the device
-        return self._host_connections.abort() + self.device.abort()
+        self.device.abort_handle.mark_aborted()  # first, so that an unblocked thread does not use garbage tensors
+        return self.host.abort() + self.device.abort()
 
     def close(self) -> None:
         self.device.close()
         if self._error_poller is not None:
             self._error_poller.close()
-        self._host_connections.close()
+        self.host.close()

@@ -1,15 +1,4 @@
-"""Several collectives in one kernel, which NCCL calls a group of calls.
-
-The kernel is launched when the batch ends. torch's `_group_end` keeps the GIL for that, and ctypes does not: see
-`elastic_daemon/patches/gil.py`. Besides, torch only counts open batches, for when it makes a communicator or sends to
-one peer. Neither happens in these.
-
-NCCL's asynchronous error, onto the rank's heartbeat page.
-
-NCCL notices in threads of its own when a peer is gone or a link fails; nobody hears of it who does not ask. The main
-thread cannot ask: it may wait for a kernel that will never end. So a thread does, and the watchdog has a second witness
-when ranks stand still. vLLM's binding lacks the function, and torch's is for its own watchdog, which is off.
-"""
+"""ctypes bindings for NCCL's asynchronous error and group calls, which torch and vLLM lack in a usable form."""
 
 from __future__ import annotations
 
@@ -18,113 +7,97 @@ import ctypes
 import os
 import threading
 from collections.abc import Callable, Iterator
-from typing import Protocol
+from typing import TYPE_CHECKING, Any
 
 import structlog
 
 from watchdog.nccl import NCCL_IN_PROGRESS, describe_nccl_error
 
+if TYPE_CHECKING:
+    from elastic_daemon.rank.heartbeat.reporter import HeartbeatPage
+
 log = structlog.get_logger(__name__)
 
 TORCH_CUDA_LIBRARY = "libtorch_cuda.so"
-"""A name is looked up in it and what it was linked with. So this finds the NCCL that torch made the communicator with,
-also where vLLM has loaded another one (`VLLM_NCCL_SO_PATH`)."""
 ERROR_POLL_INTERVAL_S = 0.1
 
 
-class ErrorPage(Protocol):
-    """Where it is written: `watchdog.heartbeat.writer.HeartbeatWriter`."""
+def _get_nccl_function(name: str) -> Any:
+    """Return a function of the NCCL that torch is linked with, even if vLLM loaded another (`VLLM_NCCL_SO_PATH`).
 
-    def report_async_error(self, code: int) -> None: ...
-
-
-class HasNcclComm(Protocol):
-    """torch's ProcessGroupNCCL. vLLM asks it for its communicator the same way."""
-
-    def _comm_ptr(self) -> int: ...
+    Raises OSError if torch has not loaded its CUDA library, and AttributeError if the function is missing.
+    """
+    return getattr(ctypes.CDLL(TORCH_CUDA_LIBRARY, mode=os.RTLD_NOLOAD | os.RTLD_NOW), name)
 
 
-class AsyncErrorReader:
-    """The asynchronous error of one group's communicator, by `ncclCommGetAsyncError`."""
+def make_async_error_reader(group: Any) -> Callable[[], int] | None:
+    """Return a function that reads a ProcessGroupNCCL's asynchronous error, or log a warning and return None.
 
-    def __init__(self, group: HasNcclComm) -> None:
-        """To be called where the group's device is the current one: torch looks for the communicator there.
-
-        Raises OSError where torch has not loaded its library for GPUs, AttributeError where a function is missing.
-        """
-        library = ctypes.CDLL(TORCH_CUDA_LIBRARY, mode=os.RTLD_NOLOAD | os.RTLD_NOW)
-        self._get_async_error = library.ncclCommGetAsyncError
-        self._get_async_error.argtypes = [
-            ctypes.c_void_p,
-            ctypes.POINTER(ctypes.c_int),
-        ]  # ncclComm_t, ncclResult_t * (nccl.h)
-        self._get_async_error.restype = ctypes.c_int
-        self._communicator = group._comm_ptr()
-
-    def read(self) -> int:
-        """A `ncclResult_t`: 0 for none, also while an operation is under way. That of the call itself if it fails.
-
-        The communicator must not be destroyed or aborted before this returns.
-        """
-        found = ctypes.c_int()
-        code = self._get_async_error(self._communicator, ctypes.byref(found)) or found.value
-        return 0 if code == NCCL_IN_PROGRESS else int(code)
-
-
-def make_async_error_reader(group: HasNcclComm) -> AsyncErrorReader | None:
-    """None, and a line in the log, where it cannot be had: a rank serves without."""
+    The group's device must be current, because torch looks up the communicator by it. The function returns an
+    `ncclResult_t`, and must not run during or after an abort.
+    """
     try:
-        return AsyncErrorReader(group)
+        get_async_error, communicator = _get_nccl_function("ncclCommGetAsyncError"), group._comm_ptr()
     except (OSError, AttributeError) as error:
         log.warning("nccl_errors_unknown", error=str(error))
         return None
 
+    def read() -> int:
+        result = ctypes.c_int()
+        code = get_async_error(ctypes.c_void_p(communicator), ctypes.byref(result)) or result.value
+        return 0 if code == NCCL_IN_PROGRESS else int(code)
+
+    return read
+
 
 class AsyncErrorPoller:
-    """A thread that asks `error` and writes what it says to `page`, until it says None or `close` is called."""
+    """A thread that copies NCCL's asynchronous error to the heartbeat page until `read_error` returns None.
+
+    NCCL's threads detect lost peers and failed links, but report them only when polled. The main thread cannot poll,
+    since it may be waiting for a stuck kernel. The watchdog uses the error as further evidence in a standstill.
+    """
 
     def __init__(
-        self, read_error: Callable[[], int | None], page: ErrorPage, poll_s: float = ERROR_POLL_INTERVAL_S
+        self, read_error: Callable[[], int | None], page: HeartbeatPage, poll_s: float = ERROR_POLL_INTERVAL_S
     ) -> None:
-        """Begins with 0 on the page: what is there is of the communicator before."""
         self._read_error, self._page, self._poll_s = read_error, page, poll_s
         self._stopped = threading.Event()
-        self._page.report_async_error(0)
+        self._page.report_async_error(0)  # clear the previous communicator's error
         self._thread = threading.Thread(target=self._run, name="nccl-errors", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
-        """Nothing is written once this has returned."""
+        """Stop the thread. Nothing is written to the page after this returns."""
         self._stopped.set()
         self._thread.join()
 
     def _run(self) -> None:
-        said = 0
+        last_code = 0
         while not self._stopped.wait(self._poll_s) and (code := self._read_error()) is not None:
-            if code != said:
-                said = code
-                with contextlib.suppress(ValueError):  # the page is closed: this process ends
+            if code != last_code:
+                last_code = code
+                with contextlib.suppress(ValueError):  # the page is closed because the process is exiting
                     self._page.report_async_error(code)
                 log.warning("nccl_async_error", code=code, error=describe_nccl_error(code))
 
 
 class NcclGroupCalls:
-    """Those of the calling thread, on communicators that block."""
+    """Batches the calling thread's collectives into one kernel, with ncclGroupStart and ncclGroupEnd.
+
+    torch's `_group_end` holds the GIL during the launch, and ctypes does not (see `elastic_daemon/patches/gil.py`).
+    Bypassing torch is safe: it tracks open batches only for creating communicators and for point-to-point sends, and
+    neither happens in these batches. Communicators must be blocking.
+    """
 
     def __init__(self) -> None:
-        """Raises RuntimeError where torch's NCCL cannot be called."""
         try:
-            library = ctypes.CDLL(TORCH_CUDA_LIBRARY, mode=os.RTLD_NOLOAD | os.RTLD_NOW)
-            self._group_start, self._group_end = (
-                library.ncclGroupStart,
-                library.ncclGroupEnd,
-            )  # ncclResult_t (void), in nccl.h
+            self._group_start, self._group_end = map(_get_nccl_function, ("ncclGroupStart", "ncclGroupEnd"))
         except (OSError, AttributeError) as error:
             raise RuntimeError(f"this build of torch must be linked with NCCL as a shared library: {error}") from error
 
     @contextlib.contextmanager
     def batch(self) -> Iterator[None]:
-        """Collectives that are started meanwhile are launched in the end. Raises RuntimeError, as torch does."""
+        """Launch the collectives of this block together on exit. Raises RuntimeError, as torch does."""
         _check_nccl("ncclGroupStart", self._group_start())
         try:
             yield
@@ -133,10 +106,10 @@ class NcclGroupCalls:
         _check_nccl("ncclGroupEnd", code)
 
     def end_open_batch(self) -> None:
-        """An all-to-all, or a collective of uneven parts, is a batch that torch leaves open when a call in it fails.
+        """End the batch that torch leaves open when an all-to-all or an uneven collective fails.
 
-        NCCL's depth of batches is one for all communicators of a thread: until it is 0 again, it takes all collectives
-        of later epochs without starting any. In no batch this is an error of NCCL's, and nothing else.
+        NCCL's nesting depth is per thread, so until it is 0 again, NCCL would queue the collectives of later epochs
+        without launching them. If no batch is open, NCCL only returns an error.
         """
         self._group_end()
 

@@ -1,14 +1,10 @@
-"""How the members of a group meet over NCCL, and how one leaves that waits for a member that is gone.
+"""Creates and aborts NCCL communicators in background threads, so that a recovery never blocks on either.
 
-The calls that make a communicator wait for all members: at the store, while they connect, and on the device for the
-first collectives. There is no way to interrupt them before there is a communicator. So they have a thread of their own,
-and a rank that is fenced meanwhile leaves it behind; the communicator is aborted, now or as soon as there is one.
+Creating a communicator waits for all members, and cannot be interrupted until the communicator exists. A rank that is
+fenced meanwhile abandons the thread, and the communicator is aborted as soon as there is one.
 
-The end of a communicator, in a thread of its own.
-
-NCCL ends the kernels of an aborted communicator within milliseconds, and then spends half a second to give back its
-memory and to close its connections, before the call returns. What a recovery waits for are the kernels. So it goes on
-meanwhile: the next communicator is made beside the one that is being taken down.
+An abort stops the kernels within milliseconds, then takes half a second to free memory and close connections. A
+recovery needs only the first part, so the next communicator is created while the previous one is torn down.
 """
 
 from __future__ import annotations
@@ -17,48 +13,44 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import ClassVar, Generic, Protocol, TypeVar
+from typing import Any, ClassVar
 
 import structlog
+import torch
 
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.distributed.interruptible import run_interruptible
 
 log = structlog.get_logger(__name__)
 
-IN_USE_WAIT_S = 0.02
-"""How long an abort waits for a thread that is calling NCCL, mostly for microseconds. One that connects waits for peers
-there, and needs the abort."""
+IN_USE_WAIT_S = 0.02  # NCCL calls take microseconds, unless they wait for a peer and need the abort to return
+ABORT_WAIT_TIMEOUT_S = 1.5  # shorter than the regroup timeout; the slowest measured abort took 0.9 s
+COMMUNICATOR_BYTES = 2 << 30  # free GPU memory needed for a new communicator, enough for ten NVLink peers
+PER_PEER_BYTES = 8 * 12 << 20  # eight NVLink connections; an NVLink domain may span a whole rack
 
 
 class NcclAbort:
-    """Aborts one communicator, once, in the background. All methods are for any thread."""
+    """Aborts one communicator, at most once, in the background. Thread-safe."""
 
     _in_progress: ClassVar[set[NcclAbort]] = set()
 
     def __init__(self, abort: Callable[[], None]) -> None:
-        """`abort`: the call that ends it. It, and with it the communicator, is let go of when it has returned."""
-        self._abort: Callable[[], None] | None = abort
-        self._use_lock, self._query_lock = threading.Lock(), threading.Lock()
-        self._start_lock = threading.Lock()
-        self._aborted = False
+        self._abort: Callable[[], None] | None = abort  # dropped after the call, which releases the communicator
+        self._use_lock, self._query_lock, self._start_lock = threading.Lock(), threading.Lock(), threading.Lock()
         self._thread: threading.Thread | None = None
+        self.is_aborted = False
 
     @staticmethod
     def in_progress() -> tuple[NcclAbort, ...]:
-        """Those of this process whose communicators may still hold memory."""
+        """Return the aborts in this process whose communicators may still hold memory."""
         return tuple(NcclAbort._in_progress)
 
-    @property
-    def is_aborted(self) -> bool:
-        return self._aborted
-
     def mark_aborted(self) -> None:
-        """From here on nothing that the communicator does counts; `begin` ends it."""
-        self._aborted = True
+        """Refuse new collectives and invalidate the results of running ones, without stopping their kernels yet."""
+        self.is_aborted = True
 
     def start(self) -> bool:
-        """Have it aborted, without waiting for that. Returns whether this call was the first."""
+        """Start the abort without waiting for it. Return False if it was already started."""
         self.mark_aborted()
         with self._start_lock:
             if self._thread is not None:
@@ -66,40 +58,39 @@ class NcclAbort:
             NcclAbort._in_progress.add(self)
             thread = threading.Thread(target=self._run, name="nccl-abort", daemon=True)
             thread.start()
-            self._thread = thread  # only now: who waits for it joins it
+            self._thread = thread  # only after start(), because wait() joins it
         return True
 
     def wait(self, timeout_s: float) -> bool:
-        """Whether an abort that was begun is over within that time."""
+        """Return True if the abort was started and finishes within `timeout_s`."""
         if self._thread is not None:
             self._thread.join(timeout_s)
         return self._thread is not None and not self._thread.is_alive()
 
     @contextlib.contextmanager
     def in_use(self) -> Iterator[None]:
-        """While a collective is started: the communicator is not freed meanwhile. Raises PeerLost once it is void."""
+        """Keep the communicator alive while a collective is launched. Raises PeerLost if it is aborted."""
         with self._use_lock:
-            if self._aborted:
+            if self.is_aborted:
                 raise PeerLost("the group was aborted")
             yield
 
     def query_unless_aborted(self, query: Callable[[], int]) -> int | None:
-        """What `ask` says about the communicator, None once it is void. Whoever starts a collective is not waited for:
-        he may be stuck there, and NCCL knows why."""
+        """Return `query()`, or None if aborted. Does not wait for `in_use`, whose holder may be stuck in NCCL."""
         with self._query_lock:
-            return None if self._aborted else query()
+            return None if self.is_aborted else query()
 
     def _run(self) -> None:
         started = time.monotonic()
         abort, self._abort = self._abort, None
-        assert abort is not None, "the only thread of this abort"
+        assert abort is not None
         for lock in (self._use_lock, self._query_lock):
-            if lock.acquire(timeout=IN_USE_WAIT_S):  # from here on nobody begins to use it: it is void
+            if lock.acquire(timeout=IN_USE_WAIT_S):  # wait for the current user; `is_aborted` keeps new ones out
                 lock.release()
         try:
             abort()
         except RuntimeError as error:
-            log.error("nccl_abort_failed", error=str(error))  # if its kernels run on, this rank misses the fence
+            log.error("nccl_abort_failed", error=str(error))  # if its kernels keep running, this rank misses the fence
         else:
             log.info("nccl_aborted", seconds=round(time.monotonic() - started, 3))
         finally:
@@ -107,59 +98,63 @@ class NcclAbort:
             NcclAbort._in_progress.discard(self)
 
 
-class Abortable(Protocol):
-    """torch's ProcessGroupNCCL."""
-
-    def abort(self) -> None: ...
-
-
-GroupT = TypeVar("GroupT", bound=Abortable)
-
-
-class PendingCommunicator(Generic[GroupT]):
-    """What one thread makes and another may leave at any time. Then it is aborted once, whoever comes first."""
+class PendingCommunicator:
+    """A communicator that one thread creates and another may cancel. It is aborted once both have happened."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._cancelled = False
-        self._abort: NcclAbort | None = None
+        self.abort_handle: NcclAbort | None = None
 
-    def on_created(self, group: GroupT) -> None:
-        """There is a communicator now. Called by who connects."""
+    def on_created(self, group: Any) -> None:
         with self._lock:
-            self._abort = NcclAbort(group.abort)
+            self.abort_handle = NcclAbort(group.abort)
             if self._cancelled:
-                self._abort.start()
+                self.abort_handle.start()
 
     def cancel(self) -> None:
         with self._lock:
             self._cancelled = True
-            if self._abort is not None:
-                self._abort.start()
+            if self.abort_handle is not None:
+                self.abort_handle.start()
             else:
-                log.warning("nccl_connecting_left")  # its thread goes on until NCCL gives up there
-
-    @property
-    def abort_handle(self) -> NcclAbort:
-        """Of the group that was made."""
-        assert self._abort is not None
-        return self._abort
+                log.warning("nccl_connecting_left")  # the thread runs until NCCL times out
 
 
 def connect_interruptible(
-    connect: Callable[[PendingCommunicator[GroupT]], GroupT], is_aborted: Callable[[], bool]
-) -> tuple[GroupT, NcclAbort]:
-    """A group whose members have all taken part in its first collectives, and the means to end it.
+    connect: Callable[[PendingCommunicator], Any], is_aborted: Callable[[], bool]
+) -> tuple[Any, NcclAbort]:
+    """Run `connect` in a thread, and return the ProcessGroupNCCL that it creates with its abort handle.
 
-    `connect`: makes the group, says so to the meeting as soon as there is a communicator, and waits for its first
-    collectives; called in another thread.
-
-    Raises RuntimeError when NCCL does, and PeerLost when `is_void()` says that nobody waits for this group any more.
+    `connect` must call `on_created` as soon as the communicator exists. Raises RuntimeError if NCCL fails, and PeerLost
+    once `is_aborted()` is true.
     """
-    meeting: PendingCommunicator[GroupT] = PendingCommunicator()
+    pending = PendingCommunicator()
     try:
-        group = run_interruptible(lambda: connect(meeting), is_aborted, "nccl-connect")
+        group = run_interruptible(lambda: connect(pending), is_aborted, "nccl-connect")
     except (RuntimeError, PeerLost):
-        meeting.cancel()
+        pending.cancel()
         raise
-    return group, meeting.abort_handle
+    assert pending.abort_handle is not None
+    return group, pending.abort_handle
+
+
+def get_free_gpu_bytes(device: torch.device) -> int:
+    """Return the GPU's free memory, which other processes on the same GPU also change."""
+    return int(torch.cuda.mem_get_info(device)[0])
+
+
+def wait_for_gpu_memory(device: torch.device, group_size: int, is_aborted: Callable[[], bool]) -> None:
+    """Wait for running aborts if a new communicator would not fit beside theirs.
+
+    If memory is still short, empty torch's cache, which torch does by itself only for its own allocations.
+    """
+    needed = max(COMMUNICATOR_BYTES, COMMUNICATOR_BYTES // 2 + (group_size - 1) * PER_PEER_BYTES)
+    deadline = time.monotonic() + ABORT_WAIT_TIMEOUT_S
+    while (aborts := NcclAbort.in_progress()) and get_free_gpu_bytes(device) < needed and not is_aborted():
+        if time.monotonic() > deadline:
+            log.warning("nccl_abort_slow", seconds=ABORT_WAIT_TIMEOUT_S, free_mib=get_free_gpu_bytes(device) >> 20)
+            return  # emptying the cache would block on that abort
+        aborts[0].wait(0.05)
+    if not aborts and get_free_gpu_bytes(device) < needed:
+        torch.cuda.empty_cache()

@@ -1,8 +1,8 @@
-"""A connection from each member of a group to each other.
+"""A full mesh of TCP connections between the members of a group.
 
-What ranks exchange in host memory is small, and there is much of it: several times in each layer on a CPU, and before
-each step on any device. So the time of an exchange is that of its wake-ups. Here the thread that wants it sends and
-receives by itself, and another thread can end its wait at any moment, by `shutdown`.
+CPU collectives are small and frequent (several per layer on CPU, and one before each step on any device), so thread
+wake-ups dominate their latency. The calling thread therefore sends and receives directly, and another thread can
+interrupt it at any time with `shutdown`.
 """
 
 from __future__ import annotations
@@ -25,50 +25,36 @@ from torch.distributed import DistStoreError, Store
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.multinode.network import get_interface_address
 
-CONNECT_TIMEOUT_S = 2.5
-"""How long members that listen are waited for. Linux calls again after one second, and from 6.5 on also after two."""
-
-RENDEZVOUS_TIMEOUT_S = 600.0
-"""How long members are waited for, who may load experts first. Of one that is gone they are told long before."""
-
-EXCHANGE_TIMEOUT_S = 600.0
-"""Upper bound for one exchange. Survivors are freed long before; this is the last resort."""
-
-POLL_INTERVAL_S = 0.05
-"""How often a member that waits says that it lives, or looks up whether it still should. Data wakes it at once."""
-
-KEEP_ALIVE_S = 60
-"""Nothing is exchanged while no request comes, and a firewall between hosts may forget a silent connection."""
-
-INTERFACE_ENV = "GLOO_SOCKET_IFNAME"
-"""Environment variable with the network interface that others find a member at."""
-
+CONNECT_TIMEOUT_S = 2.5  # Linux retransmits a SYN after 1 s, and since 6.5 also after 2 s
+RENDEZVOUS_TIMEOUT_S = 600.0  # members may load experts first; a fence reports a dead one much earlier
+EXCHANGE_TIMEOUT_S = 600.0  # a last resort: a fence frees survivors much earlier
+POLL_INTERVAL_S = 0.05  # between heartbeats and abort checks while waiting; data wakes the thread immediately
+KEEP_ALIVE_S = 60  # an idle group sends nothing, and a firewall between nodes may drop silent connections
+INTERFACE_ENV = "GLOO_SOCKET_IFNAME"  # names the network interface to listen on
 TOKEN_BYTES = 16
 RANK_STRUCT = struct.Struct("!I")
 HANDSHAKE_BYTES = TOKEN_BYTES + RANK_STRUCT.size
 
-PeerBuffers = Mapping[int, memoryview]
-"""Bytes by position of a peer."""
+PeerBuffers = Mapping[int, memoryview]  # by the peer's group rank
 
 
 class SocketMesh:
-    """Of one member. Exchanges belong to one thread."""
+    """One member's connections to all others, by group rank. Only one thread may call `exchange`."""
 
     def __init__(self, sockets: Mapping[int, socket.socket]) -> None:
-        """`links`: connections to all others, by position."""
         self._sockets = dict(sockets)
-        self._close_lock = threading.Lock()  # or `shutdown` could break what has got the number of a closed connection
-        for link in self._sockets.values():
-            link.settimeout(None)
-            link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            link.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEP_ALIVE_S)
-            link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", 0, int(POLL_INTERVAL_S * 1e6)))
+        self._close_lock = threading.Lock()  # keeps `shutdown` away from a file descriptor that was closed and reused
+        for sock in self._sockets.values():
+            sock.settimeout(None)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEP_ALIVE_S)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("@ll", 0, int(POLL_INTERVAL_S * 1e6)))
 
     def exchange(self, outgoing: PeerBuffers, incoming: PeerBuffers, beat: Callable[[], None]) -> None:
-        """Send each peer its part, and fill `incoming` with what they send. `beat`: called now and then meanwhile.
+        """Send `outgoing` and fill `incoming`, calling `beat` periodically while waiting.
 
-        Raises PeerLost when a connection has ended, here or there.
+        Raises PeerLost if either side closes a connection, or on a timeout.
         """
         try:
             unsent = {peer: data[self._send(peer, data) :] for peer, data in outgoing.items() if data}
@@ -78,10 +64,10 @@ class SocketMesh:
                 for peer, buffer in incoming.items():
                     self._receive(peer, buffer, beat)
         except OSError as error:
-            raise PeerLost(f"a connection to another member has ended: {error.strerror or error}") from error
+            raise PeerLost(f"a connection to a peer failed: {error.strerror or error}") from error
 
     def _send(self, peer: int, data: memoryview) -> int:
-        """As much as there is room for."""
+        """Send as much as fits without blocking, and return the number of bytes."""
         try:
             return self._sockets[peer].send(data, socket.MSG_DONTWAIT)
         except BlockingIOError:
@@ -99,169 +85,160 @@ class SocketMesh:
     def _exchange_large(
         self, unsent: dict[int, memoryview], unfilled: dict[int, memoryview], beat: Callable[[], None]
     ) -> None:
-        """More than the buffers of a connection hold: whoever only sent would wait for somebody who does the same."""
+        """Interleave sends and receives. Once socket buffers are full, two members that only send would deadlock."""
         deadline = time.monotonic() + EXCHANGE_TIMEOUT_S
         peers = {self._sockets[peer].fileno(): peer for peer in unsent.keys() | unfilled.keys()}
         while any(unsent.values()) or any(unfilled.values()):
             poll = select.poll()
-            for number, peer in peers.items():
+            for fd, peer in peers.items():
                 if events := select.POLLOUT * bool(unsent.get(peer)) | select.POLLIN * bool(unfilled.get(peer)):
-                    poll.register(number, events)
+                    poll.register(fd, events)
             _check_deadline(deadline, beat)
-            for number, events in poll.poll(POLL_INTERVAL_S * 1000):
-                peer = peers[number]
+            for fd, events in poll.poll(POLL_INTERVAL_S * 1000):
+                peer = peers[fd]
                 if unsent.get(peer):
                     unsent[peer] = unsent[peer][self._send(peer, unsent[peer]) :]
                 if unfilled.get(peer) and events & ~select.POLLOUT:
-                    buffer = unfilled[peer]
-                    unfilled[peer] = buffer[
-                        _require_data(self._sockets[peer].recv_into(buffer, 0, socket.MSG_DONTWAIT)) :
-                    ]
+                    count = _require_data(self._sockets[peer].recv_into(unfilled[peer], 0, socket.MSG_DONTWAIT))
+                    unfilled[peer] = unfilled[peer][count:]
 
     def shutdown(self) -> int:
-        """Break all connections: whoever waits at one gets an error at once. From any thread. Returns how many were
-        open."""
-        broken = 0
+        """Break all connections, which fails any blocked exchange, and return how many were open. Thread-safe."""
+        num_open = 0
         with self._close_lock:
-            for link in self._sockets.values():
+            for sock in self._sockets.values():
                 with contextlib.suppress(OSError):
-                    link.shutdown(socket.SHUT_RDWR)
-                    broken += 1
-        return broken
+                    sock.shutdown(socket.SHUT_RDWR)
+                    num_open += 1
+        return num_open
 
     def close(self) -> None:
         with self._close_lock:
-            for link in self._sockets.values():
-                link.close()
+            for sock in self._sockets.values():
+                sock.close()
 
 
 def _require_data(count: int) -> int:
-    """`count` bytes came. None do when the other side has closed."""
     if count == 0:
-        raise PeerLost("another member has closed its connection")
+        raise PeerLost("a peer closed its connection")
     return count
 
 
 def _check_deadline(deadline: float, beat: Callable[[], None]) -> None:
     if time.monotonic() > deadline:
-        raise PeerLost(f"other members did not do their part within {EXCHANGE_TIMEOUT_S:g} s")
+        raise PeerLost(f"peers did not complete a collective within {EXCHANGE_TIMEOUT_S:g} s")
     beat()
 
 
 def connect_mesh(store: Store, group_rank: int, group_size: int, is_aborted: Callable[[], bool]) -> SocketMesh:
-    """Connect to all others, who do the same at `store`. `is_aborted`: whether nobody waits for the group any more.
+    """Rendezvous at `store`: each member connects to the lower ranks and accepts connections from the higher ones.
 
-    Each comes to those before it, and waits for those after it. Raises PeerLost or OSError, and RuntimeError when the
-    store is gone.
+    Raises PeerLost (also once `is_aborted()` is true) or OSError, and RuntimeError if the store is gone.
     """
     deadline = time.monotonic() + RENDEZVOUS_TIMEOUT_S
 
-    def look_up() -> None:
+    def check_abort() -> None:
         if is_aborted():
-            raise PeerLost("left before it was complete")
+            raise PeerLost("aborted while waiting")
         if time.monotonic() > deadline:
-            raise PeerLost(f"{group_size - 1 - len(links)} others did not come within {RENDEZVOUS_TIMEOUT_S:g} s")
+            raise PeerLost(f"{group_size - 1 - len(sockets)} peers did not join within {RENDEZVOUS_TIMEOUT_S:g} s")
 
-    links: dict[int, socket.socket] = {}
+    sockets: dict[int, socket.socket] = {}
     with contextlib.ExitStack() as opened, contextlib.ExitStack() as listening:
-        look_up()
+        check_abort()
         if group_rank < group_size - 1:
-            address, token = (
-                get_interface_address(os.environ.get(INTERFACE_ENV, "lo")),
-                secrets.token_bytes(TOKEN_BYTES),
-            )
+            address = get_interface_address(os.environ.get(INTERFACE_ENV, "lo"))
+            token = secrets.token_bytes(TOKEN_BYTES)
             listener = listening.enter_context(socket.create_server((address, 0), backlog=group_size))
             listener.setblocking(False)
             store.set(str(group_rank), f"{address} {listener.getsockname()[1]} {token.hex()}")
-        for peer, link in _connect_to_peers(_get_peer_addresses(store, group_rank, look_up), group_rank, look_up):
-            links[peer] = opened.enter_context(link)
+        for peer, sock in _connect_to_peers(_get_endpoints(store, group_rank, check_abort), group_rank, check_abort):
+            sockets[peer] = opened.enter_context(sock)
         if group_rank < group_size - 1:
-            for comer, link in _accept_peers(listener, token, group_size - 1 - group_rank, look_up):
-                links[comer] = opened.enter_context(link)
-            # All who need it have read it. After a failure it stays: who has just seen it there would wait for it.
-            with contextlib.suppress(RuntimeError):  # the group is complete, also if the store is gone
+            for peer, sock in _accept_peers(listener, token, group_size - 1 - group_rank, check_abort):
+                sockets[peer] = opened.enter_context(sock)
+            # Delete the key only on success. After a failure, a peer that has just seen it would block on reading it.
+            with contextlib.suppress(RuntimeError):  # the group is complete even if the store is gone
                 store.delete_key(str(group_rank))
         opened.pop_all()
-    return SocketMesh(links)
+    return SocketMesh(sockets)
 
 
-def _get_peer_addresses(store: Store, num_peers: int, check_abort: Callable[[], None]) -> list[bytes]:
-    """Where the first so many members listen. Asked for at once: one thread answers all members."""
+def _get_endpoints(store: Store, num_peers: int, check_abort: Callable[[], None]) -> list[bytes]:
+    """Fetch the endpoints of the first `num_peers` ranks in one request, because the store is single-threaded."""
     names = [str(peer) for peer in range(num_peers)]
     while names:
         try:
             store.wait(names, timedelta(seconds=POLL_INTERVAL_S))
         except DistStoreError:
             check_abort()
-            if not store.check(names):  # no wait succeeds where the way to the store and back takes longer
+            if not store.check(names):  # wait() always times out if a round trip takes longer than its timeout
                 continue
         return store.multi_get(names)
     return []
 
 
 def _connect_to_peers(
-    addresses: list[bytes], group_rank: int, check_abort: Callable[[], None]
+    endpoints: list[bytes], group_rank: int, check_abort: Callable[[], None]
 ) -> Iterator[tuple[int, socket.socket]]:
-    """Connections to those who listen, by position. All are begun at once: one after the other, each would add a round
-    trip, and each lost packet a second."""
-    with _closing_selector() as calls:
-        for peer, place in enumerate(addresses):
-            address, port, word = place.decode().split()
-            calls.register(link := socket.socket(), selectors.EVENT_WRITE, (peer, address, bytes.fromhex(word)))
-            link.setblocking(False)
+    """Yield (rank, socket) for each endpoint. Connects concurrently, or round trips and SYN retries would add up."""
+    with _closing_selector() as selector:
+        for peer, endpoint in enumerate(endpoints):
+            address, port, token_hex = endpoint.decode().split()
+            selector.register(sock := socket.socket(), selectors.EVENT_WRITE, (peer, address, bytes.fromhex(token_hex)))
+            sock.setblocking(False)
             with contextlib.suppress(BlockingIOError):
-                link.connect((address, int(port)))
+                sock.connect((address, int(port)))
         deadline = time.monotonic() + CONNECT_TIMEOUT_S
-        while calls.get_map():
+        while selector.get_map():
             check_abort()
-            ready = calls.select(POLL_INTERVAL_S)
+            ready = selector.select(POLL_INTERVAL_S)
             if not ready and time.monotonic() > deadline:
-                silent = sorted({call.data[1] for call in calls.get_map().values()})
-                raise PeerLost(f"no answer from {', '.join(silent)} within {CONNECT_TIMEOUT_S:g} s")
-            for call, _ in ready:
-                link, (peer, address, token) = cast(socket.socket, call.fileobj), call.data
+                addresses = sorted({key.data[1] for key in selector.get_map().values()})
+                raise PeerLost(f"connecting to {', '.join(addresses)} timed out after {CONNECT_TIMEOUT_S:g} s")
+            for key, _ in ready:
+                sock, (peer, address, token) = cast(socket.socket, key.fileobj), key.data
                 try:
-                    link.sendall(token + RANK_STRUCT.pack(group_rank))  # also tells of a connection that has failed
+                    sock.sendall(token + RANK_STRUCT.pack(group_rank))  # also raises the error of a failed connect
                 except OSError as error:
-                    raise PeerLost(f"no connection to {address}: {error.strerror}") from error
-                calls.unregister(link)
-                yield peer, link
+                    raise PeerLost(f"cannot connect to {address}: {error.strerror}") from error
+                selector.unregister(sock)
+                yield peer, sock
 
 
 def _accept_peers(
     listener: socket.socket, token: bytes, count: int, check_abort: Callable[[], None]
 ) -> Iterator[tuple[int, socket.socket]]:
-    """Connections of so many members, by position: the store has told them the token. Nobody waits behind a stranger,
-    or behind a member whose words were lost on the way."""
-    with _closing_selector() as callers:
-        callers.register(listener, selectors.EVENT_READ)
+    """Yield (rank, socket) for `count` peers that present `token`. A slow or unknown client does not block others."""
+    with _closing_selector() as selector:
+        selector.register(listener, selectors.EVENT_READ)
         while count > 0:
             check_abort()
-            for caller, _ in callers.select(POLL_INTERVAL_S):
-                link, said = cast(socket.socket, caller.fileobj), caller.data
-                if link is listener:
+            for key, _ in selector.select(POLL_INTERVAL_S):
+                sock, handshake = cast(socket.socket, key.fileobj), key.data
+                if sock is listener:
                     with contextlib.suppress(BlockingIOError):
-                        callers.register(listener.accept()[0], selectors.EVENT_READ, bytearray())
+                        selector.register(listener.accept()[0], selectors.EVENT_READ, bytearray())
                     continue
-                more = b""
+                chunk = b""
                 with contextlib.suppress(OSError):
-                    said += (more := link.recv(HANDSHAKE_BYTES - len(said), socket.MSG_DONTWAIT))
-                if more and len(said) < HANDSHAKE_BYTES:
+                    handshake += (chunk := sock.recv(HANDSHAKE_BYTES - len(handshake), socket.MSG_DONTWAIT))
+                if chunk and len(handshake) < HANDSHAKE_BYTES:
                     continue
-                callers.unregister(link)
-                if more and secrets.compare_digest(said[:TOKEN_BYTES], token):
+                selector.unregister(sock)
+                if chunk and secrets.compare_digest(handshake[:TOKEN_BYTES], token):
                     count -= 1
-                    yield RANK_STRUCT.unpack(said[TOKEN_BYTES:])[0], link
+                    yield RANK_STRUCT.unpack(handshake[TOKEN_BYTES:])[0], sock
                 else:
-                    link.close()
+                    sock.close()
 
 
 @contextlib.contextmanager
 def _closing_selector() -> Iterator[selectors.BaseSelector]:
-    """Sockets that are still watched at the end are closed."""
+    """Yield a selector, and on exit close the sockets that are still registered."""
     with selectors.PollSelector() as selector:
         try:
             yield selector
         finally:
-            for watched in selector.get_map().values():
-                cast(socket.socket, watched.fileobj).close()
+            for key in selector.get_map().values():
+                cast(socket.socket, key.fileobj).close()

@@ -1,4 +1,4 @@
-"""A rank's client of the rendezvous store, which ends with the supervisor that has it."""
+"""A rank's client of the rendezvous store, which runs in the supervisor and exits with it."""
 
 from __future__ import annotations
 
@@ -14,13 +14,10 @@ from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.distributed.interruptible import run_in_thread, run_interruptible, wait_interruptible
 from elastic_daemon.wire.rank_messages import Rendezvous
 
-STORE_TIMEOUT_S = 300.0
-"""For an answer of the store, as torch has it."""
-BLOCKING_CONNECT_TIMEOUT_S = 1.0
-"""For a connection that is made without a thread: no fence is answered meanwhile."""
+STORE_TIMEOUT_S = 300.0  # torch's default
+BLOCKING_CONNECT_TIMEOUT_S = 1.0  # short, because the rank cannot answer a fence meanwhile
 
-_spare_connections: WeakKeyDictionary[Store, Store] = WeakKeyDictionary()
-"""Second connections at which nobody waits, by the first."""
+_spare_connections: WeakKeyDictionary[Store, Store] = WeakKeyDictionary()  # idle clones, by the original
 
 
 def connect_store(rendezvous: Rendezvous, timeout_s: float = STORE_TIMEOUT_S) -> Store:
@@ -30,16 +27,14 @@ def connect_store(rendezvous: Rendezvous, timeout_s: float = STORE_TIMEOUT_S) ->
 
 
 class StoreClient:
-    """Connects in a thread of its own. The supervisor may have died since it named the place: torch then tries for
-    minutes, while the next one waits for the answer to its fence."""
+    """Connects in a thread, because torch retries a dead supervisor for minutes while the next one awaits a fence."""
 
     def __init__(self, rendezvous: Rendezvous) -> None:
         self._rendezvous = rendezvous
         self._connecting = self._connect_async()
 
     def get_store(self, is_aborted: Callable[[], bool]) -> Store:
-        """Raises PeerLost when it cannot be reached, or `is_void()` says that nobody waits for it. The next call tries
-        again, and a connection that has broken is replaced."""
+        """Return a working connection, replacing a broken one. Raises PeerLost if unreachable or `is_aborted()`."""
         try:
             if self._connecting is None or _has_failed(self._connecting, is_aborted):
                 self._connecting = self._connect_async() or self._connect_blocking()
@@ -48,7 +43,7 @@ class StoreClient:
             raise PeerLost(f"the rendezvous store cannot be reached: {error}") from error
 
     def _connect_async(self) -> Future[Store] | None:
-        """None: there is no room for a thread."""
+        """Return None if no thread can be started."""
         with contextlib.suppress(RuntimeError):
             return run_in_thread(lambda: connect_store(self._rendezvous), "store")
         return None
@@ -61,16 +56,16 @@ class StoreClient:
 
 @contextlib.contextmanager
 def borrow_connection(store: Store, is_aborted: Callable[[], bool]) -> Iterator[Store]:
-    """For a thread that may be left: one that it waits at is locked for all others. Raises RuntimeError, PeerLost.
+    """Lend a second connection to a thread that may be abandoned, since waiting on a connection locks it for all.
 
-    It is kept for the next time, unless an error ends this. A new one costs each rank of a further host a TLS
-    handshake, and the hub makes these one after the other.
+    The connection is reused unless the block raises: on a worker node a new one costs a TLS handshake, and the head
+    node performs those one at a time. Raises RuntimeError or PeerLost.
     """
-    own = _spare_connections.pop(store, None)
-    if own is None or _is_broken(own, is_aborted):
-        own = run_interruptible(store.clone, is_aborted, "store")  # it tries for minutes if the store is gone
-    yield own
-    _spare_connections[store] = own
+    connection = _spare_connections.pop(store, None)
+    if connection is None or _is_broken(connection, is_aborted):
+        connection = run_interruptible(store.clone, is_aborted, "store")  # retries for minutes if the store is gone
+    yield connection
+    _spare_connections[store] = connection
 
 
 def _has_failed(connecting: Future[Store], is_aborted: Callable[[], bool]) -> bool:
@@ -78,18 +73,18 @@ def _has_failed(connecting: Future[Store], is_aborted: Callable[[], bool]) -> bo
 
 
 def _is_broken(store: Store, is_aborted: Callable[[], bool]) -> bool:
-    """torch never connects again. Between hosts this connection may break alone, and is not used until a regroup.
+    """Probe a connection. Between nodes it can break unnoticed before a regroup, and torch never reconnects.
 
-    One that is silent until nobody waits any more counts as broken: a network that drops its packets resets nothing.
+    No reply before the abort also counts as broken, because a network that drops packets sends no reset.
     """
-    ask = store.num_keys
+    probe = store.num_keys
     try:
         try:
-            answer = run_in_thread(ask, "store")
-        except RuntimeError:  # no room for a thread
-            ask()
+            future = run_in_thread(probe, "store")
+        except RuntimeError:  # no thread can be started
+            probe()
         else:
-            wait_interruptible(answer, is_aborted)
+            wait_interruptible(future, is_aborted)
     except (RuntimeError, PeerLost):
         return True
     return False

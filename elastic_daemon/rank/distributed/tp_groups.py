@@ -1,10 +1,9 @@
-"""Groups of a rank that computes with several processes, its shards.
+"""The groups of a tensor-parallel rank, which runs one process per shard.
 
-Each shard holds a part of all weights but the experts', and some of the rank's expert slots. Three groups of an epoch
-take the place of one: the shards of a rank sum and gather what each has computed of a token (tensor parallelism), all
-shards of all ranks exchange tokens and experts, and shards with the same number agree on how many tokens each rank has.
-
-All three end with the epoch, also the one within the rank: a fence may find its shards in different collectives.
+Each shard holds a part of every non-expert weight, and some of the rank's expert slots. An epoch has three groups: TP
+connects the shards of one rank, EP connects all shards to exchange tokens and experts, and DP connects the shards with
+the same index to agree on token counts. A fence may find a rank's shards in different collectives, so even the TP group
+is replaced in every epoch.
 """
 
 from __future__ import annotations
@@ -35,29 +34,28 @@ from elastic_daemon.rank.heartbeat.reporter import HeartbeatPage, NullHeartbeatP
 
 @dataclass(frozen=True)
 class TPShard:
-    """One process of a rank: number `index` of `count`."""
+    """Identifies one process of a tensor-parallel rank: shard `index` of `count`."""
 
     index: int
     count: int
 
     def get_ep_rank(self, group_rank: int) -> int:
-        """Where it is among all shards of the group, if its rank is at `position`: as vLLM numbers devices."""
+        """Return this shard's rank among all shards of the group, numbered as in vLLM."""
         return group_rank * self.count + self.index
 
 
 class _BeatOnlyPage(NullHeartbeatPage):
-    """What happens within a rank is no collective of its group, and is not counted. The rank beats as it waits."""
+    """Beats during TP collectives but does not count them, because other ranks take no part in them."""
 
     def __init__(self, page: HeartbeatPage) -> None:
         self.beat = page.beat  # type: ignore[method-assign]
 
 
 ConnectionsFactory = Callable[[Store, str, int, int, Callable[[], bool], HeartbeatPage], EpochConnections]
-"""Meets the other members of one group, as `HostConnections` does."""
 
 
 class TPConnections:
-    """The connections of one shard in one epoch."""
+    """The `EpochConnections` of one shard."""
 
     def __init__(
         self,
@@ -71,26 +69,22 @@ class TPConnections:
         make_group: ConnectionsFactory = HostConnections,
         make_ep_group: ConnectionsFactory = HostConnections,
     ) -> None:
-        """Meet all other shards. `position` and `members` count ranks. Raises PeerLost.
-
-        `make_ep_group`: makes the one group over which experts move, that of all shards.
-        """
+        """Connect the DP, EP and TP groups. `group_rank` and `group_size` count ranks, not shards. Raises PeerLost."""
         self._groups: list[EpochConnections] = []
         page = page or NullHeartbeatPage()
-        places = (
+        specs = (
             (make_group, f"{prefix}/shard-{shard.index}", group_rank, group_size, page),
             (make_ep_group, f"{prefix}/all", shard.get_ep_rank(group_rank), group_size * shard.count, page),
             (make_group, f"{prefix}/rank-{group_rank}", shard.index, shard.count, _BeatOnlyPage(page)),
         )
         try:
-            for make, name, place, size, told in places:
-                self._groups.append(make(store, name, place, size, is_aborted, told))
+            for connect, name, rank, size, group_page in specs:
+                self._groups.append(connect(store, name, rank, size, is_aborted, group_page))
         except PeerLost:
             self.close()
             raise
         self.dp, self.ep, self.tp = self._groups
-        # The engines agree over this one: they are in one shard of each rank.
-        self.host: HostProcessGroup = self.dp.host
+        self.host: HostProcessGroup = self.dp.host  # each rank's engine runs in one shard, and syncs over this group
 
     @property
     def device(self) -> Any:
@@ -100,16 +94,16 @@ class TPConnections:
         return sum(group.abort() for group in self._groups)
 
     def close(self) -> None:
-        self.abort()  # each waits for the whole device, which may be in a collective of another
+        self.abort()  # all first: each close() waits for the device, which may be in another group's collective
         for group in self._groups:
             group.close()
 
 
 class TPExpertCommunicator(EpochCommunicator):
-    """Dispatch and combine among all shards.
+    """Dispatch and combine with tensor parallelism.
 
-    Some models share the tokens of a rank out among its shards before an expert layer. In others each shard has all of
-    them: there it exchanges them with one shard of each other rank, and the layer sums over the shards of its rank.
+    Sequence-parallel models split a rank's tokens among its shards, and exchange them over the EP group. In other
+    models every shard has all tokens, exchanges them over the DP group, and the layer then sums over the TP group.
     """
 
     def __init__(self, group: EpochGroup, dp_group: EpochGroup) -> None:
@@ -124,11 +118,11 @@ class TPExpertCommunicator(EpochCommunicator):
         is_sequence_parallel: bool = False,
         extra_tensors: list[torch.Tensor] | None = None,
     ) -> tuple[Any, ...]:
-        tensors = hidden_states, topk_weights, topk_ids, is_sequence_parallel, extra_tensors
+        args = hidden_states, topk_weights, topk_ids, is_sequence_parallel, extra_tensors
         if is_sequence_parallel:
-            return super().dispatch(*tensors)
-        found: tuple[Any, ...] = self._dp_group.device_communicator.dispatch(*tensors)
-        return found
+            return super().dispatch(*args)
+        dispatched: tuple[Any, ...] = self._dp_group.device_communicator.dispatch(*args)
+        return dispatched
 
     def combine(
         self, hidden_states: torch.Tensor, is_sequence_parallel: bool = False, into: torch.Tensor | None = None
@@ -140,7 +134,7 @@ class TPExpertCommunicator(EpochCommunicator):
 
 
 class Float64Communicator(EpochCommunicator):
-    """Adds in float64, which holds these sums exactly. NCCL's order of adding goes by a token's place in its step."""
+    """Sums exactly, in float64, because NCCL's summation order depends on a token's position in the batch."""
 
     def all_reduce(self, tensor: torch.Tensor) -> torch.Tensor:
         return tensor.copy_(super().all_reduce(_to_float64(tensor)))
@@ -155,53 +149,43 @@ def _to_float64(tensor: torch.Tensor) -> torch.Tensor:
 
 @dataclass
 class TPEpochGroups(EpochGroups):
-    """Those of a shard: `tp` is the one within its rank."""
+    """The groups of one shard, including the TP group."""
 
     tp: EpochGroup = field(kw_only=True)
     shard: TPShard = field(kw_only=True)
 
     @classmethod
     def install_shard(cls, group_rank: int, group_size: int, shard: TPShard, device: torch.device) -> TPEpochGroups:
-        """Replace vLLM's size-one groups of this process, as `install` does."""
-        everywhere = shard.get_ep_rank(group_rank), group_size * shard.count
+        """Replace vLLM's size-one groups in this process, like `install`."""
+        ep_rank, ep_size = shard.get_ep_rank(group_rank), group_size * shard.count
         groups = cls(
             EpochGroup("dp", group_rank, group_size, device),
-            EpochGroup("ep", *everywhere, device),
-            EpochGroup("eplb", *everywhere, device),
+            EpochGroup("ep", ep_rank, ep_size, device),
+            EpochGroup("eplb", ep_rank, ep_size, device),
             tp=EpochGroup("tp", shard.index, shard.count, device),
             shard=shard,
         )
         groups.ep.device_communicator = TPExpertCommunicator(groups.ep, groups.dp)
-        invariant = envs.VLLM_BATCH_INVARIANT or partial_sums.exact  # a rank on CPU has switched the variable off
-        if invariant and shard.count > 2:  # two numbers have one sum in any order
+        invariant = envs.VLLM_BATCH_INVARIANT or partial_sums.exact  # CPU ranks have unset the variable by now
+        if invariant and shard.count > 2:  # the sum of two numbers does not depend on their order
             groups.tp.device_communicator = Float64Communicator(groups.tp)
         groups.register_with_vllm()
-        before = parallel_state.get_tp_group()
+        previous = parallel_state.get_tp_group()
         patches.apply("tensor_parallel.group", parallel_state, _TP=groups.tp)
-        before.destroy()
+        previous.destroy()
         partial_sums.tp_group = groups.tp
         return groups
 
     def bind(self, connections: EpochConnections) -> None:
         assert isinstance(connections, TPConnections)
         self.connections = connections
-        for group, bound in (
-            (self.dp, connections.dp),
-            (self.ep, connections.ep),
-            (self.eplb, connections.ep),
-            (self.tp, connections.tp),
-        ):
+        dp, ep, tp = connections.dp, connections.ep, connections.tp
+        for group, bound in ((self.dp, dp), (self.ep, ep), (self.eplb, ep), (self.tp, tp)):
             group.bind(bound.host, bound.device)
 
     def _bind_placeholder(self, placeholder: PlaceholderProcessGroup) -> None:
-        shard = self.shard
-        everywhere = replace(
-            placeholder,
-            group_size=placeholder.group_size * shard.count,
-            group_rank=shard.get_ep_rank(placeholder.group_rank),
-        )
-        within: Any = replace(placeholder, group_size=shard.count, group_rank=shard.index)
-        self.dp.bind(placeholder, placeholder)
-        for group in (self.ep, self.eplb):
-            group.bind(everywhere, everywhere)
-        self.tp.bind(within, within)
+        shard, size, rank = self.shard, placeholder.group_size, placeholder.group_rank
+        ep = replace(placeholder, group_size=size * shard.count, group_rank=shard.get_ep_rank(rank))
+        tp = replace(placeholder, group_size=shard.count, group_rank=shard.index)
+        for group, bound in ((self.dp, placeholder), (self.ep, ep), (self.eplb, ep), (self.tp, tp)):
+            group.bind(bound, bound)

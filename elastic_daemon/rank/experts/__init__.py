@@ -1,1 +1,1 @@
-"""Expert weights of a rank: which slots hold what, where they come from, and how they move while it serves."""
+"""A rank's expert weights: its slots, how they are loaded and verified, and how they move while it serves."""

@@ -1,9 +1,8 @@
-"""Loads that need none of the model's code: copies in host memory, and experts of the checkpoint in proven ways.
+"""Loads experts without the model's code: from host copies, or from the checkpoint with a verified load plan.
 
-How bytes of files get to a device: threads read them into pinned memory, from which a GPU takes them by itself.
-
-Processors set the pace, and the threads share the GIL. So these do nothing but read, in few calls, and ahead of the
-main thread. Straight from a mapped file a GPU would take a tenth as much in a second, and wait for each page.
+Threads read files into pinned buffers, which the GPU fetches asynchronously. The CPU is the bottleneck and the threads
+share the GIL, so they only read, in few large calls, ahead of the main thread. Copying straight from a mapped file
+would reach a tenth of the throughput, because the GPU would wait for every page fault.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from elastic_daemon.checkpoint.expert_copies import (
 from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.model_size.safetensors_io import Extent, read_ahead, uncached_extents
 from elastic_daemon.placement import IntArray
-from elastic_daemon.rank.experts.checkpoint import RawExpert, TensorRole
+from elastic_daemon.rank.experts.checkpoint import RawExpert
 from elastic_daemon.rank.experts.load_plans import (
     PermutationLoadPlan,
     ReplayLoadPlan,
@@ -41,70 +40,69 @@ from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointChangedErro
 from elastic_daemon.vllm_compat.rank_plan import verify_checkpoint_file
 from watchdog.system.threads import CallerRunsExecutor
 
-MAX_READER_THREADS = 12
-"""At most: each keeps a core busy, and memory is busy with these."""
-MIN_READER_THREADS = 4
-"""However many ranks there are: not all are on this host, and not all load."""
-NUM_PINNED_BUFFERS, PINNED_BUFFER_BYTES = 21, 12 << 20
-"""torch pins a power of two: 256 MiB."""
-EXTENT_ALIGNMENT = 16
-"""Of an extent on the device, so that it can hold any type."""
+log = structlog.get_logger(__name__)
 
-ReadList = list[tuple[int, Extent]]
-"""Each with its place in memory."""
+MAX_READER_THREADS = 12  # each occupies a core, and this many saturate memory bandwidth
+MIN_READER_THREADS = 4  # even in a large group: not all ranks are on this node, and not all of them load
+NUM_PINNED_BUFFERS, PINNED_BUFFER_BYTES = 21, 12 << 20  # torch rounds the total up to a power of two, 256 MiB
+EXTENT_ALIGNMENT = 16  # on the device, enough for any dtype
+BATCH_BYTES = 64 << 20  # of experts that are staged on the device at once; a batch has at least one expert
+MAX_CPU_REPLAY_BYTES = 2 << 20  # on CPU, staging a larger expert is slower than the model's code on the mapped file
+COLD_READ_THRESHOLD_S = 0.1  # a slower batch may have missed the page cache
+
+ReadList = list[tuple[int, Extent]]  # (offset in memory, extent)
 
 
 @dataclass(frozen=True)
 class _BatchLayout:
-    """Extents one behind the other, in `size` bytes."""
+    """The offsets of a batch's extents in a buffer of `size` bytes."""
 
     offsets: dict[Extent, int]
     size: int
 
     @classmethod
     def from_extents(cls, extents: Iterable[Extent]) -> _BatchLayout:
-        places, size = {}, 0
+        offsets, size = {}, 0
         for extent in sorted(set(extents), key=lambda extent: (extent.path, extent.offset)):
-            places[extent] = size
+            offsets[extent] = size
             size += extent.size + -extent.size % EXTENT_ALIGNMENT
-        return cls(places, size)
+        return cls(offsets, size)
 
     def split_reads(self, buffer_bytes: int) -> Iterator[ReadList]:
+        """Yield the reads that fill one pinned buffer after another."""
         runs = self._coalesce()
         for start in range(0, self.size, buffer_bytes):
             reads = []
-            for place, run in runs:
-                first, end = max(place, start), min(place + run.size, start + buffer_bytes)
+            for offset, run in runs:
+                first, end = max(offset, start), min(offset + run.size, start + buffer_bytes)
                 if first < end:
-                    reads.append((first - start, Extent(run.path, run.offset + first - place, end - first)))
+                    reads.append((first - start, Extent(run.path, run.offset + first - offset, end - first)))
             yield reads
 
     def _coalesce(self) -> ReadList:
-        """Neighbours both in their file and in memory are read as one."""
+        """Merge extents that are adjacent both in the file and in memory."""
         runs: ReadList = []
-        for extent, place in self.offsets.items():
+        for extent, offset in self.offsets.items():
             start, last = runs[-1] if runs else (0, None)
-            if last and last.path == extent.path and last.size == extent.offset - last.offset == place - start:
+            if last and last.path == extent.path and last.size == extent.offset - last.offset == offset - start:
                 runs[-1] = start, Extent(last.path, last.offset, last.size + extent.size)
             else:
-                runs.append((place, extent))
+                runs.append((offset, extent))
         return runs
 
 
 class _PinnedBuffer:
-    """Host memory that a reader fills and the device empties, in turn."""
+    """Host memory that a reader thread fills and the device copies from, in turn."""
 
     def __init__(self, memory: torch.Tensor, device: torch.device) -> None:
         self._memory, self._bytes = memory, memoryview(memory.numpy())
         self._copied_event = torch.cuda.Event(blocking=True) if device.type == "cuda" else None
 
     def fill(self, reads: ReadList) -> set[str]:
-        """Returns the files that could not be read."""
+        """Perform the reads, and return the paths that could not be read."""
         if self._copied_event is not None:
             self._copied_event.synchronize()
-        return {
-            extent.path for place, extent in reads if not _read_extent(extent, self._bytes[place : place + extent.size])
-        }
+        return {extent.path for at, extent in reads if not _read_extent(extent, self._bytes[at : at + extent.size])}
 
     def copy_to(self, target: torch.Tensor) -> None:
         target.copy_(self._memory[: len(target)], non_blocking=True)
@@ -112,66 +110,57 @@ class _PinnedBuffer:
             self._copied_event.record()
 
 
-def _read_extent(extent: Extent, into: memoryview) -> bool:
+def _read_extent(extent: Extent, buffer: memoryview) -> bool:
     done = 0
     try:
-        file = os.open(extent.path, os.O_RDONLY)
+        fd = os.open(extent.path, os.O_RDONLY)
         try:
-            while done < extent.size and (more := os.preadv(file, [into[done:]], extent.offset + done)):
-                done += more
+            while done < extent.size and (count := os.preadv(fd, [buffer[done:]], extent.offset + done)):
+                done += count
         finally:
-            os.close(file)
+            os.close(fd)
     except OSError:
         return False
     return done == extent.size
 
 
 class StagingReader:
-    """Belongs to a rank for as long as it lives: to pin memory takes longer than to fill it."""
+    """Reads file extents to the device. A rank keeps one for life, because pinning memory is slower than filling it.
+
+    `num_processes` is how many processes survive a loss. They load at the same time, and so share the cores.
+    """
 
     def __init__(self, expert_bytes: int, device: torch.device, num_processes: int) -> None:
-        """`processes`: that a loss leaves. They load at once, and more readers than cores slow all of them down."""
         cores = len(os.sched_getaffinity(0))
         self._num_readers = min(MAX_READER_THREADS, cores, max(MIN_READER_THREADS, -(-cores // num_processes)))
         self._buffer_bytes = min(PINNED_BUFFER_BYTES, expert_bytes)
         memory = torch.empty(
-            (NUM_PINNED_BUFFERS, self._buffer_bytes), dtype=torch.uint8, pin_memory=device.type == "cuda"
+            NUM_PINNED_BUFFERS, self._buffer_bytes, dtype=torch.uint8, pin_memory=device.type == "cuda"
         )
-        self._buffers = [_PinnedBuffer(own, device) for own in memory]
+        self._buffers = [_PinnedBuffer(row, device) for row in memory]
         self._device = device
 
     def read_batches(self, batches: Iterable[Iterable[Extent]]) -> Iterator[dict[Extent, torch.Tensor]]:
-        """The bytes of one batch after the other, for the current stream of the device. Those of a file that cannot be
-        read are left out. Later batches are asked for and read meanwhile."""
+        """Yield the bytes of each batch on the current stream, reading ahead. Unreadable files are left out."""
         layouts, ahead = tee(map(_BatchLayout.from_extents, batches))
         unread = chain.from_iterable(layout.split_reads(self._buffer_bytes) for layout in ahead)
         with CallerRunsExecutor(self._num_readers, "staging") as readers:
             first = zip(self._buffers, unread, strict=False)
-            filling = deque((piece, readers.submit(piece.fill, reads)) for piece, reads in first)
+            filling = deque((buffer, readers.submit(buffer.fill, reads)) for buffer, reads in first)
             for layout in layouts:
-                there = torch.empty(layout.size, dtype=torch.uint8, device=self._device)
+                staged = torch.empty(layout.size, dtype=torch.uint8, device=self._device)
                 failed: set[str] = set()
                 for start in range(0, layout.size, self._buffer_bytes):
-                    piece, filled = filling.popleft()
-                    failed |= filled.result()
-                    piece.copy_to(there[start : start + self._buffer_bytes])
+                    buffer, future = filling.popleft()
+                    failed |= future.result()
+                    buffer.copy_to(staged[start : start + self._buffer_bytes])
                     if (reads := next(unread, None)) is not None:
-                        filling.append((piece, readers.submit(piece.fill, reads)))
-                yield {it: there[at : at + it.size] for it, at in layout.offsets.items() if it.path not in failed}
-
-
-log = structlog.get_logger(__name__)
-
-BATCH_BYTES = 64 << 20
-"""Of the experts that wait for their slots on the device, and one at least."""
-MAX_CPU_REPLAY_BYTES = 2 << 20
-"""The model's code takes a mapped file as it is. On CPU, to read a larger expert first costs more than that code."""
-COLD_READ_THRESHOLD_S = 0.1
-"""A batch that takes longer may have come from a disk. It may also have waited for something else."""
+                        filling.append((buffer, readers.submit(buffer.fill, reads)))
+                yield {e: staged[at : at + e.size] for e, at in layout.offsets.items() if e.path not in failed}
 
 
 class DirectLoader:
-    """Of one process. `ways`: of the layers that have one."""
+    """Fills the slots of one process through a `StagingReader`. `plans` has the layers that have a load plan."""
 
     def __init__(
         self, slots: ExpertSlots, staging: StagingReader, plans: Mapping[int, PermutationLoadPlan | ReplayLoadPlan]
@@ -181,117 +170,111 @@ class DirectLoader:
 
     @classmethod
     def create(cls, slots: ExpertSlots, expert_map: IntArray, num_processes: int) -> DirectLoader:
-        """Does now what a recovery would wait for. Needs the current vLLM config to be set."""
+        """Build the load plans and warm up, so that no recovery has to. Requires the current vLLM config to be set."""
         started = time.monotonic()
         staging = StagingReader(slots.expert_bytes, slots.device, num_processes)
-        held = [SlotAssignment(layer, int(row.argmax()), int(row.max())) for layer, row in enumerate(expert_map)]
-        recipes: Mapping[int, PermutationLoadPlan] = {}
-        calls: Mapping[int, ReplayLoadPlan] = {}
-        with contextlib.suppress(torch.OutOfMemoryError):  # it takes room for eight experts, and the loaders for fewer
-            recipes = build_permutation_plans(slots, _read_samples(slots, staging, held))
+        samples = [SlotAssignment(layer, int(row.argmax()), int(row.max())) for layer, row in enumerate(expert_map)]
+        permutations: Mapping[int, PermutationLoadPlan] = {}
+        replays: Mapping[int, ReplayLoadPlan] = {}
+        with contextlib.suppress(torch.OutOfMemoryError):  # needs memory for eight experts; vLLM's loaders need less
+            permutations = build_permutation_plans(slots, _read_samples(slots, staging, samples))
         if slots.device.type != "cpu" or slots.expert_bytes <= MAX_CPU_REPLAY_BYTES:
+            samples = [sample for sample in samples if sample.layer not in permutations]
             with contextlib.suppress(torch.OutOfMemoryError):
-                calls = build_replay_plans(
-                    slots, _read_samples(slots, staging, [it for it in held if it.layer not in recipes])
-                )
+                replays = build_replay_plans(slots, _read_samples(slots, staging, samples))
         if slots.device.type == "cuda":
-            torch.cuda.empty_cache()  # NCCL may need that room
-            # torch keeps this for two batches. After a death the driver is busy, and slow to hand out memory.
+            torch.cuda.empty_cache()  # NCCL may need that memory
+            # Leave two batches in torch's cache: after a rank dies, the driver is busy and slow to allocate.
             torch.empty(2 * BATCH_BYTES, dtype=torch.uint8, device=slots.device)
-        hash_checksums([expert_checksums(slots.get_slot_weights(0, 0))] * 2)  # its kernels are loaded
-        seconds = round(time.monotonic() - started, 3)
-        log.info(
-            "loads_prepared", layers=len(expert_map), without_loaders=len(recipes), by_calls=len(calls), seconds=seconds
-        )
-        return cls(slots, staging, {**recipes, **calls})
+        hash_checksums([expert_checksums(slots.get_slot_weights(0, 0))] * 2)  # loads the checksum kernels
+        counts = {"layers": len(expert_map), "without_loaders": len(permutations), "by_calls": len(replays)}
+        log.info("loads_prepared", **counts, seconds=round(time.monotonic() - started, 3))
+        return cls(slots, staging, {**permutations, **replays})
 
     def load_from_host_copies(
-        self, copies: HostCopies, contents: Sequence[SlotAssignment]
+        self, copies: HostCopies, assignments: Sequence[SlotAssignment]
     ) -> list[int | HostCopyUnusable]:
-        """Returns the bytes written for each, or why its copy is not usable: the slot may hold anything then.
+        """Return for each slot the bytes written, or why its copy is unusable, in which case it may hold garbage.
 
-        Processors set the pace, so the device checks the experts, when they are in their slots.
+        The CPU is the bottleneck, so the device verifies the experts after they are in their slots.
         """
-        rows = {content: self._slots.get_slot_weights(content.layer, content.slot) for content in contents}
-        outcome: dict[SlotAssignment, int | HostCopyUnusable] = {}
+        weights = {target: self._slots.get_slot_weights(target.layer, target.slot) for target in assignments}
+        results: dict[SlotAssignment, int | HostCopyUnusable] = {}
         digests: dict[SlotAssignment, bytes] = {}
         sums: dict[SlotAssignment, torch.Tensor] = {}
 
         def locate(batch: Sequence[SlotAssignment]) -> dict[SlotAssignment, Extent]:
-            found = {}
-            for content in batch:
+            extents = {}
+            for target in batch:
                 try:
-                    found[content], digests[content] = copies.locate(content.layer, content.expert, rows[content])
+                    extents[target], digests[target] = copies.locate(target.layer, target.expert, weights[target])
                 except HostCopyUnusable as error:
-                    outcome[content] = error
-            return found
+                    results[target] = error
+            return extents
 
-        located, ahead = tee(map(locate, self._batches(contents)))
-        for batch, read in zip(located, self._staging.read_batches(batch.values() for batch in ahead), strict=True):
+        located, ahead = tee(map(locate, self._batches(assignments)))
+        for batch, staged in zip(located, self._staging.read_batches(batch.values() for batch in ahead), strict=True):
             self._slots.on_progress()
-            for content, extent in batch.items():
-                if extent in read:
-                    outcome[content] = self._slots.fill(content, unpack_weights(read[extent], rows[content]))
-                    sums[content] = expert_checksums(rows[content])
+            for target, extent in batch.items():
+                if extent in staged:
+                    results[target] = self._slots.fill(target, unpack_weights(staged[extent], weights[target]))
+                    sums[target] = expert_checksums(weights[target])
                 else:
-                    outcome[content] = HostCopyUnusable("it could not be read to its end")
-        for content, digest in zip(sums, hash_checksums([*sums.values()]), strict=True):
-            if digest != digests[content]:
-                outcome[content] = HostCopyUnusable(DIGEST_MISMATCH)
-        return [outcome[content] for content in contents]
+                    results[target] = HostCopyUnusable("the file could not be read completely")
+        for target, digest in zip(sums, hash_checksums([*sums.values()]), strict=True):
+            if digest != digests[target]:
+                results[target] = HostCopyUnusable(DIGEST_MISMATCH)
+        return [results[target] for target in assignments]
 
     def load_from_checkpoint(
-        self, contents: Sequence[SlotAssignment], written: dict[SlotAssignment, int] | None = None
+        self, assignments: Sequence[SlotAssignment], written: dict[SlotAssignment, int] | None = None
     ) -> dict[SlotAssignment, int]:
-        """Returns the bytes written for each that it could load, which `written` gets as it goes. The others are for
-        the model's code. Needs the current vLLM config to be set. Raises CheckpointChanged."""
-        wheres = {content: self._slots.locate(content) for content in contents if content.layer in self.plans}
-        plain = {it: where for it, where in wheres.items() if tuple(where) == self.plans[it.layer].roles}
-        batches = list(self._batches([*plain]))
-        extents = [[extent for content in batch for extent in plain[content].values()] for batch in batches]
+        """Load the slots that a plan covers, adding the bytes of each to `written` as it completes, and return that.
+
+        Other slots need `ExpertSlots.load`. Requires the current vLLM config to be set. Raises CheckpointChangedError.
+        """
+        located = {target: self._slots.locate(target) for target in assignments if target.layer in self.plans}
+        covered = [target for target, by_role in located.items() if tuple(by_role) == self.plans[target.layer].roles]
+        batches = list(self._batches(covered))
+        extents = [[extent for target in batch for extent in located[target].values()] for batch in batches]
         written = {} if written is None else written
-        for batch, read in zip(batches, self._read_checkpoint(extents), strict=True):
+        for batch, staged in zip(batches, self._read_checkpoint(extents), strict=True):
             self._slots.on_progress()
-            for layer, some in group_by_layer(batch).items():
-                stored = {it: {role: read[extent] for role, extent in plain[it].items()} for it in some}
-                self.plans[layer].fill(self._slots, stored)
-                written |= dict.fromkeys(some, self._slots.get_expert_bytes(layer))
+            for layer, targets in group_by_layer(batch).items():
+                raw = {target: {role: staged[e] for role, e in located[target].items()} for target in targets}
+                self.plans[layer].fill(self._slots, raw)
+                written |= dict.fromkeys(targets, self._slots.get_expert_bytes(layer))
         return written
 
     def _read_checkpoint(self, batches: Sequence[Sequence[Extent]]) -> Iterator[Mapping[Extent, torch.Tensor]]:
-        """To ask the disk for all at once takes time also where the page cache has it, and not all file systems say
-        whether it has. So a slow batch comes first."""
+        """Yield the staged batches, and start readahead for the rest after the first slow one.
+
+        Readahead takes time even for cached pages, and not every file system reports which pages are cached.
+        """
         for path in {extent.path for batch in batches for extent in batch}:
             verify_checkpoint_file(path)
         cached, since = True, time.monotonic()
-        for done, read in enumerate(self._staging.read_batches(batches), 1):
-            for path in {extent.path for extent in batches[done - 1]}:
+        for index, staged in enumerate(self._staging.read_batches(batches)):
+            for path in {extent.path for extent in batches[index]}:
                 verify_checkpoint_file(path)  # it may have been replaced while it was read
-            if unread := [extent.path for extent in batches[done - 1] if extent not in read]:
-                raise CheckpointChangedError(f"the checkpoint cannot be read: {unread[0]}: a read has failed")
+            if unread := [extent.path for extent in batches[index] if extent not in staged]:
+                raise CheckpointChangedError(f"the checkpoint cannot be read: {unread[0]}: a read failed")
             if cached and time.monotonic() - since > COLD_READ_THRESHOLD_S:
                 cached = False
-                read_ahead(
-                    self._slots.with_progress(uncached_extents(extent for batch in batches[done:] for extent in batch))
-                )
-            yield read
+                read_ahead(self._slots.with_progress(uncached_extents(chain.from_iterable(batches[index + 1 :]))))
+            yield staged
             since = time.monotonic()
 
-    def _batches(self, contents: Sequence[SlotAssignment]) -> Iterator[Sequence[SlotAssignment]]:
-        return (contents[first : first + self._batch_size] for first in range(0, len(contents), self._batch_size))
+    def _batches(self, assignments: Sequence[SlotAssignment]) -> Iterator[Sequence[SlotAssignment]]:
+        return (assignments[i : i + self._batch_size] for i in range(0, len(assignments), self._batch_size))
 
 
 def _read_samples(
-    slots: ExpertSlots, staging: StagingReader, held: Sequence[SlotAssignment]
+    slots: ExpertSlots, staging: StagingReader, samples: Sequence[SlotAssignment]
 ) -> Iterator[tuple[SlotAssignment, RawExpert]]:
-    """Those that can be read, with their bytes in the checkpoint."""
-    wheres = [slots.locate(content) for content in held]
-    for content, where, read in zip(held, wheres, staging.read_batches(it.values() for it in wheres), strict=True):
-        if (stored := _assemble_expert(where, read)) is not None:
-            yield content, stored
-
-
-def _assemble_expert(extents: Mapping[TensorRole, Extent], read: Mapping[Extent, torch.Tensor]) -> RawExpert | None:
-    """None unless all of an expert was read."""
-    stored = {role: read[extent] for role, extent in extents.items() if extent in read}
-    return stored if len(stored) == len(extents) else None
+    """Yield each sample with its bytes from the checkpoint, skipping those that cannot be read completely."""
+    located = [slots.locate(sample) for sample in samples]
+    batches = staging.read_batches(by_role.values() for by_role in located)
+    for sample, by_role, staged in zip(samples, located, batches, strict=True):
+        if all(extent in staged for extent in by_role.values()):
+            yield sample, {role: staged[extent] for role, extent in by_role.items()}

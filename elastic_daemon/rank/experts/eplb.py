@@ -1,8 +1,8 @@
-"""Expert load balancing that a death cannot corrupt.
+"""Expert-parallel load balancing (EPLB) that stays consistent when a rank dies.
 
-vLLM moves the weights of all layers first and commits all tables afterwards: a death in between leaves moved weights
-under old tables, and wrong text. Here each layer's table is committed with its weights. A layer's weights are
-overwritten only after its transfer is complete, so at any moment a rank's column says exactly what its slots hold.
+vLLM moves the weights of all layers and then commits all routing tables, so a failure in between leaves new weights
+under old tables, and wrong output. Here a layer's weights are overwritten only after its transfer completes, and its
+table is committed with them. A rank's local expert map therefore always matches its slots.
 """
 
 from __future__ import annotations
@@ -37,19 +37,14 @@ from elastic_daemon.vllm_compat.overrides import override_attrs
 
 log = structlog.get_logger(__name__)
 
-LOAD_WINDOW_CHUNK_STEPS = 128
-"""To add up counts, torch copies them to twice their width. A large model's window has 100 MB, and the GPU is full."""
+LOAD_WINDOW_CHUNK_STEPS = 128  # summing copies the counts to int64; the window may have 100 MB, and the GPU is full
 
-TransferHook = Callable[[int, str], None]
-"""Called as hook(layer, point) at each boundary of a transfer; tests use it to die there."""
+TransferHook = Callable[[int, str], None]  # hook(layer, point), at each stage of a transfer, for fault injection
 
 
 @dataclass(frozen=True)
 class _RoutingTables:
-    """What the slots hold and where tokens go, as vLLM's routers read it, on the device.
-
-    vLLM would share the tokens of an expert out among all its copies.
-    """
+    """The device tensors that vLLM's routers read. They list only the chosen replicas, where vLLM would use all."""
 
     physical_to_logical: torch.Tensor
     logical_to_physical: torch.Tensor
@@ -57,28 +52,30 @@ class _RoutingTables:
 
     @classmethod
     def build(cls, state: EplbModelState, table: IntArray, routes: ReplicaRoutes | None = None) -> _RoutingTables:
-        copies, count = routes or choose_replicas(table, get_ep_group().world_size, state.last_expert_load.numpy())
-        most = state.logical_to_physical_map.shape[2]  # more would be several on one rank, which relieves nobody
-        copies, count = copies[:, :, :most], count.clip(max=most)
+        replicas, count = routes or choose_replicas(table, get_ep_group().world_size, state.last_expert_load.numpy())
+        limit = state.logical_to_physical_map.shape[2]  # further replicas would share a rank, which does not help
         device = state.physical_to_logical_map.device
-        held, serve, number = (torch.tensor(part, device=device) for part in (table, copies, count))
-        return cls(held, torch.nn.functional.pad(serve, (0, most - serve.shape[2]), value=-1), number)
+        parts = table, replicas[:, :, :limit], count.clip(max=limit)
+        to_logical, to_physical, counts = (torch.tensor(part, device=device) for part in parts)
+        return cls(
+            to_logical, torch.nn.functional.pad(to_physical, (0, limit - to_physical.shape[2]), value=-1), counts
+        )
 
     def commit(self, state: EplbModelState, layers: int | slice = slice(None)) -> None:
-        """Experts lie like this now in these layers."""
-        places = state.physical_to_logical_map, state.logical_to_physical_map, state.logical_replica_count
-        routes = self.physical_to_logical, self.logical_to_physical, self.replica_count
-        torch._foreach_copy_([place[layers] for place in places], [part[layers] for part in routes])  # one launch
+        """Copy the tables of `layers` into vLLM's state, in one launch."""
+        targets = state.physical_to_logical_map, state.logical_to_physical_map, state.logical_replica_count
+        sources = self.physical_to_logical, self.logical_to_physical, self.replica_count
+        torch._foreach_copy_([target[layers] for target in targets], [source[layers] for source in sources])
 
 
 def _get_current_routes(state: EplbModelState) -> ReplicaRoutes:
-    number = state.logical_replica_count.cpu().numpy()
-    return ReplicaRoutes(state.logical_to_physical_map[:, :, : number.max()].cpu().numpy(), number)
+    counts = state.logical_replica_count.cpu().numpy()
+    return ReplicaRoutes(state.logical_to_physical_map[:, :, : counts.max()].cpu().numpy(), counts)
 
 
 @dataclass(frozen=True)
 class _PendingMove:
-    """From the table `old` to `new`, both [layers, N * S]."""
+    """A move from one physical-to-logical table to another."""
 
     old: IntArray
     new: IntArray
@@ -86,18 +83,23 @@ class _PendingMove:
 
 
 class ElasticEplbState(EplbState):
-    """EPLB state that follows the membership and stays consistent when a rearrangement is cut short."""
+    """EPLB state that follows membership changes and survives an interrupted rearrangement.
+
+    A `table` is a physical-to-logical map of shape [layers, ranks * slots].
+    """
 
     on_transfer: TransferHook | None = None
-    on_change: Callable[[], None] | None = None
-    """Called on all ranks when balancing has changed what they hold."""
-    on_load: Callable[[IntArray, tuple[float, ...] | None], None] | None = None
-    """Called in the first process of the group with what `LoadCounted` says."""
-    rebalance_paused = False
-    """Experts are on the move, on all ranks alike: balancing waits for its next turn."""
+    on_change: Callable[[], None] | None = None  # called on all ranks after balancing has moved experts
+    on_load: Callable[[IntArray, tuple[float, ...] | None], None] | None = None  # called on the first EP rank only
+    rebalance_paused = False  # set on all ranks while a respread moves experts
     _pending_move: _PendingMove | None = None
     _transfer: ExpertTransfer
     _load_accumulator: LoadAccumulator
+
+    @property
+    def _state(self) -> EplbModelState:
+        (state,) = self.model_states.values()
+        return state
 
     def reset_placement(
         self,
@@ -106,21 +108,21 @@ class ElasticEplbState(EplbState):
         physical_to_logical: IntArray,
         expert_load: Load | None = None,
     ) -> None:
-        """Start over with `physical_to_logical` [layers, N * S] and the group sizes of a new epoch.
+        """Adopt the table and group size of a new epoch.
 
-        Load statistics restart: counts of an old epoch are indexed by physical experts that no longer exist. Copies are
-        chosen by `tokens` [layers, E], which all ranks are told: a new one knows nothing of the load by itself.
+        Load statistics restart, because they are indexed by physical expert. Replicas are chosen by `expert_load`
+        [layers, experts], which the supervisor sends to all ranks, since a new rank has no statistics.
         """
         first = not self.model_states
         if first:
             self._model_config = model_config
-            # vLLM refuses more than 1023 slots to spare, and its tables are replaced below.
+            # vLLM rejects more than 1023 redundant experts, and its tables are replaced below anyway.
             with override_attrs(model, num_redundant_experts=0, num_physical_experts=model.num_logical_experts):
                 self.add_model(model, model_config)
-            self.is_async = False  # vLLM's way: a thread with a communicator of its own, which nobody could abort
-        (state,) = self.model_states.values()
+            self.is_async = False  # vLLM's async mode uses a thread and a communicator that cannot be aborted
+        state = self._state
         if first:
-            state.communicator, state.expert_buffer = None, []  # the buffer fits only layers like the first
+            state.communicator, state.expert_buffer = None, []  # vLLM's buffer fits only layers like the first
             self._transfer = ExpertTransfer(get_eplb_group(), max(map(total_bytes, model.expert_weights)))
         layers, physical = physical_to_logical.shape
         if first or physical != state.physical_to_logical_map.shape[1]:
@@ -130,33 +132,29 @@ class ElasticEplbState(EplbState):
             )
             assert state.num_unpadded_tokens_tensors is not None
             self._propagate_shared_tensors(model, state.num_unpadded_tokens_tensors)
-        known = None if expert_load is None else np.array(expert_load, dtype=np.int64)
-        # In host memory: to read it on the device would be to wait for the step that runs there.
-        unknown = torch.ones_like(state.last_expert_load, device="cpu")
-        state.last_expert_load = unknown if known is None else torch.tensor(known, device="cpu")
+        load = None if expert_load is None else np.array(expert_load, dtype=np.int64)
+        # Kept on the CPU, because reading it from the device would wait for the running step.
+        uniform = torch.ones_like(state.last_expert_load, device="cpu")
+        state.last_expert_load = uniform if load is None else torch.tensor(load, device="cpu")
         _RoutingTables.build(state, physical_to_logical).commit(state)
-        asked_for_more = self.parallel_config.eplb_config.step_interval < EPLBConfig().step_interval
-        self._load_accumulator = LoadAccumulator(
-            0 if asked_for_more else REBALANCE_TOKENS * get_ep_group().world_size, known
-        )
+        short_interval = self.parallel_config.eplb_config.step_interval < EPLBConfig().step_interval
+        min_tokens = 0 if short_interval else REBALANCE_TOKENS * get_ep_group().world_size
+        self._load_accumulator = LoadAccumulator(min_tokens, load)
         self.rebalance_paused, self._pending_move = False, None
         self.reset_load_stats()
 
-    def prepare_forward(self, model_config: ModelConfig, num_unpadded_tokens: int, *ubatches: Any, **more: Any) -> None:
-        """Also before a step of the model that drafts tokens: its experts are in the same tables."""
-        super().prepare_forward(self._model_config, num_unpadded_tokens, *ubatches, **more)
+    def prepare_forward(self, model_config: ModelConfig, num_unpadded_tokens: int, *args: Any, **kwargs: Any) -> None:
+        """Always use the target model's state, which also has the draft model's experts."""
+        super().prepare_forward(self._model_config, num_unpadded_tokens, *args, **kwargs)
 
-    def step(self, *arguments: Any, **options: Any) -> None:
-        """A rank that warms up has nobody to add loads up with, to balance or to log them."""
+    def step(self, *args: Any, **kwargs: Any) -> None:
+        """Run vLLM's EPLB step, except during warm-up, when the rank has no peers."""
         if not isinstance(get_ep_group().device_group, PlaceholderProcessGroup):
-            with gpu_sync_allowed():  # or VLLM_GPU_SYNC_CHECK would end all ranks in `rearrange`
-                super().step(*arguments, **options)
+            with gpu_sync_allowed():  # or VLLM_GPU_SYNC_CHECK would fail all ranks in `rearrange`
+                super().step(*args, **kwargs)
 
     def reset_load_stats(self) -> None:
-        """Start the window anew: counts are by physical expert, and those stand for other experts now.
-
-        Whoever calls it does so at the same step on all ranks: the next rearrangement is a full interval away.
-        """
+        """Restart the load window after experts have moved. All ranks must call this at the same step."""
         for state in self.model_states.values():
             state.expert_load_pass_buffer.zero_()
             state.expert_load_window.zero_()
@@ -168,89 +166,79 @@ class ElasticEplbState(EplbState):
         device = self.device
         table = torch.full((layers, physical), -1, dtype=torch.int64, device=device)
         state.physical_to_logical_map = state.physical_to_logical_map_buffer = table
-        copies = TRITON_ALIGNMENT * math.ceil(
-            get_ep_group().world_size / TRITON_ALIGNMENT
-        )  # no kernel is compiled anew for it
-        shape = (layers, state.logical_to_physical_map.shape[1], copies)
+        # Rounded up, so that a new group size does not recompile a Triton kernel.
+        max_replicas = TRITON_ALIGNMENT * math.ceil(get_ep_group().world_size / TRITON_ALIGNMENT)
+        shape = (layers, state.logical_to_physical_map.shape[1], max_replicas)
         state.logical_to_physical_map = torch.full(shape, -1, dtype=torch.int64, device=device)
         load = torch.zeros((layers, physical), dtype=torch.int32, device=device)
         state.expert_load_pass = state.expert_load_pass_buffer = load
-        # It has 100 MB for a large model. A group that is no larger than any before needs no new memory this way.
+        # The window has 100 MB for a large model. Resizing in place allocates only if the group is larger than ever.
         state.expert_load_window.resize_(self.expert_load_window_size, layers, physical)
 
     def get_expert_map(self, group_rank: int, slots: int) -> IntArray:
-        """What the slots of the rank at dense `position` hold now, [layers, slots]."""
+        """Return a rank's local expert map, [layers, slots]."""
         table: IntArray = self.get_device_expert_map(group_rank, slots).cpu().numpy()
         return table
 
     def get_device_expert_map(self, group_rank: int, slots: int) -> torch.Tensor:
-        """The same in a copy on the device, without waiting for it."""
-        (state,) = self.model_states.values()
-        return state.physical_to_logical_map[:, group_rank * slots : (group_rank + 1) * slots].clone()
+        """Return a copy of the local expert map on the device, without synchronizing."""
+        return self._state.physical_to_logical_map[:, group_rank * slots : (group_rank + 1) * slots].clone()
 
-    def record_loaded_slots(self, group_rank: int, slots: int, contents: Iterable[SlotAssignment]) -> None:
-        """Slots of the rank at dense `position` have been filled. The table says so at once: the regroup that they
-        were filled for may still fail, and the next plan starts from what is really there."""
-        (state,) = self.model_states.values()
-        table = state.physical_to_logical_map.cpu()  # on a device each entry would be a call of its own
-        for content in contents:
-            table[content.layer, group_rank * slots + content.slot] = content.expert
-        state.physical_to_logical_map.copy_(table)
+    def record_loaded_slots(self, group_rank: int, slots: int, assignments: Iterable[SlotAssignment]) -> None:
+        """Enter loaded slots in the table now: the regroup may still fail, and the next plan must know of them."""
+        table = self._state.physical_to_logical_map.cpu()  # on the device, each entry would be a separate launch
+        for assignment in assignments:
+            table[assignment.layer, group_rank * slots + assignment.slot] = assignment.expert
+        self._state.physical_to_logical_map.copy_(table)
 
     def find_changed_layers(self, table: IntArray) -> tuple[int, ...]:
-        """Layers in which ranks hold anything else than in `table` [layers, N * S]. The same answer on all ranks.
-
-        Raises ValueError for a table of another size than this group's.
-        """
-        (state,) = self.model_states.values()
-        current = state.physical_to_logical_map.cpu().numpy()
+        """Return the layers that differ from `table`, the same on all ranks. Raises ValueError for a wrong shape."""
+        current = self._state.physical_to_logical_map.cpu().numpy()
         if current.shape != table.shape:
-            raise ValueError(f"a table of {list(table.shape)} for a group of {list(current.shape)}")
+            raise ValueError(f"the table has shape {list(table.shape)}, but this group needs {list(current.shape)}")
         return tuple(int(layer) for layer in np.flatnonzero((current != table).any(axis=1)))
 
     def set_target_map(self, table: IntArray) -> None:
-        """Layers are to move to `table` [layers, N * S]. To route all of them takes little longer than one."""
-        (state,) = self.model_states.values()
-        routes = _RoutingTables.build(state, table)  # first: the device is still busy with its step
-        self._pending_move = _PendingMove(state.physical_to_logical_map.cpu().numpy().copy(), table, routes)
+        """Set the target of `move_layers`. Routing all layers at once takes little longer than routing one."""
+        routes = _RoutingTables.build(self._state, table)  # first, while the device is still busy with its step
+        self._pending_move = _PendingMove(self._state.physical_to_logical_map.cpu().numpy().copy(), table, routes)
 
     def move_layers(self, layers: tuple[int, ...]) -> MoveResult:
-        """Bring the first of `layers` to the table of `aim`, with all other ranks, and those that can go beside it.
+        """Move the first of `layers` to the target, with as many of the following ones as can move concurrently.
 
-        Raises PeerLost; all of them are as before then.
+        This is a collective. If it raises PeerLost, no layer has changed.
         """
-        (state,) = self.model_states.values()
-        move, group = self._pending_move, get_ep_group()
+        state, move, group = self._state, self._pending_move, get_ep_group()
         assert move is not None
-        ranks, own = range(group.world_size), group.rank_in_group
-        hosts = [0 for _ in ranks] if group.hierarchical is None else group.hierarchical.hosts
-        each = (plan_transfers(move.old[layer], move.new[layer], hosts) for layer in layers)
-        moving = dict(zip(layers, take_concurrent_layers(each), strict=False))
+        ranks, own_rank = range(group.world_size), group.rank_in_group
+        nodes = [0 for _ in ranks] if group.hierarchical is None else group.hierarchical.nodes
+        plans = (plan_transfers(move.old[layer], move.new[layer], nodes) for layer in layers)
+        moving = dict(zip(layers, take_concurrent_layers(plans), strict=False))
         sends: list[list[torch.Tensor]] = [[] for _ in ranks]
         receives: list[list[torch.Tensor]] = [[] for _ in ranks]
-        further: list[tuple[torch.Tensor, torch.Tensor]] = []
-        sent: Counter[int] = Counter()
-        for layer, planned in moving.items():
+        local_copies: list[tuple[torch.Tensor, torch.Tensor]] = []
+        sent_bytes: Counter[int] = Counter()
+        for layer, transfers in moving.items():
             weights = [byte_view(part).view(len(part), -1) for part in state.model.expert_weights[layer]]
             expert_bytes = total_bytes(weights) // len(weights[0])
-            for sender, slot, receiver, (first, *others) in planned:
-                sent[sender] += expert_bytes
-                if sender == own:
+            for sender, slot, receiver, (first, *others) in transfers:
+                sent_bytes[sender] += expert_bytes
+                if sender == own_rank:
                     sends[receiver] += [part[slot] for part in weights]
-                if receiver == own:
+                if receiver == own_rank:
                     receives[sender] += [part[first] for part in weights]
-                    further += [(part[other], part[first]) for other, part in product(others, weights)]
+                    local_copies += [(part[other], part[first]) for other, part in product(others, weights)]
 
         self._call_transfer_hook(moving, "transfer")
-        arrived = self._transfer.exchange(sends, receives, max(sent.values(), default=0))
+        received = self._transfer.exchange(sends, receives, max(sent_bytes.values(), default=0))
         self._call_transfer_hook(moving, "commit")
-        arrived.commit()
-        for place, piece in further:
-            place.copy_(piece)
+        received.commit()
+        for target, source in local_copies:
+            target.copy_(source)
         for layer in moving:
             move.routes.commit(state, layer)
         self._call_transfer_hook(moving, "done")
-        return MoveResult(len(moving), sum(total_bytes(receives[sender]) for sender in ranks if sender != own))
+        return MoveResult(len(moving), sum(total_bytes(receives[sender]) for sender in ranks if sender != own_rank))
 
     def rearrange(
         self,
@@ -258,59 +246,57 @@ class ElasticEplbState(EplbState):
         rank_mapping: dict[int, int] | None = None,
         use_last_expert_load: bool = False,
     ) -> None:
-        """Balance experts once the windows have enough tokens, layer by layer, each layer whole or not at all.
+        """Rebalance once enough tokens have been counted. Each layer moves atomically.
 
-        With vLLM's `use_async`, its default, the load is only told of, and the supervisor plans. For a large model that
-        takes half a second, in which no rank would step.
-
-        By our own policy: vLLM's knows no ranks, and takes the last copy but one from experts that few tokens want.
+        With `use_async`, vLLM's default, ranks only report the load and the supervisor plans, because planning for a
+        large model would stall all ranks for half a second. vLLM's own policy is not used: it ignores ranks, and would
+        remove the spare replica of rarely used experts.
         """
-        if is_profile or self.rebalance_paused:
+        if is_profile or self.rebalance_paused or not self.model_states:
             return
-        for state in self.model_states.values():
-            if (load := self._load_accumulator.add(self._reduce_window_load(state))) is None:
-                return
-            state.last_expert_load = torch.tensor(load, device="cpu")
-            group = get_ep_group().device_group
-            started = time.monotonic()
-            old = state.physical_to_logical_map.cpu().numpy()
-            # Copies that lie well may be the wrong ones to serve.
-            routes, excesses = reroute(_get_current_routes(state), old, get_ep_group().world_size, load)
-            _RoutingTables.build(state, old, routes).commit(state)
-            use_async = self.parallel_config.eplb_config.use_async
-            if group.rank() == 0 and self.on_load is not None:
-                log.info("load_counted", tokens=int(load.sum()))
-                self.on_load(load, tuple(excesses.tolist()) if use_async else None)
-            if use_async:
-                return
-            ranks = get_dp_group()  # copies are to lie on different ones
-            hosts = None if ranks.hierarchical is None else dict(enumerate(map(str, ranks.hierarchical.hosts)))
-            new = rebalance(load, old, ranks.world_size, hosts, excesses)
-            moved = int((new != old).sum())
-            if moved:
-                self.set_target_map(new)
-            layers = self.find_changed_layers(new)
-            while layers:
-                layers = layers[self.move_layers(layers).num_layers :]
-            if group.rank() == 0:
-                seconds = round(time.monotonic() - started, 4)
-                log.info("experts_rearranged", moved=moved, tokens=int(load.sum()), seconds=seconds)
-            if moved:
-                self.reset_load_stats()
-                if self.on_change is not None:
-                    self.on_change()
+        state = self._state
+        if (load := self._load_accumulator.add(self._reduce_window_load(state))) is None:
+            return
+        state.last_expert_load = torch.tensor(load, device="cpu")
+        ep_group, dp_group = get_ep_group(), get_dp_group()
+        started, is_first = time.monotonic(), ep_group.device_group.rank() == 0
+        old = state.physical_to_logical_map.cpu().numpy()
+        # Even with a good placement, other replicas may serve this load better.
+        routes, excesses = reroute(_get_current_routes(state), old, ep_group.world_size, load)
+        _RoutingTables.build(state, old, routes).commit(state)
+        use_async = self.parallel_config.eplb_config.use_async
+        if is_first and self.on_load is not None:
+            log.info("load_counted", tokens=int(load.sum()))
+            self.on_load(load, tuple(excesses.tolist()) if use_async else None)
+        if use_async:
+            return
+        # Plan by DP rank, so that replicas end up on different ranks and not just on different shards.
+        nodes = None if dp_group.hierarchical is None else dict(enumerate(map(str, dp_group.hierarchical.nodes)))
+        new = rebalance(load, old, dp_group.world_size, nodes, excesses)
+        if moved := int((new != old).sum()):
+            self.set_target_map(new)
+        layers = self.find_changed_layers(new)
+        while layers:
+            layers = layers[self.move_layers(layers).num_layers :]
+        if is_first:
+            seconds = round(time.monotonic() - started, 4)
+            log.info("experts_rearranged", moved=moved, tokens=int(load.sum()), seconds=seconds)
+        if moved:
+            self.reset_load_stats()
+            if self.on_change is not None:
+                self.on_change()
 
     def _reduce_window_load(self, state: EplbModelState) -> IntArray:
-        """The tokens of each expert in the whole group, [layers, E]. Raises PeerLost."""
+        """Return the group's token count for each logical expert, [layers, experts]. Raises PeerLost."""
         model = state.model
         load = torch.zeros((model.num_moe_layers, model.num_logical_experts), dtype=torch.int64, device=self.device)
         for steps in state.expert_load_window.split(LOAD_WINDOW_CHUNK_STEPS):
             load.scatter_add_(1, state.physical_to_logical_map, steps.sum(dim=0, dtype=torch.int64))
         config = self.parallel_config.eplb_config
-        if config.window_size <= config.step_interval:  # a rank without requests would bring the same tokens again
+        if config.window_size <= config.step_interval:  # or an idle rank would report the same tokens again
             state.expert_load_window.zero_()
         (load,) = self._allreduce_list([load])
-        get_ep_group().device_group.synchronize()  # a sum that was aborted is no load
+        get_ep_group().device_group.synchronize()  # raises if the sum was aborted
         return load.cpu().numpy()
 
     def _call_transfer_hook(self, layers: Iterable[int], point: str) -> None:

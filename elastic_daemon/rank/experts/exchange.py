@@ -1,6 +1,7 @@
-"""In what form an expert layer sends tokens to other ranks, and sums back.
+"""Describes the format in which an MoE layer dispatches tokens and combines results.
 
-That follows from its kernel, and no collective checks it: ranks that differ would wait for ever, or misread each other.
+The format depends on the kernel, and no collective checks it: ranks that differ would hang or misread each other. The
+description is hashed into the rank's `Layout`, so rewording it would keep upgraded ranks from joining older ones.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from elastic_daemon.patches import exact_sums
 
 
 def describe_exchange_format(layer: RoutedExperts) -> str:
-    """In words, which are the same for all kernels that understand each other, and in groups of all sizes."""
+    """Return a description that is equal for all compatible kernels, in groups of any size."""
     method, config = layer.quant_method, layer.moe_config
     experts = method.moe_kernel.fused_experts
     sent = config.hidden_dim_unpadded if method.skip_forward_padding else config.hidden_dim
@@ -38,7 +39,7 @@ def _describe_token_format(experts: Any, unquantized: torch.dtype) -> str:
 
 def _describe_scale_format(config: Any) -> str:
     if config.block_shape is not None:
-        # DeepGEMM keeps only the exponent of such a scale, whoever has made it.
+        # DeepGEMM keeps only the exponent of a scale, whichever kernel produced it.
         scale = "a power of two" if config.use_fp8_w8a8 and is_deep_gemm_e8m0_used() else "a scale"
         return f"{scale} for each {config.block_shape[-1]}"
     if config.per_act_token_quant:
@@ -47,10 +48,9 @@ def _describe_scale_format(config: Any) -> str:
 
 
 def _describe_sum_format(experts: Any, layer: RoutedExperts) -> str:
-    if isinstance(experts, FallbackExperts):  # it chooses by the size of a step, which is the same on all ranks
-        return " or ".join(
-            dict.fromkeys(_describe_sum_format(one, layer) for one in (experts.experts, experts.fallback_experts))
-        )
+    if isinstance(experts, FallbackExperts):  # chooses by the step's size, which is the same on all ranks
+        kernels = experts.experts, experts.fallback_experts
+        return " or ".join(dict.fromkeys(_describe_sum_format(kernel, layer) for kernel in kernels))
     if next(layer.parameters()).is_cpu:
         exact = exact_sums.partial_sums.exact and experts.quant_config.weight_quant_dtype is None
     else:

@@ -1,8 +1,8 @@
-"""A rank copies experts from its slots to host memory while it serves.
+"""Writes host copies of a rank's experts while it serves.
 
-The main thread has the device copy slots between two steps, since a move could overwrite them at any other time. It
-never waits for the device: its peers would wait with it, for seconds in all. A thread of its own does, computes digests
-and writes files, and wakes the main thread for the next ones, which it also does while the rank is idle.
+The main thread clones slots on the device between two steps, because a move could overwrite them at any other time. It
+never waits for the device, which would stall its peers too, for seconds in total. A writer thread waits instead, hashes
+and writes the files, and then wakes the main thread, even an idle one, for the next batch.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache
 from typing import Any
@@ -29,44 +29,41 @@ from elastic_daemon.wire.rank_messages import FromRank
 
 log = structlog.get_logger(__name__)
 
-STAGED_BYTES = 16 << 20
-"""Copied between two steps, and one expert at least. The device mostly has room for that while it serves."""
+STAGED_BYTES = 16 << 20  # cloned between two steps, at least one expert; a serving GPU usually has this much free
+
+SlotRequest = tuple[int, int, int]  # (layer, slot, expert)
 
 
 @cache
 def _get_copy_stream(device: torch.device) -> torch.cuda.Stream:
-    """torch hands out the same 32 streams of a priority again and again. One of the usual priority may be the one on
-    which the main thread captures a step just now, and a copy there would end both the capture and this thread."""
+    # torch reuses 32 streams per priority. One of default priority might be capturing a CUDA graph in the main thread,
+    # and a copy on it would fail both the capture and the writer.
     return torch.cuda.Stream(device, priority=-1)
 
 
 @dataclass(frozen=True)
 class _StagedBatch:
-    """Slots on their way to files: (layer, slot, expert) as they were ordered, and weights on the device.
-
-    `column`: what the slots held when they were copied. `copied`: when it has happened; None on CPU, where it has.
-    `rest`: what is left of their order, which a newer one may have replaced by the time they are written.
-    """
+    """Cloned slots that wait for the writer thread."""
 
     epoch: int
-    slots: tuple[tuple[tuple[int, int, int], Weights], ...]
-    expert_map: torch.Tensor
-    copied_event: torch.cuda.Event | None
+    slots: tuple[tuple[SlotRequest, Weights], ...]
+    expert_map: torch.Tensor  # at the time of cloning
+    copied_event: torch.cuda.Event | None  # None on CPU, where cloning is synchronous
     started_at: float
-    remaining: deque[tuple[int, int, int]]
+    remaining: deque[SlotRequest]  # the rest of this batch's request, which a newer one may have replaced
 
     def fetch_to_host(self) -> Iterator[tuple[tuple[int, int], Weights]]:
-        """What is in host memory then: (layer, expert) and weights. Not those that had moved away."""
+        """Yield (layer, expert) and CPU weights, skipping experts that had already left their slot."""
         with self._stream():
-            column = self.expert_map.cpu()
+            expert_map = self.expert_map.cpu()
             for (layer, slot, expert), weights in self.slots:
-                if int(column[layer, slot]) == expert:
+                if int(expert_map[layer, slot]) == expert:
                     yield (layer, expert), {name: part.cpu() for name, part in weights.items()}
                 else:
-                    log.info("expert_not_stored", layer=layer, expert=expert, because="it has moved away")
+                    log.info("expert_not_stored", layer=layer, expert=expert, because="the expert has left its slot")
 
     def _stream(self) -> AbstractContextManager[Any]:
-        """Beside that of the steps, or this thread would wait for them."""
+        """Switch to a separate stream, so that copies do not wait for steps."""
         if self.copied_event is None:
             return nullcontext()
         stream = _get_copy_stream(self.expert_map.device)
@@ -75,10 +72,10 @@ class _StagedBatch:
 
 
 class HostCopyWriter:
-    """Belongs to the main thread, except for `_run_writer` and what it calls.
+    """Stages and writes host copies. Its public methods belong to the main thread.
 
-    `column`: what this rank holds, [layers, S], in a copy on its device; `send`: to the supervisor; `wake`: has `stage`
-    called in the main thread. The last two are called from the writing thread.
+    `get_expert_map` returns a copy of the local expert map on the device. The writer thread calls `send`, which reports
+    to the supervisor, and `wake`, which makes the main thread call `stage`.
     """
 
     def __init__(
@@ -96,86 +93,76 @@ class HostCopyWriter:
         self._get_expert_map = get_expert_map
         self._send = send
         self._wake = wake
-        self._pending: deque[tuple[int, int, int]] = deque()
+        self._pending: deque[SlotRequest] = deque()
         self._epoch = 0
-        self._is_failing = False  # and the log has said so: the controller asks again and again
+        self._is_failing = False  # limits error logs, because the controller keeps retrying
         self._staged: queue.SimpleQueue[_StagedBatch] = queue.SimpleQueue()
         self._is_writing = threading.Event()
-        # Now: the first order comes after a loss, and a survivor that got no thread then would end.
+        # Start now: the first request follows a loss, and failing to start a thread then would kill a survivor.
         threading.Thread(target=self._run_writer, name="host-copies", daemon=True).start()
 
-    def submit(self, epoch: int, experts: Iterable[tuple[int, int, int]]) -> None:
-        """Store these, (layer, slot, expert), in this epoch. An order has all that lack a copy, so that it takes the
-        place of the one before."""
+    def submit(self, epoch: int, experts: Iterable[SlotRequest]) -> None:
+        """Queue slots to store. Each request lists all missing copies, so it replaces the previous one."""
         self._epoch = epoch
         self._pending = deque(experts)
 
     def cancel(self) -> None:
-        """The epoch has ended: whatever has not been read from its slot will be asked for again."""
+        """Drop the queue at the end of an epoch. The controller requests the missing copies again."""
         self._pending.clear()
         self._is_failing = False
 
     def stage(self) -> None:
-        """Have the next experts copied from their slots, unless the last ones are still being written."""
+        """Clone the next batch, unless the previous one is still being written."""
         if not self._pending or self._is_writing.is_set():
             return
-        left = len(self._pending)
+        remaining = len(self._pending)
         try:
             staged = self._clone_next_batch()
         except (MemoryError, RuntimeError) as error:
-            # A copy is not worth a rank. If the device is broken, the next step says so.
+            # A host copy is not worth losing the rank. If the device is broken, the next step fails.
             self._pending.clear()
-            return self._log_failure(error, 0, left)
+            return self._log_failure(error, 0, remaining)
         self._is_writing.set()
         self._staged.put(staged)
 
     def _clone_next_batch(self) -> _StagedBatch:
-        began, column = time.monotonic(), self._get_expert_map()
-        staged: list[tuple[tuple[int, int, int], Weights]] = []
+        started, expert_map = time.monotonic(), self._get_expert_map()
+        staged: list[tuple[SlotRequest, Weights]] = []
         size = 0
         while self._pending and size < STAGED_BYTES:
             layer, slot, expert = self._pending.popleft()
             weights = self._slots.clone_slot(layer, slot)
             staged.append(((layer, slot, expert), weights))
             size += sum(tensor.nbytes for tensor in weights.values())
-        copied = torch.cuda.current_stream(column.device).record_event() if column.is_cuda else None
-        return _StagedBatch(self._epoch, tuple(staged), column, copied, began, self._pending)
+        copied = torch.cuda.current_stream(expert_map.device).record_event() if expert_map.is_cuda else None
+        return _StagedBatch(self._epoch, tuple(staged), expert_map, copied, started, self._pending)
 
     def _run_writer(self) -> None:
-        try:
+        with suppress(ControlClosed):  # the control thread makes the process exit
             while True:
                 self._store(self._staged.get())
                 self._is_writing.clear()
                 self._wake()
-        except ControlClosed:
-            pass  # the control thread ends the process
 
     def _store(self, staged: _StagedBatch) -> None:
         stored: list[tuple[int, int]] = []
         size = 0
         try:
-            for content, weights in staged.fetch_to_host():
-                size += self._copies.write(*content, weights)
-                stored.append(content)
-        except Exception as error:
-            # Mostly no space, or no memory. The next order tries again, and needs this thread for it.
+            for key, weights in staged.fetch_to_host():
+                size += self._copies.write(*key, weights)
+                stored.append(key)
+        except Exception as error:  # usually out of space or memory; the thread must survive for the next request
             self._log_failure(error, len(stored), len(staged.slots) - len(stored) + len(staged.remaining))
-            staged.remaining.clear()  # the main thread takes nothing from it while this one writes
+            staged.remaining.clear()  # safe: the main thread takes nothing from it during a write
         else:
             self._is_failing = False
         seconds = time.monotonic() - staged.started_at
-        log.debug(
-            "host_copies_stored",
-            epoch=staged.epoch,
-            experts=len(stored),
-            bytes=size,
-            seconds=round(seconds, 4),
-            gb_per_s=gb_per_s(size, seconds),
-        )
+        stats = {"bytes": size, "seconds": round(seconds, 4), "gb_per_s": gb_per_s(size, seconds)}
+        log.debug("host_copies_stored", epoch=staged.epoch, experts=len(stored), **stats)
         if stored:
             self._send(p.RankStored(*self._identity, staged.epoch, tuple(stored), seconds, size))
 
     def _log_failure(self, error: Exception, stored: int, remaining: int) -> None:
-        say = log.debug if self._is_failing else log.error
-        say("host_copies_failed", stored=stored, left=remaining, error=str(error))
+        emit = log.debug if self._is_failing else log.error
+        emit("host_copies_failed", stored=stored, left=remaining, error=str(error))
         self._is_failing = True

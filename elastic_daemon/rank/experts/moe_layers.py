@@ -1,8 +1,8 @@
-"""The expert layers of any model, found by what they have in common, and made so that their experts can move.
+"""Finds the MoE layers of any model, and checks that their experts can move.
 
-vLLM lets the code of each model say whether its experts can be balanced. What balancing needs is in the layers, which
-all models make in one place: a router that asks a table where an expert is, and slots for more experts than there are.
-So layers are made with both, whatever the model says, and models that offer no `MixtureOfExperts` get one.
+vLLM lets each model declare EPLB support, but what EPLB needs is in the common MoE layer: a router that looks experts
+up in a table, and redundant slots. So layers are always built with both (`elastic_daemon/patches/moe.py`), and models
+that do not implement `MixtureOfExperts` get a generic implementation.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from elastic_daemon.errors import ConfigError
 
 
 class GenericMixtureOfExperts(MixtureOfExperts):
-    """Stands for the expert layers of a model whose code offers no `MixtureOfExperts`."""
+    """Implements `MixtureOfExperts` for a model that does not."""
 
     def __init__(self, layers: Sequence[MoERunner]) -> None:
         config = layers[0].moe_config
@@ -35,10 +35,7 @@ class GenericMixtureOfExperts(MixtureOfExperts):
 
 
 def set_physical_expert_counts(model: MixtureOfExperts, num_physical: int, num_local: int) -> None:
-    """For a group with other numbers of expert slots: in all, and on this rank.
-
-    Models have code of their own for it, which does the same, and in some does not work: nothing in vLLM has called it.
-    """
+    """Resize the model for a new group. Models have a method for this, but vLLM never calls it and some fail."""
     model.num_physical_experts = num_physical
     model.num_local_physical_experts = num_local
     model.num_redundant_experts = num_physical - model.num_logical_experts
@@ -51,62 +48,51 @@ def find_moe_layers(model: torch.nn.Module) -> list[MoERunner]:
 
 
 def get_moe_model(model: torch.nn.Module) -> MixtureOfExperts:
-    """The expert layers of `model`. Raises ConfigError where experts cannot move, with the trait that is in the way."""
-    found = get_mixture_of_experts_model(model)
-    if found is None or _lacks_resize_support(found):
-        layers = find_moe_layers(model)
-        if not layers:
-            raise ConfigError("the model has no expert layers of vLLM's common kind, so that its experts cannot move")
-        found = GenericMixtureOfExperts(layers)
+    """Return the model's `MixtureOfExperts`. Raises ConfigError if its experts cannot move."""
+    experts = get_mixture_of_experts_model(model)
+    if experts is None or _lacks_resize_support(experts):
+        if not (layers := find_moe_layers(model)):
+            raise ConfigError("the model does not use vLLM's common MoE layer, so its experts cannot move")
+        experts = GenericMixtureOfExperts(layers)
     config = get_current_vllm_config()
-    if config.parallel_config.enable_eplb:  # else this rank has no peers, and never will
-        for runner in found.moe_layers:
-            _require_movable(runner, found.num_logical_experts)
+    if config.parallel_config.enable_eplb:  # otherwise this rank will never have peers
+        for runner in experts.moe_layers:
+            _require_movable(runner, experts.num_logical_experts)
         if config.model_config.supports_multimodal_inputs:
             _reject_modality_specific_experts(model)
-    return found
+    return experts
 
 
 def _reject_modality_specific_experts(model: torch.nn.Module) -> None:
-    """All ranks have to enter the same expert layers in each step, with all their tokens.
+    """Reject separate experts for text and images: all ranks must enter the same MoE layers with all their tokens.
 
-    A layer with one set of experts for text and another one for pictures does not. A rank with a picture would fail in
-    the exchange of tokens, or, in a step with nothing else, get what the experts for text of its peers say.
+    A rank with an image would fail in dispatch or, in a step without text, get the output of its peers' text experts.
     """
     first: dict[str, str] = {}
     for name, module in model.named_modules():
-        if isinstance(module, MoERunner) and (other := first.setdefault(_get_block_prefix(name), name)) != name:
+        block = re.sub(r"(\.[^.\d][^.]*)+$", "", name)  # the name up to the layer number
+        if isinstance(module, MoERunner) and (other := first.setdefault(block, name)) != name:
             raise ConfigError(
-                f"a layer has two sets of experts ({other}, {name}), for text and for other input, and ranks cannot "
-                "share experts that only some steps use; serve text alone with --language-model-only"
+                f"a layer has separate experts for text and multimodal input ({other}, {name}), and ranks cannot share "
+                "experts that only some steps use; serve text only with --language-model-only"
             )
 
 
-def _get_block_prefix(name: str) -> str:
-    """The name of a module, up to the number of the layer that it is in."""
-    return re.sub(r"(\.[^.\d][^.]*)+$", "", name)
-
-
 def _lacks_resize_support(model: MixtureOfExperts) -> bool:
-    """Whether its code is that of the protocol, which does nothing: layers would go by the group of the start."""
-    own = type(model).update_physical_experts_metadata
-    return own is MixtureOfExperts.update_physical_experts_metadata
+    """Return True if the model inherits the protocol's no-op, so that its layers would keep their initial group."""
+    return type(model).update_physical_experts_metadata is MixtureOfExperts.update_physical_experts_metadata
 
 
 def _require_movable(runner: MoERunner, num_experts: int) -> None:
     name, layer = runner.layer_name, runner.routed_experts
     if runner.eplb_state is None:
-        raise ConfigError(f"{name}: its router asks no table where an expert is, so that experts cannot move")
+        raise ConfigError(f"{name}: the router does not use the EPLB tables, so experts cannot move")
     if layer.quant_method.is_monolithic:
-        raise ConfigError(f"{name}: its kernel routes tokens itself, past the table of where experts are")
-    if runner.moe_config.num_logical_experts != num_experts:
-        raise ConfigError(
-            f"{name} has {runner.moe_config.num_logical_experts} experts and other layers {num_experts}: one "
-            "table for all "
-            "layers cannot hold them"
-        )
+        raise ConfigError(f"{name}: the kernel routes tokens itself, bypassing the EPLB tables, so experts cannot move")
+    if (count := runner.moe_config.num_logical_experts) != num_experts:
+        raise ConfigError(f"{name} has {count} experts and other layers {num_experts}; all must have the same number")
     if layer.expert_map_manager.num_fused_shared_experts:
-        raise ConfigError(f"{name}: shared experts lie among the routed ones, which move")
+        raise ConfigError(f"{name}: shared experts are fused with the routed experts, which must be able to move")
 
 
 def get_routed_experts(model: MixtureOfExperts) -> list[RoutedExperts]:

@@ -1,15 +1,9 @@
-"""Experts move while the group serves: all ranks agree on a plan, then move some after each step, in lockstep.
+"""Moves experts while the group serves: all ranks agree on a plan, then move a few layers after each step.
 
-A plan reaches the ranks at different moments, and a layer moves in a collective: all have to begin at the same step. So
-each says in the sync of vLLM's data-parallel engines which plan it holds, and learns in the same collective whether
-all hold the same. From then on each step of the group, also one without requests, is followed by a layer and those that
-can go beside it. Weights and table of a layer change together: a fence may come after any step, and what ranks say they
-hold is true.
-
-How long work between two steps holds up the next one.
-
-With asynchronous scheduling a GPU is still busy with a step when its host goes on. The host's clock would count the
-rest of that step, which may last longer than the work.
+Layers move in collectives, so all ranks must start at the same step, although they receive the plan at different times.
+Each rank reports its pending plan in the DP state sync, and learns there whether all have the same one. From then on,
+every step, including a dummy step, is followed by a move. A layer's weights and table change together, so the local
+expert maps are correct whenever a fence arrives.
 """
 
 from __future__ import annotations
@@ -27,12 +21,15 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.placement import IntArray
 from elastic_daemon.wire.rank_messages import FromRank, to_expert_map
 
-Stopwatch = Callable[[], float]
-"""Waits for what the device has been given since it was started, and returns the seconds."""
+log = structlog.get_logger(__name__)
+
+NO_PLAN = 0  # plan serials start at 1
+
+Stopwatch = Callable[[], float]  # waits for the device, and returns the elapsed seconds
 
 
 def start_stopwatch(device: torch.device) -> Stopwatch:
-    """It runs from when `device` is through with what it has been given so far."""
+    """Time the work enqueued from now on. With async scheduling, the host's clock would include the running step."""
     if device.type != "cuda":
         started = time.monotonic()
         return lambda: time.monotonic() - started
@@ -47,39 +44,28 @@ def start_stopwatch(device: torch.device) -> Stopwatch:
     return stop
 
 
-log = structlog.get_logger(__name__)
-
-NO_PLAN = 0
-"""Serials of plans start at 1."""
-
-
 @dataclass(frozen=True)
 class DPSyncResult:
-    """What the ranks of a group have told each other after a step.
+    """The state of the whole group after a step."""
 
-    `running`: some rank has reason to go on. `paused`: all want to pause. `agreed`: the plan that all hold, or NO_PLAN.
-    `quiet`: all were told to quiesce, and know it of each other: this step was the last one.
-    """
-
-    running: bool
-    paused: bool
-    agreed_serial: int
-    quiesced: bool = False
+    running: bool  # some rank needs another step
+    paused: bool  # all ranks want to pause
+    agreed_serial: int  # the plan that all ranks have, or NO_PLAN
+    quiesced: bool = False  # all ranks are quiescing, so this step was the last
 
 
 def sync_dp_state(
     group: ProcessGroup, unfinished: bool, pausing: bool, serial: int, quiescing: bool = False
 ) -> DPSyncResult:
-    """vLLM's `ParallelConfig.sync_dp_state` with two questions more, in as many collectives: one.
+    """Extend vLLM's `ParallelConfig.sync_dp_state` with the pending plan and quiescing, still in one collective.
 
-    `serial`: of the plan that this rank holds and has not begun, or NO_PLAN. Who holds one that others have not read
-    yet keeps all running: they read it between two steps. So does who was told to quiesce.
+    A rank that has a pending plan or is quiescing keeps the group running, because peers read messages between steps.
     """
-    said = (int(unfinished), int(pausing), serial, int(quiescing))
-    extremes = [*said, *(-value for value in said)]
+    values = (int(unfinished), int(pausing), serial, int(quiescing))
+    extremes = [*values, *(-value for value in values)]  # one MAX reduction gives the maxima and the negated minima
     if group.size() > 1:
-        torch.distributed.all_reduce(of_all := torch.tensor(extremes, dtype=torch.int64), op=ReduceOp.MAX, group=group)
-        extremes = of_all.tolist()
+        torch.distributed.all_reduce(tensor := torch.tensor(extremes, dtype=torch.int64), op=ReduceOp.MAX, group=group)
+        extremes = tensor.tolist()
     any_unfinished, any_pausing, highest, any_quiescing, _, least_pausing, lowest, least_quiescing = extremes
     paused = least_pausing == -1
     undecided = any_pausing == 1 and not paused
@@ -89,14 +75,12 @@ def sync_dp_state(
 
 
 class MoveResult(NamedTuple):
-    """So many layers, of which this rank has received so many bytes."""
-
     num_layers: int
-    num_bytes: int
+    num_bytes: int  # received by this rank
 
 
 class ExpertMover(Protocol):
-    """What is asked of `ElasticEplbState`."""
+    """The part of `ElasticEplbState` that a `Respreader` uses."""
 
     rebalance_paused: bool
 
@@ -108,13 +92,10 @@ class ExpertMover(Protocol):
 
 @dataclass(frozen=True)
 class RespreadPlan:
-    """`balancing`: it is for the load alone."""
-
     epoch: int
     serial: int
-    table: IntArray
-    """[layers, N * S]"""
-    balancing: bool = False
+    table: IntArray  # [layers, ranks * slots]
+    balancing: bool = False  # the plan only balances load
 
 
 @dataclass
@@ -128,7 +109,7 @@ class _RespreadProgress:
 
 
 class Respreader:
-    """One rank's part. `send`: to the supervisor; `column`: what this rank holds, [layers, S]."""
+    """Carries out respread plans on one rank, and reports them to the supervisor with `send`."""
 
     def __init__(
         self,
@@ -148,33 +129,28 @@ class Respreader:
 
     @property
     def pending_serial(self) -> int:
-        """Of the plan that waits for the others to hold it."""
         return self._pending_plan.serial if self._pending_plan is not None else NO_PLAN
 
     @property
     def is_moving(self) -> bool:
-        """The same on all ranks between two steps."""
+        """Between two steps, this is the same on all ranks."""
         return self._progress is not None
 
     def submit(self, plan: RespreadPlan) -> None:
-        """Begin `plan` as soon as all ranks hold it. It replaces one that has not begun, and follows one that has.
-
-        Raises ValueError when its table is not one of this group.
-        """
+        """Queue `plan`, replacing one that has not started. Raises ValueError if its table does not fit the group."""
         self._mover.find_changed_layers(plan.table)
         self._pending_plan = plan
 
     def cancel(self) -> None:
-        """The group has ended. What has been moved stays where it is."""
-        if self._pending_plan is not None or self._progress is not None:
-            moving = self._progress
-            begun, left = (moving.plan.serial, len(moving.remaining_layers)) if moving is not None else (NO_PLAN, 0)
-            log.info("respread_void", begun=begun, layers_left=left, waiting=self.pending_serial)
+        """Drop all plans at the end of an epoch. Layers that have moved stay."""
+        if (progress := self._progress) is not None or self._pending_plan is not None:
+            begun, remaining = (progress.plan.serial, len(progress.remaining_layers)) if progress else (NO_PLAN, 0)
+            log.info("respread_void", begun=begun, layers_left=remaining, waiting=self.pending_serial)
         self._pending_plan = self._progress = None
         self._mover.rebalance_paused = False
 
     def begin(self, serial: int) -> None:
-        """All ranks hold plan `serial`. Nothing yet while they are on another, nor for NO_PLAN."""
+        """Start the plan that all ranks have agreed on, unless another is still in progress."""
         if serial == NO_PLAN or self.is_moving:
             return
         plan, self._pending_plan = self._pending_plan, None
@@ -183,9 +159,8 @@ class Respreader:
         self._mover.rebalance_paused = True
 
     def advance(self) -> None:
-        """Called on all ranks after each step: moves the next layers, or does nothing. Raises PeerLost."""
-        progress = self._progress
-        if progress is None:
+        """Move the next layers, if any. All ranks call this after each step. Raises PeerLost."""
+        if (progress := self._progress) is None:
             return
         if progress.remaining_layers:
             self._move(progress)
@@ -201,12 +176,12 @@ class Respreader:
         if not progress.num_moved:
             self._mover.set_target_map(progress.plan.table)
         moved = self._mover.move_layers(progress.remaining_layers)
-        taken = stop()
+        seconds = stop()
         progress.remaining_layers = progress.remaining_layers[moved.num_layers :]
         progress.num_moved += moved.num_layers
         progress.bytes += moved.num_bytes
-        progress.seconds += taken
-        progress.longest_s = max(progress.longest_s, taken)
+        progress.seconds += seconds
+        progress.longest_s = max(progress.longest_s, seconds)
 
     def _report(self, progress: _RespreadProgress) -> None:
         plan, seconds = progress.plan, progress.seconds
@@ -219,10 +194,9 @@ class Respreader:
             longest_s=round(progress.longest_s, 4),
             gb_per_s=gb_per_s(progress.bytes, seconds),
         )
-        column = to_expert_map(self._get_expert_map())
-        self._send(p.RankRespread(*self._identity, plan.epoch, plan.serial, column, seconds, progress.bytes))
+        expert_map = to_expert_map(self._get_expert_map())
+        self._send(p.RankRespread(*self._identity, plan.epoch, plan.serial, expert_map, seconds, progress.bytes))
 
 
 def gb_per_s(size: int, seconds: float) -> float:
-    """For the log."""
     return round(size / seconds / 1e9, 3) if seconds > 0 else 0.0

@@ -1,11 +1,10 @@
-"""A rank proves, before it serves, that it can compute its model, and that an expert is what its slot holds.
+"""Startup checks that a rank can run its model, and that its experts survive a recovery.
 
-A model that a device lacks a kernel for is built all the same. The first request would end rank after rank.
+A model builds even if the device lacks one of its kernels, and the first request would then kill every rank.
 
-A recovery moves experts by three ways: from a peer, from a copy in host memory, from the checkpoint. All are right only
-if everything that makes an expert lies in its slot, and if each way brings all of it. So one expert of each kind of
-layer is taken through them, and has to compute elsewhere what it computed in its place. It has to do so, too, when
-its rank has another place in the group, as after the loss of a rank before it.
+A recovery takes experts from a peer, a host copy or the checkpoint. That is correct only if the slot holds all of an
+expert's state and each path transfers all of it. So one expert of each kind of layer goes through every path and must
+give the same output, also when its rank has another position in the group.
 """
 
 from __future__ import annotations
@@ -17,7 +16,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import NoReturn
 
 import structlog
 import torch
@@ -34,45 +32,37 @@ from elastic_daemon.vllm_compat.transient_errors import is_transient
 log = structlog.get_logger(__name__)
 
 VERIFY_NUM_TOKENS = 4
-"""That an expert computes for the comparison."""
-
-RELATIVE_TOLERANCE = 1e-3
-"""Of the largest number: kernels may sum in another order elsewhere. Another expert is off by about all of it."""
+RELATIVE_TOLERANCE = 1e-3  # of the largest output: summation order may vary by slot, and a wrong expert is off by ~1
 
 
 @dataclass(frozen=True)
 class LocalExperts:
-    """The expert slots of a rank. `first`: the physical id of slot 0 in its planned group."""
-
     layers: Sequence[RoutedExperts]
     slots: ExpertSlots
     expert_map: IntArray
-    first_physical_id: int
+    first_physical_id: int  # of slot 0, in the planned group
 
 
 def verify_forward_pass(device: str, step: Callable[[int], object]) -> None:
-    """Run the model once. `step`: over so many tokens. Raises ConfigError with what the device lacks."""
+    """Run `step(num_tokens)` once. Raises ConfigError if the model cannot run on the device."""
     try:
         step(VERIFY_NUM_TOKENS)
     except Exception as error:
         if is_transient(error):
             raise
-        said = str(error).strip().splitlines()
-        reason = f"{type(error).__name__}: {said[0]}" if said else _describe_raise_site(error)
+        if lines := str(error).strip().splitlines():
+            reason = f"{type(error).__name__}: {lines[0]}"
+        else:
+            frame = traceback.extract_tb(error.__traceback__)[-1]
+            reason = f"{type(error).__name__} in {Path(frame.filename).name}: {frame.line}"
         raise ConfigError(f"the model cannot be computed on {device}: {reason}") from error
 
 
-def _describe_raise_site(error: Exception) -> str:
-    """Of an error that says nothing: the line that raised it."""
-    frame = traceback.extract_tb(error.__traceback__)[-1]
-    return f"{type(error).__name__} in {Path(frame.filename).name}: {frame.line}"
-
-
 class MoELayerCoverageCheck:
-    """Proves that all steps enter the same expert layers.
+    """Checks that all warm-up steps enter the same MoE layers.
 
-    Code of some models has kernels of its own for few tokens, or for a group of one. These go past the exchange, where
-    peers would wait for ever, and past the table of where experts are.
+    Some models have special kernels for few tokens or for a single rank. These bypass the EPLB tables and the dispatch,
+    in which peers would wait forever.
     """
 
     def __init__(self, layers: Sequence[RoutedExperts]) -> None:
@@ -81,101 +71,88 @@ class MoELayerCoverageCheck:
 
     @contextlib.contextmanager
     def check_step(self, num_tokens: int, group_size: int) -> Iterator[None]:
-        """Around one of so many tokens of this rank. Raises ConfigError."""
+        """Wrap one step. Raises ConfigError if it or the first step bypassed a layer."""
         entered: set[str] = set()
         with contextlib.ExitStack() as stack:
             for layer in self._layers:
-                stack.enter_context(
-                    KernelIdMapper.for_layer(layer).observe_calls(partial(entered.add, layer.layer_name))
-                )
+                mapper = KernelIdMapper.for_layer(layer)
+                stack.enter_context(mapper.observe_calls(partial(entered.add, layer.layer_name)))
             yield
-        this = f"a step of size {num_tokens} in a group of {group_size}"
-        first, before = self._first_step = self._first_step or (this, entered)
-        if not entered:
-            self._raise_bypassed(this, self._layers[0].layer_name)
-        if passed := before - entered:
-            self._raise_bypassed(this, min(passed))
-        if passed := entered - before:
-            self._raise_bypassed(first, min(passed))
-
-    @staticmethod
-    def _raise_bypassed(step: str, layer: str) -> NoReturn:
-        raise ConfigError(
-            f"{layer}: in {step} the model's code goes past it, by a kernel that knows neither other ranks nor experts "
-            "that move; another --moe-backend may do without that kernel"
-        )
+        step = f"a step of size {num_tokens} in a group of {group_size}"
+        first_step, first_entered = self._first_step = self._first_step or (step, entered)
+        expected = first_entered if entered else {self._layers[0].layer_name}
+        for culprit, bypassed in ((step, expected - entered), (first_step, entered - expected)):
+            if bypassed:
+                raise ConfigError(
+                    f"{min(bypassed)}: in {culprit} the model bypasses this layer with a kernel that supports neither "
+                    "expert parallelism nor moving experts; another --moe-backend may avoid that kernel"
+                )
 
 
 def verify_experts(config: VllmConfig, local: LocalExperts) -> None:
-    """Raises ConfigError with the trait of the model that would make a recovery wrong. All is as before afterwards.
+    """Raise ConfigError if a recovery would corrupt this model's experts. Leaves all slots unchanged.
 
-    Needs a group to rehearse in: layers ask their peers for tokens.
+    Must run in `warmup_mode`, because the layers exchange tokens with their peers.
     """
     started = time.monotonic()
-    proven = local.slots.get_representative_layers()
-    # Without a number of tokens, or vLLM would ask the peers for theirs.
+    layers = local.slots.get_representative_layers()
+    # Pass no token count, or vLLM would synchronize it with the peers.
     with set_current_vllm_config(config), set_forward_context(None, config), torch.inference_mode():
-        for index in proven:
+        for index in layers:
             _verify_layer(local, index, local.layers[index])
             if config.parallel_config.elastic_ep_max_dp_size > 1:
                 _verify_id_translation(local, local.layers[index])
-    log.info("experts_proven", layers=proven, seconds=round(time.monotonic() - started, 3))
+    log.info("experts_proven", layers=layers, seconds=round(time.monotonic() - started, 3))
 
 
 def _verify_layer(local: LocalExperts, index: int, layer: RoutedExperts) -> None:
     slots, name = local.slots, layer.layer_name
-    filled = [
-        SlotAssignment(index, slot, int(expert)) for slot, expert in enumerate(local.expert_map[index]) if expert >= 0
-    ]
-    moved, place = filled[0], filled[-1]
-    before = slots.copy_to_host(index, moved.slot), slots.copy_to_host(index, place.slot)
-    computed = _run_expert(local, layer, moved.slot), _run_expert(local, layer, place.slot)
+    filled = [SlotAssignment(index, slot, int(e)) for slot, e in enumerate(local.expert_map[index]) if e >= 0]
+    source, target = filled[0], filled[-1]
+    source_weights, target_weights = slots.copy_to_host(index, source.slot), slots.copy_to_host(index, target.slot)
+    source_output, target_output = _run_expert(local, layer, source.slot), _run_expert(local, layer, target.slot)
     try:
-        slots.copy_slot(index, moved.slot, place.slot)
-        if not _is_close(_run_expert(local, layer, place.slot), computed[0]):
+        slots.copy_slot(index, source.slot, target.slot)
+        if not _is_close(_run_expert(local, layer, target.slot), source_output):
             raise ConfigError(
-                f"{name}: an expert computes something else in another slot, so that more belongs to it than vLLM moves"
+                f"{name}: an expert's output changes in another slot, so vLLM does not move all its state"
             )
-        slots.fill(place, before[1])
-        if not _is_close(_run_expert(local, layer, place.slot), computed[1]):
-            raise ConfigError(f"{name}: an expert is not the same when it comes back from a copy in host memory")
-        slots.clear(place)
-        slots.load([place])
-        if not slots.slot_equals(place, before[1]):
-            raise ConfigError(
-                f"{name}: expert {place.expert} is not the same when it is loaded from the checkpoint once more"
-            )
+        slots.fill(target, target_weights)
+        if not _is_close(_run_expert(local, layer, target.slot), target_output):
+            raise ConfigError(f"{name}: an expert's output changes when it is restored from a copy in host memory")
+        slots.clear(target)
+        slots.load([target])
+        if not slots.slot_equals(target, target_weights):
+            raise ConfigError(f"{name}: expert {target.expert} changes when it is reloaded from the checkpoint")
     finally:
-        slots.fill(moved, before[0])
-        slots.fill(place, before[1])
+        slots.fill(source, source_weights)
+        slots.fill(target, target_weights)
 
 
 def _verify_id_translation(local: LocalExperts, layer: RoutedExperts) -> None:
-    view, place = KernelIdMapper.for_layer(layer), ExpertIdRange.from_layer(layer)
-    computed = _run_expert(local, layer, 0)
-    view.set_range(place.next_range)
+    mapper, id_range = KernelIdMapper.for_layer(layer), ExpertIdRange.from_layer(layer)
+    expected = _run_expert(local, layer, 0)
+    mapper.set_range(id_range.next_range)
     try:
-        own, foreign = (
-            _run_expert(replace(local, first_physical_id=place.next_range.first), layer, 0),
-            _run_expert(local, layer, 0),
-        )
+        at_new_id = _run_expert(replace(local, first_physical_id=id_range.next_range.first), layer, 0)
+        at_old_id = _run_expert(local, layer, 0)
     finally:
-        view.set_range(place)
-    if not _is_close(own, computed) or foreign.any():
+        mapper.set_range(id_range)
+    if not _is_close(at_new_id, expected) or at_old_id.any():
         kernel = type(layer.quant_method.moe_kernel.fused_experts).__name__
         raise ConfigError(
-            f"{layer.layer_name}: its kernel ({kernel}) would compute the wrong experts after a change of the group; "
-            "choose another one with --moe-backend"
+            f"{layer.layer_name}: the kernel {kernel} would compute the wrong experts after a regroup; "
+            "choose another with --moe-backend"
         )
 
 
 def _run_expert(local: LocalExperts, layer: RoutedExperts, slot: int) -> torch.Tensor:
-    """What the expert in a slot makes of some tokens, always the same."""
+    """Return the output of the expert in `slot` for a fixed random input."""
     device = next(layer.parameters()).device
-    random = torch.Generator().manual_seed(0)  # of its own: others may rely on the state of the common one
-    width = layer.moe_config.hidden_dim  # more than the layer's own where weights are padded after loading
-    hidden = torch.randn(VERIFY_NUM_TOKENS, width, generator=random).to(device, layer.moe_config.in_dtype)
-    # Some kernels drop an expert that a token names twice. So it names others beside this one, without a weight.
+    generator = torch.Generator().manual_seed(0)  # leaves the global generator's state alone
+    width = layer.moe_config.hidden_dim  # exceeds the layer's own if weights are padded after loading
+    hidden = torch.randn(VERIFY_NUM_TOKENS, width, generator=generator).to(device, layer.moe_config.in_dtype)
+    # Some kernels drop an expert that a token selects twice, so fill top-k with other experts of weight zero.
     chosen = list(dict.fromkeys([local.first_physical_id + slot, *range(layer.top_k)]))[: layer.top_k]
     ids = torch.tensor([chosen] * VERIFY_NUM_TOKENS, device=device, dtype=torch.int32)
     weights = (ids == chosen[0]).float()
@@ -184,5 +161,5 @@ def _run_expert(local: LocalExperts, layer: RoutedExperts, slot: int) -> torch.T
     return result.float().clone()
 
 
-def _is_close(one: torch.Tensor, other: torch.Tensor) -> bool:
-    return bool((one - other).abs().max() <= RELATIVE_TOLERANCE * other.abs().max())
+def _is_close(actual: torch.Tensor, expected: torch.Tensor) -> bool:
+    return bool((actual - expected).abs().max() <= RELATIVE_TOLERANCE * expected.abs().max())

@@ -1,7 +1,7 @@
-"""Which layers of a model LoRA adapters may change here. Pure.
+"""Decides whether a LoRA adapter targets only layers that can be adapted. Imports neither vLLM nor torch.
 
-What an adapter adds to an expert would have to move with that expert: to another slot, to another rank, into a copy in
-host memory. vLLM keeps it elsewhere, in the order of the experts of a fixed group. So expert layers stay as they are.
+An expert's LoRA weights would have to move with it between slots, ranks and host copies, but vLLM stores them
+separately, in the expert order of a fixed group. So MoE layers are never adapted.
 """
 
 from __future__ import annotations
@@ -10,13 +10,10 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 MAX_NAMES_IN_MESSAGE = 2
-"""Layers that a message names."""
 
 
 @dataclass(frozen=True)
 class LayerShape:
-    """How many numbers a layer takes and gives for each token."""
-
     in_features: int
     out_features: int
 
@@ -26,50 +23,42 @@ class LayerShape:
 
 @dataclass(frozen=True)
 class LoRATargets:
-    """Layers of a model by name. `dense`: those that an adapter may change, None for a size that is not known.
-    `experts`: those with experts. `split`: those that the processes of a rank share in a way of their own, which vLLM
-    does not follow with adapters. `encoders`: how the names begin of those that read pictures or sounds, which vLLM
-    leaves without adapters."""
+    """A model's layers by name, classified by whether an adapter may target them."""
 
-    dense: Mapping[str, LayerShape | None]
+    dense: Mapping[str, LayerShape | None]  # adaptable layers; None if the shape is unknown
     experts: Collection[str]
-    custom_sharded: Collection[str] = ()
-    encoder_prefixes: tuple[str, ...] = ()
+    custom_sharded: Collection[str] = ()  # with a tensor-parallel sharding that vLLM does not apply to adapters
+    encoder_prefixes: tuple[str, ...] = ()  # of multimodal encoders, which vLLM does not adapt
 
 
 def find_incompatibility(
     adapter_layers: Mapping[str, LayerShape], layers: LoRATargets, *, text_only: bool = False
 ) -> str | None:
-    """Why an adapter that changes these layers cannot be served; None: it can. `text_only`: no request reaches the
-    encoders."""
+    """Return why the adapter cannot be served, or None. `text_only` means that no request reaches the encoders."""
     encoders = sorted(name for name in adapter_layers if name.startswith(layers.encoder_prefixes))
     if encoders and not text_only:
         return (
-            f"it changes layers that read pictures or sounds ({format_layer_names(encoders)}), and these would "
-            "stay as they are; "
-            "merge that part into the model, or serve text alone with --language-model-only"
+            f"the adapter targets multimodal encoder layers ({format_layer_names(encoders)}), which vLLM does not "
+            "adapt; merge that part into the model, or serve text only with --language-model-only"
         )
-    adapter_layers = {name: size for name, size in adapter_layers.items() if name not in encoders}
+    adapter_layers = {name: shape for name, shape in adapter_layers.items() if name not in encoders}
     unknown = sorted(adapter_layers.keys() - layers.dense.keys())
-    experts = [name for name in unknown if any(name == one or name.startswith(f"{one}.") for one in layers.experts)]
-    if experts:
+    if experts := [name for name in unknown if any(f"{name}.".startswith(f"{moe}.") for moe in layers.experts)]:
         return (
-            f"it changes experts ({format_layer_names(experts)}), which move between ranks, and what it adds to "
-            "them would not; "
-            "only adapters of attention and other dense layers are served"
+            f"the adapter targets experts ({format_layer_names(experts)}), which move between ranks without their "
+            "LoRA weights; only attention and other dense layers are supported"
         )
-    if split := [name for name in unknown if name in layers.custom_sharded]:
+    if sharded := [name for name in unknown if name in layers.custom_sharded]:
         return (
-            f"it changes layers ({format_layer_names(split)}) that processes of a rank share in a way of their "
-            "own, and vLLM would "
-            "share out the adapter otherwise; it can be served with --tensor-parallel-size 1"
+            f"the adapter targets layers with custom sharding ({format_layer_names(sharded)}), which vLLM does not "
+            "apply to adapters; serve it with --tensor-parallel-size 1"
         )
     if unknown:
-        return f"it changes what this model does not have, or vLLM cannot adapt: {format_layer_names(unknown)}"
-    for name, size in adapter_layers.items():
-        if (own := layers.dense[name]) is not None and own != size:
-            return f"it was made for another model: its {name} has {size}, and here it has {own}"
-    return None if adapter_layers else "it changes no layer"
+        return f"the adapter targets layers that the model lacks or vLLM cannot adapt: {format_layer_names(unknown)}"
+    for name, shape in adapter_layers.items():
+        if (expected := layers.dense[name]) is not None and expected != shape:
+            return f"the adapter is for another model: {name} has {shape} in the adapter, but {expected} in the model"
+    return None if adapter_layers else "the adapter targets no layer"
 
 
 def format_layer_names(names: Sequence[str]) -> str:

@@ -1,10 +1,7 @@
-"""Adapters of the model's head where it scores the tokens of prompts, for `prompt_logprobs` and `echo`.
+"""Maps tokens to LoRA adapters where a layer sees other tokens than vLLM's mapping describes.
 
-Which adapter each token has, in layers that get a part of a step's tokens only.
-
-The processes of a rank compute dense layers together, each for all tokens. Before an expert layer some models share
-the tokens out instead, each process a part: its router and shared experts then see other tokens than vLLM's kernels for
-adapters were told of.
+With sequence parallelism, an MoE layer's router and shared experts get only one shard's part of the tokens. For
+`prompt_logprobs` and `echo`, the LM head gets prompt tokens instead of the sampled ones.
 """
 
 from __future__ import annotations
@@ -22,50 +19,45 @@ from vllm.lora.punica_wrapper import PunicaWrapperBase
 from elastic_daemon import patches
 from elastic_daemon.rank.distributed.tp_groups import TPShard
 
+LoRASlots = Sequence[int | None]  # the LoRA slot of each token, or None without an adapter
+
 
 def shard_lora_mapping(mapping: LoRAMapping, shard: TPShard) -> LoRAMapping:
-    """For the tokens that `shard` gets, as vLLM shares them out: equal parts, the last ones filled up. What fills them
-    has no adapter."""
+    """Return the mapping for one shard's tokens. vLLM splits them evenly and pads the end; padding has no adapter."""
     size = -(-len(mapping.index_mapping) // shard.count)
-    own = mapping.index_mapping[shard.index * size : (shard.index + 1) * size]
-    return replace(mapping, index_mapping=(*own, *[0] * (size - len(own))))
+    lora_ids = mapping.index_mapping[shard.index * size : (shard.index + 1) * size]
+    return replace(mapping, index_mapping=(*lora_ids, *[0] * (size - len(lora_ids))))
 
 
 class SequenceParallelPunicaWrapper:
-    """vLLM's kernels for adapters, as a linear layer has them. Each call goes by the number of tokens that it brings.
+    """Selects the mapping of the whole step or of this shard, by the number of tokens in each call.
 
-    A single token is a part of itself. A process that has only a filling for it gives that the token's adapter, and
-    nobody reads what comes out.
+    A single token always uses the whole step's. A shard that has only padding then applies that token's adapter, and
+    its output is discarded.
     """
 
     def __init__(self, full_wrapper: PunicaWrapperBase, shard_wrapper: PunicaWrapperBase) -> None:
         self._full_wrapper, self._shard_wrapper = full_wrapper, shard_wrapper
 
-    def add_lora_linear(self, output: torch.Tensor, tokens: torch.Tensor, *weights: Any, **options: Any) -> Any:
-        is_part = len(tokens) != len(self._full_wrapper.token_lora_indices) and len(tokens) == len(
-            self._shard_wrapper.token_lora_indices
-        )
-        kernels = self._shard_wrapper if is_part else self._full_wrapper
-        return kernels.add_lora_linear(output, tokens, *weights, **options)
+    def add_lora_linear(self, output: torch.Tensor, tokens: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
+        full, shard = self._full_wrapper, self._shard_wrapper
+        is_sharded = len(tokens) != len(full.token_lora_indices) and len(tokens) == len(shard.token_lora_indices)
+        return (shard if is_sharded else full).add_lora_linear(output, tokens, *args, **kwargs)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._full_wrapper, name)
 
 
-LoRASlots = Sequence[int | None]
-"""Where the adapter of each token lies in a layer; None for a token without one."""
-
-
 @dataclass(frozen=True)
 class _PromptPunicaWrapper:
-    """In place of vLLM's. All tokens of a prompt have the same adapter, so that two products of matrices do."""
+    """Replaces vLLM's wrapper for prompts. All tokens of a prompt share an adapter, so two matmuls suffice."""
 
     slots: LoRASlots
 
     def add_lora_logits(
         self, logits: torch.Tensor, tokens: torch.Tensor, down: torch.Tensor, up: torch.Tensor, scale: float
     ) -> torch.Tensor:
-        """`down`: [slots, 1, rank, hidden]; `up`: [slots, 1, vocabulary, rank]."""
+        """Add the adapters to `logits`. `down` is [slots, 1, rank, hidden], and `up` is [slots, 1, vocab, rank]."""
         end = 0
         for slot, run in groupby(self.slots):
             start, end = end, end + len(list(run))
@@ -79,19 +71,19 @@ class _PromptPunicaWrapper:
 def prompt_logprobs_with_lora(
     model: Any, lm_head: Any, hidden_states: torch.Tensor, get_slots: Callable[[slice], LoRASlots]
 ) -> Iterator[None]:
-    """Meanwhile `head` has the right adapters for any part of `step`, the hidden states of all tokens of a step.
+    """Make `lm_head` apply the right adapters to any view of `hidden_states`, which covers all tokens of a step.
 
-    vLLM scores prompts by views of these. The tokens that it samples are copies, and keep its own kernels.
+    vLLM computes prompt logprobs from such views. It samples from copies, which keep using its own kernels.
     """
-    own = model.compute_logits
+    original = model.compute_logits
 
     def compute_logits(tokens: torch.Tensor) -> Any:
         if tokens.untyped_storage().data_ptr() != hidden_states.untyped_storage().data_ptr():
-            return own(tokens)
+            return original(tokens)
         first = (tokens.storage_offset() - hidden_states.storage_offset()) // hidden_states.stride(0)
-        kernels = _PromptPunicaWrapper(get_slots(slice(first, first + len(tokens))))
-        with patches.applied("lora.prompt_logprobs", lm_head, punica_wrapper=kernels):
-            return own(tokens)
+        wrapper = _PromptPunicaWrapper(get_slots(slice(first, first + len(tokens))))
+        with patches.applied("lora.prompt_logprobs", lm_head, punica_wrapper=wrapper):
+            return original(tokens)
 
     with patches.applied("lora.prompt_logprobs", model, compute_logits=compute_logits):
         yield

@@ -1,4 +1,4 @@
-"""What the page cache has lost of a checkpoint comes back, if there is room."""
+"""Evicted checkpoint pages are prefetched again, if they fit in memory."""
 
 import asyncio
 import errno
@@ -16,7 +16,7 @@ from elastic_daemon.checkpoint.resident import ResidentCheckpoint, keep_resident
 SIZE = 32 << 20
 
 
-def from_disk():
+def disk_read_bytes():
     return psutil.Process().io_counters().read_bytes
 
 
@@ -27,10 +27,10 @@ def evict(path):
 
 
 def is_resident(path):
-    """It is afterwards."""
-    before = from_disk()
+    """Return whether the file was cached. Reading it also caches it."""
+    before = disk_read_bytes()
     path.read_bytes()
-    return from_disk() - before < SIZE // 8
+    return disk_read_bytes() - before < SIZE // 8
 
 
 @pytest.fixture
@@ -42,37 +42,37 @@ def weights(tmp_path):
     return path
 
 
-async def test_weights_come_back_each_time(weights):
-    keeping = asyncio.create_task(keep_resident(weights.parent, lambda: True, lambda: None, 0.01))
+async def test_evicted_weights_are_prefetched_repeatedly(weights):
+    task = asyncio.create_task(keep_resident(weights.parent, lambda: True, lambda: None, 0.01))
     try:
         for _ in range(2):
-            before = from_disk()
+            before = disk_read_bytes()
             evict(weights)
             async with asyncio.timeout(30):
-                while from_disk() - before < SIZE * 0.9:
+                while disk_read_bytes() - before < SIZE * 0.9:
                     await asyncio.sleep(0.01)
             assert is_resident(weights)
     finally:
-        keeping.cancel()
+        task.cancel()
 
 
-async def test_no_host_reads_before_it_is_wanted(weights):
+async def test_no_node_prefetches_before_it_is_wanted(weights):
     evict(weights)
-    serves, told = iter([False, False, True]), asyncio.Event()
+    wanted, remote_prefetched = iter([False, False, True]), asyncio.Event()
 
-    def look():
-        assert not told.is_set()
-        assert from_disk() - before < SIZE // 8
-        return next(serves)
+    def is_wanted():
+        assert not remote_prefetched.is_set()
+        assert disk_read_bytes() - before < SIZE // 8
+        return next(wanted)
 
-    before = from_disk()
-    keeping = asyncio.create_task(keep_resident(weights.parent, look, told.set, 60))
-    await asyncio.wait_for(told.wait(), 30)
-    keeping.cancel()
-    assert next(serves, None) is None
+    before = disk_read_bytes()
+    task = asyncio.create_task(keep_resident(weights.parent, is_wanted, remote_prefetched.set, 60))
+    await asyncio.wait_for(remote_prefetched.wait(), 30)
+    task.cancel()
+    assert next(wanted, None) is None
 
 
-def test_nothing_is_read_that_does_not_fit(weights, monkeypatch):
+def test_checkpoint_larger_than_free_memory_is_not_read(weights, monkeypatch):
     monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=SIZE, total=2 * SIZE))
     evict(weights)
     with pytest.raises(OSError, match="32 of 64 MiB") as caught:
@@ -81,31 +81,31 @@ def test_nothing_is_read_that_does_not_fit(weights, monkeypatch):
     assert not is_resident(weights)
 
 
-async def test_nothing_is_fetched_from_a_mount_that_forgets_it_at_each_open(weights, monkeypatch):
-    def forgetful(path, *args, **kwargs):
+async def test_mount_that_drops_cache_on_open_is_not_read(weights, monkeypatch):
+    def open_and_evict(path, *args, **kwargs):
         file = open(path, *args, **kwargs)  # noqa: SIM115
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         return file
 
     monkeypatch.setattr(resident, "read_ahead", (read := []).extend)
-    here = ResidentCheckpoint()
+    checkpoint = ResidentCheckpoint()
     with capture_logs() as logs, monkeypatch.context() as mount:
-        mount.setattr(Path, "open", forgetful)
+        mount.setattr(Path, "open", open_and_evict)
         for _ in range(2):
-            await here.prefetch(weights.parent, ())
-    assert [line["event"] for line in logs] == ["checkpoint_not_kept"]
-    assert "drops the page cache" in logs[0]["reason"]
+            await checkpoint.prefetch(weights.parent, ())
+    assert [entry["event"] for entry in logs] == ["checkpoint_not_kept"]
+    assert "kernel_cache" in logs[0]["reason"]
     assert not read
-    await here.prefetch(weights.parent, ())
+    await checkpoint.prefetch(weights.parent, ())
     assert read
 
 
 @pytest.mark.parametrize(
     ("flags", "name"), [((), "consolidated.safetensors"), (("--load_form=hf",), "model-1.safetensors")]
 )
-def test_of_weights_that_are_there_twice_one_copy_is_kept(tmp_path, monkeypatch, flags, name):
-    for one in ("consolidated.safetensors", "model-1.safetensors"):
-        (tmp_path / one).write_bytes(b"weights")
+def test_only_the_weight_files_in_use_are_prefetched(tmp_path, monkeypatch, flags, name):
+    for filename in ("consolidated.safetensors", "model-1.safetensors"):
+        (tmp_path / filename).write_bytes(b"weights")
     (tmp_path / "model.safetensors.index.json").write_text('{"weight_map": {"a": "model-1.safetensors"}}')
     monkeypatch.setattr(resident, "read_ahead", (read := []).extend)
     prefetch_checkpoint(tmp_path, ("--model", str(tmp_path), "-tp", "2", *flags))

@@ -1,4 +1,4 @@
-"""A checkpoint that would fail the next recovery is in the log before that."""
+"""Checkpoint changes that would fail the next recovery are logged in advance."""
 
 import asyncio
 import os
@@ -14,7 +14,7 @@ from elastic_daemon.model_size import file_identity
 from elastic_daemon.model_size.file_identity import identify_files
 from elastic_daemon.wire.zygote_messages import ModelInfo
 
-SHARDS = [f"model-{number}.safetensors" for number in range(5)]
+SHARDS = [f"model-{index}.safetensors" for index in range(5)]
 
 
 @pytest.fixture
@@ -25,73 +25,75 @@ def model(tmp_path):
     return directory
 
 
-def judged(model):
+def make_model_info(model):
     return ModelInfo("m", 16, 8, directory=str(model), files=identify_files(str(model)))
 
 
-async def said(watch):
+async def check_and_get_logs(monitor):
     with capture_logs() as logs:
-        await watch.check()
+        await monitor.check()
     return logs
 
 
-async def test_what_has_not_changed_is_not_opened(model, monkeypatch):
-    watch = CheckpointMonitor(judged(model))
+async def test_unchanged_files_are_not_opened(model, monkeypatch):
+    monitor = CheckpointMonitor(make_model_info(model))
     os.utime(model / "config.json", (1, 1))
-    assert not await said(watch)
+    assert not await check_and_get_logs(monitor)
     monkeypatch.setattr(file_identity, "open", None, raising=False)
-    assert not await said(watch)
+    assert not await check_and_get_logs(monitor)
 
 
-async def test_each_new_date_is_said_once_with_its_repair(model):
-    watch = CheckpointMonitor(judged(model))
+async def test_changed_mtime_is_logged_once_with_its_fix(model):
+    monitor = CheckpointMonitor(make_model_info(model))
     for name in SHARDS:
         os.utime(model / name, (1, 1))
-    first, *dates = await said(watch)
-    assert first["event"] == "checkpoint_unusable" and "4 more files" in first["reason"]
-    assert [line["file"] for line in dates] == SHARDS
-    assert not await said(watch)
-    await asyncio.to_thread(subprocess.check_call, ["sh", "-ec", "\n".join(line["if_same_bytes"] for line in dates)])
-    assert [line["event"] for line in await said(watch)] == ["checkpoint_usable"]
+    first, *dates = await check_and_get_logs(monitor)
+    assert first["event"] == "checkpoint_unusable" and "4 more" in first["reason"]
+    assert [entry["file"] for entry in dates] == SHARDS
+    assert not await check_and_get_logs(monitor)
+    await asyncio.to_thread(subprocess.check_call, ["sh", "-ec", "\n".join(entry["if_same_bytes"] for entry in dates)])
+    assert [entry["event"] for entry in await check_and_get_logs(monitor)] == ["checkpoint_usable"]
 
 
-async def test_a_model_of_the_hub_only_has_to_be_there(model):
-    watch = CheckpointMonitor(ModelInfo("m", 16, 8, directory=str(model)))
-    assert not await said(watch)
+async def test_hub_snapshot_only_has_to_exist(model):
+    monitor = CheckpointMonitor(ModelInfo("m", 16, 8, directory=str(model)))
+    assert not await check_and_get_logs(monitor)
     shutil.rmtree(model)
-    assert "No such file" in (await said(watch))[0]["reason"]
+    assert "No such file" in (await check_and_get_logs(monitor))[0]["reason"]
 
 
-async def test_a_storage_that_hangs_is_said_while_it_does(model, monkeypatch):
-    watch, answers, listdir = CheckpointMonitor(judged(model)), threading.Event(), os.listdir
-    monkeypatch.setattr(os, "listdir", lambda path: answers.wait(30) and listdir(path))
+async def test_hung_storage_is_logged_while_it_hangs(model, monkeypatch):
+    monitor, responds, listdir = CheckpointMonitor(make_model_info(model)), threading.Event(), os.listdir
+    monkeypatch.setattr(os, "listdir", lambda path: responds.wait(30) and listdir(path))
     with capture_logs() as logs:
-        looking = asyncio.create_task(watch.check(timeout_s=0))
+        task = asyncio.create_task(monitor.check(timeout_s=0))
         async with asyncio.timeout(30):
             while not logs:
                 await asyncio.sleep(0.01)
-        answers.set()
-        await looking
-    assert [line["event"] for line in logs] == ["checkpoint_unusable", "checkpoint_usable"]
+        responds.set()
+        await task
+    assert [entry["event"] for entry in logs] == ["checkpoint_unusable", "checkpoint_usable"]
 
 
-async def test_a_child_goes_to_the_storage_before_a_thread_does(model, monkeypatch):
-    """If that hangs on FUSE, the thread would keep its process from ending."""
-    watch, asked, listdir, call = CheckpointMonitor(judged(model)), [], os.listdir, subprocess.call
-    monkeypatch.setattr(os, "listdir", lambda path: asked.append("thread") or listdir(path))
-    monkeypatch.setattr(subprocess, "call", lambda command, **more: asked.append((command[-1], call(command, **more))))
-    assert not await said(watch)
-    assert asked == [(str(model), 0), "thread"]
+async def test_child_process_accesses_storage_before_a_thread(model, monkeypatch):
+    """A thread that hangs on FUSE would keep its process from exiting."""
+    monitor, accesses, listdir, call = CheckpointMonitor(make_model_info(model)), [], os.listdir, subprocess.call
+    monkeypatch.setattr(os, "listdir", lambda path: accesses.append("thread") or listdir(path))
+    monkeypatch.setattr(
+        subprocess, "call", lambda command, **kwargs: accesses.append((command[-1], call(command, **kwargs)))
+    )
+    assert not await check_and_get_logs(monitor)
+    assert accesses == [(str(model), 0), "thread"]
 
 
-async def test_it_is_compared_with_what_the_start_has_found(model):
-    """Also by a supervisor that takes over, and by a host that learns of its model later."""
-    served = [None, judged(model)]
+async def test_files_are_compared_with_their_state_at_startup(model):
+    """This also holds after a supervisor failover, and on a node that learns its model later."""
+    model_infos = [None, make_model_info(model)]
     (model / SHARDS[0]).unlink()
     with capture_logs() as logs:
-        watching = asyncio.create_task(watch_checkpoint(lambda: served.pop(0) if served else None, 0.001))
+        task = asyncio.create_task(watch_checkpoint(lambda: model_infos.pop(0) if model_infos else None, 0.001))
         async with asyncio.timeout(30):
             while not logs:
                 await asyncio.sleep(0.01)
-        watching.cancel()
-    assert f"{SHARDS[0]} is gone" in logs[0]["reason"]
+        task.cancel()
+    assert logs[0]["event"] == "checkpoint_unusable" and SHARDS[0] in logs[0]["reason"]

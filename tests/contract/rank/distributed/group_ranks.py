@@ -1,7 +1,7 @@
-"""Processes that form a group as ranks do, driven step by step by a test.
+"""Test processes that form a group like ranks and execute commands from a test.
 
-They are forked from a server that has imported vLLM, as the daemon's are. Each has a main thread, which may be blocked
-in a collective, and a control thread, which takes commands meanwhile.
+Like real ranks, they are forked from a server that has imported vLLM. The main thread may block in a collective while a
+control thread keeps accepting commands.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from elastic_daemon.rank.heartbeat.reporter import HeartbeatPage, NullHeartbeatP
 from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
 
 SPAWN = multiprocessing.get_context("forkserver")
-# What the server lacks, each process imports for itself, which takes seconds.
+# Preload these, or each process would spend seconds importing them.
 SPAWN.set_forkserver_preload(
     [
         __name__,
@@ -41,15 +41,14 @@ SPAWN.set_forkserver_preload(
     ]
 )
 
-ANSWER_TIMEOUT_S = 30.0
-MEETING_TIMEOUT_S = 4.0
-"""In place of the daemon's: here nobody tells who waits for a member that is gone."""
-BOOT_TIMEOUT_S = 120.0  # the first process of all imports vLLM
+REPLY_TIMEOUT_S = 30.0
+RENDEZVOUS_TIMEOUT_S = 4.0  # shorter than the daemon's, because no fence reports a missing member here
+BOOT_TIMEOUT_S = 120.0  # the first process imports vLLM
 
 
 @dataclass(frozen=True)
-class Answer:
-    """What a command came to. Times are of the monotonic clock, which all processes share."""
+class Reply:
+    """The outcome of a command. Times are from the monotonic clock, which all processes share."""
 
     command: str
     result: Any
@@ -64,22 +63,22 @@ class Answer:
 
 
 class GroupRank:
-    """Lives in the process."""
+    """The commands that a test process can execute."""
 
     def __init__(self, store: tuple[str, int]) -> None:
-        socket_mesh.RENDEZVOUS_TIMEOUT_S = MEETING_TIMEOUT_S
+        socket_mesh.RENDEZVOUS_TIMEOUT_S = RENDEZVOUS_TIMEOUT_S
         self._store = TCPStore(*store, is_master=False, wait_for_workers=False)
         self._groups = EpochGroups(*(EpochGroup(name, 0, 1, torch.device("cpu")) for name in ("dp", "ep", "eplb")))
         self._page: HeartbeatPage = NullHeartbeatPage()
         self.rounds = 0
 
     def watch(self, directory: str, rank: int) -> None:
-        """Write a heartbeat from the next group on."""
+        """Write a heartbeat page, starting with the next group."""
         self._page = open_heartbeat_page(directory, rank, rank + 1)
         self._page.begin_epoch(1)
 
-    def build(self, prefix: str, position: int, members: int, hosts: Sequence[int] = ()) -> int:
-        self._groups.bind(HostConnections(self._store, prefix, position, members, page=self._page))
+    def build(self, prefix: str, group_rank: int, members: int, hosts: Sequence[int] = ()) -> int:
+        self._groups.bind(HostConnections(self._store, prefix, group_rank, members, page=self._page))
         self._groups.set_topology(hosts)
         return self._groups.ep.world_size
 
@@ -90,39 +89,38 @@ class GroupRank:
         self._groups.release()
 
     def gather(self) -> list[float]:
-        """One all_gather."""
         communicator, group = self._groups.ep.device_communicator, self._groups.ep
-        own = torch.full((1, 1), float(group.rank_in_group))
-        (everyone,) = communicator.all_gatherv([own], [1] * group.world_size)
-        return [float(value) for value in everyone.flatten()]
+        row = torch.full((1, 1), float(group.rank_in_group))
+        (gathered,) = communicator.all_gatherv([row], [1] * group.world_size)
+        return [float(value) for value in gathered.flatten()]
 
-    def gather_for_ever(self) -> None:
+    def gather_forever(self) -> None:
         self.rounds = 0
         while True:
             self.gather()
             self.rounds += 1
 
-    def gather_and_leave(self) -> dict[str, int]:
-        """A collective that fails, and the group dropped while its error is still being handled, as a rank does."""
+    def gather_and_release(self) -> dict[str, int]:
+        """Release the group while the error of a failed collective is still being handled, as a rank does."""
         try:
             self.gather()
         except PeerLost as error:
             traceback.clear_frames(error.__traceback__)
             self._groups.release()
             deadline = time.monotonic() + 10
-            while self.resources() != self.before and time.monotonic() < deadline:
-                time.sleep(0.01)  # a group's threads end a moment after the group
+            while self.resources() != self.baseline and time.monotonic() < deadline:
+                time.sleep(0.01)  # a group's threads exit shortly after it is closed
             return self.resources()
-        raise AssertionError("did not fail")
+        raise AssertionError("the collective did not fail")
 
     def settled_resources(self) -> dict[str, int]:
-        """The least of half a second: a group's threads end a moment after the group."""
-        seen = []
+        """Return the minimum over half a second, because a group's threads exit shortly after it is closed."""
+        samples = []
         for _ in range(25):
-            seen.append(self.resources())
+            samples.append(self.resources())
             time.sleep(0.02)
-        self.before = {kind: min(one[kind] for one in seen) for kind in seen[0]}
-        return self.before
+        self.baseline = {kind: min(sample[kind] for sample in samples) for kind in samples[0]}
+        return self.baseline
 
     def get_rounds(self) -> int:
         return self.rounds
@@ -131,7 +129,7 @@ class GroupRank:
         return float(self._groups.ep.device_communicator.all_reduce(torch.tensor([value])))
 
     def exchange(self, counts: list[int], inputs: list[torch.Tensor], experts: Callable[..., torch.Tensor]) -> Any:
-        """Dispatch, compute something from all tokens, combine: what an expert-parallel layer does."""
+        """Dispatch, run `experts` and combine, like an MoE layer."""
         metadata = forward_context.DPMetadata(torch.tensor(counts))
         context = forward_context.ForwardContext({}, {}, {}, dp_metadata=metadata)
         with forward_context.override_forward_context(context), metadata.sp_local_sizes(1):
@@ -143,65 +141,62 @@ class GroupRank:
         return {"fds": len(os.listdir("/proc/self/fd")), "threads": len(os.listdir("/proc/self/task"))}
 
 
-def _run(rank: GroupRank, connection: Connection, lock: threading.Lock, name: str, arguments: tuple[Any, ...]) -> None:
+def _run(rank: GroupRank, connection: Connection, lock: threading.Lock, name: str, args: tuple[Any, ...]) -> None:
     started = time.monotonic()
     result, error, peer_lost = None, None, False
     try:
-        result = getattr(rank, name)(*arguments)
+        result = getattr(rank, name)(*args)
     except Exception as caught:
         error, peer_lost = f"{type(caught).__name__}: {caught}", find_peer_lost(caught) is not None
-    answer = Answer(name, result, error, peer_lost, started, time.monotonic())
+    answer = Reply(name, result, error, peer_lost, started, time.monotonic())
     with lock:
         connection.send(answer)
 
 
-def _main(connection: Connection, store: tuple[str, int], body: type[GroupRank]) -> None:
+def _main(connection: Connection, store: tuple[str, int], rank_class: type[GroupRank]) -> None:
     torch.set_num_threads(1)
-    rank, lock = body(store), threading.Lock()
+    rank, lock = rank_class(store), threading.Lock()
     work: queue.SimpleQueue[tuple[str, tuple[Any, ...]]] = queue.SimpleQueue()
 
     def control() -> None:
         with contextlib.suppress(EOFError):
             while True:
-                name, arguments, out_of_band = connection.recv()
+                name, args, out_of_band = connection.recv()
                 if out_of_band:
-                    _run(rank, connection, lock, name, arguments)
+                    _run(rank, connection, lock, name, args)
                 else:
-                    work.put((name, arguments))
+                    work.put((name, args))
         os._exit(0)
 
     threading.Thread(target=control, daemon=True).start()
     while True:
-        name, arguments = work.get()
-        _run(rank, connection, lock, name, arguments)
+        name, args = work.get()
+        _run(rank, connection, lock, name, args)
 
 
 class RankProcess:
-    """The test's handle on one process."""
+    """A test's handle on one process."""
 
-    def __init__(self, store: RendezvousStore, body: type[GroupRank]) -> None:
-        self._connection, theirs = SPAWN.Pipe()
-        self._early: list[Answer] = []
+    def __init__(self, store: RendezvousStore, rank_class: type[GroupRank]) -> None:
+        self._connection, child_end = SPAWN.Pipe()
+        self._early: list[Reply] = []
         self.process = SPAWN.Process(
-            target=_main, args=(theirs, (store.address.host, store.address.port), body), daemon=True
+            target=_main, args=(child_end, (store.address.host, store.address.port), rank_class), daemon=True
         )
         self.process.start()
-        theirs.close()
+        child_end.close()
 
     def boot(self) -> None:
         self._connection.send(("resources", (), True))
         checked(self._receive(BOOT_TIMEOUT_S))
 
-    def start(self, name: str, *arguments: Any) -> None:
-        """Begin a command in the main thread."""
-        self._connection.send((name, arguments, False))
+    def start(self, name: str, *args: Any) -> None:
+        """Start a command in the main thread."""
+        self._connection.send((name, args, False))
 
-    def ask_meanwhile(self, name: str, *arguments: Any) -> Answer:
-        """Run a command in the control thread, while the main thread may be blocked.
-
-        What that says first, being freed by this command, say, is kept for `answer`.
-        """
-        self._connection.send((name, arguments, True))
+    def ask_meanwhile(self, name: str, *args: Any) -> Reply:
+        """Run a command in the control thread. Replies of the main thread that arrive first are kept for `answer`."""
+        self._connection.send((name, args, True))
         while (answer := self._receive()).command != name:
             self._early.append(answer)
         return answer
@@ -209,17 +204,17 @@ class RankProcess:
     def answers_within(self, seconds: float) -> bool:
         return bool(self._early) or self._connection.poll(seconds)
 
-    def answer(self) -> Answer:
-        """The main thread's next one."""
+    def answer(self) -> Reply:
+        """Return the main thread's next reply."""
         return self._early.pop(0) if self._early else self._receive()
 
-    def _receive(self, timeout_s: float = ANSWER_TIMEOUT_S) -> Answer:
-        assert self._connection.poll(timeout_s), "no answer"
-        answer: Answer = self._connection.recv()
+    def _receive(self, timeout_s: float = REPLY_TIMEOUT_S) -> Reply:
+        assert self._connection.poll(timeout_s), "no reply"
+        answer: Reply = self._connection.recv()
         return answer
 
     def kill(self) -> float:
-        """Returns when."""
+        """Kill the process and return the time of the kill."""
         assert self.process.pid is not None
         os.kill(self.process.pid, signal.SIGKILL)
         killed = time.monotonic()
@@ -233,16 +228,16 @@ class RankProcess:
 
 
 class Ranks:
-    """A store and some processes."""
+    """A rendezvous store and the processes that use it."""
 
     def __init__(self) -> None:
         self.store = RendezvousStore()
         self._all: list[RankProcess] = []
 
-    def spawn(self, count: int, body: type[GroupRank] = GroupRank) -> list[RankProcess]:
-        self._all += (new := [RankProcess(self.store, body) for _ in range(count)])
+    def spawn(self, count: int, rank_class: type[GroupRank] = GroupRank) -> list[RankProcess]:
+        self._all += (new := [RankProcess(self.store, rank_class) for _ in range(count)])
         for rank in new:
-            rank.boot()  # the others wait two seconds for a member, however long it boots
+            rank.boot()  # now, so that boot time does not count against the rendezvous timeout
         return new
 
     def close(self) -> None:
@@ -259,19 +254,19 @@ def running() -> Iterator[Ranks]:
         ranks.close()
 
 
-def all_do(ranks: list[RankProcess], name: str, *arguments: Any) -> list[Any]:
-    """Run a command in all of them at once, and return their results."""
+def all_do(ranks: list[RankProcess], name: str, *args: Any) -> list[Any]:
+    """Run a command in all processes concurrently, and return their results."""
     for rank in ranks:
-        rank.start(name, *arguments)
+        rank.start(name, *args)
     return [checked(rank.answer()) for rank in ranks]
 
 
 def build(ranks: list[RankProcess], prefix: str, hosts: Sequence[int] = ()) -> None:
-    for position, rank in enumerate(ranks):
-        rank.start("build", prefix, position, len(ranks), hosts)
+    for group_rank, rank in enumerate(ranks):
+        rank.start("build", prefix, group_rank, len(ranks), hosts)
     assert [checked(rank.answer()) for rank in ranks] == [len(ranks)] * len(ranks)
 
 
-def checked(answer: Answer) -> Any:
+def checked(answer: Reply) -> Any:
     assert answer.error is None, answer.error
     return answer.result

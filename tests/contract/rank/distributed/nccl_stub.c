@@ -1,14 +1,14 @@
-/* ncclCommGetAsyncError with NCCL's signature (nccl.h). A communicator of this library is what the test keeps there. */
+/* ncclCommGetAsyncError with NCCL's signature (nccl.h). The test provides the communicator struct. */
 
 struct ncclComm {
-    int error;  /* what the call finds */
-    int result; /* what it returns */
+    int error;  /* the asynchronous error */
+    int result; /* the return value of the call */
     int calls;
 };
 
 int ncclCommGetAsyncError(struct ncclComm *comm, int *asyncError)
 {
     comm->calls++;
-    *asyncError = comm->error + OFFSET; /* 0, but in a library that must not be asked */
+    *asyncError = comm->error + OFFSET; /* OFFSET is nonzero in the library that must not be used */
     return comm->result;
 }

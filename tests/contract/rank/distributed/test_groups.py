@@ -1,4 +1,4 @@
-"""Groups of real processes: what a death does to them, what frees the survivors, and that they go on."""
+"""Process groups with real processes: peer failures, aborts, rendezvous, dispatch and combine."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import torch
 from torch.distributed import AllreduceOptions, DistNetworkError, DistStoreError, HashStore, ReduceOp, TCPStore
 
 from elastic_daemon.errors import PeerLost
-from elastic_daemon.rank.distributed import epoch_groups as groups
+from elastic_daemon.rank.distributed import epoch_groups
 from elastic_daemon.rank.distributed.host_group import HostConnections, HostProcessGroup, find_peer_lost
 from elastic_daemon.rank.distributed.interruptible import always_false
 from elastic_daemon.rank.distributed.socket_mesh import RANK_STRUCT, TOKEN_BYTES, SocketMesh, connect_mesh
@@ -25,7 +25,7 @@ from elastic_daemon.rank.distributed.tp_groups import TPConnections, TPExpertCom
 from elastic_daemon.rank.heartbeat.reporter import NullHeartbeatPage
 from elastic_daemon.supervisor.rendezvous_store import RendezvousStore
 from tests.contract.rank.distributed.group_ranks import (
-    MEETING_TIMEOUT_S,
+    RENDEZVOUS_TIMEOUT_S,
     RankProcess,
     Ranks,
     all_do,
@@ -37,8 +37,7 @@ from tests.support.timing import SLACK_S
 
 pytestmark = pytest.mark.contract
 
-FREED_WITHIN_S = 0.5 + SLACK_S
-"""A survivor whose connections are broken must be back within this time: a collective's own timeout is ten minutes."""
+FREED_WITHIN_S = 0.5 + SLACK_S  # for a survivor whose connections break; the collective's own timeout is ten minutes
 
 
 @pytest.fixture
@@ -47,20 +46,20 @@ def ranks() -> Iterator[Ranks]:
         yield started
 
 
-def until_in_collectives(ranks: list[RankProcess]) -> None:
-    """Start an endless loop of collectives in all, and wait until each has been through some."""
+def start_collective_loop(ranks: list[RankProcess]) -> None:
+    """Start an endless loop of collectives, and wait until every rank has completed some."""
     for rank in ranks:
-        rank.start("gather_for_ever")
+        rank.start("gather_forever")
     for rank in ranks:
         deadline = time.monotonic() + 60
         while checked(rank.ask_meanwhile("get_rounds")) < 20:
             assert time.monotonic() < deadline
 
 
-def test_a_death_in_a_collective_frees_all_survivors(ranks: Ranks) -> None:
+def test_peer_death_in_collective_frees_all_survivors(ranks: Ranks) -> None:
     members = ranks.spawn(4)
     build(members, "epoch/1")
-    until_in_collectives(members)
+    start_collective_loop(members)
     killed = members[1].kill()
     survivors = [members[0], members[2], members[3]]
     for rank in survivors:
@@ -74,21 +73,21 @@ def test_a_death_in_a_collective_frees_all_survivors(ranks: Ranks) -> None:
     assert all_do(survivors, "reduce", 2.0) == [6.0] * 3
 
 
-def test_abort_frees_a_rank_whose_peer_hangs(ranks: Ranks) -> None:
+def test_abort_frees_rank_whose_peer_hangs(ranks: Ranks) -> None:
     hung, waiting = ranks.spawn(2)
     build([hung, waiting], "epoch/1")
-    waiting.start("gather")  # the other never enters
+    waiting.start("gather")  # its peer never enters the collective
     assert not waiting.answers_within(0.3)
     aborted = waiting.ask_meanwhile("abort")
     freed = waiting.answer()
-    assert checked(aborted) >= 1, "connections that were still open"
+    assert checked(aborted) >= 1, "abort returns the number of open connections"
     assert freed.peer_fault
     assert freed.ended - aborted.started < FREED_WITHIN_S
     again = waiting.ask_meanwhile("abort")
-    assert again.error is None, "aborting twice is fine"
+    assert again.error is None, "abort is idempotent"
 
 
-def test_abort_when_idle_makes_the_next_collective_fail(ranks: Ranks) -> None:
+def test_abort_while_idle_fails_next_collective(ranks: Ranks) -> None:
     members = ranks.spawn(2)
     build(members, "epoch/1")
     checked(members[0].ask_meanwhile("abort"))
@@ -97,40 +96,40 @@ def test_abort_when_idle_makes_the_next_collective_fail(ranks: Ranks) -> None:
     assert all(rank.answer().peer_fault for rank in members)
 
 
-def test_a_slow_peer_is_waited_for_longer_than_for_a_meeting(ranks: Ranks) -> None:
+def test_collective_outlasts_rendezvous_timeout(ranks: Ranks) -> None:
     members = ranks.spawn(3)
     build(members, "epoch/1")
     for rank in members[:2]:
         rank.start("gather")
-    assert not members[0].answers_within(MEETING_TIMEOUT_S + 0.5)
+    assert not members[0].answers_within(RENDEZVOUS_TIMEOUT_S + 0.5)
     members[2].start("gather")
     assert [checked(rank.answer()) for rank in members] == [[0.0, 1.0, 2.0]] * 3
 
 
-def test_a_member_that_never_comes_is_lost_after_the_timeout(ranks: Ranks) -> None:
+def test_rendezvous_times_out_without_a_member(ranks: Ranks) -> None:
     (alone,) = ranks.spawn(1)
     alone.start("build", "epoch/1", 0, 2)
     answer = alone.answer()
     assert answer.error is not None and answer.error.startswith("PeerLost: ")
     assert answer.peer_fault
-    assert MEETING_TIMEOUT_S <= answer.seconds < MEETING_TIMEOUT_S + SLACK_S
+    assert RENDEZVOUS_TIMEOUT_S <= answer.seconds < RENDEZVOUS_TIMEOUT_S + SLACK_S
     build([alone], "epoch/2")
     assert all_do([alone], "gather") == [[0.0]]
 
 
-def test_a_death_while_a_group_is_built(ranks: Ranks) -> None:
+def test_peer_death_during_rendezvous(ranks: Ranks) -> None:
     first, second, dead = ranks.spawn(3)
     build([first, second, dead], "epoch/1")
     all_do([first, second, dead], "release")
     dead.kill()
-    for position, rank in enumerate((first, second)):
-        rank.start("build", "epoch/2", position, 3)
+    for group_rank, rank in enumerate((first, second)):
+        rank.start("build", "epoch/2", group_rank, 3)
     assert [rank.answer().peer_fault for rank in (first, second)] == [True, True]
     build([first, second], "epoch/3")
     assert all_do([first, second], "gather") == [[0.0, 1.0]] * 2
 
 
-def test_rebuilding_leaves_nothing_behind(ranks: Ranks) -> None:
+def test_regroups_leak_no_fds_or_threads(ranks: Ranks) -> None:
     members = ranks.spawn(2)
 
     def rebuild(epochs: range) -> None:
@@ -144,11 +143,11 @@ def test_rebuilding_leaves_nothing_behind(ranks: Ranks) -> None:
     rebuild(range(3, 23))
     deadline = time.monotonic() + 10
     while (after := all_do(members, "resources")) != before and time.monotonic() < deadline:
-        time.sleep(0.05)  # a group's thread ends a moment after the group
+        time.sleep(0.05)  # a group's threads exit shortly after it is closed
     assert after == before
 
 
-def test_a_broken_group_is_gone_while_its_error_is_still_handled(ranks: Ranks) -> None:
+def test_broken_group_is_released_while_its_error_is_handled(ranks: Ranks) -> None:
     survivor, dead = ranks.spawn(2)
     build([survivor, dead], "epoch/1")
     all_do([survivor, dead], "release")
@@ -156,12 +155,12 @@ def test_a_broken_group_is_gone_while_its_error_is_still_handled(ranks: Ranks) -
     build([survivor, dead], "epoch/2")
     (during,) = all_do([survivor], "resources")
     assert during["fds"] > before["fds"]
-    survivor.start("gather_and_leave")
+    survivor.start("gather_and_release")
     dead.kill()
     assert checked(survivor.answer()) == before
 
 
-def test_a_failed_meeting_leaves_nothing_behind(ranks: Ranks) -> None:
+def test_failed_rendezvous_leaks_no_fds_or_threads(ranks: Ranks) -> None:
     members = ranks.spawn(2)
     build(members, "epoch/1")
     all_do(members, "release")
@@ -174,170 +173,170 @@ def test_a_failed_meeting_leaves_nothing_behind(ranks: Ranks) -> None:
     assert all_do(members[:1], "resources") == [before]
 
 
-def test_a_rank_leaves_a_group_that_nobody_waits_for_any_more() -> None:
-    """The next group can be built at once, at the same store."""
+def test_abort_interrupts_rendezvous() -> None:
+    """The next group can form immediately, at the same store."""
     store = RendezvousStore()
     client = TCPStore(store.address.host, store.address.port, is_master=False, wait_for_workers=False)
-    void = threading.Event()
-    threading.Timer(0.2, void.set).start()
+    aborted = threading.Event()
+    threading.Timer(0.2, aborted.set).start()
     started = time.monotonic()
-    with pytest.raises(PeerLost, match="group epoch/1 of 2 was not complete: left"):
-        HostConnections(client, "epoch/1", 0, 2, void.is_set)
-    with pytest.raises(PeerLost, match="left"):
-        HostConnections(client, "epoch/1", 1, 2, void.is_set)
+    with pytest.raises(PeerLost, match=r"epoch/1 .*aborted"):
+        HostConnections(client, "epoch/1", 0, 2, aborted.is_set)
+    with pytest.raises(PeerLost, match="aborted"):
+        HostConnections(client, "epoch/1", 1, 2, aborted.is_set)
     HostConnections(client, "epoch/2", 0, 1).close()
     assert time.monotonic() - started < 0.2 + SLACK_S
 
 
-def test_a_complete_group_leaves_nothing_in_the_store() -> None:
+def test_completed_rendezvous_leaves_no_store_keys() -> None:
     store = RendezvousStore()
     clients = [connect_store(store.address) for _ in range(4)]
     before = store._store.num_keys()
     with ThreadPoolExecutor(4) as threads:
-        made = list(threads.map(lambda position: HostConnections(clients[position], "epoch/1", position, 4), range(4)))
+        connections = list(
+            threads.map(lambda group_rank: HostConnections(clients[group_rank], "epoch/1", group_rank, 4), range(4))
+        )
     assert store._store.num_keys() == before
-    for group in made:
+    for group in connections:
         group.close()
 
 
-def test_a_group_is_complete_though_the_store_ends_just_then() -> None:
+def test_rendezvous_completes_if_store_dies_at_the_end() -> None:
     def gone(_key: str) -> bool:
         raise DistNetworkError("Connection reset by peer")
 
     real = HashStore()
     store = SimpleNamespace(set=real.set, wait=real.wait, check=real.check, multi_get=real.multi_get, delete_key=gone)
     with ThreadPoolExecutor(2) as threads:
-        for mesh in list(threads.map(lambda position: connect_mesh(store, position, 2, always_false), range(2))):
+        for mesh in list(threads.map(lambda group_rank: connect_mesh(store, group_rank, 2, always_false), range(2))):
             mesh.close()
 
 
-def test_members_meet_though_the_store_answers_later_than_they_look_up() -> None:
-    def too_late(_names: list[str], _timeout: object) -> None:
+def test_rendezvous_with_store_slower_than_poll_interval() -> None:
+    def time_out(_names: list[str], _timeout: object) -> None:
         assert real.get("0")
         raise DistStoreError("wait timeout")
 
-    real, looks = HashStore(), count()
-    far = SimpleNamespace(wait=too_late, check=real.check, multi_get=real.multi_get)
-    done = threading.Event()
+    real, polls = HashStore(), count()
+    slow_store = SimpleNamespace(wait=time_out, check=real.check, multi_get=real.multi_get)
+    calls = threading.Event()
     with ThreadPoolExecutor(1) as thread:
-        first = thread.submit(connect_mesh, real, 0, 2, done.is_set)
+        first = thread.submit(connect_mesh, real, 0, 2, calls.is_set)
         try:
-            connect_mesh(far, 1, 2, lambda: next(looks) > 1000).close()
+            connect_mesh(slow_store, 1, 2, lambda: next(polls) > 1000).close()
             first.result().close()
         finally:
-            done.set()
+            calls.set()
     assert real.num_keys() == 0
 
 
-def test_who_is_no_member_gets_no_connection() -> None:
+def test_bad_handshakes_are_rejected() -> None:
     store = HashStore()
 
-    def intrude() -> None:
+    def send_bad_handshakes() -> None:
         store.wait(["epoch/1/0"])
         address, port, token = store.get("epoch/1/0").decode().split()
-        for said in (b"", b"GET / HTTP/1.1\r\n\r\n", bytes(TOKEN_BYTES) + b"\0\0\0\1", bytes.fromhex(token)):
-            with socket.create_connection((address, int(port))) as stranger:
-                stranger.sendall(said)
+        for payload in (b"", b"GET / HTTP/1.1\r\n\r\n", bytes(TOKEN_BYTES) + b"\0\0\0\1", bytes.fromhex(token)):
+            with socket.create_connection((address, int(port))) as client:
+                client.sendall(payload)
 
     with ThreadPoolExecutor(2) as threads:
         first = threads.submit(HostConnections, store, "epoch/1", 0, 2)
-        threads.submit(intrude).result()
+        threads.submit(send_bad_handshakes).result()
         second = HostConnections(store, "epoch/1", 1, 2)
-        groups = [first.result(), second]
-        numbers = [torch.tensor([float(position)]) for position in range(2)]
-        list(threads.map(lambda group, number: group.host.allreduce([number]), groups, numbers))
+        members = [first.result(), second]
+        numbers = [torch.tensor([float(group_rank)]) for group_rank in range(2)]
+        list(threads.map(lambda group, number: group.host.allreduce([number]), members, numbers))
         assert [float(number) for number in numbers] == [1.0, 1.0]
-        for group in groups:
+        for group in members:
             group.close()
 
 
-def test_nobody_waits_behind_one_who_comes_and_says_nothing() -> None:
-    """Nor is that one sent away: it may be a member whose words were lost on the way, and come again."""
-    callers: list[socket.socket] = []
-    words: list[bytes] = []
+def test_slow_handshake_does_not_block_other_peers() -> None:
+    """The slow client is not dropped either: it may be a member whose packets are being retransmitted."""
+    clients: list[socket.socket] = []
+    handshake: list[bytes] = []
 
-    def come(_key: str, place: str) -> None:
-        address, port, token = place.split()
-        callers.extend(opened.enter_context(socket.create_connection((address, int(port)))) for _ in range(2))
-        callers[1].sendall(bytes.fromhex(token) + RANK_STRUCT.pack(2))
-        words.extend(bytes([byte]) for byte in bytes.fromhex(token) + RANK_STRUCT.pack(1))
+    def on_set(_key: str, endpoint: str) -> None:
+        address, port, token = endpoint.split()
+        clients.extend(opened.enter_context(socket.create_connection((address, int(port)))) for _ in range(2))
+        clients[1].sendall(bytes.fromhex(token) + RANK_STRUCT.pack(2))
+        handshake.extend(bytes([byte]) for byte in bytes.fromhex(token) + RANK_STRUCT.pack(1))
 
-    def speak_slowly() -> bool:
-        if words:
-            callers[0].sendall(words.pop(0))
+    def send_next_byte() -> bool:
+        if handshake:
+            clients[0].sendall(handshake.pop(0))
         return False
 
     with ExitStack() as opened:
-        mesh = connect_mesh(SimpleNamespace(set=come, delete_key=bool), 0, 3, speak_slowly)
+        mesh = connect_mesh(SimpleNamespace(set=on_set, delete_key=bool), 0, 3, send_next_byte)
         opened.callback(mesh.close)
         mesh.exchange({1: memoryview(b"1"), 2: memoryview(b"2")}, {}, lambda: None)
-        assert [caller.recv(1) for caller in callers] == [b"1", b"2"]
+        assert [client.recv(1) for client in clients] == [b"1", b"2"]
 
 
-def test_a_member_that_does_not_answer_holds_up_no_other_and_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unresponsive_peer_is_named_and_blocks_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("elastic_daemon.rank.distributed.socket_mesh.CONNECT_TIMEOUT_S", 0.01)
     store = HashStore()
     with (
-        socket.create_server(("127.0.0.2", 0), backlog=0) as deaf,
-        socket.create_connection(deaf.getsockname()),  # its queue is full now
-        socket.create_server(("127.0.0.1", 0)) as sound,
+        socket.create_server(("127.0.0.2", 0), backlog=0) as unresponsive,
+        socket.create_connection(unresponsive.getsockname()),  # fills its accept queue
+        socket.create_server(("127.0.0.1", 0)) as responsive,
     ):
-        for position, listener in enumerate((deaf, sound)):
-            store.set(str(position), "{} {} ab".format(*listener.getsockname()))
-        with pytest.raises(PeerLost, match=r"no answer from 127\.0\.0\.2 within"):
+        for group_rank, listener in enumerate((unresponsive, responsive)):
+            store.set(str(group_rank), "{} {} ab".format(*listener.getsockname()))
+        with pytest.raises(PeerLost, match=r"127\.0\.0\.2 timed out"):
             connect_mesh(store, 2, 3, always_false)
-        sound.settimeout(10)
-        with sound.accept()[0] as link:
-            assert link.recv(100) == b"\xab" + RANK_STRUCT.pack(2)
+        responsive.settimeout(10)
+        with responsive.accept()[0] as sock:
+            assert sock.recv(100) == b"\xab" + RANK_STRUCT.pack(2)
 
 
-def test_a_member_that_refuses_is_named() -> None:
+def test_refused_connection_names_the_address() -> None:
     store = HashStore()
     with socket.socket() as gone:
         gone.bind(("127.0.0.1", 0))
         store.set("0", "{} {} ab".format(*gone.getsockname()))
-        with pytest.raises(PeerLost, match=r"no connection to 127\.0\.0\.1: Connection refused"):
+        with pytest.raises(PeerLost, match=r"127\.0\.0\.1: Connection refused"):
             connect_mesh(store, 1, 2, always_false)
 
 
-MUCH = 3_000_001
-"""Numbers: more than the buffers of a connection hold, and than members can share evenly."""
+LARGE_NUMEL = 3_000_001  # exceeds the socket buffers, and does not divide evenly among the members
 
 
 @pytest.mark.parametrize("members", [2, 3])
-def test_much_at_once(members: int) -> None:
-    """All send before anybody receives."""
+def test_collectives_larger_than_socket_buffers(members: int) -> None:
+    """All members send before any of them receives."""
     store = HashStore()
 
-    def work(position: int) -> list[torch.Tensor]:
-        group = HostConnections(store, "epoch/1", position, members)
-        own = torch.arange(MUCH) + position
-        summed, highest = own.clone(), own.to(torch.int32)
+    def work(group_rank: int) -> list[torch.Tensor]:
+        group = HostConnections(store, "epoch/1", group_rank, members)
+        local = torch.arange(LARGE_NUMEL) + group_rank
+        summed, highest = local.clone(), local.to(torch.int32)
         group.host.allreduce([summed])
         options = AllreduceOptions()
         options.reduceOp = ReduceOp.MAX
         group.host.allreduce([highest], options)
-        gathered = own.new_empty((members, MUCH))
-        group.host._allgather_base(gathered, own)
-        splits = [MUCH // members] * (members - 1) + [MUCH - MUCH // members * (members - 1)]
-        turned = own.new_empty(splits[position] * members)
-        group.host.alltoall_base(turned, own, [splits[position]] * members, splits)
+        gathered = local.new_empty((members, LARGE_NUMEL))
+        group.host._allgather_base(gathered, local)
+        splits = [LARGE_NUMEL // members] * (members - 1) + [LARGE_NUMEL - LARGE_NUMEL // members * (members - 1)]
+        exchanged = local.new_empty(splits[group_rank] * members)
+        group.host.alltoall_base(exchanged, local, [splits[group_rank]] * members, splits)
         group.close()
-        return [summed, highest, gathered, turned]
+        return [summed, highest, gathered, exchanged]
 
     with ThreadPoolExecutor(members) as threads:
-        found = list(threads.map(work, range(members)))
-    everybody = torch.stack([torch.arange(MUCH) + position for position in range(members)])
-    for position, (summed, highest, gathered, turned) in enumerate(found):
-        assert torch.equal(summed, everybody.sum(dim=0))
-        assert torch.equal(highest, everybody[-1].to(torch.int32))
-        assert torch.equal(gathered, everybody)
-        start = MUCH // members * position
-        assert torch.equal(turned, everybody[:, start : start + len(turned) // members].flatten())
+        results = list(threads.map(work, range(members)))
+    all_inputs = torch.stack([torch.arange(LARGE_NUMEL) + group_rank for group_rank in range(members)])
+    for group_rank, (summed, highest, gathered, exchanged) in enumerate(results):
+        assert torch.equal(summed, all_inputs.sum(dim=0))
+        assert torch.equal(highest, all_inputs[-1].to(torch.int32))
+        assert torch.equal(gathered, all_inputs)
+        start = LARGE_NUMEL // members * group_rank
+        assert torch.equal(exchanged, all_inputs[:, start : start + len(exchanged) // members].flatten())
 
 
-def test_a_member_beats_while_data_comes_slowly() -> None:
-    """Nobody is to take it for one that hangs."""
+def test_heartbeat_continues_while_data_trickles_in() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         slow = socket.create_connection(listener.getsockname())
         mesh = SocketMesh({1: listener.accept()[0]})
@@ -359,14 +358,14 @@ def test_a_member_beats_while_data_comes_slowly() -> None:
     assert received.startswith(b"x")
 
 
-def test_an_idle_connection_is_heard_of_before_a_firewall_forgets_it() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as link:
-        SocketMesh({1: link})
-        assert link.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-        assert link.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) <= 120
+def test_connections_use_tcp_keepalive() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as sock:
+        SocketMesh({1: sock})
+        assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) <= 120
 
 
-def test_a_member_beats_while_others_load_experts() -> None:
+def test_heartbeat_continues_during_rendezvous() -> None:
     store, beats = HashStore(), threading.Semaphore(0)
     page = NullHeartbeatPage()
     page.beat = beats.release  # type: ignore[method-assign]
@@ -382,7 +381,7 @@ HIDDEN, TOP_K = 5, 2
 
 
 def partial_experts(rank: int, hidden: torch.Tensor, weights: torch.Tensor, ids: torch.Tensor) -> torch.Tensor:
-    """A stand-in for the experts of one rank: linear, different on each rank, and sensitive to every input."""
+    """Fake one rank's experts with a function that differs per rank and depends on every input."""
     return (rank + 1) * hidden * weights.sum(dim=1, keepdim=True) + ids.sum(dim=1, keepdim=True)
 
 
@@ -397,194 +396,201 @@ def partial_experts(rank: int, hidden: torch.Tensor, weights: torch.Tensor, ids:
 def test_dispatch_and_combine(ranks: Ranks, counts: list[int], hosts: tuple[int, ...]) -> None:
     members = ranks.spawn(len(counts))
     build(members, "epoch/1", hosts)
-    random = torch.Generator().manual_seed(1)
+    generator = torch.Generator().manual_seed(1)
     inputs = [
         [
-            torch.randn((count, HIDDEN), generator=random),
-            torch.rand((count, TOP_K), generator=random),
-            torch.randint(0, 99, (count, TOP_K), generator=random, dtype=torch.int32),
+            torch.randn((count, HIDDEN), generator=generator),
+            torch.rand((count, TOP_K), generator=generator),
+            torch.randint(0, 99, (count, TOP_K), generator=generator, dtype=torch.int32),
         ]
         for count in counts
     ]
-    for rank, own in zip(members, inputs, strict=True):
-        rank.start("exchange", counts, own, partial_experts)
+    for rank, local in zip(members, inputs, strict=True):
+        rank.start("exchange", counts, local, partial_experts)
     answers = [checked(rank.answer()) for rank in members]
 
-    everything = [torch.cat(parts) for parts in zip(*inputs, strict=True)]
-    total = sum(partial_experts(rank, *everything) for rank in range(len(counts)))
+    all_inputs = [torch.cat(parts) for parts in zip(*inputs, strict=True)]
+    total = sum(partial_experts(rank, *all_inputs) for rank in range(len(counts)))
     starts = [0, *accumulate(counts)]
-    for position, (dispatched, combined) in enumerate(answers):
-        assert all(torch.equal(got, want) for got, want in zip(dispatched, everything, strict=True))
+    for group_rank, (dispatched, combined) in enumerate(answers):
+        assert all(torch.equal(actual, expected) for actual, expected in zip(dispatched, all_inputs, strict=True))
         assert [tensor.dtype for tensor in dispatched] == [torch.float32, torch.float32, torch.int32]
-        torch.testing.assert_close(combined, total[starts[position] : starts[position + 1]])
+        torch.testing.assert_close(combined, total[starts[group_rank] : starts[group_rank + 1]])
 
 
-def test_a_long_prompt_on_one_rank_is_sent_once(monkeypatch):
-    """Padded to it, the tokens of the others would be as many bytes each."""
+def test_uneven_gather_sends_no_padding(monkeypatch):
     counts, store, sent, exchange = [500, 1, 2, 1], HashStore(), [], SocketMesh.exchange
 
-    def counted(mesh, outgoing, *rest):
+    def counting(mesh, outgoing, *rest):
         sent.extend(part.nbytes for part in outgoing.values())
         exchange(mesh, outgoing, *rest)
 
-    def gather(position):
-        connections = HostConnections(store, "epoch/1", position, len(counts))
-        group = groups.EpochGroup("ep", position, len(counts), torch.device("cpu"))
+    def gather(group_rank):
+        connections = HostConnections(store, "epoch/1", group_rank, len(counts))
+        group = epoch_groups.EpochGroup("ep", group_rank, len(counts), torch.device("cpu"))
         group.bind(connections.host, connections.device)
-        (everyone,) = group.device_communicator.all_gatherv([torch.ones(counts[position], HIDDEN)], counts)
+        (gathered,) = group.device_communicator.all_gatherv([torch.ones(counts[group_rank], HIDDEN)], counts)
         connections.close()
-        return everyone
+        return gathered
 
-    monkeypatch.setattr(SocketMesh, "exchange", counted)
+    monkeypatch.setattr(SocketMesh, "exchange", counting)
     with ThreadPoolExecutor(len(counts)) as threads:
-        everyone, *_ = threads.map(gather, range(len(counts)))
-    assert sum(sent) == (len(counts) - 1) * everyone.nbytes
+        gathered, *_ = threads.map(gather, range(len(counts)))
+    assert sum(sent) == (len(counts) - 1) * gathered.nbytes
 
 
-class PassedOver(groups.PlaceholderProcessGroup):
-    """As the collectives that a device has queued when their group is aborted."""
+class SkippedCollectives(epoch_groups.PlaceholderProcessGroup):
+    """Collectives that do nothing, like those that a GPU skips after an abort."""
 
     def allgatherv(self, *_):
-        return groups.CompletedWork()
+        return epoch_groups.CompletedWork()
 
     allgather_batch = allgatherv
 
 
-@pytest.mark.parametrize("alike", [False, True], ids=["packed", "as in a graph"])
+@pytest.mark.parametrize("uniform", [False, True], ids=["packed", "as in a graph"])
 @pytest.mark.parametrize("ids", [torch.int32, torch.int64], ids=str)
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16, torch.float8_e4m3fn], ids=str)
-def test_a_gather_that_is_passed_over_gives_no_expert_any_work(monkeypatch, alike, ids, dtype):
-    monkeypatch.setattr(groups, "get_forward_context", lambda: SimpleNamespace(dp_metadata=None))
-    group = groups.EpochGroup("ep", 0, 3, torch.device("cpu"))
-    group.bind(*[PassedOver(3, 0)] * 2)
+def test_skipped_gather_routes_to_no_expert(monkeypatch, uniform, ids, dtype):
+    monkeypatch.setattr(epoch_groups, "get_forward_context", lambda: SimpleNamespace(dp_metadata=None))
+    group = epoch_groups.EpochGroup("ep", 0, 3, torch.device("cpu"))
+    group.bind(*[SkippedCollectives(3, 0)] * 2)
     group.num_physical_experts, communicator = 4, group.device_communicator
-    if alike:
+    if uniform:
         communicator.all_gatherv = lambda tensors, _: communicator._gather_uniform(tensors)
-    own = torch.ones(2, 8).to(dtype), torch.ones(2, TOP_K), torch.ones(2, TOP_K, dtype=ids)
-    hidden, weights, chosen = communicator.dispatch(*own)
-    assert chosen.tolist() == [[groups.NO_EXPERT] * TOP_K] * 6
+    local = torch.ones(2, 8).to(dtype), torch.ones(2, TOP_K), torch.ones(2, TOP_K, dtype=ids)
+    hidden, weights, chosen = communicator.dispatch(*local)
+    assert chosen.tolist() == [[epoch_groups.NO_EXPERT] * TOP_K] * 6
     assert hidden.float().abs().max() < 1e-5
     assert weights.abs().max() < 1e-5
 
 
-@pytest.mark.parametrize("alike", [False, True], ids=["packed", "as in a graph"])
-def test_neither_does_a_large_one_whose_hidden_states_are_not_filled(monkeypatch, alike):
-    monkeypatch.setattr(groups, "LARGE_GATHER_BYTES", 0)
-    group = groups.EpochGroup("ep", 0, 3, torch.device("cpu"))
-    group.bind(*[PassedOver(3, 0)] * 2)
-    own, communicator = [torch.ones(2, 8), torch.ones(2, TOP_K, dtype=torch.int32)], group.device_communicator
-    _, ids = communicator._gather_uniform(own, large=True) if alike else communicator.all_gatherv(own, [2, 0, 5])
+@pytest.mark.parametrize("uniform", [False, True], ids=["packed", "as in a graph"])
+def test_skipped_large_gather_routes_to_no_expert(monkeypatch, uniform):
+    monkeypatch.setattr(epoch_groups, "LARGE_GATHER_BYTES", 0)
+    group = epoch_groups.EpochGroup("ep", 0, 3, torch.device("cpu"))
+    group.bind(*[SkippedCollectives(3, 0)] * 2)
+    local, communicator = [torch.ones(2, 8), torch.ones(2, TOP_K, dtype=torch.int32)], group.device_communicator
+    _, ids = communicator._gather_uniform(local, large=True) if uniform else communicator.all_gatherv(local, [2, 0, 5])
     assert ids.max() < 0
 
 
-def test_the_part_of_each_rank_begins_where_nccl_copies_fast():
+def test_packed_rows_are_aligned():
     rows = []
-    group = groups.EpochGroup("ep", 0, 3, torch.device("cpu"))
-    group.bind(*[PassedOver(3, 0)] * 2)
-    group.device_group.allgatherv = lambda gathered, *_: rows.append(gathered.stride(0)) or groups.CompletedWork()
-    own = [torch.ones(2, 32).to(torch.float8_e4m3fn), torch.ones(2, 3, dtype=torch.int64), torch.ones(2, 1)]
-    gathered = group.device_communicator.all_gatherv(own, [2, 0, 5])
+    group = epoch_groups.EpochGroup("ep", 0, 3, torch.device("cpu"))
+    group.bind(*[SkippedCollectives(3, 0)] * 2)
+    group.device_group.allgatherv = lambda gathered, *_: rows.append(gathered.stride(0)) or epoch_groups.CompletedWork()
+    local = [torch.ones(2, 32).to(torch.float8_e4m3fn), torch.ones(2, 3, dtype=torch.int64), torch.ones(2, 1)]
+    gathered = group.device_communicator.all_gatherv(local, [2, 0, 5])
     assert rows == [64]
-    assert [tuple(one.shape) for one in gathered] == [(7, 32), (7, 3), (7, 1)]
+    assert [tuple(tensor.shape) for tensor in gathered] == [(7, 32), (7, 3), (7, 1)]
 
 
-def test_large_hidden_states_arrive_where_they_are_used_and_before_the_ids(monkeypatch):
-    monkeypatch.setattr(groups, "LARGE_GATHER_BYTES", 6 * HIDDEN * 4)
+def test_large_hidden_states_are_gathered_in_place_before_ids(monkeypatch):
+    monkeypatch.setattr(epoch_groups, "LARGE_GATHER_BYTES", 6 * HIDDEN * 4)
     counts, store, received, gather = [5, 0, 1], HashStore(), [], HostProcessGroup.allgatherv
     hidden, ids = torch.randn(6, HIDDEN), torch.randint(99, (6, TOP_K))
 
-    def noted(group, output, *rest):
+    def recording(group, output, *rest):
         received.extend([output.data_ptr()] * (group.rank() == 0))
         return gather(group, output, *rest)
 
-    def take_part(position):
-        connections = HostConnections(store, "epoch/1", position, len(counts))
-        group = groups.EpochGroup("ep", position, len(counts), torch.device("cpu"))
+    def run_rank(group_rank):
+        connections = HostConnections(store, "epoch/1", group_rank, len(counts))
+        group = epoch_groups.EpochGroup("ep", group_rank, len(counts), torch.device("cpu"))
         group.bind(connections.host, connections.device)
-        got = group.device_communicator.all_gatherv([one.split(counts)[position] for one in (hidden, ids)], counts)
+        actual = group.device_communicator.all_gatherv(
+            [tensor.split(counts)[group_rank] for tensor in (hidden, ids)], counts
+        )
         connections.close()
-        return got
+        return actual
 
-    monkeypatch.setattr(HostProcessGroup, "allgatherv", noted)
+    monkeypatch.setattr(HostProcessGroup, "allgatherv", recording)
     with ThreadPoolExecutor(len(counts)) as threads:
-        results = list(threads.map(take_part, range(len(counts))))
-    assert all(torch.equal(got[0], hidden) and torch.equal(got[1], ids) for got in results)
-    assert received == [one.data_ptr() for one in results[0]]
+        results = list(threads.map(run_rank, range(len(counts))))
+    assert all(torch.equal(actual[0], hidden) and torch.equal(actual[1], ids) for actual in results)
+    assert received == [tensor.data_ptr() for tensor in results[0]]
 
 
-def test_expert_ids_that_a_broken_gather_has_left_are_ids_of_experts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A device goes on with whatever is in the buffer; ids out of range would end its context."""
-    monkeypatch.setattr(groups, "get_forward_context", lambda: SimpleNamespace(dp_metadata=None))
-    group = groups.EpochGroup("ep", 0, 2, torch.device("cpu"))
-    rubbish = groups.WarmupProcessGroup(2, 0)
-    group.bind(rubbish, rubbish)
+def test_garbage_expert_ids_are_clamped(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After an aborted gather, an id out of range would corrupt the CUDA context."""
+    monkeypatch.setattr(epoch_groups, "get_forward_context", lambda: SimpleNamespace(dp_metadata=None))
+    group = epoch_groups.EpochGroup("ep", 0, 2, torch.device("cpu"))
+    mirror = epoch_groups.WarmupProcessGroup(2, 0)
+    group.bind(mirror, mirror)
     ids = torch.tensor([[3, 1 << 30], [-7, 4]], dtype=torch.int32)
     tensors = (torch.randn((2, HIDDEN)), torch.rand((2, TOP_K)), ids)
-    assert torch.equal(group.device_communicator.dispatch(*tensors)[2], torch.cat([ids, ids])), "not known yet"
+    assert torch.equal(group.device_communicator.dispatch(*tensors)[2], torch.cat([ids, ids])), (
+        "no clamping before the number of experts is set"
+    )
     group.num_physical_experts = 4
-    assert group.device_communicator.dispatch(*tensors)[2].tolist() == [[3, 3], [groups.NO_EXPERT, 3]] * 2
-    assert ids.tolist() == [[3, 1 << 30], [-7, 4]], "those of its own tokens stay for the router"
+    assert group.device_communicator.dispatch(*tensors)[2].tolist() == [[3, 3], [epoch_groups.NO_EXPERT, 3]] * 2
+    assert ids.tolist() == [[3, 1 << 30], [-7, 4]], "the router's own ids are unchanged"
 
 
-def test_ids_are_bounded_too_where_each_process_of_a_rank_has_all_its_tokens(monkeypatch):
-    monkeypatch.setattr(groups, "get_forward_context", lambda: SimpleNamespace(dp_metadata=None))
-    own = groups.EpochGroups(*(groups.EpochGroup(name, 0, 2, torch.device("cpu")) for name in ("dp", "ep", "eplb")))
-    own.set_num_physical_experts(4)
+def test_garbage_expert_ids_are_clamped_without_sequence_parallelism(monkeypatch):
+    monkeypatch.setattr(epoch_groups, "get_forward_context", lambda: SimpleNamespace(dp_metadata=None))
+    local = epoch_groups.EpochGroups(
+        *(epoch_groups.EpochGroup(name, 0, 2, torch.device("cpu")) for name in ("dp", "ep", "eplb"))
+    )
+    local.set_num_physical_experts(4)
     tensors = (torch.randn((1, HIDDEN)), torch.rand((1, TOP_K)), torch.tensor([[1, 1 << 30]], dtype=torch.int32))
-    with own.warmup_mode(0, 2):
-        assert TPExpertCommunicator(own.ep, own.dp).dispatch(*tensors)[2].tolist() == [[1, 3]] * 2
+    with local.warmup_mode(0, 2):
+        assert TPExpertCommunicator(local.ep, local.dp).dispatch(*tensors)[2].tolist() == [[1, 3]] * 2
 
 
-def test_sums_come_home_to_the_memory_that_the_experts_have_written():
-    """vLLM has them write to the output of the layer if it has as many rows: where no other rank has a token."""
-    group = groups.EpochGroup("ep", 0, 2, torch.device("cpu"))
-    group.bind(*[groups.WarmupProcessGroup(2, 0)] * 2)
+def test_reduce_scatter_output_may_alias_its_input():
+    """If no other rank has tokens, vLLM's experts write straight to the layer's output."""
+    group = epoch_groups.EpochGroup("ep", 0, 2, torch.device("cpu"))
+    group.bind(*[epoch_groups.WarmupProcessGroup(2, 0)] * 2)
     output = torch.ones(3, HIDDEN)
     assert torch.equal(group.device_communicator.reduce_scatterv(output, [3, 0], output), torch.full((3, HIDDEN), 2.0))
 
 
-def test_of_the_three_groups_of_a_shard_only_that_of_all_is_made_for_moves():
-    """On GPUs such a group takes memory for each pair of its members."""
+def test_only_ep_group_uses_the_transfer_factory():
+    """On GPUs, a group for expert transfers takes memory for every pair of members."""
 
-    def maker(moves):
+    def factory(moves):
         return lambda *_: SimpleNamespace(host=None, moves=moves)
 
-    met = TPConnections(HashStore(), "epoch/1", 0, 2, TPShard(1, 2), always_false, None, maker(False), maker(True))
-    assert [group.moves for group in (met.dp, met.ep, met.tp)] == [False, True, False]
+    connections = TPConnections(
+        HashStore(), "epoch/1", 0, 2, TPShard(1, 2), always_false, None, factory(False), factory(True)
+    )
+    assert [group.moves for group in (connections.dp, connections.ep, connections.tp)] == [False, True, False]
 
 
-def test_a_shard_aborts_all_its_groups_before_it_waits_for_its_device():
-    """It may see the fence before the thread that aborts does, which then finds no connections."""
-    done = []
+def test_shard_aborts_all_groups_before_closing_any():
+    """The main thread may see the fence first, and the control thread then finds no connections to abort."""
+    calls = []
 
     def make(*_):
-        return SimpleNamespace(host=None, abort=lambda: done.append("abort") or 1, close=lambda: done.append("close"))
+        return SimpleNamespace(host=None, abort=lambda: calls.append("abort") or 1, close=lambda: calls.append("close"))
 
     TPConnections(HashStore(), "epoch/1", 0, 2, TPShard(1, 2), always_false, None, make, make).close()
-    assert done == ["abort"] * 3 + ["close"] * 3
+    assert calls == ["abort"] * 3 + ["close"] * 3
 
 
-def test_tensors_that_are_gathered_side_by_side_are_whole_and_aligned():
-    group = groups.EpochGroup("ep", 0, 3, torch.device("cpu"))
-    group.bind(*[groups.WarmupProcessGroup(3, 0)] * 2)
+def test_uniform_gather_is_correct_and_aligned():
+    group = epoch_groups.EpochGroup("ep", 0, 3, torch.device("cpu"))
+    group.bind(*[epoch_groups.WarmupProcessGroup(3, 0)] * 2)
     tensors = [torch.randn((5, 7)).bfloat16(), torch.rand((3, 5)).t(), torch.arange(5)]
     gathered = group.device_communicator._gather_uniform(tensors)
-    for found, own in zip(gathered, tensors, strict=True):
-        assert torch.equal(found, torch.cat([own] * 3))
-        assert (found.data_ptr() - gathered[0].data_ptr()) % groups.TENSOR_ALIGNMENT == 0
+    for actual, tensor in zip(gathered, tensors, strict=True):
+        assert torch.equal(actual, torch.cat([tensor] * 3))
+        assert (actual.data_ptr() - gathered[0].data_ptr()) % epoch_groups.TENSOR_ALIGNMENT == 0
 
 
-def test_a_group_of_one_keeps_its_tokens(ranks: Ranks) -> None:
+def test_group_of_one_keeps_its_tokens(ranks: Ranks) -> None:
     (alone,) = ranks.spawn(1)
     build([alone], "epoch/1")
-    own = [torch.randn((4, HIDDEN)), torch.rand((4, TOP_K)), torch.ones((4, TOP_K), dtype=torch.int32)]
-    alone.start("exchange", [4], own, partial_experts)
+    local = [torch.randn((4, HIDDEN)), torch.rand((4, TOP_K)), torch.ones((4, TOP_K), dtype=torch.int32)]
+    alone.start("exchange", [4], local, partial_experts)
     dispatched, combined = checked(alone.answer())
-    assert all(torch.equal(got, want) for got, want in zip(dispatched, own, strict=True))
-    torch.testing.assert_close(combined, partial_experts(0, *own))
+    assert all(torch.equal(actual, expected) for actual, expected in zip(dispatched, local, strict=True))
+    torch.testing.assert_close(combined, partial_experts(0, *local))
 
 
-def test_a_lost_peer_is_found_among_errors_that_were_raised_from_each_other() -> None:
+def test_find_peer_lost_handles_cyclic_exception_chain() -> None:
     lost, wrapped = PeerLost("gone"), RuntimeError("in a layer")
     lost.__cause__, wrapped.__context__, wrapped.__suppress_context__ = wrapped, lost, True
     assert find_peer_lost(wrapped) is lost

@@ -1,6 +1,6 @@
-"""Our binding to `ncclCommGetAsyncError` and the thread that polls it, against a small library with its signature.
+"""The `ncclCommGetAsyncError` binding and its poller, against a stub library with the same signature.
 
-It shows that the call, its arguments and what becomes of its answer fit; not what NCCL does on a GPU.
+This checks the call, its arguments and the handling of its result, but not what NCCL does on a GPU.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.contract
 
 SOURCE = Path(__file__).with_name("nccl_stub.c")
 
-ASK = """
+READ_ERRORS_PROGRAM = """
 import ctypes, sys
 from elastic_daemon.rank.distributed.nccl_bindings import make_async_error_reader
 
@@ -35,38 +35,38 @@ class Group:
     def _comm_ptr(self):
         return ctypes.addressof(comm)
 
-assert make_async_error_reader(Group()) is None, "nothing is loaded yet, and nothing must be loaded for this"
+assert make_async_error_reader(Group()) is None, "the library is not loaded yet, and must not be loaded for this"
 torch, other = map(ctypes.CDLL, sys.argv[1:])
-error = make_async_error_reader(Group())
+read_error = make_async_error_reader(Group())
 for comm.error, comm.result in ((0, 0), (6, 0), (2, 0), (7, 0), (0, 4)):
-    print(error.read())
+    print(read_error())
 print(comm.calls)
 assert make_async_error_reader(object()) is None, "a torch without _comm_ptr"
 """
 
 
-def compile_library(path: Path, *arguments: str) -> Path:
+def compile_library(path: Path, *args: str) -> Path:
     path.parent.mkdir(exist_ok=True)
-    command = ["cc", "-shared", "-fPIC", f"-Wl,-soname,{path.name}", "-o", str(path), *arguments]
+    command = ["cc", "-shared", "-fPIC", f"-Wl,-soname,{path.name}", "-o", str(path), *args]
     subprocess.run(command, check=True, timeout=60)
     return path
 
 
-def test_the_library_that_torch_uses_is_asked(tmp_path: Path) -> None:
-    """In a process of its own, where what is loaded stays so. Another NCCL is there too."""
+def test_reader_uses_the_nccl_that_torch_links(tmp_path: Path) -> None:
+    """Runs in a subprocess, because libraries stay loaded. A second NCCL is loaded too."""
     nccl = compile_library(tmp_path / "torch" / "libnccl.so.2", str(SOURCE), "-DOFFSET=0")
     wrong = compile_library(tmp_path / "other" / "libnccl.so.2", str(SOURCE), "-DOFFSET=100")
     linked = ("-Wl,--no-as-needed", str(nccl), "-Wl,-rpath,$ORIGIN")
     torch = compile_library(tmp_path / "torch" / "libtorch_cuda.so", "-x", "c", "/dev/null", "-x", "none", *linked)
-    command = [sys.executable, "-c", ASK, str(torch), str(wrong)]
-    asked = subprocess.run(command, capture_output=True, text=True, timeout=60, cwd=ROOT, check=False)
-    assert asked.returncode == 0, asked.stderr
-    said = [line for line in asked.stdout.splitlines() if line.isdigit()]
-    assert said == ["0", "6", "2", "0", "4", "5"]
+    command = [sys.executable, "-c", READ_ERRORS_PROGRAM, str(torch), str(wrong)]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60, cwd=ROOT, check=False)
+    assert result.returncode == 0, result.stderr
+    codes = [line for line in result.stdout.splitlines() if line.isdigit()]
+    assert codes == ["0", "6", "2", "0", "4", "5"]
 
 
-def test_without_nccl_a_rank_serves_all_the_same() -> None:
-    assert make_async_error_reader(object()) is None  # type: ignore[arg-type]
+def test_reader_is_none_without_nccl() -> None:
+    assert make_async_error_reader(object()) is None
 
 
 @pytest.fixture
@@ -76,56 +76,56 @@ def page(tmp_path: Path) -> Iterator[HeartbeatWriter]:
     writer.close()
 
 
-def until(page: HeartbeatWriter, code: int) -> None:
+def wait_for_error(page: HeartbeatWriter, code: int) -> None:
     deadline = time.monotonic() + 5
     with HeartbeatReader(page.path) as reader:
-        while (found := reader.read()).async_error != code:
-            assert time.monotonic() < deadline, f"5 s without error {code}: the page says {found.async_error}"
+        while (heartbeat := reader.read()).async_error != code:
+            assert time.monotonic() < deadline, f"expected error {code}, but the page has {heartbeat.async_error}"
             time.sleep(0.005)
 
 
-def test_the_page_says_what_nccl_says(page: HeartbeatWriter) -> None:
-    page.report_async_error(6)  # of the communicator before
-    answers: list[int | None] = [0]
-    poll = AsyncErrorPoller(lambda: answers[-1], page, 0.01)
-    until(page, 0)
+def test_poller_copies_errors_to_the_page(page: HeartbeatWriter) -> None:
+    page.report_async_error(6)  # left by the previous communicator
+    codes: list[int | None] = [0]
+    poller = AsyncErrorPoller(lambda: codes[-1], page, 0.01)
+    wait_for_error(page, 0)
     for code in (6, 2, 0, 6):
-        answers.append(code)
-        until(page, code)
-    answers.append(None)  # aborted: what NCCL says from here on is our doing
-    poll._thread.join(5)
-    assert not poll._thread.is_alive()
-    answers.append(3)
-    poll.close()
-    until(page, 6)
+        codes.append(code)
+        wait_for_error(page, code)
+    codes.append(None)  # aborted: later errors are caused by the abort itself
+    poller._thread.join(5)
+    assert not poller._thread.is_alive()
+    codes.append(3)
+    poller.close()
+    wait_for_error(page, 6)
 
 
 def test_nothing_is_written_after_close(page: HeartbeatWriter) -> None:
-    asked: list[int] = []
+    calls: list[int] = []
 
-    def error() -> int:
-        asked.append(1)
-        return len(asked)
+    def read_error() -> int:
+        calls.append(1)
+        return len(calls)
 
-    poll = AsyncErrorPoller(error, page, 0.005)
-    while len(asked) < 3:
+    poller = AsyncErrorPoller(read_error, page, 0.005)
+    while len(calls) < 3:
         time.sleep(0.001)
-    poll.close()
-    count = len(asked)
+    poller.close()
+    count = len(calls)
     with HeartbeatReader(page.path) as reader:
         before = reader.read().async_error
         time.sleep(0.05)
-        assert (reader.read().async_error, len(asked)) == (before, count)
+        assert (reader.read().async_error, len(calls)) == (before, count)
 
 
-def test_a_page_that_is_closed_first_ends_nothing(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_poller_survives_closed_page(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     writer = HeartbeatWriter(tmp_path, 0, 1)
     closed: list[bool] = []
-    poll = AsyncErrorPoller(lambda: 6 if closed else 0, writer, 0.01)
+    poller = AsyncErrorPoller(lambda: 6 if closed else 0, writer, 0.01)
     time.sleep(0.03)
     writer.close()
     closed.append(True)
     time.sleep(0.05)
-    assert poll._thread.is_alive()
-    poll.close()
+    assert poller._thread.is_alive()
+    poller.close()
     assert "Traceback" not in capfd.readouterr().err

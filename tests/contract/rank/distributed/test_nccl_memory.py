@@ -1,17 +1,17 @@
-"""Memory for the next communicator, without a GPU: what is free there is made up."""
+"""Freeing GPU memory for the next communicator, with simulated free memory and aborts."""
 
 from types import SimpleNamespace
 
 import pytest
 import torch
 
-from elastic_daemon.rank.distributed import nccl_memory
+from elastic_daemon.rank.distributed import nccl_lifecycle
 
 pytestmark = pytest.mark.contract
 
 
 @pytest.mark.parametrize(
-    ("members", "free_gib", "abort", "emptied"),
+    ("group_size", "free_gib", "abort", "emptied"),
     [
         (8, 3, "ends", False),
         (72, 3, "ends", True),
@@ -21,16 +21,16 @@ pytestmark = pytest.mark.contract
         (8, 1, "hangs", False),
     ],
 )
-def test_torch_gives_its_cache_back_where_nothing_else_helps(monkeypatch, members, free_gib, abort, emptied):
+def test_cache_is_emptied_only_as_last_resort(monkeypatch, group_size, free_gib, abort, emptied):
     def wait(_):
         if abort != "hangs":
             running.clear()
             free[0] += 2 * (abort == "frees enough")
 
     free, running, calls = [free_gib], [SimpleNamespace(wait=wait)] if abort else [], []
-    monkeypatch.setattr(nccl_memory, "ABORT_WAIT_TIMEOUT_S", 0.05 if abort == "hangs" else 60)
-    monkeypatch.setattr(nccl_memory.NcclAbort, "in_progress", lambda: list(running))
-    monkeypatch.setattr(nccl_memory, "get_free_gpu_bytes", lambda _: free[0] << 30)
+    monkeypatch.setattr(nccl_lifecycle, "ABORT_WAIT_TIMEOUT_S", 0.05 if abort == "hangs" else 60)
+    monkeypatch.setattr(nccl_lifecycle.NcclAbort, "in_progress", lambda: list(running))
+    monkeypatch.setattr(nccl_lifecycle, "get_free_gpu_bytes", lambda _: free[0] << 30)
     monkeypatch.setattr(torch.cuda, "empty_cache", lambda: calls.append(True))
-    nccl_memory.wait_for_gpu_memory(None, members, bool)
+    nccl_lifecycle.wait_for_gpu_memory(None, group_size, bool)
     assert bool(calls) == emptied

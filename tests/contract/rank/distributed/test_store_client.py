@@ -1,4 +1,4 @@
-"""A rank reaches the rendezvous store without room for a thread, after an attempt that failed, and after a break."""
+"""The store client recovers from thread exhaustion, failed attempts and broken connections."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def no_threads():
     return mock.patch.object(threading.Thread, "start", side_effect=RuntimeError("can't start new thread"))
 
 
-def test_it_connects_without_a_thread_and_once():
+def test_connects_once_without_threads():
     server = RendezvousStore()
     with no_threads():
         client = StoreClient(server.address)
@@ -35,15 +35,15 @@ def test_it_connects_without_a_thread_and_once():
     assert client.get_store(always_false) is store
 
 
-def test_without_a_thread_it_gives_up_a_store_that_is_gone():
-    with socket.socket() as deaf, no_threads():
-        deaf.bind(("127.0.0.1", 0))
-        client = StoreClient(Rendezvous(*deaf.getsockname(), "gone"))
-        with pytest.raises(PeerLost, match="cannot be reached"):
+def test_dead_store_raises_peer_lost_without_threads():
+    with socket.socket() as not_listening, no_threads():
+        not_listening.bind(("127.0.0.1", 0))
+        client = StoreClient(Rendezvous(*not_listening.getsockname(), "gone"))
+        with pytest.raises(PeerLost, match="rendezvous store"):
             client.get_store(always_false)
 
 
-def test_an_attempt_that_failed_is_not_the_last():
+def test_failed_connect_is_retried():
     server = RendezvousStore()
     with mock.patch.object(store_client, "connect_store", side_effect=RuntimeError("too many open files")):
         client = StoreClient(server.address)
@@ -52,24 +52,26 @@ def test_an_attempt_that_failed_is_not_the_last():
     assert client.get_store(always_false).add("count", 1) == 1
 
 
-def test_a_connection_that_broke_is_replaced():
+def test_broken_connection_is_replaced():
     server = RendezvousStore()
     before = set(psutil.Process().net_connections())
     client = StoreClient(server.address)
     assert client.get_store(always_false).add("count", 1) == 1
-    (own,) = (it for it in set(psutil.Process().net_connections()) - before if server.address.port in it.raddr)
-    with socket.socket(fileno=os.dup(own.fd)) as link:
-        link.shutdown(socket.SHUT_RDWR)
+    (connection,) = (
+        conn for conn in set(psutil.Process().net_connections()) - before if server.address.port in conn.raddr
+    )
+    with socket.socket(fileno=os.dup(connection.fd)) as sock:
+        sock.shutdown(socket.SHUT_RDWR)
     assert client.get_store(always_false).add("count", 1) == 2
 
 
-def test_a_connection_that_is_silent_is_left_and_replaced():
-    """As when a switch drops what it carries: nothing resets it, and torch waits for minutes."""
-    server, fenced, over = RendezvousStore(), threading.Event(), threading.Event()
+def test_unresponsive_connection_is_abandoned_and_replaced():
+    """A switch that drops packets sends no reset, and torch would wait for minutes."""
+    server, fenced, release = RendezvousStore(), threading.Event(), threading.Event()
 
     def num_keys() -> None:
         fenced.set()
-        over.wait(60)
+        release.wait(60)
 
     with mock.patch.object(store_client, "connect_store", return_value=mock.Mock(num_keys=num_keys)):
         client = StoreClient(server.address)
@@ -77,22 +79,22 @@ def test_a_connection_that_is_silent_is_left_and_replaced():
     with contextlib.suppress(PeerLost):
         client.get_store(fenced.is_set)
     store = client.get_store(always_false)
-    over.set()
+    release.set()
     assert store is not silent
     assert store.add("count", 1) == 1
 
 
-def test_a_second_connection_is_kept_unless_it_was_left_or_broke():
+def test_spare_connection_is_reused_unless_abandoned_or_broken():
     server = RendezvousStore()
     store = StoreClient(server.address).get_store(always_false)
     with borrow_connection(store, always_false) as first:
         first.set("id", "1")
     assert first is not store and store.get("id") == b"1"
-    with pytest.raises(PeerLost), borrow_connection(store, always_false) as left:
+    with pytest.raises(PeerLost), borrow_connection(store, always_false) as abandoned:
         raise PeerLost("fenced")
-    assert left is first
+    assert abandoned is first
     with borrow_connection(store, always_false) as new:
-        assert new is not left
+        assert new is not abandoned
     with (
         mock.patch.object(store_client, "_is_broken", return_value=True),
         borrow_connection(store, always_false) as last,

@@ -1,6 +1,6 @@
-"""What ranks that hold every expert say of their layouts: `python -m ... DIRECTORY`.
+"""Prints the layouts of ranks that hold every expert: `python -m ... DIRECTORY`.
 
-Prints one JSON object, with the digest and the words of each of `RANKS`. Kernels are stand-ins, for FP8 in blocks.
+The output is one JSON object with the digest and description of each of `RANKS`. Block FP8 uses fake kernels.
 """
 
 import json
@@ -30,8 +30,8 @@ def layout(model, *flags, members=(0, 1)):
     deployment = build.build_deployment(flags, 2, 1, "cpu")
     assert deployment.slots == deployment.experts
     config = build_rank_config(deployment.config, RankPlan(0, members, deployment.slots, sys.argv[1]))
-    said = get_driver_worker(EngineCore(config, LocalExecutor, False).model_executor).get_layout()
-    return said and asdict(said)
+    result = get_driver_worker(EngineCore(config, LocalExecutor, False).model_executor).get_layout()
+    return result and asdict(result)
 
 
 def quantizing(model, **plan):
@@ -39,7 +39,7 @@ def quantizing(model, **plan):
 
 
 def deferring(model):
-    """As FlashInfer's CUTLASS kernel, which quantizes tokens when it has got them."""
+    """Quantize tokens after the dispatch, like FlashInfer's CUTLASS kernel."""
     TritonExperts.expects_unquantized_inputs = True
     return quantizing(model)
 

@@ -1,11 +1,10 @@
-"""A rank takes each place of groups of all sizes: `python -m ... SCRATCH_DIR MEMBERS KERNEL [FLAG ...]`.
+"""Moves a rank through every position in groups of several sizes: `python -m ... SCRATCH_DIR SIZE KERNEL [FLAG ...]`.
 
-It is made as the last of MEMBERS. KERNEL is `vllm` for the one that vLLM chooses, one of `STAND_INS`, `scaled`,
-`swapping`, `rounding`, `trusting`, `choosy`, or `bounded`: it tells fewer experts apart than two ranks have slots.
+The rank is built as the last of SIZE ranks. KERNEL is `vllm` for vLLM's choice, or one of the variants in `main`.
 
-Prints one JSON object: the `kernel`, why the rank was `refused`, and the places, as [position, members], in which an id
-gave anything but what the expert in its slot computes, or zero for that of another rank (`wrong`). `loaded_for`: the
-sizes of groups for which vLLM chose a kernel when experts were loaded again. `layout`: its digest.
+Prints one JSON object: the `kernel` class; why the rank was `refused`; the [rank, group size] pairs in which an id gave
+a `wrong` output (anything but its slot's expert, or zero for a foreign id); the group sizes for which vLLM chose a
+kernel when reloading experts (`loaded_for`); and the `layout` digest.
 """
 
 import json
@@ -30,94 +29,97 @@ from elastic_daemon.vllm_compat.config.build import build_deployment
 from elastic_daemon.vllm_compat.config.rank import build_rank_config
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 
-MOST_RANKS, MOST_TOKENS = 4, 256
+MAX_RANKS, MAX_TOKENS = 4, 256
 FLAGS = (
     *("--model", str(BUNDLED_MODEL), "--max-model-len", "64", "--max-num-seqs", "4"),
-    *("--max-num-batched-tokens", str(MOST_TOKENS), "--kv-cache-memory-bytes", str(16 << 20)),
-    *("--gpu-memory-utilization", "0.05"),  # others may use the GPU
+    *("--max-num-batched-tokens", str(MAX_TOKENS), "--kv-cache-memory-bytes", str(16 << 20)),
+    *("--gpu-memory-utilization", "0.05"),  # other processes may share the GPU
 )
-STAND_INS = {
-    "noting": lambda slot, slots: slot.where((slot >= 0) & (slot < slots), -1),  # as FlashInfer's kernels do
-    "greedy": lambda slot, slots: slot % slots,  # takes each expert for one of its own
+FIXED_RANGE_KERNELS = {
+    "fixed-range": lambda slot, slots: slot.where((slot >= 0) & (slot < slots), -1),  # like FlashInfer's kernels
+    "greedy": lambda slot, slots: slot % slots,  # treats every expert as local
 }
 
 
-def pass_over_map(experts, slot_of):
-    """Have a kernel go by the place that it was made for."""
+def ignore_expert_map(experts, slot_of):
+    """Make a kernel keep the range of ids that it was built for."""
     apply, slots = experts.apply, experts.moe_config.num_local_experts
-    own_map = slot_of(torch.arange(MOST_RANKS * slots) - experts.moe_config.ep_rank * slots, slots)
-    experts.apply = lambda **given: apply(**{**given, "expert_map": own_map})
+    fixed_map = slot_of(torch.arange(MAX_RANKS * slots) - experts.moe_config.ep_rank * slots, slots)
+    experts.apply = lambda **kwargs: apply(**{**kwargs, "expert_map": fixed_map})
 
 
 def before_kernel(check):
-    """Call `check` with the kernel and its arguments whenever experts are computed."""
+    """Call `check(kernel, kwargs)` before each kernel call."""
     local_experts = cpu.local_experts
 
     def checking(original):
         apply = local_experts(original)
 
-        def checked(experts, **given):
-            check(experts, given)
-            apply(experts, **given)
+        def checked(experts, **kwargs):
+            check(experts, kwargs)
+            apply(experts, **kwargs)
 
         return checked
 
     cpu.local_experts = checking
 
 
-def bound(most):
-    """As vLLM's kernels on a GPU, with a smaller number."""
-    kernel_view.MAX_KERNEL_EXPERT_IDS = most
+def limit_ids(limit):
+    """Limit the number of ids like vLLM's GPU kernels, but to a smaller number."""
+    kernel_view.MAX_KERNEL_EXPERT_IDS = limit
 
-    def check(_, given):
-        assert max(given["global_num_experts"], given["topk_ids"].max() + 1) <= most
+    def check(_, kwargs):
+        assert max(kwargs["global_num_experts"], kwargs["topk_ids"].max() + 1) <= limit
 
     before_kernel(check)
 
 
-def want_multiples(of):
-    """As FlashInfer's TRTLLM kernel for FP8, with another number, and from the first step on."""
-    kernel_view.TrtLlmFp8ExpertsModular, kernel_view.TRTLLM_FP8_MULTIPLE = CPUUnquantizedExperts, of
+def require_multiple_of(multiple):
+    """Require a multiple of some number of ids from the first step on, like FlashInfer's TRTLLM kernel for FP8."""
+    kernel_view.TrtLlmFp8ExpertsModular, kernel_view.TRTLLM_FP8_MULTIPLE = CPUUnquantizedExperts, multiple
 
-    def check(_, given):
-        assert given["global_num_experts"] % of == 0
+    def check(_, kwargs):
+        assert kwargs["global_num_experts"] % multiple == 0
 
     before_kernel(check)
 
 
 def trust_ids():
-    """As FlashInfer's CUTLASS kernel: it knows the ids of as many ranks as it is told of, and is tuned for these."""
+    """Accept only the ids of `ep_size` ranks and tune for that size, like FlashInfer's CUTLASS kernel."""
     kernel_view.FlashInferExperts = CPUUnquantizedExperts
-    make, tuned_for = CPUUnquantizedExperts.__init__, set()
+    original_init, tuned_for = CPUUnquantizedExperts.__init__, set()
 
-    def made(experts, moe_config, *rest, **options):
-        make(experts, moe_config, *rest, **options)
+    def init(experts, moe_config, *args, **kwargs):
+        original_init(experts, moe_config, *args, **kwargs)
         experts.ep_size = moe_config.ep_size
 
-    def check(experts, given):
+    def check(experts, kwargs):
         tuned_for.add(experts.ep_size)
-        assert given["topk_ids"].max() < experts.ep_size * len(given["w1"]) and len(tuned_for) == 1
+        assert kwargs["topk_ids"].max() < experts.ep_size * len(kwargs["w1"]) and len(tuned_for) == 1
 
-    CPUUnquantizedExperts.__init__ = made
+    CPUUnquantizedExperts.__init__ = init
     before_kernel(check)
 
 
 def choose_by_group():
-    """As vLLM on a GPU, which has another kernel for a rank alone by any of these three."""
+    """Select another kernel for a single rank, as vLLM does on GPUs by any of these three settings."""
     choose = unquantized_fused_moe_method.select_unquantized_moe_backend
 
-    class ForOne(CPUUnquantizedExperts):
+    class SingleRankExperts(CPUUnquantizedExperts):
         pass
 
-    def chosen(moe_config):
+    def select(moe_config):
         backend, kernel = choose(moe_config=moe_config)
-        return backend, kernel if moe_config.dp_size > 1 and moe_config.ep_size > 1 and moe_config.use_ep else ForOne
+        return (
+            backend,
+            kernel if moe_config.dp_size > 1 and moe_config.ep_size > 1 and moe_config.use_ep else SingleRankExperts,
+        )
 
-    unquantized_fused_moe_method.select_unquantized_moe_backend = chosen
+    unquantized_fused_moe_method.select_unquantized_moe_backend = select
 
 
 def swap_halves():
-    """Of the first matrix, as FlashInfer's kernels want it."""
+    """Swap the halves of w13, as FlashInfer's kernels require."""
     process = CPUUnquantizedExperts.process_weights_after_loading
 
     def swapping(experts, layer):
@@ -127,72 +129,72 @@ def swap_halves():
     CPUUnquantizedExperts.process_weights_after_loading = swapping
 
 
-def outputs(worker, held, members):
-    """Of each physical id. In a rehearsal all members seem to compute the same."""
-    config, layer = worker.vllm_config, held.layers[0]
+def outputs(worker, local, group_size):
+    """Return the output for each physical id. In warm-up mode, all members appear to compute the same."""
+    config, layer = worker.vllm_config, local.layers[0]
     with set_current_vllm_config(config), set_forward_context(None, config), torch.inference_mode():
         return [
-            _run_expert(held, layer, one - held.first_physical_id) / members
-            for one in range(members * layer.local_num_experts)
+            _run_expert(local, layer, physical_id - local.first_physical_id) / group_size
+            for physical_id in range(group_size * layer.local_num_experts)
         ]
 
 
-def main(scratch, made_for, kernel, *flags):
-    made_for, device = int(made_for), current_platform.device_type
+def main(scratch, initial_size, kernel, *flags):
+    initial_size, device = int(initial_size), current_platform.device_type
     deployment = build_deployment(
-        [*FLAGS, *flags], made_for, made_for - 1, device, max_ranks=MOST_RANKS, experimental=True
+        [*FLAGS, *flags], initial_size, initial_size - 1, device, max_ranks=MAX_RANKS, experimental=True
     )
-    plan = RankPlan(made_for - 1, tuple(range(made_for)), deployment.slots, scratch)
+    plan = RankPlan(initial_size - 1, tuple(range(initial_size)), deployment.slots, scratch)
     if kernel == "bounded":
-        bound(deployment.slots + 4)
+        limit_ids(deployment.slots + 4)
     if kernel == "rounding":
-        want_multiples(made_for * deployment.slots + 1)
+        require_multiple_of(initial_size * deployment.slots + 1)
     if kernel == "swapping":
         swap_halves()
     if kernel == "trusting":
         trust_ids()
-    if kernel == "choosy":
+    if kernel == "group-dependent":
         choose_by_group()
     worker = get_driver_worker(
         EngineCore(build_rank_config(deployment.config, plan), LocalExecutor, False).model_executor
     )
-    if kernel in ("rounding", "trusting"):  # on a GPU vLLM has run a step by now, to size its cache
+    if kernel in ("rounding", "trusting"):  # on a GPU, vLLM has already run a step to size the KV cache
         worker.verify_step()
     layers = [layer.routed_experts for layer in worker.model_runner._moe_model.moe_layers]
     experts = layers[0].quant_method.moe_kernel.fused_experts
-    if kernel in STAND_INS:
-        pass_over_map(experts, STAND_INS[kernel])
-    if kernel == "scaled":  # as code of a model that gives each expert a weight which vLLM's layer does not know
+    if kernel in FIXED_RANGE_KERNELS:
+        ignore_expert_map(experts, FIXED_RANGE_KERNELS[kernel])
+    if kernel == "scaled":  # like a model that gives each expert a weight unknown to vLLM's layer
         scale = torch.nn.Parameter(torch.ones(layers[0].local_num_experts, 4), requires_grad=False)
         layers[0].register_parameter("own_scale", scale)
-    held = LocalExperts(layers, worker.model_runner.expert_slots, worker.get_expert_map(), plan.position * plan.slots)
-    found = {"kernel": type(experts).__name__, "refused": None, "wrong": []}
+    local = LocalExperts(layers, worker.model_runner.expert_slots, worker.get_expert_map(), plan.position * plan.slots)
+    report = {"kernel": type(experts).__name__, "refused": None, "wrong": []}
     with worker.warmup_mode():
         try:
-            verify_experts(worker.vllm_config, held)
+            verify_experts(worker.vllm_config, local)
         except ConfigError as error:
-            found["refused"] = str(error)
+            report["refused"] = str(error)
             if kernel == "scaled":
-                print(json.dumps(found))
+                print(json.dumps(report))
                 return
-        own = outputs(worker, held, made_for)[held.first_physical_id :]
-    assert all(output.any() for output in own)
+        local_outputs = outputs(worker, local, initial_size)[local.first_physical_id :]
+    assert all(output.any() for output in local_outputs)
     choose, chosen_for = type(layers[0])._get_quant_method, set()
-    type(layers[0])._get_quant_method = lambda *given: chosen_for.add(given[-1].ep_size) or choose(*given)
-    for members in (1, 2, MOST_RANKS):  # sums over as many are exact
+    type(layers[0])._get_quant_method = lambda *args: chosen_for.add(args[-1].ep_size) or choose(*args)
+    for group_size in (1, 2, MAX_RANKS):  # powers of two keep the sums exact
         if device == "cuda":
-            worker._workspace.reserve(members)
-        for position in range(members):
-            with worker.groups.warmup_mode(position, members):
-                worker.apply_placement(initial(deployment.experts, len(layers), range(members), plan.slots))
-                expected = [output * (member == position) for member in range(members) for output in own]
-                if not all(map(_is_close, outputs(worker, held, members), expected)):
-                    found["wrong"].append([position, members])
-                worker.model_runner._dummy_run(MOST_TOKENS, skip_eplb=True)
+            worker._workspace.reserve(group_size)
+        for group_rank in range(group_size):
+            with worker.groups.warmup_mode(group_rank, group_size):
+                worker.apply_placement(initial(deployment.experts, len(layers), range(group_size), plan.slots))
+                expected = [output * (member == group_rank) for member in range(group_size) for output in local_outputs]
+                if not all(map(_is_close, outputs(worker, local, group_size), expected)):
+                    report["wrong"].append([group_rank, group_size])
+                worker.model_runner._dummy_run(MAX_TOKENS, skip_eplb=True)
         with set_current_vllm_config(worker.vllm_config):
-            assert not held.slots.find_wrong_slots(held.expert_map)
-            found["layout"] = held.slots.get_layout().digest
-    print(json.dumps({**found, "loaded_for": sorted(chosen_for)}))
+            assert not local.slots.find_wrong_slots(local.expert_map)
+            report["layout"] = local.slots.get_layout().digest
+    print(json.dumps({**report, "loaded_for": sorted(chosen_for)}))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Ranks of a real group that hold expert weights, step together, and move experts as an engine core does."""
+"""Ranks of a real group that hold expert weights, step together, and move experts like an engine core."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ FORMATS = (
     (((3,), torch.int16), ((700,), torch.int16), ((), torch.float64)),
     (((6,), torch.int32), ((0,), torch.int32), ((3, 2), torch.float32)),
 )
-"""Shapes and types of one expert's parameters, by layer: a checkpoint may quantize some layers and not others."""
+"""Shapes and dtypes of an expert's parameters, by layer. A checkpoint may quantize only some layers."""
 
 
 def weights_of(layer: int, expert: int) -> list[torch.Tensor]:
-    """No two experts have the same."""
+    """Return weights that are unique to this expert."""
     parameters = enumerate(FORMATS[layer % len(FORMATS)])
     return [torch.full(shape, 1000 * layer + 10 * expert + i, dtype=dtype) for i, (shape, dtype) in parameters]
 
@@ -40,21 +40,21 @@ def weights_of(layer: int, expert: int) -> list[torch.Tensor]:
 class ServingRank(GroupRank):
     def __init__(self, store: tuple[str, int]) -> None:
         super().__init__(store)
-        self._orders: deque[p.Respread | p.StoreExperts] = deque()
+        self._messages: deque[p.Respread | p.StoreExperts] = deque()
         self.sent: list[FromRank] = []
         self.steps = 0
         self._busy = True
 
     def hold_experts(self, placement: Placement) -> None:
-        """Load this rank's column of `placement` and set up balancing over it."""
+        """Load this rank's experts of `placement`, and set up EPLB."""
         self._rank = placement.ranks[self._groups.ep.rank_in_group]
-        column = placement.columns[self._rank]
+        expert_map = placement.columns[self._rank]
         self._weights = [
             [torch.stack(parts) for parts in zip(*(weights_of(layer, int(e)) for e in row), strict=True)]
-            for layer, row in enumerate(column)
+            for layer, row in enumerate(expert_map)
         ]
         parallel_state._EP = self._groups.ep
-        self._slots = column.shape[1]
+        self._slots = expert_map.shape[1]
         self._eplb = ElasticEplbState(ParallelConfig(), torch.device("cpu"))
         self._eplb.model_states["model"] = self._model_state(placement)
         largest = max(sum(part.nbytes for part in layer) for layer in self._weights)
@@ -64,7 +64,7 @@ class ServingRank(GroupRank):
                 additional_config=AdditionalConfig(RankPlan(self._rank, placement.ranks, self._slots, ""), {})
             ),
             model_runner=SimpleNamespace(eplb_state=self._eplb, expert_slots=None, device=torch.device("cpu")),
-            get_expert_map=self._column,
+            get_expert_map=self._get_expert_map,
             expert_mover=self._eplb,
         )
         identity = self._rank, self._rank + 1
@@ -95,17 +95,17 @@ class ServingRank(GroupRank):
             communicator=None,
         )
 
-    def _column(self) -> IntArray:
+    def _get_expert_map(self) -> IntArray:
         return self._eplb.get_expert_map(self._groups.ep.rank_in_group, self._slots)
 
-    def order(self, order: p.Respread | p.StoreExperts) -> None:
-        self._orders.append(order)
+    def submit(self, message: p.Respread | p.StoreExperts) -> None:
+        self._messages.append(message)
 
     def finish_requests(self) -> None:
         self._busy = False
 
     def serve(self) -> int:
-        """Step until no rank has a reason to go on, as the busy loop of an engine. Returns the number of steps."""
+        """Step like an engine's busy loop until no rank has work, and return the number of steps."""
         while self._step():
             pass
         return self.steps
@@ -115,43 +115,45 @@ class ServingRank(GroupRank):
             self._step()
 
     def _step(self) -> bool:
-        while self._orders:
-            self._background.submit(self._orders.popleft())
+        while self._messages:
+            self._background.submit(self._messages.popleft())
         self.gather()
         self.steps += 1
         self._background.advance_respread()
-        running = self._background.sync_dp_state(self._groups.dp.cpu_group, self._busy, False).running
-        return running
+        return self._background.sync_dp_state(self._groups.dp.cpu_group, self._busy, False).running
 
     def sync_as_vllm(self, unfinished: bool, pausing: bool) -> tuple[tuple[bool, bool], tuple[bool, bool]]:
-        """(running, paused) as vLLM finds them, and as we do."""
+        """Return (running, paused) from vLLM's sync and from the daemon's."""
         group = self._groups.dp.cpu_group
         ours = sync_dp_state(group, unfinished, pausing, 0)
         return ParallelConfig().sync_dp_state(group, unfinished, pausing), (ours.running, ours.paused)
 
     def sync_quiescing(self, quiescing: bool) -> tuple[bool, bool]:
-        """(running, quiet) of a rank without requests."""
-        found = sync_dp_state(self._groups.dp.cpu_group, False, False, 0, quiescing)
-        return found.running, found.quiesced
+        """Return (running, quiesced) for a rank without requests."""
+        result = sync_dp_state(self._groups.dp.cpu_group, False, False, 0, quiescing)
+        return result.running, result.quiesced
 
     def state(self) -> dict[str, Any]:
-        """What this rank says it holds, whether its weights agree, and what it has sent."""
-        column = self._column()
-        right = [
-            all(torch.equal(part[slot], want) for part, want in zip(layer, weights_of(index, int(e)), strict=True))
+        """Return the rank's tables, whether its weights match them, and the messages that it has sent."""
+        expert_map = self._get_expert_map()
+        matches = [
+            all(
+                torch.equal(part[slot], expected)
+                for part, expected in zip(layer, weights_of(index, int(e)), strict=True)
+            )
             for index, layer in enumerate(self._weights)
-            for slot, e in enumerate(column[index])
+            for slot, e in enumerate(expert_map[index])
         ]
         (state,) = self._eplb.model_states.values()
         return {
-            "column": column.tolist(),
+            "expert_map": expert_map.tolist(),
             "table": state.physical_to_logical_map.tolist(),
-            "right": all(right),
+            "weights_match": all(matches),
             "sent": self.sent,
             "window": int(state.expert_load_window.sum()),
-            "postponed": self._eplb.rebalance_paused,
+            "rebalance_paused": self._eplb.rebalance_paused,
             "steps": self.steps,
         }
 
-    def void(self) -> None:
+    def cancel(self) -> None:
         self._background.cancel()

@@ -1,6 +1,6 @@
-"""Repairs without loaders, of model families: `python -m ... DIRECTORY FAMILY...`, a line of JSON for each.
+"""Repairs model families with load plans: `python -m ... DIRECTORY FAMILY...`. Prints one JSON line per family.
 
-Kernels of a CPU transpose weights. Here rows are shuffled instead, as for those of a GPU, so that no answer counts.
+CPU kernels transpose their weights. Here they shuffle rows instead, like GPU kernels, so generated text is meaningless.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Files with copies of experts: what was written is read back, and nothing else ever is."""
+"""Host copy files: valid copies round-trip, and damaged or mismatched ones are rejected."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ DTYPES = (torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.uint8, torch
 
 
 def random_weights(seed: int = 0) -> dict[str, torch.Tensor]:
-    """Parameters of all widths, the narrow ones first by name, and one without dimensions: a scale per expert."""
+    """Weights of mixed dtypes, including a scalar, whose name order differs from their storage order."""
     torch.manual_seed(seed)
     weights = {"a_scale": torch.rand(()), "b_packed": torch.randint(0, 255, (3, 5), dtype=torch.uint8)}
     return weights | {"c_up": torch.rand(7, 3), "d_down": torch.rand(3, 7).bfloat16()}
@@ -44,7 +44,7 @@ def random_weights(seed: int = 0) -> dict[str, torch.Tensor]:
 
 @pytest.fixture(params=["xxhash.xxh3_128", "blake3.blake3"])
 def copies(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> HostCopies:
-    """With either digest."""
+    """Host copies with each supported digest."""
     module, _, name = request.param.partition(".")
     digest = getattr(pytest.importorskip(module), name)
     monkeypatch.setattr(expert_copies, "new_hasher", digest)
@@ -53,16 +53,16 @@ def copies(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.M
 
 
 @pytest.fixture(params=["mapped", "into memory"])
-def into(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> torch.Tensor | None:
-    """Where a copy is read into: in pieces, of which the last is not whole."""
+def out(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> torch.Tensor | None:
+    """The buffer to read into, if any. Reads use several chunks, and the last is partial."""
     monkeypatch.setattr(expert_copies, "CHUNK_BYTES", 64)
     return torch.zeros(1000, dtype=torch.uint8) if request.param == "into memory" else None
 
 
-def read_unchecked(copies, like):
-    extent, digest = copies.locate(0, 0, like)
+def read_unchecked(copies, template):
+    extent, digest = copies.locate(0, 0, template)
     content = bytearray(Path(extent.path).read_bytes()[extent.offset :][: extent.size])
-    return unpack_weights(torch.frombuffer(content, dtype=torch.uint8), like), digest
+    return unpack_weights(torch.frombuffer(content, dtype=torch.uint8), template), digest
 
 
 def assert_same(read: Weights, written: Weights) -> None:
@@ -72,19 +72,19 @@ def assert_same(read: Weights, written: Weights) -> None:
         assert torch.equal(read[name].reshape(-1).view(torch.uint8), tensor.reshape(-1).view(torch.uint8))
 
 
-def test_what_was_written_is_read_by_another_rank(
-    copies: HostCopies, tmp_path: Path, into: torch.Tensor | None
-) -> None:
+def test_another_rank_reads_the_copy(copies: HostCopies, tmp_path: Path, out: torch.Tensor | None) -> None:
     weights = random_weights()
     assert copies.write(3, 14, weights) == sum(tensor.nbytes for tensor in weights.values())
     reader = HostCopies(tmp_path, "model bfloat16", "rank-1")
-    assert_same(reader.read(3, 14, random_weights(1), into), weights)
+    assert_same(reader.read(3, 14, random_weights(1), out), weights)
 
 
 @given(
     shapes=st.lists(st.tuples(st.sampled_from(DTYPES), st.lists(st.integers(1, 5), max_size=3)), min_size=1, max_size=4)
 )
-def test_all_types_and_shapes(shapes: list[tuple[torch.dtype, list[int]]], tmp_path_factory: object) -> None:
+def test_all_dtypes_and_shapes_round_trip(
+    shapes: list[tuple[torch.dtype, list[int]]], tmp_path_factory: object
+) -> None:
     assert isinstance(tmp_path_factory, pytest.TempPathFactory)
     copies = HostCopies(tmp_path_factory.mktemp("copies"), "m", "w")
     weights = {str(i): torch.randint(0, 100, shape).to(dtype) for i, (dtype, shape) in enumerate(shapes)}
@@ -92,142 +92,144 @@ def test_all_types_and_shapes(shapes: list[tuple[torch.dtype, list[int]]], tmp_p
     assert_same(copies.read(0, 0, {name: torch.zeros_like(tensor) for name, tensor in weights.items()}), weights)
 
 
-def test_a_row_of_a_larger_tensor(copies: HostCopies) -> None:
+def test_non_contiguous_row_round_trips(copies: HostCopies) -> None:
     """Slots are rows, and a kernel may keep them transposed."""
     slots = torch.rand(4, 3, 5).transpose(1, 2)
     copies.write(0, 0, {"w": slots[2]})
     assert torch.equal(copies.read(0, 0, {"w": slots[0]})["w"], slots[2])
 
 
-def test_private_and_nothing_unfinished_is_left(copies: HostCopies, tmp_path: Path) -> None:
-    (tmp_path / ".rank-0.tmp").write_bytes(b"of a rank that was killed while it wrote")
+def test_copy_is_private_and_replaces_stale_temp_file(copies: HostCopies, tmp_path: Path) -> None:
+    (tmp_path / ".rank-0.tmp").write_bytes(b"left by a rank that was killed while writing")
     copies.write(1, 2, random_weights())
     (file,) = tmp_path.iterdir()
     assert file == copies.path(1, 2)
     assert file.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_copy_is_replaced(copies: HostCopies) -> None:
+def test_write_replaces_existing_copy(copies: HostCopies) -> None:
     copies.write(0, 0, random_weights(0))
     copies.write(0, 0, random_weights(1))
     assert_same(copies.read(0, 0, random_weights()), random_weights(1))
 
 
-def test_missing(copies: HostCopies) -> None:
+def test_missing_copy_is_unusable(copies: HostCopies) -> None:
     with pytest.raises(HostCopyUnusable, match="No such file"):
         copies.read(0, 0, random_weights())
 
 
-def flip(position: int) -> Callable[[bytes], bytes]:
+def flip(offset: int) -> Callable[[bytes], bytes]:
     def damage(content: bytes) -> bytes:
-        at = position % len(content)
+        at = offset % len(content)
         return content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :]
 
     return damage
 
 
-IDENTITY = struct.calcsize("<8sII")
+IDENTITY_OFFSET = struct.calcsize("<8sII")
 
 
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [
-        (lambda content: b"", "format"),
-        (lambda content: content[:20], "format"),
-        (lambda content: content[:-1], "length"),
-        (lambda content: content[: len(content) // 2], "format|length"),
-        (lambda content: content + b"\0", "length"),
-        (flip(0), "format"),
-        (flip(len(MAGIC)), "format"),
-        (flip(IDENTITY), "format"),
+        (lambda content: b"", "header"),
+        (lambda content: content[:20], "header"),
+        (lambda content: content[:-1], "size"),
+        (lambda content: content[: len(content) // 2], "header|size"),
+        (lambda content: content + b"\0", "size"),
+        (flip(0), "header"),
+        (flip(len(MAGIC)), "header"),
+        (flip(IDENTITY_OFFSET), "header"),
         (flip(-1), "digest"),
         (flip(-random_weights()["c_up"].nbytes), "digest"),
     ],
 )
-def test_torn_or_damaged(
-    copies: HostCopies, damage: Callable[[bytes], bytes], reason: str, into: torch.Tensor | None
+def test_truncated_or_corrupt_copy_is_unusable(
+    copies: HostCopies, damage: Callable[[bytes], bytes], reason: str, out: torch.Tensor | None
 ) -> None:
     copies.write(0, 0, random_weights())
     path = copies.path(0, 0)
     path.write_bytes(damage(path.read_bytes()))
     with pytest.raises(HostCopyUnusable, match=reason):
-        copies.read(0, 0, random_weights(), into)
+        copies.read(0, 0, random_weights(), out)
 
 
-def test_every_single_bit_counts(copies: HostCopies, into: torch.Tensor | None) -> None:
-    """Whichever byte is hit: of the prefix, the digest that a reader goes by, or the weights."""
+def test_bit_flip_in_any_byte_is_detected(copies: HostCopies, out: torch.Tensor | None) -> None:
+    """Each of the two checks covers the header, the weights and its own digest."""
 
-    def by_sums():
+    def checksums_match():
         weights, digest = read_unchecked(copies, random_weights())
         return hash_checksums([expert_checksums(weights)]) == [digest]
 
     size = copies.write(0, 0, random_weights())
-    whole = copies.path(0, 0).read_bytes()
+    original = copies.path(0, 0).read_bytes()
     with copies.path(0, 0).open("r+b", buffering=0) as file:
-        for position, byte in enumerate(whole):
-            os.pwrite(file.fileno(), bytes([byte ^ 1]), position)
-            digests_behind = (len(whole) - size - 1 - position) // expert_copies.DIGEST_BYTES
+        for offset, byte in enumerate(original):
+            os.pwrite(file.fileno(), bytes([byte ^ 1]), offset)
+            digests_behind = (len(original) - size - 1 - offset) // expert_copies.DIGEST_BYTES
             if digests_behind != 0:
                 with pytest.raises(HostCopyUnusable):
-                    copies.read(0, 0, random_weights(), into)
+                    copies.read(0, 0, random_weights(), out)
             with contextlib.suppress(HostCopyUnusable):
-                assert by_sums() == (digests_behind == 1)
-            os.pwrite(file.fileno(), bytes([byte]), position)
-    assert_same(copies.read(0, 0, random_weights(), into), random_weights())
+                assert checksums_match() == (digests_behind == 1)
+            os.pwrite(file.fileno(), bytes([byte]), offset)
+    assert_same(copies.read(0, 0, random_weights(), out), random_weights())
 
 
-def test_a_copy_with_another_digest(copies: HostCopies, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is no damaged one: it was written where another package was installed."""
+def test_copy_with_other_digest_algorithm_is_a_header_mismatch(
+    copies: HostCopies, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Such a copy is not corrupt: its writer had other packages installed."""
     copies.write(0, 0, random_weights())
     monkeypatch.setattr(expert_copies, "new_hasher", hashlib.sha256)
-    with pytest.raises(HostCopyUnusable, match="of another"):
+    with pytest.raises(HostCopyUnusable, match="header"):
         copies.read(0, 0, random_weights())
 
 
 @pytest.mark.parametrize(
-    "like",
+    "template",
     [
-        {"c_up": torch.rand(3, 7)},  # as many bytes
+        {"c_up": torch.rand(3, 7)},  # the same number of bytes
         {"c_up": torch.rand(7, 4)},
         {"c_up": torch.randint(0, 9, (7, 3), dtype=torch.int32)},
         {"e": torch.rand(2)},
     ],
 )
-def test_of_another_shape_or_type(copies: HostCopies, like: Weights) -> None:
+def test_other_shape_or_dtype_is_rejected(copies: HostCopies, template: Weights) -> None:
     copies.write(0, 0, random_weights())
-    with pytest.raises(HostCopyUnusable, match="of another"):
-        copies.read(0, 0, {**random_weights(), **like})
+    with pytest.raises(HostCopyUnusable, match="header"):
+        copies.read(0, 0, {**random_weights(), **template})
 
 
-def test_of_another_model_or_expert(copies: HostCopies, tmp_path: Path) -> None:
+def test_other_model_or_expert_is_rejected(copies: HostCopies, tmp_path: Path) -> None:
     copies.write(0, 0, random_weights())
-    with pytest.raises(HostCopyUnusable, match="of another"):
+    with pytest.raises(HostCopyUnusable, match="header"):
         HostCopies(tmp_path, "another", "rank-0").read(0, 0, random_weights())
     copies.path(0, 0).rename(copies.path(0, 1))
-    with pytest.raises(HostCopyUnusable, match="of another"):
+    with pytest.raises(HostCopyUnusable, match="header"):
         copies.read(0, 1, random_weights())
 
 
-def test_the_format_is_as_documented(copies: HostCopies) -> None:
+def test_file_format(copies: HostCopies) -> None:
     weights = {"w": torch.arange(4, dtype=torch.int64)}
     copies.write(5, 6, weights)
     content = copies.path(5, 6).read_bytes()
     assert len(content) % ALIGNMENT == 4 * 8, "the weights are aligned"
     magic, version, length = struct.unpack_from("<8sII", content)
     assert (magic, version) == (MAGIC, VERSION)
-    assert b'"layer": 5, "expert": 6' in content[IDENTITY : IDENTITY + length]
-    assert content[IDENTITY + length + 2 * expert_copies.DIGEST_BYTES :] == struct.pack("<4q", *range(4))
+    assert b'"layer": 5, "expert": 6' in content[IDENTITY_OFFSET : IDENTITY_OFFSET + length]
+    assert content[IDENTITY_OFFSET + length + 2 * expert_copies.DIGEST_BYTES :] == struct.pack("<4q", *range(4))
 
 
 @pytest.mark.parametrize("short_of", ["memory", "file system"])
-def test_the_machine_keeps_a_reserve(copies: HostCopies, monkeypatch: pytest.MonkeyPatch, short_of: str) -> None:
+def test_write_keeps_a_reserve_free(copies: HostCopies, monkeypatch: pytest.MonkeyPatch, short_of: str) -> None:
     weights = {"w": torch.zeros(1000, dtype=torch.uint8)}
     free = {"memory": 11_000, "file system": 11_000, short_of: 10_999}
     memory = SimpleNamespace(available=free["memory"], total=100_000)
     space = SimpleNamespace(free=free["file system"], used=100_000 - free["file system"])
     monkeypatch.setattr("psutil.virtual_memory", lambda: memory)
     monkeypatch.setattr("shutil.disk_usage", lambda _: space)
-    with pytest.raises(OSError, match=f"of the {short_of}") as error:
+    with pytest.raises(OSError, match=short_of) as error:
         copies.write(0, 0, weights)
     assert error.value.errno == errno.ENOSPC
     assert not copies.path(0, 0).exists()
@@ -235,7 +237,7 @@ def test_the_machine_keeps_a_reserve(copies: HostCopies, monkeypatch: pytest.Mon
     copies.write(0, 0, weights)
 
 
-def test_a_copy_that_finds_no_room_half_way_leaves_nothing(tmp_path: Path) -> None:
+def test_partial_write_leaves_no_file(tmp_path: Path) -> None:
     copies, weights = HostCopies(tmp_path, "m", "w"), {"rows": torch.rand(64, 64)}
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (4096, limits[1]))
@@ -247,29 +249,33 @@ def test_a_copy_that_finds_no_room_half_way_leaves_nothing(tmp_path: Path) -> No
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_directory_that_is_gone_is_an_os_error(tmp_path: Path) -> None:
+def test_missing_directory_raises_os_error(tmp_path: Path) -> None:
     copies = HostCopies(tmp_path / "gone", "m", "w")
     with pytest.raises(OSError, match=os.strerror(2)):
         copies.write(0, 0, random_weights())
 
 
-def test_sums_are_those_of_the_slot_wherever_it_lies(copies):
+def test_checksums_ignore_alignment_and_strides(copies):
     weights = random_weights() | {"e_rows": torch.rand(64, 64)}
     copies.write(0, 0, weights)
     read, digest = read_unchecked(copies, weights)
     assert_same(read, weights)
-    odd = {name: part.new_zeros(part.numel() + 1)[1:].view(part.shape).copy_(part) for name, part in read.items()}
+    misaligned = {
+        name: part.new_zeros(part.numel() + 1)[1:].view(part.shape).copy_(part) for name, part in read.items()
+    }
     transposed = read | {"e_rows": read["e_rows"].T.contiguous().T}
-    assert hash_checksums([*map(expert_checksums, (read, odd, transposed))]) == [digest] * 3
+    assert hash_checksums([*map(expert_checksums, (read, misaligned, transposed))]) == [digest] * 3
 
 
 @given(st.sampled_from([1, 8, 64, 4096]), st.randoms(use_true_random=False))
-def test_sums_tell_of_a_bit_and_of_pieces_that_change_places(size, random):
-    whole = torch.randint(0, 256, (5 * 4096,), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
-    flipped, swapped = whole.clone(), whole.clone().view(-1, size)
-    flipped[random.randrange(len(whole))] ^= 1 << random.randrange(8)
-    places = random.sample(range(len(swapped)), 2)
-    swapped[places] = swapped[places[::-1]]
-    right, one, other = hash_checksums([expert_checksums({"w": content}) for content in (whole, flipped, swapped)])
-    assert one != right
-    assert (other == right) == torch.equal(swapped.view(-1), whole)
+def test_checksums_detect_bit_flips_and_swapped_blocks(size, random):
+    original = torch.randint(0, 256, (5 * 4096,), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
+    flipped, swapped = original.clone(), original.clone().view(-1, size)
+    flipped[random.randrange(len(original))] ^= 1 << random.randrange(8)
+    indices = random.sample(range(len(swapped)), 2)
+    swapped[indices] = swapped[indices[::-1]]
+    expected, after_flip, after_swap = hash_checksums(
+        [expert_checksums({"w": content}) for content in (original, flipped, swapped)]
+    )
+    assert after_flip != expected
+    assert (after_swap == expected) == torch.equal(swapped.view(-1), original)

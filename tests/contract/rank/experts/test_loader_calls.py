@@ -1,4 +1,4 @@
-"""A repair passes the model's code by only where that does nothing but hand the bytes of an expert to loaders."""
+"""Replay load plans are used only where the model's code merely passes an expert's bytes to loaders."""
 
 import json
 
@@ -10,22 +10,24 @@ from tests.support import fork_server
 
 pytestmark = pytest.mark.contract
 
-SHARES = {
+REPLAYED_FRACTION = {
     "swaps two tensors": 1,
     "swaps them in the last layer": 3 / 4,
     "limits numbers in place": 0,
     "limits those of one tensor": 0,
 }
-"""Of the lost experts, those that need none of the model's code."""
+"""The fraction of lost experts that a plan can load, for each variant of `odd_loading`."""
 
 
-def test_what_the_code_of_a_model_does_decides(tmp_path):
-    status, said = fork_server.run("tests.contract.models.odd_loading", str(tmp_path), *SHARES, timeout_s=280)
-    assert status == 0, said[-3000:]
-    lines = [json.loads(line) for line in said.splitlines() if line.startswith('{"way"')]
-    for line, share in zip(lines, SHARES.values(), strict=True):
-        assert line["lost"] > 0 and line["wrong"] == 0, line
-        assert line["by_calls"] == share * line["lost"], line
+def test_replay_plan_depends_on_model_code(tmp_path):
+    status, output = fork_server.run(
+        "tests.contract.models.odd_loading", str(tmp_path), *REPLAYED_FRACTION, timeout_s=280
+    )
+    assert status == 0, output[-3000:]
+    reports = [json.loads(line) for line in output.splitlines() if line.startswith('{"way"')]
+    for report, fraction in zip(reports, REPLAYED_FRACTION.values(), strict=True):
+        assert report["lost"] > 0 and report["wrong"] == 0, report
+        assert report["by_calls"] == fraction * report["lost"], report
 
 
 PARTS = {
@@ -38,26 +40,28 @@ PARTS = {
 }
 
 
-def stored(expert):
+def as_raw_expert(expert):
     return {"role": expert.view(-1).view(torch.uint8)}
 
 
 @pytest.mark.parametrize("part", PARTS.values(), ids=PARTS)
-def test_a_part_of_one_expert_is_found_in_another(part):
+def test_tensor_view_applies_to_another_expert(part):
     experts = torch.rand(3, 4, 6)
-    view = _TensorView.find(part(experts[1]), stored(experts[1]))
-    assert torch.equal(view.apply(stored(experts[2])), part(experts[2]))
+    view = _TensorView.find(part(experts[1]), as_raw_expert(experts[1]))
+    assert torch.equal(view.apply(as_raw_expert(experts[2])), part(experts[2]))
 
 
-@pytest.mark.parametrize("other", [lambda it: it[0], lambda it: it[1:], lambda it: it[:, 0], lambda it: it[1].clone()])
-def test_what_reaches_beyond_an_expert_is_no_part_of_it(other):
+@pytest.mark.parametrize("other", [lambda t: t[0], lambda t: t[1:], lambda t: t[:, 0], lambda t: t[1].clone()])
+def test_tensor_outside_the_expert_has_no_view(other):
     experts = torch.rand(3, 4, 6)
-    assert _TensorView.find(other(experts), stored(experts[1])) is None
+    assert _TensorView.find(other(experts), as_raw_expert(experts[1])) is None
 
 
-def test_the_benchmark_loads_experts_in_each_way(tmp_path):
-    status, said = fork_server.run("bench.survivor", "--passes", "1", "--json", str(tmp_path / "found"), timeout_s=280)
-    assert status == 0, said[-3000:]
-    found = json.loads((tmp_path / "found").read_text())
-    assert found["experts"] > 0 and found["wrong"] == 0
-    assert {"as in a recovery", "from copies"} <= found["seconds"].keys()
+def test_survivor_benchmark_runs_every_load_path(tmp_path):
+    status, output = fork_server.run(
+        "bench.survivor", "--passes", "1", "--json", str(tmp_path / "found"), timeout_s=280
+    )
+    assert status == 0, output[-3000:]
+    result = json.loads((tmp_path / "found").read_text())
+    assert result["experts"] > 0 and result["wrong"] == 0
+    assert {"as in a recovery", "from copies"} <= result["seconds"].keys()

@@ -1,4 +1,4 @@
-"""What is read ahead of a recovery are the bytes of its experts, and no others."""
+"""Readahead requests exactly the uncached bytes of the needed experts."""
 
 import errno
 import os
@@ -17,29 +17,29 @@ pytestmark = pytest.mark.contract
 
 
 @pytest.mark.parametrize("fused", [False, True])
-def test_the_disk_is_asked_for_one_expert(tmp_path, monkeypatch, fused):
-    weights, sources, asked = torch.rand(4, 300, 300), ExpertTensorIndex(), []
-    tensors = {"all": weights} if fused else {str(expert): own.clone() for expert, own in enumerate(weights)}
+def test_readahead_covers_exactly_one_expert(tmp_path, monkeypatch, fused):
+    weights, index, requested = torch.rand(4, 300, 300), ExpertTensorIndex(), []
+    tensors = {"all": weights} if fused else {str(expert): row.clone() for expert, row in enumerate(weights)}
     save_file({"a": torch.rand(7), **tensors}, tmp_path / "model.safetensors", {"format": "pt"})
-    for name, _ in sources.track(tensors.items()):
+    for name, _ in index.track(tensors.items()):
         for expert in range(4) if fused else [int(name)]:
-            sources.record(0, expert)
-    checkpoint = CheckpointExpertReader(SimpleNamespace(model=str(tmp_path), revision=None), LoadConfig(), sources)
-    monkeypatch.setattr(os, "posix_fadvise", lambda file, first, size, _: asked.append(os.pread(file, size, first)))
+            index.record(0, expert)
+    checkpoint = CheckpointExpertReader(SimpleNamespace(model=str(tmp_path), revision=None), LoadConfig(), index)
+    monkeypatch.setattr(os, "posix_fadvise", lambda file, first, size, _: requested.append(os.pread(file, size, first)))
     read_ahead([Extent(str(tmp_path / "gone"), 0, 1), *checkpoint.locate(0, 2).values()])
-    assert b"".join(asked) == weights[2].numpy().tobytes()
-    assert max(map(len, asked)) == READ_AHEAD_BYTES
+    assert b"".join(requested) == weights[2].numpy().tobytes()
+    assert max(map(len, requested)) == READ_AHEAD_BYTES
 
 
 @pytest.fixture
 def extents(tmp_path):
-    """Three in each of two files that were just written."""
+    """Three extents in each of two freshly written files."""
     for name in "ab":
         (tmp_path / name).write_bytes(bytes(300))
     return [Extent(str(tmp_path / name), first, 100) for name in "ab" for first in (0, 100, 200)]
 
 
-def test_the_disk_is_not_asked_for_what_the_page_cache_has(extents):
+def test_cached_extents_are_skipped(extents):
     with open(extents[0].path, "rb") as file:
         try:
             linux.probe_cached_byte(file.fileno(), 0)
@@ -49,15 +49,15 @@ def test_the_disk_is_not_asked_for_what_the_page_cache_has(extents):
 
 
 @pytest.mark.parametrize("code", [errno.EAGAIN, errno.EOPNOTSUPP])
-def test_one_that_may_be_missing_stands_for_the_rest_of_its_file(extents, monkeypatch, code):
-    looked = []
+def test_first_possible_miss_counts_for_rest_of_file(extents, monkeypatch, code):
+    probed = []
 
     def read(file, offset):
-        looked.append(offset)
+        probed.append(offset)
         if offset > 100:
             raise OSError(code, os.strerror(code))
         return 1
 
     monkeypatch.setattr(linux, "probe_cached_byte", read)
     assert list(uncached_extents(extents)) == [extent for extent in extents if extent.offset]
-    assert looked == [50, 150] * 2
+    assert probed == [50, 150] * 2

@@ -1,4 +1,4 @@
-"""Experts move among ranks of a real group that step meanwhile."""
+"""Experts move between the ranks of a real group while it steps."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from tests.contract.rank.experts.respread_ranks import EPOCH, ServingRank, weigh
 pytestmark = pytest.mark.contract
 
 EXPERTS, LAYERS, SLOTS = 6, 3, 4
-HELD = initial(EXPERTS, LAYERS, (0, 2, 5), SLOTS)
-WANTED = Placement(EXPERTS, dict(zip(HELD.ranks, np.roll(list(HELD.columns.values()), 1, axis=0), strict=True)))
+INITIAL = initial(EXPERTS, LAYERS, (0, 2, 5), SLOTS)
+TARGET = Placement(EXPERTS, dict(zip(INITIAL.ranks, np.roll(list(INITIAL.columns.values()), 1, axis=0), strict=True)))
 
 
 @pytest.fixture
@@ -38,31 +38,30 @@ def ranks() -> Iterator[Ranks]:
 
 @pytest.fixture
 def group(ranks: Ranks) -> list[RankProcess]:
-    group = ranks.spawn(len(HELD.ranks), ServingRank)
+    group = ranks.spawn(len(INITIAL.ranks), ServingRank)
     build(group, "respread")
-    all_do(group, "hold_experts", HELD)
+    all_do(group, "hold_experts", INITIAL)
     return group
 
 
 def respread(serial: int, placement: Placement, epoch: int = EPOCH) -> p.Respread:
-    """As each rank is told it: whose it is does not matter once it has come."""
+    """Return a respread message. Receivers ignore its rank field."""
     return p.Respread(0, epoch, serial, placement)
 
 
-def order(rank: RankProcess, respread: p.Respread) -> None:
-    assert rank.ask_meanwhile("order", respread).error is None
+def submit(rank: RankProcess, respread: p.Respread) -> None:
+    assert rank.ask_meanwhile("submit", respread).error is None
 
 
 def state(rank: RankProcess) -> dict[str, Any]:
-    found: dict[str, Any] = checked(rank.ask_meanwhile("state"))
-    return found
+    status: dict[str, Any] = checked(rank.ask_meanwhile("state"))
+    return status
 
 
-def step_on(rank: RankProcess, steps: int = 20) -> None:
-    """Wait until it has done so many more steps."""
+def wait_for_steps(rank: RankProcess, steps: int = 20) -> None:
     goal, deadline = state(rank)["steps"] + steps, time.monotonic() + 20
     while state(rank)["steps"] < goal:
-        assert time.monotonic() < deadline, "it steps no more"
+        assert time.monotonic() < deadline, "the rank stopped stepping"
 
 
 def finish(group: list[RankProcess]) -> None:
@@ -72,110 +71,110 @@ def finish(group: list[RankProcess]) -> None:
 
 
 def assert_all_hold(group: list[RankProcess], placement: Placement) -> None:
-    for rank, column in zip(group, placement.columns.values(), strict=True):
-        found = state(rank)
-        assert found["column"] == column.tolist()
-        assert found["table"] == placement.physical_to_logical().tolist()
-        assert found["right"]
-        assert not found["postponed"]
+    for rank, expert_map in zip(group, placement.columns.values(), strict=True):
+        status = state(rank)
+        assert status["expert_map"] == expert_map.tolist()
+        assert status["table"] == placement.physical_to_logical().tolist()
+        assert status["weights_match"]
+        assert not status["rebalance_paused"]
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_nothing_moves_before_the_last_rank_holds_the_plan_then_all_move_together(group: list[RankProcess]) -> None:
+def test_move_starts_only_when_all_ranks_have_the_plan(group: list[RankProcess]) -> None:
     for rank in group:
         rank.start("serve")
     for rank in group[:-1]:
-        order(rank, respread(1, WANTED))
-        step_on(rank)
+        submit(rank, respread(1, TARGET))
+        wait_for_steps(rank)
     assert all(not state(rank)["sent"] for rank in group)
-    order(group[-1], respread(1, WANTED))
-    step_on(group[0])
+    submit(group[-1], respread(1, TARGET))
+    wait_for_steps(group[0])
     finish(group)
-    assert_all_hold(group, WANTED)
-    for rank, before, after in zip(group, HELD.columns.values(), WANTED.columns.values(), strict=True):
-        found = state(rank)
-        (done,) = found["sent"]
-        assert isinstance(done, p.RankRespread)
-        assert (done.epoch, done.serial) == (EPOCH, 1)
-        assert done.column == tuple(map(tuple, found["column"]))
-        lacked = [(layer, int(e)) for layer in range(LAYERS) for e in set(after[layer]) - set(before[layer])]
-        assert done.bytes == sum(part.nbytes for expert in lacked for part in weights_of(*expert)) > 0
-        assert found["window"] == 0, "load was counted for slots that hold other experts now"
+    assert_all_hold(group, TARGET)
+    for rank, before, after in zip(group, INITIAL.columns.values(), TARGET.columns.values(), strict=True):
+        status = state(rank)
+        (report,) = status["sent"]
+        assert isinstance(report, p.RankRespread)
+        assert (report.epoch, report.serial) == (EPOCH, 1)
+        assert report.column == tuple(map(tuple, status["expert_map"]))
+        received = [(layer, int(e)) for layer in range(LAYERS) for e in set(after[layer]) - set(before[layer])]
+        assert report.bytes == sum(part.nbytes for expert in received for part in weights_of(*expert)) > 0
+        assert status["window"] == 0, "load statistics restart after a move"
 
 
-def test_idle_ranks_run_until_all_is_moved_and_no_longer(group: list[RankProcess]) -> None:
-    """Nobody has a request. The plan reaches one rank first: it steps, and waits in its collective for the others."""
+def test_idle_ranks_step_until_the_move_is_complete(group: list[RankProcess]) -> None:
+    """No rank has a request. The first rank to get the plan steps, and waits for the others in a collective."""
     all_do(group, "finish_requests")
     for rank in group:
-        order(rank, respread(1, WANTED))
+        submit(rank, respread(1, TARGET))
         rank.start("serve")
-        time.sleep(0.1)  # it is in its first step then, alone; that it need not be makes the test no weaker
+        time.sleep(0.1)  # lets it start its first step alone; the test also holds if it does not
     assert {checked(rank.answer()) for rank in group} == {LAYERS + 1}
-    assert_all_hold(group, WANTED)
+    assert_all_hold(group, TARGET)
 
 
-def test_layers_of_any_format_move_in_one_step_if_each_has_its_own_sender_and_receiver(group):
-    """The first two ranks give each other an expert, in a layer each. Then the first one has to send again."""
-    table = np.stack(list(HELD.columns.values()))
+def test_layers_with_disjoint_transfers_move_in_one_step(group):
+    """Ranks 0 and 1 send each other an expert in different layers. The third layer needs rank 0 to send again."""
+    table = np.stack(list(INITIAL.columns.values()))
     for layer, receiver in enumerate((1, 0, 2)):
-        own = table[receiver, layer]
-        own[:2] = min({*range(EXPERTS)} - {*own})  # twice, so that it is copied within the rank too
-    wanted = Placement(EXPERTS, dict(zip(HELD.ranks, table, strict=True)))
+        row = table[receiver, layer]
+        row[:2] = min({*range(EXPERTS)} - {*row})  # twice, so that it is copied within the rank too
+    target = Placement(EXPERTS, dict(zip(INITIAL.ranks, table, strict=True)))
     all_do(group, "finish_requests")
     for rank in group:
-        order(rank, respread(1, wanted))
+        submit(rank, respread(1, target))
         rank.start("serve")
     assert {checked(rank.answer()) for rank in group} == {3}, "a step to agree, one for two layers, one for the last"
-    assert_all_hold(group, wanted)
+    assert_all_hold(group, target)
     sizes = [sum(part.nbytes for part in weights_of(layer, 0)) for layer in (1, 0, 2)]
     assert [state(rank)["sent"][0].bytes for rank in group] == sizes
 
 
-def test_a_rank_without_the_plan_keeps_all_running_until_it_has_it(group: list[RankProcess]) -> None:
+def test_group_keeps_stepping_until_all_have_the_plan(group: list[RankProcess]) -> None:
     all_do(group, "finish_requests")
-    order(group[0], respread(1, WANTED))
+    submit(group[0], respread(1, TARGET))
     for rank in group:
         rank.start("serve")
-    step_on(group[1])
+    wait_for_steps(group[1])
     for rank in group[1:]:
-        order(rank, respread(1, WANTED))
+        submit(rank, respread(1, TARGET))
     assert len({checked(rank.answer()) for rank in group}) == 1
-    assert_all_hold(group, WANTED)
+    assert_all_hold(group, TARGET)
 
 
-def test_the_newest_plan_counts_and_one_after_another(group: list[RankProcess]) -> None:
+def test_newer_plan_replaces_pending_one_and_plans_run_in_order(group: list[RankProcess]) -> None:
     for rank in group:
         rank.start("serve")
-    order(group[0], respread(1, HELD))
-    order(group[1], respread(1, HELD))
+    submit(group[0], respread(1, INITIAL))
+    submit(group[1], respread(1, INITIAL))
     for rank in group:
-        order(rank, respread(2, WANTED))  # the last one never sees plan 1
-    step_on(group[0])
+        submit(rank, respread(2, TARGET))  # the last one never sees plan 1
+    wait_for_steps(group[0])
     for rank in group:
-        order(rank, respread(3, HELD))
-    step_on(group[0])
+        submit(rank, respread(3, INITIAL))
+    wait_for_steps(group[0])
     finish(group)
-    assert_all_hold(group, HELD)
-    assert [[done.serial for done in state(rank)["sent"]] for rank in group] == [[2, 3]] * len(group)
+    assert_all_hold(group, INITIAL)
+    assert [[report.serial for report in state(rank)["sent"]] for rank in group] == [[2, 3]] * len(group)
 
 
-def test_plans_of_another_epoch_or_size_are_not_followed(group: list[RankProcess]) -> None:
+def test_plans_for_another_epoch_or_size_are_ignored(group: list[RankProcess]) -> None:
     for rank in group:
-        order(rank, respread(1, WANTED, epoch=EPOCH + 1))
-        order(rank, respread(2, WANTED.without(WANTED.ranks[:1])))
+        submit(rank, respread(1, TARGET, epoch=EPOCH + 1))
+        submit(rank, respread(2, TARGET.without(TARGET.ranks[:1])))
         rank.start("serve")
     finish(group)
-    assert_all_hold(group, HELD)
+    assert_all_hold(group, INITIAL)
     assert all(not state(rank)["sent"] for rank in group)
 
 
 @pytest.mark.parametrize("after_layers", range(LAYERS))
-def test_a_death_leaves_each_layer_whole(group: list[RankProcess], after_layers: int) -> None:
-    """The last rank makes no further step once `after_layers` layers have moved, and is killed."""
+def test_peer_death_leaves_each_layer_consistent(group: list[RankProcess], after_layers: int) -> None:
+    """The last rank stops stepping after `after_layers` layers have moved, and is killed."""
     all_do(group, "finish_requests")
     for rank in group:
-        order(rank, respread(1, WANTED))
+        submit(rank, respread(1, TARGET))
     for rank in group[:-1]:
         rank.start("serve")
     group[-1].start("serve_steps", 1 + after_layers)
@@ -183,52 +182,52 @@ def test_a_death_leaves_each_layer_whole(group: list[RankProcess], after_layers:
     group[-1].kill()
     for rank in group[:-1]:
         assert rank.answer().peer_fault
-        found = state(rank)
-        assert found["right"], "a slot does not hold what its table says"
-        moved, held = WANTED.physical_to_logical().tolist(), HELD.physical_to_logical().tolist()
-        assert found["table"] == moved[:after_layers] + held[after_layers:]
-        assert not found["sent"]
-        rank.ask_meanwhile("void")
-        assert not state(rank)["postponed"]
+        status = state(rank)
+        assert status["weights_match"], "the slots do not match the table"
+        moved, unmoved = TARGET.physical_to_logical().tolist(), INITIAL.physical_to_logical().tolist()
+        assert status["table"] == moved[:after_layers] + unmoved[after_layers:]
+        assert not status["sent"]
+        rank.ask_meanwhile("cancel")
+        assert not state(rank)["rebalance_paused"]
 
 
-@pytest.mark.skipif(not VLLM.has_runner_v1, reason="the one of vLLM 0.35 sends to single members of its own groups")
-def test_without_a_plan_the_answer_is_that_of_vllm(ranks: Ranks) -> None:
+@pytest.mark.skipif(not VLLM.has_runner_v1, reason="the DP sync of vLLM 0.35 needs point-to-point sends")
+def test_dp_sync_matches_vllm_without_a_plan(ranks: Ranks) -> None:
     group = ranks.spawn(2, ServingRank)
     build(group, "sync")
-    for said in itertools.product(itertools.product((False, True), repeat=2), repeat=2):
-        for rank, (unfinished, pausing) in zip(group, said, strict=True):
+    for flags in itertools.product(itertools.product((False, True), repeat=2), repeat=2):
+        for rank, (unfinished, pausing) in zip(group, flags, strict=True):
             rank.start("sync_as_vllm", unfinished, pausing)
         for rank in group:
-            theirs, ours = checked(rank.answer())
-            assert ours == theirs, said
+            from_vllm, ours = checked(rank.answer())
+            assert ours == from_vllm, flags
 
 
-@pytest.mark.parametrize("said", [(False, False), (True, False), (False, True), (True, True)])
-def test_ranks_stand_still_when_all_were_told_and_step_until_then(ranks: Ranks, said: tuple[bool, bool]) -> None:
+@pytest.mark.parametrize("flags", [(False, False), (True, False), (False, True), (True, True)])
+def test_ranks_step_until_all_are_quiescing(ranks: Ranks, flags: tuple[bool, bool]) -> None:
     group = ranks.spawn(2, ServingRank)
     build(group, "quiesce")
-    for rank, quiescing in zip(group, said, strict=True):
+    for rank, quiescing in zip(group, flags, strict=True):
         rank.start("sync_quiescing", quiescing)
     for rank in group:
-        running, quiet = checked(rank.answer())
-        assert (running, quiet) == (any(said), all(said))
+        running, quiesced = checked(rank.answer())
+        assert (running, quiesced) == (any(flags), all(flags))
 
 
-def test_a_slot_that_was_loaded_is_in_the_column_at_once() -> None:
-    """Whatever becomes of the regroup that it was loaded for."""
+def test_loaded_slot_is_in_the_expert_map_immediately() -> None:
+    """This must hold even if the regroup then fails."""
     state = ElasticEplbState(ParallelConfig(), torch.device("cpu"))
-    table = torch.from_numpy(HELD.physical_to_logical())
+    table = torch.from_numpy(INITIAL.physical_to_logical())
     state.model_states["model"] = cast(EplbModelState, SimpleNamespace(physical_to_logical_map=table))
     state.record_loaded_slots(1, SLOTS, [SlotAssignment(2, 3, 77)])
-    expected = HELD.columns[HELD.ranks[1]].copy()
+    expected = INITIAL.columns[INITIAL.ranks[1]].copy()
     expected[2, 3] = 77
     assert state.get_expert_map(1, SLOTS).tolist() == expected.tolist()
-    assert state.get_expert_map(0, SLOTS).tolist() == HELD.columns[HELD.ranks[0]].tolist()
+    assert state.get_expert_map(0, SLOTS).tolist() == INITIAL.columns[INITIAL.ranks[0]].tolist()
 
 
-@pytest.mark.parametrize(("ranks", "serve"), [(21, 20), (3, 16)], ids=["all", "more-than-ranks"])
-def test_an_expert_may_be_served_by_each_rank_of_a_larger_group(monkeypatch, ranks, serve):
+@pytest.mark.parametrize(("ranks", "num_replicas"), [(21, 20), (3, 16)], ids=["all", "more-than-ranks"])
+def test_replica_limit_grows_with_the_group(monkeypatch, ranks, num_replicas):
     experts, layers, before, after = 2, 1, 3, 21
     monkeypatch.setattr(eplb, "get_ep_group", lambda: SimpleNamespace(world_size=ranks))
     state = ElasticEplbState(ParallelConfig(), torch.device("cpu"))
@@ -244,11 +243,11 @@ def test_an_expert_may_be_served_by_each_rank_of_a_larger_group(monkeypatch, ran
     state._resize(model, layers, after)
     model.last_expert_load = torch.tensor([[0, 100]])
     eplb._RoutingTables.build(model, np.array([[0] + [1] * 20])).commit(model)
-    assert model.logical_replica_count.tolist() == [[1, serve]]
-    assert model.logical_to_physical_map[0, 1, :serve].tolist() == list(range(1, serve + 1))
+    assert model.logical_replica_count.tolist() == [[1, num_replicas]]
+    assert model.logical_to_physical_map[0, 1, :num_replicas].tolist() == list(range(1, num_replicas + 1))
 
 
-def test_a_group_that_is_no_larger_than_one_before_keeps_the_memory_of_the_load_window(monkeypatch) -> None:
+def test_load_window_is_not_reallocated_for_smaller_groups(monkeypatch) -> None:
     monkeypatch.setattr(eplb, "get_ep_group", lambda: SimpleNamespace(world_size=2))
     state = ElasticEplbState(ParallelConfig(), torch.device("cpu"))
     state.expert_load_window_size = 5
@@ -260,9 +259,9 @@ def test_a_group_that_is_no_larger_than_one_before_keeps_the_memory_of_the_load_
         assert model.expert_load_window.data_ptr() == memory
 
 
-def test_balancing_waits_while_experts_move_for_another_reason() -> None:
+def test_rebalancing_is_paused_during_a_respread() -> None:
     state = ElasticEplbState(ParallelConfig(), torch.device("cpu"))
-    state.model_states["one that nothing can be asked of"] = cast(EplbModelState, None)
+    state.model_states["unusable"] = cast(EplbModelState, None)
     with pytest.raises(AttributeError):
         state.rearrange()
     state.rebalance_paused = True

@@ -1,4 +1,4 @@
-"""One rank's part in a respread, without a group: order of moves, what is told, what a fence leaves."""
+"""`Respreader` on one rank, without a group: the order of moves, reports, and the state after a fence."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ NEW = np.array([[1, 0], [2, 3], [5, 4]])
 LAYER_S = 0.25
 
 
-class Table:
-    """In place of weights and tables: says when a layer changes."""
+class FakeMover:
+    """An `ExpertMover` without weights that records which layers move."""
 
     def __init__(self) -> None:
         self.table = OLD.copy()
@@ -34,13 +34,13 @@ class Table:
         return tuple(int(layer) for layer in np.flatnonzero((table != self.table).any(axis=1)))
 
     def set_target_map(self, table: IntArray) -> None:
-        self.aimed = table
+        self.target = table
 
     def move_layers(self, layers: tuple[int, ...]) -> MoveResult:
         if self.fails:
             raise PeerLost("gone")
         layer = layers[0]
-        self.table[layer] = self.aimed[layer]
+        self.table[layer] = self.target[layer]
         self.moves.append(layer)
         return MoveResult(1, 100)
 
@@ -49,8 +49,8 @@ class Table:
 
 
 @pytest.fixture
-def table() -> Table:
-    return Table()
+def table() -> FakeMover:
+    return FakeMover()
 
 
 @pytest.fixture
@@ -59,68 +59,63 @@ def sent() -> list[FromRank]:
 
 
 @pytest.fixture
-def part(table: Table, sent: list[FromRank]) -> Respreader:
+def respreader(table: FakeMover, sent: list[FromRank]) -> Respreader:
     return Respreader((3, 4), table, sent.append, lambda: table.table[:, :1], lambda: lambda: LAYER_S)
 
 
-def test_one_layer_a_step_and_only_those_that_change(part: Respreader, table: Table, sent: list[Any]) -> None:
-    part.submit(RespreadPlan(2, 7, NEW))
-    part.advance()
-    assert not table.moves, "not before all hold it"
-    part.begin(7)
-    assert (part.pending_serial, part.is_moving, table.rebalance_paused) == (NO_PLAN, True, True)
-    part.advance()
-    assert (table.moves, part.is_moving, table.resets, sent) == ([0], True, 0, [])
-    part.advance()
-    assert (table.moves, part.is_moving, table.rebalance_paused, table.resets) == ([0, 2], False, False, 1)
-    (done,) = sent
-    assert done == p.RankRespread(3, 4, 2, 7, ((1,), (2,), (5,)), 2 * LAYER_S, 200)
-    part.advance()
+def test_one_changed_layer_moves_per_step(respreader: Respreader, table: FakeMover, sent: list[Any]) -> None:
+    respreader.submit(RespreadPlan(2, 7, NEW))
+    respreader.advance()
+    assert not table.moves, "nothing moves before all ranks have the plan"
+    respreader.begin(7)
+    assert (respreader.pending_serial, respreader.is_moving, table.rebalance_paused) == (NO_PLAN, True, True)
+    respreader.advance()
+    assert (table.moves, respreader.is_moving, table.resets, sent) == ([0], True, 0, [])
+    respreader.advance()
+    assert (table.moves, respreader.is_moving, table.rebalance_paused, table.resets) == ([0, 2], False, False, 1)
+    (report,) = sent
+    assert report == p.RankRespread(3, 4, 2, 7, ((1,), (2,), (5,)), 2 * LAYER_S, 200)
+    respreader.advance()
     assert (len(sent), table.moves) == (1, [0, 2])
 
 
-def test_a_plan_that_changes_nothing_is_done_at_once(part: Respreader, table: Table, sent: list[Any]) -> None:
-    part.submit(RespreadPlan(2, 7, OLD))
-    part.begin(7)
-    part.advance()
-    assert (table.moves, table.resets, part.is_moving) == ([], 0, False)
-    assert [done.bytes for done in sent] == [0]
+def test_plan_without_changes_completes_immediately(respreader: Respreader, table: FakeMover, sent: list[Any]) -> None:
+    respreader.submit(RespreadPlan(2, 7, OLD))
+    respreader.begin(7)
+    respreader.advance()
+    assert (table.moves, table.resets, respreader.is_moving) == ([], 0, False)
+    assert [report.bytes for report in sent] == [0]
 
 
-def test_the_next_plan_waits_for_the_end_of_this_one(part: Respreader, table: Table, sent: list[Any]) -> None:
-    part.submit(RespreadPlan(2, 7, NEW))
-    part.begin(7)
-    part.submit(RespreadPlan(2, 8, OLD))
-    part.begin(8)  # all hold it, and all are moving
-    part.advance()
-    part.advance()
-    assert (part.pending_serial, part.is_moving) == (8, False)
-    part.begin(8)
-    part.advance()
-    part.advance()
+def test_next_plan_waits_for_the_current_one(respreader: Respreader, table: FakeMover, sent: list[Any]) -> None:
+    respreader.submit(RespreadPlan(2, 7, NEW))
+    respreader.begin(7)
+    respreader.submit(RespreadPlan(2, 8, OLD))
+    respreader.begin(8)  # agreed, but the previous plan is still in progress
+    respreader.advance()
+    respreader.advance()
+    assert (respreader.pending_serial, respreader.is_moving) == (8, False)
+    respreader.begin(8)
+    respreader.advance()
+    respreader.advance()
     assert np.array_equal(table.table, OLD)
-    assert [done.serial for done in sent] == [7, 8]
+    assert [report.serial for report in sent] == [7, 8]
 
 
-def test_a_fence_leaves_what_has_moved(part: Respreader, table: Table, sent: list[Any]) -> None:
-    part.submit(RespreadPlan(2, 7, NEW))
-    part.begin(7)
-    part.advance()
+def test_fence_keeps_the_layers_that_moved(respreader: Respreader, table: FakeMover, sent: list[Any]) -> None:
+    respreader.submit(RespreadPlan(2, 7, NEW))
+    respreader.begin(7)
+    respreader.advance()
     table.fails = True
     with pytest.raises(PeerLost):
-        part.advance()
-    part.cancel()
-    assert (part.pending_serial, part.is_moving, table.rebalance_paused, table.moves, sent) == (
-        NO_PLAN,
-        False,
-        False,
-        [0],
-        [],
-    )
-    part.advance()
+        respreader.advance()
+    respreader.cancel()
+    assert (respreader.pending_serial, respreader.is_moving, table.rebalance_paused) == (NO_PLAN, False, False)
+    assert (table.moves, sent) == ([0], [])
+    respreader.advance()
 
 
-def test_a_table_of_another_group_is_refused(part: Respreader) -> None:
+def test_table_of_wrong_shape_is_rejected(respreader: Respreader) -> None:
     with pytest.raises(ValueError, match="another size"):
-        part.submit(RespreadPlan(2, 7, NEW[:, :1]))
-    assert part.pending_serial == NO_PLAN
+        respreader.submit(RespreadPlan(2, 7, NEW[:, :1]))
+    assert respreader.pending_serial == NO_PLAN

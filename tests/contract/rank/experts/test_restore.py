@@ -1,4 +1,4 @@
-"""From slots to host memory and back: what a rank stores, and where a regroup's loads come from."""
+"""Writing host copies from slots, and restoring slots from host copies or the checkpoint."""
 
 from __future__ import annotations
 
@@ -23,65 +23,65 @@ from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment
 
 pytestmark = [pytest.mark.contract, pytest.mark.usefixtures("empty_disk")]
 
-COLUMN = np.array([[4, 1, 2], [3, 0, 5]])
+EXPERT_MAP = np.array([[4, 1, 2], [3, 0, 5]])
 WAIT_S = 10.0
 
 
-class Layer(torch.nn.Module):
-    """All that it has moves with an expert."""
+class FakeLayer(torch.nn.Module):
+    """A layer in which every parameter moves with an expert."""
 
     def get_expert_weights(self) -> list[torch.Tensor]:
         return [part.view(len(part), -1) for part in self.parameters()]
 
 
-class Slots(ExpertSlots):
-    """Real slots, of layers that have nothing but parameters. "From the checkpoint" they get the expert's number."""
+class FakeSlots(ExpertSlots):
+    """Real slots of fake layers, filled with their expert's id. Checkpoint loads are only recorded."""
 
-    def __init__(self, column: Any) -> None:
+    def __init__(self, expert_map: Any) -> None:
         super().__init__()
-        self._layers: Any = [Layer() for _ in column]
-        for layer, row in zip(self._layers, column, strict=True):
+        self._layers: Any = [FakeLayer() for _ in expert_map]
+        for layer, row in zip(self._layers, expert_map, strict=True):
             layer.w = torch.nn.Parameter(torch.tensor(row).float()[:, None].expand(-1, 8).contiguous())
             layer.scale = torch.nn.Parameter(torch.tensor(row).double())
-        self.load_from_checkpoint: list[SlotAssignment] = []
+        self.checkpoint_loads: list[SlotAssignment] = []
 
-    def load(self, contents: Iterable[SlotAssignment], written: Any = None) -> int:
-        self.load_from_checkpoint += contents
-        written[self.load_from_checkpoint[-1]] = 1000
+    def load(self, assignments: Iterable[SlotAssignment], written: Any = None) -> int:
+        self.checkpoint_loads += assignments
+        written[self.checkpoint_loads[-1]] = 1000
         return 1000
 
-    def held(self, layer: int, slot: int) -> set[float]:
+    def slot_values(self, layer: int, slot: int) -> set[float]:
         return {float(value) for part in self.get_slot_weights(layer, slot).values() for value in part.flatten()}
 
 
-class Rank:
-    """A main thread that stages whenever it is woken, as an engine core does."""
+class FakeRank:
+    """Acts as the engine core's main thread, which stages a batch whenever the writer wakes it."""
 
     def __init__(self, directory: Path) -> None:
-        self.slots = Slots(COLUMN)
+        self.slots = FakeSlots(EXPERT_MAP)
         self.copies = HostCopies(directory, "model", "rank-2")
         self.woken: queue.Queue[None] = queue.Queue()
         self.sent: queue.Queue[Any] = queue.Queue()
         wake = lambda: self.woken.put(None)  # noqa: E731
-        self.storing = HostCopyWriter(
-            (2, 3), self.slots, self.copies, lambda: torch.tensor(COLUMN), self.sent.put, wake
+        self.writer = HostCopyWriter(
+            (2, 3), self.slots, self.copies, lambda: torch.tensor(EXPERT_MAP), self.sent.put, wake
         )
 
-    def turn(self) -> None:
+    def stage_when_woken(self) -> None:
         self.woken.get(timeout=WAIT_S)
-        self.storing.stage()
+        self.writer.stage()
 
 
 @pytest.fixture
-def rank(tmp_path: Path) -> Rank:
-    return Rank(tmp_path)
+def rank(tmp_path: Path) -> FakeRank:
+    return FakeRank(tmp_path)
 
 
-def wish(rank: Rank, experts: list[tuple[int, int]]) -> None:
-    """Of each, the slot that has it; one that has moved away is looked for where it was."""
-    slots = [np.flatnonzero(COLUMN[layer] == expert) for layer, expert in experts]
-    rank.storing.submit(7, [(layer, int([*at, 0][0]), e) for (layer, e), at in zip(experts, slots, strict=True)])
-    rank.storing.stage()
+def request_copies(rank: FakeRank, experts: list[tuple[int, int]]) -> None:
+    """Request copies of (layer, expert) pairs. An expert that the rank does not hold is requested from slot 0."""
+    slots = [np.flatnonzero(EXPERT_MAP[layer] == expert) for layer, expert in experts]
+    rank.writer.submit(7, [(layer, int([*at, 0][0]), e) for (layer, e), at in zip(experts, slots, strict=True)])
+    rank.writer.stage()
 
 
 def load(layer: int, slot: int, expert: int, source: Source) -> SlotLoad:
@@ -93,140 +93,140 @@ def load_slots(slots, copies, loads):
     return restore.load_slots(slots, direct, copies, loads)
 
 
-def test_stored_experts_are_told_and_can_be_loaded_into_another_slot(rank: Rank) -> None:
-    wish(rank, [(0, 4), (1, 0)])
-    told = rank.sent.get(timeout=WAIT_S)
-    assert told == p.RankStored(2, 3, 7, ((0, 4), (1, 0)), told.seconds, 2 * (8 * 4 + 8))
-    other = Slots(np.full_like(COLUMN, 9))
+def test_stored_experts_are_reported_and_load_into_other_slots(rank: FakeRank) -> None:
+    request_copies(rank, [(0, 4), (1, 0)])
+    report = rank.sent.get(timeout=WAIT_S)
+    assert report == p.RankStored(2, 3, 7, ((0, 4), (1, 0)), report.seconds, 2 * (8 * 4 + 8))
+    other = FakeSlots(np.full_like(EXPERT_MAP, 9))
     loaded = load_slots(other, rank.copies, [load(0, 2, 4, Source.HOST), load(1, 1, 0, Source.HOST)])
-    assert (other.held(0, 2), other.held(1, 1)) == ({4.0}, {0.0})
-    assert other.held(0, 1) == {9.0}
-    assert {source: tier.bytes for source, tier in loaded.by_source.items()} == {Source.HOST: told.bytes}
-    assert not loaded.unusable_copies and not other.load_from_checkpoint
+    assert (other.slot_values(0, 2), other.slot_values(1, 1)) == ({4.0}, {0.0})
+    assert other.slot_values(0, 1) == {9.0}
+    assert {source: stats.bytes for source, stats in loaded.by_source.items()} == {Source.HOST: report.bytes}
+    assert not loaded.unusable_copies and not other.checkpoint_loads
 
 
-def test_no_more_than_a_batch_between_two_steps(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_one_batch_is_staged_between_two_steps(rank: FakeRank, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_copies, "STAGED_BYTES", 1)
-    wish(rank, [(0, 4), (0, 1), (1, 5)])
+    request_copies(rank, [(0, 4), (0, 1), (1, 5)])
     batches = []
     for _ in range(3):
         batches.append(rank.sent.get(timeout=WAIT_S).experts)
         assert rank.sent.empty(), "the next batch waits until the main thread is between two steps"
-        rank.turn()
+        rank.stage_when_woken()
     assert batches == [((0, 4),), ((0, 1),), ((1, 5),)]
 
 
-def test_an_expert_that_has_moved_away(rank: Rank) -> None:
-    wish(rank, [(0, 5), (1, 3)])
+def test_expert_that_left_its_slot_is_not_stored(rank: FakeRank) -> None:
+    request_copies(rank, [(0, 5), (1, 3)])
     assert rank.sent.get(timeout=WAIT_S).experts == ((1, 3),)
 
 
-def test_after_a_fence_nothing_more_is_read(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cancel_stops_staging(rank: FakeRank, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(host_copies, "STAGED_BYTES", 1)
-    wish(rank, [(0, 4), (0, 1)])
-    rank.storing.cancel()
-    rank.turn()
+    request_copies(rank, [(0, 4), (0, 1)])
+    rank.writer.cancel()
+    rank.stage_when_woken()
     assert rank.sent.get(timeout=WAIT_S).experts == ((0, 4),)
     assert rank.sent.empty()
-    wish(rank, [(0, 2)])
+    request_copies(rank, [(0, 2)])
     assert rank.sent.get(timeout=WAIT_S).experts == ((0, 2),)
 
 
-def test_what_cannot_be_written_is_not_told_and_ends_the_order(rank: Rank, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A full file system would fail for each of thousands of experts."""
-    monkeypatch.setattr(host_copies, "STAGED_BYTES", 100)  # two experts and a bit
+def test_write_failure_drops_rest_of_request(rank: FakeRank, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a full file system, each of thousands of experts would fail."""
+    monkeypatch.setattr(host_copies, "STAGED_BYTES", 100)  # slightly more than two experts
     rank.copies.path(0, 1).mkdir()
-    wish(rank, [(0, 4), (0, 1), (0, 2), (1, 0)])
+    request_copies(rank, [(0, 4), (0, 1), (0, 2), (1, 0)])
     assert rank.sent.get(timeout=WAIT_S).experts == ((0, 4),)
-    rank.turn()
+    rank.stage_when_woken()
     assert rank.sent.empty()
     rank.copies.path(0, 1).rmdir()
-    wish(rank, [(0, 1)])
+    request_copies(rank, [(0, 1)])
     assert rank.sent.get(timeout=WAIT_S).experts == ((0, 1),)
 
 
 @pytest.mark.parametrize("error", [MemoryError(), RuntimeError("can't allocate memory"), ValueError("unforeseen")])
-def test_copies_are_made_again_after_any_error(rank, error, monkeypatch):
+def test_writer_survives_any_error(rank, error, monkeypatch):
     def write(*_):
         raise error
 
     with monkeypatch.context() as patch:
         patch.setattr(rank.copies, "write", write)
-        wish(rank, [(0, 4)])
-        rank.turn()
-    wish(rank, [(0, 4)])
+        request_copies(rank, [(0, 4)])
+        rank.stage_when_woken()
+    request_copies(rank, [(0, 4)])
     assert rank.sent.get(timeout=WAIT_S).experts == ((0, 4),)
 
 
-def test_a_device_without_memory_for_a_copy_ends_the_order_and_not_the_rank(rank, monkeypatch):
-    def duplicate(*_):
+def test_device_out_of_memory_drops_request_only(rank, monkeypatch):
+    def clone_slot(*_):
         raise torch.OutOfMemoryError("CUDA out of memory")
 
-    with monkeypatch.context() as patch, capture_logs() as lines:
-        patch.setattr(rank.slots, "clone_slot", duplicate)
-        wish(rank, [(0, 4), (0, 1)])
-        rank.storing.stage()
-    assert [(line["event"], line["left"]) for line in lines] == [("host_copies_failed", 2)]
-    wish(rank, [(0, 4)])
+    with monkeypatch.context() as patch, capture_logs() as logs:
+        patch.setattr(rank.slots, "clone_slot", clone_slot)
+        request_copies(rank, [(0, 4), (0, 1)])
+        rank.writer.stage()
+    assert [(entry["event"], entry["left"]) for entry in logs] == [("host_copies_failed", 2)]
+    request_copies(rank, [(0, 4)])
     assert rank.sent.get(timeout=WAIT_S).experts == ((0, 4),)
 
 
-def test_an_order_that_comes_while_a_write_fails_is_followed(rank, monkeypatch):
-    ordered = threading.Event()
+def test_request_during_failing_write_is_kept(rank, monkeypatch):
+    requested = threading.Event()
 
     def write(*_):
-        ordered.wait(WAIT_S)
+        requested.wait(WAIT_S)
         raise OSError("full")
 
     with monkeypatch.context() as patch:
         patch.setattr(rank.copies, "write", write)
-        wish(rank, [(0, 4)])
-        wish(rank, [(0, 1)])
-        ordered.set()
+        request_copies(rank, [(0, 4)])
+        request_copies(rank, [(0, 1)])
+        requested.set()
         rank.woken.get(timeout=WAIT_S)
-    rank.storing.stage()
+    rank.writer.stage()
     assert rank.sent.get(timeout=WAIT_S).experts == ((0, 1),)
 
 
-def test_the_log_tells_once_of_copies_that_keep_failing(rank):
+def test_repeated_failures_are_logged_once(rank):
     rank.copies.path(0, 1).mkdir()
-    with capture_logs() as lines:
+    with capture_logs() as logs:
         for expert in (1, 1, 1, 4, 1):
-            wish(rank, [(0, expert)])
-            rank.turn()
-    assert [line["event"] for line in lines if line["log_level"] == "error"] == ["host_copies_failed"] * 2
+            request_copies(rank, [(0, expert)])
+            rank.stage_when_woken()
+    assert [entry["event"] for entry in logs if entry["log_level"] == "error"] == ["host_copies_failed"] * 2
 
 
-@pytest.mark.parametrize("few_bytes", [0, 1 << 30], ids=["in parallel", "one by one"])
-def test_the_checkpoint_is_read_instead_of_a_bad_copy_and_where_it_was_asked_for(
-    rank: Rank, few_bytes: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("threshold", [0, 1 << 30], ids=["in parallel", "one by one"])
+def test_bad_host_copy_falls_back_to_checkpoint(
+    rank: FakeRank, threshold: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(restore, "MIN_PARALLEL_READ_BYTES", few_bytes)
+    monkeypatch.setattr(restore, "MIN_PARALLEL_READ_BYTES", threshold)
     monkeypatch.setattr(restore, "NUM_READER_THREADS", 2)
-    wish(rank, [(0, 4), (0, 1), (0, 2)])
+    request_copies(rank, [(0, 4), (0, 1), (0, 2)])
     rank.sent.get(timeout=WAIT_S)
     rank.copies.path(0, 1).write_bytes(b"torn")
     loads = [load(0, 0, 4, Source.HOST), load(0, 1, 1, Source.HOST), load(0, 2, 2, Source.CHECKPOINT)]
     loads.append(load(1, 0, 3, Source.HOST))
-    loaded = load_slots(slots := Slots(np.full_like(COLUMN, 9)), rank.copies, loads)
-    assert slots.load_from_checkpoint == [SlotAssignment(0, 2, 2), SlotAssignment(0, 1, 1), SlotAssignment(1, 0, 3)]
+    loaded = load_slots(slots := FakeSlots(np.full_like(EXPERT_MAP, 9)), rank.copies, loads)
+    assert slots.checkpoint_loads == [SlotAssignment(0, 2, 2), SlotAssignment(0, 1, 1), SlotAssignment(1, 0, 3)]
     assert loaded.unusable_copies == ((0, 1), (1, 3))
     assert loaded.by_source.keys() == {Source.HOST, Source.CHECKPOINT}
     assert loaded.by_source[Source.CHECKPOINT].bytes == 1000
-    assert slots.held(0, 0) == {4.0}
+    assert slots.slot_values(0, 0) == {4.0}
 
 
-def test_a_load_tells_of_its_progress(rank):
-    wish(rank, [(0, 4), (0, 1)])
+def test_load_reports_progress(rank):
+    request_copies(rank, [(0, 4), (0, 1)])
     rank.sent.get(timeout=WAIT_S)
-    slots, held = Slots(np.full_like(COLUMN, 9)), []
-    slots.on_progress = lambda: held.append(slots.held(0, 0))
+    slots, seen = FakeSlots(np.full_like(EXPERT_MAP, 9)), []
+    slots.on_progress = lambda: seen.append(slots.slot_values(0, 0))
     load_slots(slots, rank.copies, [load(0, 0, 4, Source.HOST), load(0, 1, 1, Source.HOST)])
-    assert held == [{9.0}, {4.0}]
+    assert seen == [{9.0}, {4.0}]
 
 
-def test_without_host_copies_all_comes_from_the_checkpoint() -> None:
-    slots = Slots(COLUMN)
+def test_everything_loads_from_checkpoint_without_host_copies() -> None:
+    slots = FakeSlots(EXPERT_MAP)
     loaded = load_slots(slots, None, [load(0, 0, 4, Source.HOST)])
-    assert slots.load_from_checkpoint == [SlotAssignment(0, 0, 4)]
+    assert slots.checkpoint_loads == [SlotAssignment(0, 0, 4)]
     assert not loaded.unusable_copies

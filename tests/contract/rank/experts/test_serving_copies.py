@@ -1,4 +1,4 @@
-"""Tokens go to the copies of an expert that are to serve: in vLLM's own tables."""
+"""vLLM's routing tables send tokens only to the chosen replicas of each expert."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from elastic_daemon.rank.experts.eplb import ElasticEplbState
 pytestmark = pytest.mark.contract
 
 EXPERTS, RANKS, LAYERS = 4, 2, 2
-EVERYWHERE = np.tile(np.arange(EXPERTS), (LAYERS, RANKS))
+FULLY_REPLICATED = np.tile(np.arange(EXPERTS), (LAYERS, RANKS))
 
 
 @pytest.fixture
 def state(monkeypatch: pytest.MonkeyPatch) -> Any:
-    """Of one model, whose two ranks hold all experts."""
+    """The EPLB state of a model whose two ranks each hold all experts."""
     monkeypatch.setattr(eplb, "get_ep_group", lambda: SimpleNamespace(world_size=RANKS))
     table = torch.full((LAYERS, EXPERTS * RANKS), -1)
     return SimpleNamespace(
@@ -33,34 +33,34 @@ def state(monkeypatch: pytest.MonkeyPatch) -> Any:
     )
 
 
-def served(state: Any, layer: int = 0) -> list[list[int]]:
-    """Where the tokens of each expert may go."""
+def routed_slots(state: Any, layer: int = 0) -> list[list[int]]:
+    """Return the physical experts that may get each logical expert's tokens."""
     counts = state.logical_replica_count[layer].tolist()
     return [slots[:count] for slots, count in zip(state.logical_to_physical_map[layer].tolist(), counts, strict=True)]
 
 
-def test_one_copy_serves_unless_an_expert_is_hot(state: Any) -> None:
-    eplb._RoutingTables.build(state, EVERYWHERE).commit(state)
-    assert [len(slots) for slots in served(state)] == [1] * EXPERTS
-    assert sorted(slot // EXPERTS for (slot,) in served(state)) == [0, 0, 1, 1], "each rank computes half of them"
+def test_one_replica_serves_unless_expert_is_hot(state: Any) -> None:
+    eplb._RoutingTables.build(state, FULLY_REPLICATED).commit(state)
+    assert [len(slots) for slots in routed_slots(state)] == [1] * EXPERTS
+    assert sorted(slot // EXPERTS for (slot,) in routed_slots(state)) == [0, 0, 1, 1], "each rank computes half of them"
     state.last_expert_load = torch.tensor([[900, 1, 1, 1], [1, 1, 1, 1]])
-    eplb._RoutingTables.build(state, EVERYWHERE).commit(state)
-    assert served(state)[0] == [0, EXPERTS]
-    assert [len(slots) for layer in range(LAYERS) for slots in served(state, layer)] == [2, 1, 1, 1, 1, 1, 1, 1]
+    eplb._RoutingTables.build(state, FULLY_REPLICATED).commit(state)
+    assert routed_slots(state)[0] == [0, EXPERTS]
+    assert [len(slots) for layer in range(LAYERS) for slots in routed_slots(state, layer)] == [2, 1, 1, 1, 1, 1, 1, 1]
     state.last_expert_load = torch.ones((LAYERS, EXPERTS), dtype=torch.int64)
-    eplb._RoutingTables.build(state, EVERYWHERE).commit(state, 1)
-    assert [len(slots) for slots in served(state)] == [2, 1, 1, 1], "another layer's"
+    eplb._RoutingTables.build(state, FULLY_REPLICATED).commit(state, 1)
+    assert [len(slots) for slots in routed_slots(state)] == [2, 1, 1, 1], "committing layer 1 leaves layer 0 unchanged"
 
 
-def test_ranks_of_a_new_group_send_tokens_to_the_same_copies(state: Any) -> None:
-    """Some were in the last group and know its load, which a new one does not."""
+def test_routes_of_new_group_ignore_local_load_history(state: Any) -> None:
+    """Survivors know the previous group's load and new ranks do not, but all must choose the same replicas."""
     state.expert_load_pass_buffer = state.expert_load_window = torch.ones(1)
-    balancing = ElasticEplbState(ParallelConfig(), torch.device("cpu"))
-    balancing.model_states["model"] = state
-    found = []
+    eplb_state = ElasticEplbState(ParallelConfig(), torch.device("cpu"))
+    eplb_state.model_states["model"] = state
+    routes = []
     for load in (torch.ones((LAYERS, EXPERTS), dtype=torch.int64), torch.tensor([[900, 1, 1, 1], [1, 1, 7, 1]])):
         with torch.inference_mode():  # as in a step
             state.last_expert_load = load.clone()
-        balancing.reset_placement(SimpleNamespace(), SimpleNamespace(), EVERYWHERE)  # type: ignore[arg-type]
-        found.append([served(state, layer) for layer in range(LAYERS)])
-    assert found[0] == found[1]
+        eplb_state.reset_placement(SimpleNamespace(), SimpleNamespace(), FULLY_REPLICATED)  # type: ignore[arg-type]
+        routes.append([routed_slots(state, layer) for layer in range(LAYERS)])
+    assert routes[0] == routes[1]

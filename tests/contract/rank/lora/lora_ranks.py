@@ -1,9 +1,8 @@
-"""Adapters of all dense layers in ranks of some processes, and in one process: `python -m ... DIR FAMILY:PROCESSES...`.
+"""Serves adapters for all dense layers, with and without tensor parallelism: `python -m ... DIR FAMILY:TP_SIZE...`.
 
-Prints a line of JSON for each that was `asked` for: which layers the adapters change (`dense`) and which they may not
-(`split`), what one process says to the prompts of each rank with adapters (`one`) and without (`plain`), and what each
-process of two ranks says to those of its own (`together`). Or the `error` of the first process that had one.
-`refused`: what a start with an adapter of the `split` layers ends with, if there are any.
+Prints one JSON line per argument, with the adaptable (`dense`) and custom-sharded (`split`) layers; a single process's
+output for each rank's prompts with adapters (`one`) and without (`plain`); each shard's output in a group of two ranks
+(`together`); and the startup error for an adapter of the `split` layers (`refused`). A failure is reported as `error`.
 """
 
 from __future__ import annotations
@@ -39,104 +38,114 @@ from tests.contract.rank.tensor_parallel.tp_ranks import (
 from tests.support.lora_adapters import PREFIX
 
 ADAPTERS = ("first", "second")
-TURNS = (*ADAPTERS, None)
-"""Prompts of a step have different ones, and the last one has none."""
-REFUSED = "split"
-RANK = 4
-ENABLE = ("--enable-lora", "--max-loras", str(len(ADAPTERS)))
+PROMPT_ADAPTERS = (*ADAPTERS, None)
+"""The prompts of a step use different adapters, and the last uses none."""
+REJECTED_ADAPTER = "split"
+LORA_RANK = 4
+LORA_FLAGS = ("--enable-lora", "--max-loras", str(len(ADAPTERS)))
 
 
-def adapted(model: str, names: Sequence[str] = ADAPTERS) -> tuple[str, ...]:
-    return (*ENABLE, "--lora-modules", *(f"{name}={model}-{name}" for name in names))
+def adapter_flags(model: str, names: Sequence[str] = ADAPTERS) -> tuple[str, ...]:
+    return (*LORA_FLAGS, "--lora-modules", *(f"{name}={model}-{name}" for name in names))
 
 
-def write(directory: Path, layers: Mapping[str, LayerShape | None], random: torch.Generator) -> None:
+def write_adapter(directory: Path, layers: Mapping[str, LayerShape | None], generator: torch.Generator) -> None:
     tensors = {}
-    for name, size in layers.items():
-        assert size is not None, name
+    for name, shape in layers.items():
+        assert shape is not None, name
         stem = f"{PREFIX}{name}"
-        first = torch.randn(RANK, size.in_features, generator=random) / size.in_features**0.5
-        second = torch.randn(size.out_features, RANK, generator=random) * 0.1
-        # Processes that have half of the inputs each add zeros to a number, as in `families.add_exactly`.
-        first[::2, size.in_features // 2 :] = first[1::2, : size.in_features // 2] = 0
-        second[::2, ::2] = second[1::2, 1::2] = 0
-        tensors |= {f"{stem}.lora_A.weight": first, f"{stem}.lora_B.weight": second}
+        lora_a = torch.randn(LORA_RANK, shape.in_features, generator=generator) / shape.in_features**0.5
+        lora_b = torch.randn(shape.out_features, LORA_RANK, generator=generator) * 0.1
+        # Each half of the inputs feeds separate outputs, so that TP sums are exact, as in `families.add_exactly`.
+        lora_a[::2, shape.in_features // 2 :] = lora_a[1::2, : shape.in_features // 2] = 0
+        lora_b[::2, ::2] = lora_b[1::2, 1::2] = 0
+        tensors |= {f"{stem}.lora_A.weight": lora_a, f"{stem}.lora_B.weight": lora_b}
     directory.mkdir()
     save_file(tensors, directory / "adapter_model.safetensors")
-    config = {"peft_type": "LORA", "r": RANK, "lora_alpha": RANK, "target_modules": "all-linear", "bias": "none"}
+    config = {
+        "peft_type": "LORA",
+        "r": LORA_RANK,
+        "lora_alpha": LORA_RANK,
+        "target_modules": "all-linear",
+        "bias": "none",
+    }
     (directory / "adapter_config.json").write_text(json.dumps(config))
 
 
-def write_adapters(model: str, scratch: Path, place: Any, shards: int) -> dict[str, list[str]]:
-    """For all layers that a rank of `shards` processes lets adapters change."""
+def write_adapters(model: str, scratch: Path, rendezvous: Any, shards: int) -> dict[str, list[str]]:
+    """Write adapters for all layers that are adaptable with this many shards."""
     seen: list[LoRATargets] = []
-    require_fit = initial_load.validate_adapters
+    validate = initial_load.validate_adapters
 
-    def look(config: Any, loaded: torch.nn.Module) -> None:
+    def record_and_validate(config: Any, loaded: torch.nn.Module) -> None:
         seen.append(manager._find_lora_targets(config, loaded))
-        require_fit(config, loaded)
+        validate(config, loaded)
 
-    initial_load.validate_adapters = look
-    Process(model, scratch, connect_store(place), 0, 0, shards, ENABLE)
+    initial_load.validate_adapters = record_and_validate
+    Process(model, scratch, connect_store(rendezvous), 0, 0, shards, LORA_FLAGS)
     (layers,) = seen
-    random = torch.Generator().manual_seed(3)
+    generator = torch.Generator().manual_seed(3)
     for adapter in ADAPTERS:
-        write(Path(f"{model}-{adapter}"), layers.dense, random)
+        write_adapter(Path(f"{model}-{adapter}"), layers.dense, generator)
     if layers.custom_sharded:
-        write(Path(f"{model}-{REFUSED}"), dict.fromkeys(layers.custom_sharded, LayerShape(8, 8)), random)
+        write_adapter(
+            Path(f"{model}-{REJECTED_ADAPTER}"), dict.fromkeys(layers.custom_sharded, LayerShape(8, 8)), generator
+        )
     return {"dense": sorted(layers.dense), "split": sorted(layers.custom_sharded)}
 
 
-def serve(model: str, scratch: Path, place: Any, rank: int, shard: int, shards: int) -> list[Said]:
-    process = Process(model, scratch, connect_store(place), rank, shard, shards, adapted(model))
+def serve(model: str, scratch: Path, rendezvous: Any, rank: int, shard: int, shards: int) -> list[Said]:
+    process = Process(model, scratch, connect_store(rendezvous), rank, shard, shards, adapter_flags(model))
     process.await_others(RANKS * shards)
     process.join(2, tuple(range(RANKS)))
-    return [generate(process.core, prompts(rank), adapters=TURNS)]
+    return [generate(process.core, prompts(rank), adapters=PROMPT_ADAPTERS)]
 
 
-def start_refused(model: str, scratch: Path, place: Any, shards: int) -> None:
-    Process(model, scratch, connect_store(place), 0, 0, shards, adapted(model, [REFUSED]))
+def start_refused(model: str, scratch: Path, rendezvous: Any, shards: int) -> None:
+    Process(model, scratch, connect_store(rendezvous), 0, 0, shards, adapter_flags(model, [REJECTED_ADAPTER]))
 
 
-def serve_alone(model: str, scratch: Path, place: Any) -> dict[str, list[Said]]:
-    process = Process(model, scratch, connect_store(place), 0, 0, 1, adapted(model))
+def serve_alone(model: str, scratch: Path, rendezvous: Any) -> dict[str, list[Said]]:
+    process = Process(model, scratch, connect_store(rendezvous), 0, 0, 1, adapter_flags(model))
     process.join(1, (0,))
     return {
-        name: [generate(process.core, prompts(rank), adapters=turns) for rank in range(RANKS)]
-        for name, turns in (("one", TURNS), ("plain", (None,)))
+        name: [generate(process.core, prompts(rank), adapters=adapters) for rank in range(RANKS)]
+        for name, adapters in (("one", PROMPT_ADAPTERS), ("plain", (None,)))
     }
 
 
-def answers(family: str, shards: int, scratch: Path) -> dict[str, Any]:
+def run_family(family: str, shards: int, scratch: Path) -> dict[str, Any]:
     model = str(scratch / family)
     if family == BUNDLED:
         os.symlink(BUNDLED_MODEL, model)
     else:
         Fork(checkpoint, model, scratch / "checkpoint.log").answer()
     FenceWord(scratch / "fence", writer=True)
-    with store_apart() as place:
-        return _answers_of_ranks(model, shards, {"scratch": scratch, "place": place})
+    with store_apart() as rendezvous:
+        return _run_ranks(model, shards, {"scratch": scratch, "rendezvous": rendezvous})
 
 
-def _answers_of_ranks(model: str, shards: int, start: dict[str, Any]) -> dict[str, Any]:
-    scratch = start["scratch"]
-    found = Fork(partial(write_adapters, shards=shards, **start), model, scratch / "layers.log").answer()
-    if found.get("split"):
-        refused = Fork(partial(start_refused, shards=shards, **start), model, scratch / "refused.log").answer()
-        found["refused"] = refused["error"]
-    if "error" not in found:
-        found |= Fork(partial(serve_alone, **start), model, scratch / "one.log").answer()
-    if "error" not in found:
+def _run_ranks(model: str, shards: int, kwargs: dict[str, Any]) -> dict[str, Any]:
+    scratch = kwargs["scratch"]
+    report = Fork(partial(write_adapters, shards=shards, **kwargs), model, scratch / "layers.log").answer()
+    if report.get("split"):
+        refused = Fork(partial(start_refused, shards=shards, **kwargs), model, scratch / "refused.log").answer()
+        report["refused"] = refused["error"]
+    if "error" not in report:
+        report |= Fork(partial(serve_alone, **kwargs), model, scratch / "one.log").answer()
+    if "error" not in report:
         forks = [
-            Fork(partial(serve, rank=rank, shard=shard, shards=shards, **start), model, scratch / f"{rank}-{shard}.log")
+            Fork(
+                partial(serve, rank=rank, shard=shard, shards=shards, **kwargs), model, scratch / f"{rank}-{shard}.log"
+            )
             for rank in range(RANKS)
             for shard in range(shards)
         ]
-        found["together"] = [fork.answer() for fork in forks]
-    return found
+        report["together"] = [fork.answer() for fork in forks]
+    return report
 
 
-main = partial(tell, answers)
+main = partial(tell, run_family)
 
 if __name__ == "__main__":
     main(*sys.argv[1:])

@@ -1,7 +1,6 @@
-"""An adapter of a checkpoint, and that checkpoint with the adapter added to it: `python -m ... DIR FAMILY:1...`.
+"""Compares an adapter with the checkpoint that has it merged in: `python -m ... DIR FAMILY:1...`.
 
-Prints a line of JSON for each that was `asked` for: what a rank says with the adapter (`adapted`), and what one says
-that has the sum of both as its model (`merged`).
+Prints one JSON line per argument, with a rank's output for the adapter (`adapted`) and the merged model (`merged`).
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from tests.contract.rank.tensor_parallel.tp_ranks import Process, Said, generate
 from tests.support.lora_adapters import merge_adapter, write_adapter_for_layers
 
 VARIANTS = {"gemma4": {"attention_k_eq_v": True}}
-"""Where published checkpoints are harder to adapt than the tiny one."""
+"""Settings of published checkpoints that are harder to adapt than those of the tiny model."""
 K2_HORIZON = {
     "architectures": ["K2HorizonForCausalLM"],
     "num_experts": 8,
@@ -39,14 +38,14 @@ K2_HORIZON = {
     "query_key_norm": False,
     "attention_gate_func": None,
 }
-AS_QWEN = {"k2_half": K2_HORIZON | {"rope_head_dim": 16}, "k2_whole": K2_HORIZON | {"rope_head_dim": 32}}
-"""Models that transformers lacks, and that can load the weights of Qwen3 MoE. Where only a part of a head is turned by
-position, vLLM reorders the rows of K2-Horizon."""
+QWEN_COMPATIBLE = {"k2_half": K2_HORIZON | {"rope_head_dim": 16}, "k2_whole": K2_HORIZON | {"rope_head_dim": 32}}
+"""Models that transformers lacks but that can load Qwen3 MoE's weights. With partial rotary embeddings, vLLM permutes
+the rows of K2-Horizon."""
 NAME = "adapter"
 
 
 def scale_router(block: Any) -> None:
-    """As Muse Spark does, which needs a GPU."""
+    """Scale the router's weight on load, like Muse Spark, which needs a GPU."""
 
     def load(param: torch.Tensor, loaded_weight: torch.Tensor) -> None:
         param.data.copy_(4 * loaded_weight)
@@ -54,46 +53,46 @@ def scale_router(block: Any) -> None:
     block.gate.weight.weight_loader = load
 
 
-def pass_over(attention: Any, *, adds: bool = False) -> None:
-    """As Hunyuan V4 does with kernels for some GPUs. `adds`: as Inkling 2 does."""
+def bypass_layer(attention: Any, *, applies_adapters: bool = False) -> None:
+    """Use a base weight directly, like Hunyuan V4 on some GPUs, or also apply its adapters, like Inkling 2."""
 
     def forward(positions: torch.Tensor, hidden_states: torch.Tensor) -> torch.Tensor:
         layer = attention.qkv_proj
         output = torch.nn.functional.linear(hidden_states, layer.weight)
-        if adds and hasattr(layer, "base_layer"):
+        if applies_adapters and hasattr(layer, "base_layer"):
             output = layer._apply_lora_to_output(hidden_states, output)
         with override_attrs(layer, forward=lambda _: (output, None)):
             return type(attention).forward(attention, positions, hidden_states)
 
     attention.forward = forward
-    attention.qkv_proj.quant_method.process_weights_after_loading = lambda _: None  # or a CPU drops the weight
+    attention.qkv_proj.quant_method.process_weights_after_loading = lambda _: None  # or the CPU path drops the weight
 
 
-HABITS = {
+QUIRKS = {
     "scaled": (Qwen3MoeSparseMoeBlock, scale_router),
-    "passed_over": (Qwen3MoeAttention, pass_over),
-    "added": (Qwen3MoeAttention, partial(pass_over, adds=True)),
+    "bypassed": (Qwen3MoeAttention, bypass_layer),
+    "added": (Qwen3MoeAttention, partial(bypass_layer, applies_adapters=True)),
 }
-"""Qwen3 MoE with those of other models: a part of it, and what is done to each when it is built."""
+"""Qwen3 MoE with other models' behavior: a module class, and a change to apply to each instance."""
 
 
-def take_habit(kind: Any, change: Any) -> None:
-    build = kind.__init__
+def patch_init(module_class: Any, change: Any) -> None:
+    build = module_class.__init__
 
-    def build_and_change(self: Any, *arguments: Any, **options: Any) -> None:
-        build(self, *arguments, **options)
+    def build_and_change(self: Any, *args: Any, **kwargs: Any) -> None:
+        build(self, *args, **kwargs)
         change(self)
 
-    kind.__init__ = build_and_change
+    module_class.__init__ = build_and_change
 
 
 def write_all(model: str) -> None:
-    """The adapter changes all matrices in the layers of the checkpoint, but those of experts."""
+    """Write the checkpoint, an adapter for all non-expert matrices in its layers, and the merged checkpoint."""
     path = Path(model)
     family = FAMILIES[path.name]
     FAMILIES[path.name] = replace(family, own=family.own | VARIANTS.get(path.name, {}))
     config = write(path.name, path) / "config.json"
-    config.write_text(json.dumps(json.loads(config.read_text()) | AS_QWEN.get(path.name, {})))
+    config.write_text(json.dumps(json.loads(config.read_text()) | QWEN_COMPATIBLE.get(path.name, {})))
     sizes = {
         name.removesuffix(".weight"): weight.shape[::-1]
         for name, weight in load_file(path / "model.safetensors").items()
@@ -104,26 +103,26 @@ def write_all(model: str) -> None:
     )
 
 
-def said(model: str, scratch: Path, place: Any, adapted: bool) -> Said:
+def run_model(model: str, scratch: Path, rendezvous: Any, adapted: bool) -> Said:
     flags = ("--enable-lora", "--lora-modules", f"{NAME}={scratch / NAME}") if adapted else ()
-    if habit := HABITS.get(Path(model).name):
-        take_habit(*habit)
-    process = Process(model, scratch, connect_store(place), 0, 0, 1, flags)
+    if quirk := QUIRKS.get(Path(model).name):
+        patch_init(*quirk)
+    process = Process(model, scratch, connect_store(rendezvous), 0, 0, 1, flags)
     if adapted:
         process.worker.verify_step()
     process.join(1 + adapted, (0,))
     return generate(process.core, prompts(1), 4, [NAME if adapted else None])
 
 
-def answers(family: str, _: int, scratch: Path) -> dict[str, Any]:
-    if family in AS_QWEN | HABITS:
+def run_family(family: str, _: int, scratch: Path) -> dict[str, Any]:
+    if family in QWEN_COMPATIBLE | QUIRKS:
         FAMILIES[family] = FAMILIES["qwen3_moe"]
     Fork(write_all, str(scratch / family), scratch / "checkpoint.log").answer()
     FenceWord(scratch / "fence", writer=True)
-    with store_apart() as place:
+    with store_apart() as rendezvous:
         forks = {
             name: Fork(
-                partial(said, scratch=scratch, place=place, adapted=name == "adapted"),
+                partial(run_model, scratch=scratch, rendezvous=rendezvous, adapted=name == "adapted"),
                 str(directory / family),
                 scratch / f"{name}.log",
             )
@@ -132,7 +131,7 @@ def answers(family: str, _: int, scratch: Path) -> dict[str, Any]:
         return {name: fork.answer() for name, fork in forks.items()}
 
 
-main = partial(tell, answers)
+main = partial(tell, run_family)
 
 if __name__ == "__main__":
     main(*sys.argv[1:])

@@ -1,4 +1,4 @@
-"""LoRA adapters give the same tokens in ranks of several processes as in one process, whichever layers they change."""
+"""LoRA adapters give the same tokens with and without tensor parallelism, for every adaptable layer."""
 
 from __future__ import annotations
 
@@ -18,51 +18,53 @@ from tests.contract.rank.tensor_parallel.tp_ranks import BUNDLED, told
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
 
-SPLIT = {
+CUSTOM_SHARDED = {
     "granitemoehybrid:2": {"mamba.in_proj"},
     "qwen3_next:2": {"linear_attn.in_proj_ba", "linear_attn.in_proj_qkvz"},
 }
-"""Families with recurrent layers, and those of them that their processes split in a way of their own."""
+"""Families with recurrent layers, and those of their layers that have custom sharding."""
 UNADAPTABLE = ("cohere2_moe", "mimo_v2", "step3p5")
-"""vLLM has no adapters for them, in one process either."""
+"""vLLM does not support LoRA for these, even without tensor parallelism."""
 COMPARED = (
     [f"{name}:2" for name, family in FAMILIES.items() if not family.refused and name not in UNADAPTABLE]
     if "ALL_FAMILIES" in os.environ
-    else ["glm4_moe:2", *SPLIT]
+    else ["glm4_moe:2", *CUSTOM_SHARDED]
 )
-COMPARED.append(f"{BUNDLED}:4")  # two processes have the same keys of its attention
+COMPARED.append(f"{BUNDLED}:4")  # its KV heads are replicated across shards
 
 
 @pytest.fixture(scope="module")
-def answers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+def reports(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     directory = str(tmp_path_factory.mktemp("adapted"))
     return told("tests.contract.rank.lora.lora_ranks", directory, *COMPARED)
 
 
-@pytest.mark.parametrize("asked", COMPARED)
+@pytest.mark.parametrize("case", COMPARED)
 @pytest.mark.slow
 @pytest.mark.ci
-def test_adapted_ranks_say_what_one_process_says(answers: dict[str, Any], asked: str) -> None:
-    found = answers[asked]
-    assert "error" not in found, found["error"]
-    shards = int(asked.rpartition(":")[2])
-    for number, process in enumerate(found["together"]):
+def test_tensor_parallel_output_matches_single_process(reports: dict[str, Any], case: str) -> None:
+    report = reports[case]
+    assert "error" not in report, report["error"]
+    shards = int(case.rpartition(":")[2])
+    for index, process in enumerate(report["together"]):
         assert isinstance(process, list), process
-        assert_same(process[0], found["one"][number // shards])
-    for adapted, plain in zip(found["one"], found["plain"], strict=True):
-        assert all(said != without for said, without in zip(adapted[:2], plain[:2], strict=True)), "adapters matter"
-    assert_same(found["one"][0][2:], found["plain"][0][2:])
+        assert_same(process[0], report["one"][index // shards])
+    for adapted, plain in zip(report["one"], report["plain"], strict=True):
+        assert all(with_adapter != without for with_adapter, without in zip(adapted[:2], plain[:2], strict=True)), (
+            "adapters matter"
+        )
+    assert_same(report["one"][0][2:], report["plain"][0][2:])
 
 
-@pytest.mark.parametrize("asked", SPLIT)
-def test_adapters_of_layers_that_are_split_in_another_way_are_refused(answers: dict[str, Any], asked: str) -> None:
-    found = answers[asked]
-    assert {name.split(".", 3)[3] for name in found["split"]} == SPLIT[asked]
-    named = f"--lora-modules split: it changes layers (model.layers.0.{min(SPLIT[asked])}"
-    assert named in found["refused"]
-    kind = min(SPLIT[asked]).split(".")[0]
-    assert any(name.endswith(f"{kind}.out_proj") for name in found["dense"])
-    assert not any("conv1d" in name for name in found["dense"]), "no kernel would add anything to it"
+@pytest.mark.parametrize("case", CUSTOM_SHARDED)
+def test_adapters_for_custom_sharded_layers_are_rejected(reports: dict[str, Any], case: str) -> None:
+    report = reports[case]
+    assert {name.split(".", 3)[3] for name in report["split"]} == CUSTOM_SHARDED[case]
+    for part in ("--lora-modules split: ", f"(model.layers.0.{min(CUSTOM_SHARDED[case])}", "--tensor-parallel-size 1"):
+        assert part in report["refused"]
+    kind = min(CUSTOM_SHARDED[case]).split(".")[0]
+    assert any(name.endswith(f"{kind}.out_proj") for name in report["dense"])
+    assert not any("conv1d" in name for name in report["dense"]), "convolution kernels ignore adapters"
 
 
 @pytest.mark.parametrize(
@@ -74,22 +76,21 @@ def test_adapters_of_layers_that_are_split_in_another_way_are_refused(answers: d
         ((1, 2, 3, 4, 5), [(1, 2), (3, 4), (5, 0), (0, 0)]),
     ],
 )
-def test_each_process_knows_the_adapters_of_its_tokens(tokens: tuple[int, ...], parts: list[tuple[int, ...]]) -> None:
-    """Those that vLLM gives it: equal numbers, one process after the other."""
+def test_lora_mapping_is_split_evenly_across_shards(tokens: tuple[int, ...], parts: list[tuple[int, ...]]) -> None:
     mapping = LoRAMapping(tokens, (7,), is_prefill=True)
-    found = [shard_lora_mapping(mapping, TPShard(index, len(parts))) for index in range(len(parts))]
-    assert [part.index_mapping for part in found] == parts
-    assert {(part.prompt_mapping, part.is_prefill) for part in found} == {((7,), True)}
+    mappings = [shard_lora_mapping(mapping, TPShard(index, len(parts))) for index in range(len(parts))]
+    assert [part.index_mapping for part in mappings] == parts
+    assert {(part.prompt_mapping, part.is_prefill) for part in mappings} == {((7,), True)}
 
 
-def test_a_layer_goes_by_the_tokens_that_it_gets() -> None:
-    def kernels(name: str, tokens: int) -> Any:
+def test_wrapper_is_selected_by_token_count() -> None:
+    def fake_wrapper(name: str, tokens: int) -> Any:
         return SimpleNamespace(
-            name=name, token_lora_indices=torch.zeros(tokens), add_lora_linear=lambda *given, **named: (name, *given)
+            name=name, token_lora_indices=torch.zeros(tokens), add_lora_linear=lambda *args, **kwargs: (name, *args)
         )
 
-    adapted = SequenceParallelPunicaWrapper(kernels("all", 5), kernels("part", 3))
-    whole, part = torch.zeros(5, 2), torch.zeros(3, 2)
-    assert adapted.add_lora_linear(whole, whole, "weights")[::3] == ("all", "weights")
+    adapted = SequenceParallelPunicaWrapper(fake_wrapper("all", 5), fake_wrapper("part", 3))
+    full, part = torch.zeros(5, 2), torch.zeros(3, 2)
+    assert adapted.add_lora_linear(full, full, "weights")[::3] == ("all", "weights")
     assert adapted.add_lora_linear(part, part, "weights")[::3] == ("part", "weights")
     assert adapted.name == "all"

@@ -1,7 +1,8 @@
-"""A model with a LoRA adapter says what its checkpoint says once the adapter has been added to it."""
+"""A model with a LoRA adapter gives the same output as a checkpoint with that adapter merged in."""
 
 from __future__ import annotations
 
+import re
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -18,67 +19,73 @@ from tests.contract.rank.tensor_parallel.tp_ranks import told
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
 
 COMPARED = {
-    "llama4:1": "rows in another order",
-    "gemma4:1": "keys that are the values",
+    "llama4:1": "permuted rows",
+    "gemma4:1": "K is also V",
     "dots1:1": "layers with two names",
-    "k2_whole:1": "weights that are copied but stay the same",
-    "added:1": "code that takes a weight and adds its adapters",
+    "k2_whole:1": "weights copied unchanged",
+    "added:1": "custom kernel that applies adapters",
 }
-REFUSED = {
-    "k2_half:1": "alters model.layers.0.self_attn.k_proj.weight",
-    "scaled:1": "alters model.layers.0.mlp.gate.weight",
-    "passed_over:1": "computes with the weight of model.layers.0.self_attn.k_proj past",
+REJECTED = {
+    "k2_half:1": r"model\.layers\.0\.self_attn\.k_proj\.weight ",
+    "scaled:1": r"model\.layers\.0\.mlp\.gate\.weight ",
+    "bypassed:1": r"model\.layers\.0\.self_attn\.k_proj ",
 }
 
 
 @pytest.fixture(scope="module")
-def answers(tmp_path_factory):
-    return told("tests.contract.rank.lora.merged_adapters", str(tmp_path_factory.mktemp("merged")), *COMPARED, *REFUSED)
+def reports(tmp_path_factory):
+    return told(
+        "tests.contract.rank.lora.merged_adapters", str(tmp_path_factory.mktemp("merged")), *COMPARED, *REJECTED
+    )
 
 
-@pytest.mark.parametrize("asked", COMPARED, ids=COMPARED.values())
+@pytest.mark.parametrize("case", COMPARED, ids=COMPARED.values())
 @pytest.mark.slow
 @pytest.mark.ci
-def test_an_adapter_follows_the_weights_that_it_was_made_for(answers, asked):
-    found = answers[asked]
-    assert isinstance(found["adapted"], list) and isinstance(found["merged"], list), found
-    assert_same(found["adapted"], found["merged"])
+def test_adapter_matches_merged_checkpoint(reports, case):
+    report = reports[case]
+    assert isinstance(report["adapted"], list) and isinstance(report["merged"], list), report
+    assert_same(report["adapted"], report["merged"])
 
 
-@pytest.mark.parametrize("asked", REFUSED)
-def test_an_adapter_is_refused_where_it_would_not_follow_them(answers, asked):
-    found = answers[asked]
-    assert isinstance(found["merged"], list), found
-    assert f"--lora-modules adapter: vLLM {REFUSED[asked]}" in str(found["adapted"])
+@pytest.mark.parametrize("case", REJECTED)
+def test_adapter_is_rejected_if_weight_is_transformed_or_bypassed(reports, case):
+    report = reports[case]
+    assert isinstance(report["merged"], list), report
+    assert re.search(f"--lora-modules adapter: .*{REJECTED[case]}", str(report["adapted"]))
 
 
-def test_no_part_of_an_adapter_is_left_out_unasked():
-    """vLLM passes over some layers that it could adapt, such as the router of Nemotron."""
-    parts = SimpleNamespace(tower_model=["pictures."], connector=[])
+def test_ignored_adapter_layer_is_rejected_without_target_modules():
+    """vLLM skips some layers that it could adapt, such as Nemotron's router."""
+    parts = SimpleNamespace(tower_model=["vision."], connector=[])
     model = SimpleNamespace(get_mm_mapping=lambda: parts)
     config = SimpleNamespace(target_modules=None)
-    layers = SimpleNamespace(
+    model_manager = SimpleNamespace(
         model=model, lora_config=config, _layer_aliases={"o_proj": "o_proj"}, _permute_rows=lambda _, b: b
     )
-    layers.find_ignored_layers = partial(DenseLoRAModelManager.find_ignored_layers, layers)
-    changed = ("o_proj", "pictures.o_proj", "router")
-    adapter = SimpleNamespace(loras={name: SimpleNamespace(lora_b=None) for name in changed})
-    with pytest.raises(ConfigError, match=r"leave out what it changes in router$"):
-        DenseLoRAModelManager.remap_adapter(layers, adapter)
+    model_manager.find_ignored_layers = partial(DenseLoRAModelManager.find_ignored_layers, model_manager)
+    targets = ("o_proj", "vision.o_proj", "router")
+    adapter = SimpleNamespace(loras={name: SimpleNamespace(lora_b=None) for name in targets})
+    with pytest.raises(ConfigError, match=r" router$"):
+        DenseLoRAModelManager.remap_adapter(model_manager, adapter)
     config.target_modules = ["o_proj"]
-    DenseLoRAModelManager.remap_adapter(layers, adapter)
+    DenseLoRAModelManager.remap_adapter(model_manager, adapter)
     assert "o_proj" in adapter.loras
 
 
-@pytest.mark.parametrize("first", [True, False])
-def test_the_first_process_of_a_rank_names_adapters_that_are_served_in_part(first, monkeypatch):
-    layers = SimpleNamespace(model=None, _layer_aliases={"o_proj": "o_proj"})
-    layers.find_ignored_layers = partial(DenseLoRAModelManager.find_ignored_layers, layers)
-    given = {"whole": ["o_proj"], "cut": ["o_proj", "router"]}
-    rank = Mock(_adapter_manager=layers, _preloaded_adapters={name: SimpleNamespace(name=name) for name in given})
-    monkeypatch.setattr(manager, "_get_adapter_shapes", lambda adapter, _: given[adapter.name])
-    monkeypatch.setattr(manager, "get_tp_group", lambda: SimpleNamespace(rank_in_group=0 if first else 1))
+@pytest.mark.parametrize("is_first_shard", [True, False])
+def test_only_first_shard_logs_partly_served_adapters(is_first_shard, monkeypatch):
+    model_manager = SimpleNamespace(model=None, _layer_aliases={"o_proj": "o_proj"})
+    model_manager.find_ignored_layers = partial(DenseLoRAModelManager.find_ignored_layers, model_manager)
+    targets = {"complete": ["o_proj"], "partial": ["o_proj", "router"]}
+    rank = Mock(
+        _adapter_manager=model_manager, _preloaded_adapters={name: SimpleNamespace(name=name) for name in targets}
+    )
+    monkeypatch.setattr(manager, "_get_adapter_shapes", lambda adapter, _: targets[adapter.name])
+    monkeypatch.setattr(manager, "get_tp_group", lambda: SimpleNamespace(rank_in_group=0 if is_first_shard else 1))
     with capture_logs() as logs:
         ElasticWorkerLoRAManager._load_all_once(rank)
-    said = ("adapter_served_in_part", "cut", "--lora-target-modules leaves out what it changes in router")
-    assert [(line["event"], line["adapter"], line["reason"]) for line in logs] == [said] * first
+    assert [(entry["event"], entry["adapter"]) for entry in logs] == [
+        ("adapter_served_in_part", "partial")
+    ] * is_first_shard
+    assert all(re.fullmatch(r"--lora-target-modules .* router", entry["reason"]) for entry in logs)

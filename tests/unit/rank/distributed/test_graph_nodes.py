@@ -1,4 +1,4 @@
-"""Which failures to make the switch of graph nodes a rank remembers. Driver and device are stand-ins."""
+"""Which failures to create a `NodeDisabler` are retried. The driver and device are mocks."""
 
 import enum
 import importlib.util
@@ -15,7 +15,7 @@ DEVICE = "cuda:0"
 
 @pytest.fixture
 def nodes(monkeypatch):
-    """A copy of the module that remembers nothing yet."""
+    """A private copy of the module, with empty caches."""
     driver = MagicMock(CUresult=Result)
     for name in ("cuCtxGetCurrent", "cuModuleLoadData", "cuModuleGetFunction"):
         setattr(driver, name, MagicMock(__name__=name, return_value=(Result.CUDA_SUCCESS, object())))
@@ -29,24 +29,24 @@ def nodes(monkeypatch):
     return module
 
 
-def test_a_driver_without_memory_is_asked_again(nodes):
+def test_out_of_memory_is_retried(nodes):
     load = nodes.driver.cuModuleLoadData
     load.side_effect = [(Result.CUDA_ERROR_OUT_OF_MEMORY, None), load.return_value]
     assert nodes.get_node_disabler(DEVICE) is None
-    assert (switch := nodes.get_node_disabler(DEVICE)) is not None
-    assert nodes.get_node_disabler(DEVICE) is switch
+    assert (disabler := nodes.get_node_disabler(DEVICE)) is not None
+    assert nodes.get_node_disabler(DEVICE) is disabler
 
 
-def test_another_attempt_compiles_nothing_twice(nodes):
+def test_retry_does_not_recompile(nodes):
     nodes.torch.tensor().pin_memory.side_effect = [RuntimeError("CUDA error: out of memory"), MagicMock()]
     assert nodes.get_node_disabler(DEVICE) is None
     assert nodes.get_node_disabler(DEVICE) is not None
     assert nodes.driver.cuModuleLoadData.call_count == 1
 
 
-def test_a_driver_that_cannot_do_it_is_asked_once(nodes):
+def test_unsupported_driver_is_not_retried(nodes):
     nodes.driver.cuModuleLoadData.return_value = (Result.CUDA_ERROR_INVALID_PTX, None)
     with capture_logs() as logs:
         assert [nodes.get_node_disabler(DEVICE) for _ in range(3)] == [None] * 3
     assert nodes.driver.cuModuleLoadData.call_count == 1
-    assert [(line["event"], line["final"]) for line in logs] == [("fences_wait_for_graphs", True)]
+    assert [(entry["event"], entry["final"]) for entry in logs] == [("fences_wait_for_graphs", True)]

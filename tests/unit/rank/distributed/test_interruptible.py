@@ -1,4 +1,4 @@
-"""Work that can be left, wherever it waits."""
+"""`run_interruptible` passes on results and errors, and abandons a blocked call on abort."""
 
 from __future__ import annotations
 
@@ -12,34 +12,34 @@ from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.distributed.interruptible import always_false, run_interruptible
 
 
-def test_what_is_made_is_returned_and_what_is_raised_is_raised() -> None:
+def test_result_and_exception_are_passed_on() -> None:
     assert run_interruptible(lambda: 7, always_false, "seven") == 7
     with pytest.raises(ZeroDivisionError):
         run_interruptible(lambda: 1 / 0, always_false, "fails")
 
 
-def test_nothing_is_begun_that_is_void_already() -> None:
-    with pytest.raises(PeerLost, match="void before"):
-        run_interruptible(lambda: pytest.fail("it was begun"), lambda: True, "void")
+def test_nothing_starts_if_already_aborted() -> None:
+    with pytest.raises(PeerLost):
+        run_interruptible(lambda: pytest.fail("the call started"), lambda: True, "aborted")
 
 
-def test_work_that_is_left_ends_by_itself_and_nobody_keeps_what_it_makes() -> None:
-    begun, go_on = threading.Event(), threading.Event()
-    made: list[weakref.ref[threading.Event]] = []
+def test_abandoned_call_finishes_and_its_result_is_freed() -> None:
+    started, proceed = threading.Event(), threading.Event()
+    results: list[weakref.ref[threading.Event]] = []
     threads: list[threading.Thread] = []
 
     def work() -> threading.Event:
         threads.append(threading.current_thread())
-        begun.set()
-        go_on.wait(10)
+        started.set()
+        proceed.wait(10)
         late = threading.Event()
-        made.append(weakref.ref(late))
+        results.append(weakref.ref(late))
         return late
 
-    with pytest.raises(PeerLost, match="left"):
-        run_interruptible(work, begun.is_set, "late")
-    assert threads[0].is_alive() and not made
-    go_on.set()
+    with pytest.raises(PeerLost):
+        run_interruptible(work, started.is_set, "late")
+    assert threads[0].is_alive() and not results
+    proceed.set()
     threads[0].join(5)
     gc.collect()
-    assert not threads[0].is_alive() and made[0]() is None
+    assert not threads[0].is_alive() and results[0]() is None

@@ -1,4 +1,4 @@
-"""Meeting over NCCL: left by who is fenced, wherever it waits, and what there is of a communicator is aborted once."""
+"""A fence interrupts NCCL initialization at any stage, and the communicator is then aborted exactly once."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from elastic_daemon.errors import PeerLost
 from elastic_daemon.rank.distributed.nccl_lifecycle import PendingCommunicator, connect_interruptible
 
 
-class Group:
+class FakeGroup:
     def __init__(self) -> None:
         self.aborts = 0
         self.aborted = threading.Event()
@@ -21,83 +21,83 @@ class Group:
         self.aborted.set()
 
 
-class Connecting:
-    """A connect that waits, before there is a communicator or after, until it is let go on."""
+class BlockingConnect:
+    """A `connect` function that blocks until `proceed` is set, before or after it creates the communicator."""
 
-    def __init__(self, *, made_first: bool) -> None:
-        self.group, self._made_first = Group(), made_first
-        self.waits, self.run = threading.Event(), threading.Event()
+    def __init__(self, *, created_first: bool) -> None:
+        self.group, self._created_first = FakeGroup(), created_first
+        self.blocked, self.proceed = threading.Event(), threading.Event()
         self.thread: threading.Thread | None = None
 
-    def __call__(self, meeting: PendingCommunicator[Group]) -> Group:
+    def __call__(self, pending: PendingCommunicator) -> FakeGroup:
         self.thread = threading.current_thread()
-        if self._made_first:
-            meeting.on_created(self.group)
-        self.waits.set()
-        self.run.wait(10)
-        if not self._made_first:
-            meeting.on_created(self.group)
+        if self._created_first:
+            pending.on_created(self.group)
+        self.blocked.set()
+        self.proceed.wait(10)
+        if not self._created_first:
+            pending.on_created(self.group)
         return self.group
 
 
-def test_a_group_that_is_complete() -> None:
-    connecting = Connecting(made_first=True)
-    asked = 0
+def test_successful_connect() -> None:
+    connect = BlockingConnect(created_first=True)
+    polls = 0
 
-    def later() -> bool:
-        nonlocal asked
-        asked += 1
-        if asked == 4:
-            connecting.run.set()
+    def is_aborted() -> bool:
+        nonlocal polls
+        polls += 1
+        if polls == 4:
+            connect.proceed.set()
         return False
 
-    group, abort = connect_interruptible(connecting, later)
-    assert group is connecting.group and asked >= 4, "it waited for the first collectives"
+    group, abort = connect_interruptible(connect, is_aborted)
+    assert group is connect.group and polls >= 4, "the call waits for the warm-up collectives"
     assert not abort.is_aborted and not group.aborted.is_set()
     abort.start()
     assert group.aborted.wait(5)
 
 
-def test_left_while_members_connect() -> None:
-    connecting = Connecting(made_first=False)
-    with pytest.raises(PeerLost, match="left before it was complete"):
-        connect_interruptible(connecting, connecting.waits.is_set)
-    assert connecting.thread not in (None, threading.current_thread())
-    assert not connecting.group.aborted.is_set(), "there is no communicator yet"
-    connecting.run.set()
-    assert connecting.group.aborted.wait(5), "its kernels would wait on the device for ever"
+def test_abort_before_communicator_exists() -> None:
+    connect = BlockingConnect(created_first=False)
+    with pytest.raises(PeerLost):
+        connect_interruptible(connect, connect.blocked.is_set)
+    assert connect.thread not in (None, threading.current_thread())
+    assert not connect.group.aborted.is_set(), "there is no communicator yet"
+    connect.proceed.set()
+    assert connect.group.aborted.wait(5), "its kernels would otherwise wait forever"
 
 
-def test_left_during_the_first_collectives() -> None:
-    connecting = Connecting(made_first=True)
-    with pytest.raises(PeerLost, match="left before it was complete"):
-        connect_interruptible(connecting, connecting.waits.is_set)
-    assert connecting.group.aborted.wait(5), "the thread waits in them, and gets out by that alone"
-    connecting.run.set()
-    assert connecting.thread is not None
-    connecting.thread.join(5)
-    assert connecting.group.aborts == 1
+def test_abort_during_warmup_collectives() -> None:
+    connect = BlockingConnect(created_first=True)
+    with pytest.raises(PeerLost):
+        connect_interruptible(connect, connect.blocked.is_set)
+    assert connect.group.aborted.wait(5), "only the abort can free the thread"
+    connect.proceed.set()
+    assert connect.thread is not None
+    connect.thread.join(5)
+    assert connect.group.aborts == 1
 
 
-def test_nccl_fails_while_members_connect() -> None:
-    group = Group()
+def test_nccl_error_while_connecting_aborts_communicator() -> None:
+    group = FakeGroup()
 
-    def connect(meeting: PendingCommunicator[Group]) -> Group:
+    def connect(pending: PendingCommunicator) -> FakeGroup:
         try:
             raise RuntimeError("remote process exited")
         finally:
-            meeting.on_created(group)
+            pending.on_created(group)
 
     with pytest.raises(RuntimeError, match="remote process exited"):
         connect_interruptible(connect, lambda: False)
     assert group.aborted.wait(5)
 
 
-def test_the_device_fails_in_the_first_collectives() -> None:
-    group = Group()
+def test_device_error_during_warmup_aborts_communicator() -> None:
+    group = FakeGroup()
 
-    def connect(meeting: PendingCommunicator[Group]) -> Group:
-        meeting.on_created(group)
+    def connect(pending: PendingCommunicator) -> FakeGroup:
+        pending.on_created(group)
         raise RuntimeError("unspecified launch failure")
 
     with pytest.raises(RuntimeError, match="launch failure"):
@@ -105,25 +105,25 @@ def test_the_device_fails_in_the_first_collectives() -> None:
     assert group.aborted.wait(5)
 
 
-def test_a_failure_after_it_was_left_concerns_nobody() -> None:
-    begun, failed = threading.Event(), threading.Event()
-    ended: list[threading.Thread] = []
+def test_error_after_abort_is_discarded() -> None:
+    started, failed = threading.Event(), threading.Event()
+    threads: list[threading.Thread] = []
 
-    def connect(meeting: PendingCommunicator[Group]) -> Group:
-        ended.append(threading.current_thread())
-        begun.set()
+    def connect(pending: PendingCommunicator) -> FakeGroup:
+        threads.append(threading.current_thread())
+        started.set()
         failed.wait(10)
         raise RuntimeError("remote process exited")
 
     with pytest.raises(PeerLost):
-        connect_interruptible(connect, begun.is_set)
+        connect_interruptible(connect, started.is_set)
     failed.set()
-    ended[0].join(5)
-    assert not ended[0].is_alive()
+    threads[0].join(5)
+    assert not threads[0].is_alive()
 
 
-def test_nothing_is_begun_in_an_epoch_that_is_void() -> None:
+def test_nothing_starts_if_already_aborted() -> None:
     started = time.monotonic()
-    with pytest.raises(PeerLost, match="void before"):
-        connect_interruptible(lambda meeting: pytest.fail("it was begun"), lambda: True)
+    with pytest.raises(PeerLost):
+        connect_interruptible(lambda pending: pytest.fail("connect was called"), lambda: True)
     assert time.monotonic() - started < 5

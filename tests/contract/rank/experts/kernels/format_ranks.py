@@ -1,6 +1,6 @@
-"""Ranks with experts in published formats, on CPU with stand-ins for the kernels: `python -m ... DIRECTORY FORMAT...`.
+"""Recovers experts in published weight formats on CPU, with fake kernels: `python -m ... DIRECTORY FORMAT...`.
 
-For each format the line of JSON that `bench.gpu.formats` has.
+Prints one JSON line per format, like `bench.gpu.formats`.
 """
 
 from __future__ import annotations
@@ -26,8 +26,7 @@ from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 from tests.contract.models.family_ranks import Fork, prepare
 from tests.contract.rank.experts.kernels import fake_kernels
 
-SHARING = ("fp8-static", "compressed-fp8-static")
-"""Formats with static scales of activations."""
+STATIC_SCALE_FORMATS = ("fp8-static", "compressed-fp8-static")
 
 
 def checkpoint(model: str) -> None:
@@ -39,20 +38,21 @@ def stock(model: str) -> Any:
 
 
 def recovered(model: str) -> Any:
-    """Three experts at a time. `left`: bytes of earlier ones that were not free when the next ones were read."""
-    build._untested_quantization = lambda *_: ""  # it knows that no CPU has the kernels
-    in_layout, made, left = expert_slots.ExpertSlots._to_kernel_layout, [], []
+    """Load three experts at a time. `left` is the most bytes of earlier batches that were alive when one started."""
+    build._untested_quantization = lambda *_: ""  # would reject these formats on CPU
+    original, storages, left = expert_slots.ExpertSlots.build_with_loader, [], []
 
-    def noted(slots, index, rows, load):
-        left.append(sum(size for memory, size in made if not memory.expired()))
+    def build_and_track(slots, load, batch):
+        left.append(sum(size for storage, size in storages if not storage.expired()))
         expert_slots.SCRATCH_BYTES = direct_load.BATCH_BYTES = 3 * slots.expert_bytes
-        weights = in_layout(slots, index, rows, load)
-        made.extend((StorageWeakRef(one.untyped_storage()), one.nbytes) for one in weights.values())
-        assert len(rows) <= 3
-        return weights
+        experts = original(slots, load, batch)
+        tensors = [tensor for weights in experts.values() for tensor in weights.values()]
+        storages.extend((StorageWeakRef(tensor.untyped_storage()), tensor.nbytes) for tensor in tensors)
+        assert len(batch) <= 3
+        return experts
 
     gc.disable()
-    expert_slots.ExpertSlots._to_kernel_layout = noted
+    expert_slots.ExpertSlots.build_with_loader = build_and_track
     return {
         **bench.gpu.formats.generate.generate_after_recovery(model, "bfloat16", FORMATS[Path(model).name].moe_backend),
         "left": max(left),
@@ -60,7 +60,7 @@ def recovered(model: str) -> Any:
 
 
 def held(model: str) -> Any:
-    """What all experts share in each layer of a rank that holds the first half of them."""
+    """Return each layer's activation scales on a rank that holds the first half of the experts."""
     build._untested_quantization = lambda *_: ""
     flags = ["--model", model, "--moe-backend", FORMATS[Path(model).name].moe_backend, "--max-model-len", "64"]
     deployment = build.build_deployment(flags, 2, 0, "cpu")
@@ -78,11 +78,11 @@ def main(directory: str, *names: str) -> None:
         model, logs = str(Path(directory, name)), Path(directory)
         written = Fork(checkpoint, model, logs / f"{name}-checkpoint.log").answer()
         assert written is None, written
-        both = [Fork(body, model, logs / f"{name}-{body.__name__}.log") for body in (stock, recovered)]
-        line = evaluate_format(name, *(fork.answer() for fork in both))
-        if name in SHARING:
-            line["held"] = Fork(held, model, logs / f"{name}-held.log").answer()
-        print(json.dumps(line), flush=True)
+        forks = [Fork(body, model, logs / f"{name}-{body.__name__}.log") for body in (stock, recovered)]
+        report = evaluate_format(name, *(fork.answer() for fork in forks))
+        if name in STATIC_SCALE_FORMATS:
+            report["held"] = Fork(held, model, logs / f"{name}-held.log").answer()
+        print(json.dumps(report), flush=True)
 
 
 if __name__ == "__main__":

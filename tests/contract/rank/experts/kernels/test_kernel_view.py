@@ -1,4 +1,4 @@
-"""An expert kernel computes the right experts wherever its rank is, also one that notes its place when it is made."""
+"""MoE kernels compute the right experts at any position in any group, even if they fix their id range when built."""
 
 import pytest
 
@@ -7,54 +7,54 @@ from tests.support import fork_server
 pytestmark = pytest.mark.contract
 
 
-def moved(scratch, members, kernel):
+def run_moved_rank(scratch, group_size, kernel):
     return fork_server.run_for_json(
-        "tests.contract.rank.experts.moved_rank", str(scratch), str(members), kernel, timeout_s=180
+        "tests.contract.rank.experts.moved_rank", str(scratch), str(group_size), kernel, timeout_s=180
     )
 
 
 @pytest.mark.parametrize(
-    ("members", "kernel"),
-    [(1, "vllm"), (1, "noting"), (2, "vllm"), pytest.param(2, "noting", marks=pytest.mark.newer_vllm)],
+    ("group_size", "kernel"),
+    [(1, "vllm"), (1, "fixed-range"), (2, "vllm"), pytest.param(2, "fixed-range", marks=pytest.mark.newer_vllm)],
 )
-def test_a_kernel_is_right_in_each_place_of_smaller_and_larger_groups(tmp_path, members, kernel):
-    found = moved(tmp_path, members, kernel)
-    assert (found["refused"], found["wrong"]) == (None, [])
-    assert found["loaded_for"] == [members], "the kernel for another group may have another layout"
+def test_kernel_is_correct_at_every_position_and_group_size(tmp_path, group_size, kernel):
+    report = run_moved_rank(tmp_path, group_size, kernel)
+    assert (report["refused"], report["wrong"]) == (None, [])
+    assert report["loaded_for"] == [group_size], "the kernel for another group size may use another weight layout"
 
 
-def test_a_kernel_is_made_for_as_many_ranks_as_it_can_tell_apart(tmp_path):
-    found = moved(tmp_path, 4, "bounded")
-    assert (found["refused"], found["wrong"], found["loaded_for"]) == (None, [], [1])
+def test_kernel_group_is_limited_by_max_expert_ids(tmp_path):
+    report = run_moved_rank(tmp_path, 4, "bounded")
+    assert (report["refused"], report["wrong"], report["loaded_for"]) == (None, [], [1])
 
 
-def test_a_kernel_that_wants_a_round_number_of_ids_gets_it_from_the_first_step_on(tmp_path):
-    found = moved(tmp_path, 2, "rounding")
-    assert (found["refused"], found["wrong"]) == (None, [])
+def test_id_count_is_padded_from_the_first_step(tmp_path):
+    report = run_moved_rank(tmp_path, 2, "rounding")
+    assert (report["refused"], report["wrong"]) == (None, [])
 
 
-def test_a_rank_that_starts_alone_takes_the_kernel_of_those_that_will_join_it(tmp_path):
-    found = moved(tmp_path, 1, "choosy")
-    assert found["kernel"].endswith("CPUUnquantizedExperts")  # each kind of processor has its own
-    assert (found["refused"], found["wrong"]) == (None, [])
+def test_single_rank_uses_the_kernel_of_future_peers(tmp_path):
+    report = run_moved_rank(tmp_path, 1, "group-dependent")
+    assert report["kernel"].endswith("CPUUnquantizedExperts")  # the class depends on the CPU type
+    assert (report["refused"], report["wrong"]) == (None, [])
 
 
-def test_a_kernel_that_trusts_the_size_of_its_group_is_told_of_a_second_rank_from_the_first_step_on(tmp_path):
-    found = moved(tmp_path, 1, "trusting")
-    assert (found["refused"], found["wrong"]) == (None, [])
+def test_single_rank_kernel_is_given_a_second_rank_from_the_first_step(tmp_path):
+    report = run_moved_rank(tmp_path, 1, "trusting")
+    assert (report["refused"], report["wrong"]) == (None, [])
 
 
-def test_the_layout_goes_by_the_kernel_and_not_by_the_group(tmp_path):
-    made = [(1, "vllm"), (2, "vllm"), (2, "swapping")]
-    alone, second, swapped = (moved(tmp_path, members, kernel)["layout"] for members, kernel in made)
+def test_layout_depends_on_kernel_but_not_group_size(tmp_path):
+    variants = [(1, "vllm"), (2, "vllm"), (2, "swapping")]
+    alone, second, swapped = (run_moved_rank(tmp_path, group_size, kernel)["layout"] for group_size, kernel in variants)
     assert alone == second != swapped
 
 
-def test_a_kernel_that_would_be_wrong_is_refused(tmp_path):
-    found = moved(tmp_path, 1, "greedy")
-    assert found["wrong"]
-    assert "would compute the wrong experts" in found["refused"]
+def test_incorrect_kernel_is_rejected(tmp_path):
+    report = run_moved_rank(tmp_path, 1, "greedy")
+    assert report["wrong"]
+    assert report["kernel"] in report["refused"] and "--moe-backend" in report["refused"]
 
 
-def test_a_weight_that_only_the_code_of_the_model_loads_is_refused(tmp_path):
-    assert "adds own_scale to each expert" in moved(tmp_path, 2, "scaled")["refused"]
+def test_weight_with_custom_loader_is_rejected(tmp_path):
+    assert "own_scale" in run_moved_rank(tmp_path, 2, "scaled")["refused"]
