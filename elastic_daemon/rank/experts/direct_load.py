@@ -187,8 +187,10 @@ class DirectLoader:
             # Leave two batches in torch's cache: after a rank dies, the driver is busy and slow to allocate.
             torch.empty(2 * BATCH_BYTES, dtype=torch.uint8, device=slots.device)
         hash_checksums([expert_checksums(slots.get_slot_weights(0, 0))] * 2)  # loads the checksum kernels
-        counts = {"layers": len(expert_map), "without_loaders": len(permutations), "by_calls": len(replays)}
-        log.info("loads_prepared", **counts, seconds=round(time.monotonic() - started, 3))
+        layers, seconds = len(expert_map), round(time.monotonic() - started, 3)
+        log.info(
+            "loads_prepared", layers=layers, without_loaders=len(permutations), by_calls=len(replays), seconds=seconds
+        )
         return cls(slots, staging, {**permutations, **replays})
 
     def load_from_host_copies(

@@ -157,8 +157,14 @@ class HostCopyWriter:
         else:
             self._is_failing = False
         seconds = time.monotonic() - staged.started_at
-        stats = {"bytes": size, "seconds": round(seconds, 4), "gb_per_s": gb_per_s(size, seconds)}
-        log.debug("host_copies_stored", epoch=staged.epoch, experts=len(stored), **stats)
+        log.debug(
+            "host_copies_stored",
+            epoch=staged.epoch,
+            experts=len(stored),
+            bytes=size,
+            seconds=round(seconds, 4),
+            gb_per_s=gb_per_s(size, seconds),
+        )
         if stored:
             self._send(p.RankStored(*self._identity, staged.epoch, tuple(stored), seconds, size))
 
