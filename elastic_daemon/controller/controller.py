@@ -104,6 +104,7 @@ class Controller:
         return self._flush()
 
     def handle(self, event: p.Event, now: float) -> tuple[p.Action, ...]:
+        """Process one event, and return the actions to execute, in order."""
         self.core.advance_clock(now)
         if self.core.phase is Phase.EXITED:
             return ()
@@ -186,11 +187,6 @@ class Controller:
         if self.core.phase is Phase.STARTING:
             self.coordinator.form_initial_group()
 
-    @property
-    def _is_stable(self) -> bool:
-        """True if the group is serving, and no rank is leaving."""
-        return self.core.phase is Phase.SERVING and self.planned.departure is None
-
     # Events
 
     def _dispatch(self, event: p.Event) -> None:
@@ -231,7 +227,7 @@ class Controller:
                 lost = [rank for rank, incarnation in ranks if core.ranks.current(rank, incarnation)]
                 self.coordinator.exclude_ranks(dict.fromkeys(lost, status))
             case p.SpreadPlanned():
-                self.respread.on_planned(event, is_stable=self._is_stable)
+                self.respread.on_planned(event, is_stable=self.planned.is_stable)
             case p.GpuReleased():
                 self.capacity.release_gpu(event.uuid)
             case p.CopiesDropped():
@@ -281,7 +277,7 @@ class Controller:
             case p.RankStored():
                 self.respread.on_stored(event)
             case p.LoadCounted():
-                self.respread.on_load_counted(event, is_stable=self._is_stable)
+                self.respread.on_load_counted(event, is_stable=self.planned.is_stable)
             case p.ExpertMapChanged():
                 self.respread.on_expert_map_changed(event, record)
             case _:
@@ -338,7 +334,7 @@ class Controller:
             self.planned.grow()
         if due(Deadline.RESPREAD, now):
             self.respread.on_move_timeout()
-        if due(Deadline.RESPREAD_START, now) and self._is_stable:
+        if due(Deadline.RESPREAD_START, now) and self.planned.is_stable:
             self.respread.restore_redundancy()
         if due(Deadline.VERDICT_RETRY, now):
             self.enforcer.retry_refused()

@@ -66,7 +66,6 @@ class HealthView:
 
     def to_json(self) -> dict[str, Any]:
         snapshot = self._snapshot
-        reports = {name: getattr(snapshot, name) for name in ("last_recovery", "last_shrink", "last_grow")}
         return {
             "status": snapshot.status.value,
             "reason": "; ".join(part for part in (snapshot.reason, self.watchdog.reason) if part),
@@ -80,8 +79,12 @@ class HealthView:
             "in_flight": self.in_flight,
             "ranks": [self._rank_json(rank) for rank in snapshot.ranks],
             "watchdog": asdict(self.watchdog),
-            **{key: recovery_to_json(r) if r else self.previous_reports.get(key) for key, r in reports.items()},
+            **{key: self._report_json(key) for key in ("last_recovery", "last_shrink", "last_grow")},
         }
+
+    def _report_json(self, key: str) -> Any:
+        report = getattr(self._snapshot, key)
+        return recovery_to_json(report) if report else self.previous_reports.get(key)
 
     def _rank_json(self, rank: RankHealth) -> dict[str, Any]:
         since = datetime.fromtimestamp(rank.since + self.wall_clock_offset, UTC)
@@ -122,7 +125,7 @@ def recovery_to_json(report: RecoveryReport) -> dict[str, Any]:
         "kind": report.kind.value,
         "ranks": list(report.ranks),
         "cause": report.cause,
-        "seconds": {phase: round(spent, 6) for phase, spent in report.seconds.items()},
+        "seconds": {phase: round(seconds, 6) for phase, seconds in report.seconds.items()},
         "requests": asdict(report.requests) if report.requests else None,
     }
 

@@ -29,6 +29,8 @@ RETIRE_LAST = (RankState.ACTIVE, RankState.SUSPECT, RankState.DRAINING, RankStat
 
 @dataclass
 class Operation:
+    """An operation's request and progress, and the state that a rollback restores."""
+
     id: str
     kind: OperationKind
     target: int
@@ -173,8 +175,7 @@ class OperationManager:
         if operation is None:
             return
         if not operation.has_begun:
-            is_stable = phase is Phase.SERVING and self._planned.departure is None
-            if is_stable or (phase is Phase.UNAVAILABLE and operation.kind is OperationKind.SCALE):
+            if self._planned.is_stable or (phase is Phase.UNAVAILABLE and operation.kind is OperationKind.SCALE):
                 self._begin(operation)
         elif phase in SETTLED_PHASES:
             self._check_progress(operation)
@@ -315,7 +316,7 @@ class OperationManager:
         policy, target = self._core.policy, operation.target
         if target > policy.max_ranks:
             return f"at most {policy.max_ranks} ranks can serve (--max-ranks), not {target}"
-        if not self._core.policy.can_hold_experts(target):
+        if not policy.can_hold_experts(target):
             return f"{target} ranks cannot hold {policy.experts} experts: the minimum is {policy.min_ranks}"
         return None if operation.retire is None else self._retire_error(operation.retire, target)
 
@@ -383,7 +384,7 @@ class OperationManager:
         if self._planned.departure is not None:
             self._planned.cancel_departure()
         stayed = {rank for rank in operation.ranks if capacity.is_alive(rank)}
-        capacity.left_out = {rank: reason for rank, reason in capacity.left_out.items() if rank not in stayed}
+        capacity.left_out = {rank: cause for rank, cause in capacity.left_out.items() if rank not in stayed}
         capacity.wanted |= operation.wanted_before
         self._limit_wanted(operation.previous, *SERVING_STATES)
         if self._core.phase is Phase.SERVING:  # an unavailable group needs every rank that it can get

@@ -60,6 +60,11 @@ class PlannedChanges:
     _coordinator: RecoveryCoordinator
     departure: Departure | None = None  # at most one runs at a time
 
+    @property
+    def is_stable(self) -> bool:
+        """True if the group is serving, and no rank is leaving."""
+        return self._core.phase is Phase.SERVING and self.departure is None
+
     # Joins
 
     @property
@@ -84,7 +89,7 @@ class PlannedChanges:
         if self._can_grow and self._core.phase is Phase.UNAVAILABLE:
             self._coordinator.admit_standby_ranks()
         elif self._can_grow:
-            self._coordinator.quiesce()
+            self._quiesce()
 
     # Departures
 
@@ -143,7 +148,7 @@ class PlannedChanges:
         if departure.timed_out or (departure.step is DepartureStep.LEAVING and core.phase is Phase.UNAVAILABLE):
             self._complete_departure(departure, records)
         elif departure.step is DepartureStep.LEAVING:
-            self._coordinator.quiesce()
+            self._quiesce()
 
     def _complete_departure(self, departure: Departure, records: tuple[RankRecord, ...]) -> None:
         """Kill the departing ranks, and regroup without them."""
@@ -180,6 +185,14 @@ class PlannedChanges:
         self._core.deadlines.disarm(Deadline.DEPARTURE)
 
     # Quiesce
+
+    def _quiesce(self) -> None:
+        """Stop all members after the same step, so that a planned change aborts no work."""
+        core = self._core
+        core.enter_phase(Phase.QUIESCING)
+        for record in core.ranks.members:
+            core.arm(Deadline.QUIESCE, core.policy.quiesce_start_timeout_s, record.rank)
+            core.emit(p.Quiesce(record.rank, core.epoch))
 
     def on_quiesced(self, event: p.RankQuiesced) -> None:
         core, deadlines = self._core, self._core.deadlines

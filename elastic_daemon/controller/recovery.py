@@ -116,7 +116,9 @@ class RecoveryCoordinator:
         ranks = self._core.ranks
         standby = ranks.in_states(RankState.STANDBY)
         cause = f"rank {', '.join(str(record.rank) for record in standby)} joins"
-        self.begin_recovery(cause).add_joining((record.identity for record in standby), cause)
+        recovery = self.begin_recovery(cause)
+        recovery.add_cause(cause)  # while unavailable, the previous recovery is still running
+        recovery.add_joining(standby)
         for record in standby:
             ranks.transition(record.rank, RankState.JOINING, self._core.now)
         self.fence_new_epoch()
@@ -137,10 +139,8 @@ class RecoveryCoordinator:
             core.ranks.transition(record.rank, RankState.JOINING, core.now)
             if record.rank not in joining:
                 core.ranks.transition(record.rank, RankState.ACTIVE, core.now)
-        epoch, cause = core.epoch, "the supervisor was restarted"
-        self.begin_recovery(cause).add_joining(
-            (record.identity for record in core.ranks.in_states(RankState.JOINING)), cause
-        )
+        epoch = core.epoch
+        self.begin_recovery("the supervisor was restarted").add_joining(core.ranks.in_states(RankState.JOINING))
         self.exclude_ranks(dead)
         if core.epoch == epoch:  # no member was lost, so `exclude_ranks` did not fence
             self.fence_new_epoch()
@@ -188,7 +188,7 @@ class RecoveryCoordinator:
         if core.phase is Phase.ABORTING:
             core.publish()
         elif core.phase is Phase.STOPPING and lost_members and not core.has_enough_members:
-            self._shutdown.abort_requests("a rank was lost while draining")
+            self._shutdown.abort_requests("too few ranks remain to finish the running requests")
         elif lost_members:
             cause = "; ".join(f"rank {rank}: {reason}" for rank, reason in reasons.items())
             self.fault_streak.reset()
@@ -209,14 +209,6 @@ class RecoveryCoordinator:
             self.recovery = Recovery(cause, min(at for at in times if at is not None), now)
             self._core.record_event("recovery_started", cause=cause)
         return self.recovery
-
-    def quiesce(self) -> None:
-        """Stop all members after the same step, so that a planned change aborts no work."""
-        core = self._core
-        core.enter_phase(Phase.QUIESCING)
-        for record in core.ranks.members:
-            core.arm(Deadline.QUIESCE, core.policy.quiesce_start_timeout_s, record.rank)
-            core.emit(p.Quiesce(record.rank, core.epoch))
 
     @property
     def fence_timeout_s(self) -> float:

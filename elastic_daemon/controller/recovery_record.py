@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum
 from typing import NamedTuple
 
+from elastic_daemon.controller.membership import RankRecord
 from elastic_daemon.controller.protocol import Identity, RecoveryKind, RecoveryReport, RequestCounts
 
 
@@ -57,9 +58,8 @@ class Recovery:
         self.failed_regroups = 0
         self._blame.clear()
 
-    def add_joining(self, ranks: Iterable[Identity], reason: str) -> None:
-        self.joining += tuple(ranks)
-        self.add_cause(reason)
+    def add_joining(self, records: Iterable[RankRecord]) -> None:
+        self.joining += tuple(record.identity for record in records)
 
     def add_cause(self, reason: str) -> None:
         if reason not in self.cause:

@@ -13,6 +13,8 @@ REASON_NOT_SERVING = "stopped on request while not serving"
 
 
 class Shutdown:
+    """Takes the controller through the phases `STOPPING`, `ABORTING` and `EXITED`."""
+
     def __init__(self, core: ControllerState) -> None:
         self._core = core
         self._cause: str | None = None  # None for an operator's request

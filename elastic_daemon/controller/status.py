@@ -107,15 +107,7 @@ class StatusReporter:
             expert_safety=self._experts.safety(core.ranks.ids_in(*SERVING_STATES)),
             survivable_losses=survivable_losses(core.policy.experts, active, core.policy.slots),
             ranks=tuple(
-                RankHealth(
-                    record.rank,
-                    record.state,
-                    record.since,
-                    record.reason,
-                    record.incarnation,
-                    gpus.assigned(record.rank),
-                )
-                for record in core.ranks
+                RankHealth(r.rank, r.state, r.since, r.reason, r.incarnation, gpus.assigned(r.rank)) for r in core.ranks
             ),
             last_recovery=self._coordinator.last_report,
             last_shrink=reports.get(RecoveryKind.SHRINK),

@@ -44,7 +44,7 @@ class VerdictEnforcer:
             self._core.arm(Deadline.VERDICT_RETRY, 0.0)
 
     def _find_retryable(self) -> p.TelemetryVerdict | None:
-        if self._core.phase is not Phase.SERVING or self._planned.departure is not None:
+        if not self._planned.is_stable:
             return None
         refused = self._suspects.refused_verdicts()
         return next((verdict for verdict in refused if self._decide(verdict).is_enforced), None)
@@ -74,7 +74,7 @@ class VerdictEnforcer:
             group_size=len(core.ranks.members),
             serving=core.phase in COMPUTING_PHASES,
             stopping=core.phase is Phase.STOPPING,
-            may_drain=core.phase is Phase.SERVING and departure is None,
+            may_drain=self._planned.is_stable,
             already_leaving=departure is not None and departure.forced and identities <= departure.ranks,
             automation_enabled=self._capacity.automation_enabled,
         )

@@ -128,7 +128,7 @@ class InvariantChecker:
         return process if process and process.identity == identity else None
 
     def lost_members(self, epoch: int | None = None) -> set[p.Identity]:
-        """Of the current epoch, or an older one."""
+        """Return the dead members of an epoch, by default the current one."""
         return self.dead & set(self.members.get(self.epoch if epoch is None else epoch, ()))
 
     def observe(self, event: p.Event, genuine: bool) -> None:
