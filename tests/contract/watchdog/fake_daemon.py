@@ -1,4 +1,4 @@
-"""What the watchdog tests share: a daemon's routes on a Unix socket, and a real watchdog over simulated GPUs."""
+"""A fake daemon on a Unix socket, and helpers that run a real watchdog against simulated GPUs."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from watchdog.simulator import Simulator, create
 
 T = TypeVar("T")
 
-QUICK = """
+QUICK_SIGNALS = """
 version = 1
 [signal]
 thermal_slowdown = { hold_s = 0.6 }
@@ -43,15 +43,15 @@ gpu_missing = { hold_s = 0.2 }
 4 = { hold_s = 0.4 }
 other = { hold_s = 0.4 }
 """
-"""A site's table of signals that does not make tests wait."""
+"""Signal overrides with short hold times."""
 
-# Faults that share one watchdog must not meet its limits, which have tests of their own.
+# Tests that share a watchdog must not hit its limits, which are tested separately.
 NO_LIMITS = ("--max-exclusions", "1000", "--quarantine-failures", "0", "--repeat-restarts", "0", "--probation", "1")
 
 
 @dataclass
 class DaemonRoutes:
-    """The daemon's side of the contract: bindings to give, verdicts taken in."""
+    """The daemon's side of the protocol. It serves bindings and records all reports."""
 
     socket: Path
     epoch: int = 1
@@ -60,12 +60,11 @@ class DaemonRoutes:
     min_ranks: int = 1
     released: dict[str, float] = field(default_factory=dict)
     verdicts: list[tuple[float, dict[str, Any]]] = field(default_factory=list)
-    """(arrival in monotonic seconds, body)"""
+    """The monotonic arrival time and body of each accepted verdict."""
     refused: list[dict[str, Any]] = field(default_factory=list)
     gpus: list[list[dict[str, Any]]] = field(default_factory=list)
-    """What came to `PUT /watchdog/gpus`, oldest first."""
     standstills: list[dict[str, Any]] = field(default_factory=list)
-    asked: int = 0
+    bindings_requests: int = 0
 
     def bind(self, gpus: list[str], pages: dict[int, Path] | None = None) -> None:
         pages = pages or {}
@@ -76,7 +75,7 @@ class DaemonRoutes:
         ]  # fmt: skip
 
     def bindings(self) -> dict[str, Any]:
-        self.asked += 1
+        self.bindings_requests += 1
         return {
             "instance": self.instance,
             "epoch": self.epoch,
@@ -85,7 +84,7 @@ class DaemonRoutes:
             "released": self.released,
         }
 
-    def take(self, id_: str, body: dict[str, Any]) -> int:
+    def put_verdict(self, id_: str, body: dict[str, Any]) -> int:
         assert id_ == body["id"]
         if body["epoch"] != self.epoch:
             self.refused.append(body)
@@ -93,11 +92,11 @@ class DaemonRoutes:
         self.verdicts.append((time.monotonic(), body))
         return 204
 
-    def of(self, **wanted: Any) -> list[tuple[float, dict[str, Any]]]:
+    def find_verdicts(self, **fields: Any) -> list[tuple[float, dict[str, Any]]]:
         return [
             (at, body)
             for at, body in list(self.verdicts)
-            if all(body.get(name) == value for name, value in wanted.items())
+            if all(body.get(name) == value for name, value in fields.items())
         ]
 
 
@@ -126,7 +125,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.routes.standstills.append(body)
             self.send_response(204)
         else:
-            self.send_response(self.routes.take(self.path.rpartition("/")[2], body))
+            self.send_response(self.routes.put_verdict(self.path.rpartition("/")[2], body))
         self.send_header("Content-Length", "0")
         self.end_headers()
 
@@ -171,38 +170,40 @@ class Watchdog:
     def gpu(self, uuid: str) -> dict[str, Any]:
         return next((gpu for gpu in self.status()["gpus"] if gpu["uuid"] == uuid), {})
 
-    def verdict(self, timeout_s: float = 15.0, **wanted: Any) -> tuple[float, dict[str, Any]]:
-        """The first verdict with these fields."""
-        return until(lambda: self.daemon.of(**wanted), f"a verdict with {wanted}", timeout_s, self.explain)[0]
+    def verdict(self, timeout_s: float = 15.0, **fields: Any) -> tuple[float, dict[str, Any]]:
+        """Wait for the first verdict with these fields."""
+        return until(lambda: self.daemon.find_verdicts(**fields), f"a verdict with {fields}", timeout_s, self.explain)[
+            0
+        ]
 
     def until_listening(self, timeout_s: float = 20.0) -> None:
-        """Events of all GPUs are waited for, said since this call: NVML keeps none for who listens later."""
-        asked = time.time()
+        """Wait for a new status in which all GPUs are registered for events, since NVML does not queue them."""
+        called_at = time.time()
 
-        def heard() -> bool:
+        def is_listening() -> bool:
             status = self.status()
             driver = status["driver"]
-            everyone = {gpu.uuid for gpu in self.sim.list() if not gpu.lost}
-            return status["written"] > asked and not driver["isolated"] and set(driver["listening"]) == everyone
+            expected = {gpu.uuid for gpu in self.sim.list() if not gpu.lost}
+            return status["written"] > called_at and not driver["isolated"] and set(driver["listening"]) == expected
 
-        until(heard, "a watchdog that listens to all GPUs", timeout_s, self.explain)
+        until(is_listening, "a watchdog that listens to all GPUs", timeout_s, self.explain)
 
     def explain(self) -> str:
         return f"verdicts: {[body for _, body in self.daemon.verdicts]}\nlog: {self.log.read_text()[-3000:]}"
 
     def events(self, name: str) -> list[dict[str, Any]]:
-        whole = self.log.read_text().rpartition("\n")[0]  # it may be writing a line
-        lines = [json.loads(line) for line in whole.splitlines() if line.startswith("{")]
+        complete = self.log.read_text().rpartition("\n")[0]  # the last line may be incomplete
+        lines = [json.loads(line) for line in complete.splitlines() if line.startswith("{")]
         return [line for line in lines if line["event"] == name]
 
 
 def until(condition: Callable[[], T], what: str, timeout_s: float, explain: Callable[[], str] = str) -> T:
-    """The condition's value as soon as it is true."""
-    end = time.monotonic() + timeout_s
-    while not (found := condition()):
-        assert time.monotonic() < end, f"{timeout_s:g} s without {what}\n{explain()}"
+    """Wait until the condition is true, and return its value."""
+    deadline = time.monotonic() + timeout_s
+    while not (value := condition()):
+        assert time.monotonic() < deadline, f"{timeout_s:g} s without {what}\n{explain()}"
         time.sleep(0.005)
-    return found
+    return value
 
 
 def start(runtime_dir: Path, *options: str) -> tuple[subprocess.Popen[bytes], Path]:
@@ -216,12 +217,12 @@ def start(runtime_dir: Path, *options: str) -> tuple[subprocess.Popen[bytes], Pa
 
 @contextlib.contextmanager
 def watching(runtime_dir: Path, sim: Simulator, daemon: DaemonRoutes, *options: str) -> Iterator[Watchdog]:
-    """A watchdog that has read all GPUs and the bindings."""
+    """Run a watchdog, and wait until it has read all GPUs and the bindings."""
     process, log = start(runtime_dir, *options)
     gpus = [gpu.uuid for gpu in sim.list()]
     watchdog = Watchdog(process, runtime_dir, log, sim, daemon, gpus)
     try:
-        until(lambda: _ready(watchdog), "a watchdog that is ready", 20, lambda: log.read_text()[-3000:])
+        until(lambda: _is_ready(watchdog), "a watchdog that is ready", 20, lambda: log.read_text()[-3000:])
         yield watchdog
     finally:
         process.terminate()
@@ -235,23 +236,23 @@ def watching(runtime_dir: Path, sim: Simulator, daemon: DaemonRoutes, *options: 
 
 @contextlib.contextmanager
 def watching_quickly(directory: Path, gpus: int) -> Iterator[Watchdog]:
-    """One for many faults, with a rank on each GPU: without limits, and quick to confirm."""
+    """Run a watchdog for many faults, with a rank on each GPU, no limits and short hold times."""
     site = directory / "site.toml"
-    site.write_text(QUICK)
+    site.write_text(QUICK_SIGNALS)
     sim = create(directory, gpus)
     daemon = DaemonRoutes(directory / "http.sock")
-    daemon.bind([gpu.uuid for gpu in sim.list()], dict.fromkeys(range(gpus), directory / "no page speaks for them"))
+    daemon.bind([gpu.uuid for gpu in sim.list()], dict.fromkeys(range(gpus), directory / "missing.page"))
     with serving(daemon), watching(directory, sim, daemon, "--signals", str(site), *NO_LIMITS) as watchdog:
         yield watchdog
 
 
-def _ready(watchdog: Watchdog) -> bool:
+def _is_ready(watchdog: Watchdog) -> bool:
     assert watchdog.process.poll() is None, watchdog.log.read_text()[-3000:]
     with contextlib.suppress(FileNotFoundError):
         status = watchdog.status()
-        read = sum(bool(gpu["reading"].get("celsius")) for gpu in status["gpus"])
+        polled = sum(bool(gpu["reading"].get("celsius")) for gpu in status["gpus"])
         return (
-            read == len(watchdog.gpus)
+            polled == len(watchdog.gpus)
             and len(status["driver"]["listening"]) == len(watchdog.gpus)
             and status["daemon"]["reachable"]
             and {"poll", "events"} <= status["driver"]["children"].keys()

@@ -1,7 +1,7 @@
-"""A process that keeps step with others and writes its heartbeat, like a rank: RUNTIME_DIR RANK RANKS MODE WORK_S.
+"""A fake rank that writes a heartbeat page. Arguments: RUNTIME_DIR RANK RANKS MODE WORK_S.
 
-MODE `idle` turns an idle loop; `decode` meets the other ranks in two collectives a step, and works WORK_S before each.
-They meet through counters in a shared file, and look up from the wait as a rank does that waits in slices.
+MODE `idle` runs an idle loop. `decode` runs two collectives per step, with WORK_S of work before each. The ranks
+synchronize through counters in a shared file, and send heartbeats while waiting, as real ranks do.
 """
 
 from __future__ import annotations
@@ -27,27 +27,27 @@ def main() -> None:
     work_s = float(sys.argv[5])
     writer = HeartbeatWriter(directory, rank, incarnation_of(rank))
     writer.begin_epoch(EPOCH)
-    fd = os.open(directory / "meeting", os.O_RDWR | os.O_CREAT)
+    fd = os.open(directory / "barrier", os.O_RDWR | os.O_CREAT)
     os.ftruncate(fd, 4096)
     arrived = memoryview(mmap.mmap(fd, 4096)).cast("Q")
     print("ready", flush=True)
     while mode == "idle":
         writer.beat()
         time.sleep(0.1)
-    meetings = step = 0
+    collectives = step = 0
     while True:
         step += 1
         writer.start_step(step, Phase.DECODE)
         for kind in (Collective.DISPATCH, Collective.COMBINE):
             time.sleep(work_s)
             writer.enter(kind)
-            meetings += 1
-            arrived[rank] = meetings
-            looked = time.monotonic()
-            while any(arrived[one] < meetings for one in range(ranks)):
+            collectives += 1
+            arrived[rank] = collectives
+            beat_at = time.monotonic()
+            while any(arrived[peer] < collectives for peer in range(ranks)):
                 time.sleep(0.002)
-                if time.monotonic() - looked > 0.1:
-                    looked = time.monotonic()
+                if time.monotonic() - beat_at > 0.1:
+                    beat_at = time.monotonic()
                     writer.beat()
             writer.complete(kind)
 

@@ -1,7 +1,7 @@
-"""A process that calls the real pynvml on demand; `python nvml_child.py` is its own other end.
+"""A child process that calls the real pynvml on request. This file is also the child's program.
 
-It reads one JSON string a line, Python source, and answers one JSON list a line: ["value", v] or ["error", NVML code].
-`n` is pynvml, `gpu(i)` a handle; names that the source binds stay.
+Each request is one line with Python source as a JSON string, and each response is ["value", v] or ["error", NVML code].
+In the source, `n` is pynvml and `gpu(i)` returns a handle. Names persist between requests.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any, Self
 WAIT_S = 10.0
 
 RELEASE_S = 0.3
-"""A call that has not returned for this long hangs."""
+"""A call that has not returned after this time counts as hung."""
 
 # Functions for the child.
 FABRIC = """
@@ -39,17 +39,17 @@ def wait(events, timeout_ms=5000):
     return [n.nvmlDeviceGetIndex(data.device), data.eventType, data.eventData]
 
 def drain(events):
-    found = []
+    xids = []
     try:
         while True:
-            found.append(wait(events, 0)[2])
+            xids.append(wait(events, 0)[2])
     except n.NVMLError_Timeout:
-        return found
+        return xids
 """
 
 
 class NvmlError(Exception):
-    """What pynvml raised in the child; `code` is NVML's."""
+    """An NVML error that pynvml raised in the child."""
 
     def __init__(self, code: int) -> None:
         super().__init__(f"NVML error {code}")
@@ -69,7 +69,7 @@ class NvmlChild:
             self("n.nvmlInit()")
 
     def __call__(self, source: str, wait_s: float = WAIT_S) -> Any:
-        """The value of an expression, or None after statements. Raises NvmlError, TimeoutError."""
+        """Return the value of an expression, or None for statements. May raise NvmlError or TimeoutError."""
         self.send(source)
         return self.answer(wait_s)
 
@@ -83,11 +83,11 @@ class NvmlChild:
         deadline = time.monotonic() + wait_s
         while b"\n" not in self._unread:
             if not select.select([self.process.stdout], [], [], max(deadline - time.monotonic(), 0))[0]:
-                raise TimeoutError(f"pid {self.process.pid} gave no answer in {wait_s} s")
-            read = os.read(self.process.stdout.fileno(), 65536)
-            if not read:
-                raise AssertionError(f"the child ended with status {self.process.wait(WAIT_S)}")
-            self._unread += read
+                raise TimeoutError(f"pid {self.process.pid} did not respond within {wait_s} s")
+            chunk = os.read(self.process.stdout.fileno(), 65536)
+            if not chunk:
+                raise AssertionError(f"the child exited with status {self.process.wait(WAIT_S)}")
+            self._unread += chunk
         line, _, self._unread = self._unread.partition(b"\n")
         kind, value = json.loads(line)
         if kind == "error":
@@ -106,12 +106,12 @@ class NvmlChild:
 
 
 def code_of(child: NvmlChild, source: str) -> int:
-    """The NVML error that this raises in the child."""
+    """Return the NVML error code that the source raises in the child."""
     try:
-        answer = child(source)
+        result = child(source)
     except NvmlError as error:
         return error.code
-    raise AssertionError(f"{source} raised nothing and gave {answer!r}")
+    raise AssertionError(f"{source} raised nothing and returned {result!r}")
 
 
 def main() -> None:
@@ -123,13 +123,13 @@ def main() -> None:
         source = json.loads(line)
         try:
             try:
-                answer = ["value", eval(compile(source, "<test>", "eval"), names)]
+                result = ["value", eval(compile(source, "<test>", "eval"), names)]
             except SyntaxError:
                 exec(compile(source, "<test>", "exec"), names)
-                answer = ["value", None]
+                result = ["value", None]
         except pynvml.NVMLError as error:
-            answer = ["error", error.value]
-        print(json.dumps(answer), flush=True)
+            result = ["error", error.value]
+        print(json.dumps(result), flush=True)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,4 @@
-"""`elastic-watchdog`, but a GPU that was slow goes back to the others after 3 s, so that no test waits 10 s for it.
-
-A new process tries the driver every 5 s.
-"""
+"""`elastic-watchdog` with shorter delays for tests: isolation ends after 3 s, and the init check runs every 5 s."""
 
 from __future__ import annotations
 
@@ -13,11 +10,11 @@ from watchdog.nvml.monitor import NvmlPolicy
 
 
 @dataclass(frozen=True)
-class Quick(NvmlPolicy):
+class QuickNvmlPolicy(NvmlPolicy):
     settle_s: float = 3.0
 
 
 if __name__ == "__main__":
-    cli.NvmlPolicy = Quick  # type: ignore[misc]
+    cli.NvmlPolicy = QuickNvmlPolicy  # type: ignore[misc]
     init_check.CHECK_INTERVAL_S, init_check.RETRY_INTERVAL_S = 5.0, 2.0
     cli.main()

@@ -1,4 +1,4 @@
-"""The list of GPUs at the start, by the real pynvml and the simulated driver: one that is wedged hides no other."""
+"""GPU discovery at startup, with the real pynvml and the simulated driver."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from watchdog.simulator import Simulator, driver_environment
 
 pytestmark = pytest.mark.contract
 
-NEXT_TIMEOUT_S = 1.0
+LAST_GPU_TIMEOUT_S = 1.0
 
 
 def children() -> str:
@@ -25,7 +25,7 @@ def children() -> str:
 
 @pytest.fixture
 def environment(simulator: Simulator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, str]]:
-    monkeypatch.setattr(gpus, "LAST_GPU_TIMEOUT_S", NEXT_TIMEOUT_S)
+    monkeypatch.setattr(gpus, "LAST_GPU_TIMEOUT_S", LAST_GPU_TIMEOUT_S)
     before = children()
     yield {**os.environ, **driver_environment(tmp_path)}
     assert children() == before, "a child is left behind"
@@ -35,7 +35,7 @@ def uuids(simulator: Simulator) -> list[str]:
     return [gpu.uuid for gpu in simulator.list()]
 
 
-async def test_all_gpus_by_index_each_in_its_slot(simulator: Simulator, environment: dict[str, str]) -> None:
+async def test_lists_all_gpus_with_their_pci_addresses(simulator: Simulator, environment: dict[str, str]) -> None:
     listing = await query_gpus(environment)
     assert [gpu.uuid for gpu in listing.gpus] == uuids(simulator)
     assert [gpu.slot for gpu in listing.gpus] == [f"00000000:0{bus}:00.0" for bus in range(1, 5)]
@@ -44,21 +44,19 @@ async def test_all_gpus_by_index_each_in_its_slot(simulator: Simulator, environm
     assert [gpu.slot for gpu in (await query_gpus(environment)).gpus][1] == "00000000:03:00.0", "a slot does not shift"
 
 
-async def test_one_that_hangs_costs_little_and_hides_no_other(
-    simulator: Simulator, environment: dict[str, str]
-) -> None:
+async def test_hung_gpu_costs_little_time_and_hides_no_other(simulator: Simulator, environment: dict[str, str]) -> None:
     simulator.hang(1)
     started = time.monotonic()
     listing = await query_gpus(environment)
     assert time.monotonic() - started < gpus.LIST_TIMEOUT_S / 2
-    one, two, three, four = uuids(simulator)
-    assert [gpu.uuid for gpu in listing.gpus] == [one, None, three, four]
+    first, second, third, fourth = uuids(simulator)
+    assert [gpu.uuid for gpu in listing.gpus] == [first, None, third, fourth]
     assert listing.unreadable == {"1": "no answer"}
     simulator.heal(1)
-    assert [gpu.uuid for gpu in (await query_gpus(environment)).gpus] == [one, two, three, four]
+    assert [gpu.uuid for gpu in (await query_gpus(environment)).gpus] == [first, second, third, fourth]
 
 
-ONE_AFTER_THE_OTHER = """
+SERIALIZED_DRIVER = """
 import threading, time, pynvml as nv
 turns = [threading.Event() for _ in range(5)]
 turns[0].set()
@@ -71,29 +69,29 @@ nv.nvmlDeviceGetHandleByIndex = handle
 """
 
 
-async def test_those_that_wait_behind_a_slow_one_are_listed(
+async def test_gpus_waiting_behind_a_slow_one_are_listed(
     simulator: Simulator, environment: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gpus, "LAST_GPU_TIMEOUT_S", 0.1)
-    (tmp_path / "sitecustomize.py").write_text(ONE_AFTER_THE_OTHER)
+    (tmp_path / "sitecustomize.py").write_text(SERIALIZED_DRIVER)
     listing = await query_gpus({**environment, "PYTHONPATH": str(tmp_path)})
-    assert len(listing.unreadable) <= 1, "only the last is in a hurry"
+    assert len(listing.unreadable) <= 1, "only the last GPU has the short timeout"
 
 
-async def test_one_that_answers_with_an_error_is_left_out(
+async def test_gpu_that_returns_an_error_is_unreadable(
     simulator: Simulator, environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gpus, "LAST_GPU_TIMEOUT_S", 20.0)
-    simulator.hang(2)  # listed, and lost while it is asked
-    asking = asyncio.create_task(query_gpus(environment))
+    simulator.hang(2)  # the GPU is listed, and then lost during the query
+    query = asyncio.create_task(query_gpus(environment))
     await asyncio.sleep(2.0)
     simulator._set_fields(2, lost=1, hang=0)
-    listing = await asking
+    listing = await query
     assert [gpu.uuid is None for gpu in listing.gpus] == [False, False, True, False]
     assert listing.unreadable == {"2": "GPU is lost"}
 
 
-async def test_where_all_hang_none_is_known(
+async def test_discovery_fails_if_all_gpus_hang(
     simulator: Simulator, environment: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(gpus, "LIST_TIMEOUT_S", 3.0)
@@ -103,6 +101,6 @@ async def test_where_all_hang_none_is_known(
         await query_gpus(environment)
 
 
-async def test_nor_without_a_driver(environment: dict[str, str]) -> None:
+async def test_discovery_fails_without_a_driver(environment: dict[str, str]) -> None:
     with pytest.raises(GpuDiscoveryError, match="NVML: Driver Not Loaded"):
         await query_gpus({name: value for name, value in environment.items() if not name.startswith("ELASTIC_")})

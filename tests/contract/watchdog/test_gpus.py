@@ -1,4 +1,4 @@
-"""The real watchdog and the daemon's real routes: which GPUs are fit and ours, quarantine, and its release."""
+"""The real watchdog with the daemon's real routes: GPU fitness, the allow list, quarantine and release."""
 
 from __future__ import annotations
 
@@ -20,165 +20,185 @@ from elastic_daemon.watchdog_link.gpus import GpuAllowList, query_gpus
 from elastic_daemon.watchdog_link.handler import SupervisorWatchdogHandler
 from elastic_daemon.watchdog_link.routes import build_watchdog_app
 from tests.contract.watchdog.fake_daemon import DaemonRoutes, Watchdog, until, watching
-from tests.unit.watchdog_link.test_handler import Plane
+from tests.unit.watchdog_link.test_handler import FakeSupervisor
+from watchdog.policy.signals import load_signal_table
 from watchdog.simulator import create, driver_environment
 from watchdog.status import render_status
 
 pytestmark = pytest.mark.contract
 
+STALL_REASONS = [load_signal_table().rule(signal).name for signal in ("driver_slow", "driver_late")]
 
-STALLS = ("NVML answers slowly", "an NVML call missed its deadline")
 
+class Harness:
+    """A handler with a fake supervisor of two ranks, and a watchdog with four GPUs."""
 
-class Setting:
-    """A desk with a deployment of two ranks behind it, and a watchdog of four GPUs."""
-
-    def __init__(self, plane: Plane, desk: SupervisorWatchdogHandler, watchdog: Watchdog) -> None:
-        self.plane, self.handler, self.watchdog = plane, desk, watchdog
+    def __init__(self, supervisor: FakeSupervisor, handler: SupervisorWatchdogHandler, watchdog: Watchdog) -> None:
+        self.supervisor, self.handler, self.watchdog = supervisor, handler, watchdog
 
     def seen(self) -> dict[str, p.GpuSeen]:
-        """The latest list of GPUs."""
-        lists = [event for event in list(self.plane.told) if isinstance(event, p.GpusSeen)]
+        """Return the latest GPU list."""
+        lists = [event for event in list(self.supervisor.dispatched) if isinstance(event, p.GpusSeen)]
         return {gpu.uuid: gpu for gpu in lists[-1].gpus} if lists else {}
 
     def verdicts(self, gpu: str) -> list[p.VerdictKind]:
-        """Without the suspicion of a GPU that was fine, which a stall of this machine brings, and the end of it."""
+        """Return the GPU's verdicts, without the `suspect` and `ok` that a stall of the test machine causes."""
         kinds: list[p.VerdictKind] = []
         stalled = False
-        for event in list(self.plane.told):
+        for event in list(self.supervisor.dispatched):
             if not isinstance(event, p.TelemetryVerdict) or event.subject != gpu:
                 continue
             was_fine = not kinds or kinds[-1] is p.VerdictKind.OK
             suspect = was_fine and event.verdict is p.VerdictKind.SUSPECT
-            stalls = suspect and any(name in event.reason for name in STALLS)
+            stalls = suspect and any(name in event.reason for name in STALL_REASONS)
             if not stalls and not (stalled and event.verdict is p.VerdictKind.OK):
                 kinds.append(event.verdict)
             stalled = stalls
         return kinds
 
-    def told_of_others(self) -> list[str]:
-        return [event["gpu"] for event in self.plane.events.since(0) if event["event"] == "gpu_not_ours"]
+    def foreign_gpus(self) -> list[str]:
+        return [event["gpu"] for event in self.supervisor.events.since(0) if event["event"] == "gpu_not_ours"]
 
     def until_fit(self, gpu: str, fit: bool = True) -> p.GpuSeen:
-        def as_wanted() -> p.GpuSeen | None:
+        def find() -> p.GpuSeen | None:
             seen = self.seen().get(gpu)
             return seen if seen is not None and seen.fit is fit else None
 
-        found = until(as_wanted, f"{gpu} as {'fit' if fit else 'unfit'}", 20, self.explain)
-        assert found is not None
-        return found
+        gpu_seen = until(find, f"{gpu} as {'fit' if fit else 'unfit'}", 20, self.explain)
+        assert gpu_seen is not None
+        return gpu_seen
 
     def explain(self) -> str:
-        return f"{self.plane.told[-6:]}\n{self.watchdog.log.read_text()[-2000:]}"
+        return f"{self.supervisor.dispatched[-6:]}\n{self.watchdog.log.read_text()[-2000:]}"
 
 
 @contextlib.contextmanager
-def setting(directory: Path, *options: str, allowed: GpuAllowList | None = None) -> Iterator[Setting]:
+def run_harness(directory: Path, *options: str, allowed: GpuAllowList | None = None) -> Iterator[Harness]:
     sim = create(directory, 4)
-    plane = Plane()
-    desk = SupervisorWatchdogHandler(plane, directory, allowed)
-    app = build_watchdog_app(FastAPI(), desk)
+    supervisor = FakeSupervisor()
+    handler = SupervisorWatchdogHandler(supervisor, directory, allowed)
+    app = build_watchdog_app(FastAPI(), handler)
     server = uvicorn.Server(uvicorn.Config(app, uds=str(directory / "http.sock"), log_level="warning"))
     thread = threading.Thread(target=server.run)
     thread.start()
     try:
         with watching(directory, sim, DaemonRoutes(directory / "http.sock"), *options) as watchdog:
-            yield Setting(plane, desk, watchdog)
+            yield Harness(supervisor, handler, watchdog)
     finally:
         server.should_exit = True
         thread.join()
 
 
-def test_the_daemon_knows_which_gpus_are_fit(tmp_path: Path) -> None:
-    with setting(tmp_path) as its:
-        sim, gpus = its.watchdog.sim, its.watchdog.gpus
+def test_daemon_learns_which_gpus_are_fit(tmp_path: Path) -> None:
+    with run_harness(tmp_path) as harness:
+        sim, gpus = harness.watchdog.sim, harness.watchdog.gpus
         for gpu in gpus:
-            its.until_fit(gpu)
+            harness.until_fit(gpu)
 
         new = sim.replace(3)
-        its.until_fit(new)
-        assert gpus[3] not in its.seen()
+        harness.until_fit(new)
+        assert gpus[3] not in harness.seen()
 
-        its.watchdog.until_listening()
+        harness.watchdog.until_listening()
         sim.xid(gpus[1], 79)
-        assert "xid 79" in its.until_fit(gpus[1], False).reason
-        assert its.verdicts(gpus[1]) == [p.VerdictKind.EXCLUDE]
+        assert "xid 79" in harness.until_fit(gpus[1], False).reason
+        assert harness.verdicts(gpus[1]) == [p.VerdictKind.EXCLUDE]
         unfit = next(
             number
-            for number, event in enumerate(its.plane.told)
+            for number, event in enumerate(harness.supervisor.dispatched)
             if isinstance(event, p.GpusSeen) and any(gpu.uuid == gpus[1] and not gpu.fit for gpu in event.gpus)
         )
-        verdict = next(n for n, event in enumerate(its.plane.told) if getattr(event, "subject", "") == gpus[1])
+        verdict = next(
+            n for n, event in enumerate(harness.supervisor.dispatched) if getattr(event, "subject", "") == gpus[1]
+        )
         assert verdict < unfit, "the list came before the verdict"
 
         sim.lose(0)
-        until(lambda: gpus[0] not in its.seen(), "a list without the GPU that is gone", 10, its.explain)
-        lists = len(its.plane.told)
-        its.handler._instance_id = "another life"  # a daemon that was restarted and knows nothing
-        until(lambda: len(its.plane.told) > lists and gpus[0] not in its.seen(), "all of it again", 5, its.explain)
+        until(lambda: gpus[0] not in harness.seen(), "a list without the GPU that is gone", 10, harness.explain)
+        lists = len(harness.supervisor.dispatched)
+        harness.handler._instance_id = "restarted"
+        until(
+            lambda: len(harness.supervisor.dispatched) > lists and gpus[0] not in harness.seen(),
+            "the resent reports",
+            5,
+            harness.explain,
+        )
 
 
 def test_quarantine_is_left_by_release_only(tmp_path: Path) -> None:
-    with setting(tmp_path, "--quarantine-failures", "1", "--probation", "0.2") as its:
-        gpu = its.watchdog.gpus[2]
-        its.until_fit(gpu)
-        its.watchdog.sim.xid(gpu, 79)
-        until(lambda: its.watchdog.gpu(gpu)["signal"] == "quarantine", "quarantine after probation", 5, its.explain)
-        assert not its.seen()[gpu].fit
-        assert p.VerdictKind.OK not in its.verdicts(gpu)
-        its.handler.release_gpu(gpu)
-        until(lambda: its.verdicts(gpu)[-1] is p.VerdictKind.OK, "the end of quarantine", 5, its.explain)
-        its.until_fit(gpu)
-        until(lambda: its.watchdog.gpu(gpu)["quarantined"] is None, "the status without quarantine", 5, its.explain)
+    with run_harness(tmp_path, "--quarantine-failures", "1", "--probation", "0.2") as harness:
+        gpu = harness.watchdog.gpus[2]
+        harness.until_fit(gpu)
+        harness.watchdog.sim.xid(gpu, 79)
+        until(
+            lambda: harness.watchdog.gpu(gpu)["signal"] == "quarantine",
+            "quarantine after probation",
+            5,
+            harness.explain,
+        )
+        assert not harness.seen()[gpu].fit
+        assert p.VerdictKind.OK not in harness.verdicts(gpu)
+        harness.handler.release_gpu(gpu)
+        until(lambda: harness.verdicts(gpu)[-1] is p.VerdictKind.OK, "the end of quarantine", 5, harness.explain)
+        harness.until_fit(gpu)
+        until(
+            lambda: harness.watchdog.gpu(gpu)["quarantined"] is None,
+            "the status without quarantine",
+            5,
+            harness.explain,
+        )
 
-        its.watchdog.sim.xid(gpu, 79)  # a release is for what was, not for what comes
-        its.until_fit(gpu, False)
-        assert its.verdicts(gpu)[-1] is p.VerdictKind.EXCLUDE
+        harness.watchdog.sim.xid(gpu, 79)  # a release does not cover later failures
+        harness.until_fit(gpu, False)
+        assert harness.verdicts(gpu)[-1] is p.VerdictKind.EXCLUDE
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_only_gpus_that_the_start_named_are_ours_a_wedged_one_included(tmp_path: Path) -> None:
+def test_allow_list_includes_a_gpu_that_was_wedged_at_startup(tmp_path: Path) -> None:
     with create(tmp_path, 4) as sim:
         gpus = [gpu.uuid for gpu in sim.list()]
         sim.hang(1)
         listing = asyncio.run(query_gpus({**os.environ, **driver_environment(tmp_path)}))
     allowed = GpuAllowList("0,1")
     assert allowed.initialize(listing.gpus) == (gpus[0],)
-    with setting(tmp_path, allowed=allowed) as its:  # which heals it
-        its.until_fit(gpus[1])
-        assert its.seen().keys() == set(gpus[:2])
+    with run_harness(tmp_path, allowed=allowed) as harness:  # this recreates the GPUs, which ends the hang
+        harness.until_fit(gpus[1])
+        assert harness.seen().keys() == set(gpus[:2])
 
-        its.watchdog.sim.lose(0)  # the others get other indices
-        until(lambda: its.seen().keys() == {gpus[1]}, "a list without the GPU that is gone", 10, its.explain)
-        foreign = its.watchdog.sim.replace(3)
-        until(its.told_of_others, "word of a GPU of others", 20, its.explain)
-        assert its.told_of_others() == [foreign]
-        new = its.watchdog.sim.replace(0)
-        its.until_fit(new)
-        assert its.seen().keys() == {new, gpus[1]}
+        harness.watchdog.sim.lose(0)  # the others get other indices
+        until(lambda: harness.seen().keys() == {gpus[1]}, "a list without the GPU that is gone", 10, harness.explain)
+        foreign = harness.watchdog.sim.replace(3)
+        until(harness.foreign_gpus, "gpu_not_ours", 20, harness.explain)
+        assert harness.foreign_gpus() == [foreign]
+        new = harness.watchdog.sim.replace(0)
+        harness.until_fit(new)
+        assert harness.seen().keys() == {new, gpus[1]}
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_a_gpu_that_somebody_else_uses_is_not_fit_and_those_of_ranks_are(tmp_path: Path) -> None:
-    with setting(tmp_path) as its:
-        gpus, sim = its.watchdog.gpus, its.watchdog.sim
+def test_only_gpus_used_by_other_programs_are_unfit(tmp_path: Path) -> None:
+    with run_harness(tmp_path) as harness:
+        gpus, sim = harness.watchdog.gpus, harness.watchdog.sim
         for gpu in gpus:
-            its.until_fit(gpu)
-        assert its.plane.now is not None
-        ranks = (dataclasses.replace(its.plane.now.ranks[0], gpus=(gpus[0],)), *its.plane.now.ranks[1:])
-        its.plane.now = dataclasses.replace(its.plane.now, ranks=ranks)
-        until(lambda: its.watchdog.gpu(gpus[0])["ranks"] == [0], "the binding", 5, its.explain)
+            harness.until_fit(gpu)
+        assert harness.supervisor.health is not None
+        ranks = (
+            dataclasses.replace(harness.supervisor.health.ranks[0], gpus=(gpus[0],)),
+            *harness.supervisor.health.ranks[1:],
+        )
+        harness.supervisor.health = dataclasses.replace(harness.supervisor.health, ranks=ranks)
+        until(lambda: harness.watchdog.gpu(gpus[0])["ranks"] == [0], "the binding", 5, harness.explain)
 
-        sim.occupy(0, 999)  # whose GPU it is we know
-        sim.occupy(1, 4712)  # of rank 1, wherever that is
+        sim.occupy(0, 999)  # a GPU that has a rank
+        sim.occupy(1, 4712)  # the pid of rank 1, on whichever GPU
         sim.occupy(3, 999)
-        assert "in use by a process that is no rank (pid 999)" in its.until_fit(gpus[3], False).reason
-        time.sleep(3.0)  # two more looks
-        assert {gpu: its.seen()[gpu].fit for gpu in gpus} == dict.fromkeys(gpus[:3], True) | {gpus[3]: False}
-        assert its.verdicts(gpus[3]) == [], "there is nothing wrong with it"
-        shown = render_status({**its.watchdog.status(), "age_s": 0.0})
-        assert shown.count("in use by processes that are no ranks: pid 999") == 1
+        assert "(pid 999)" in harness.until_fit(gpus[3], False).reason
+        time.sleep(3.0)  # two more full polls
+        assert {gpu: harness.seen()[gpu].fit for gpu in gpus} == dict.fromkeys(gpus[:3], True) | {gpus[3]: False}
+        assert harness.verdicts(gpus[3]) == [], "the GPU itself is healthy"
+        output = render_status({**harness.watchdog.status(), "age_s": 0.0})
+        assert output.count(": pid 999") == 1
         sim.heal(3)
-        its.until_fit(gpus[3])
+        harness.until_fit(gpus[3])

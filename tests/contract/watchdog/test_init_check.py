@@ -1,4 +1,4 @@
-"""A driver that serves those who have it open, and no new process."""
+"""A driver that works for the processes that have it open, but not for new ones."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ pytestmark = pytest.mark.contract
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_a_driver_that_no_new_process_can_open_is_a_trouble_and_no_verdict(tmp_path):
+def test_failing_init_is_a_driver_error_and_no_verdict(tmp_path):
     with watching_quickly(tmp_path, 2) as watchdog:
         driver = state_path(watchdog.runtime_dir)
         hidden = driver.rename(driver.with_name("hidden"))
-        trouble = until(lambda: watchdog.status()["driver"]["trouble"], "the trouble", 60)
-        assert "a new process cannot initialise NVML" in trouble
+        error = until(lambda: watchdog.status()["driver"]["trouble"], "a driver error", 60)
+        assert "NVML: Driver Not Loaded" in error
         assert len(watchdog.status()["driver"]["listening"]) == 2
         hidden.rename(driver)
-        until(lambda: not watchdog.status()["driver"]["trouble"], "its end", 60)
-        assert not watchdog.daemon.of(act=True)
+        until(lambda: not watchdog.status()["driver"]["trouble"], "recovery", 60)
+        assert not watchdog.daemon.find_verdicts(act=True)

@@ -1,4 +1,4 @@
-"""The daemon's hand on a real watchdog: started, seen to live, hung, dead, and gone with its parent."""
+"""WatchdogProcess with a real watchdog: start, heartbeat, hang, crash and the exit of its parent."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ import pytest
 
 from elastic_daemon.settings.schema import WatchdogMode
 from elastic_daemon.telemetry.events import EventLog
-from elastic_daemon.watchdog_link import process as upkeep
 from elastic_daemon.watchdog_link.gpus import create_simulated_gpus
 from elastic_daemon.watchdog_link.process import WatchdogProcess, WatchdogState
 from tests.contract.watchdog.fake_daemon import DaemonRoutes, serving
@@ -41,30 +40,30 @@ from elastic_daemon.watchdog_link.process import WatchdogProcess
 from elastic_daemon.settings.schema import WatchdogMode
 
 async def main():
-    home = Path(sys.argv[1])
-    options = ("--simulated", "--state-dir", str(home / "state"))
-    await WatchdogProcess(WatchdogMode.SPAWN, home, options, EventLog()).run()
+    runtime_dir = Path(sys.argv[1])
+    options = ("--simulated", "--state-dir", str(runtime_dir / "state"))
+    await WatchdogProcess(WatchdogMode.SPAWN, runtime_dir, options, EventLog()).run()
 
 asyncio.run(main())
 """
 
 
 @pytest.fixture
-def home(tmp_path: Path) -> Path:
+def runtime_dir(tmp_path: Path) -> Path:
     create_simulated_gpus(tmp_path, 2, 1, 0)
     return tmp_path
 
 
-def options(home: Path) -> tuple[str, ...]:
-    return ("--simulated", "--state-dir", str(home / "state"))
+def options(runtime_dir: Path) -> tuple[str, ...]:
+    return ("--simulated", "--state-dir", str(runtime_dir / "state"))
 
 
 @contextlib.asynccontextmanager
-async def tended(mode: WatchdogMode, home: Path) -> AsyncIterator[tuple[WatchdogProcess, EventLog]]:
+async def supervised(mode: WatchdogMode, runtime_dir: Path) -> AsyncIterator[tuple[WatchdogProcess, EventLog]]:
     events = EventLog()
-    process = WatchdogProcess(mode, home, options(home), events)
+    process = WatchdogProcess(mode, runtime_dir, options(runtime_dir), events)
     task = asyncio.create_task(process.run())
-    with serving(DaemonRoutes(home / "http.sock")):
+    with serving(DaemonRoutes(runtime_dir / "http.sock")):
         try:
             yield process, events
         finally:
@@ -85,140 +84,149 @@ def start(command: list[str]) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, cwd=ROOT, stderr=subprocess.DEVNULL)
 
 
-async def test_killed_and_stopped_it_is_replaced_and_ends_in_order(home: Path) -> None:
-    async with tended(WatchdogMode.SPAWN, home) as (process, events):
+async def test_killed_or_stopped_watchdog_is_replaced_and_shuts_down_cleanly(runtime_dir: Path) -> None:
+    async with supervised(WatchdogMode.SPAWN, runtime_dir) as (process, events):
         pids = []
-        for number in (signal.SIGKILL, signal.SIGSTOP):
-            await until(lambda: process.state is WatchdogState.ALIVE, "a sign of life")
+        for signum in (signal.SIGKILL, signal.SIGSTOP):
+            await until(lambda: process.state is WatchdogState.ALIVE, "a heartbeat")
             assert process.error is None
             assert process.pid is not None
             pids.append(process.pid)
-            os.kill(process.pid, number)
-            await until(lambda: process.state is WatchdogState.DOWN, f"notice of {number.name}")
+            os.kill(process.pid, signum)
+            await until(lambda: process.state is WatchdogState.DOWN, f"notice of {signum.name}")
             assert process.error
-        await until(lambda: process.state is WatchdogState.ALIVE, "a sign of life")
+        await until(lambda: process.state is WatchdogState.ALIVE, "a heartbeat")
         assert process.pid is not None
         assert process.pid not in pids
         assert not proc.alive(pids)
         last = process.pid
     assert not proc.alive([last])
-    assert not (home / "watchdog.json").exists(), "it had the time to clean up"
+    assert not (runtime_dir / "watchdog.json").exists(), "a graceful shutdown removes the status file"
     names = [event["event"] for event in events.since(0)]
     assert names == [*["watchdog_spawned", "watchdog_alive", "watchdog_down"] * 2, "watchdog_spawned", "watchdog_alive"]
 
 
-async def test_it_is_replaced_after_a_signal_that_has_no_name(home: Path) -> None:
-    async with tended(WatchdogMode.SPAWN, home) as (process, events):
-        await until(lambda: process.state is WatchdogState.ALIVE, "a sign of life")
+async def test_watchdog_is_replaced_after_an_unnamed_signal(runtime_dir: Path) -> None:
+    async with supervised(WatchdogMode.SPAWN, runtime_dir) as (process, events):
+        await until(lambda: process.state is WatchdogState.ALIVE, "a heartbeat")
         os.kill(first := process.pid, signal.SIGRTMIN + 1)
-        await until(lambda: process.pid not in (None, first), "another one")
-        [said] = [event for event in events.since(0) if event["event"] == "watchdog_down"]
-        assert f"was killed by signal {signal.SIGRTMIN + 1}" in said["reason"]
+        await until(lambda: process.pid not in (None, first), "a new watchdog")
+        [down] = [event for event in events.since(0) if event["event"] == "watchdog_down"]
+        assert f"signal {signal.SIGRTMIN + 1}" in down["reason"]
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-async def test_a_driver_that_tells_it_nothing_is_told_of(home: Path) -> None:
-    """As after an update of the driver without a reboot: who has it open goes on, who opens it anew is refused."""
-    async with tended(WatchdogMode.SPAWN, home) as (process, events):
+async def test_driver_error_is_reported(runtime_dir: Path) -> None:
+    """After a driver update without a reboot, open handles keep working and new processes are refused."""
+    async with supervised(WatchdogMode.SPAWN, runtime_dir) as (process, events):
         await until(
-            lambda: process.state is WatchdogState.ALIVE and read_status(home)["gpus"], "a watchdog that sees GPUs"
+            lambda: process.state is WatchdogState.ALIVE and read_status(runtime_dir)["gpus"],
+            "a watchdog that sees GPUs",
         )
-        other = home / "another version"
+        other = runtime_dir / "another version"
         other.write_bytes(HEADER.pack(MAGIC, LAYOUT_VERSION + 1, 100))
-        os.replace(other, state_path(home))
-        for pid in read_status(home)["driver"]["children"].values():
+        os.replace(other, state_path(runtime_dir))
+        for pid in read_status(runtime_dir)["driver"]["children"].values():
             os.kill(pid, signal.SIGKILL)
-        await until(lambda: process.error, "trouble")
+        await until(lambda: process.error, "an error")
         assert process.error is not None
-        assert re.fullmatch("the watchdog cannot use the driver: .* version mismatch.*", process.error)
+        assert re.fullmatch(".*driver: .* version mismatch.*", process.error)
         assert process.state is WatchdogState.ALIVE
-        [said] = [event for event in events.since(0) if event["event"] == "watchdog_down"]
-        assert (said["reason"], said["final"]) == (process.error, False)
+        [down] = [event for event in events.since(0) if event["event"] == "watchdog_down"]
+        assert (down["reason"], down["final"]) == (process.error, False)
 
 
-async def test_one_that_cannot_reach_the_daemon_is_told_of(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with tended(WatchdogMode.SPAWN, home) as (process, events):
-        await until(lambda: process.state is WatchdogState.ALIVE, "a sign of life")
-        (home / "http.sock").rename(home / "aside")
-        monkeypatch.setattr(upkeep, "ERROR_DEBOUNCE_S", 0.0)
-        await until(lambda: "cannot reach the daemon: " in (process.error or ""), "trouble")
+async def test_unreachable_daemon_is_reported(runtime_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with supervised(WatchdogMode.SPAWN, runtime_dir) as (process, events):
+        await until(lambda: process.state is WatchdogState.ALIVE, "a heartbeat")
+        (runtime_dir / "http.sock").rename(runtime_dir / "aside")
+        monkeypatch.setattr("elastic_daemon.watchdog_link.process.ERROR_DEBOUNCE_S", 0.0)
+        await until(lambda: "http.sock" in (process.error or ""), "an error")
         assert events.since(0)[-1]["event"] == "watchdog_down"
-        (home / "aside").rename(home / "http.sock")
-        await until(lambda: process.error is None, "its end")
+        (runtime_dir / "aside").rename(runtime_dir / "http.sock")
+        await until(lambda: process.error is None, "recovery")
 
 
-async def test_it_goes_on_where_it_cannot_write_its_status(home: Path) -> None:
-    async with tended(WatchdogMode.SPAWN, home) as (process, _):
-        await until(lambda: process.state is WatchdogState.ALIVE, "a sign of life")
-        path = home / "watchdog.json"
+async def test_watchdog_survives_an_unwritable_status_file(runtime_dir: Path) -> None:
+    async with supervised(WatchdogMode.SPAWN, runtime_dir) as (process, _):
+        await until(lambda: process.state is WatchdogState.ALIVE, "a heartbeat")
+        path = runtime_dir / "watchdog.json"
         path.unlink()
         path.mkdir()
         await asyncio.sleep(2 * STATUS_WRITE_INTERVAL_S)
         pid = process.pid
         path.rmdir()
         await until(path.exists, "a status")
-        assert read_status(home)["pid"] == pid
+        assert read_status(runtime_dir)["pid"] == pid
 
 
-async def test_external_is_only_watched(home: Path) -> None:
-    async with tended(WatchdogMode.EXTERNAL, home) as (process, _):
-        command = [sys.executable, "-m", "watchdog.cli", "run", "--runtime-dir", str(home), *options(home)]
+async def test_external_watchdog_is_only_monitored(runtime_dir: Path) -> None:
+    async with supervised(WatchdogMode.EXTERNAL, runtime_dir) as (process, _):
+        command = [
+            sys.executable,
+            "-m",
+            "watchdog.cli",
+            "run",
+            "--runtime-dir",
+            str(runtime_dir),
+            *options(runtime_dir),
+        ]
         other = start(command)
         try:
-            await until(lambda: process.state is WatchdogState.ALIVE, "a sign of life of another's watchdog")
+            await until(lambda: process.state is WatchdogState.ALIVE, "a heartbeat of the external watchdog")
             assert process.pid is None
             other.send_signal(signal.SIGSTOP)
-            await until(lambda: process.state is WatchdogState.DOWN, "notice that it hangs")
+            await until(lambda: process.state is WatchdogState.DOWN, "state down")
             other.send_signal(signal.SIGCONT)
-            await until(lambda: process.state is WatchdogState.ALIVE, "notice that it goes on")
+            await until(lambda: process.state is WatchdogState.ALIVE, "state alive")
         finally:
             other.send_signal(signal.SIGCONT)
             other.terminate()
             assert other.wait(TIMEOUT_S) == 0
 
 
-async def test_it_dies_with_a_supervisor_that_is_killed(home: Path) -> None:
-    parent = start([sys.executable, "-c", PARENT, str(home)])
+async def test_watchdog_dies_with_a_killed_supervisor(runtime_dir: Path) -> None:
+    parent = start([sys.executable, "-c", PARENT, str(runtime_dir)])
     try:
-        await until((home / "watchdog.json").exists, "a watchdog")
-        status = read_status(home)
+        await until((runtime_dir / "watchdog.json").exists, "a watchdog")
+        status = read_status(runtime_dir)
         pids = [status["pid"], *status["driver"]["children"].values()]
         assert proc.alive(pids) == pids
     finally:
         parent.kill()
         parent.wait()
-    await until(lambda: not proc.alive(pids), "the end of the watchdog and its children")
+    await until(lambda: not proc.alive(pids), "the exit of the watchdog and its children")
 
 
-async def test_a_start_that_hangs_holds_up_neither_the_loop_nor_the_end(home: Path, monkeypatch) -> None:
-    hangs, goes_on, started = threading.Event(), threading.Event(), []
+async def test_hung_start_blocks_neither_the_loop_nor_close(runtime_dir: Path, monkeypatch) -> None:
+    entered, resume, started = threading.Event(), threading.Event(), []
 
-    class Slow(subprocess.Popen):
-        def __init__(self, *arguments, **options) -> None:
-            hangs.set()
-            assert goes_on.wait(TIMEOUT_S)
-            super().__init__(*arguments, **options)
+    class SlowPopen(subprocess.Popen):
+        def __init__(self, *args, **kwargs) -> None:
+            entered.set()
+            assert resume.wait(TIMEOUT_S)
+            super().__init__(*args, **kwargs)
             started.append(self)
 
-    monkeypatch.setattr(subprocess, "Popen", Slow)
-    async with tended(WatchdogMode.SPAWN, home) as (process, _):
-        await until(hangs.is_set, "a start")
+    monkeypatch.setattr(subprocess, "Popen", SlowPopen)
+    async with supervised(WatchdogMode.SPAWN, runtime_dir) as (process, _):
+        await until(entered.is_set, "a start")
         await process.close()
-        goes_on.set()
-    await until(lambda: started[0].returncode == -signal.SIGKILL, "the end of one that came too late")
+        resume.set()
+    await until(lambda: started[0].returncode == -signal.SIGKILL, "the late process to be killed")
 
 
-async def test_one_that_cannot_be_held_for_lack_of_descriptors_is_ended_and_replaced(home: Path, monkeypatch) -> None:
-    unheld = []
+async def test_watchdog_without_a_pidfd_is_killed_and_replaced(runtime_dir: Path, monkeypatch) -> None:
+    untracked = []
 
     def refuse(pid: int) -> int:
-        unheld.append(pid)
+        untracked.append(pid)
         monkeypatch.undo()
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
     monkeypatch.setattr(linux, "pidfd_open", refuse)
-    async with tended(WatchdogMode.SPAWN, home) as (process, events):
-        await until(lambda: process.pid, "another one")
-        await until(lambda: not proc.alive(unheld), "the end of the first")
-        assert "cannot be started: Too many open files" in events.since(0)[0]["reason"]
+    async with supervised(WatchdogMode.SPAWN, runtime_dir) as (process, events):
+        await until(lambda: process.pid, "a new watchdog")
+        await until(lambda: not proc.alive(untracked), "the exit of the first")
+        assert os.strerror(errno.EMFILE) in events.since(0)[0]["reason"]

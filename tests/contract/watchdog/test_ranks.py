@@ -1,4 +1,4 @@
-"""The watchdog and real processes that write heartbeats: who is named when one stops, slows down or dies."""
+"""The watchdog with real processes that write heartbeats: the verdicts when one stops, slows down or dies."""
 
 from __future__ import annotations
 
@@ -28,23 +28,15 @@ RANKS = 4
 
 @contextlib.contextmanager
 def group(directory: Path, mode: str, work_s: dict[int, float] | None = None) -> Iterator[tuple[Watchdog, list[int]]]:
-    """A watchdog and four ranks that beat; the pids of the ranks."""
+    """Yield a watchdog and the pids of four ranks that send heartbeats."""
     sim = create(directory, RANKS)
     daemon = DaemonRoutes(directory / "http.sock")
     with contextlib.ExitStack() as stack:
         pids = []
         for rank in range(RANKS):
             work = (work_s or {}).get(rank, 0.01)
-            command = [
-                sys.executable,
-                "-m",
-                "tests.contract.watchdog.fake_rank",
-                str(directory),
-                str(rank),
-                str(RANKS),
-                mode,
-            ]
-            process = subprocess.Popen([*command, str(work)], stdout=subprocess.PIPE, cwd=ROOT)
+            command = [sys.executable, "-m", "tests.contract.watchdog.fake_rank", str(directory), str(rank), str(RANKS)]
+            process = subprocess.Popen([*command, mode, str(work)], stdout=subprocess.PIPE, cwd=ROOT)
             stack.enter_context(process)
             stack.callback(process.kill)
             assert process.stdout is not None and process.stdout.readline() == b"ready\n"
@@ -55,14 +47,18 @@ def group(directory: Path, mode: str, work_s: dict[int, float] | None = None) ->
         )
         stack.enter_context(serving(daemon))
         watchdog = stack.enter_context(watching(directory, sim, daemon))
-        until(lambda: all(one["phase"] in ("idle", "decode") for one in watchdog.status()["ranks"]), "heartbeats", 10)
-        time.sleep(2.0)  # intervals to learn from
-        assert work_s or not [body for _, body in daemon.verdicts if "rank" in body], "a healthy rank was accused"
+        until(
+            lambda: all(status["phase"] in ("idle", "decode") for status in watchdog.status()["ranks"]),
+            "heartbeats",
+            10,
+        )
+        time.sleep(2.0)  # let the watchdog learn the heartbeat intervals
+        assert work_s or not [body for _, body in daemon.verdicts if "rank" in body], "a healthy rank got a verdict"
         yield watchdog, pids
 
 
 @pytest.mark.parametrize("mode", ["idle", "decode"])
-def test_stopped_rank_is_named_within_three_seconds(tmp_path: Path, mode: str) -> None:
+def test_stopped_rank_is_detected_within_three_seconds(tmp_path: Path, mode: str) -> None:
     with group(tmp_path, mode) as (watchdog, pids):
         started = time.monotonic()
         os.kill(pids[2], signal.SIGSTOP)
@@ -71,35 +67,38 @@ def test_stopped_rank_is_named_within_three_seconds(tmp_path: Path, mode: str) -
         assert (verdict["rank"], verdict["incarnation"], verdict["signal"]) == (2, incarnation_of(2), "hung")
         assert verdict["act"] and "gpu" not in verdict
         time.sleep(1.0)
-        assert not watchdog.daemon.of(verdict="exclude") and len(watchdog.daemon.of(verdict="restart-rank")) == 1
+        assert (
+            not watchdog.daemon.find_verdicts(verdict="exclude")
+            and len(watchdog.daemon.find_verdicts(verdict="restart-rank")) == 1
+        )
 
 
-def test_short_stall_accuses_nobody(tmp_path: Path) -> None:
+def test_short_stall_causes_no_enforced_verdict(tmp_path: Path) -> None:
     with group(tmp_path, "decode") as (watchdog, pids):
         for pid in pids[:3]:
             os.kill(pid, signal.SIGSTOP)
             time.sleep(0.5)
             os.kill(pid, signal.SIGCONT)
             time.sleep(0.5)
-        assert not watchdog.daemon.of(act=True)
+        assert not watchdog.daemon.find_verdicts(act=True)
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_straggler_is_named_and_kept(tmp_path: Path) -> None:
+def test_straggler_is_suspect_and_kept(tmp_path: Path) -> None:
     with group(tmp_path, "decode", {1: 0.03}) as (watchdog, _):
         _, verdict = watchdog.verdict(20, signal="straggler")
         assert verdict["rank"] == 1 and verdict["verdict"] == "suspect"
         assert verdict["evidence"][0]["detail"]["slowdown"] > 1.5
         time.sleep(2.0)
-        assert not watchdog.daemon.of(act=True)
+        assert not watchdog.daemon.find_verdicts(act=True)
         assert {body["rank"] for _, body in watchdog.daemon.verdicts if "rank" in body} == {1}
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_a_new_epoch_is_followed_at_once(tmp_path: Path) -> None:
-    """Ranks say it first; bindings are otherwise read once a second. Before the first group there is no epoch."""
+def test_new_epoch_is_fetched_immediately(tmp_path: Path) -> None:
+    """The ranks' pages show a new epoch first, while bindings are normally read only once a second."""
     sim = create(tmp_path, 1)
     daemon = DaemonRoutes(tmp_path / "http.sock", epoch=0)
     page = HeartbeatWriter(tmp_path, 0, incarnation_of(0))
@@ -109,18 +108,18 @@ def test_a_new_epoch_is_followed_at_once(tmp_path: Path) -> None:
         assert "no group yet (1 ranks bound)" in render_status({**watchdog.status(), "age_s": 0.0})
         delays = []
         for epoch in range(1, 6):
-            asked, began = daemon.asked, time.monotonic()
+            requests, started = daemon.bindings_requests, time.monotonic()
             daemon.epoch = epoch
             page.begin_epoch(epoch)
-            until(lambda asked=asked: daemon.asked > asked, "a question", 3)
-            delays.append(time.monotonic() - began)
+            until(lambda requests=requests: daemon.bindings_requests > requests, "a bindings request", 3)
+            delays.append(time.monotonic() - started)
             until(lambda epoch=epoch: watchdog.status()["epoch"] == epoch, "the epoch", 3)
-        assert sorted(delays)[2] < 0.5, "out of turn"
+        assert sorted(delays)[2] < 0.5, "earlier than the regular poll"
         assert "epoch 5" in render_status({**watchdog.status(), "age_s": 0.0})
-        asked, began = daemon.asked, time.monotonic()
-        page.begin_epoch(9)  # that the daemon does not know of
+        requests, started = daemon.bindings_requests, time.monotonic()
+        page.begin_epoch(9)  # an epoch that the daemon does not know
         time.sleep(3.0)
-        assert daemon.asked - asked <= time.monotonic() - began + 2
+        assert daemon.bindings_requests - requests <= time.monotonic() - started + 2
     page.close()
 
 
@@ -129,12 +128,12 @@ def test_dead_rank_is_left_to_the_daemon(tmp_path: Path) -> None:
         os.kill(pids[1], signal.SIGKILL)
         until(lambda: watchdog.status()["ranks"][1]["finding"] == "dead", "the finding", 5)
         time.sleep(2.0)
-        assert not watchdog.daemon.of(act=True)
+        assert not watchdog.daemon.find_verdicts(act=True)
 
 
 @contextlib.contextmanager
 def silent_group(directory: Path, *options: str) -> Iterator[Watchdog]:
-    """Two ranks that have joined an epoch, and never beat."""
+    """Run two ranks that have joined an epoch and never send a heartbeat."""
     directory.mkdir()
     sim, daemon = create(directory, 2), DaemonRoutes(directory / "http.sock")
     with contextlib.ExitStack() as stack:
@@ -149,14 +148,16 @@ def silent_group(directory: Path, *options: str) -> Iterator[Watchdog]:
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_only_a_watchdog_that_may_act_tells_of_a_standstill_and_again_while_it_lasts(tmp_path: Path) -> None:
+def test_standstill_is_reported_repeatedly_and_only_when_enforcing(tmp_path: Path) -> None:
     with (
-        silent_group(tmp_path / "observes", "--standstill", "0.1", "--mode", "observe") as observes,
-        silent_group(tmp_path / "never", "--standstill", "0") as never,
-        silent_group(tmp_path / "acts", "--standstill", "0.1") as acts,
+        silent_group(tmp_path / "observes", "--standstill", "0.1", "--mode", "observe") as observing,
+        silent_group(tmp_path / "never", "--standstill", "0") as disabled,
+        silent_group(tmp_path / "acts", "--standstill", "0.1") as enforcing,
     ):
-        until(lambda: observes.events("group_stands_still") and never.events("group_stands_still"), "the finding", 20)
-        before = len(told := acts.daemon.standstills)
-        until(lambda: len(told) >= before + 3, "word of the standstill", 20, acts.explain)
-        assert {(body["epoch"], body["patience_s"]) for body in told} == {(1, 0)}
-        assert not observes.daemon.standstills and not never.daemon.standstills
+        until(
+            lambda: observing.events("group_stands_still") and disabled.events("group_stands_still"), "the finding", 20
+        )
+        before = len(standstills := enforcing.daemon.standstills)
+        until(lambda: len(standstills) >= before + 3, "standstill reports", 20, enforcing.explain)
+        assert {(body["epoch"], body["patience_s"]) for body in standstills} == {(1, 0)}
+        assert not observing.daemon.standstills and not disabled.daemon.standstills

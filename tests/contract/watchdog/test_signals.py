@@ -1,4 +1,4 @@
-"""Every signal of `signals.toml`: made by the simulated driver, read through the real pynvml, judged, and told."""
+"""Every signal of `signals.toml`, from the simulated driver through the real pynvml to its verdict."""
 
 from __future__ import annotations
 
@@ -17,14 +17,13 @@ from watchdog.simulator import Simulator, Throttle
 pytestmark = pytest.mark.contract
 
 TABLE = load_signal_table()
-FORGOTTEN_XID, STRANGE_ACTION = 9999, 200
-"""Neither is in the table."""
+UNLISTED_XID, UNLISTED_ACTION = 9999, 200
 GONE = {"gpu_lost", "gpu_missing"}
 
 
 @dataclass(frozen=True)
 class Case:
-    """`signals`: all that the watchdog must have seen of the GPU. `cause`: the one that decides, where one must."""
+    """A fault, with all `signals` that it must produce and, if that is determined, the `cause` that decides."""
 
     fault: Callable[[Simulator, str], object]
     verdict: str
@@ -45,21 +44,21 @@ def recovery(verdict: str, action: int) -> Case:
 
 
 CASES = {
-    # First: soon after another GPU has failed, they say nothing against this one.
+    # This comes first, because link errors do not count shortly after another GPU's failure.
     "NVLink errors": case("drain", lambda s, g: s.nvlink_errors(g, 3, 60), "nvlink_error_rate"),
-    # First: once a GPU has been lost, NVML may be initialised anew before the next loss is read.
+    # This comes early, because after a loss, NVML may be reinitialized before the next loss is read.
     "lost": case("exclude", lambda s, g: s.lose(g), None, *GONE),
-    "lost, and said so": case("exclude", lambda s, g: s.lose(g, event=True), None, "gpu_unavailable"),
+    "lost with an event": case("exclude", lambda s, g: s.lose(g, event=True), None, "gpu_unavailable"),
     "reset required": case("exclude", lambda s, g: s.reset_required(g), "reset_required"),
     "error": case("exclude", lambda s, g: s.driver_error(g), "driver_unusable", "driver_error"),
     **{f"action {action}": recovery("exclude", action) for action in (1, 2, 6, 7)},
-    **{f"action {action}": recovery("drain", action) for action in (3, 4, STRANGE_ACTION)},
+    **{f"action {action}": recovery("drain", action) for action in (3, 4, UNLISTED_ACTION)},
     "action 5": recovery("suspect", 5),
     "remap failure": case("exclude", lambda s, g: s.remap_failure(g), "row_remap_failure"),
     "remap pending": case("suspect", lambda s, g: s.remap_pending(g), "row_remap_pending"),
     "uncorrectable ECC": case("suspect", lambda s, g: s.ecc(g), None, "ecc_double_bit", "ecc_uncorrected"),
     "corrected ECC": case("suspect", lambda s, g: s.ecc(g, corrected=True), "ecc_single_bit"),
-    "much corrected ECC": case(
+    "corrected ECC rate": case(
         "suspect", lambda s, g: s.ecc(g, 80, corrected=True), None, "ecc_single_bit", "ecc_corrected_rate"
     ),
     "NVLink down": case("drain", lambda s, g: s.nvlink_down(g, 3), "nvlink_down"),
@@ -72,70 +71,68 @@ CASES = {
     "hot": case("suspect", lambda s, g: s.temperature(g, 97), "temperature"),
     "xid 13": case("suspect", lambda s, g: s.xid(g, 13), "xid:13"),
     "xid 74": case("suspect", lambda s, g: s.xid(g, 74), "xid:74"),
-    "forgotten xid": case("suspect", lambda s, g: s.xid(g, FORGOTTEN_XID), f"xid:{FORGOTTEN_XID}"),
+    "unlisted xid": case("suspect", lambda s, g: s.xid(g, UNLISTED_XID), f"xid:{UNLISTED_XID}"),
 }
-ALONE = {
-    "nvlink_recovery_rate": test_reading.test_nvlink_errors_are_counted_as_the_gpu_tells_them,
-    "driver_late": test_nvml.test_wedged_driver_excludes_within_two_seconds_and_others_are_still_read,
-    "driver_wedged": test_nvml.test_wedged_driver_excludes_within_two_seconds_and_others_are_still_read,
+TESTED_ELSEWHERE = {
+    "nvlink_recovery_rate": test_reading.test_nvlink_errors_use_the_supported_counters,
+    "driver_late": test_nvml.test_wedged_gpu_is_excluded_within_two_seconds_and_others_are_still_polled,
+    "driver_wedged": test_nvml.test_wedged_gpu_is_excluded_within_two_seconds_and_others_are_still_polled,
     "driver_slow": test_nvml.test_slow_driver_is_suspect_only,
-    "driver_stalled": test_stalls.test_a_driver_that_stalls_for_all_gpus_costs_none,
+    "driver_stalled": test_stalls.test_driver_wide_stall_removes_no_gpu,
 }
-"""Tests of their own: what they break takes long to mend."""
+"""Signals with their own tests, because recovering from them takes long."""
 
-NOT_OF_THE_DRIVER = {"hung", "straggler", "nccl_async_error", "repeat_offender", "quarantine"}
-EVERY_XID = len(CASES)
-"""The GPU after those of the cases."""
+NON_DRIVER_SIGNALS = {"hung", "straggler", "nccl_async_error", "repeat_offender", "quarantine"}
+ALL_XIDS_GPU = len(CASES)
+"""The index of the GPU after those of the cases."""
 
 
 @pytest.fixture(scope="module")
 def watchdog(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watchdog]:
-    """A GPU for each case, so that evidence of other faults does not mix in."""
+    """Give each case its own GPU, so that evidence from other faults cannot interfere."""
     with watching_quickly(tmp_path_factory.mktemp("signals"), len(CASES) + 1) as watchdog:
         yield watchdog
 
 
 def seen(watchdog: Watchdog, uuid: str) -> set[str]:
-    """Signals that the watchdog has seen of a GPU: the driver's events, and all that it has counted in a verdict. But
-    for those that a busy machine adds."""
+    """Return a GPU's signals from events and verdicts, except those that a busy machine causes."""
     events = [line for line in watchdog.events("driver_event") if line["gpu"] == uuid]
-    shown = [*watchdog.gpu(uuid)["evidence"]]
-    for _, verdict in watchdog.daemon.of(gpu=uuid):
-        shown += verdict["evidence"]
-    found = {f"xid:{line['number']}" if line["signal"] == "xid" else line["signal"] for line in events}
-    return (found | {one["signal"] for one in shown}) - ALONE.keys()
+    evidence = [*watchdog.gpu(uuid)["evidence"]]
+    for _, verdict in watchdog.daemon.find_verdicts(gpu=uuid):
+        evidence += verdict["evidence"]
+    signals = {f"xid:{line['number']}" if line["signal"] == "xid" else line["signal"] for line in events}
+    return (signals | {item["signal"] for item in evidence}) - TESTED_ELSEWHERE.keys()
 
 
-def in_table(signal: str) -> str:
-    """The entry of the table that a signal has its rule from."""
+def table_entry(signal: str) -> str:
     return signal if signal in TABLE.rules else f"{signal.partition(':')[0]}:other"
 
 
 @pytest.mark.parametrize("name", CASES)
 @pytest.mark.slow
 @pytest.mark.ci
-def test_what_the_driver_says_is_seen_and_judged(watchdog: Watchdog, name: str) -> None:
-    wanted = CASES[name]
+def test_driver_signal_is_seen_and_gets_its_verdict(watchdog: Watchdog, name: str) -> None:
+    expected = CASES[name]
     uuid = watchdog.gpus[list(CASES).index(name)]
     watchdog.until_listening()
     assert not seen(watchdog, uuid)
     watchdog.daemon.verdicts.clear()
-    wanted.fault(watchdog.sim, uuid)
+    expected.fault(watchdog.sim, uuid)
     try:
-        cause: dict[str, Any] = {"signal": wanted.cause} if wanted.cause else {}
-        _, verdict = watchdog.verdict(gpu=uuid, verdict=wanted.verdict, **cause)
+        cause: dict[str, Any] = {"signal": expected.cause} if expected.cause else {}
+        _, verdict = watchdog.verdict(gpu=uuid, verdict=expected.verdict, **cause)
         assert verdict["evidence"] and verdict["reason"]
-        until(lambda: wanted.signals <= seen(watchdog, uuid), f"{set(wanted.signals)}", 5, watchdog.explain)
-        if wanted.verdict == "suspect":
-            time.sleep(1.0)  # hysteresis of this table is shorter
-            assert not watchdog.daemon.of(gpu=uuid, act=True)
-        assert seen(watchdog, uuid) - wanted.signals <= (GONE if "lost" in name else set())
+        until(lambda: expected.signals <= seen(watchdog, uuid), f"{set(expected.signals)}", 5, watchdog.explain)
+        if expected.verdict == "suspect":
+            time.sleep(1.0)  # longer than the hold times of this table
+            assert not watchdog.daemon.find_verdicts(gpu=uuid, act=True)
+        assert seen(watchdog, uuid) - expected.signals <= (GONE if "lost" in name else set())
     finally:
         watchdog.sim.heal(uuid)
 
 
 def test_every_xid_is_read_with_its_number(watchdog: Watchdog) -> None:
-    uuid = watchdog.gpus[EVERY_XID]
+    uuid = watchdog.gpus[ALL_XIDS_GPU]
     codes = [
         int(code)
         for kind, _, code in (signal.partition(":") for signal in TABLE.rules)
@@ -145,15 +142,15 @@ def test_every_xid_is_read_with_its_number(watchdog: Watchdog) -> None:
     for code in codes:
         watchdog.sim.xid(uuid, code)
     until(lambda: {f"xid:{code}" for code in codes} <= seen(watchdog, uuid), "all Xids", 10, watchdog.explain)
-    counted = {one["signal"] for _, body in watchdog.daemon.of(gpu=uuid) for one in body["evidence"]}
+    counted = {item["signal"] for _, body in watchdog.daemon.find_verdicts(gpu=uuid) for item in body["evidence"]}
     ignored = {f"xid:{code}" for code in codes if TABLE.rule(f"xid:{code}").cls is SignalClass.IGNORE}
     assert ignored and not counted & ignored
 
 
 def test_every_signal_has_a_case() -> None:
-    """A new entry of the table needs one here, or a good reason."""
-    cases = {in_table(signal) for case in CASES.values() for signal in case.signals}
+    """A new table entry needs a case here, or an explicit exemption."""
+    cases = {table_entry(signal) for case in CASES.values() for signal in case.signals}
     xids = {signal for signal in TABLE.rules if signal.startswith("xid:")}
     assert "xid:other" in cases
-    assert cases | xids | ALONE.keys() | NOT_OF_THE_DRIVER == TABLE.rules.keys()
-    assert not NOT_OF_THE_DRIVER & (cases | ALONE.keys())
+    assert cases | xids | TESTED_ELSEWHERE.keys() | NON_DRIVER_SIGNALS == TABLE.rules.keys()
+    assert not NON_DRIVER_SIGNALS & (cases | TESTED_ELSEWHERE.keys())

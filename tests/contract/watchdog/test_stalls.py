@@ -1,4 +1,4 @@
-"""A driver that is slow or stands still as a whole, and GPUs that hang beside others: who is convicted, who is not."""
+"""Which GPUs are blamed when the whole driver is slow or stalls, or when one GPU hangs."""
 
 from __future__ import annotations
 
@@ -23,48 +23,48 @@ def watchdog(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Watchdog]:
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_a_driver_that_stalls_for_all_gpus_costs_none(watchdog: Watchdog) -> None:
-    """Nor do they go missing later, when they are all read together again."""
+def test_driver_wide_stall_removes_no_gpu(watchdog: Watchdog) -> None:
+    """The GPUs are not reported missing either when they rejoin the shared poller."""
     sim, daemon = watchdog.sim, watchdog.daemon
     for gpu in range(GPUS):
         sim.latency(gpu, timedelta(milliseconds=100))
     time.sleep(2.0)
     for gpu in range(GPUS):
         sim.hang(gpu)
-    until(lambda: watchdog.status()["driver"]["trouble"], "trouble of the driver as a whole", 10, watchdog.explain)
+    until(lambda: watchdog.status()["driver"]["trouble"], "a driver error", 10, watchdog.explain)
     for gpu in range(GPUS):
         sim.heal(gpu)
-    until(lambda: not watchdog.status()["driver"]["trouble"], "a driver that answers", 10, watchdog.explain)
+    until(lambda: not watchdog.status()["driver"]["trouble"], "recovery", 10, watchdog.explain)
     listed = len(daemon.gpus)
     watchdog.until_listening(60)
-    assert not daemon.of(act=True), watchdog.explain()
-    assert not daemon.of(signal="gpu_missing"), watchdog.explain()
-    assert all(len(gpus) == GPUS for gpus in daemon.gpus[listed:]), "one was taken for gone"
+    assert not daemon.find_verdicts(act=True), watchdog.explain()
+    assert not daemon.find_verdicts(signal="gpu_missing"), watchdog.explain()
+    assert all(len(gpus) == GPUS for gpus in daemon.gpus[listed:]), "a GPU was reported missing"
 
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_a_gpu_is_opened_without_touching_one_that_hangs(watchdog: Watchdog) -> None:
-    """NVML goes over all GPUs to find a UUID."""
+def test_gpu_is_opened_without_touching_a_hung_one(watchdog: Watchdog) -> None:
+    """A lookup by UUID would iterate over all GPUs."""
     watchdog.until_listening()
     watchdog.daemon.verdicts.clear()
     first, _, third, _ = watchdog.gpus
     watchdog.sim.hang(0)
     watchdog.verdict(gpu=first, verdict="exclude", signal="driver_wedged")
     watchdog.sim.latency(2, timedelta(milliseconds=100))
-    until(lambda: third in watchdog.status()["driver"]["children"], "a child of its own", 15, watchdog.explain)
+    until(lambda: third in watchdog.status()["driver"]["children"], "isolation", 15, watchdog.explain)
     time.sleep(3.0)
-    assert {body.get("gpu") for _, body in watchdog.daemon.of(act=True)} == {first}
+    assert {body.get("gpu") for _, body in watchdog.daemon.find_verdicts(act=True)} == {first}
     assert watchdog.status()["driver"]["trouble"] is None
-    # The slow GPU goes back to the others time and again. What the driver reports while they are opened anew is lost.
-    until(lambda: third in watchdog.status()["driver"]["isolated"], "the slow one by itself", 15, watchdog.explain)
+    # The slow GPU rejoins repeatedly, and events are lost while NVML is reinitialized for that.
+    until(lambda: third in watchdog.status()["driver"]["isolated"], "isolation", 15, watchdog.explain)
     watchdog.sim.heal(2)
-    until(lambda: third in watchdog.status()["driver"]["listening"], "it among the others", 15, watchdog.explain)
+    until(lambda: third in watchdog.status()["driver"]["listening"], "its events", 15, watchdog.explain)
     watchdog.sim.xid(3, 79)
     watchdog.verdict(gpu=watchdog.gpus[3], verdict="exclude")
 
 
-def test_a_driver_that_answers_errors_for_all_gpus_is_the_trouble_itself(watchdog: Watchdog) -> None:
+def test_errors_from_all_gpus_are_a_driver_error(watchdog: Watchdog) -> None:
     for gpu in range(GPUS):
         watchdog.sim.heal(gpu)
     watchdog.until_listening(60)
@@ -72,10 +72,10 @@ def test_a_driver_that_answers_errors_for_all_gpus_is_the_trouble_itself(watchdo
     for gpu in range(GPUS):
         watchdog.sim.driver_error(gpu, 18)
     try:
-        trouble = until(lambda: watchdog.status()["driver"]["trouble"], "trouble", 10, watchdog.explain)
-        assert trouble.startswith("all GPUs answer: ") and "version mismatch" in trouble
+        error = until(lambda: watchdog.status()["driver"]["trouble"], "a driver error", 10, watchdog.explain)
+        assert error.startswith("all GPUs") and "version mismatch" in error
         time.sleep(1.0)
-        assert not watchdog.daemon.of(act=True)
+        assert not watchdog.daemon.find_verdicts(act=True)
     finally:
         for gpu in range(GPUS):
             watchdog.sim.heal(gpu)

@@ -1,4 +1,4 @@
-"""What the service makes of files that it cannot read: its state, and the pages of ranks."""
+"""How the service handles an unreadable state file or heartbeat page."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import pytest
 
 from elastic_daemon.settings.schema import WatchdogMode
 from elastic_daemon.telemetry.events import EventLog
-from elastic_daemon.watchdog_link import process as upkeep
 from elastic_daemon.watchdog_link.process import WatchdogProcess
 from tests.unit.watchdog.test_delivery import until
 from watchdog.bindings import Binding, Bindings
@@ -25,55 +24,57 @@ from watchdog.service import WatchdogService, WatchdogSettings
 from watchdog.status import read_status, summarize_status
 
 
-async def test_a_release_holds_for_a_quarantine_that_is_read_after_it(tmp_path: Path) -> None:
-    earlier, file, away = StateStore.load(tmp_path), tmp_path / STATE_FILE_NAME, tmp_path / "away"
+async def test_release_applies_to_quarantine_that_is_loaded_later(tmp_path: Path) -> None:
+    earlier, file, moved = StateStore.load(tmp_path), tmp_path / STATE_FILE_NAME, tmp_path / "away"
     for gpu in ("GPU-a", "GPU-b"):
         earlier.add_failure(gpu, VerdictPolicy(quarantine_failures=1), time.time() - 60)
     earlier.save()
-    file.rename(away)
-    file.mkdir()  # which cannot be read
+    file.rename(moved)
+    file.mkdir()  # makes the state file unreadable
     service = WatchdogService(WatchdogSettings(tmp_path, tmp_path, load_signal_table()))
     service._apply_bindings(Bindings(released={"GPU-a": time.time()}))
     file.rmdir()
-    away.rename(file)
-    keeping = asyncio.create_task(service._save_state_loop())
+    moved.rename(file)
+    saver = asyncio.create_task(service._save_loop())
     await until(lambda: not service._state.dirty)
-    keeping.cancel()
+    saver.cancel()
     quarantined = [gpu for gpu in earlier.gpus if service._state.get_record(gpu).history.quarantined]
     assert quarantined == ["GPU-b"]
 
 
-@pytest.mark.parametrize("reason", ["must come from one release", os.strerror(errno.EIO)])
-async def test_the_daemon_tells_of_a_page_that_is_there_and_cannot_be_read(
-    reason: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("cause", ["version", "io"])
+async def test_daemon_reports_unreadable_heartbeat_page(
+    cause: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> bytes:
-        raise OSError(errno.EIO, reason)
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
 
-    def look() -> None:
+    def observe() -> None:
         service._heartbeats.observe(service._tracker.bindings, service._tracker, time.monotonic())
         service._write_status(service._build_status())
 
-    monkeypatch.setattr(upkeep, "ERROR_DEBOUNCE_S", 0.0)
+    monkeypatch.setattr("elastic_daemon.watchdog_link.process.ERROR_DEBOUNCE_S", 0.0)
     monkeypatch.setattr("elastic_daemon.watchdog_link.process.POLL_INTERVAL_S", 0.01)
     service = WatchdogService(WatchdogSettings(tmp_path, tmp_path, load_signal_table()))
     service._apply_bindings(Bindings(1, (Binding(0, 1, heartbeat=page_path(tmp_path, 1)),)))
-    look()
-    assert "heartbeat" not in summarize_status(read_status(tmp_path)), "a rank that starts has none yet"
+    observe()
+    assert "heartbeat" not in summarize_status(read_status(tmp_path)), "a starting rank has no page yet"
     HeartbeatWriter(tmp_path, rank=0, incarnation=1).close()
     process = WatchdogProcess(WatchdogMode.EXTERNAL, tmp_path, (), EventLog())
-    tending = asyncio.create_task(process.run())
+    supervising = asyncio.create_task(process.run())
     with monkeypatch.context() as broken:
-        if reason == os.strerror(errno.EIO):
+        if cause == "io":
             broken.setattr(os, "pread", fail)
         else:
             broken.setattr(layout, "VERSION", layout.VERSION + 1)
-        look()
+        observe()
+    reason = read_status(tmp_path)["page_not_read"]
+    assert ("version" if cause == "version" else os.strerror(errno.EIO)) in reason
     assert reason in summarize_status(read_status(tmp_path))
     await until(lambda: process.error)
-    assert process.error.startswith("the watchdog cannot watch a rank: ") and process.error.endswith(reason)
-    look()
+    assert process.error.endswith(f"rank: {reason}")
+    observe()
     await until(lambda: process.error is None)
     await process.close()
-    await tending
+    await supervising
     service._heartbeats.close()

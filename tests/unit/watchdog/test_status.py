@@ -1,4 +1,4 @@
-"""What `elastic-watchdog status` prints of ranks and of children that are stuck."""
+"""The text that `elastic-watchdog status` prints for ranks and stuck children."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ STATUS: dict[str, Any] = {
 }  # fmt: skip
 RANK: dict[str, Any] = {
     "rank": 2, "incarnation": 12, "finding": "hung", "phase": "decode", "step": 7, "silent_s": 1.5,
-    "verdict": "restart-rank", "reason": "it stands still", "held": None, "nccl_error": None,
+    "verdict": "restart-rank", "reason": "stalled", "held": None, "nccl_error": None,
 }  # fmt: skip
 
 
-def test_every_child_that_is_stuck() -> None:
+def test_every_stuck_child_is_listed() -> None:
     driver = {"version": "1", "trouble": "", "stuck": {"GPU-a": [7, 9], "poll": [8]}}
     assert [line.strip() for line in render_status({**STATUS, "ranks": [], "driver": driver}).splitlines()[2:5]] == [
         "process 7 is stuck in the kernel (GPU-a)",
@@ -28,13 +28,13 @@ def test_every_child_that_is_stuck() -> None:
 
 
 @pytest.mark.parametrize(
-    ("rank", "end"),
+    ("rank", "expected"),
     [
-        ({}, "restart-rank: it stands still"),
-        ({"held": "observe mode"}, "restart-rank: it stands still [held: observe mode]"),
-        ({"nccl_error": "remote error"}, "restart-rank: it stands still [its NCCL: remote error]"),
+        ({}, "restart-rank: stalled"),
+        ({"held": "observe mode"}, "restart-rank: stalled [held: observe mode]"),
+        ({"nccl_error": "remote error"}, "restart-rank: stalled [NCCL: remote error]"),
     ],
 )
-def test_a_rank_and_what_keeps_it(rank: dict[str, Any], end: str) -> None:
+def test_rank_line(rank: dict[str, Any], expected: str) -> None:
     line = render_status({**STATUS, "ranks": [{**RANK, **rank}]}).splitlines()[-1]
-    assert line.split() == ["2", "12", "hung", "decode", "7", "1.5", "s", *end.split()]
+    assert line.split() == ["2", "12", "hung", "decode", "7", "1.5", "s", *expected.split()]

@@ -1,4 +1,4 @@
-"""The daemon's end of the contract in docs/watchdog.md, over HTTP, and read by the watchdog's own parser."""
+"""The daemon's side of the protocol in docs/watchdog.md, tested over HTTP and with the watchdog's own parser."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from tests.unit.controller.test_health import SNAPSHOT, view
 from watchdog.bindings import Binding, parse_bindings
 
 
-class Plane:
-    """A deployment of three ranks, the third of them lost."""
+class FakeSupervisor:
+    """A supervisor with three ranks, the third of which is excluded."""
 
     def __init__(self) -> None:
         self.events, self.metrics = EventLog(), Metrics()
@@ -33,37 +33,37 @@ class Plane:
             p.RankHealth(1, RankState.SUSPECT, 0.0, "slow", 5, ("GPU-b",)),
             p.RankHealth(2, RankState.EXCLUDED, 0.0, "gone", 3, ("GPU-c",)),
         )
-        self.now: p.HealthSnapshot | None = dataclasses.replace(SNAPSHOT, ranks=ranks)
+        self.health: p.HealthSnapshot | None = dataclasses.replace(SNAPSHOT, ranks=ranks)
         self.rank_pids = {(0, 1): (4711,), (1, 5): (4712,)}
         self.min_ranks = 2
-        self.told: list[p.Event] = []
-        self.acquitted: list[int] = []
+        self.dispatched: list[p.Event] = []
+        self.cleared: list[int] = []
 
     def snapshot(self) -> p.HealthSnapshot | None:
-        return self.now
+        return self.health
 
     def dispatch_event(self, event: p.Event) -> None:
-        self.told.append(event)
+        self.dispatched.append(event)
 
     def clear_suspicion(self, incarnation: int) -> None:
-        self.acquitted.append(incarnation)
+        self.cleared.append(incarnation)
 
 
 @pytest.fixture
-def plane() -> Plane:
-    return Plane()
+def supervisor() -> FakeSupervisor:
+    return FakeSupervisor()
 
 
 @pytest.fixture
-async def client(plane: Plane, tmp_path: Path) -> AsyncIterator[httpx.AsyncClient]:
-    desk = SupervisorWatchdogHandler(plane, tmp_path)
+async def client(supervisor: FakeSupervisor, tmp_path: Path) -> AsyncIterator[httpx.AsyncClient]:
+    handler = SupervisorWatchdogHandler(supervisor, tmp_path)
     async with httpx.AsyncClient(
-        transport=httpx.ASGITransport(build_watchdog_app(FastAPI(), desk)), base_url="http://daemon"
+        transport=httpx.ASGITransport(build_watchdog_app(FastAPI(), handler)), base_url="http://daemon"
     ) as client:
         yield client
 
 
-def body(**changes: Any) -> dict[str, Any]:
+def verdict_body(**changes: Any) -> dict[str, Any]:
     now = time.time()
     verdict = {
         "id": "5f0c-1", "gpu": "GPU-b", "epoch": 7, "verdict": "exclude", "signal": "xid:79",
@@ -74,13 +74,13 @@ def body(**changes: Any) -> dict[str, Any]:
 
 
 async def put(client: httpx.AsyncClient, **changes: Any) -> httpx.Response:
-    verdict = body(**changes)
+    verdict = verdict_body(**changes)
     return await client.put(f"/watchdog/verdicts/{verdict['id']}", json=verdict)
 
 
-async def test_bindings_are_what_the_watchdog_reads(client: httpx.AsyncClient, tmp_path: Path) -> None:
-    answer = await client.get("/watchdog/bindings")
-    bindings = parse_bindings(answer.json())
+async def test_watchdog_can_parse_the_bindings(client: httpx.AsyncClient, tmp_path: Path) -> None:
+    response = await client.get("/watchdog/bindings")
+    bindings = parse_bindings(response.json())
     assert (bindings.epoch, bindings.min_ranks, bindings.released) == (7, 2, {})
     assert bindings.instance
     pages = tmp_path / "heartbeats"
@@ -90,102 +90,112 @@ async def test_bindings_are_what_the_watchdog_reads(client: httpx.AsyncClient, t
     )
 
 
-async def test_bindings_before_the_engine_is_configured(client: httpx.AsyncClient, plane: Plane) -> None:
-    plane.now = None
+async def test_bindings_before_the_engine_is_configured(client: httpx.AsyncClient, supervisor: FakeSupervisor) -> None:
+    supervisor.health = None
     bindings = parse_bindings((await client.get("/watchdog/bindings")).json())
     assert (bindings.epoch, bindings.ranks) == (0, ())
 
 
-async def test_a_release_reaches_the_watchdog_with_its_time(plane: Plane, tmp_path: Path) -> None:
-    desk = SupervisorWatchdogHandler(plane, tmp_path)
+async def test_release_appears_in_bindings_with_its_time(supervisor: FakeSupervisor, tmp_path: Path) -> None:
+    handler = SupervisorWatchdogHandler(supervisor, tmp_path)
     before = time.time()
-    desk.release_gpu("GPU-b")
-    assert before <= parse_bindings(desk.bindings()).released["GPU-b"] <= time.time()
-    assert [event["gpu"] for event in plane.events.since(0)] == ["GPU-b"]
-    assert plane.told == [p.GpuReleased("GPU-b")]
-    first = desk.bindings()["released"]["GPU-b"]
-    desk.release_gpu("GPU-b")
-    assert desk.bindings()["released"]["GPU-b"] > first, "what has happened since is forgiven too"
+    handler.release_gpu("GPU-b")
+    assert before <= parse_bindings(handler.bindings()).released["GPU-b"] <= time.time()
+    assert [event["gpu"] for event in supervisor.events.since(0)] == ["GPU-b"]
+    assert supervisor.dispatched == [p.GpuReleased("GPU-b")]
+    first = handler.bindings()["released"]["GPU-b"]
+    handler.release_gpu("GPU-b")
+    assert handler.bindings()["released"]["GPU-b"] > first, "a second release clears later failures too"
 
 
-async def test_a_verdict_on_a_gpu_reaches_the_controller_once(client: httpx.AsyncClient, plane: Plane) -> None:
+async def test_gpu_verdict_is_dispatched_once(client: httpx.AsyncClient, supervisor: FakeSupervisor) -> None:
     for _ in range(2):
         assert (await put(client)).status_code == 204
-    (told,) = plane.told
-    assert isinstance(told, p.TelemetryVerdict)
-    assert (told.subject, told.ranks, told.verdict, told.act) == ("GPU-b", ((1, 5),), p.VerdictKind.EXCLUDE, True)
-    assert told.reason == "xid 79: GPU has fallen off the bus"
-    assert 0.15 < time.monotonic() - told.at < 5
-    (event,) = plane.events.since(0)
+    (dispatched,) = supervisor.dispatched
+    assert isinstance(dispatched, p.TelemetryVerdict)
+    assert (dispatched.subject, dispatched.ranks, dispatched.verdict, dispatched.act) == (
+        "GPU-b",
+        ((1, 5),),
+        p.VerdictKind.EXCLUDE,
+        True,
+    )
+    assert dispatched.reason == "xid 79: GPU has fallen off the bus"
+    assert 0.15 < time.monotonic() - dispatched.at < 5
+    (event,) = supervisor.events.since(0)
     assert (event["event"], event["gpu"], event["verdict"], event["evidence"][0]["count"]) == (
         "verdict", "GPU-b", "exclude", 1,
     )  # fmt: skip
     metric = 'elastic_watchdog_verdicts_total{signal="xid:79",verdict="exclude"} 1.0'
-    assert metric in plane.metrics.render(view())
+    assert metric in supervisor.metrics.render(view())
 
 
 @pytest.mark.parametrize(
-    ("verdict", "acquitted"),
+    ("verdict", "cleared"),
     [
         ({"gpu": "GPU-b"}, [5]),
-        ({"gpu": "GPU-c"}, [3]),  # its rank has crashed already
+        ({"gpu": "GPU-c"}, [3]),  # its rank has already crashed
         ({"gpu": "GPU-b", "verdict": "suspect", "act": False}, []),
         ({"gpu": "GPU-b", "verdict": "restart-rank"}, []),
         ({"gpu": ..., "rank": 1, "incarnation": 5}, []),
     ],
 )
-async def test_only_a_bad_gpu_explains_the_end_of_its_rank(client, plane, verdict, acquitted) -> None:
+async def test_only_a_gpu_failure_explains_a_rank_exit(client, supervisor, verdict, cleared) -> None:
     assert (await put(client, **verdict)).status_code == 204
-    assert plane.acquitted == acquitted
+    assert supervisor.cleared == cleared
 
 
-async def test_so_does_any_gpu_of_a_rank_that_has_several(client, plane) -> None:
-    split = dataclasses.replace(plane.now.ranks[1], gpus=("GPU-b", "GPU-d"))
-    plane.now = dataclasses.replace(plane.now, ranks=(plane.now.ranks[0], split))
+async def test_any_gpu_of_a_tp_rank_explains_its_exit(client, supervisor) -> None:
+    tp_rank = dataclasses.replace(supervisor.health.ranks[1], gpus=("GPU-b", "GPU-d"))
+    supervisor.health = dataclasses.replace(supervisor.health, ranks=(supervisor.health.ranks[0], tp_rank))
     await put(client, gpu="GPU-d")
-    assert plane.acquitted == [5]
+    assert supervisor.cleared == [5]
 
 
-async def test_the_same_verdict_again_is_fine_in_a_later_epoch(client: httpx.AsyncClient, plane: Plane) -> None:
+async def test_repeated_verdict_is_accepted_in_a_later_epoch(
+    client: httpx.AsyncClient, supervisor: FakeSupervisor
+) -> None:
     await put(client)
-    assert plane.now is not None
-    plane.now = dataclasses.replace(plane.now, epoch=8)
+    assert supervisor.health is not None
+    supervisor.health = dataclasses.replace(supervisor.health, epoch=8)
     assert (await put(client)).status_code == 204
-    assert len(plane.told) == 1
+    assert len(supervisor.dispatched) == 1
 
 
-async def test_a_verdict_on_a_rank(client: httpx.AsyncClient, plane: Plane) -> None:
-    answer = await put(client, gpu=..., rank=1, incarnation=5, verdict="restart-rank", signal="hung", reason="behind")
-    assert answer.status_code == 204
-    (told,) = plane.told
-    assert isinstance(told, p.TelemetryVerdict)
-    assert (told.ranks, told.reason) == (((1, 5),), "hung: behind")
+async def test_rank_verdict_is_dispatched(client: httpx.AsyncClient, supervisor: FakeSupervisor) -> None:
+    response = await put(client, gpu=..., rank=1, incarnation=5, verdict="restart-rank", signal="hung", reason="behind")
+    assert response.status_code == 204
+    (dispatched,) = supervisor.dispatched
+    assert isinstance(dispatched, p.TelemetryVerdict)
+    assert (dispatched.ranks, dispatched.reason) == (((1, 5),), "hung: behind")
 
 
-async def test_what_is_held_back_says_so(client: httpx.AsyncClient, plane: Plane) -> None:
+async def test_held_verdict_includes_the_hold_reason(client: httpx.AsyncClient, supervisor: FakeSupervisor) -> None:
     await put(client, act=False, held="observe mode")
-    (told,) = plane.told
-    assert isinstance(told, p.TelemetryVerdict)
-    assert not told.act
-    assert told.reason.endswith("[observe mode]")
+    (dispatched,) = supervisor.dispatched
+    assert isinstance(dispatched, p.TelemetryVerdict)
+    assert not dispatched.act
+    assert dispatched.reason.endswith("[observe mode]")
 
 
-async def test_a_gpu_without_ranks_concerns_nobody(client: httpx.AsyncClient, plane: Plane) -> None:
+async def test_verdict_on_gpu_without_ranks_affects_none(client: httpx.AsyncClient, supervisor: FakeSupervisor) -> None:
     for number, gpu in enumerate(("GPU-c", "GPU-elsewhere")):
         assert (await put(client, gpu=gpu, id=f"5f0c-{number}")).status_code == 204
-    assert [told.ranks for told in plane.told if isinstance(told, p.TelemetryVerdict)] == [(), ()]
+    assert [dispatched.ranks for dispatched in supervisor.dispatched if isinstance(dispatched, p.TelemetryVerdict)] == [
+        (),
+        (),
+    ]
 
 
-async def test_an_old_time_is_no_part_of_a_recovery(client: httpx.AsyncClient, plane: Plane) -> None:
+async def test_verdict_age_is_clamped(client: httpx.AsyncClient, supervisor: FakeSupervisor) -> None:
     await put(client, at=time.time() - 7200)
     await put(client, at=time.time() + 7200, id="5f0c-2")
-    old, future = (told.at for told in plane.told if isinstance(told, p.TelemetryVerdict))
+    old, future = (dispatched.at for dispatched in supervisor.dispatched if isinstance(dispatched, p.TelemetryVerdict))
     assert 59 < time.monotonic() - old < 65
     assert time.monotonic() - future < 5
 
 
 @pytest.mark.parametrize(
-    ("changes", "status", "said"),
+    ("changes", "status", "message"),
     [
         ({"epoch": 6}, 409, "epoch 6"),
         ({"gpu": ..., "rank": 1, "incarnation": 4}, 404, "incarnation 4"),
@@ -198,39 +208,43 @@ async def test_an_old_time_is_no_part_of_a_recovery(client: httpx.AsyncClient, p
         ({"epoch": "seven"}, 422, "epoch"),
     ],
 )
-async def test_what_cannot_be_taken_in_is_refused(
-    client: httpx.AsyncClient, plane: Plane, changes: dict[str, Any], status: int, said: str
+async def test_invalid_verdicts_are_rejected(
+    client: httpx.AsyncClient, supervisor: FakeSupervisor, changes: dict[str, Any], status: int, message: str
 ) -> None:
-    answer = await put(client, **changes)
-    assert answer.status_code == status
-    assert said in answer.json()["error"]["message"]
-    assert not plane.told
+    response = await put(client, **changes)
+    assert response.status_code == status
+    assert message in response.json()["error"]["message"]
+    assert not supervisor.dispatched
 
 
-async def test_other_ids_and_bodies_are_refused(client: httpx.AsyncClient, plane: Plane) -> None:
-    assert (await client.put("/watchdog/verdicts/other", json=body())).status_code == 422
+async def test_mismatched_id_and_malformed_body_are_rejected(
+    client: httpx.AsyncClient, supervisor: FakeSupervisor
+) -> None:
+    assert (await client.put("/watchdog/verdicts/other", json=verdict_body())).status_code == 422
     assert (await client.put("/watchdog/verdicts/5f0c-1", content=b"{")).status_code == 400
     assert (await client.put("/watchdog/verdicts/5f0c-1", json=[])).status_code == 422
-    assert not plane.told
+    assert not supervisor.dispatched
 
 
-async def test_verdicts_are_acted_on_while_ranks_start(client: httpx.AsyncClient, plane: Plane) -> None:
-    assert plane.now is not None
-    plane.now = dataclasses.replace(plane.now, status=Status.STARTING)
+async def test_verdicts_are_enforced_while_ranks_start(client: httpx.AsyncClient, supervisor: FakeSupervisor) -> None:
+    assert supervisor.health is not None
+    supervisor.health = dataclasses.replace(supervisor.health, status=Status.STARTING)
     assert (await put(client)).status_code == 204
-    (told,) = plane.told
-    assert isinstance(told, p.TelemetryVerdict)
-    assert (told.ranks, told.act) == (((1, 5),), True)
+    (dispatched,) = supervisor.dispatched
+    assert isinstance(dispatched, p.TelemetryVerdict)
+    assert (dispatched.ranks, dispatched.act) == (((1, 5),), True)
 
 
-async def test_nothing_is_acted_on_before_the_engine_is_configured(client: httpx.AsyncClient, plane: Plane) -> None:
-    """503: the watchdog tries again. What only informs is taken in."""
-    plane.now = None
+async def test_nothing_is_enforced_before_the_engine_is_configured(
+    client: httpx.AsyncClient, supervisor: FakeSupervisor
+) -> None:
+    """The watchdog retries after 503. Verdicts that need no action are accepted."""
+    supervisor.health = None
     assert (await put(client, epoch=0)).status_code == 503
-    assert not plane.told
+    assert not supervisor.dispatched
     assert (await put(client, epoch=0, verdict="suspect", act=False, id="5f0c-2")).status_code == 204
-    assert len(plane.told) == 1
-    assert (await put(client, epoch=0)).status_code == 503, "it was not taken in: the same id may come again"
+    assert len(supervisor.dispatched) == 1
+    assert (await put(client, epoch=0)).status_code == 503, "a rejected ID does not count as seen"
 
 
 GPUS: list[dict[str, Any]] = [
@@ -240,10 +254,10 @@ GPUS: list[dict[str, Any]] = [
 ]
 
 
-async def test_the_controller_hears_which_gpus_there_are(client: httpx.AsyncClient, plane: Plane) -> None:
+async def test_gpu_list_is_dispatched(client: httpx.AsyncClient, supervisor: FakeSupervisor) -> None:
     assert (await client.put("/watchdog/gpus", json={"gpus": GPUS})).status_code == 204
     assert (await client.put("/watchdog/gpus", json={"gpus": []})).status_code == 204
-    assert plane.told == [
+    assert supervisor.dispatched == [
         p.GpusSeen(
             (p.GpuSeen("GPU-a", True), p.GpuSeen("GPU-b", False, "xid 79: gone"), p.GpuSeen("GPU-c", True, "hot"))
         ),
@@ -252,7 +266,7 @@ async def test_the_controller_hears_which_gpus_there_are(client: httpx.AsyncClie
 
 
 @pytest.mark.parametrize(
-    ("sent", "status", "said"),
+    ("payload", "status", "message"),
     [
         ([], 422, ""),
         ({}, 422, "gpus"),
@@ -264,49 +278,52 @@ async def test_the_controller_hears_which_gpus_there_are(client: httpx.AsyncClie
         ({"gpus": [{**GPUS[0], "slot": ""}]}, 422, "slot"),
     ],
 )
-async def test_lists_of_gpus_that_are_none(
-    client: httpx.AsyncClient, plane: Plane, sent: Any, status: int, said: str
+async def test_invalid_gpu_lists_are_rejected(
+    client: httpx.AsyncClient, supervisor: FakeSupervisor, payload: Any, status: int, message: str
 ) -> None:
-    answer = await client.put("/watchdog/gpus", json=sent)
-    assert answer.status_code == status
-    assert said in answer.json()["error"]["message"]
+    response = await client.put("/watchdog/gpus", json=payload)
+    assert response.status_code == status
+    assert message in response.json()["error"]["message"]
     assert (await client.put("/watchdog/gpus", content=b"{")).status_code == 400
-    assert not plane.told
+    assert not supervisor.dispatched
 
 
-async def test_gpus_are_not_taken_in_where_nobody_could_hear_of_them(client: httpx.AsyncClient, plane: Plane) -> None:
-    plane.now = None
+async def test_gpu_list_is_rejected_before_the_engine_is_configured(
+    client: httpx.AsyncClient, supervisor: FakeSupervisor
+) -> None:
+    supervisor.health = None
     assert (await client.put("/watchdog/gpus", json={"gpus": GPUS})).status_code == 503
-    assert not plane.told
+    assert not supervisor.dispatched
 
 
-async def test_gpus_of_others_are_not_heard_of_and_told_once_when_they_come(plane: Plane, tmp_path: Path) -> None:
+async def test_foreign_gpus_are_filtered_and_reported_once(supervisor: FakeSupervisor, tmp_path: Path) -> None:
     allowed = GpuAllowList("0")
     assert allowed.initialize([ListedGpu(0, "GPU-a", "slot-0"), ListedGpu(1, "GPU-b", "slot-1")]) == ("GPU-a",)
-    app = build_watchdog_app(FastAPI(), SupervisorWatchdogHandler(plane, tmp_path, allowed))
+    app = build_watchdog_app(FastAPI(), SupervisorWatchdogHandler(supervisor, tmp_path, allowed))
     rows = [{**gpu, "slot": f"slot-{index}"} for index, gpu in enumerate(GPUS)]
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://daemon") as client:
         for _ in range(2):
             assert (await client.put("/watchdog/gpus", json={"gpus": rows})).status_code == 204
-    assert plane.told == [p.GpusSeen((p.GpuSeen("GPU-a", True),))] * 2
-    [said] = plane.events.since(0)
-    assert (said["event"], said["gpu"], said["slot"]) == ("gpu_not_ours", "GPU-c", "slot-2")
+    assert supervisor.dispatched == [p.GpusSeen((p.GpuSeen("GPU-a", True),))] * 2
+    [event] = supervisor.events.since(0)
+    assert (event["event"], event["gpu"], event["slot"]) == ("gpu_not_ours", "GPU-c", "slot-2")
 
 
-async def test_off_means_off() -> None:
+async def test_routes_return_404_with_watchdog_off() -> None:
     transport = httpx.ASGITransport(build_watchdog_app(FastAPI(), None))
     async with httpx.AsyncClient(transport=transport, base_url="http://daemon") as client:
         assert (await client.get("/watchdog/bindings")).status_code == 404
-        assert "--watchdog off" in (await client.put("/watchdog/verdicts/1", json=body())).text
+        assert "--watchdog off" in (await client.put("/watchdog/verdicts/1", json=verdict_body())).text
         assert "--watchdog off" in (await client.put("/watchdog/gpus", json={"gpus": GPUS})).text
 
 
-async def test_gpus_are_those_of_the_snapshot(client: httpx.AsyncClient, plane: Plane) -> None:
-    """A rank that has moved to another GPU is meant by verdicts on that one."""
-    assert plane.now is not None
-    ranks = (dataclasses.replace(plane.now.ranks[0], gpus=("GPU-b",)), *plane.now.ranks[1:])
-    plane.now = dataclasses.replace(plane.now, ranks=ranks)
+async def test_verdict_affects_ranks_by_their_current_gpu(
+    client: httpx.AsyncClient, supervisor: FakeSupervisor
+) -> None:
+    assert supervisor.health is not None
+    ranks = (dataclasses.replace(supervisor.health.ranks[0], gpus=("GPU-b",)), *supervisor.health.ranks[1:])
+    supervisor.health = dataclasses.replace(supervisor.health, ranks=ranks)
     await put(client)
-    (told,) = plane.told
-    assert isinstance(told, p.TelemetryVerdict)
-    assert told.ranks == ((0, 1), (1, 5))
+    (dispatched,) = supervisor.dispatched
+    assert isinstance(dispatched, p.TelemetryVerdict)
+    assert dispatched.ranks == ((0, 1), (1, 5))

@@ -1,4 +1,4 @@
-"""Children of the prober that exist on paper: what each touches when, whom a hung GPU catches, who survives SIGKILL."""
+"""Fake NVML children and a fake driver for NvmlMonitor, stepped in simulated time."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from watchdog.nvml.child_handle import DriverCall
+from watchdog.nvml.call_page import DriverCall
 from watchdog.nvml.enumeration import parse_gpu_slots
 from watchdog.nvml.monitor import NvmlMonitor
 
@@ -15,9 +15,9 @@ GPUS = ("GPU-a", "GPU-b", "GPU-c")
 
 
 class FakeChild:
-    """Its calls return at once, but for those on a GPU that hangs. It takes part in `World.step`.
+    """A child whose calls return immediately, except on a hung GPU.
 
-    It carries out one order in a step: so what it says may be the answer to an older one.
+    It handles one command per step, so its response may be to an older command.
     """
 
     def __init__(
@@ -31,11 +31,11 @@ class FakeChild:
     ) -> None:
         options = list(arguments)
         self.once = "--once" in options
-        named = [option for option in options if option != "--once"]
-        said = dict(zip(named[::2], named[1::2], strict=True))
+        pairs = [option for option in options if option != "--once"]
+        flags = dict(zip(pairs[::2], pairs[1::2], strict=True))
         self.role = role
-        self.only: str | None = said.get("--only")
-        self.left_alone = frozenset(parse_gpu_slots(said.get("--skip", "")))
+        self.only: str | None = flags.get("--only")
+        self.skip_list = frozenset(parse_gpu_slots(flags.get("--skip", "")))
         self.expected: frozenset[str] = frozenset()
         self.started_at = self.last_cycle_at = now
         self.opened = False
@@ -44,36 +44,38 @@ class FakeChild:
         self.listening: frozenset[str] = frozenset()
         self.killed_at: float | None = None
         self.returncode: int | None = None
-        self.waits_for_processor = False
+        self.starved = False
         self.pid = world.next_pid()
-        self.at: tuple[str, float] | None = None
-        """The call that does not return: its GPU, empty for the driver as a whole, and since when."""
-        self.orders: deque[str] = deque()
+        self.blocked_call: tuple[str, float] | None = None
+        """The GPU (empty for the whole driver) and start time of the call that does not return."""
+        self.commands: deque[str] = deque()
         self._world, self._on_message, self._on_exit = world, on_message, on_exit
-        self._to_open = True
-        self._answer = ("", 0.0)
+        self._needs_init = True
+        self._last_response = ("", 0.0)
 
     @property
     def kind(self) -> str:
         return "events" if self.role == "events" else "poll"
 
     def current_call(self, now: float) -> DriverCall | None:
-        self.last_cycle_at = now if self.at is None else self.last_cycle_at
-        return DriverCall(self.at[0], "fields", self.at[1]) if self.at is not None else None
+        self.last_cycle_at = now if self.blocked_call is None else self.last_cycle_at
+        return (
+            DriverCall(self.blocked_call[0], "fields", self.blocked_call[1]) if self.blocked_call is not None else None
+        )
 
     def last_response(self) -> tuple[str, float]:
-        return self._answer
+        return self._last_response
 
     def send(self, command: str) -> None:
-        self.orders.append(command)
+        self.commands.append(command)
 
-    def open_again(self) -> None:
-        """By itself, as when waiting for events has failed."""
-        while self.orders:
-            self._obey(self.orders.popleft())
-        self._to_open = True
+    def reinitialize(self) -> None:
+        """Reinitialize without a command, as after a failed event wait."""
+        while self.commands:
+            self._handle_command(self.commands.popleft())
+        self._needs_init = True
 
-    def hear(self, gpu: str) -> None:
+    def emit_xid(self, gpu: str) -> None:
         if gpu in self.listening and self.killed_at is None:
             self._on_message(self, {"t": "event", "gpu": gpu, "signal": "xid", "data": 79})
 
@@ -82,102 +84,103 @@ class FakeChild:
             self.killed_at = now
 
     def is_starved(self, _now: float) -> bool:
-        return self.waits_for_processor
+        return self.starved
 
     def close(self) -> None:
-        self._world.living.discard(self)
+        self._world.alive.discard(self)
 
     def run(self, now: float) -> None:
-        """What it does in one step."""
-        if self.at is not None and not self._world.hangs(self.at[0]):
-            self.at = None
+        """Run one step."""
+        if self.blocked_call is not None and not self._world.hangs(self.blocked_call[0]):
+            self.blocked_call = None
         if self.killed_at is not None:
-            if self.at is None or self.at[0] not in self._world.stuck_pids:
-                self._end(-9)
+            if self.blocked_call is None or self.blocked_call[0] not in self._world.stuck:
+                self._exit(-9)
             return
-        if self.at is not None:
+        if self.blocked_call is not None:
             return
-        if self.orders:
-            self._obey(self.orders.popleft())
-        if self._to_open and self._touch(("", *self._mine()), now):
-            self._to_open, self.opened = False, True
+        if self.commands:
+            self._handle_command(self.commands.popleft())
+        if self._needs_init and self._call_gpus(("", *self._own_gpus()), now):
+            self._needs_init, self.opened = False, True
             self._on_message(self, self._opened())
-        if self.opened and self.role == "poll" and self._touch(self._mine(), now):
-            slow = {gpu: self._world.last_slow_at[gpu] for gpu in self._mine() if gpu in self._world.last_slow_at}
-            readings = {gpu: {"status": "error" if gpu in self._world.failing else "ok"} for gpu in self._mine()}
+        if self.opened and self.role == "poll" and self._call_gpus(self._own_gpus(), now):
+            slow = {
+                gpu: self._world.reading_time_s[gpu] for gpu in self._own_gpus() if gpu in self._world.reading_time_s
+            }
+            readings = {gpu: {"status": "error" if gpu in self._world.failing else "ok"} for gpu in self._own_gpus()}
             self._on_message(self, {"t": "poll", "gpus": readings, "slow": slow})
         if self.once and self.opened:
-            self._end(0)
+            self._exit(0)
 
-    def _end(self, status: int) -> None:
+    def _exit(self, status: int) -> None:
         self.returncode = status
         self._on_exit(self)
 
-    def _obey(self, command: str) -> None:
-        word, _, argument = command.partition(" ")
-        if word == "skip":
-            self.left_alone, self._to_open = frozenset(parse_gpu_slots(argument)), True
-        elif word == "avoid":
-            self.left_alone = frozenset(parse_gpu_slots(argument))
-        elif word == "listen":
-            self._on_message(self, {"t": "listening", "gpus": self._mine()})
-        elif word == "expect":
+    def _handle_command(self, command: str) -> None:
+        name, _, argument = command.partition(" ")
+        if name == "skip":
+            self.skip_list, self._needs_init = frozenset(parse_gpu_slots(argument)), True
+        elif name == "avoid":
+            self.skip_list = frozenset(parse_gpu_slots(argument))
+        elif name == "listen":
+            self._on_message(self, {"t": "listening", "gpus": self._own_gpus()})
+        elif name == "expect":
             self.expected = frozenset(parse_gpu_slots(argument))
-            self._to_open |= not self.expected <= {*self._mine()} | self.left_alone
+            self._needs_init |= not self.expected <= {*self._own_gpus()} | self.skip_list
 
     def _opened(self) -> dict[str, Any]:
-        mine = self._mine()
+        own_gpus = self._own_gpus()
         gpus = [
-            {"uuid": gpu, "index": number, "name": "", "slot": None, "missing": []} for number, gpu in enumerate(mine)
+            {"uuid": gpu, "index": number, "name": "", "slot": None, "missing": []}
+            for number, gpu in enumerate(own_gpus)
         ]
-        wanted = {self.only} if self.only else {*GPUS, *self.expected} - self.left_alone
-        deaf = dict.fromkeys(self._world.failing, "Unknown Error")
-        return {"t": "opened", "driver": "1", "gpus": gpus, "unreadable": {}, "deaf": deaf, "skip": [*self.left_alone],
-                "absent": sorted(wanted - {*mine}), "expect": [*self.expected]}  # fmt: skip
+        wanted = {self.only} if self.only else {*GPUS, *self.expected} - self.skip_list
+        errors = dict.fromkeys(self._world.failing, "Unknown Error")
+        return {"t": "opened", "driver": "1", "gpus": gpus, "unreadable": {}, "unregistered": errors,
+                "skip": [*self.skip_list], "absent": sorted(wanted - {*own_gpus}),
+                "expect": [*self.expected]}  # fmt: skip
 
-    def _mine(self) -> tuple[str, ...]:
-        there = [gpu for gpu in GPUS if gpu not in self._world.gone]
-        return tuple(gpu for gpu in there if (gpu == self.only if self.only else gpu not in self.left_alone))
+    def _own_gpus(self) -> tuple[str, ...]:
+        present = [gpu for gpu in GPUS if gpu not in self._world.gone]
+        return tuple(gpu for gpu in present if (gpu == self.only if self.only else gpu not in self.skip_list))
 
-    def _touch(self, gpus: Iterable[str], now: float) -> bool:
-        """Whether all calls returned."""
+    def _call_gpus(self, gpus: Iterable[str], now: float) -> bool:
+        """Call each GPU, and return whether all calls returned."""
         for gpu in gpus:
-            self._world.touched.append((self, gpu))
+            self._world.calls.append((self, gpu))
             if self._world.hangs(gpu):
-                self.at = (gpu, now)
+                self.blocked_call = (gpu, now)
                 return False
             if gpu:
-                self._answer = (gpu, now)
+                self._last_response = (gpu, now)
         return True
 
 
 class World:
-    """A driver with three GPUs, and what the prober says of them."""
+    """A driver with three GPUs, and the sink that records the monitor's reports."""
 
     def __init__(self) -> None:
         self.now = 100.0
-        self.hung_incarnation: set[str] = set()
-        """A call on these does not return; an empty name is the driver as a whole."""
-        self.stuck_pids: set[str] = set()
-        """And who makes one survives SIGKILL."""
+        self.hung: set[str] = set()
+        """Calls on these GPUs do not return. An empty name means the whole driver."""
+        self.stuck: set[str] = set()
+        """These hang too, and a child that calls them survives SIGKILL."""
         self.gone: set[str] = set()
-        """The driver does not list these."""
         self.failing: set[str] = set()
-        """These answer with errors, and cannot be registered."""
-        self.last_slow_at: dict[str, float] = {}
-        """How long a reading takes."""
-        self.living: set[FakeChild] = set()
+        """These return errors and cannot be registered for events."""
+        self.reading_time_s: dict[str, float] = {}
+        self.alive: set[FakeChild] = set()
         self.started: list[FakeChild] = []
-        self.touched: list[tuple[FakeChild, str]] = []
-        """Who made a call on which GPU in this step."""
+        self.calls: list[tuple[FakeChild, str]] = []
+        """The child and GPU of each call in this step."""
         self.conditions: dict[tuple[str, str], bool] = {}
-        self.also_tried: set[str] = set()
-        """GPUs that were ever said to be absent."""
-        self.read: dict[str, float] = {}
+        self.ever_absent: set[str] = set()
+        self.last_read_at: dict[str, float] = {}
         self.details: list[Mapping[str, Any]] = []
-        self._heard = 0
+        self._event_count = 0
         self._pid = 0
-        self.prober = NvmlMonitor({}, self)
+        self.monitor = NvmlMonitor({}, self)
 
     def start(
         self,
@@ -188,9 +191,9 @@ class World:
         on_message: Callable[[Any, dict[str, Any]], None],
         on_exit: Callable[[Any], None],
     ) -> FakeChild:
-        """Stands in for `watchdog.nvml.monitor.ChildHandle`."""
+        """Replace `watchdog.nvml.monitor.ChildHandle`."""
         child = FakeChild(self, role, arguments, now, on_message, on_exit)
-        self.living.add(child)
+        self.alive.add(child)
         self.started.append(child)
         return child
 
@@ -199,46 +202,50 @@ class World:
         return self._pid
 
     def hangs(self, gpu: str) -> bool:
-        return gpu in self.hung_incarnation or gpu in self.stuck_pids
+        return gpu in self.hung or gpu in self.stuck
 
     def heal(self) -> None:
-        self.hung_incarnation.clear()
-        self.stuck_pids.clear()
+        self.hung.clear()
+        self.stuck.clear()
 
     def step(self) -> None:
         self.now += STEP_S
-        self.touched.clear()
-        for child in sorted(self.living, key=lambda child: child.pid):
+        self.calls.clear()
+        for child in sorted(self.alive, key=lambda child: child.pid):
             child.run(self.now)
-        self.prober.tick(self.now)
+        self.monitor.tick(self.now)
 
     def run(self, seconds: float) -> None:
         for _ in range(round(seconds / STEP_S)):
             self.step()
 
     def xid(self, gpu: str) -> int:
-        """How often it is reported."""
-        self._heard = 0
-        for child in self.living:
-            child.hear(gpu)
-        return self._heard
+        """Raise an Xid, and return how often the monitor reports it."""
+        self._event_count = 0
+        for child in self.alive:
+            child.emit_xid(gpu)
+        return self._event_count
 
-    def caught(self, gpu: str) -> list[FakeChild]:
-        """Who was killed in a call on this GPU and has not ended."""
-        return [child for child in self.living if child.killed_at is not None and child.at and child.at[0] == gpu]
+    def blocked_children(self, gpu: str) -> list[FakeChild]:
+        """Return the children that were killed during a call on this GPU and have not exited."""
+        return [
+            child
+            for child in self.alive
+            if child.killed_at is not None and child.blocked_call and child.blocked_call[0] == gpu
+        ]
 
-    def said(self, signal: str) -> set[str]:
-        """GPUs of which this is said now."""
-        return {gpu for (gpu, name), holds in self.conditions.items() if name == signal and holds}
+    def active_gpus(self, signal: str) -> set[str]:
+        """Return the GPUs on which this condition is active."""
+        return {gpu for (gpu, name), active in self.conditions.items() if name == signal and active}
 
     def on_gpus_listed(self, _gpus: object, absent: Iterable[str], _now: float) -> None:
-        self.also_tried |= set(absent)
+        self.ever_absent |= set(absent)
 
     def on_readings(self, readings: Mapping[str, Mapping[str, Any]], now: float) -> None:
-        self.read.update(dict.fromkeys(readings, now))
+        self.last_read_at.update(dict.fromkeys(readings, now))
 
     def on_event(self, *_: object) -> None:
-        self._heard += 1
+        self._event_count += 1
 
     def on_condition(self, gpu: str, signal: str, active: bool, now: float, detail: Mapping[str, Any]) -> None:
         self.conditions[gpu, signal] = active

@@ -1,4 +1,4 @@
-"""Processes that the watchdog starts while the storage that Python is on hangs."""
+"""Starting child processes while the storage that holds the interpreter hangs."""
 
 from __future__ import annotations
 
@@ -17,150 +17,153 @@ import pytest
 
 from tests.unit.watchdog.nvml.fake_children import GPUS, World
 from watchdog.nvml.child_handle import ChildHandle
-from watchdog.nvml.monitor import NvmlMonitor, NvmlPolicy
+from watchdog.nvml.monitor import START_FAILED_REASON, NvmlMonitor, NvmlPolicy
 from watchdog.system.linux import die_with_parent
 
 pytestmark = pytest.mark.long
 
 POLICY = NvmlPolicy()
-NO_START = "the process that is to ask it does not start"
 
 
-class Python:
-    """An interpreter whose exec waits in the kernel, for a lease, until `come_back`."""
+class HungPython:
+    """An interpreter whose exec blocks in the kernel, on a file lease, until `unblock`."""
 
     def __init__(self, path: Path, script: str) -> None:
         self.path = path
         path.write_text(f"#!/bin/sh\n{script}\n")
         path.chmod(0o700)
         self._lease = path.open()
-        fcntl.fcntl(self._lease, fcntl.F_SETSIG, signal.SIGURG)  # which ends nobody
+        fcntl.fcntl(self._lease, fcntl.F_SETSIG, signal.SIGURG)  # SIGURG is ignored by default
         fcntl.fcntl(self._lease, fcntl.F_SETLEASE, fcntl.F_WRLCK)
 
     def is_pending(self) -> bool:
         return fcntl.fcntl(self._lease, fcntl.F_GETLEASE) != fcntl.F_WRLCK
 
-    def come_back(self) -> None:
+    def unblock(self) -> None:
         self._lease.close()
 
 
 @pytest.fixture
-def python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Python]:
-    """What it runs says each order back, and dies with the thread that has started it."""
+def python(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[HungPython]:
+    """The child echoes each command, and dies with the thread that started it."""
     echo = f"""
 import json, sys
 from {die_with_parent.__module__} import die_with_parent
 die_with_parent({os.getpid()})
 for line in sys.stdin: print(json.dumps(dict(t=line.strip())), flush=True)
 """
-    hung = Python(tmp_path / "python", f"exec {sys.executable} -c '{echo}'")
+    hung = HungPython(tmp_path / "python", f"exec {sys.executable} -c '{echo}'")
     monkeypatch.setattr(sys, "executable", str(hung.path))
     yield hung
-    hung.come_back()
+    hung.unblock()
 
 
 @pytest.fixture
-async def prober(python: Python) -> AsyncIterator[NvmlMonitor]:
-    one = World().prober
-    yield one
-    one.close()
-    python.come_back()
-    await until(lambda: not keepers())
+async def monitor(python: HungPython) -> AsyncIterator[NvmlMonitor]:
+    monitor = World().monitor
+    yield monitor
+    monitor.close()
+    python.unblock()
+    await until(lambda: not child_threads())
 
 
-def keepers() -> list[threading.Thread]:
-    """Each ends when it has reaped its process."""
+def child_threads() -> list[threading.Thread]:
+    """Return the children's threads, each of which exits once it has reaped its process."""
     return [thread for thread in threading.enumerate() if thread.name in ("nvml-poll", "nvml-events")]
 
 
-async def until(holds: Callable[[], object]) -> None:
+async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(30):
-        while not holds():
+        while not condition():
             await asyncio.sleep(0.01)
 
 
-async def test_a_late_child_hears_what_it_was_told_and_lives_until_it_is_killed(python: Python) -> None:
-    said, ended = [], []
-    child = ChildHandle("poll", (), {}, 0.0, lambda _, message: said.append(message["t"]), ended.append)
+async def test_late_child_receives_earlier_commands_and_lives_until_killed(python: HungPython) -> None:
+    messages, exited = [], []
+    child = ChildHandle("poll", (), {}, 0.0, lambda _, message: messages.append(message["t"]), exited.append)
     child.send("first")
     await until(python.is_pending)
     assert (child.pid, child.current_call(1.0), child.is_starved(1.0)) == (None, None, False)
-    python.come_back()
-    await until(lambda: said)
+    python.unblock()
+    await until(lambda: messages)
     child.send("second")
-    await until(lambda: said == ["first", "second"])
-    assert keepers() and not ended
+    await until(lambda: messages == ["first", "second"])
+    assert child_threads() and not exited
     child.kill(2.0)
-    await until(lambda: ended)
+    await until(lambda: exited)
     child.close()
     assert child.returncode == -signal.SIGKILL
 
 
-async def test_starts_that_hang_are_a_trouble_that_blames_no_gpu_and_passes(
-    prober: NvmlMonitor, python: Python
+async def test_hung_starts_are_a_temporary_driver_error_and_blame_no_gpu(
+    monitor: NvmlMonitor, python: HungPython
 ) -> None:
-    prober.set_detached({GPUS[0]}, 0.0)
+    monitor.set_detached({GPUS[0]}, 0.0)
     for tenth in range(3000):
-        prober.tick(tenth / 10)
-        assert (prober.driver_error is not None) == (tenth / 10 > POLICY.cycle_timeout_s)
+        monitor.tick(tenth / 10)
+        assert (monitor.driver_error is not None) == (tenth / 10 > POLICY.cycle_timeout_s)
     await until(python.is_pending)
-    late = keepers()
-    assert len(late) == 3, "one for each place, however long it lasts"
-    assert not (prober.pids or prober.stuck_pids or prober.sink.conditions)
-    python.come_back()
-    await until(lambda: not keepers())
-    await until(lambda: prober.tick(300.0) or len(prober.pids) == 3 or prober.stuck_pids)
-    assert not (prober.stuck_pids or prober.sink.conditions)
+    threads = child_threads()
+    assert len(threads) == 3, "one per child, however long the storage hangs"
+    assert not (monitor.pids or monitor.stuck_pids or monitor.sink.conditions)
+    python.unblock()
+    await until(lambda: not child_threads())
+    await until(lambda: monitor.tick(300.0) or len(monitor.pids) == 3 or monitor.stuck_pids)
+    assert not (monitor.stuck_pids or monitor.sink.conditions)
 
 
-async def test_a_child_that_starts_after_the_end_is_killed(prober: NvmlMonitor, python: Python) -> None:
+async def test_child_that_starts_after_close_is_killed(monitor: NvmlMonitor, python: HungPython) -> None:
     before = set(os.listdir("/proc/self/fd"))
-    prober.tick(0.0)
+    monitor.tick(0.0)
     await until(python.is_pending)
-    prober.close()
-    python.come_back()
-    await until(lambda: not keepers())
+    monitor.close()
+    python.unblock()
+    await until(lambda: not child_threads())
     await until(lambda: len(set(os.listdir("/proc/self/fd")) - before) <= 2)  # the archive, and the listing itself
 
 
-async def test_a_start_that_fails_is_tried_again_after_a_pause(prober: NvmlMonitor, python: Python) -> None:
+async def test_failed_start_is_retried_after_backoff(monitor: NvmlMonitor, python: HungPython) -> None:
     python.path.unlink()
-    prober.tick(0.0)
-    await until(lambda: prober.poller.child is None)
-    assert (prober.poller.start_at, prober.driver_error) == (POLICY.restart_backoff_s[0], NO_START)
+    monitor.tick(0.0)
+    await until(lambda: monitor.poller.child is None)
+    assert (monitor.poller.start_at, monitor.driver_error) == (POLICY.restart_backoff_s[0], START_FAILED_REASON)
 
 
-async def test_so_is_one_without_memory(prober: NvmlMonitor, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_start_without_memory_is_retried_after_backoff(
+    monitor: NvmlMonitor, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refuse() -> int:
         raise MemoryError
 
     monkeypatch.setattr("watchdog.nvml.child_handle.source_archive_fd", refuse)
-    prober.tick(0.0)
-    await until(lambda: not keepers())
-    await asyncio.sleep(0)  # for what they have left to the loop
-    assert (prober.poller.child, prober.poller.start_at, prober.driver_error) == (
+    monitor.tick(0.0)
+    await until(lambda: not child_threads())
+    await asyncio.sleep(0)  # run the callbacks that the threads scheduled
+    assert (monitor.poller.child, monitor.poller.start_at, monitor.driver_error) == (
         None,
         POLICY.restart_backoff_s[0],
-        NO_START,
+        START_FAILED_REASON,
     )
 
 
-async def test_so_is_one_without_a_thread(prober: NvmlMonitor, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_start_without_a_thread_is_retried_after_backoff(
+    monitor: NvmlMonitor, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def refuse(_: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
-    with monkeypatch.context() as short:
-        short.setattr(threading.Thread, "start", refuse)
-        prober.tick(0.0)
-    assert (prober.poller.child, prober.poller.start_at, prober.driver_error) == (
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        monitor.tick(0.0)
+    assert (monitor.poller.child, monitor.poller.start_at, monitor.driver_error) == (
         None,
         POLICY.restart_backoff_s[0],
-        NO_START,
+        START_FAILED_REASON,
     )
 
 
-def test_no_line_of_the_log_waits_for_another_relay(tmp_path: Path) -> None:
-    python = Python(tmp_path / "python", f'exec {sys.executable} "$@"')
+def test_logging_does_not_wait_for_relay_restart(tmp_path: Path) -> None:
+    python = HungPython(tmp_path / "python", f'exec {sys.executable} "$@"')
     program = """
 import os, sys, watchdog.system.output
 from watchdog.system.logs import configure_logging, log
@@ -178,6 +181,6 @@ open(sys.argv[2], "w").close()
         try:
             asyncio.run(until(lambda: python.is_pending() and (tmp_path / "logged").exists()))
         finally:
-            python.come_back()
+            python.unblock()
         lines = process.communicate(timeout=60)[1].splitlines()
     assert [json.loads(line)["event"] for line in lines] == ["first", "second"]

@@ -1,4 +1,4 @@
-"""What outlives a restart, also one in the middle of a write."""
+"""The state file, including crashes in the middle of a write."""
 
 from __future__ import annotations
 
@@ -30,15 +30,15 @@ def test_round_trip(tmp_path: Path) -> None:
     state.add_restart("GPU-b", now)
     state.set_verdict("GPU-a", Verdict.EXCLUDE)
     state.save()
-    again = StateStore.load(tmp_path / "new" / "directory")
-    assert again.get_record("GPU-a") == state.get_record("GPU-a")
-    assert again.get_record("GPU-a").history.quarantined == now
-    assert not again.dirty
+    reloaded = StateStore.load(tmp_path / "new" / "directory")
+    assert reloaded.get_record("GPU-a") == state.get_record("GPU-a")
+    assert reloaded.get_record("GPU-a").history.quarantined == now
+    assert not reloaded.dirty
     assert (tmp_path / "new" / "directory" / STATE_FILE_NAME).stat().st_mode & 0o777 == 0o600
 
 
 @given(TIMES, TIMES, st.none() | st.floats(1e9, 2e9), st.floats(1e9, 2e9))
-def test_release_forgives_what_was_before(
+def test_release_clears_earlier_history(
     tmp_path_factory: pytest.TempPathFactory,
     failures: list[float],
     restarts: list[float],
@@ -46,21 +46,21 @@ def test_release_forgives_what_was_before(
     at: float,
 ) -> None:
     state = StateStore.load(tmp_path_factory.getbasetemp() / "release")
-    for wall in failures:
-        state.add_failure("GPU-r", VerdictPolicy(quarantine_failures=0), wall)
-    for wall in restarts:
-        state.add_restart("GPU-r", wall)
+    for wall_time in failures:
+        state.add_failure("GPU-r", VerdictPolicy(quarantine_failures=0), wall_time)
+    for wall_time in restarts:
+        state.add_restart("GPU-r", wall_time)
     state.release("GPU-r", at)
     history = state.get_record("GPU-r").history
     assert history.quarantined is None
-    assert all(wall > at for wall in (*history.failures, *history.restarts))
+    assert all(wall_time > at for wall_time in (*history.failures, *history.restarts))
     assert not state.release("GPU-r", at), "the same release twice"
 
 
 @pytest.mark.parametrize(
     "contents", [b"", b"{", b"[]", b'{"version": 9, "gpus": {}}', b'{"version": 1, "gpus": {"a": 1}}', b"\xff"]
 )
-def test_corrupt_file_is_put_aside(tmp_path: Path, contents: bytes) -> None:
+def test_corrupt_file_is_moved_aside(tmp_path: Path, contents: bytes) -> None:
     (tmp_path / STATE_FILE_NAME).write_bytes(contents)
     state = StateStore.load(tmp_path)
     assert state.gpus == ()
@@ -71,7 +71,7 @@ def test_corrupt_file_is_put_aside(tmp_path: Path, contents: bytes) -> None:
     assert StateStore.load(tmp_path).get_record("GPU-a").history.restarts
 
 
-def test_corrupt_file_that_cannot_be_moved_stops_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_immovable_corrupt_file_does_not_prevent_loading(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "time", lambda: 7.0)
     (tmp_path / f"{STATE_FILE_NAME}.corrupt-7").mkdir()
     (tmp_path / STATE_FILE_NAME).write_bytes(b"{")
@@ -79,7 +79,7 @@ def test_corrupt_file_that_cannot_be_moved_stops_nothing(tmp_path: Path, monkeyp
 
 
 def test_survives_kills_in_the_middle_of_writing(tmp_path: Path) -> None:
-    """A process that does nothing but save is killed again and again: its file always reads, and nothing is lost."""
+    """A process that saves in a loop is killed repeatedly. The file must stay valid and lose nothing."""
     program = (
         "import sys,time\nfrom pathlib import Path\nfrom watchdog.policy.state import StateStore\n"
         "state = StateStore.load(Path(sys.argv[1]))\nprint('go', flush=True)\n"
@@ -92,19 +92,19 @@ def test_survives_kills_in_the_middle_of_writing(tmp_path: Path) -> None:
         assert process.stdout is not None
         process.stdout.readline()
         while not (tmp_path / STATE_FILE_NAME).exists():
-            time.sleep(0.001)  # the first save of all
+            time.sleep(0.001)  # wait for the very first save
         time.sleep(0.02 + 0.013 * round_)
         process.kill()
         process.wait()
         process.stdout.close()
-        found = StateStore.load(tmp_path).get_record("GPU-a").history.restarts
-        assert len(found) >= min(len(known), 100)
-        known = found
+        restarts = StateStore.load(tmp_path).get_record("GPU-a").history.restarts
+        assert len(restarts) >= min(len(known), 100)
+        known = restarts
     assert known
     assert not [path for path in tmp_path.iterdir() if ".corrupt-" in path.name]
 
 
-def test_watchdogs_that_share_the_file_keep_what_the_other_knows(tmp_path):
+def test_watchdogs_sharing_a_file_keep_each_others_records(tmp_path):
     now, first, second = time.time(), StateStore.load(tmp_path), StateStore.load(tmp_path)
     assert [first.add_failure("GPU-a", POLICY, now) for _ in range(3)][-1]
     first.save()
@@ -121,7 +121,7 @@ def test_watchdogs_that_share_the_file_keep_what_the_other_knows(tmp_path):
     assert StateStore.load(tmp_path).get_record("GPU-a").history.quarantined is None
 
 
-def test_directory_that_cannot_be_used(tmp_path: Path) -> None:
+def test_unusable_directory_raises(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StateError, match="file"):
         StateStore.load(tmp_path / "file" / "below")
@@ -133,17 +133,17 @@ def test_directory_that_cannot_be_used(tmp_path: Path) -> None:
     assert state.dirty
 
 
-def test_what_is_there_counts_where_nothing_can_be_written(tmp_path, monkeypatch):
+def test_read_only_directory_is_still_loaded(tmp_path, monkeypatch):
     before = StateStore.load(tmp_path)
     before.add_failure("GPU-a", VerdictPolicy(quarantine_failures=1), time.time())
     before.save()
-    monkeypatch.setattr(os, "access", lambda *_: False)  # root may write whatever the mode says
+    monkeypatch.setattr(os, "access", lambda *_: False)  # root ignores file modes
     state = StateStore.load(tmp_path)
     assert state.get_record("GPU-a") == before.get_record("GPU-a")
-    assert state.dirty, "so that a save is tried, and says what is wrong"
+    assert state.dirty, "a save is attempted, which reports the problem"
 
 
-def test_a_file_that_could_not_be_read_at_first_loses_nothing(tmp_path):
+def test_initially_unreadable_file_is_merged_later(tmp_path):
     now, before = time.time(), StateStore.load(tmp_path / "away")
     before.add_failure("GPU-a", VerdictPolicy(quarantine_failures=1), now)
     before.save()
@@ -158,7 +158,7 @@ def test_a_file_that_could_not_be_read_at_first_loses_nothing(tmp_path):
         assert (history.failures, history.quarantined) == ((now, now + 1), now)
 
 
-def test_a_newer_format_is_never_overwritten(tmp_path, monkeypatch):
+def test_newer_format_is_never_overwritten(tmp_path, monkeypatch):
     monkeypatch.setattr(time, "time", lambda: 7.0)
     state, newer = StateStore.load(tmp_path), '{"version": 2}'
     (aside := tmp_path / f"{STATE_FILE_NAME}.corrupt-7").mkdir()

@@ -1,4 +1,4 @@
-"""Logs for the journal: an entry each, or else one line with a priority, the same from both programs."""
+"""Journal logging of both programs: native entries, with priority-prefixed lines as the fallback."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from elastic_daemon.settings.schema import LOG_LEVELS
 from tests.support.timing import SLACK_S
 from watchdog.cli import main
-from watchdog.system import logs as journal_module
+from watchdog.system import logs
 from watchdog.system.logs import MAX_FIELD_NAME_LEN, LogLevel, format_journal_line, send_to_journal
 
 pytestmark = pytest.mark.long
@@ -46,8 +46,8 @@ LINE = '<4>rank_excluded rank=2 gpu=GPU-1 reason="xid 79" seconds={"fence":0.1}\
 Entry = dict[str, list[str]]
 
 
-def entry_of(datagram: bytes) -> Entry:
-    """A datagram of the journal's native protocol, as journald reads it: a name may come several times."""
+def parse_entry(datagram: bytes) -> Entry:
+    """Parse a native journal datagram like journald. A field name may repeat."""
     fields: Entry = {}
     while datagram:
         line, _, datagram = datagram.partition(b"\n")
@@ -72,29 +72,29 @@ def journald(path: Path) -> Iterator[socket.socket]:
 
 @pytest.fixture
 def receiver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
-    monkeypatch.setattr(journal_module, "JOURNAL_SOCKET", str(tmp_path / "socket"))
+    monkeypatch.setattr(logs, "JOURNAL_SOCKET", str(tmp_path / "socket"))
     with journald(tmp_path / "socket") as listening:
         yield listening
 
 
-def log_of(program: str, tmp_path: Path, journal: str | None) -> str:
-    """What `program` writes to a file that it takes for the journal's stream where `journal` names it."""
+def run_and_read_stderr(program: str, tmp_path: Path, journal: str | None) -> str:
+    """Return the program's stderr, which is a file. `journal` is a template for JOURNAL_STREAM."""
     command = [sys.executable, "-c", PROGRAM, program, str(tmp_path / "socket")]
     environment = {name: value for name, value in os.environ.items() if name != "ELASTIC_LOG_FORMAT"}
     with (tmp_path / "stream").open("w+") as stream:
-        found = os.fstat(stream.fileno())
+        stat = os.fstat(stream.fileno())
         if journal is not None:
-            environment["JOURNAL_STREAM"] = journal.format(device=found.st_dev, inode=found.st_ino)
+            environment["JOURNAL_STREAM"] = journal.format(device=stat.st_dev, inode=stat.st_ino)
         subprocess.run(command, stderr=stream, env=environment, check=True, timeout=60)
         stream.seek(0)
         return stream.read()
 
 
 @pytest.mark.parametrize("program", ["daemon", "watchdog"])
-def test_the_journal_gets_an_entry_with_a_field_for_each_of_the_event(program: str, tmp_path: Path) -> None:
+def test_event_becomes_one_entry_with_its_fields(program: str, tmp_path: Path) -> None:
     with journald(tmp_path / "socket") as listening:
-        assert log_of(program, tmp_path, "{device}:{inode}") == "", "said twice"
-        entry = entry_of(listening.recv(65536))
+        assert run_and_read_stderr(program, tmp_path, "{device}:{inode}") == "", "the event was also written to stderr"
+        entry = parse_entry(listening.recv(65536))
     assert entry == {
         "MESSAGE": [LINE.removeprefix("<4>").rstrip("\n")],
         "PRIORITY": ["4"],
@@ -108,8 +108,7 @@ def test_the_journal_gets_an_entry_with_a_field_for_each_of_the_event(program: s
 
 
 @pytest.mark.parametrize("program", ["daemon", "watchdog"])
-def test_a_format_that_was_asked_for_elsewhere_is_text(program: str, tmp_path: Path) -> None:
-    """Who redirects standard error and asks for the journal's lines wants them there."""
+def test_journal_format_on_redirected_stderr_writes_lines(program: str, tmp_path: Path) -> None:
     command = [sys.executable, "-c", PROGRAM, program, str(tmp_path / "socket")]
     environment = {**os.environ, "ELASTIC_LOG_FORMAT": "journal"}
     with journald(tmp_path / "socket"):
@@ -126,62 +125,61 @@ VALUES = st.recursive(
 
 
 @given(event=st.text(min_size=1), fields=st.dictionaries(NAMES, VALUES, max_size=8))
-def test_any_event_arrives_as_it_is(event: str, fields: dict[str, Any]) -> None:
-    entry = entry_of(sent_of(event, fields))
-    assert entry["MESSAGE"] == [as_bytes(format_journal_line(event, "info", fields).removeprefix("<6>"))]
+def test_any_event_arrives_unchanged(event: str, fields: dict[str, Any]) -> None:
+    entry = parse_entry(send_and_receive(event, fields))
+    assert entry["MESSAGE"] == [escaped(format_journal_line(event, "info", fields).removeprefix("<6>"))]
     assert entry["PRIORITY"] == ["6"]
-    assert as_bytes(event) in entry["ELASTIC_EVENT"]
-    values = [value for name, all_of in entry.items() if name.startswith("ELASTIC_") for value in all_of]
+    assert escaped(event) in entry["ELASTIC_EVENT"]
+    values = [value for name, repeated in entry.items() if name.startswith("ELASTIC_") for value in repeated]
     assert len(values) == 1 + len(fields)
-    assert {as_bytes(value) for value in fields.values() if isinstance(value, str)} <= set(values)
+    assert {escaped(value) for value in fields.values() if isinstance(value, str)} <= set(values)
 
 
-def as_bytes(text: str) -> str:
-    """What is no character is spelt out."""
+def escaped(text: str) -> str:
+    """Escape lone surrogates."""
     return text.encode(errors="backslashreplace").decode()
 
 
-def sent_of(event: str, fields: dict[str, Any]) -> bytes:
-    """What comes out of the journal's socket."""
+def send_and_receive(event: str, fields: dict[str, Any]) -> bytes:
     name = f"\0elastic-journal-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening, pytest.MonkeyPatch.context() as patch:
         listening.bind(name)
         listening.settimeout(5)
-        patch.setattr(journal_module, "JOURNAL_SOCKET", name)
+        patch.setattr(logs, "JOURNAL_SOCKET", name)
         assert send_to_journal("test", event, "info", fields)
         return listening.recv(1 << 20)
 
 
-def test_a_value_of_several_lines_keeps_them(receiver: socket.socket) -> None:
+def test_multiline_value_stays_one_field(receiver: socket.socket) -> None:
     assert send_to_journal("test", "failed", "error", {"exception": "one\nELASTIC_RANK=7\n"})
-    entry = entry_of(receiver.recv(65536))
+    entry = parse_entry(receiver.recv(65536))
     assert entry["ELASTIC_EXCEPTION"] == ["one\nELASTIC_RANK=7\n"]
     assert "ELASTIC_RANK" not in entry
 
 
 @pytest.mark.usefixtures("receiver")
-def test_what_does_not_fit_into_a_datagram_is_a_line_of_text() -> None:
+def test_oversized_entry_is_not_sent() -> None:
     assert not send_to_journal("test", "failed", "error", {"exception": "x" * (1 << 24)})
 
 
 @pytest.mark.usefixtures("receiver")
-def test_a_journal_that_does_not_read_stops_nobody() -> None:
-    began = time.monotonic()
-    taken = [send_to_journal("test", "event", "info", {"number": number}) for number in range(2000)]
-    assert taken[0] and not taken[-1]
-    assert time.monotonic() - began < SLACK_S
+def test_stalled_journal_does_not_block() -> None:
+    started = time.monotonic()
+    accepted = [send_to_journal("test", "event", "info", {"number": number}) for number in range(2000)]
+    assert accepted[0] and not accepted[-1]
+    assert time.monotonic() - started < SLACK_S
 
 
 @pytest.mark.parametrize("program", ["daemon", "watchdog"])
-def test_without_the_journals_socket_lines_are_those_of_the_other_program(program: str, tmp_path: Path) -> None:
-    assert log_of(program, tmp_path, "{device}:{inode}") == LINE
+def test_both_programs_fall_back_to_the_same_line(program: str, tmp_path: Path) -> None:
+    assert run_and_read_stderr(program, tmp_path, "{device}:{inode}") == LINE
 
 
 @pytest.mark.parametrize("program", ["daemon", "watchdog"])
 @pytest.mark.parametrize("journal", [None, "{device}:1", "nonsense"])
-def test_elsewhere_lines_are_json(program: str, journal: str | None, tmp_path: Path) -> None:
-    """Also where standard error was the journal and has been redirected since."""
-    assert json.loads(log_of(program, tmp_path, journal))["event"] == "rank_excluded"
+def test_lines_are_json_outside_the_journal(program: str, journal: str | None, tmp_path: Path) -> None:
+    """This includes a stderr that was the journal and has been redirected since."""
+    assert json.loads(run_and_read_stderr(program, tmp_path, journal))["event"] == "rank_excluded"
 
 
 @given(st.dictionaries(st.from_regex(r"[a-z_]+", fullmatch=True), st.text() | st.integers() | st.none() | st.floats()))
@@ -204,7 +202,7 @@ def test_levels_become_priorities(level: str, priority: int) -> None:
         ("ELASTIC_LOG_FORMAT", "xml", "json, text or journal"),
     ],
 )
-def test_a_watchdog_names_a_bad_variable_and_is_not_started_again(
+def test_invalid_log_variable_exits_with_status_2(
     variable: str,
     value: str,
     expected: str,
@@ -212,16 +210,16 @@ def test_a_watchdog_names_a_bad_variable_and_is_not_started_again(
     clean_environment: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """Exit status 2 is what systemd does not try again."""
+    """systemd does not restart a service that exits with 2."""
     clean_environment.setenv(variable, value)
-    with pytest.raises(SystemExit) as ended:
+    with pytest.raises(SystemExit) as exit_info:
         main(["run", "--runtime-dir", str(tmp_path), "--state-dir", str(tmp_path)])
-    assert ended.value.code == 2
+    assert exit_info.value.code == 2
     assert capsys.readouterr().err == f"elastic-watchdog: {variable}: expected {expected} (got {value!r})\n"
 
 
-def test_a_watchdog_knows_each_level_that_the_daemon_takes() -> None:
-    """The daemon hands its own on."""
+def test_watchdog_accepts_all_log_levels_of_the_daemon() -> None:
+    """The daemon passes its level on to the watchdog."""
     levels = logging.getLevelNamesMapping()
     assert {name.lower() for name in LogLevel.__members__} == LOG_LEVELS
     assert all(levels[name] == level for name, level in LogLevel.__members__.items())

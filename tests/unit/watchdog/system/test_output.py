@@ -1,4 +1,4 @@
-"""Whoever reads a log may leave, stand still, or be a disk that is full: nobody who writes it notices."""
+"""The log relay: writers neither block nor fail when the log reader exits or stalls, or the disk is full."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from bench.lib.process_stats import children
 from tests.support import proc
 from tests.support.timing import SLACK_S
 from watchdog.log_relay import MAX_LINE_BYTES, LineAssembler, LogWriter
+from watchdog.system.logs import NO_READER_REASON
 
 pytestmark = pytest.mark.long
 
@@ -37,9 +38,9 @@ while fcntl.ioctl(2, termios.TIOCOUTQ, bytes(4)) != bytes(4) and "JOURNAL_STREAM
 worst = 0.0
 def timed(act):
     global worst
-    began = time.monotonic()
+    started = time.monotonic()
     act()
-    worst = max(worst, time.monotonic() - began)
+    worst = max(worst, time.monotonic() - started)
 def flood(lines):
     for number in range(lines):
         timed(lambda: log.info("flood", number=number, text="x" * 900))
@@ -48,9 +49,9 @@ open(sys.argv[1], "w").write(str(worst))
 """
 
 FLOOD = 6000
-"""Lines of nearly a kilobyte: more than relay, kernel and pipe keep together."""
+"""This many lines of about 1 kB exceed the buffers of the relay, the kernel and the pipe together."""
 
-EVERYBODY = f"""
+ALL_WRITERS = f"""
 flood({FLOOD})
 timed(lambda: print("from Python"))
 libc = ctypes.CDLL(None)
@@ -70,59 +71,58 @@ def program(body: str, result: Path, **streams: Any) -> Iterator[subprocess.Pope
             process.kill()
 
 
-def assert_nobody_waited(process: subprocess.Popen[bytes], result: Path) -> None:
+def assert_no_write_blocked(process: subprocess.Popen[bytes], result: Path) -> None:
     assert process.wait(60) == 0
     assert float(result.read_text()) < SLACK_S
 
 
-def log_in(text: str) -> list[dict[str, Any]]:
+def parse_events(text: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in text.splitlines() if line.startswith("{")]
 
 
-def test_a_disk_that_is_full(tmp_path: Path) -> None:
-    with open("/dev/full", "wb") as full, program(EVERYBODY, tmp_path / "worst", stdout=full, stderr=full) as process:
-        assert_nobody_waited(process, tmp_path / "worst")
+def test_full_disk_blocks_no_writer(tmp_path: Path) -> None:
+    with open("/dev/full", "wb") as full, program(ALL_WRITERS, tmp_path / "worst", stdout=full, stderr=full) as process:
+        assert_no_write_blocked(process, tmp_path / "worst")
 
 
-def test_a_reader_that_leaves(tmp_path: Path) -> None:
-    """`elastic-daemon serve 2>&1 | tee log`, and tee ends."""
-    reading, writing = os.pipe()
-    with program(EVERYBODY, tmp_path / "worst", stdout=writing, stderr=writing) as process:
-        os.close(writing)
-        assert os.read(reading, 10)
-        os.close(reading)
-        assert_nobody_waited(process, tmp_path / "worst")
+def test_exited_reader_blocks_no_writer(tmp_path: Path) -> None:
+    """This is `elastic-daemon serve 2>&1 | tee log` when tee exits."""
+    read_fd, write_fd = os.pipe()
+    with program(ALL_WRITERS, tmp_path / "worst", stdout=write_fd, stderr=write_fd) as process:
+        os.close(write_fd)
+        assert os.read(read_fd, 10)
+        os.close(read_fd)
+        assert_no_write_blocked(process, tmp_path / "worst")
 
 
-def test_a_reader_that_stands_still_and_one_that_goes_on(tmp_path: Path) -> None:
-    """The log says where lines are missing, how many, and why."""
-    reading, writing = os.pipe()
-    go_on = tmp_path / "go on"
-    body = f"""{EVERYBODY}
+def test_stalled_reader_gets_a_loss_notice_when_it_resumes(tmp_path: Path) -> None:
+    read_fd, write_fd = os.pipe()
+    resume = tmp_path / "go on"
+    body = f"""{ALL_WRITERS}
 open({str(tmp_path / "full")!r}, "w").close()
-while not os.path.exists({str(go_on)!r}): time.sleep(0.01)
+while not os.path.exists({str(resume)!r}): time.sleep(0.01)
 log.info("again")
 """
-    with program(body, tmp_path / "worst", stdout=writing, stderr=writing) as process:
-        os.close(writing)
+    with program(body, tmp_path / "worst", stdout=write_fd, stderr=write_fd) as process:
+        os.close(write_fd)
         wait_until((tmp_path / "full").exists)
-        with open(reading, encoding="utf-8") as log:
-            first = log.read(3 << 20)  # until there is room in the relay, too
-            go_on.touch()
+        with open(read_fd, encoding="utf-8") as log:
+            first = log.read(3 << 20)  # enough to free the relay's buffer too
+            resume.touch()
             text = first + log.read()
-        assert_nobody_waited(process, tmp_path / "worst")
-    events = log_in(text)
-    lost = [one for one in events if one["event"] == "log_lines_lost"]
-    assert {one["reason"] for one in lost} == {"nobody reads the log"}
-    beside = len(re.findall("^from (?:Python|C|a child)$", text, re.MULTILINE))
-    told = sum(one["event"] == "flood" for one in events) + beside
-    assert told + sum(one["count"] for one in lost) == FLOOD + 3
+        assert_no_write_blocked(process, tmp_path / "worst")
+    events = parse_events(text)
+    lost = [event for event in events if event["event"] == "log_lines_lost"]
+    assert {event["reason"] for event in lost} == {NO_READER_REASON}
+    plain_lines = len(re.findall("^from (?:Python|C|a child)$", text, re.MULTILINE))
+    received = sum(event["event"] == "flood" for event in events) + plain_lines
+    assert received + sum(event["count"] for event in lost) == FLOOD + 3
     assert lost[0]["level"] == "warning"
     assert events[-1]["event"] == "again"
 
 
-def test_a_disk_that_has_room_again(tmp_path: Path) -> None:
-    """Nothing is lost, also not the line in whose middle the disk was full."""
+def test_nothing_is_lost_when_disk_space_returns(tmp_path: Path) -> None:
+    """This includes the line during which the disk filled up."""
     disk = tmp_path / "disk"
     disk.mkdir()
     mounted = subprocess.run(
@@ -134,8 +134,8 @@ def test_a_disk_that_has_room_again(tmp_path: Path) -> None:
         (disk / "ballast").write_bytes(b"x" * 32768)
         body = f"flood(40)\nos.unlink({str(disk / 'ballast')!r})\nflood(5)"
         with (disk / "log").open("w") as log, program(body, tmp_path / "worst", stderr=log) as process:
-            assert_nobody_waited(process, tmp_path / "worst")
-        numbers = [one["number"] for one in log_in((disk / "log").read_text())]
+            assert_no_write_blocked(process, tmp_path / "worst")
+        numbers = [event["number"] for event in parse_events((disk / "log").read_text())]
         assert numbers == [*range(40), *range(5)]
     finally:
         subprocess.run(["umount", "-l", disk], check=True)
@@ -149,7 +149,7 @@ def wait_until(condition: Callable[[], object]) -> None:
 
 
 def test_lines_of_many_processes_stay_whole(tmp_path: Path) -> None:
-    """Also those that take several writes, and those that no pipe takes in one piece."""
+    """This includes lines that take several writes, and lines longer than an atomic pipe write."""
     body = """
 children = []
 for child in range(5):
@@ -167,10 +167,10 @@ for pid in children: os.waitpid(pid, 0)
     lines = (tmp_path / "log").read_text().splitlines()[1:]
     assert lines.count("a line in parts") == 1500
     events = [json.loads(line) for line in lines if line != "a line in parts"]
-    assert [sum(one["event"] == kind for one in events) for kind in ("long", "short")] == [15, 1485]
+    assert [sum(event["event"] == kind for event in events) for kind in ("long", "short")] == [15, 1485]
 
 
-def test_children_share_one_relay_which_ends_with_them(tmp_path: Path) -> None:
+def test_children_share_one_relay_that_exits_with_them(tmp_path: Path) -> None:
     body = """
 code = "from watchdog.system.logs import configure_logging, log; configure_logging(); log.info('child')"
 subprocess.run([sys.executable, "-c", code], check=True)
@@ -178,13 +178,13 @@ log.info("children", pids=open(f"/proc/self/task/{os.getpid()}/children").read()
 """
     with (tmp_path / "log").open("w") as log, program(body, tmp_path / "worst", stdout=log, stderr=log) as process:
         assert process.wait(60) == 0
-    child, children = log_in((tmp_path / "log").read_text())
+    child, children = parse_events((tmp_path / "log").read_text())
     assert (child["event"], children["event"]) == ("child", "children")
     assert len(children["pids"]) == 1
     assert not proc.alive([int(pid) for pid in children["pids"]])
 
 
-def test_the_last_words_of_a_crash_arrive(tmp_path: Path) -> None:
+def test_crash_output_arrives(tmp_path: Path) -> None:
     body = "import faulthandler; faulthandler.enable(); log.info('before'); ctypes.string_at(0)"
     with (tmp_path / "log").open("w") as log, program(body, tmp_path / "worst", stderr=log) as process:
         assert process.wait(60) == -signal.SIGSEGV
@@ -192,8 +192,7 @@ def test_the_last_words_of_a_crash_arrive(tmp_path: Path) -> None:
     assert "Segmentation fault" in (tmp_path / "log").read_text()
 
 
-def test_a_relay_that_is_killed_is_replaced(tmp_path: Path) -> None:
-    """And what is written meanwhile is not lost."""
+def test_killed_relay_is_replaced_without_losing_lines(tmp_path: Path) -> None:
     body = """
 import signal, watchdog.system.output
 watchdog.system.output.RELAY_RESTART_INTERVAL_S = 0.0
@@ -208,11 +207,15 @@ log.info("after")
     command = [sys.executable, "-c", PROGRAM.replace("{body}", body), str(tmp_path / "worst"), str(tmp_path / "log")]
     with (tmp_path / "log").open("w") as log:
         subprocess.run(command, stderr=log, check=True, timeout=60)
-    assert [one["event"] for one in log_in((tmp_path / "log").read_text())] == ["before", "meanwhile", "after"]
+    assert [event["event"] for event in parse_events((tmp_path / "log").read_text())] == [
+        "before",
+        "meanwhile",
+        "after",
+    ]
 
 
-def test_descriptors_that_were_closed_are_nobody_elses(tmp_path: Path) -> None:
-    """`elastic-daemon serve >&- 2>&-`: a library that writes there must not hit the next file that was opened."""
+def test_closed_standard_descriptors_are_not_reused(tmp_path: Path) -> None:
+    """With `elastic-daemon serve >&- 2>&-`, a library's output must not end up in the next file that is opened."""
     code = """
 import ctypes, os, sys
 from watchdog.system.logs import configure_logging, log
@@ -228,72 +231,72 @@ with open(sys.argv[1], "w") as file:
 
 
 def test_a_terminal_gets_text(tmp_path: Path) -> None:
-    ours, theirs = pty.openpty()
+    master_fd, child_end = pty.openpty()
     body = "log.info('hello'); print(sys.stdout.isatty(), sys.stderr.isatty())"
-    with program(body, tmp_path / "worst", stdout=theirs, stderr=theirs) as process:
+    with program(body, tmp_path / "worst", stdout=child_end, stderr=child_end) as process:
         assert process.wait(60) == 0
-        shown = os.read(ours, 4096).decode()
-    assert re.search(r"^\r\n\S+Z \[info +\] hello +\r\nTrue True\r\n$", shown), shown
+        output = os.read(master_fd, 4096).decode()
+    assert re.search(r"^\r\n\S+Z \[info +\] hello +\r\nTrue True\r\n$", output), output
 
 
-def test_a_journal_that_stands_still_and_goes_on(tmp_path: Path) -> None:
-    """It is a relay itself. Each process says what it has lost."""
-    journal, theirs = socket.socketpair()
-    found = os.fstat(theirs.fileno())
-    environment = {"JOURNAL_STREAM": f"{found.st_dev}:{found.st_ino}", "ELASTIC_LOG_FORMAT": "json"}
-    body = f"""{EVERYBODY}
+def test_stalled_journal_gets_a_loss_notice_when_it_resumes(tmp_path: Path) -> None:
+    """The journal needs no relay, so each process reports its own dropped lines."""
+    journal, child_end = socket.socketpair()
+    stat = os.fstat(child_end.fileno())
+    environment = {"JOURNAL_STREAM": f"{stat.st_dev}:{stat.st_ino}", "ELASTIC_LOG_FORMAT": "json"}
+    body = f"""{ALL_WRITERS}
 open({str(tmp_path / "full")!r}, "w").close()
 while not os.path.exists({str(tmp_path / "go on")!r}): time.sleep(0.01)
 log.info("again")
 """
-    with program(body, tmp_path / "worst", stdout=theirs, stderr=theirs, env=environment) as process:
-        theirs.close()
+    with program(body, tmp_path / "worst", stdout=child_end, stderr=child_end, env=environment) as process:
+        child_end.close()
         wait_until((tmp_path / "full").exists)
-        assert not children(process.pid), "no relay before a relay"
+        assert not children(process.pid), "no relay was started"
         journal.setblocking(False)
-        got = b""
+        received = b""
         with suppress(BlockingIOError):
             while True:
-                got += journal.recv(1 << 20)
+                received += journal.recv(1 << 20)
         (tmp_path / "go on").touch()
-        assert_nobody_waited(process, tmp_path / "worst")
-        while piece := journal.recv(1 << 20):
-            got += piece
+        assert_no_write_blocked(process, tmp_path / "worst")
+        while chunk := journal.recv(1 << 20):
+            received += chunk
     journal.close()
-    *_, lost, again = log_in(got.decode())
-    assert (lost["event"], lost["reason"], again["event"]) == ("log_lines_lost", "nobody reads the log", "again")
-    assert got.count(b'"flood"') + lost["count"] in (FLOOD, FLOOD + 1), "and perhaps what Python printed"
+    *_, lost, again = parse_events(received.decode())
+    assert (lost["event"], lost["reason"], again["event"]) == ("log_lines_lost", NO_READER_REASON, "again")
+    assert received.count(b'"flood"') + lost["count"] in (FLOOD, FLOOD + 1), "the print() line may be counted too"
 
 
 @given(st.lists(st.tuples(st.integers(0, 2), st.sampled_from([b"", b"a", b"bc", b"\n", b"d\ne", b"\n\n"]))))
-def test_pieces_become_the_lines_of_who_wrote_them(pieces: list[tuple[int, bytes]]) -> None:
-    together = LineAssembler()
-    out = [(writer, together.feed(writer, piece, 0.0)) for writer, piece in pieces]
-    assert all(whole.endswith(b"\n") for _, whole in out if whole)
+def test_chunks_are_assembled_per_writer(chunks: list[tuple[int, bytes]]) -> None:
+    assembler = LineAssembler()
+    out = [(writer, assembler.feed(writer, chunk, 0.0)) for writer, chunk in chunks]
+    assert all(lines.endswith(b"\n") for _, lines in out if lines)
     for writer in range(3):
-        written = b"".join(piece for one, piece in pieces if one == writer)
-        assert b"".join(whole for one, whole in out if one == writer) == written[: written.rfind(b"\n") + 1]
+        written = b"".join(chunk for source, chunk in chunks if source == writer)
+        assert b"".join(lines for source, lines in out if source == writer) == written[: written.rfind(b"\n") + 1]
 
 
-def test_a_line_that_nobody_ends() -> None:
-    lines = LineAssembler()
-    assert lines.feed(1, b"50 %", 1.0) == b""
-    assert lines.feed(2, b"60 %", 3.0) == b""
-    assert lines.flush_partial(2.0) == b"50 %\n"
-    assert lines.has_partial
-    assert lines.feed(3, b"x" * (MAX_LINE_BYTES + 1), 3.0).endswith(b"x\n")
+def test_unterminated_lines_are_flushed() -> None:
+    assembler = LineAssembler()
+    assert assembler.feed(1, b"50 %", 1.0) == b""
+    assert assembler.feed(2, b"60 %", 3.0) == b""
+    assert assembler.flush_partial(2.0) == b"50 %\n"
+    assert assembler.has_partial
+    assert assembler.feed(3, b"x" * (MAX_LINE_BYTES + 1), 3.0).endswith(b"x\n")
 
 
-def test_a_descriptor_that_others_have_made_non_blocking(tmp_path: Path) -> None:
-    """The flag is that of all who share a pipe: here it is somebody else's."""
-    reading, writing = os.pipe()
-    os.set_blocking(writing, False)
-    sink = LogWriter(writing, lambda *_: b"lost\n")
+def test_writer_handles_non_blocking_descriptor(tmp_path: Path) -> None:
+    """O_NONBLOCK is shared by all users of a pipe, so another process may set it."""
+    read_fd, write_fd = os.pipe()
+    os.set_blocking(write_fd, False)
+    sink = LogWriter(write_fd, lambda *_: b"lost\n")
     sink.put(b"x" * 99_999 + b"\n")
-    got = b""
-    while len(got) < 100_000:
-        got += os.read(reading, 1 << 16)
-    assert got == b"x" * 99_999 + b"\n"
+    received = b""
+    while len(received) < 100_000:
+        received += os.read(read_fd, 1 << 16)
+    assert received == b"x" * 99_999 + b"\n"
     sink.close()
-    os.close(reading)
-    os.close(writing)
+    os.close(read_fd)
+    os.close(write_fd)

@@ -1,4 +1,4 @@
-"""What is told to a service manager, when, and over which socket."""
+"""systemd notifications: their content, timing and socket."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def listener(address: str) -> socket.socket:
     return receiver
 
 
-def heard(receiver: socket.socket) -> dict[str, str]:
+def receive(receiver: socket.socket) -> dict[str, str]:
     return dict(line.split("=", 1) for line in receiver.recv(4096).decode().split("\n"))
 
 
@@ -36,13 +36,13 @@ def test_one_datagram_carries_all_fields(kind: str, tmp_path: Path) -> None:
     address = str(tmp_path / "notify") if kind == "path" else f"@elastic-{uuid.uuid4()}"
     with listener(address) as receiver:
         assert NotifySocket(address).send(READY=1, STATUS="two\nlines")
-        assert heard(receiver) == {"READY": "1", "STATUS": "two lines"}
+        assert receive(receiver) == {"READY": "1", "STATUS": "two lines"}
 
 
 def test_without_a_service_manager_nothing_happens(tmp_path: Path) -> None:
     assert not NotifySocket(None).send(READY=1)
     assert not NotifySocket(str(tmp_path / "nobody")).send(READY=1)
-    SystemdNotifier(NotifyConfig()).tick(lambda: pytest.fail("asked for a sentence that nobody reads"), serving=True)
+    SystemdNotifier(NotifyConfig()).tick(lambda: pytest.fail("the status was built needlessly"), serving=True)
 
 
 def test_a_lack_of_descriptors_only_delays_ready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,25 +52,25 @@ def test_a_lack_of_descriptors_only_delays_ready(tmp_path: Path, monkeypatch: py
     address = str(tmp_path / "notify")
     with listener(address) as receiver:
         sender = NotifySocket(address)
-        with monkeypatch.context() as short:
-            short.setattr(socket, "socket", refuse)
+        with monkeypatch.context() as patch:
+            patch.setattr(socket, "socket", refuse)
             assert not sender.send(READY=1)
         assert sender.send(WATCHDOG=1)
-        assert heard(receiver) == {"WATCHDOG": "1", "READY": "1"}
+        assert receive(receiver) == {"WATCHDOG": "1", "READY": "1"}
 
 
-def test_a_manager_that_does_not_read_stops_nobody(tmp_path: Path) -> None:
+def test_stalled_manager_does_not_block(tmp_path: Path) -> None:
     address = str(tmp_path / "notify")
     with listener(address):
         sender = NotifySocket(address)
-        began = time.monotonic()
-        taken = [sender.send(WATCHDOG=1) for _ in range(2000)]
-    assert taken[0] and not taken[-1]
-    assert time.monotonic() - began < SLACK_S
+        started = time.monotonic()
+        accepted = [sender.send(WATCHDOG=1) for _ in range(2000)]
+    assert accepted[0] and not accepted[-1]
+    assert time.monotonic() - started < SLACK_S
 
 
 @pytest.mark.parametrize("next_field", ["WATCHDOG", "RELOADING", "STOPPING"])
-def test_ready_that_found_no_room_goes_with_the_next_datagram_while_it_holds(next_field: str, tmp_path: Path) -> None:
+def test_undelivered_ready_is_resent_unless_cancelled(next_field: str, tmp_path: Path) -> None:
     address = str(tmp_path / "notify")
     with listener(address) as receiver:
         sender, queued = NotifySocket(address), 0
@@ -78,12 +78,12 @@ def test_ready_that_found_no_room_goes_with_the_next_datagram_while_it_holds(nex
             queued += 1
         assert not sender.send(READY=1) and not sender.send(**{next_field: 1})
         for _ in range(queued):
-            heard(receiver)
+            receive(receiver)
         assert sender.send(STATUS="a") and sender.send(STATUS="b")
-        assert ["READY" in heard(receiver) for _ in range(2)] == [next_field == "WATCHDOG", False]
+        assert ["READY" in receive(receiver) for _ in range(2)] == [next_field == "WATCHDOG", False]
 
 
-def test_the_environment_is_taken_and_not_left_to_children(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_environment_is_read_and_removed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NOTIFY_SOCKET", "/run/notify")
     monkeypatch.setenv("WATCHDOG_USEC", "30000000")
     monkeypatch.setenv("WATCHDOG_PID", str(os.getpid()))
@@ -99,7 +99,7 @@ def test_pings_meant_for_another_process_are_not_sent(monkeypatch: pytest.Monkey
     assert NotifyConfig.pop_from_env() == NotifyConfig("@x", None)
 
 
-def test_a_hung_service_says_where_when_systemd_aborts_it() -> None:
+def test_abort_prints_a_traceback() -> None:
     program = "import os; from watchdog.system.sd_notify import NotifyConfig; NotifyConfig.pop_from_env(); os.abort()"
     environment = {**os.environ, "NOTIFY_SOCKET": "@x", "WATCHDOG_USEC": "30000000"}
     run = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=False)
@@ -107,7 +107,7 @@ def test_a_hung_service_says_where_when_systemd_aborts_it() -> None:
     assert 'File "<string>", line 1' in run.stderr
 
 
-def test_a_start_asks_for_time_until_it_serves_and_is_ready_once() -> None:
+def test_startup_extends_timeout_until_ready() -> None:
     schedule = NotifySchedule(None)
     assert schedule.tick(0.0, "starting", serving=False) == {"EXTEND_TIMEOUT_USEC": 60_000_000, "STATUS": "starting"}
     assert schedule.tick(1.0, "starting", serving=False) == {}
@@ -117,14 +117,14 @@ def test_a_start_asks_for_time_until_it_serves_and_is_ready_once() -> None:
     assert schedule.tick(61.0, "serving", serving=True) == {"STATUS": "serving"}
 
 
-def test_a_sentence_that_changes_all_the_time_is_not_sent_all_the_time() -> None:
+def test_changing_status_is_rate_limited() -> None:
     schedule = NotifySchedule(None)
     schedule.tick(0.0, "0", serving=True)
-    told = [schedule.tick(turn / 10, f"{turn}", serving=True) for turn in range(1, 31)]
-    assert sum("STATUS" in fields for fields in told) == 3
+    ticks = [schedule.tick(step / 10, f"{step}", serving=True) for step in range(1, 31)]
+    assert sum("STATUS" in fields for fields in ticks) == 3
 
 
-def test_no_time_is_asked_for_to_start_while_stopping() -> None:
+def test_startup_timeout_is_not_extended_while_stopping() -> None:
     assert "EXTEND_TIMEOUT_USEC" not in NotifySchedule(None).tick(0.0, "stopping", serving=False, stopping=True)
 
 
@@ -133,10 +133,7 @@ def test_no_time_is_asked_for_to_start_while_stopping() -> None:
     serving=st.booleans(),
     watchdog_s=st.floats(2.5, 60.0),
 )
-def test_a_loop_that_turns_each_second_never_misses_a_period(
-    gaps: list[float], serving: bool, watchdog_s: float
-) -> None:
-    """Pings come in time, and time for the start is asked for before it is over."""
+def test_loop_that_ticks_each_second_misses_no_deadline(gaps: list[float], serving: bool, watchdog_s: float) -> None:
     schedule = NotifySchedule(watchdog_s)
     now = pinged = extended = 0.0
     for gap in gaps:
@@ -148,32 +145,32 @@ def test_a_loop_that_turns_each_second_never_misses_a_period(
         assert serving or now - extended < START_EXTENSION_S
 
 
-def test_reload_says_when_it_began_and_only_of_a_service_that_is_ready(tmp_path: Path) -> None:
+def test_reload_is_announced_only_by_a_ready_service(tmp_path: Path) -> None:
     address = str(tmp_path / "notify")
     with listener(address) as receiver:
         notifier = SystemdNotifier(NotifyConfig(address))
         notifier.notify_reloading()
         notifier.notify_ready()
         notifier.tick(lambda: "serving", serving=True)
-        assert heard(receiver) == {"READY": "1", "STATUS": "serving"}  # the first of all
+        assert receive(receiver) == {"READY": "1", "STATUS": "serving"}  # nothing was sent before
 
         before = time.monotonic()
         notifier.notify_reloading()
-        said = heard(receiver)
-        assert said["RELOADING"] == "1"
-        assert before <= int(said["MONOTONIC_USEC"]) / 1e6 + 1e-5 <= time.monotonic() + 1e-5
+        reloading = receive(receiver)
+        assert reloading["RELOADING"] == "1"
+        assert before <= int(reloading["MONOTONIC_USEC"]) / 1e6 + 1e-5 <= time.monotonic() + 1e-5
         notifier.notify_ready()
-        assert heard(receiver) == {"READY": "1"}
+        assert receive(receiver) == {"READY": "1"}
 
         notifier.notify_stopping(25.0)
-        assert heard(receiver) == {"STOPPING": "1", "EXTEND_TIMEOUT_USEC": "25000000"}
+        assert receive(receiver) == {"STOPPING": "1", "EXTEND_TIMEOUT_USEC": "25000000"}
         notifier.notify_ready()
         notifier.tick(lambda: "stopping", serving=False)
         receiver.settimeout(0.2)
-        left = []
+        remaining = []
         try:
             while True:
-                left.append(heard(receiver))
+                remaining.append(receive(receiver))
         except TimeoutError:
             pass
-        assert not [fields for fields in left if "READY" in fields or "EXTEND_TIMEOUT_USEC" in fields]
+        assert not [fields for fields in remaining if "READY" in fields or "EXTEND_TIMEOUT_USEC" in fields]

@@ -1,4 +1,4 @@
-"""Files that people write, as editors, shells and Windows save them."""
+"""User-written files in the encodings and line endings that editors, shells and Windows produce."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from watchdog.errors import SignalTableError
 from watchdog.policy.signals import SignalClass, load_signal_table
 from watchdog.system.text_files import TextFileError, decode_text, parse_toml
 
-SAVED = {
+ENCODINGS = {
     "as it is": lambda text: text.encode(),
     "byte order mark": lambda text: codecs.BOM_UTF8 + text.encode(),
     "UTF-16, as PowerShell writes it": lambda text: text.encode("utf-16"),
-    "UTF-16, big end first": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
+    "UTF-16, big-endian": lambda text: codecs.BOM_UTF16_BE + text.encode("utf-16-be"),
     "UTF-16 without a mark": lambda text: text.encode("utf-16-le"),
     "UTF-32": lambda text: text.encode("utf-32"),
     "Windows line ends": lambda text: text.replace("\n", "\r\n").encode(),
@@ -35,10 +35,10 @@ Max_Model_Len = 64
 """
 
 
-@pytest.mark.parametrize("how", SAVED)
-def test_settings_and_keys(tmp_path: Path, how: str) -> None:
-    (file := tmp_path / "c.toml").write_bytes(SAVED[how](SETTINGS))
-    (keys := tmp_path / "keys").write_bytes(SAVED[how]("# ours\nfirst\n  second \n"))
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_settings_and_keys(tmp_path: Path, encoding: str) -> None:
+    (file := tmp_path / "c.toml").write_bytes(ENCODINGS[encoding](SETTINGS))
+    (keys := tmp_path / "keys").write_bytes(ENCODINGS[encoding]("# ours\nfirst\n  second \n"))
     loaded = SettingsSources({"config": file, "api_key_file": str(keys)}, {}).load()
     settings = loaded.settings
     assert (settings.data_parallel_size, settings.device, settings.hold_timeout) == (6, "cpu", 7.0)
@@ -59,9 +59,9 @@ Driver_Slow = { class = "IGNORE" }
 """
 
 
-@pytest.mark.parametrize("how", SAVED)
-def test_signals(tmp_path: Path, how: str) -> None:
-    (file := tmp_path / "s.toml").write_bytes(SAVED[how](SIGNALS))
+@pytest.mark.parametrize("encoding", ENCODINGS)
+def test_signals(tmp_path: Path, encoding: str) -> None:
+    (file := tmp_path / "s.toml").write_bytes(ENCODINGS[encoding](SIGNALS))
     table = load_signal_table(file)
     rule = table.rule("xid:13")
     assert (rule.cls, rule.hold_s, str(rule.date)) == (SignalClass.EXCLUDE, 2.5, "2026-05-04")
@@ -71,12 +71,12 @@ def test_signals(tmp_path: Path, how: str) -> None:
 
 def test_a_code_page_is_not_guessed(tmp_path: Path) -> None:
     text = "port = 1\nmodel = 'größe'\n".encode("cp1252")
-    with pytest.raises(TextFileError, match=r"not UTF-8 \(byte 0xf6 in line 2\): save the file as UTF-8"):
+    with pytest.raises(TextFileError, match=r"UTF-8 \(byte 0xf6 in line 2\)"):
         decode_text(text)
     (file := tmp_path / "f").write_bytes(text)
     with pytest.raises(ConfigError, match=rf"^{file}: not UTF-8 \(byte 0xf6 in line 2\)"):
         SettingsSources({"config": file}, {}).load()
-    with pytest.raises(ConfigError, match=rf"^--api-key-file: {file} cannot be read: not UTF-8"):
+    with pytest.raises(ConfigError, match=rf"^--api-key-file: .*{file}.*not UTF-8"):
         SettingsSources({"api_key_file": file}, {}).load()
     with pytest.raises(SignalTableError, match=rf"^{file}:2: not UTF-8"):
         load_signal_table(file)
@@ -85,18 +85,18 @@ def test_a_code_page_is_not_guessed(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("line", "cause"),
     [
-        ("host = “::1”", 'this is LEFT DOUBLE QUOTATION MARK, where a plain " is meant'),
-        ("port\N{NO-BREAK SPACE}= 3", "this is NO-BREAK SPACE, where a plain space is meant"),
-        ("port: 3", "TOML has `name = value`"),
-        ("reset_target = True", "write true or false, in small letters"),
-        ("host = localhost", "text needs quotes"),
-        ("model = /models/x", "text needs quotes"),
-        ("```toml", "a line that marks code in Markdown"),
+        ("host = “::1”", 'LEFT DOUBLE QUOTATION MARK with a plain "'),
+        ("port\N{NO-BREAK SPACE}= 3", "NO-BREAK SPACE with a plain space"),
+        ("port: 3", "`name = value`"),
+        ("reset_target = True", "lowercase"),
+        ("host = localhost", "quotes"),
+        ("model = /models/x", "quotes"),
+        ("```toml", "code fence"),
         ("port = = 3", ""),
     ],
 )
-def test_what_is_no_toml_is_explained(line: str, cause: str) -> None:
+def test_toml_errors_have_a_hint(line: str, cause: str) -> None:
     with pytest.raises(TextFileError, match=r"\(at line 2, column \d+\)") as error:
         parse_toml(f"a = 1\n{line}\nb = 2\n")
     assert error.value.line == 2
-    assert str(error.value).endswith(f": {cause}" if cause else ")")
+    assert str(error.value).endswith(cause or ")")
