@@ -1,6 +1,6 @@
-"""The agent: what a further host has of the daemon. It starts ranks, and carries what they say to the first host.
+"""The agent, which runs the ranks of a worker node and relays their connections to the head node.
 
-It owns here what keeper and supervisor own there: runtime directory, fence word, zygote, lifelines. It decides nothing.
+It owns this node's runtime directory, fence word, zygote and lifelines, but the supervisor makes all decisions.
 """
 
 from __future__ import annotations
@@ -64,41 +64,26 @@ log = structlog.get_logger(__name__)
 TO_AGENT: Final = Decoder[m.ToAgent](m.ToAgent)
 
 HEARTBEAT_INTERVAL_S: Final = 0.1
-
 RETRY_INTERVAL_S: Final = 0.2
-
-SLOW_RETRY_INTERVAL_S: Final = 1.0
-"""Between two attempts to reach a first host that has been absent for long."""
-
+SLOW_RETRY_INTERVAL_S: Final = 1.0  # after KILL_RANKS_AFTER_S without contact
 KILL_TIMEOUT_S: Final = 5.0
+STOP_TIMEOUT_S: Final = 15.0  # from a signal to the exit of the last process, not counting the time to drain requests
+JOB_STOP_WINDOW_S: Final = 2.0  # signals within this time are one stop of the whole job, whichever node gets its first
 
-STOP_TIMEOUT_S: Final = 15.0
-"""From a signal to the end of the last process, at the most, beside the time that requests have to finish."""
-
-JOB_STOP_WINDOW_S: Final = 2.0
-"""Signals so close to each other are one stop of the whole job, whichever host gets its own first."""
-
-KILL_RANKS_AFTER_S: Final = 20.0
-"""Ranks are ended when the first host has not answered for this long: a supervisor that dies is replaced sooner."""
-
+# How long the head node may be unreachable before the agent acts.
 REFUSE_CLIENTS_AFTER_S: Final = 2.0
-"""Clients are sent elsewhere when the first host has not answered for this long."""
-
-EXIT_AFTER_S: Final = 60.0
-"""An agent that serves one daemon only ends when its first host has not answered for this long."""
+KILL_RANKS_AFTER_S: Final = 20.0  # a supervisor failover takes less
+EXIT_AFTER_S: Final = 60.0  # only with `AgentConfig.once`
 
 
 @dataclass(frozen=True)
 class AgentConfig:
-    """`name`: of this host. `ranks`: for how many it has room; None: one, or as many as there are GPUs. `interface`:
-    over which they reach those elsewhere. `once`: for one daemon, and not for the next."""
-
     name: str
     version: str
     device: Device
-    ranks: int | None
-    interface: str
-    once: bool = False
+    ranks: int | None  # None: one rank on CPU, or as many as there are GPUs
+    interface: str  # the network interface for collectives between nodes
+    once: bool = False  # exit with the daemon instead of waiting for the next one
     watchdog_flags: tuple[str, ...] = ()
 
 
@@ -111,7 +96,7 @@ class Agent:
         notifier: SystemdNotifier,
         clients: ClientPorts,
     ) -> None:
-        """`notifier`: speaks to the service manager. Raises StartError when the runtime directory cannot be used."""
+        """Raises StartError if the runtime directory cannot be used."""
         self._config = config
         self._notifier = notifier
         self._runtime = runtime
@@ -121,7 +106,7 @@ class Agent:
         self._tasks = BackgroundTasks(lambda error: self._stop(1, error))
         self._events = EventLog()
         on_gpus = config.device is Device.CUDA
-        # Quarantine of real GPUs has to outlive a reboot, as it does in the watchdog's own state directory.
+        # The quarantine of real GPUs must survive a reboot, so they use the watchdog's default state directory.
         options = () if on_gpus else ("--state-dir", str(runtime.path / "state"), "--simulated")
         self._watchdog = WatchdogProcess(
             WatchdogMode.SPAWN, runtime.path, (*options, *config.watchdog_flags), self._events
@@ -145,12 +130,12 @@ class Agent:
         self._logged_error: str | None = None
         self._reported_watchdog = m.NodeWatchdogStatus()
         self._has_join_config = self._joined = self._link_down = False
-        self._verdicts_resent = False  # verdicts, for this supervisor
-        self._stop_requested_at: float | None = None  # to stop
-        self._drain_deadline = 0.0  # by a daemon that stops
+        self._verdicts_resent = False  # to the current supervisor
+        self._stop_requested_at: float | None = None
+        self._drain_deadline = 0.0  # set by a daemon that is shutting down
 
     async def run(self) -> int:
-        """Until `stop`. Returns the exit status."""
+        """Run until stopped, and return the exit status."""
         install_caller_runs_executor()
         become_subreaper()
         remove_heartbeat_pages(self._runtime.stable_path)
@@ -182,27 +167,25 @@ class Agent:
         self._tasks.spawn(self._watchdog.run())
 
     async def _find_gpus(self) -> tuple[str, ...]:
-        """Raises StartError, ConfigError."""
+        """Return the usable GPUs. Raises StartError or ConfigError."""
         ranks = self._config.ranks
         try:
-            found = self._watchdog_handler.initialize(await query_gpus())
+            gpus = self._watchdog_handler.initialize(await query_gpus())
         except GpuDiscoveryError as error:
-            raise StartError(f"the GPUs of this host: {error}") from error
-        if not found:
-            raise StartError(f"none of this host's GPUs can be used: see `nvidia-smi -L`, and ${VISIBLE_DEVICES_ENV}")
-        if ranks is not None and ranks < len(found):
-            raise ConfigError(
-                f"--ranks {ranks}: this host has {len(found)} GPUs: name those to be used in ${VISIBLE_DEVICES_ENV}"
-            )
-        if ranks is not None and ranks > len(found):  # one that has failed must not keep the others out
-            log.warning(
-                "gpus_missing", reason=f"--ranks {ranks}: this host joins with the {len(found)} GPUs that it has"
-            )
-        return found
+            raise StartError(f"cannot list the GPUs of this node: {error}") from error
+        if not gpus:
+            raise StartError(f"this node has no usable GPU. Check `nvidia-smi -L` and ${VISIBLE_DEVICES_ENV}")
+        if ranks is not None and ranks < len(gpus):
+            raise ConfigError(f"--ranks {ranks}: this node has {len(gpus)} GPUs. Select some in ${VISIBLE_DEVICES_ENV}")
+        if ranks is not None and ranks > len(gpus):  # a failed GPU must not keep the others out of service
+            log.warning("gpus_missing", reason=f"--ranks {ranks}: this node joins with only {len(gpus)} GPUs")
+        return gpus
 
     def stop(self) -> None:
-        """Ranks serve on for a moment, and to the end of a daemon that stops too. Asked again later, it waits no
-        longer."""
+        """Begin to stop. Ranks keep serving briefly, or until the end of a daemon that is also shutting down.
+
+        A second call stops immediately, unless it comes so soon that a parent may have forwarded the same signal.
+        """
         now = time.monotonic()
         if self._stop_requested_at is None:
             self._stop_requested_at = now
@@ -211,16 +194,14 @@ class Agent:
             if self._daemon_id and (self._joined or self._ranks.rank_pids):
                 self._tasks.spawn(self._stop_after_drain(now + JOB_STOP_WINDOW_S))
             else:
-                self._stop(0, "asked to")
-        elif (
-            now - self._stop_requested_at > JOB_STOP_WINDOW_S
-        ):  # else a parent may have handed on what all processes got
-            self._stop(0, "asked to again")
+                self._stop(0, "stop requested")
+        elif now - self._stop_requested_at > JOB_STOP_WINDOW_S:
+            self._stop(0, "stop requested again")
 
-    async def _stop_after_drain(self, until: float) -> None:
-        while time.monotonic() < max(until, self._drain_deadline):
+    async def _stop_after_drain(self, earliest: float) -> None:
+        while time.monotonic() < max(earliest, self._drain_deadline):
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
-        self._stop(0, "asked to")
+        self._stop(0, "stop requested")
 
     def _extend_stop_timeout(self) -> None:
         if self._stop_requested_at is not None:
@@ -237,40 +218,36 @@ class Agent:
         self._ranks = ChildProcesses(
             self._zygote, self._tasks, self._events, self._on_rank_exit, lambda: None, lambda _status: None
         )
-        self._ranks.on_rank_reaped = lambda who, status: self._send(m.RankReaped(*who, status))
+        self._ranks.on_rank_reaped = lambda identity, status: self._send(m.RankReaped(*identity, status))
         process = self._zygote_process
         await self._zygote.connect(lambda: self._on_zygote_exit(process))
 
     def _on_zygote_exit(self, process: ZygoteProcess) -> None:
         if process is self._zygote_process:
-            self._stop(1, "the zygote has ended, and its children with it")
+            self._stop(1, "the zygote exited, and its children with it")
 
     async def _reset(self) -> None:
-        """For another daemon, which counts epochs and incarnations from the start: nothing of the last one is left."""
+        """Discard all state of the previous daemon, because a new one counts epochs and incarnations from the start."""
         self._ranks.kill_all()
         await self._ranks.wait_all(KILL_TIMEOUT_S)
-        before, self._zygote_process = (
-            self._zygote_process,
-            ZygoteProcess((), self._config.interface, self._runtime.scratch),
-        )
+        previous = self._zygote_process
+        self._zygote_process = ZygoteProcess((), self._config.interface, self._runtime.scratch)
         self._ready = self._configure_request = None
         self._zygote.stop()
-        before.kill()
+        previous.kill()
         for lifeline in self._runtime.scratch.glob("lifeline-*"):
             try_unlink(lifeline)
         self._fence.reset()
         await self._connect_zygote()
 
-    # The first host.
-
     async def _connection_loop(self) -> None:
         while not self._exit_code.done():
-            path = self._runtime.control_socket  # as its ranks do
+            path = self._runtime.control_socket  # through the proxy, like the ranks
             reader, self._supervisor = await asyncio.open_unix_connection(path, limit=MAX_LINE_BYTES)
             answered = False
             try:
                 self._send(self._make_hello())
-                self._reported_watchdog = m.NodeWatchdogStatus()  # this one has heard of no trouble
+                self._reported_watchdog = m.NodeWatchdogStatus()  # a new supervisor knows of no watchdog error
                 async for message in TO_AGENT.messages(reader):
                     answered = True
                     await self._on_message(message)
@@ -285,14 +262,14 @@ class Agent:
                 self._last_contact_at = time.monotonic()
             self._log_unreachable(self._proxy.last_error)
             silent_s = time.monotonic() - self._last_contact_at
-            absent = silent_s > KILL_RANKS_AFTER_S
+            orphaned = silent_s > KILL_RANKS_AFTER_S
             if silent_s > REFUSE_CLIENTS_AFTER_S:
                 self._clients.stop_listening()
             if self._config.once and silent_s > EXIT_AFTER_S:
-                self._stop(0, f"nothing was heard of the first host for {EXIT_AFTER_S:g} s")
-            if absent:
+                self._stop(0, f"the head node has not responded for {EXIT_AFTER_S:g} s")
+            if orphaned:
                 self._kill_orphaned_ranks()
-            await asyncio.sleep(SLOW_RETRY_INTERVAL_S if absent else RETRY_INTERVAL_S)
+            await asyncio.sleep(SLOW_RETRY_INTERVAL_S if orphaned else RETRY_INTERVAL_S)
 
     def _log_unreachable(self, error: str | None) -> None:
         if error != self._logged_error and error is not None:
@@ -300,17 +277,16 @@ class Agent:
         self._logged_error = error
 
     def _kill_orphaned_ranks(self) -> None:
-        """Nobody fences ranks that have no first host: they were given up there."""
+        """Kill all ranks, because the head node has given up on them and can no longer fence them."""
         self._drain_deadline = 0.0
         if self._ranks.rank_pids:
-            log.warning("ranks_ended", reason=f"nothing was heard of the first host for {KILL_RANKS_AFTER_S:g} s")
+            log.warning("ranks_ended", reason=f"the head node has not responded for {KILL_RANKS_AFTER_S:g} s")
             self._ranks.kill_all()
 
     def _make_hello(self) -> m.AgentHello:
-        ranks = tuple(m.RemoteRank(*who, pids) for who, pids in self._ranks.rank_pids.items())
-        place = self._config
+        ranks = tuple(m.RemoteRank(*identity, pids) for identity, pids in self._ranks.rank_pids.items())
         store = self._proxy.store_port, self._proxy.store_host
-        return m.AgentHello(place.name, place.version, self._gpus, ranks, self._daemon_id, *store)
+        return m.AgentHello(self._config.name, self._config.version, self._gpus, ranks, self._daemon_id, *store)
 
     def _send(self, message: m.FromAgent) -> None:
         if self._supervisor is not None and not self._supervisor.is_closing():
@@ -321,7 +297,7 @@ class Agent:
             case m.JoinConfig():
                 self._has_join_config, self._verdicts_resent = True, False
                 self._log_unreachable(None)
-                self._tasks.spawn(self._join(message))  # beside the rest: fences do not wait for a model
+                self._tasks.spawn(self._join(message))  # in the background, so that fences do not wait for the model
             case m.JoinRejected(reason, final):
                 if final:
                     return self._stop(ConfigError.exit_code, reason)
@@ -330,17 +306,17 @@ class Agent:
             case m.JoinAccepted():
                 self._joined = True
                 self._tasks.spawn(self._open_client_ports())
-            case m.StartRemoteRank(order, gpus):
-                self._rank_gpus[order.rank, order.incarnation] = gpus
-                self._tasks.spawn(self._fork_rank(order))
-            case m.KillRemoteRank(rank, incarnation, doubtful):
-                self._ranks.kill_rank((rank, incarnation), doubtful)
+            case m.StartRemoteRank(request, gpus):
+                self._rank_gpus[request.rank, request.incarnation] = gpus
+                self._tasks.spawn(self._fork_rank(request))
+            case m.KillRemoteRank(rank, incarnation, dump_stacks):
+                self._ranks.kill_rank((rank, incarnation), dump_stacks)
             case m.WatchLifeline(rank, incarnation, lifeline):
                 self._ranks.watch_lifeline((rank, incarnation), lifeline)
             case m.FenceEpoch(epoch):
                 self._fence.fence(epoch)
                 self._send(m.EpochFenced(epoch))
-                if not self._verdicts_resent:  # a supervisor that takes over drops verdicts until its first fence
+                if not self._verdicts_resent:  # after a failover, the supervisor drops verdicts until its first fence
                     self._verdicts_resent = True
                     self._watchdog_handler.request_resend()
             case m.ReleaseGpu(gpu):
@@ -348,14 +324,14 @@ class Agent:
             case m.PrefetchCheckpoint():
                 if self._ready and self._configure_request and (directory := self._ready.model_info.directory):
                     self._tasks.spawn(self._checkpoint.prefetch(Path(directory), self._configure_request.arguments))
-            case m.ShutdownStarted(left_s):
-                self._drain_deadline = time.monotonic() + left_s
+            case m.ShutdownStarted(remaining_s):
+                self._drain_deadline = time.monotonic() + remaining_s
                 self._extend_stop_timeout()
             case m.Shutdown():
                 self._drain_deadline = 0.0
                 self._ranks.kill_all()
                 if self._config.once or self._stop_requested_at is not None:
-                    self._stop(0, "the daemon has ended")
+                    self._stop(0, "the daemon has shut down")
             case _:
                 assert_never(message)
 
@@ -368,7 +344,7 @@ class Agent:
             await self._configure(join_config)
 
     async def _configure(self, join_config: m.JoinConfig) -> None:
-        """Have the zygote judge what the first host's has judged, once for each life of a daemon."""
+        """Have the zygote validate the head node's configuration, once per daemon, and report the result."""
         if self._daemon_id != join_config.daemon_id or self._configure_request != join_config.configure:
             if self._configure_request is not None:
                 self._drain_deadline = 0.0
@@ -377,29 +353,26 @@ class Agent:
             log.info("joined", life=join_config.daemon_id)
         if self._ready is None:
             try:
-                judged = await self._zygote.call(join_config.configure, ModelInfo)
+                model = await self._zygote.call(join_config.configure, ModelInfo)
                 files = await self._zygote.call(GetModelDigest(), ModelDigest)
                 if not (await self._zygote.call(CheckAccess(str(self._runtime.stable_path)), AccessResult)).accessible:
                     self._runtime.use_plain_path()
                 if not self._gpus:
-                    processes = (self._config.ranks or 1) * judged.tp_size
-                    self._start_watchdog(
-                        await asyncio.to_thread(create_simulated_gpus, self._runtime.path, processes, 1, 0)
-                    )
+                    count = (self._config.ranks or 1) * model.tp_size
+                    gpus = await asyncio.to_thread(create_simulated_gpus, self._runtime.path, count, 1, 0)
+                    self._start_watchdog(gpus)
             except ElasticError as error:
                 self._send(m.AgentFailed(str(error)))
                 return self._stop(error.exit_code, str(error))
-            self._ready = m.AgentReady(judged, files.digest, self._gpus)
+            self._ready = m.AgentReady(model, files.digest, self._gpus)
         self._send(self._ready)
         if self._watchdog_handler.gpus is not None:
             self._send(self._watchdog_handler.gpus)
 
-    # Ranks.
-
     async def _fork_rank(self, request: ForkRank) -> None:
         self._check_runtime_dir(None)
         runtime = self._runtime
-        ours = replace(
+        local_request = replace(
             request,
             control_socket=runtime.control_socket,
             fence_word=str(runtime.fence_word),
@@ -409,17 +382,17 @@ class Agent:
             input_address=runtime.zmq_addresses["input_address"],
             output_address=runtime.zmq_addresses["output_address"],
         )
-        who = request.rank, request.incarnation
+        identity = request.rank, request.incarnation
         try:
-            await self._ranks.fork_rank(ours)
+            await self._ranks.fork_rank(local_request)
         except ControlClosed:
             return
         except ElasticError as error:
-            return self._send(m.RankForkFailed(*who, str(error)))
-        self._send(m.RankForked(m.RemoteRank(*who, self._ranks.rank_pids.get(who, ()))))
+            return self._send(m.RankForkFailed(*identity, str(error)))
+        self._send(m.RankForked(m.RemoteRank(*identity, self._ranks.rank_pids.get(identity, ()))))
 
     def _rank_bindings(self) -> RankBindings:
-        return {who: (self._rank_gpus.get(who, ()), pids) for who, pids in self._ranks.rank_pids.items()}
+        return {identity: (self._rank_gpus.get(identity, ()), pids) for identity, pids in self._ranks.rank_pids.items()}
 
     def _on_rank_exit(self, identity: Identity, exit_reason: str | None) -> None:
         self._rank_gpus.pop(identity, None)
@@ -427,20 +400,20 @@ class Agent:
         try_unlink(page_path(Path(self._runtime.stable_path), identity[1]))
 
     def _on_link_broken(self, pid: int) -> None:
-        """What it was sent, or has said, may be lost: an answer that never comes is worse than a rank that starts."""
-        for who, pids in self._ranks.rank_pids.items():
+        """Kill a rank whose requests or outputs may have been lost. A restart is better than a request that hangs."""
+        for (rank, incarnation), pids in self._ranks.rank_pids.items():
             if pid in pids:
-                hint = "if this host stays joined meanwhile, check firewalls and the MTU on the way to the first one"
-                log.warning("rank_cut_off", rank=who[0], incarnation=who[1], hint=hint)
-                self._ranks.kill_rank(who, dump_stacks=False)
+                hint = "if this node stays joined, check the firewalls and the MTU on the path to the head node"
+                log.warning("rank_cut_off", rank=rank, incarnation=incarnation, hint=hint)
+                self._ranks.kill_rank((rank, incarnation), dump_stacks=False)
 
     async def _heartbeat_loop(self) -> None:
         while not self._exit_code.done():
             self._send(m.AgentHeartbeat(pages := self._read_heartbeat_pages()))
-            # At once where a page is missing: until it is back, the first host's watchdog finds no hang.
+            # Check immediately if a page is missing, because the head node's watchdog detects no hang without it.
             self._check_runtime_dir(None if len(pages) < len(self._ranks.rank_pids) else time.monotonic())
             output.ensure_relay_running()
-            if self._ready is not None:  # until then there are children that others wait for
+            if self._ready is not None:  # before that, other code waits for children of its own
                 reap_orphans({self._zygote_process.pid, self._watchdog.pid or 0})
             self._report_watchdog()
             self._check_link()
@@ -448,47 +421,45 @@ class Agent:
             await asyncio.sleep(HEARTBEAT_INTERVAL_S)
 
     def _check_link(self) -> None:
-        before, self._link_down = self._link_down, self._proxy.unacked_s > REFUSE_CLIENTS_AFTER_S
+        was_down, self._link_down = self._link_down, self._proxy.unacked_s > REFUSE_CLIENTS_AFTER_S
         if self._link_down:
             self._clients.stop_listening()
-        elif before and self._joined:
+        elif was_down and self._joined:
             self._tasks.spawn(self._open_client_ports())
 
     def _check_runtime_dir(self, now: float | None) -> None:
-        """`now`: as for `RuntimeDir.look`."""
+        """Restore a deleted runtime directory. With `now` None, check even if the last check was recent."""
         runtime, before = self._runtime, self._runtime.error
         runtime.extra_pinned = [str(page_path(Path(), incarnation)) for _, incarnation in self._rank_gpus]
         if runtime.check(now) or runtime.error != before:
             self._events.record("runtime_dir_lost", {"runtime_dir": str(runtime.path), "trouble": runtime.error})
 
     def _report_watchdog(self) -> None:
-        watch = m.NodeWatchdogStatus(self._watchdog.error, self._watchdog.state is WatchdogState.CRASH_LOOP)
-        if watch != self._reported_watchdog:
-            self._reported_watchdog = watch
-            self._send(watch)
+        status = m.NodeWatchdogStatus(self._watchdog.error, self._watchdog.state is WatchdogState.CRASH_LOOP)
+        if status != self._reported_watchdog:
+            self._reported_watchdog = status
+            self._send(status)
 
     def _status_line(self) -> str:
-        """For whoever asks the service manager."""
         if self._joined:
-            return f"joined the first host; ranks here: {len(self._ranks.rank_pids)}"
+            return f"joined the head node; local ranks: {len(self._ranks.rank_pids)}"
         if self._has_join_config:
-            return "joining the first host: comparing the model with its own"
-        return "waiting for the first host" + (f" ({self._logged_error})" if self._logged_error else "")
+            return "joining the head node: comparing the model"
+        return "waiting for the head node" + (f" ({self._logged_error})" if self._logged_error else "")
 
     def _read_heartbeat_pages(self) -> dict[int, str]:
         pages = {}
-        for (_, incarnation), (_, *followers) in self._ranks.rank_pids.items():
-            with contextlib.suppress(OSError):  # it has none yet
-                pages[incarnation] = base64.b64encode(
-                    export_page(self._runtime.stable_path, incarnation, followers)
-                ).decode()
+        for (_, incarnation), (_, *tp_worker_pids) in self._ranks.rank_pids.items():
+            with contextlib.suppress(OSError):  # the rank has no page yet
+                page = export_page(self._runtime.stable_path, incarnation, tp_worker_pids)
+                pages[incarnation] = base64.b64encode(page).decode()
         return pages
 
 
 def _migrate_watchdog_state(runtime_dir: Path) -> None:
-    """Earlier agents kept quarantine in the runtime directory."""
-    old, new = (place / STATE_FILE_NAME for place in (runtime_dir / "state", default_state_dir(runtime_dir)))
-    with contextlib.suppress(OSError):  # the watchdog says what is wrong with its directory
+    """Move the watchdog's state out of the runtime directory, where earlier releases kept it."""
+    old, new = runtime_dir / "state" / STATE_FILE_NAME, default_state_dir(runtime_dir) / STATE_FILE_NAME
+    with contextlib.suppress(OSError):  # the watchdog reports an unusable state directory itself
         if old.exists() and not new.exists():
             new.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             shutil.move(old, new)

@@ -1,8 +1,6 @@
-"""The process of the hub, as the keeper has it: another one takes its place when it dies or hangs.
+"""The hub, a process on the head node that relays connections from worker nodes to local sockets.
 
-Where other hosts come in: a process of the first host that hands their connections on to local sockets.
-
-It is no part of the supervisor, so that requests of ranks elsewhere go on while that is replaced.
+It is separate from the supervisor, so that remote ranks keep serving during a supervisor failover.
 """
 
 from __future__ import annotations
@@ -18,8 +16,6 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-import structlog
-
 from elastic_daemon.multinode.client_proxy import CLIENT_OPEN_TIMEOUT_S, ClientProxyPool
 from elastic_daemon.multinode.relay import (
     ConnectionActivity,
@@ -33,23 +29,21 @@ from elastic_daemon.multinode.supervised_child import SupervisedChild
 from elastic_daemon.process.runtime_dir import STORE_FILE
 from elastic_daemon.wire.node_messages import CLIENT_MARKER, OPEN_ACK, OPEN_DECODER, Endpoint
 
-log = structlog.get_logger(__name__)
-
 Address = tuple[str, int]
 
-OPEN_TIMEOUT_S = 5.0
-"""A caller has to say by then what it wants."""
+OPEN_TIMEOUT_S = 5.0  # for a peer to name its endpoint
+HUB_HANG_TIMEOUT_S: Final = 12.0
+"""Killing the hub costs all worker nodes their ranks. By this time they have been given up, unless they are needed."""
 
 
 def write_store_address(scratch: Path, address: Address) -> None:
-    """Over what the last supervisor wrote: a full file system might not give that room back."""
+    """Overwrite the store's address in place, because a full file system might not return space that was freed."""
     with open(os.open(scratch / STORE_FILE, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600), "w") as file:
         file.write("{} {}".format(*address).ljust(64))
 
 
 class Hub:
     def __init__(self, runtime_dir: Path, context: ssl.SSLContext, public_address: Address) -> None:
-        """`home`: of the daemon's sockets. `public`: where it listens for clients."""
         self._runtime_dir = runtime_dir
         self._context = context
         self._public_address = public_address
@@ -64,32 +58,29 @@ class Hub:
                 await wait_readable(connection)
             if is_client := connection.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT) == CLIENT_MARKER:
                 connection.recv(1)
-        except OSError:  # a timeout is one
+        except OSError:  # includes TimeoutError
             return connection.close()
-        await (
-            self.proxy_pool.submit(connection)
-            if is_client
-            else self._proxy_connection(OPEN_TIMEOUT_S, connection, ConnectionActivity())
-        )
+        if is_client:
+            await self.proxy_pool.submit(connection)
+        else:
+            await self._proxy_connection(OPEN_TIMEOUT_S, connection, ConnectionActivity())
 
     async def _proxy_connection(
         self, open_timeout_s: float, connection: socket.socket, activity: ConnectionActivity
     ) -> None:
-        # Nobody is there now, or the caller is none of us: it hears no more.
-        with contextlib.ExitStack() as opened, contextlib.suppress(OSError, ValueError):
+        # If the endpoint is down or the peer is not one of our nodes, close the connection without a response.
+        with contextlib.ExitStack() as stack, contextlib.suppress(OSError, ValueError):
             async with asyncio.timeout(open_timeout_s):
-                caller = opened.enter_context(
-                    contextlib.closing(await StreamPair.from_accepted(connection, self._context))
-                )
-                enable_keepalive(caller.writer)
-                if (wanted := OPEN_DECODER.decode(await caller.reader.readline())) is None:
+                peer = await StreamPair.from_accepted(connection, self._context)
+                stack.callback(peer.close)
+                enable_keepalive(peer.writer)
+                if (request := OPEN_DECODER.decode(await peer.reader.readline())) is None:
                     return
-                local = await self._connect_endpoint(wanted.place)
-            caller.writer.write(OPEN_ACK)
-            await relay(local, caller, activity)
+                local = await self._connect_endpoint(request.place)
+            peer.writer.write(OPEN_ACK)
+            await relay(local, peer, activity)
 
     async def _connect_endpoint(self, endpoint: Endpoint) -> StreamPair:
-        """Raises OSError when nobody answers there."""
         if endpoint == "store":
             host, port = (self._runtime_dir / "scratch" / STORE_FILE).read_text().split()
             return StreamPair(*await asyncio.open_connection(host, int(port)))
@@ -99,52 +90,49 @@ class Hub:
 
 
 def local_client_address(public_address: Address) -> Address:
-    """Where this host reaches its own port for clients.
+    """Return the address at which the head node reaches its own public port.
 
-    Raises ConnectionRefusedError where nobody else can: the daemon takes all who come there for users of this machine.
+    Raises ConnectionRefusedError for a loopback address, because the daemon trusts its clients there as local users.
     """
     host, port = public_address
     address = ip_address(host)
     if address.is_loopback:
-        raise ConnectionRefusedError("the first host answers on loopback only")
+        raise ConnectionRefusedError("the head node only listens on loopback")
     return ("127.0.0.1" if address.version == 4 else "::1") if address.is_unspecified else host, port
-
-
-HUB_HANG_TIMEOUT_S: Final = 12.0
-"""Its end costs all further hosts their ranks. By then they have been given up, unless they are needed."""
 
 
 @dataclass(frozen=True)
 class NodeListener:
-    """`interface`: over which ranks of all hosts meet."""
+    """The head node's listening socket for worker nodes."""
 
     listener: socket.socket
     context: ssl.SSLContext
-    interface: str
+    interface: str  # the network interface for collectives between nodes
 
 
 class HubProcess:
+    """The master process's handle on the hub, which restarts it after a crash or hang."""
+
     def __init__(self, node_listener: NodeListener, public_address: Address) -> None:
-        """`public`: where the daemon listens for clients."""
         self._node_listener = node_listener
         self._public_address = public_address
         self._process = SupervisedChild("hub", HUB_HANG_TIMEOUT_S)
 
     @property
     def pid(self) -> int:
-        """0: there is none."""
+        """The hub's pid, or 0 if it is not running."""
         return self._process.pid
 
     def start(self, runtime_dir: Path) -> None:
-        """`home`: of the daemon's sockets. The hub lives no longer than this process. Raises OSError."""
+        """Fork the hub. Raises OSError."""
         hub = Hub(runtime_dir, self._node_listener.context, self._public_address)
         self._process.start(lambda: hub.serve(self._node_listener.listener), setup=hub.proxy_pool.start)
 
     def poll(self, runtime_dir: Path, now: float) -> None:
-        """To be called at least every LOOK_S."""
+        """Restart the hub if needed. Call this at least every HANG_POLL_INTERVAL_S."""
         self._process.poll(now)
         if not self.pid:
-            with contextlib.suppress(OSError):  # no memory, or too many processes: the next look tries again
+            with contextlib.suppress(OSError):  # out of memory or processes; the next poll retries
                 self.start(runtime_dir)
 
     def kill(self) -> None:

@@ -1,6 +1,6 @@
-"""The sockets that ranks of this host find where the daemon's would be. What they say there goes to the first host.
+"""Local stand-ins for the head node's sockets, which relay the connections of a worker node's ranks.
 
-Connections to a host by its name, also while no name server answers: a recovery must not depend on one.
+The head node's addresses are cached, because a recovery must not depend on DNS.
 """
 
 from __future__ import annotations
@@ -24,11 +24,13 @@ from elastic_daemon.wire.codec import encode
 from elastic_daemon.wire.control_server import get_stream_credentials
 from elastic_daemon.wire.node_messages import CLIENT_MARKER, OPEN_ACK, Endpoint, OpenConnection
 
-DNS_TIMEOUT_S = 0.3
-"""How long an answer is waited for where the last one is known."""
-
-NEXT_ADDRESS_AFTER_S = 1.25
-"""How long an address is waited for where the name has another. Linux calls again after one second."""
+DNS_TIMEOUT_S = 0.3  # before the cached addresses are used
+NEXT_ADDRESS_AFTER_S = 1.25  # allows for one SYN retransmission, which Linux sends after 1 s
+CONNECT_TIMEOUT_S: Final = 3.0  # for three round trips; a slower node would also respond to fences too late
+HANDSHAKE_TIMEOUT_MESSAGE: Final = (
+    "connected, but the handshake timed out: check the latency, the MTU, and whether the head node is stalled"
+)
+ZMQ_ENDPOINTS: Final = ("input", "output")  # ZMQ reconnects silently, so a broken connection loses messages
 
 _failed_at: dict[str, float] = {}
 _dns_cache: dict[str, list[str]] = {}
@@ -36,7 +38,7 @@ _dns_lookups: dict[str, asyncio.Task[OSError | None]] = {}
 
 
 async def connect_by_name(name: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Addresses that have failed come last: a silent one would use up the time of each caller. Raises OSError."""
+    """Connect, trying addresses that failed before last, because a silent one delays every caller. Raises OSError."""
     *first, last = sorted(await _resolve(name), key=lambda address: _failed_at.get(address, 0.0))
     for address in first:
         with contextlib.suppress(OSError):
@@ -47,54 +49,41 @@ async def connect_by_name(name: str, port: int) -> tuple[asyncio.StreamReader, a
 
 async def _connect_address(address: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     try:
-        ends = await asyncio.open_connection(address, port)
+        streams = await asyncio.open_connection(address, port)
     except (OSError, asyncio.CancelledError) as error:
-        if not isinstance(error, ConnectionRefusedError):  # that costs no time, and is how a daemon's restart looks
+        if not isinstance(error, ConnectionRefusedError):  # a refusal is fast, and normal while the daemon restarts
             _failed_at[address] = time.monotonic()
         raise
     _failed_at.pop(address, None)
-    return ends
+    return streams
 
 
 async def _resolve(name: str) -> list[str]:
-    """The name is asked for each time, since it may lead elsewhere after a while."""
+    """Resolve a name for each connection, because its address can change. Use the cache if DNS is unavailable."""
     with contextlib.suppress(ValueError):
         return [str(IPv4Address(name))]
-    asking = _dns_lookups.get(name)
-    if asking is None or asking.done() or asking.get_loop() is not asyncio.get_running_loop():  # as in a fork
-        asking = _dns_lookups[name] = asyncio.create_task(_refresh_dns_cache(name))
-    await asyncio.wait((asking,), timeout=DNS_TIMEOUT_S if name in _dns_cache else None)
-    error = asking.result() if asking.done() else None
+    lookup = _dns_lookups.get(name)
+    if lookup is None or lookup.done() or lookup.get_loop() is not asyncio.get_running_loop():  # another loop: a fork
+        lookup = _dns_lookups[name] = asyncio.create_task(_refresh_dns_cache(name))
+    await asyncio.wait((lookup,), timeout=DNS_TIMEOUT_S if name in _dns_cache else None)
+    error = lookup.result() if lookup.done() else None
     if error is not None and (name not in _dns_cache or error.errno != socket.EAI_AGAIN):
         raise error
     return _dns_cache[name]
 
 
 async def _refresh_dns_cache(name: str) -> OSError | None:
-    """An answer that comes late counts for the next connection."""
+    """Look a name up. A result that arrives too late for this connection serves the next one."""
     try:
-        found = await asyncio.get_running_loop().getaddrinfo(name, None, family=socket.AF_INET, type=socket.SOCK_STREAM)
+        infos = await asyncio.get_running_loop().getaddrinfo(name, None, family=socket.AF_INET, type=socket.SOCK_STREAM)
     except OSError as error:
         return error
-    _dns_cache[name] = [str(address[0]) for *_, address in found]
+    _dns_cache[name] = [str(address[0]) for *_, address in infos]
     return None
 
 
-CONNECT_TIMEOUT_S: Final = 3.0
-"""For three round trips. Where that is too little, a host would not answer fences in time either."""
-
-HANDSHAKE_TIMEOUT_MESSAGE: Final = (
-    "connected, but no answer in time: check the round trip, the MTU, and whether that host stands still"
-)
-
-ZMQ_ENDPOINTS: Final = ("input", "output")
-"""Where what is lost stays lost: the libraries at both ends connect again without a word."""
-
-
 class HeadAddress(NamedTuple):
-    """`address`: or a name, which may lead to another address after a while."""
-
-    address: str
+    address: str  # an IPv4 address or a DNS name
     port: int
 
     def __str__(self) -> str:
@@ -102,30 +91,30 @@ class HeadAddress(NamedTuple):
 
 
 async def connect_to_head(head: HeadAddress, context: ssl.SSLContext, endpoint: Endpoint) -> StreamPair:
-    """Raises OSError when the first host, or `place` there, does not answer."""
-    far = None
+    """Open a connection to an endpoint of the head node. Raises OSError if the node or the endpoint is unreachable."""
+    remote = None
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S) as deadline:
-            far = StreamPair(*await connect_by_name(*head))
+            remote = StreamPair(*await connect_by_name(*head))
             try:
-                enable_keepalive(far.writer)
+                enable_keepalive(remote.writer)
                 if endpoint == "clients":
-                    far.writer.write(CLIENT_MARKER)
+                    remote.writer.write(CLIENT_MARKER)
                     deadline.reschedule(asyncio.get_running_loop().time() + CLIENT_OPEN_TIMEOUT_S)
-                await far.writer.start_tls(context)
-                far.writer.write(encode(OpenConnection(endpoint)))
-                if await far.reader.readline() != OPEN_ACK:
-                    raise ConnectionRefusedError(f"nobody answers there for {endpoint}")
+                await remote.writer.start_tls(context)
+                remote.writer.write(encode(OpenConnection(endpoint)))
+                if await remote.reader.readline() != OPEN_ACK:
+                    raise ConnectionRefusedError(f"the head node refused the connection to its {endpoint} endpoint")
             except BaseException:
-                far.close()
+                remote.close()
                 raise
-            return far
+            return remote
     except TimeoutError as error:
-        raise ConnectionRefusedError("no answer" if far is None else HANDSHAKE_TIMEOUT_MESSAGE) from error
+        raise ConnectionRefusedError("connection timed out" if remote is None else HANDSHAKE_TIMEOUT_MESSAGE) from error
 
 
 class RankProxy:
-    """`on_break(pid)`: a connection broke over which requests and answers of this process went."""
+    """Relays local connections to the head node. `on_link_broken` gets the pid of a rank whose ZMQ connection broke."""
 
     def __init__(self, head: HeadAddress, context: ssl.SSLContext, on_link_broken: Callable[[int], None]) -> None:
         self._head = head
@@ -135,28 +124,27 @@ class RankProxy:
         self._relay_tasks: set[asyncio.Task[None]] = set()
         self._control_socket: socket.socket | None = None
         self.store_host, self.store_port = "", 0
-        self.last_error: str | None = None
-        """Why the first host was not reached the last time."""
+        self.last_error: str | None = None  # of the last attempt to reach the head node
 
     @property
     def unacked_s(self) -> float:
-        """On the last connection of this process itself. The kernel ends that only long after the link is cut."""
-        with contextlib.suppress(OSError):  # it has ended
+        """How long the agent's own control connection has been unacknowledged. The kernel closes it much later."""
+        with contextlib.suppress(OSError):  # already closed
             if self._control_socket is not None:
                 return get_unacked_s(self._control_socket)
         return 0.0
 
     async def open(self, runtime: RuntimeDir) -> None:
-        for place in ("control", "input", "output"):
-            path = str(runtime.stable_path / f"{place}.sock")
-            self._servers.append(await asyncio.start_unix_server(partial(self._accept, place), path))
+        for endpoint in ("control", "input", "output"):
+            path = str(runtime.stable_path / f"{endpoint}.sock")
+            self._servers.append(await asyncio.start_unix_server(partial(self._accept, endpoint), path))
             os.chmod(path, 0o600)
         store = await asyncio.start_server(partial(self._accept, "store"), sock=listen_on_loopback())
         self._servers.append(store)
         self.store_host, self.store_port, *_ = store.sockets[0].getsockname()
 
     async def close(self) -> None:
-        """With all connections, which end without a word: whoever is on the other side is to notice."""
+        """Close all connections without an end-of-stream frame, so that the other side sees them as broken."""
         for server in self._servers:
             server.close()
         for task in tuple(self._relay_tasks):
@@ -171,13 +159,13 @@ class RankProxy:
 
     async def _relay_connection(self, endpoint: Endpoint, local: StreamPair) -> None:
         try:
-            far = await connect_to_head(self._head, self._context, endpoint)
+            remote = await connect_to_head(self._head, self._context, endpoint)
         except OSError as error:
             self.last_error = f"{self._head}: {error.strerror or error}"
-            return local.close()  # it will try again
+            return local.close()  # the caller reconnects
         self.last_error = None
         if endpoint == "control" and get_stream_credentials(local.writer).pid == os.getpid():
-            self._control_socket = far.writer.get_extra_info("socket")
+            self._control_socket = remote.writer.get_extra_info("socket")
         pid = get_stream_credentials(local.writer).pid if endpoint in ZMQ_ENDPOINTS else 0
-        if not await relay(local, far) and pid:
+        if not await relay(local, remote) and pid:
             self._on_link_broken(pid)

@@ -1,9 +1,7 @@
-"""Bytes between a local connection and one to another host.
+"""Relays bytes between a local connection and a connection to another node.
 
-On the way they are framed, so that the end of what was said differs from a connection that broke: something may be lost
-then, and libraries that connect again by themselves do not tell.
-
-Sockets as they are, where asyncio's streams would read from them: some go to another process first.
+Data between nodes is framed, so that a clean end differs from a broken connection. The latter may have lost data, which
+libraries that reconnect by themselves do not report.
 """
 
 from __future__ import annotations
@@ -17,23 +15,32 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple, NoReturn
 
-ACCEPT_BACKOFF_S = 1.0
-"""Without a descriptor or memory for the next connection."""
+ACCEPT_BACKOFF_S = 1.0  # after running out of file descriptors or memory
+CHUNK_BYTES: Final = 1 << 18
+DEAD_PEER_TIMEOUT_S: Final = 24
+"""Frees the connections of a lost node. It counts from the last packet, which can be a quarter of it before the outage.
+The rest must exceed the daemon's wait for an indispensable node."""
+IDLE_AFTER_S: Final = 1.0  # the tokens of a response are closer together, except during a recovery
+FRAME_HEADER: Final = struct.Struct("!I")  # the frame's length; 0 ends the stream
+TCP_INFO: Final = struct.Struct("=2xBB52xI")  # tcpi_retransmits, tcpi_probes and tcpi_last_ack_recv (in ms)
 
 
 async def wait_readable(sock: socket.socket) -> None:
-    """Until something has come, or its end."""
-    loop, there = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(number := sock.fileno(), there.set)
+    """Wait for data or the end of the stream, without reading."""
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(fd := sock.fileno(), readable.set)
     try:
-        await there.wait()
+        await readable.wait()
     finally:
-        loop.remove_reader(number)
+        loop.remove_reader(fd)
 
 
 async def accept_forever(listener: socket.socket, handler: Callable[[socket.socket], Awaitable[None]]) -> NoReturn:
-    """Until it is cancelled. Each connection is taken in a task of its own, which goes on then."""
-    taking: set[asyncio.Future[None]] = set()
+    """Accept connections until cancelled, and handle each in a task that outlives this one.
+
+    Handlers get plain sockets, because asyncio's streams would read from those that must go to another process.
+    """
+    tasks: set[asyncio.Future[None]] = set()
     listener.setblocking(False)
     while True:
         try:
@@ -43,65 +50,47 @@ async def accept_forever(listener: socket.socket, handler: Callable[[socket.sock
         except OSError as error:
             await asyncio.sleep(0 if isinstance(error, ConnectionAbortedError) else ACCEPT_BACKOFF_S)
         else:
-            taking.add(task := asyncio.ensure_future(handler(connection)))
-            task.add_done_callback(taking.discard)
+            tasks.add(task := asyncio.ensure_future(handler(connection)))
+            task.add_done_callback(tasks.discard)
             await asyncio.sleep(0)
 
 
-CHUNK_BYTES: Final = 1 << 18
-
-DEAD_PEER_TIMEOUT_S: Final = 24
-"""For what the connections of a lost host still hold here. It counts from the last packet, which may be a quarter of
-it before an outage: the rest must outlast the daemon's wait for a host that it needs."""
-
-IDLE_AFTER_S: Final = 1.0
-"""Tokens of an answer come closer together, but for a recovery."""
-
-FRAME_HEADER: Final = struct.Struct("!I")
-"""Before each frame. An empty one says that nothing follows."""
-
-TCP_INFO: Final = struct.Struct("=2xBB52xI")
-"""Of the kernel's tcp_info: retransmissions and probes without an answer, and milliseconds since the last answer."""
-
-
 class StreamPair(NamedTuple):
-    """Of one connection."""
-
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
 
     @classmethod
     async def from_accepted(cls, connection: socket.socket, context: ssl.SSLContext | None = None) -> StreamPair:
-        """`context`: of TLS, as its server. Raises OSError; the connection is closed then."""
+        """Wrap an accepted socket, as a TLS server if `context` is given. On OSError, the socket is closed."""
         loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
         protocol = asyncio.StreamReaderProtocol(reader)
         transport, _ = await loop.connect_accepted_socket(lambda: protocol, connection, ssl=context)
         return cls(reader, asyncio.StreamWriter(transport, protocol, reader, loop))
 
     def close(self) -> None:
-        """Without waiting for a farewell: the other side may be gone."""
+        """Close without waiting for the peer, which may be gone."""
         with contextlib.suppress(OSError):
             self.writer.close()
 
 
 def enable_keepalive(writer: asyncio.StreamWriter) -> None:
-    """Have the kernel end a connection to another host that nothing comes through any more."""
-    link: socket.socket = writer.get_extra_info("socket")
-    link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, DEAD_PEER_TIMEOUT_S // 4)
-    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEAD_PEER_TIMEOUT_S * 1000)
-    link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    """Make the kernel close a connection to another node after DEAD_PEER_TIMEOUT_S without a response."""
+    sock: socket.socket = writer.get_extra_info("socket")
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, DEAD_PEER_TIMEOUT_S // 4)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, DEAD_PEER_TIMEOUT_S * 1000)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
-def get_unacked_s(link: socket.socket) -> float:
-    """For how long the other host has left this one trying. It has not if it only reads slowly. Raises OSError."""
-    retransmissions, probes, ms = TCP_INFO.unpack(link.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size))
-    return float(ms / 1000) if retransmissions or probes > 1 else 0.0  # the answer to one probe may be under way
+def get_unacked_s(sock: socket.socket) -> float:
+    """Return how long the peer has left packets unacknowledged. A slow reader gives 0. Raises OSError."""
+    retransmissions, probes, ms = TCP_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size))
+    return float(ms / 1000) if retransmissions or probes > 1 else 0.0  # the ACK of one probe may be in flight
 
 
 class ConnectionActivity:
-    """Of a client with a server."""
+    """Tracks whether a client connection has a request in progress."""
 
     def __init__(self) -> None:
         self._awaiting_response = False
@@ -116,18 +105,18 @@ class ConnectionActivity:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the last word was an answer, and is a while ago."""
+        """True if the last data was a response, and is older than IDLE_AFTER_S."""
         return not self._awaiting_response and time.monotonic() - self._last_response_at > IDLE_AFTER_S
 
 
 async def relay(local: StreamPair, remote: StreamPair, activity: ConnectionActivity | None = None) -> bool:
-    """Both ways, until one connection ends, and with it the other. False: that to the other host broke."""
+    """Relay both ways until one connection ends, then close both. Return False if the remote one broke."""
     activity = activity or ConnectionActivity()
     sending = asyncio.create_task(_send_frames(local.reader, remote.writer, activity.on_request))
     receiving = asyncio.create_task(_receive_frames(remote.reader, local.writer, activity.on_response))
     try:
-        ended, _ = await asyncio.wait((sending, receiving), return_when=asyncio.FIRST_COMPLETED)
-        return all(task.result() for task in ended)
+        done, _ = await asyncio.wait((sending, receiving), return_when=asyncio.FIRST_COMPLETED)
+        return all(task.result() for task in done)
     finally:
         for task in (sending, receiving):
             task.cancel()
@@ -136,7 +125,6 @@ async def relay(local: StreamPair, remote: StreamPair, activity: ConnectionActiv
 
 
 async def _send_frames(local: asyncio.StreamReader, remote: asyncio.StreamWriter, on_data: Callable[[], None]) -> bool:
-    """What is read here, until it ends."""
     while True:
         try:
             chunk = await local.read(CHUNK_BYTES)
@@ -168,4 +156,4 @@ async def _receive_frames(
             local.write(chunk)
             await local.drain()
         except OSError:
-            return True  # who listened here has ended
+            return True  # the local peer has closed

@@ -1,4 +1,4 @@
-"""A fork that serves connections between hosts, as its parent has it: it is gone when it dies or hangs."""
+"""Forked proxy processes whose parent detects a crash or hang."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ log = structlog.get_logger(__name__)
 
 
 def fork_child(title: str, body: Callable[[], None]) -> int:
-    """Returns the pid of a process that runs `body`, and lives no longer than this one. Raises OSError."""
+    """Run `body` in a child that dies with this process, and return its pid. Raises OSError."""
     parent = os.getpid()
     if pid := os.fork():
         return pid
     status = 1
     try:
         die_with_parent(parent)
-        os.setpgid(0, 0)  # what a terminal sends is for the first process
+        os.setpgid(0, 0)  # terminal signals are for the top-level process
         signal.set_wakeup_fd(-1)
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            signal.signal(number, signal.SIG_IGN)
+        for signum in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            signal.signal(signum, signal.SIG_IGN)
         set_process_title(title)
         body()
         status = 0
@@ -45,20 +45,17 @@ def fork_child(title: str, body: Callable[[], None]) -> int:
 
 
 class SupervisedChild:
-    """`title`: also in the log, as `TITLE_died` and `TITLE_hung`. `hang_timeout_s`: for so long its loop may stand
-    still."""
+    """A child that is killed if its event loop stalls for `hang_timeout_s`. It logs `TITLE_died` and `TITLE_hung`."""
 
     def __init__(self, title: str, hang_timeout_s: float) -> None:
         self._title, self._hang_timeout_s = title, hang_timeout_s
-        self._heartbeat_flag = mmap.mmap(-1, 1)  # the fork sets this byte, and who looks clears it
+        self._heartbeat_flag = mmap.mmap(-1, 1)  # set by the child, cleared by `poll`
         self._hang_detector = HangDetector()
-        self.pid = 0
-        """0: there is none."""
-        self.is_done = False
-        """Whether the last one has come to the end of its work."""
+        self.pid = 0  # 0 while no child runs
+        self.is_done = False  # the last child exited successfully
 
     def start(self, work: Callable[[], Awaitable[None]], setup: Callable[[], None] = lambda: None) -> None:
-        """`first`: is done in the fork before it has a loop. Raises OSError."""
+        """Fork a child that calls `setup` and then runs `work` in a new event loop. Raises OSError."""
 
         def body() -> None:
             setup()
@@ -68,26 +65,26 @@ class SupervisedChild:
         self.pid = fork_child(self._title, body)
 
     def poll(self, now: float) -> None:
-        """To be called at least every LOOK_S."""
+        """Reap or kill the child if needed. Call this at least every HANG_POLL_INTERVAL_S."""
         if self._heartbeat_flag[0]:
             self._heartbeat_flag[0] = 0
             self._hang_detector.reset()
-        if self.pid and (ended := os.waitpid(self.pid, os.WNOHANG))[0]:
-            self.pid, self.is_done = 0, ended[1] == 0
+        if self.pid and (result := os.waitpid(self.pid, os.WNOHANG))[0]:
+            self.pid, self.is_done = 0, result[1] == 0
             if not self.is_done:
-                log.error(f"{self._title}_died", status=describe_wait_status(ended[1]))
+                log.error(f"{self._title}_died", status=describe_wait_status(result[1]))
         elif self.pid and self._hang_detector.check_hung(now, self._hang_timeout_s):
             log.error(f"{self._title}_hung", seconds=self._hang_timeout_s)
             self.kill()
-            self.pid = 0  # the kernel may hold it, and the next one need not wait for that
+            self.pid = 0  # it may be stuck in the kernel, and its replacement need not wait for that
 
     def kill(self) -> None:
         if self.pid:
             os.kill(self.pid, signal.SIGKILL)
 
     async def _run_with_heartbeat(self, work: Callable[[], Awaitable[None]]) -> None:
-        working = asyncio.ensure_future(work())
-        while not working.done():
+        task = asyncio.ensure_future(work())
+        while not task.done():
             self._heartbeat_flag[0] = 1
-            await asyncio.wait([working], timeout=HANG_POLL_INTERVAL_S)
-        working.result()
+            await asyncio.wait([task], timeout=HANG_POLL_INTERVAL_S)
+        task.result()

@@ -1,1 +1,1 @@
-"""The process of a rank: an engine core of vLLM with its worker, which can leave a group and join the next."""
+"""The rank process: a vLLM engine core and worker that can leave a group and join the next."""

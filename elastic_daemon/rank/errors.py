@@ -1,9 +1,7 @@
-"""Why a process of a rank cannot go on.
+"""Classification of the errors that make a rank exit.
 
-Whether what ended a rank speaks against its GPU. Pure.
-
-A GPU that is blamed is not used any more until an operator releases it. So everything that may have another cause has
-one: memory that others use, a driver that does not fit, files, the network.
+A GPU that is blamed stays out of service until an operator releases it. Errors that may have another cause (memory used
+by other processes, an incompatible driver, files, the network) therefore never count as device faults.
 """
 
 from __future__ import annotations
@@ -14,7 +12,6 @@ from typing import Final
 from elastic_daemon.errors import ConfigError, ElasticError, iter_error_chain
 
 DEVICE_ERROR_MARKERS: Final = ("CUDA error", "CUDA driver error", "CUBLAS_STATUS_", "CUDNN_STATUS_", "CUSPARSE_STATUS_")
-"""How torch tells what the device or its libraries said."""
 
 NON_DEVICE_ERROR_MARKERS: Final = (
     "out of memory",
@@ -46,33 +43,33 @@ NON_DEVICE_ERROR_MARKERS: Final = (
     "cublas_status_not_supported",
     "cublas_status_arch_mismatch",
 )
-"""What they say when all GPUs of the host would say the same, when others use this one, or when another one may be
-broken (CUDA Runtime API, error handling)."""
+"""Errors that all GPUs of the node would raise, or that come from another process or GPU (see "Error Handling" in the
+CUDA Runtime API)."""
 
 
 def is_device_fault(error: BaseException, *, in_probe: bool = False) -> bool:
-    """By the first of the errors in its chain that is about a device at all. `in_probe`: all of them are."""
-    for one in iter_error_chain(error):
-        text = str(one)
-        if isinstance(one, MemoryError | OSError) or type(one).__name__ == "OutOfMemoryError":
+    """Decide by the first device-related error in the chain. With `in_probe`, every error is device-related."""
+    for cause in iter_error_chain(error):
+        text = str(cause)
+        if isinstance(cause, MemoryError | OSError) or type(cause).__name__ == "OutOfMemoryError":
             return False
-        if in_probe or any(mark in text for mark in DEVICE_ERROR_MARKERS):
-            return not any(mark in text.lower() for mark in NON_DEVICE_ERROR_MARKERS)
+        if in_probe or any(marker in text for marker in DEVICE_ERROR_MARKERS):
+            return not any(marker in text.lower() for marker in NON_DEVICE_ERROR_MARKERS)
     return False
 
 
 def summarize_error(error: BaseException) -> str:
-    """What it says, for events and people."""
+    """Return a one-line summary of an error, for events and logs."""
     lines = [line.strip() for line in str(error).splitlines() if line.strip()]
     if not lines:
         return type(error).__name__
-    said = " ".join(lines) if lines[0].endswith(":") else lines[0]  # what it announces counts too
-    return f"{type(error).__name__}: {said}"[:500]
+    message = " ".join(lines) if lines[0].endswith(":") else lines[0]  # after a colon, the details follow
+    return f"{type(error).__name__}: {message}"[:500]
 
 
 @dataclass(frozen=True)
 class RankFailure:
-    """What `RankFailed` tells the supervisor."""
+    """The payload of a `RankFailed` event."""
 
     error: str
     by_device: bool

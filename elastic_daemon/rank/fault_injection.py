@@ -1,20 +1,18 @@
-"""Faults on request, for tests: what no signal from outside could hit, from the environment.
+"""Test faults that no external signal could cause, enabled by environment variables.
 
-- `ELASTIC_FAULT_TRANSFER={"rank": 2, "layer": 0, "point": "commit", "rearrangement": 2}` kills rank 2 at that boundary
-  the second time that this layer moves, be it by balancing or by a respread. With `"layer": null`, in the second move
-  of any layer.
-- `ELASTIC_FAULT_LINKS={"rank": 1, "every_s": 0.2}` breaks rank 1's connections again and again: faults without a death.
-  With `"after_steps": 20`, only once 20 steps of the epoch are done.
-- `ELASTIC_FAULT_HANG={"rank": null}` has SIGUSR2 hang the main thread of a process of a rank, as a call to a driver
-  may. Unlike SIGSTOP, that is nothing that the kernel tells of.
+- `ELASTIC_FAULT_TRANSFER={"rank": 2, "layer": 0, "point": "commit", "rearrangement": 2}` kills rank 2 at that point of
+  the layer's second transfer (load balancing or respread). `"layer": null` counts the transfers of all layers.
+- `ELASTIC_FAULT_LINKS={"rank": 1, "every_s": 0.2}` repeatedly breaks rank 1's connections without killing it.
+  `"after_steps": 20` waits for 20 steps in each epoch.
+- `ELASTIC_FAULT_HANG={"rank": null}` makes SIGUSR2 hang the main thread of a rank or TP worker, as a driver call can.
+  Unlike SIGSTOP, this is not visible in the process state.
 
-`"rank": null` means every rank.
-
-Unset, as they should be in production, nothing is installed.
+`"rank": null` selects every rank. Nothing is installed if the variables are unset.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import signal
@@ -30,30 +28,27 @@ def _read_fault_spec(variable: str, rank: int) -> dict[str, Any] | None:
 
 
 def make_transfer_fault_hook(rank: int) -> Callable[[int, str], None] | None:
-    """The hook that this rank's expert transfers call at each boundary, if the environment asks for one."""
+    """Return the hook that expert transfers call at each point, or None without ELASTIC_FAULT_TRANSFER."""
     fault = _read_fault_spec("ELASTIC_FAULT_TRANSFER", rank)
     if fault is None:
         return None
-    passed = 0
+    count = itertools.count(1)
 
-    def die_there(layer: int, point: str) -> None:
-        nonlocal passed
-        if point == fault["point"] and fault["layer"] in (layer, None):
-            passed += 1
-            if passed == fault["rearrangement"]:
-                os.kill(os.getpid(), signal.SIGKILL)
+    def hook(layer: int, point: str) -> None:
+        if point == fault["point"] and fault["layer"] in (layer, None) and next(count) == fault["rearrangement"]:
+            os.kill(os.getpid(), signal.SIGKILL)
 
-    return die_there
+    return hook
 
 
 def install_hang_fault(rank: int) -> None:
-    """If the environment asks for it. From the main thread."""
+    """Apply ELASTIC_FAULT_HANG. Call this from the main thread."""
     if _read_fault_spec("ELASTIC_FAULT_HANG", rank) is not None:
         signal.signal(signal.SIGUSR2, lambda *_: threading.Event().wait())
 
 
 def start_link_fault(rank: int, abort: Callable[[], int], get_step_count: Callable[[], int]) -> None:
-    """Start breaking this rank's connections, if the environment asks for it. `steps()`: done in this epoch."""
+    """Apply ELASTIC_FAULT_LINKS. `get_step_count` returns the number of steps in the current epoch."""
     fault = _read_fault_spec("ELASTIC_FAULT_LINKS", rank)
     if fault is None:
         return

@@ -1,4 +1,4 @@
-"""What each rank on CPU would do after its fork, done once before it. So ranks start, and come back, sooner."""
+"""Startup work of CPU ranks that the zygote does once before forking, so that ranks start faster."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ PRELOAD_MODULES = (
     "vllm.v1.attention.backends.cpu_attn",
     "vllm.v1.pool.flash_maxsim",
 )
-"""Modules that a rank imports while it loads a model."""
+"""Modules that vLLM imports lazily while it loads a model."""
 
 
 def preload_for_ranks(config: VllmConfig) -> None:
-    """Import the modules of worker and model, and put vLLM's kernels for CPUs in place, for which it searches them all.
+    """Import the worker and model modules, and register vLLM's CPU kernels, which scans all loaded modules.
 
-    Not for GPUs: a module may use one as it is imported, and forks of this process could not any more.
+    This is skipped for GPUs, because an import may initialize CUDA, which forks could then no longer use.
     """
     if config.device_config.device_type != "cpu":
         return
     resolve_obj_by_qualname(config.parallel_config.worker_cls)
     import_preload_modules()
-    with contextlib.suppress(Exception):  # a model's code may raise anything, and ranks tell of it
+    with contextlib.suppress(Exception):  # model code can raise anything, and the ranks will report it
         get_model_architecture(config.model_config)
     register_cpu_kernels_once()
     moe.install()
@@ -45,7 +45,7 @@ def import_preload_modules() -> None:
 
 
 def register_cpu_kernels_once() -> None:
-    """Once. Modules that are imported later find them in place."""
+    """Register the kernels and disable later registrations. Modules that are imported later get the overrides too."""
     platform = type(current_platform)
     platform.register_triton_kernel_overrides()
     patches.apply("cpu.register_kernels_once", platform, register_triton_kernel_overrides=classmethod(lambda cls: None))

@@ -1,7 +1,4 @@
-"""The process of a rank, from its fork to its end.
-
-A process of a rank runs next to its GPU, if vLLM would have its workers do so.
-"""
+"""The entry point of a rank process: device checks, engine construction and failure reporting."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ from vllm.v1.engine.utils import EngineZmqAddresses
 from elastic_daemon import patches
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError
-from elastic_daemon.process import resources as numa
+from elastic_daemon.process import resources
 from elastic_daemon.process.fence_word import FenceWord
 from elastic_daemon.process.lifeline import acquire_lifeline
 from elastic_daemon.process.startup import enable_stack_dumps
@@ -44,35 +41,29 @@ from watchdog.heartbeat.layout import Phase
 
 log = structlog.get_logger(__name__)
 
+CPU_NICENESS = 5  # CPU ranks saturate the cores, and must not starve the supervisor and the front end
+KILL_WAIT_S = 5.0  # a failed rank exits by itself if the supervisor does not kill it within this time
+PROGRESS_INTERVAL_S = 5.0
+
 
 def bind_to_gpu_numa_node(device: torch.device, config: ParallelConfig) -> None:
-    """Before the GPU has a context, whose buffers in host memory lie where the process then runs.
+    """Bind the process to its GPU's NUMA node. Call this before the CUDA context allocates its host buffers.
 
-    It is a matter of speed alone, and so never fails: the probe says what is wrong with a GPU.
+    The binding only affects speed, so errors are logged, not raised. The device probe reports a broken GPU.
     """
-    if device.type != "cuda" or config.numa_bind is False:  # None: where it suits the host
+    if device.type != "cuda" or config.numa_bind is False:  # None: bind if that suits the node
         return
     try:
         gpu = torch.cuda.get_device_properties(device)
         address = f"{gpu.pci_domain_id:04x}:{gpu.pci_bus_id:02x}:{gpu.pci_device_id:02x}.0"
-        found = numa.find_gpu_local_cpus(address, os.sched_getaffinity(0), force=bool(config.numa_bind))
-        if not isinstance(found, str):
-            numa.bind_threads(found)
-            log.info("numa_bound", address=address, processors=len(found))
+        result = resources.find_gpu_local_cpus(address, os.sched_getaffinity(0), force=bool(config.numa_bind))
+        if not isinstance(result, str):  # a string is the reason not to bind
+            resources.bind_threads(result)
+            log.info("numa_bound", address=address, processors=len(result))
             return
     except (OSError, RuntimeError) as error:
-        found = str(error)
-    (log.warning if config.numa_bind else log.info)("numa_unbound", because=found)
-
-
-CPU_NICENESS = 5
-"""Of a rank that computes on the host, whose processors it fills: who supervises it and who is asked come first."""
-
-KILL_WAIT_S = 5.0
-"""After a rank has said that it cannot go on. If nobody kills it, it ends by itself."""
-
-PROGRESS_INTERVAL_S = 5.0
-"""Between two words that a start gets on."""
+        result = str(error)
+    (log.warning if config.numa_bind else log.info)("numa_unbound", because=result)
 
 
 def get_device(config: VllmConfig) -> torch.device:
@@ -81,7 +72,7 @@ def get_device(config: VllmConfig) -> torch.device:
 
 
 def hold_lifeline(directory: Path, name: str) -> str | None:
-    """Where it is; None: the end of this process will be seen a little later."""
+    """Acquire a lifeline and return its path. On failure return None, which only delays the detection of an exit."""
     path = directory / f"lifeline-{name}"
     try:
         acquire_lifeline(path)
@@ -92,10 +83,10 @@ def hold_lifeline(directory: Path, name: str) -> str | None:
 
 
 def run_rank(config: VllmConfig, request: ForkRank) -> None:
-    """Be the rank of `order` until the process ends. Called in a fresh fork of the zygote."""
+    """Run a rank until its process exits. Called in a new fork of the zygote."""
     enable_stack_dumps()
     install_hang_fault(request.rank)
-    configure_logging(request.log_level)  # a reload may have changed it since the zygote's start
+    configure_logging(request.log_level)  # a reload may have changed the level since the zygote started
     identity = rank, incarnation = request.rank, request.incarnation
     bind_process_fields(rank=rank)
     control = ControlClient(request.control_socket)
@@ -125,10 +116,12 @@ def run_rank(config: VllmConfig, request: ForkRank) -> None:
 
 
 class SupervisedEngineCore(ElasticEngineCore):
+    """The engine core with the startup and failure reports that the supervisor expects."""
+
     def _initialize_kv_caches(self, vllm_config: VllmConfig) -> Any:
-        """What comes first once the weights have been read."""
+        """Report that the weights are loaded: this is vLLM's first call afterwards."""
         if isinstance(self.model_executor, TPDriverExecutor):
-            # Theirs may come much later. To wait in a collective has a time limit, and would speak against the device.
+            # TP workers may finish much later. Waiting for them in a collective could time out and blame the device.
             self.model_executor.tp_workers.on_progress = self.plan.on_progress
             self.model_executor.tp_workers.call("confirm_loaded")
         self._control.send(p.RankLoaded(*self._identity))
@@ -137,21 +130,20 @@ class SupervisedEngineCore(ElasticEngineCore):
         try:
             return super()._initialize_kv_caches(vllm_config)
         except ValueError as error:
-            given = vllm_config.cache_config.kv_cache_memory_bytes  # else another start may find more memory free
-            if given and (reason := describe_kv_cache_too_small(error, given)):
+            fixed = vllm_config.cache_config.kv_cache_memory_bytes  # if unset, a restart may find more free memory
+            if fixed and (reason := describe_kv_cache_too_small(error, fixed)):
                 raise ConfigError(reason) from error
             raise
 
-    def process_input_sockets(self, *arguments: Any, **options: Any) -> None:
-        """Body of vLLM's input thread. Without it this rank would beat on, and hear of no request and no wave."""
+    def process_input_sockets(self, *args: Any, **kwargs: Any) -> None:
+        """Exit with vLLM's input thread. Otherwise the rank would look healthy but receive no requests or waves."""
         try:
             with report_failures(self._control, self._identity, lambda _: False):
-                super().process_input_sockets(*arguments, **options)
+                super().process_input_sockets(*args, **kwargs)
         finally:
             os._exit(1)
 
     def verify_model(self) -> None:
-        """What comes last before it is ready."""
         super().verify_model()
         self._compile_monitor.install_hooks(serving=True)
         patches.check_targets(self.vllm_config.device_config.device_type)  # the rank has imported more than the zygote
@@ -160,54 +152,56 @@ class SupervisedEngineCore(ElasticEngineCore):
 def _make_core(
     config: VllmConfig, request: ForkRank, control: ControlClient, page: HeartbeatPage, counters: StreamCounters | None
 ) -> ElasticEngineCore:
-    """With the weights of the checkpoint that the daemon serves, and no other. Raises CheckpointChanged."""
-    plan = get_rank_plan(config)
-    checkpoint, identity = plan.checkpoint, (plan.rank, request.incarnation)
-    reporting = replace(
-        plan,
+    """Build the engine core. Raise CheckpointChanged if the checkpoint is not the one that the daemon serves."""
+    identity = request.rank, request.incarnation
+    with loading_weights(
+        config,
         on_progress=throttle_progress(lambda: control.send(p.RankReading(*identity))),
         on_failure=lambda failure: _report_and_await_kill(control, identity, failure),
-    )
-    set_rank_plan(config, reporting)
-    if checkpoint is not None:
-        checkpoint.verify_all()
-    core = SupervisedEngineCore(
-        config,
-        request.incarnation,
-        EngineZmqAddresses(inputs=[request.input_address], outputs=[request.output_address]),
-        control,
-        FenceWord(Path(request.fence_word)),
-        page,
-        StepTracker(page, counters, StepCostModel.from_config(config)),
-        counters,
-        request.host_copies_dir,
-    )
-    if checkpoint is not None:
-        checkpoint.verify_all()  # it may have been replaced while it was read
-    return core
+    ):
+        return SupervisedEngineCore(
+            config,
+            request.incarnation,
+            EngineZmqAddresses(inputs=[request.input_address], outputs=[request.output_address]),
+            control,
+            FenceWord(Path(request.fence_word)),
+            page,
+            StepTracker(page, counters, StepCostModel.from_config(config)),
+            counters,
+            request.host_copies_dir,
+        )
+
+
+@contextlib.contextmanager
+def loading_weights(config: VllmConfig, **callbacks: Any) -> Iterator[None]:
+    """Add `callbacks` to the rank plan, and verify the checkpoint before and after the block reads it."""
+    plan = replace(get_rank_plan(config), **callbacks)
+    set_rank_plan(config, plan)
+    if plan.checkpoint is not None:
+        plan.checkpoint.verify_all()
+    yield
+    if plan.checkpoint is not None:
+        plan.checkpoint.verify_all()
 
 
 def throttle_progress(report: Callable[[], None]) -> Callable[[], None]:
-    """For word of progress. A function: vLLM copies its configuration, and so this."""
-    said = time.monotonic()
+    """Limit `report` to one call per PROGRESS_INTERVAL_S. This is a closure so that vLLM's config copies share it."""
+    last_report = time.monotonic()
 
-    def on_read() -> None:
-        nonlocal said
-        if (now := time.monotonic()) - said >= PROGRESS_INTERVAL_S:
-            said = now
+    def on_progress() -> None:
+        nonlocal last_report
+        if (now := time.monotonic()) - last_report >= PROGRESS_INTERVAL_S:
+            last_report = now
             report()
 
-    return on_read
+    return on_progress
 
 
 @contextlib.contextmanager
 def report_failures(
     control: ControlClient, identity: p.Identity, blames_device: Callable[[Exception], bool]
 ) -> Iterator[None]:
-    """The supervisor is told of an error that ends this rank, and kills it: all else that it learns is that it is dead.
-
-    `blames_device`: whether an error speaks against the device.
-    """
+    """Report a fatal error to the supervisor, which would otherwise only see the exit, and wait to be killed."""
     try:
         yield
     except ControlClosed:
@@ -219,6 +213,5 @@ def report_failures(
 
 
 def _report_and_await_kill(control: ControlClient, identity: p.Identity, failure: RankFailure) -> None:
-    """And wait to be killed. From any thread."""
     control.register(p.RankFailed(*identity, **asdict(failure)))
     time.sleep(KILL_WAIT_S)

@@ -1,8 +1,8 @@
-"""Layout of a heartbeat page, version 1, and what a reader makes of one.
+"""The layout of a heartbeat page (version 1), its snapshot and its errors.
 
-A page is a file of 4096 bytes (one memory page, so that a GPU may map it too), of which 64 words are used. Every field
-is one unsigned 64-bit word in the machine's byte order, aligned to 8 bytes. A word keeps its place within a version; a
-reserved one may be put to use if its 0 then reads as "not known".
+A page is a file of 4096 bytes (one memory page, so that a GPU can map it), of which 64 words are used. Each field is an
+aligned, unsigned 64-bit word in native byte order. A word keeps its position within a version, and a reserved one may
+be put to use if 0 then means "unknown".
 
     word   bytes    field            written by
        0   0        magic            creator, before the file gets its name; never changes
@@ -13,38 +13,29 @@ reserved one may be put to use if its 0 then reads as "not known".
        5   40       pid              "
        6   48       pid start time   "  clock ticks after boot, field 22 of /proc/PID/stat
        7   56       granularity      "  0 per collective, 1 per step, 2 per collective by a device
-       8   64       sequence         main thread: odd while an update is under way
+       8   64       sequence         main thread: odd during an update
        9   72       epoch            main thread
       10   80       step             "
       11   88       phase            "  see Phase
       12   96       phase since      "  CLOCK_MONOTONIC, ns
-      13   104      last beat        "  CLOCK_MONOTONIC, ns; turns of the main loop and looks up from a wait
+      13   104      last beat        "  CLOCK_MONOTONIC, ns
       14   112      last entered     "  CLOCK_MONOTONIC, ns
       15   120      last completed   "  CLOCK_MONOTONIC, ns
       16   128      entered          main thread or device: 4 counters (dispatch, combine, sync, step), one cache line
       20   160      completed        "  4 counters
       24   192      worked           main thread: ns outside collectives, within steps
       25   200      waited           "  ns inside collectives
-      26   208      timed            "  collectives, or expert layers of a device, that `worked` is the sum of
+      26   208      timed            "  collectives (on a device, MoE layers) that `worked` is the sum of
       27   216      starved          "  ns of `worked` in which a device may have waited for its host
-      28   224      state elsewhere  agent of another host, in its copy: 1 + index in STATES; 0: ask the kernel here
-      29   232      allowance        main thread: ns that its steps in flight may take between two collectives
+      28   224      remote state     a worker node's agent, in its copy: `ProcessState.code`; 0 for a local process
+      29   232      allowance        main thread: extra ns that the steps in flight may take between two collectives
       30   240      reserved, 0
       32   256      async error      any one other thread: NCCL's code, 0 for none
       33   264      async error at   "  CLOCK_MONOTONIC, ns
       34   272      reserved, 0
-      40   320      followers        main thread: pids of up to 24 other processes of the rank, then 0
+      40   320      TP workers       main thread: up to 24 pids, then 0
 
-Counters start at 0 in each epoch, since ranks of one epoch take part in the same collectives: only then they compare.
-
-Errors of heartbeat pages.
-
-HeartbeatError
-+-- PageNotCreated           the file of a rank's page cannot be made: directory, permission, space
-+-- PageMissing              there is no such file (any more)
-+-- PageInvalid              the file is no heartbeat page: size, kind, owner or magic
-+-- PageVersionMismatch      a page of another layout version
-+-- PageCorrupt              a page whose contents no writer of this version leaves behind
+Counters restart at 0 in each epoch, so that all ranks of the epoch have comparable values.
 """
 
 from __future__ import annotations
@@ -55,27 +46,27 @@ from enum import IntEnum, StrEnum
 
 
 class HeartbeatError(Exception):
-    """Base of all errors about heartbeat pages. The message names the file."""
+    """Base class of heartbeat page errors. The message names the file."""
 
 
 class PageNotCreated(HeartbeatError):
-    pass
+    """The page could not be created, for lack of a directory, permission or space."""
 
 
 class PageMissing(HeartbeatError):
-    pass
+    """The file does not exist."""
 
 
 class PageInvalid(HeartbeatError):
-    pass
+    """The file has the wrong size, type, owner or magic number."""
 
 
 class PageVersionMismatch(HeartbeatError):
-    pass
+    """The page has another layout version."""
 
 
 class PageCorrupt(HeartbeatError):
-    pass
+    """The page has contents that no writer of this version produces."""
 
 
 MAGIC = int.from_bytes(b"ELASTHB\n", "little")
@@ -100,29 +91,22 @@ PAGE_STRUCT = struct.Struct("@64Q")
 
 
 class Collective(IntEnum):
-    """Kinds of collectives that are counted. STEP is for granularity per step: one around each step."""
-
     DISPATCH = 0
     COMBINE = 1
     SYNC = 2
-    STEP = 3
+    STEP = 3  # one for each whole step, with `Granularity.STEP`
 
 
 class Granularity(IntEnum):
-    """How finely the counters advance, and who writes them.
+    """What the counters count, and who writes them."""
 
-    DEVICE: per collective, in the order of the device's stream; times are the device's own, of some steps. STEP: the
-    host, once per step of a device; its times compare with nobody's, since it waits for the device wherever it needs
-    it.
-    """
-
-    COLLECTIVE = 0
-    STEP = 1
-    DEVICE = 2
+    COLLECTIVE = 0  # by the host, for each collective
+    STEP = 1  # by the host, for each step of a device; the times include waits for the device and are not comparable
+    DEVICE = 2  # by the device, for each collective in stream order; the times are sampled on the device
 
 
 class Phase(IntEnum):
-    """What a rank's main thread is doing. The values are part of the layout."""
+    """The activity of a rank's main thread. The values are part of the layout."""
 
     STARTING = 0
     LOADING = 1
@@ -136,38 +120,36 @@ class Phase(IntEnum):
 
     @property
     def serving(self) -> bool:
-        """Whether the rank is a working member of its epoch's group, so that its counters compare with its peers'."""
+        """True if the rank is a working member of its group, so that its counters are comparable with its peers'."""
         return self in (Phase.IDLE, Phase.PREFILL, Phase.DECODE, Phase.COMPILING)
 
 
 class ProcessState(StrEnum):
-    """What the kernel says about the main thread of a page's owner."""
+    """The kernel's view of a rank's main thread. The order is part of the layout."""
 
     RUNNING = "running"
-    STOPPED = "stopped"
-    """By SIGSTOP or a debugger (state T or t)."""
-    UNINTERRUPTIBLE = "uninterruptible"
-    """State D: in the kernel, often in a driver, where not even SIGKILL reaches it."""
-    GONE = "gone"
-    """No such process, a zombie, or its pid now belongs to a process that started at another time."""
+    STOPPED = "stopped"  # by SIGSTOP or a debugger (state T or t)
+    UNINTERRUPTIBLE = "uninterruptible"  # state D, often in a driver, where even SIGKILL has no effect
+    GONE = "gone"  # exited, a zombie, or the pid has been reused
     TP_WORKER_STOPPED = "follower stopped"
-    """It runs, and another process of its rank is stopped."""
-    COMPILING = "compiling"
-    """It, or another process of its rank, waits for a compiler of kernels."""
-    UNREACHABLE = "unheard"
-    """It is on another host, of which nothing is heard just now: the page is old."""
+    COMPILING = "compiling"  # the rank or one of its TP workers is waiting for a kernel compiler
+    UNREACHABLE = "unheard"  # on a node that does not respond, so the page is stale
+
+    @property
+    def code(self) -> int:
+        """The value of this state in the remote state word."""
+        return 1 + PROCESS_STATES.index(self)
 
 
 PROCESS_STATES = tuple(ProcessState)
-"""In the order of their numbers on a page."""
 
 
 @dataclass(frozen=True, slots=True)
 class PageSnapshot:
-    """One consistent reading of a page. All `_ns` are CLOCK_MONOTONIC as the writer saw it, or durations.
+    """One consistent reading of a page. `_ns` fields are durations, or the writer's CLOCK_MONOTONIC.
 
-    `torn`: an update was under way at each attempt, or its writer ended in the middle of one. The values are then those
-    of the last consistent reading (single words, if there was none); `sequence` is always what the page says now.
+    `torn` means that every read met an unfinished update, perhaps because the writer died in one. The values are then
+    those of the last consistent reading, or the raw words if there was none. `sequence` is always current.
     """
 
     rank: int
@@ -194,8 +176,7 @@ class PageSnapshot:
     async_error_ns: int = 0
     torn: bool = False
     process: ProcessState = ProcessState.RUNNING
-    remote_state: ProcessState | None = None
-    """What the kernel of another host says, where the process is there."""
+    remote_state: ProcessState | None = None  # for a process on a worker node
     tp_worker_pids: tuple[int, ...] = ()
 
     @property
@@ -212,17 +193,17 @@ class PageSnapshot:
 
     @property
     def collective(self) -> Collective | None:
-        """The collective that the rank is in."""
+        """The collective that the rank is in, if any."""
         return next((kind for kind in Collective if self.entered[kind] != self.completed[kind]), None)
 
     @property
     def blocking_collective(self) -> Collective | None:
-        """The collective that the main thread is in: the hosts sync while the device is inside another one."""
+        """The collective that the main thread is in. The host can sync while the device is in another collective."""
         syncing = self.entered[Collective.SYNC] != self.completed[Collective.SYNC]
         return Collective.SYNC if syncing else self.collective
 
 
 def counter_diff(counter: int, other: int) -> int:
-    """How far counter `one` is ahead of `other`, negative if behind. Counters wrap around at 2**64."""
+    """Return how far `counter` is ahead of `other`, negative if it is behind. Counters wrap around at 2**64."""
     distance = (counter - other) & WORD_MASK
     return distance - (1 << 64) if distance >> 63 else distance

@@ -1,4 +1,4 @@
-"""What the kernel says about the process that owns a page."""
+"""Reads the state of a rank's processes from /proc."""
 
 from __future__ import annotations
 
@@ -15,36 +15,31 @@ _PROC_STATE_CODES = {
     b"X": ProcessState.GONE,
 }
 
-COMPILING_PROCESS_NAME = b"compiling"
-"""What a process without a page calls itself while it compiles."""
+COMPILING_PROCESS_NAME = b"compiling"  # a TP worker, which has no page, takes this name while it compiles
 _COMPILER_NAMES = (b"nvcc", b"ptxas", b"nvrtc_compile")
-_MAX_CHILD_DEPTH = 3
-"""Between a rank and its compiler there may be ninja and a shell."""
+_MAX_CHILD_DEPTH = 3  # ninja and a shell may sit between a rank and its compiler
 
 
 def process_start_time(pid: int) -> int:
-    """When a process started, in clock ticks after boot: with it, a pid that was used again is not mistaken.
-
-    Raises OSError when there is no such process.
-    """
+    """Return a process's start time in clock ticks after boot, which reveals pid reuse. Raises OSError."""
     return int(_read_proc_stat(pid)[19])
 
 
 def read_process_state(pid: int, start_time: int) -> ProcessState:
-    """State of the main thread of the process with this pid and start time."""
+    """Return the state of the main thread of the process with this pid and start time."""
     try:
         fields = _read_proc_stat(pid)
     except (FileNotFoundError, ProcessLookupError):
         return ProcessState.GONE
     except OSError:
-        return ProcessState.RUNNING  # it cannot be read: the page itself must tell
+        return ProcessState.RUNNING  # unreadable, so rely on the page alone
     if int(fields[19]) != start_time:
         return ProcessState.GONE
     return _PROC_STATE_CODES.get(fields[0], ProcessState.RUNNING)
 
 
 def read_rank_state(pid: int, start_time: int, tp_worker_pids: Iterable[int]) -> ProcessState:
-    """The same of a rank, which may have other processes."""
+    """Return the state of a rank, including its TP workers."""
     state, others = read_process_state(pid, start_time), tuple(tp_worker_pids)
     if state is not ProcessState.RUNNING:
         return state
@@ -54,10 +49,9 @@ def read_rank_state(pid: int, start_time: int, tp_worker_pids: Iterable[int]) ->
 
 
 def is_compiling(pid: int, depth: int = _MAX_CHILD_DEPTH) -> bool:
-    """Libraries such as DeepGEMM start nvcc from their own code, so that the rank cannot announce it."""
-    names = (
-        (COMPILING_PROCESS_NAME,) if depth == _MAX_CHILD_DEPTH else _COMPILER_NAMES
-    )  # a fork may keep that name for good
+    """Return True if a process or its children compile. DeepGEMM and others start nvcc where no hook can see it."""
+    # The process name only counts at the top, because a fork may inherit it permanently.
+    names = (COMPILING_PROCESS_NAME,) if depth == _MAX_CHILD_DEPTH else _COMPILER_NAMES
     try:
         if Path(f"/proc/{pid}/comm").read_bytes().strip() in names:
             return _PROC_STATE_CODES.get(_read_proc_stat(pid)[0]) not in (ProcessState.GONE, ProcessState.STOPPED)
@@ -75,6 +69,6 @@ def _is_stopped(pid: int) -> bool:
 
 
 def _read_proc_stat(pid: int) -> list[bytes]:
-    """Fields of /proc/PID/stat (proc_pid_stat(5)) from the third, the state, on. The second may hold any character."""
+    """Return the fields of /proc/PID/stat from the third (the state) on. The second can contain any character."""
     with open(f"/proc/{pid}/stat", "rb", buffering=0) as stat:
         return stat.read(1024).rpartition(b")")[2].split()

@@ -1,22 +1,17 @@
-"""For how long each page has not changed, in time that the reader was there to see.
+"""Tracks how long each rank has been silent, and learns how long a healthy rank may be.
 
-No age is computed from a time that a rank wrote: clocks of other processes (and of other time namespaces) are evidence
-only. Ages are sums of the gaps between the reader's own observations, each counted up to a maximum. So a reader that
-was stalled, or whose clock jumped, learns nothing about the ranks in that time, and an age is never longer than the
-real silence.
+Durations never use a rank's own timestamps, which may come from another clock or time namespace. They are sums of the
+gaps between the watchdog's observations, each capped, so a stalled watchdog or a clock jump cannot inflate them.
 
-How long a rank may be silent before that says something, learnt from how long it was silent so far.
+Limits come from a phi accrual failure detector (Hayashibara, Défago, Yared, Katayama: "The φ Accrual Failure Detector",
+SRDS 2004). It models intervals as normally distributed, and phi is -log10 of the probability that a healthy rank is
+silent for that long. As in Akka (`acceptable-heartbeat-pause`), a fixed pause is added, because a machine can stall for
+half a second through no fault of a rank:
 
-The phi accrual failure detector (Hayashibara, Défago, Yared, Katayama: "The φ Accrual Failure Detector", SRDS 2004):
-intervals are taken as normally distributed, and phi is minus the decimal logarithm of the probability that a healthy
-rank is silent for this long. To that a pause is added that is always tolerated, as in Akka's implementation
-(`acceptable-heartbeat-pause`), because a machine that stalls for half a second is no fault of a rank, and a first
-estimate stands for intervals not yet seen.
+    limit = clamp(mean + z(phi) * max(deviation, minimum deviation) + tolerated stall, floor, ceiling)
 
-    limit = clamp(mean + z(phi) * max(deviation, least deviation) + tolerated stall, floor, ceiling)
-
-Long work that is announced has fixed, wide limits: its intervals say nothing about the next one. Starts, loads and
-regroups have none here. They take as long as the storage does, and the daemon, which hears how they get on, ends them.
+Announced long work has fixed, wide limits, because its past intervals do not predict the next one. Startup, loading and
+regrouping have none: they take as long as the storage does, and the daemon, which sees their progress, times them out.
 """
 
 from __future__ import annotations
@@ -32,7 +27,7 @@ from watchdog.heartbeat.layout import Collective, Granularity, PageSnapshot, Pha
 
 @dataclass(frozen=True, slots=True)
 class IntervalEstimate:
-    """What intervals between signs of life are taken to be before any was seen."""
+    """The assumed interval between heartbeats, until real ones have been observed."""
 
     mean_s: float
     deviation_s: float
@@ -40,28 +35,21 @@ class IntervalEstimate:
 
 @dataclass(frozen=True, slots=True)
 class IntervalPolicy:
-    """Bounds and constants of the thresholds. The defaults find a stopped rank in less than 3 s.
+    """The parameters of the limits. The defaults detect a stopped rank in less than 3 s."""
 
-    `phi` 8: one wrong suspicion in 10^8 intervals, the default of Akka's and Cassandra's detectors. `floor_s` is twice
-    the stall that must never convict. `confirm_s`: how much longer a silence without a second source must last.
-    `idle_s`: the limit of an idle rank that nobody waits for. It outlasts reclaim and the penalties of a cgroup.
-    """
-
-    phi: float = 8.0
+    phi: float = 8.0  # one false suspicion in 10^8 intervals, the default of Akka and Cassandra
     tolerated_stall_s: float = 0.5
     min_deviation_s: float = 0.1
-    floor_s: float = 1.0
+    floor_s: float = 1.0  # twice the tolerated stall
     ceiling_s: float = 10.0
-    confirm_s: float = 0.5
-    idle_s: float = 10.0
+    confirm_s: float = 0.5  # how much longer a silence must last if no second source confirms it
+    idle_s: float = 10.0  # for an idle rank that no peer waits for; outlasts memory reclaim and cgroup throttling
     window: int = 400
     estimates: Mapping[Phase, IntervalEstimate] = field(
         default_factory=lambda: {
             Phase.IDLE: IntervalEstimate(0.25, 0.1),
             Phase.DECODE: IntervalEstimate(0.25, 0.1),
-            Phase.PREFILL: IntervalEstimate(
-                0.75, 0.4
-            ),  # a long prompt is computed in few, long collective-free stretches
+            Phase.PREFILL: IntervalEstimate(0.75, 0.4),  # a long prompt has long stretches between collectives
         }
     )
     phase_timeouts_s: Mapping[Phase, float] = field(
@@ -77,10 +65,9 @@ class IntervalPolicy:
 
 
 class IntervalHistory:
-    """The last intervals of one phase, and the limit that they give. `window` of them count."""
+    """The last `window` intervals of one phase, and the resulting limit."""
 
-    PRIOR_SAMPLES = 20
-    """As how many intervals the first estimate counts, until the window has pushed it out."""
+    PRIOR_SAMPLES = 20  # the weight of the initial estimate, until real intervals push it out of the window
 
     def __init__(self, policy: IntervalPolicy, estimate: IntervalEstimate) -> None:
         self._policy = policy
@@ -92,8 +79,7 @@ class IntervalHistory:
             self._append(estimate.mean_s + estimate.deviation_s)
 
     def add(self, interval_s: float) -> None:
-        """Learn from an interval that ended. One beyond the limit counts as the limit: a rank that has become slow
-        widens it, step by step. Intervals that say nothing about ranks at work must not come here (`progress`)."""
+        """Learn from an interval, capped at the limit so that a rank that has become slow widens it only gradually."""
         self._append(min(max(interval_s, 0.0), self.limit_s))
 
     @property
@@ -107,15 +93,9 @@ class IntervalHistory:
 
     @property
     def limit_s(self) -> float:
-        """The silence from which a rank is suspect."""
+        """The length of silence at which a rank becomes suspect."""
         limit = self.mean_s + self._z * self.deviation_s + self._policy.tolerated_stall_s
         return min(max(limit, self._policy.floor_s), self._policy.ceiling_s)
-
-    def phi(self, silent_s: float) -> float:
-        """How suspicious a silence is; infinite where the probability is below what a float can say."""
-        late = (silent_s - self._policy.tolerated_stall_s - self.mean_s) / self.deviation_s
-        probability = 0.5 * math.erfc(late / math.sqrt(2.0))
-        return -math.log10(probability) if probability > 0.0 else math.inf
 
     def _append(self, interval_s: float) -> None:
         self._intervals.append(interval_s)
@@ -128,7 +108,7 @@ class IntervalHistory:
 
 
 class SilenceLimits:
-    """Limits of all phases. The ranks of a group share them: they run the same code on the same kind of machine."""
+    """The limits of all phases. All ranks share them, because they run the same code on the same kind of machine."""
 
     def __init__(self, policy: IntervalPolicy) -> None:
         self._policy = policy
@@ -142,31 +122,22 @@ class SilenceLimits:
         history = self._histories.get(phase)
         return history.limit_s if history else self._policy.phase_timeouts_s[phase]
 
-    def phi(self, phase: Phase, silent_s: float) -> float | None:
-        history = self._histories.get(phase)
-        return history.phi(silent_s) if history else None
-
 
 @dataclass(slots=True)
 class RankTrack:
-    """One incarnation as the reader has seen it.
+    """The observed history of one incarnation.
 
-    `silent_s`: since anything on its page changed. `stuck_s`: since it last advanced (epoch, step, phase or a counter).
-    `halted_s`: for how long its process was seen stopped or stuck in the kernel. `disturbed`: in its present silence
-    somebody hung, was stopped or died.
-
-    When all ranks stall, that counts against none of them. So `silent_alone_s` is the part of `silent_s` in which some
-    peer ran, and `waited_s` the part of `stuck_s` in which this rank did. The judge adds to them: it knows the group.
+    A stall of all ranks counts against none of them, so the detector also maintains `silent_alone_s` and `waited_s`.
     """
 
     page: PageSnapshot
-    silent_s: float = 0.0
-    stuck_s: float = 0.0
-    halted_s: float = 0.0
-    silent_alone_s: float = 0.0
-    waited_s: float = 0.0
+    silent_s: float = 0.0  # since anything on the page changed
+    stuck_s: float = 0.0  # since the epoch, step, phase or a counter changed
+    halted_s: float = 0.0  # for which the process has been stopped or in state D
+    silent_alone_s: float = 0.0  # the part of `silent_s` in which some peer ran
+    waited_s: float = 0.0  # the part of `stuck_s` in which this rank ran
     seen_alive: bool = False
-    disturbed: bool = False
+    disturbed: bool = False  # some rank hung, stopped or died during the current silence
 
     @property
     def stopped(self) -> bool:
@@ -174,12 +145,12 @@ class RankTrack:
 
     @property
     def stopped_in_long_phase(self) -> bool:
-        """Whether it is stopped in long work that a group waits for. One that starts is in no epoch."""
+        """True if the rank is stopped in long work that a group waits for. A starting rank has no epoch yet."""
         return self.stopped and self.page.epoch > 0 and self.page.phase in (Phase.LOADING, Phase.COMPILING)
 
     @property
     def is_warming_up(self) -> bool:
-        """Whether it compiles as part of its start, for which the daemon has the deadline."""
+        """True if the rank is compiling at startup, which the daemon times out itself."""
         return self.page.epoch == 0 and self.page.phase is Phase.COMPILING
 
     @property
@@ -192,7 +163,7 @@ class RankTrack:
 
 
 class ObserverClock:
-    """The reader's own time: how much of a gap between two observations counts."""
+    """A clock that only counts the time in which the observer was running."""
 
     def __init__(self, max_gap_s: float) -> None:
         self._max_gap_s = max_gap_s
@@ -200,7 +171,7 @@ class ObserverClock:
         self.stalled = False
 
     def advance(self, now_s: float) -> float:
-        """Time that passed under observation. Sets `stalled` when more passed than one gap may last."""
+        """Return the time since the last call, at most `max_gap_s`. Sets `stalled` if the gap was longer."""
         gap = 0.0 if self._last_s is None else now_s - self._last_s
         self._last_s = now_s
         self.stalled = gap > self._max_gap_s
@@ -208,16 +179,15 @@ class ObserverClock:
 
 
 class ProgressTracker:
-    """Tracks of all ranks; of each rank, its newest incarnation only."""
+    """Keeps a `RankTrack` for the newest incarnation of each rank."""
 
     def __init__(self, limits: SilenceLimits) -> None:
         self._limits = limits
         self._tracks: dict[int, RankTrack] = {}
-        self.beats_during: set[Collective] = set()
-        """Kinds of collectives in which some rank was seen to beat while it waited."""
+        self.beats_during: set[Collective] = set()  # kinds in which a waiting rank has been seen to beat
 
     def update(self, snapshots: Sequence[PageSnapshot], elapsed_s: float, reader_stalled: bool) -> list[RankTrack]:
-        """Take in one observation. Ranks without a page are forgotten. Returns the tracks by rank."""
+        """Process one observation and return the tracks, sorted by rank. Ranks without a page are forgotten."""
         newest: dict[int, PageSnapshot] = {}
         for page in snapshots:
             if page.rank not in newest or page.incarnation > newest[page.rank].incarnation:
@@ -232,21 +202,16 @@ class ProgressTracker:
         return tracks
 
     def mark_disturbed(self) -> None:
-        """A rank is in trouble. The silence that all are in now is no habit of theirs: some do not run, the others wait
-        for them. Nothing is learnt from it, or each hang would make the next one harder to see."""
+        """Learn nothing from the current silence of any rank, or each hang would make the next one harder to detect."""
         for track in self._tracks.values():
             track.disturbed = True
 
     def discount(self, seconds: float) -> None:
-        """So much is taken off all times."""
+        """Deduct `seconds` from all timers."""
         self.mark_disturbed()
         for track in self._tracks.values():
-            track.silent_s, track.stuck_s, track.halted_s = (
-                max(0.0, time_s - seconds) for time_s in (track.silent_s, track.stuck_s, track.halted_s)
-            )
-            track.silent_alone_s, track.waited_s = (
-                max(0.0, one - seconds) for one in (track.silent_alone_s, track.waited_s)
-            )
+            for timer in ("silent_s", "stuck_s", "halted_s", "silent_alone_s", "waited_s"):
+                setattr(track, timer, max(0.0, getattr(track, timer) - seconds))
 
     def _update_track(
         self, track: RankTrack | None, page: PageSnapshot, elapsed_s: float, reader_stalled: bool
@@ -272,22 +237,22 @@ class ProgressTracker:
 
 
 def _host_collective(page: PageSnapshot) -> Collective | None:
-    """A host that beats while its device is in a collective does something else: it would not, if it waited."""
+    """Return the collective that the host itself waits in. A beat during a device's collective is from other work."""
     kind = page.blocking_collective
     return kind if kind is Collective.SYNC or page.granularity is Granularity.COLLECTIVE else None
 
 
 def _is_representative_interval(before: PageSnapshot, page: PageSnapshot) -> bool:
-    """Whether the interval between two changes is the rank's own: one spent waiting inside a collective is not."""
+    """Return True if an interval reflects the rank's own pace, unlike a wait inside a collective."""
     if before.phase is not page.phase or before.epoch != page.epoch:
         return False
-    if before.allowance_ns > page.allowance_ns:  # long work, for which it has asked
+    if before.allowance_ns > page.allowance_ns:  # announced long work
         return False
     return not before.in_collective or before.granularity is Granularity.STEP
 
 
 def _liveness_key(page: PageSnapshot) -> tuple[object, ...]:
-    # A device advances the counters without touching the sequence, and so does a compiler change the phase.
+    # A device advances the counters, and a compiler changes the phase, without changing the sequence.
     return (page.sequence, page.phase, page.allowance_ns, page.entered, page.completed)
 
 

@@ -1,9 +1,9 @@
-"""The reading side of heartbeat pages: consistent snapshots, whatever the writer is doing or has died of.
+"""Reads consistent snapshots of a heartbeat page, even if its writer is busy or has died.
 
-A page is read with pread(2), not through a mapping: a file that somebody cuts short is then an error and no SIGBUS.
-A reading counts as consistent when two successive ones are equal ("double collect": Afek et al., "Atomic Snapshots of
-Shared Memory", JACM 1993) and the sequence is even. The second reading comes a microsecond later, long after stores
-that a processor reordered have become visible, and it covers words that a device writes outside the sequence.
+Pages are read with pread(2) instead of a mapping, so that a truncated file gives an error and not SIGBUS. A reading is
+consistent if the sequence is even and two successive reads are equal ("double collect": Afek et al., "Atomic Snapshots
+of Shared Memory", JACM 1993). The second read comes a microsecond later, long after reordered stores have become
+visible, and also covers the words that a device writes outside the sequence lock.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import os
 import stat
 from dataclasses import replace
 from pathlib import Path
-from types import TracebackType
 
 from watchdog.heartbeat import layout
 from watchdog.heartbeat.layout import (
@@ -31,12 +30,11 @@ from watchdog.heartbeat.layout import (
 )
 from watchdog.heartbeat.process_state import read_rank_state
 
-MAX_READ_ATTEMPTS = 8
-"""Readings before a page counts as torn. An update takes under a microsecond, so more than two are rare."""
+MAX_READ_ATTEMPTS = 8  # before a page counts as torn; an update takes under a microsecond, so more than two are rare
 
 
 class HeartbeatReader:
-    """Reads one page, of whatever process."""
+    """The reader of one heartbeat page."""
 
     def __init__(self, path: Path) -> None:
         """Raises PageMissing, PageInvalid, PageVersionMismatch or PageCorrupt."""
@@ -45,9 +43,9 @@ class HeartbeatReader:
         try:
             self._fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC | os.O_NONBLOCK)
         except FileNotFoundError as error:
-            raise PageMissing(f"heartbeat page {path}: no such file") from error
+            raise PageMissing(self._describe("no such file")) from error
         except OSError as error:
-            raise PageInvalid(f"heartbeat page {path}: {error.strerror}") from error
+            raise PageInvalid(self._describe(error.strerror)) from error
         try:
             self._check_file()
             self._header = self._pread()[:HEADER_BYTES]
@@ -57,11 +55,7 @@ class HeartbeatReader:
             raise
 
     def read(self) -> PageSnapshot:
-        """The page as it is now, with the state of its process. Never blocks.
-
-        Raises PageInvalid when the file was cut short or cannot be read, PageCorrupt when its header changed or a field
-        is impossible.
-        """
+        """Return a snapshot with the state of the page's process. Never blocks. Raises PageInvalid or PageCorrupt."""
         first = self._pread()
         for _ in range(MAX_READ_ATTEMPTS):
             second = self._pread()
@@ -69,16 +63,9 @@ class HeartbeatReader:
                 self._last_consistent = self._parse(second, torn=False)
                 return self._with_process_state(self._last_consistent)
             first = second
-        words = self._parse(first, torn=True)
-        if self._last_consistent is not None:
-            words = replace(
-                self._last_consistent,
-                sequence=words.sequence,
-                async_error=words.async_error,
-                async_error_ns=words.async_error_ns,
-                torn=True,
-            )
-        return self._with_process_state(words)
+        raw = self._parse(first, torn=True)
+        current = {name: getattr(raw, name) for name in ("sequence", "async_error", "async_error_ns", "torn")}
+        return self._with_process_state(replace(self._last_consistent or raw, **current))
 
     def close(self) -> None:
         os.close(self._fd)
@@ -86,53 +73,52 @@ class HeartbeatReader:
     def __enter__(self) -> HeartbeatReader:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
+
+    def _describe(self, problem: str | None) -> str:
+        return f"heartbeat page {self.path}: {problem}"
 
     def _with_process_state(self, snapshot: PageSnapshot) -> PageSnapshot:
         state = snapshot.remote_state or read_rank_state(snapshot.pid, snapshot.pid_start, snapshot.tp_worker_pids)
-        compiles = state is layout.ProcessState.COMPILING and snapshot.phase.serving
-        return replace(snapshot, process=state, phase=Phase.COMPILING if compiles else snapshot.phase)
+        compiling = state is layout.ProcessState.COMPILING and snapshot.phase.serving
+        return replace(snapshot, process=state, phase=Phase.COMPILING if compiling else snapshot.phase)
 
     def _pread(self) -> bytes:
         try:
             page = os.pread(self._fd, USED_BYTES, 0)
         except OSError as error:
-            raise PageInvalid(f"heartbeat page {self.path}: {error.strerror}") from error
+            raise PageInvalid(self._describe(error.strerror)) from error
         if len(page) != USED_BYTES:
-            raise PageInvalid(f"heartbeat page {self.path}: cut short to {len(page)} bytes")
+            raise PageInvalid(self._describe(f"truncated to {len(page)} bytes"))
         return page
 
     def _check_file(self) -> None:
-        found = os.fstat(self._fd)
-        if not stat.S_ISREG(found.st_mode):
-            raise PageInvalid(f"heartbeat page {self.path}: not a regular file")
-        if found.st_uid not in (os.geteuid(), 0):
-            raise PageInvalid(f"heartbeat page {self.path}: owned by uid {found.st_uid}, not by this user")
-        if found.st_size != PAGE_BYTES:
-            raise PageInvalid(f"heartbeat page {self.path}: {found.st_size} bytes instead of {PAGE_BYTES}")
+        info = os.fstat(self._fd)
+        if not stat.S_ISREG(info.st_mode):
+            raise PageInvalid(self._describe("not a regular file"))
+        if info.st_uid not in (os.geteuid(), 0):
+            raise PageInvalid(self._describe(f"owned by uid {info.st_uid}, not by this user"))
+        if info.st_size != PAGE_BYTES:
+            raise PageInvalid(self._describe(f"{info.st_size} bytes instead of {PAGE_BYTES}"))
 
     def _check_header(self) -> None:
         words = PAGE_STRUCT.unpack(self._header.ljust(USED_BYTES, b"\0"))
         if words[0] != layout.MAGIC:
-            raise PageInvalid(f"heartbeat page {self.path}: no heartbeat page (magic {words[0]:#018x})")
+            raise PageInvalid(self._describe(f"wrong magic number {words[0]:#018x}"))
         if words[1] != layout.VERSION:
-            raise PageVersionMismatch(
-                f"heartbeat page {self.path}: layout version {words[1]}, this reader knows {layout.VERSION}; "
-                "daemon and watchdog must come from one release"
-            )
+            problem = f"layout version {words[1]} instead of {layout.VERSION}"
+            raise PageVersionMismatch(self._describe(f"{problem}; run the same release of the daemon and the watchdog"))
         if words[2] != PAGE_BYTES or words[layout.GRANULARITY] not in tuple(Granularity):
-            raise PageCorrupt(f"heartbeat page {self.path}: impossible header")
+            raise PageCorrupt(self._describe("invalid header"))
 
     def _parse(self, page: bytes, torn: bool) -> PageSnapshot:
         if page[:HEADER_BYTES] != self._header:
-            raise PageCorrupt(f"heartbeat page {self.path}: its header changed")
+            raise PageCorrupt(self._describe("the header changed"))
         words = PAGE_STRUCT.unpack(page)
         if words[layout.PHASE] not in tuple(Phase):
-            raise PageCorrupt(f"heartbeat page {self.path}: unknown phase {words[layout.PHASE]}")
-        entered, completed = words[layout.ENTERED : layout.COMPLETED], words[layout.COMPLETED : layout.WORKED]
+            raise PageCorrupt(self._describe(f"unknown phase {words[layout.PHASE]}"))
+        remote_code = words[layout.REMOTE_STATE]
         return PageSnapshot(
             rank=words[layout.RANK],
             incarnation=words[layout.INCARNATION],
@@ -147,8 +133,8 @@ class HeartbeatReader:
             last_beat_ns=words[layout.LAST_BEAT],
             last_entered_ns=words[layout.LAST_ENTERED],
             last_completed_ns=words[layout.LAST_COMPLETED],
-            entered=(entered[0], entered[1], entered[2], entered[3]),
-            completed=(completed[0], completed[1], completed[2], completed[3]),
+            entered=words[layout.ENTERED : layout.COMPLETED],
+            completed=words[layout.COMPLETED : layout.WORKED],
             worked_ns=words[layout.WORKED],
             waited_ns=words[layout.WAITED],
             timed=words[layout.TIMED],
@@ -158,7 +144,5 @@ class HeartbeatReader:
             async_error_ns=words[layout.ASYNC_ERROR_AT],
             torn=torn,
             tp_worker_pids=tuple(filter(None, words[layout.TP_WORKER_PIDS :])),
-            remote_state=None
-            if not (state := words[layout.REMOTE_STATE])
-            else PROCESS_STATES[(state - 1) % len(PROCESS_STATES)],
+            remote_state=PROCESS_STATES[(remote_code - 1) % len(PROCESS_STATES)] if remote_code else None,
         )

@@ -1,7 +1,7 @@
-"""Heartbeat pages of ranks on other hosts: read there, and copied to where the watchdog of the first host looks.
+"""Copies the heartbeat pages of worker nodes to the head node, for its watchdog.
 
-The state of the process travels with the page, since nobody else can ask that kernel. Whoever judges a page goes by
-when it changes, and not by the clock of its host.
+The process state is sent with the page, because only the worker node's kernel knows it. The watchdog only looks at when
+a page changes, so the nodes' clocks need not agree.
 """
 
 from __future__ import annotations
@@ -11,28 +11,28 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from watchdog.heartbeat import layout
-from watchdog.heartbeat.layout import PAGE_BYTES, PAGE_STRUCT, PROCESS_STATES, USED_BYTES, ProcessState
+from watchdog.heartbeat.layout import PAGE_BYTES, PAGE_STRUCT, USED_BYTES, ProcessState
 from watchdog.heartbeat.process_state import is_compiling, read_rank_state
 from watchdog.heartbeat.writer import page_path
 
 
 def export_page(runtime_dir: Path, incarnation: int, tp_worker_pids: Iterable[int] = ()) -> bytes:
-    """The words of a page on this host, with the state of its process. Raises OSError when it is not there.
+    """Return the words of a local page with its process state. Raises OSError if the page does not exist.
 
-    `followers`: its other processes, which the page names only once the rank has started.
+    `tp_worker_pids` is needed during startup, before the rank has written them to its page.
     """
     words = _read_words(runtime_dir, incarnation)
     state = read_rank_state(words[layout.PID], words[layout.PID_START], filter(None, words[layout.TP_WORKER_PIDS :]))
     if state is ProcessState.RUNNING and not words[layout.TP_WORKER_PIDS] and any(map(is_compiling, tp_worker_pids)):
         state = ProcessState.COMPILING
-    words[layout.REMOTE_STATE] = 1 + PROCESS_STATES.index(state)
+    words[layout.REMOTE_STATE] = state.code
     return PAGE_STRUCT.pack(*words)
 
 
 def write_page_copy(runtime_dir: Path, incarnation: int, words: bytes) -> None:
-    """Raises OSError; and ValueError for what is no page."""
+    """Create or update the copy of a remote page. Raises OSError, or ValueError if `words` has the wrong length."""
     if len(words) != USED_BYTES:
-        raise ValueError(f"{len(words)} bytes are no heartbeat page")
+        raise ValueError(f"a heartbeat page has {USED_BYTES} bytes, not {len(words)}")
     path = page_path(runtime_dir, incarnation)
     try:
         fd = os.open(path, os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
@@ -45,39 +45,38 @@ def write_page_copy(runtime_dir: Path, incarnation: int, words: bytes) -> None:
 
 
 def mark_unreachable(runtime_dir: Path, incarnation: int) -> None:
-    """Until the next copy is written. Raises OSError when there is none."""
+    """Mark a copy as stale until its next update. Raises OSError if it does not exist."""
     words = _read_words(runtime_dir, incarnation)
-    words[layout.REMOTE_STATE] = 1 + PROCESS_STATES.index(ProcessState.UNREACHABLE)
+    words[layout.REMOTE_STATE] = ProcessState.UNREACHABLE.code
     write_page_copy(runtime_dir, incarnation, PAGE_STRUCT.pack(*words))
 
 
 def remove_page_copy(runtime_dir: Path, incarnation: int) -> None:
-    """Emptied first: a reader that has it open would go on with it. Raises OSError when there is none."""
+    """Truncate and remove a copy, so that a reader that has it open notices. Raises OSError if it does not exist."""
     path = page_path(runtime_dir, incarnation)
     os.close(os.open(path, os.O_WRONLY | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC))
     path.unlink()
 
 
 def page_shows_compiling(words: bytes) -> bool:
-    """Whether a compiler held up the rank when `export_page` read this."""
-    return bool(PAGE_STRUCT.unpack(words)[layout.REMOTE_STATE] == 1 + PROCESS_STATES.index(ProcessState.COMPILING))
+    """Return True if the rank was waiting for a compiler when `export_page` read these words."""
+    return bool(PAGE_STRUCT.unpack(words)[layout.REMOTE_STATE] == ProcessState.COMPILING.code)
 
 
 def _read_words(runtime_dir: Path, incarnation: int) -> list[int]:
     with open(page_path(runtime_dir, incarnation), "rb", buffering=0) as page:
         words = page.read(USED_BYTES)
     if len(words) != USED_BYTES:
-        raise OSError(f"heartbeat page {page.name}: cut short to {len(words)} bytes")
+        raise OSError(f"heartbeat page {page.name}: truncated to {len(words)} bytes")
     return list(PAGE_STRUCT.unpack(words))
 
 
 def _create_copy(path: Path, words: bytes) -> None:
-    """Under its final name once it is whole."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
-    unfinished = path.with_suffix(".copy")
-    fd = os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    temp = path.with_suffix(".copy")
+    fd = os.open(temp, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     try:
         os.write(fd, words.ljust(PAGE_BYTES, b"\0"))
     finally:
         os.close(fd)
-    os.rename(unfinished, path)
+    os.rename(temp, path)

@@ -1,12 +1,11 @@
-"""Which rank keeps its peers waiting, and by how much.
+"""Detects ranks that keep their peers waiting.
 
-All ranks of a group are as fast as the slowest, so speed is not to be seen in their counters, but in what they do
-between two collectives: the page adds up time outside collectives ("worked") and inside ("waited"). The slowdown of a
-rank is its work per collective relative to the median of its peers; the median over several windows keeps one long
-prefill or one stall from naming anybody (peer comparison as in "Falcon", Wu et al. 2024, on fail-slow GPUs).
+A group runs at the speed of its slowest rank, so counters do not show it, but the time between collectives does. A
+rank's slowdown is its compute time per collective relative to its peers' median. A median over several windows keeps a
+single long prefill or stall from blaming a rank (peer comparison as in "Falcon", Wu et al. 2024, on fail-slow GPUs).
 
-On a device, what it may have waited for its host ("starved") is no work of its own, but counts as that of its peers:
-the device whose host is the last of all does not keep them waiting, and is compared with hosts that are ahead.
+Time in which a GPU may have waited for its host ("starved") is deducted from its own time, but not from its peers'. A
+GPU whose host is the slowest is not at fault, and is compared with hosts that run ahead.
 """
 
 from __future__ import annotations
@@ -21,21 +20,18 @@ from watchdog.heartbeat.layout import Granularity, PageSnapshot, Phase, counter_
 
 @dataclass(frozen=True, slots=True)
 class StragglerPolicy:
-    """`slowdown`: from which factor a rank is named; `cleared`: below which it is no longer. Windows are of observed
-    time; `min_work_s` is per collective, below it differences are noise. `stale_s`: when they are out of date."""
-
     slowdown_threshold: float = 2.0
     clear_threshold: float = 1.5
-    stale_s: float = 60.0
-    window_s: float = 1.0
+    stale_s: float = 60.0  # after which earlier windows are out of date
+    window_s: float = 1.0  # of observed time
     max_windows: int = 9
     min_windows: int = 5
     min_collectives: int = 8
-    min_work_s: float = 50e-6
+    min_work_s: float = 50e-6  # per collective; differences below this are noise
 
 
 class StragglerDetector:
-    """Windows of work of one epoch's group. A change of the group starts anew."""
+    """Compares the compute times of one group's ranks, and starts over when the group changes."""
 
     def __init__(self, policy: StragglerPolicy) -> None:
         self._policy = policy
@@ -49,13 +45,12 @@ class StragglerDetector:
     def observe(
         self, group: Sequence[PageSnapshot], epoch: int, elapsed_s: float, shared_gpu: bool = False
     ) -> Mapping[int, float]:
-        """Ranks to be named, with their slowdown.
+        """Return the slowdown of each straggler, by rank.
 
-        Nobody is while work is not timed in the same way on all of them, or `shared`: some are on one device and take
-        turns on it, so that their times are not their own.
+        There are none if ranks are timed in different ways or per step, or if some take turns on a shared GPU.
         """
-        ways = {page.granularity for page in group}
-        if shared_gpu or len(ways) != 1 or Granularity.STEP in ways:
+        granularities = {page.granularity for page in group}
+        if shared_gpu or len(granularities) != 1 or Granularity.STEP in granularities:
             self._reset({}, -1)
             return {}
         pages = {(page.rank, page.incarnation): page for page in group if not page.torn}
@@ -81,11 +76,9 @@ class StragglerDetector:
             start = self._window_start[identity]
             timed = counter_diff(page.timed, start.timed)
             if timed < self._policy.min_collectives:
-                return  # idle or stuck: the window goes on
-            worked, starved = (
-                counter_diff(page.worked_ns, start.worked_ns),
-                counter_diff(page.starved_ns, start.starved_ns),
-            )
+                return  # idle or stuck, so the window stays open
+            worked = counter_diff(page.worked_ns, start.worked_ns)
+            starved = counter_diff(page.starved_ns, start.starved_ns)
             work[page.rank] = max(worked, 0) * 1e-9 / timed
             own[page.rank] = max(worked - starved, 0) * 1e-9 / timed
         stale = self._observed_s >= self._policy.stale_s
@@ -100,9 +93,9 @@ class StragglerDetector:
         self._stragglers = self._find_stragglers()
 
     def _find_stragglers(self) -> dict[int, float]:
-        named = {}
+        stragglers = {}
         for rank, ratios in self._ratios.items():
-            least = self._policy.clear_threshold if rank in self._stragglers else self._policy.slowdown_threshold
-            if len(ratios) >= self._policy.min_windows and (slowdown := median(ratios)) >= least:
-                named[rank] = slowdown
-        return named
+            threshold = self._policy.clear_threshold if rank in self._stragglers else self._policy.slowdown_threshold
+            if len(ratios) >= self._policy.min_windows and (slowdown := median(ratios)) >= threshold:
+                stragglers[rank] = slowdown
+        return stragglers

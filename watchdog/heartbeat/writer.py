@@ -1,14 +1,12 @@
-"""The writing side of a heartbeat page: what a rank does at each turn, step and collective.
+"""Writes a rank's heartbeat page, whose fields `layout.py` defines.
 
-The page is a file that is mapped into the rank's memory. A write is a store to memory: no system call, and what was
-written stays readable when the process is killed, at whatever instruction. `layout` has the fields.
+The page is a memory-mapped file, so a write needs no system call and stays readable wherever the process is killed. An
+update makes the sequence odd, stores its fields, and makes it even again (a sequence lock: Boehm, "Can Seqlocks Get
+Along With Programming Language Memory Models?", MSPC 2012). Python has no memory fences, so `reader.py` does not trust
+an even sequence alone.
 
-An update makes the sequence odd, stores its fields and makes the sequence even again (a sequence lock: Boehm, "Can
-Seqlocks Get Along With Programming Language Memory Models?", MSPC 2012). Python has no memory fences, so on a weakly
-ordered processor a reader does not trust an even sequence alone; see `reader`.
-
-All methods but `report_async_error` belong to one thread, the one that starts the collectives: a beat from a helper
-thread would prove nothing about it.
+Only the thread that launches collectives may write, except for `report_async_error`. A beat from another thread would
+prove nothing about it.
 """
 
 from __future__ import annotations
@@ -47,37 +45,21 @@ from watchdog.heartbeat.process_state import process_start_time
 
 
 def page_path(runtime_dir: Path, incarnation: int) -> Path:
-    """Where the page of an incarnation lies. Incarnations are unique in the life of a daemon, so pages are too."""
+    """Return the path of an incarnation's page. Incarnations are unique for the lifetime of a daemon."""
     return runtime_dir / DIRECTORY_NAME / f"rank-{incarnation}.page"
 
 
 def temp_page_path(page: Path, pid: int) -> Path:
-    """Where that process has the page while it makes it."""
+    """Return the path under which process `pid` initializes a page."""
     return page.with_suffix(f".{pid}.tmp")
 
 
 class HeartbeatWriter:
-    """The page of this process. Create it in the rank's own process, after any fork.
+    """The heartbeat page of this process. Create it after any fork.
 
-    In a step: `start_step`, then `enter` and `complete` around each collective. When idle: `beat` at each turn of the
-    main loop, at least five times a second. While waiting for a collective in slices: `beat` after each slice.
+    In a step, call `start_step`, then `enter` and `complete` around each collective. While idle or waiting for a
+    collective, call `beat` at least five times a second.
     """
-
-    __slots__ = (
-        "_completed",
-        "_entered",
-        "_entered_at",
-        "_host_timing",
-        "_mmap",
-        "_sequence",
-        "_timed",
-        "_waited",
-        "_words",
-        "_work_started_at",
-        "_worked",
-        "granularity",
-        "path",
-    )
 
     def __init__(
         self,
@@ -86,12 +68,10 @@ class HeartbeatWriter:
         incarnation: int,
         prepare: Callable[[mmap.mmap], Granularity] = lambda page: Granularity.COLLECTIVE,
     ) -> None:
-        """Make the page, in phase STARTING and epoch 0. It replaces a page that another daemon's life left there.
+        """Create the page in phase STARTING and epoch 0, replacing any stale one. Raises PageNotCreated.
 
-        `prepare`: called with the mapped page before any reader sees it; says what will be counted. A device that it
-        maps the page for writes the counters itself, in stream order (words 16 to 23 but for those of SYNC).
-
-        Raises PageNotCreated.
+        `prepare` gets the mapped page before any reader sees it, and returns the granularity. If it maps the page for a
+        device, the device writes all counters except those of SYNC.
         """
         self.path = page_path(runtime_dir, incarnation)
         try:
@@ -102,17 +82,17 @@ class HeartbeatWriter:
         self._sequence = 0
         self._host_timing = self.granularity is Granularity.COLLECTIVE
         self._worked = self._waited = self._timed = 0
-        self._reset_counters()
+        self._entered, self._completed = [0] * len(Collective), [0] * len(Collective)
         self._work_started_at = self._entered_at = monotonic_ns()
 
     def begin_epoch(self, epoch: int, phase: Phase = Phase.IDLE) -> None:
-        """Become a member of a group: counters, step and times of work start anew."""
+        """Join a group, which resets the counters, the step and the times."""
         words = self._words
         now = monotonic_ns()
         words[SEQUENCE] = self._sequence + 1
-        self._reset_counters()
         for kind in Collective:
-            words[ENTERED + kind] = words[COMPLETED + kind] = 0
+            words[ENTERED + kind] = words[COMPLETED + kind] = self._entered[kind] = self._completed[kind] = 0
+        self._worked = self._waited = self._timed = 0
         words[WORKED] = words[WAITED] = words[TIMED] = words[STARVED] = words[STEP] = 0
         words[layout.EPOCH] = epoch
         words[PHASE] = phase
@@ -125,7 +105,7 @@ class HeartbeatWriter:
         return Phase(self._words[PHASE])
 
     def set_phase(self, phase: Phase) -> None:
-        """The main thread goes over to something else. Also a beat."""
+        """Change the phase. This also counts as a beat."""
         words = self._words
         now = monotonic_ns()
         words[SEQUENCE] = self._sequence + 1
@@ -135,14 +115,14 @@ class HeartbeatWriter:
         self._work_started_at = now
 
     def beat(self) -> None:
-        """The main thread has come by: a turn of its loop, or a look up from a wait inside a collective."""
+        """Show that the main thread is alive."""
         words = self._words
         words[SEQUENCE] = self._sequence + 1
         words[LAST_BEAT] = monotonic_ns()
         words[SEQUENCE] = self._sequence = self._sequence + 2
 
     def start_step(self, step: int, phase: Phase) -> None:
-        """A step begins; `phase` is PREFILL or DECODE. Also a beat."""
+        """Start a step in phase PREFILL or DECODE. This also counts as a beat."""
         words = self._words
         now = monotonic_ns()
         words[SEQUENCE] = self._sequence + 1
@@ -155,11 +135,11 @@ class HeartbeatWriter:
         self._work_started_at = now
 
     def set_allowance(self, seconds: float) -> None:
-        """From now on the group may stand still for so much longer than usual: this rank has that much to compute."""
+        """Announce long work, which extends the hang timeouts of the whole group by `seconds`."""
         self._words[layout.ALLOWANCE] = int(seconds * 1e9)
 
     def enter(self, kind: int) -> None:
-        """About to start a collective (a `Collective`)."""
+        """Count the start of a collective. `kind` is a `Collective`."""
         words = self._words
         sequence = self._sequence
         entered = self._entered
@@ -171,7 +151,7 @@ class HeartbeatWriter:
         words[SEQUENCE] = self._sequence = sequence + 2
 
     def complete(self, kind: int) -> None:
-        """The collective that was entered last is done. One that failed is never completed."""
+        """Count the end of the last entered collective. A failed one is never completed."""
         words = self._words
         sequence = self._sequence
         completed = self._completed
@@ -183,78 +163,63 @@ class HeartbeatWriter:
         words[LAST_COMPLETED] = now
         if self._host_timing:
             words[WAITED] = self._waited = self._waited + now - entered_at
-            # Masked: negative if the phase changed inside the collective, and a heartbeat must never raise.
+            # Masked because it is negative if the phase changed inside the collective, and a write must never raise.
             words[WORKED] = self._worked = (self._worked + entered_at - self._work_started_at) & WORD_MASK
             words[TIMED] = self._timed = self._timed + 1
         words[SEQUENCE] = self._sequence = sequence + 2
         self._work_started_at = self._entered_at = now
 
-    def add_times(self, worked: int, waited: int, starved: int, timed: int) -> None:
-        """What a device has measured of a step by itself. Times in ns."""
+    def add_times(self, compute_ns: int, wait_ns: int, starved_ns: int, num_layers: int) -> None:
+        """Add the times that a device measured for one step."""
         words = self._words
         words[SEQUENCE] = self._sequence + 1
-        for word, more in ((WORKED, worked), (WAITED, waited), (STARVED, starved), (TIMED, timed)):
-            words[word] = (words[word] + more) & WORD_MASK
+        for word, value in ((WORKED, compute_ns), (WAITED, wait_ns), (STARVED, starved_ns), (TIMED, num_layers)):
+            words[word] = (words[word] + value) & WORD_MASK
         self._end_update()
 
     def report_async_error(self, code: int) -> None:
-        """NCCL's asynchronous error of the group, 0 for none. From one thread of any kind; not part of an update."""
+        """Publish NCCL's asynchronous error, or 0 for none. Any single thread may call this: it takes no lock."""
         self._words[layout.ASYNC_ERROR_AT] = monotonic_ns()
         self._words[layout.ASYNC_ERROR] = code
 
     def set_tp_worker_pids(self, pids: Sequence[int]) -> None:
-        """The other processes of this rank, as far as there is room. They are reaped after this one."""
+        """Publish as many TP worker pids as fit. They stay valid, because TP workers are reaped after this process."""
         for word, pid in zip(range(layout.TP_WORKER_PIDS, layout.USED_BYTES // 8), pids, strict=False):
             self._words[word] = pid
 
     def close(self) -> None:
-        """Say that this rank ends on purpose, and unmap the page. The file stays until the supervisor removes it."""
+        """Mark the exit as intended and unmap the page. The file stays until the supervisor removes it."""
         self.set_phase(Phase.STOPPED)
         self._words.release()
         with contextlib.suppress(BufferError):  # a device or a test may still hold it
             self._mmap.close()
 
     def _end_update(self) -> None:
-        # The sequence is kept here and not read back: an update that an exception cut short is repaired by the next.
+        # The sequence is not read back from the page, so the next update repairs one that an exception interrupted.
         self._words[SEQUENCE] = self._sequence = self._sequence + 2
-
-    def _reset_counters(self) -> None:
-        self._entered = [0] * len(Collective)
-        self._completed = [0] * len(Collective)
-        self._worked = self._waited = self._timed = 0
 
 
 def _create_page(
     path: Path, rank: int, incarnation: int, prepare: Callable[[mmap.mmap], Granularity]
 ) -> tuple[mmap.mmap, Granularity]:
-    """A new page under its final name, with its header in place: no reader ever sees half a header."""
+    """Initialize a page under a temporary name and rename it, so that no reader sees a partial header."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
-    unfinished = temp_page_path(path, os.getpid())
-    fd = os.open(unfinished, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+    pid = os.getpid()
+    temp = temp_page_path(path, pid)
+    fd = os.open(temp, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     try:
-        os.posix_fallocate(fd, 0, PAGE_BYTES)  # a full file system is an error here, and no SIGBUS later
+        os.posix_fallocate(fd, 0, PAGE_BYTES)  # a full file system fails here, instead of with a later SIGBUS
         page = mmap.mmap(fd, PAGE_BYTES)
         granularity = prepare(page)
-        pid = os.getpid()
-        header = (
-            layout.MAGIC,
-            layout.VERSION,
-            PAGE_BYTES,
-            rank,
-            incarnation,
-            pid,
-            process_start_time(pid),
-            granularity,
-        )
-        now = monotonic_ns()
+        owner = (rank, incarnation, pid, process_start_time(pid))
         with memoryview(page).cast("Q") as words:
-            for index, value in enumerate(header):
+            for index, value in enumerate((layout.MAGIC, layout.VERSION, PAGE_BYTES, *owner, granularity)):
                 words[index] = value
-            words[PHASE_SINCE] = words[LAST_BEAT] = now
-        os.rename(unfinished, path)
+            words[PHASE_SINCE] = words[LAST_BEAT] = monotonic_ns()
+        os.rename(temp, path)
     except BaseException:
         with contextlib.suppress(OSError):
-            unfinished.unlink()
+            temp.unlink()
         raise
     finally:
         os.close(fd)

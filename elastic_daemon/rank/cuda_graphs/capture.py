@@ -1,7 +1,4 @@
-"""CUDA graphs of a group that is over are destroyed beside the recovery: there may be thousands.
-
-How vLLM's wrappers capture the pieces of a step while a rank serves.
-"""
+"""Capturing and destroying CUDA graphs while a rank serves."""
 
 from __future__ import annotations
 
@@ -15,21 +12,21 @@ from vllm.compilation.breakable_cudagraph import BreakableCUDAGraphCapture
 
 from elastic_daemon import patches
 
-CAPTURE_ERROR_MODE = "thread_local"
-"""What they do on the device would end a capture of another mode."""
+CAPTURE_ERROR_MODE = "thread_local"  # in other modes, CUDA calls of other threads would invalidate a capture
 
 
 class _PiecewiseGraph(torch.cuda.CUDAGraph):
     def capture_begin(
-        self, pool: Any = None, capture_error_mode: str = CAPTURE_ERROR_MODE, *arguments: Any, **options: Any
+        self, pool: Any = None, capture_error_mode: str = CAPTURE_ERROR_MODE, *args: Any, **kwargs: Any
     ) -> None:
-        super().capture_begin(pool, capture_error_mode, *arguments, **options)
+        super().capture_begin(pool, capture_error_mode, *args, **kwargs)
         try:
-            # Graphs keep the address of this stream's workspace, which torch frees when any of them ends. Made now,
-            # it is in their pool, which stays. Made by attention between two pieces, it could go back to the driver.
+            # Graphs capture the address of this stream's cuBLAS workspace, which torch frees when any graph is
+            # destroyed. Allocated here, it lives in the graph pool, which stays. If attention allocated it between two
+            # pieces, it could be returned to the driver.
             torch.cuda.current_blas_handle()
         except BaseException:
-            BreakableCUDAGraphCapture._tls.active = None  # it would refuse all later captures
+            BreakableCUDAGraphCapture._tls.active = None  # otherwise it refuses all later captures
             self.capture_end()
             raise
 
@@ -38,8 +35,10 @@ class _PiecewiseGraph(torch.cuda.CUDAGraph):
 def _capture_without_sync(
     graph: torch.cuda.CUDAGraph, pool: Any = None, stream: Any = None, **_: Any
 ) -> Iterator[None]:
-    """For `torch.cuda.graph`, which waits for the device and gives back the memory that is free, pinned memory too.
-    It would do so in each layer, while clients wait, and the next steps need that memory."""
+    """Replace `torch.cuda.graph`, which synchronizes and empties the device and pinned memory caches.
+
+    It would do that in every layer while clients wait, and the next steps need that memory again.
+    """
     with torch.cuda.stream(stream):
         graph.capture_begin(pool)
         try:
@@ -49,8 +48,10 @@ def _capture_without_sync(
 
 
 def piecewise_capture() -> contextlib.AbstractContextManager[None]:
-    """Around a step that is captured, on the stream for that. This thread must have used cuBLAS on another one: no
-    handle can be made in a capture."""
+    """Return the context for a piecewise capture, to be entered on the capture stream.
+
+    This thread must already have used cuBLAS on another stream, because no handle can be created during a capture.
+    """
     return patches.applied(
         "cuda_graphs.capture_while_serving",
         torch.cuda,
@@ -61,7 +62,7 @@ def piecewise_capture() -> contextlib.AbstractContextManager[None]:
 
 
 def get_entry_graphs(entry: Any) -> list[torch.cuda.CUDAGraph]:
-    """Of what a wrapper keeps for a size: one graph, or all that it replays in turn with functions."""
+    """Return the graphs in a vLLM wrapper's entry for one size: a single graph, or those of a breakable capture."""
     if not hasattr(entry, "capture"):
         return [entry.cudagraph] if entry.cudagraph is not None else []
     owners = (getattr(segment, "__self__", None) for segment in (entry.capture.segments if entry.capture else ()))
@@ -69,21 +70,22 @@ def get_entry_graphs(entry: Any) -> list[torch.cuda.CUDAGraph]:
 
 
 class GraphDestroyer:
+    """Destroys the graphs of an ended group in the background, because thousands of them would delay the recovery."""
+
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._destroy_lock = threading.Lock()
-        self._no_capture = threading.Event()
-        """The lock alone is not fair: a capture might wait for all graphs."""
+        self._no_capture = threading.Event()  # the lock is not fair, so a capture could wait for all graphs
         self._no_capture.set()
 
     def destroy_async(self, graphs: list[torch.cuda.CUDAGraph], entries: list[Any]) -> None:
-        """Both lists are emptied in a thread. `entries`: of vLLM's wrappers, with pieces."""
+        """Empty both lists in a thread. `entries` are the piecewise entries of vLLM's wrappers."""
         if graphs or entries:
-            threading.Thread(target=self._destroy, args=(graphs, entries), name="graphs-over", daemon=True).start()
+            threading.Thread(target=self._destroy, args=(graphs, entries), name="graph-cleanup", daemon=True).start()
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """Around a capture: with each graph, torch frees the workspace that cuBLAS has for the stream of captures."""
+        """Pause for a capture: destroying a graph makes torch free the capture stream's cuBLAS workspace."""
         self._no_capture.clear()
         try:
             with self._destroy_lock:
@@ -92,11 +94,11 @@ class GraphDestroyer:
             self._no_capture.set()
 
     def _destroy(self, graphs: list[torch.cuda.CUDAGraph], entries: list[Any]) -> None:
-        with contextlib.suppress(RuntimeError):  # of a device that has failed, which the steps find out
-            torch.cuda.set_device(self._device)  # else this thread would get a context on the first GPU
+        with contextlib.suppress(RuntimeError):  # the device has failed, which the next step will report
+            torch.cuda.set_device(self._device)  # otherwise this thread would create a context on GPU 0
         graphs.extend(graph for entry in entries for graph in get_entry_graphs(entry))
         entries.clear()
         while graphs:
             self._no_capture.wait()
             with self._destroy_lock, contextlib.suppress(RuntimeError):
-                graphs.pop().reset()  # the destructor would keep the GIL while it is in the driver
+                graphs.pop().reset()  # unlike the destructor, this releases the GIL during the driver call

@@ -1,13 +1,11 @@
-"""CUDA graphs that hold collectives: they end with the group whose collectives these are.
+"""CUDA graphs that contain collectives, and are therefore captured again in each epoch.
 
-A whole decode step is captured when all ranks of an epoch are about to run one of its size, and no larger graph will do
-(`step_schedule.py`). Steps with prompts are graphs in pieces, from one attention layer to the next. Either these are
-captured in each epoch, too (`all_graphs_per_epoch`), or they end at expert layers as well, hold no collective, and are
-captured while a rank starts.
+A full decode graph is captured when all ranks are about to run a step of its size and no larger graph will do (see
+`schedule.py`). Prefill steps use piecewise graphs between attention layers. These are either captured per epoch too
+(`all_graphs_per_epoch`), or also split at MoE layers, so that they contain no collective and are captured at startup.
 
-NCCL wants a collective to be in a graph on all ranks or on none. So ranks decide alike: by what they agree on before
-each step anyway, by a schedule that counts these steps, and by a word of each after a capture.
-Where a rank has several processes, each of them gives its word.
+NCCL requires that a collective is in a graph on all ranks or on none. Ranks therefore decide alike, from the batch
+that they agree on before each step, a schedule that counts steps, and a vote of all shards after each capture.
 """
 
 from __future__ import annotations
@@ -42,112 +40,108 @@ log = structlog.get_logger(__name__)
 
 @contextlib.contextmanager
 def _gc_disabled() -> Iterator[None]:
-    """Python does not look for garbage meanwhile."""
-    looks = gc.isenabled()
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
-        if looks:
+        if was_enabled:
             gc.enable()
 
 
 class _LazyCudaGraphManager(CudaGraphManager):
-    """Captures steps on demand. Comes after vLLM's class for models, which says what a step of a size is."""
+    """Captures graphs on demand. It follows `ModelCudaGraphManager` in the MRO, which supplies the forward function."""
 
-    def __init__(self, vllm_config: VllmConfig, *arguments: Any, **options: Any) -> None:
-        super().__init__(vllm_config, *arguments, **options)
+    def __init__(self, vllm_config: VllmConfig, *args: Any, **kwargs: Any) -> None:
+        super().__init__(vllm_config, *args, **kwargs)
         self._create_forward_fn: Any = None
         self._stream = torch.cuda.Stream(self.device)
-        pieces = self.cudagraph_mode.has_piecewise_cudagraphs()
-        self.all_graphs_per_epoch = not pieces or piecewise_graphs_have_collectives(vllm_config)
-        """Whether no graph outlives its group: steps run without until they are captured."""
+        piecewise = self.cudagraph_mode.has_piecewise_cudagraphs()
+        self.all_graphs_per_epoch = not piecewise or piecewise_graphs_have_collectives(vllm_config)
         self._pool_anchor: torch.cuda.CUDAGraph | None = None
         self._collectives: dict[BatchExecutionDescriptor, Any] = {}
         self._padding_candidates: dict[BatchExecutionDescriptor, list[BatchExecutionDescriptor]] = {}
-        self._discarded_entries: list[Any] = []
-        """Pieces of captures that some rank has failed in."""
+        self._discarded_entries: list[Any] = []  # piecewise entries of captures that failed on some rank
         self._destroyer = GraphDestroyer(self.device)
         self._next_desc: BatchExecutionDescriptor | None = None
-        self.can_capture = False
-        """Whether this process can run such graphs, by its trial."""
-        self.drop_step_state: Callable[[], None] = lambda: None
-        """Has the model forget a step that has not come to its end."""
+        self.can_capture = False  # the result of the trial capture at startup
+        self.drop_step_state: Callable[[], None] = lambda: None  # resets the model after an unfinished step
         self.release_epoch_graphs()
 
     def release_epoch_graphs(self) -> None:
-        """The group is over. NCCL frees its memory once no graph holds its collectives."""
+        """Destroy the graphs of the ended group. NCCL frees its memory only when no graph holds its collectives."""
         self._destroyer.destroy_async(*self._detach_graphs())
 
     def _detach_graphs(self) -> tuple[list[torch.cuda.CUDAGraph], list[Any]]:
-        """Returns the whole steps, and vLLM's entries of pieces. They end with these lists."""
-        steps = list(self.graphs.values())
+        """Remove the epoch's full graphs and piecewise entries, and return the last references to them."""
+        graphs = list(self.graphs.values())
         self.graphs.clear()
-        over, self._discarded_entries = self._discarded_entries, []
+        entries, self._discarded_entries = self._discarded_entries, []
         if self.all_graphs_per_epoch:
             for wrapper in list(CUDAGraphWrapper._all_instances):
-                over += wrapper.concrete_cudagraph_entries.values()
+                entries += wrapper.concrete_cudagraph_entries.values()
                 wrapper.concrete_cudagraph_entries = {}
-            if (whole := self.breakable_cg_runner) is not None:
-                over += whole.entries.values()
-                whole.entries = {}
+            if (runner := self.breakable_cg_runner) is not None:
+                entries += runner.entries.values()
+                runner.entries = {}
         self._collectives.clear()
         self._schedule = CaptureSchedule()
         self._all_can_capture: bool | None = None
-        return steps, over
+        return graphs, entries
 
-    def capture(self, create_forward_fn: Any, *arguments: Any, **options: Any) -> None:
-        """Called while the rank starts, alone: steps of all sizes warm up, and the largest are captured as a trial."""
-        if self._max_full_descs_to_capture is not None:  # vLLM measures what graphs will take
-            super().capture(create_forward_fn, *arguments, **options)
+    def capture(self, create_forward_fn: Any, *args: Any, **kwargs: Any) -> None:
+        """Warm up all sizes at startup, without peers, and capture the largest ones as a trial."""
+        if self._max_full_descs_to_capture is not None:  # vLLM is profiling graph memory
+            super().capture(create_forward_fn, *args, **kwargs)
             return
-        own = dict(self._capture_descs)
-        whole = self._capture_descs.pop(CUDAGraphMode.FULL, [])
+        all_descs = dict(self._capture_descs)
+        full = self._capture_descs.pop(CUDAGraphMode.FULL, [])
         if self.all_graphs_per_epoch:
             self._capture_descs.clear()
-        super().capture(create_forward_fn, *arguments, **options)
-        self._capture_descs.update(own)
-        if not whole:
+        super().capture(create_forward_fn, *args, **kwargs)
+        self._capture_descs.update(all_descs)
+        if not full:
             return
         self._create_forward_fn = create_forward_fn
-        ending = whole
+        per_epoch = full
         if self.all_graphs_per_epoch:
             self._anchor_pool()
-            ending = [step for steps in own.values() for step in steps]
-        # The first one to run gets memory for its output that all others share. Pieces may be larger than steps.
-        first = sorted(ending, key=lambda step: -step.num_tokens)
-        # A later graph takes the memory of an earlier one only if it fits there, and the pool never shrinks.
-        if first[0].num_tokens > whole[0].num_tokens and self._try_capture(first[0], *first):
-            first = []
-        self.can_capture = self._try_capture(whole[0], *first) or self._try_capture(
-            whole[0], *first
-        )  # with an empty cache now
-        self._detach_graphs()  # here and now: vLLM captures more, which a graph that ends in another thread might spoil
+            per_epoch = [desc for descs in all_descs.values() for desc in descs]
+        # The first step allocates the output buffer that all others share. Piecewise sizes may exceed full ones.
+        warmups = sorted(per_epoch, key=lambda desc: -desc.num_tokens)
+        # A later graph reuses an earlier one's memory only if it fits there, and the pool never shrinks.
+        if warmups[0].num_tokens > full[0].num_tokens and self._try_capture(warmups[0], *warmups):
+            warmups = []
+        # A failed attempt empties torch's cache, so a second one may succeed.
+        self.can_capture = self._try_capture(full[0], *warmups) or self._try_capture(full[0], *warmups)
+        self._detach_graphs()  # synchronously: destroying them in another thread could break vLLM's next captures
 
     def can_run_graphs(self) -> bool:
-        """Whether this rank can run such graphs in the next step.
+        """Return True if this rank can run per-epoch graphs in the next step.
 
-        Its processes agree on a step with their like in other ranks, and not with each other. So before the first step
-        of an epoch, one that can run none speaks for all.
+        A shard agrees on each step only with the same shard of other ranks. With tensor parallelism, all processes
+        therefore vote before the first step of an epoch.
         """
-        several = get_tp_group().world_size > 1 and self.needs_capture()
-        if self._all_can_capture is None and several and self._get_capturable_group() is not None:
+        has_tp = get_tp_group().world_size > 1 and self.needs_capture()
+        if self._all_can_capture is None and has_tp and self._get_capturable_group() is not None:
             self._all_can_capture = _all_ranks_agree(self.can_capture)
         return self.can_capture and self._all_can_capture is not False
 
     def resolve_batch(self, desc: BatchExecutionDescriptor, num_reqs: int) -> BatchExecutionDescriptor:
-        """What to run where all ranks have agreed on `wanted`, with the graph for it; `requests` are this rank's own.
-        All ranks come to the same."""
-        whole = desc.cg_mode == CUDAGraphMode.FULL
-        ends = whole or (self.all_graphs_per_epoch and desc.cg_mode == CUDAGraphMode.PIECEWISE)
-        able = ends and self.can_run_graphs() and self._get_capturable_group() is not None
-        if able and desc not in self._collectives:
+        """Return the batch to run for the agreed `desc`, capturing its graph if that is due.
+
+        All ranks get the same result. `num_reqs` is this rank's own number of requests.
+        """
+        is_full = desc.cg_mode == CUDAGraphMode.FULL
+        per_epoch = is_full or (self.all_graphs_per_epoch and desc.cg_mode == CUDAGraphMode.PIECEWISE)
+        capturable = per_epoch and self.can_run_graphs() and self._get_capturable_group() is not None
+        if capturable and desc not in self._collectives:
             desc = self._schedule.choose_padded_size(self._get_padding_candidates(desc), self._collectives)
-        way = self._schedule.next_action(desc, able, desc in self._collectives)
+        action = self._schedule.next_action(desc, capturable, desc in self._collectives)
         self._next_desc = None
-        if not ends:
+        if not per_epoch:
             return desc
-        if way is GraphAction.REPLAY or (way is GraphAction.CAPTURE and self._capture_on_all_ranks(desc)):
+        if action is GraphAction.REPLAY or (action is GraphAction.CAPTURE and self._capture_on_all_ranks(desc)):
             self._next_desc = desc
             return desc
         if self.all_graphs_per_epoch:
@@ -155,7 +149,7 @@ class _LazyCudaGraphManager(CudaGraphManager):
         return self.dispatch(desc.num_reqs or desc.num_tokens, desc.num_tokens, None, desc.num_active_loras)
 
     def _get_padding_candidates(self, desc: BatchExecutionDescriptor) -> list[BatchExecutionDescriptor]:
-        """That step, and then what ranks would agree on if one of them had more of the same, smallest first."""
+        """Return `desc`, followed by the batches that differ from it only by being larger, in ascending order."""
         if desc not in self._padding_candidates:
             larger = [
                 step
@@ -176,82 +170,82 @@ class _LazyCudaGraphManager(CudaGraphManager):
             return super().run_pw_graph(model, model_inputs)
 
     def _track_replay(self) -> contextlib.AbstractContextManager[None]:
-        """Around the graphs of the step that was settled last, if they hold collectives."""
-        settled, self._next_desc = self._next_desc, None
-        if settled is None:
+        """Count the collectives in the graphs of the batch that `resolve_batch` returned last."""
+        desc, self._next_desc = self._next_desc, None
+        if desc is None:
             return contextlib.nullcontext()
         group = self._get_capturable_group()
-        assert group is not None, "settled in an epoch"
-        return group.replaying(self._collectives[settled])
+        assert group is not None, "a batch was resolved, so there is a group"
+        return group.replaying(self._collectives[desc])
 
     @staticmethod
     def _get_capturable_group() -> CapturableGroup | None:
-        """That of the epoch, or all three where ranks have several processes. None while there is none, and with
-        several hosts, where nobody has tried to leave a graph."""
-        everywhere = get_ep_group()
-        if not isinstance(everywhere.device_group, CapturableGroup) or everywhere.hierarchical is not None:
+        """Return the epoch's group, or with tensor parallelism a composite of its DP, EP and TP groups.
+
+        Returns None between epochs, and across nodes, where aborting a graph is untested.
+        """
+        ep_group = get_ep_group()
+        if not isinstance(ep_group.device_group, CapturableGroup) or ep_group.hierarchical is not None:
             return None
-        if (within := get_tp_group()).world_size == 1:
-            return everywhere.device_group
-        return CompositeCapturableGroup(get_dp_group().device_group, everywhere.device_group, within.device_group)
+        if (tp_group := get_tp_group()).world_size == 1:
+            return ep_group.device_group
+        return CompositeCapturableGroup(get_dp_group().device_group, ep_group.device_group, tp_group.device_group)
 
     def _capture_on_all_ranks(self, desc: BatchExecutionDescriptor) -> bool:
-        """Where one fails, all are as before: none may have a graph of this step that another one lacks."""
-        books = [wrapper.concrete_cudagraph_entries for wrapper in CUDAGraphWrapper._all_instances]
+        """Capture a batch, and roll back if any rank fails: none may keep a graph that another one lacks."""
+        caches = [wrapper.concrete_cudagraph_entries for wrapper in CUDAGraphWrapper._all_instances]
         if self.breakable_cg_runner is not None:
-            books.append(self.breakable_cg_runner.entries)
-        lengths = [len(book) for book in books]
+            caches.append(self.breakable_cg_runner.entries)
+        lengths = [len(cache) for cache in caches]
         if _all_ranks_agree(self._try_capture(desc)):
             return True
         self._collectives.pop(desc, None)
         self.graphs.pop(desc, None)
-        for book, length in zip(books, lengths, strict=True):
-            self._discarded_entries += [book.popitem()[1] for _ in range(len(book) - length)]
+        for cache, length in zip(caches, lengths, strict=True):
+            self._discarded_entries += [cache.popitem()[1] for _ in range(len(cache) - length)]
         log.warning("step_without_graph", tokens=desc.num_tokens, steps=self._schedule.record_failure(desc))
         return False
 
-    def _try_capture(self, desc: BatchExecutionDescriptor, *before: BatchExecutionDescriptor) -> bool:
-        """Whether there is a graph for such a step now. Runs steps as `before` first. Raises PeerLost."""
+    def _try_capture(self, desc: BatchExecutionDescriptor, *warmups: BatchExecutionDescriptor) -> bool:
+        """Run `warmups` eagerly, capture `desc`, and return True on success. Raises PeerLost."""
         started, group = time.monotonic(), self._get_capturable_group()
         try:
-            # Kernels keep memory for each stream, as Marlin its locks. A capture that made it would not clear it.
-            for step in before:
+            # Kernels keep per-stream memory, such as Marlin's locks, which is not zeroed if a capture allocates it.
+            for step in warmups:
                 with self._on_capture_stream():
                     VLLM.prepare_capture(self._create_forward_fn, step, warmup=True)(CUDAGraphMode.NONE)
-            noting = group.capturing() if group is not None else contextlib.nullcontext()
-            with self._destroyer.paused(), noting as collectives:
+            counting = group.capturing() if group is not None else contextlib.nullcontext()
+            with self._destroyer.paused(), counting as collectives:
+                forward = VLLM.prepare_capture(self._create_forward_fn, desc, warmup=False)
                 if desc.cg_mode == CUDAGraphMode.FULL:
-                    self.graphs[desc] = self._capture_full(
-                        VLLM.prepare_capture(self._create_forward_fn, desc, warmup=False)
-                    )
+                    self.graphs[desc] = self._capture_full(forward)
                 else:
-                    self._capture_piecewise(VLLM.prepare_capture(self._create_forward_fn, desc, warmup=False))
+                    self._capture_piecewise(forward)
             self._collectives[desc] = collectives
         except RuntimeError as error:
-            # The end of a capture that was cut has an error of its own, if that left work on another stream.
+            # Ending an interrupted capture raises its own error if work was left on another stream, so check the chain.
             if find_peer_lost(error) is not None:
                 raise
             log.warning("step_not_captured", tokens=desc.num_tokens, error=summarize_error(error.__context__ or error))
             self.drop_step_state()
-            torch.cuda.empty_cache()  # torch does not while it captures, however short of memory it is
+            torch.cuda.empty_cache()  # torch never does this during a capture, even when it is out of memory
             return False
         seconds = round(time.monotonic() - started, 3)
         if group is not None:
             log.info("step_captured", tokens=desc.num_tokens, graphs=desc.cg_mode.name, seconds=seconds)
-        elif before:
-            log.info("steps_warmed_up", sizes=len(before), seconds=seconds)
+        elif warmups:
+            log.info("steps_warmed_up", sizes=len(warmups), seconds=seconds)
         return True
 
     @contextlib.contextmanager
     def _on_capture_stream(self) -> Iterator[None]:
-        """On a stream of its own, as a capture wants it."""
         current = torch.cuda.current_stream(self.device)
         get_offloader().sync_prev_onload()
         self._stream.wait_stream(current)
         try:
             with torch.cuda.stream(self._stream):
                 yield
-        finally:  # what has run between the pieces of a capture that failed reads what the next step writes
+        finally:  # eager work between the pieces of a failed capture reads memory that the next step writes
             current.wait_stream(self._stream)
 
     def _capture_full(self, forward: Callable[[CUDAGraphMode], None]) -> torch.cuda.CUDAGraph:
@@ -266,15 +260,15 @@ class _LazyCudaGraphManager(CudaGraphManager):
         return graph
 
     def _capture_piecewise(self, forward: Callable[[CUDAGraphMode], None]) -> None:
-        """vLLM's wrappers capture the pieces when they first see a step of this size."""
-        # Attention between the pieces really runs, on plans whose copies to the device wait behind the last step.
+        """Run a step, whose pieces vLLM's wrappers capture because its size is new to them."""
+        # Attention between the pieces really runs, with metadata whose copy is queued behind the previous step.
         torch.cuda.current_stream(self.device).synchronize()
         torch.cuda.current_blas_handle()
         with self._on_capture_stream(), _gc_disabled(), piecewise_capture():
             forward(CUDAGraphMode.PIECEWISE)
 
     def _anchor_pool(self) -> None:
-        """The memory that graphs share is gone for good with the last one: have one that stays."""
+        """Capture a tiny permanent graph, because the memory pool is freed for good with its last graph."""
         self._pool_anchor = torch.cuda.CUDAGraph()
         with self._on_capture_stream():
             self._pool_anchor.capture_begin(pool=self.pool, capture_error_mode=CAPTURE_ERROR_MODE)
@@ -283,43 +277,43 @@ class _LazyCudaGraphManager(CudaGraphManager):
 
 
 def _all_ranks_agree(vote: bool) -> bool:
-    """Whether it is true of all processes of all ranks. Raises PeerLost."""
-    members = get_ep_group().cpu_group
-    if members.size() == 1:
+    """Return True if all shards of all ranks vote True. Raises PeerLost."""
+    group = get_ep_group().cpu_group
+    if group.size() == 1:
         return vote
-    true = torch.tensor([int(vote)], dtype=torch.int32)
-    members.allreduce([true]).wait()
-    return int(true) == members.size()
+    votes = torch.tensor([int(vote)], dtype=torch.int32)
+    group.allreduce([votes]).wait()
+    return int(votes) == group.size()
 
 
 class ElasticCudaGraphManager(ModelCudaGraphManager, _LazyCudaGraphManager):
-    """The CUDA graphs of a rank that has peers."""
+    """The CUDA graph manager of a rank that has peers."""
 
 
 _original_dispatch_cg = model_runner.dispatch_cg_and_sync_dp
 
 
 def _dispatch_cg_and_resolve(
-    graphs: CudaGraphManager | None, requests: int, tokens: int, uniform: int | None, *arguments: Any, **options: Any
+    manager: CudaGraphManager | None, num_reqs: int, num_tokens: int, uniform: int | None, *args: Any, **kwargs: Any
 ) -> tuple[BatchExecutionDescriptor, Any]:
-    """vLLM's agreement of all ranks on the next step, for graphs that end with their group."""
-    if not isinstance(graphs, ElasticCudaGraphManager):
-        return _original_dispatch_cg(graphs, requests, tokens, uniform, *arguments, **options)
-    if not graphs.can_run_graphs():  # and so none runs them: no step is a whole graph unless all ranks decode alike
+    """Extend vLLM's data-parallel agreement on the next batch with per-epoch graphs."""
+    if not isinstance(manager, ElasticCudaGraphManager):
+        return _original_dispatch_cg(manager, num_reqs, num_tokens, uniform, *args, **kwargs)
+    if not manager.can_run_graphs():  # stops the other ranks too: a full graph needs a uniform decode on all of them
         uniform = None
-        options["need_eager"] = options.get("need_eager", False) or graphs.all_graphs_per_epoch
-    wanted, agreed = _original_dispatch_cg(graphs, requests, tokens, uniform, *arguments, **options)
-    settled = graphs.resolve_batch(wanted, requests)
-    if agreed is not None and settled.num_tokens != wanted.num_tokens:  # padded, or pieces in place of a whole step
-        agreed.num_tokens_across_dp.fill_(settled.num_tokens)
-    if agreed is not None and agreed.uniform_token_count is not None and settled.cg_mode != CUDAGraphMode.FULL:
-        # An idle rank makes up another batch for such a step, and a model that drafts holds its batch against this.
-        agreed = replace(agreed, uniform_token_count=None)
-    return settled, agreed
+        kwargs["need_eager"] = kwargs.get("need_eager", False) or manager.all_graphs_per_epoch
+    agreed, sync = _original_dispatch_cg(manager, num_reqs, num_tokens, uniform, *args, **kwargs)
+    resolved = manager.resolve_batch(agreed, num_reqs)
+    if sync is not None and resolved.num_tokens != agreed.num_tokens:  # padded, or piecewise instead of full
+        sync.num_tokens_across_dp.fill_(resolved.num_tokens)
+    if sync is not None and sync.uniform_token_count is not None and resolved.cg_mode != CUDAGraphMode.FULL:
+        # An idle rank builds a different dummy batch for such a step, and a draft model checks its batch against this.
+        sync = replace(sync, uniform_token_count=None)
+    return resolved, sync
 
 
 def install_cudagraph_manager() -> None:
-    """Have vLLM's model runner make and use these graphs in this process."""
+    """Make vLLM's model runner V2 use `ElasticCudaGraphManager` in this process."""
     patches.apply(
         "cuda_graphs.manager",
         model_runner,

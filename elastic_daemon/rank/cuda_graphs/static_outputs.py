@@ -1,8 +1,7 @@
-"""What expert layers compute stays where CUDA graphs look for it.
+"""Static output buffers for MoE layers that run eagerly between piecewise CUDA graphs.
 
-Graphs are split at expert layers, which run eagerly between them: by vLLM's compiler, or by a break in the capture. A
-graph reads its inputs at the addresses they had when it was captured: right for what another graph computed, and for
-attention, which writes into memory that a graph allocated; but an expert layer returns new memory in each step.
+A graph reads its inputs from the addresses that they had during capture. That works for the outputs of other graphs,
+and for attention, which writes into memory that a graph allocated. But a MoE layer returns a new tensor each time.
 """
 
 from __future__ import annotations
@@ -14,38 +13,33 @@ from vllm.compilation.breakable_cudagraph import eager_break_during_capture
 
 from elastic_daemon import patches
 
-NUM_OUTPUT_BUFFERS = 2
-"""A layer does not overwrite what the one before it computed: a model may still read it."""
+NUM_OUTPUT_BUFFERS = 2  # a model may still read the previous layer's output
 
 
 class StaticMoEOutputs:
-    """Memory for the outputs of all expert layers of a model, up to the largest step that is ever a graph."""
+    """Buffers for the outputs of all MoE layers, for steps of up to `max_tokens`, the largest graph size."""
 
     def __init__(self, max_tokens: int) -> None:
-        """`max_tokens`: tokens."""
         self._max_tokens = max_tokens
         self._buffers: dict[tuple[Any, ...], torch.Tensor] = {}
 
     def wrap_layer(self, layer_index: int, runner: Any) -> None:
-        """Have the `number`-th expert layer leave its outputs here. `runner`: vLLM's of that layer."""
-        compute = runner._forward_impl
+        """Make vLLM's runner of a MoE layer copy its outputs to these buffers."""
+        compute, parity = runner._forward_impl, layer_index % NUM_OUTPUT_BUFFERS
 
-        def forward(*arguments: Any, **rest: Any) -> Any:
-            outputs = compute(*arguments, **rest)
-            if isinstance(outputs, tuple):  # of shared experts, and of the routed ones
-                return tuple(
-                    self._copy_to_buffer((layer_index % NUM_OUTPUT_BUFFERS, which), each)
-                    for which, each in enumerate(outputs)
-                )
-            return self._copy_to_buffer((layer_index % NUM_OUTPUT_BUFFERS, 0), outputs)
+        def forward(*args: Any, **kwargs: Any) -> Any:
+            outputs = compute(*args, **kwargs)
+            if isinstance(outputs, tuple):  # shared and routed experts
+                return tuple(self._copy_to_buffer((parity, index), output) for index, output in enumerate(outputs))
+            return self._copy_to_buffer((parity, 0), outputs)
 
-        eager = eager_break_during_capture(forward)  # as it is, where the compiler splits
+        eager = eager_break_during_capture(forward)  # does nothing if the compiler splits the graph
         patches.apply("cuda_graphs.static_moe_outputs", runner, _forward_impl=eager)
 
     def _copy_to_buffer(self, buffer_id: tuple[int, int], output: torch.Tensor) -> torch.Tensor:
         if output.shape[0] > self._max_tokens or (output.is_cuda and torch.cuda.is_current_stream_capturing()):
-            return output  # an eager step, or one that is captured as a whole
+            return output  # an eager step, or the capture of a full graph
         key = (*buffer_id, output.shape[1:], output.dtype)
-        if (memory := self._buffers.get(key)) is None:
-            memory = self._buffers[key] = output.new_empty((self._max_tokens, *output.shape[1:]))
-        return memory[: output.shape[0]].copy_(output)
+        if (buffer := self._buffers.get(key)) is None:
+            buffer = self._buffers[key] = output.new_empty((self._max_tokens, *output.shape[1:]))
+        return buffer[: output.shape[0]].copy_(output)

@@ -1,0 +1,1 @@
+"""The engine core and scheduler of a rank."""

@@ -1,15 +1,7 @@
-"""The engine core of a rank: steps while its epoch lasts, parks when fenced, goes on in the next epoch.
+"""The engine core of a rank, which steps during an epoch, parks when fenced, and resumes in the next epoch.
 
-Three threads matter. The main thread steps, or is parked and takes instructions. The control thread reads the
-supervisor's messages and can interrupt the main thread wherever it is, also inside a collective. vLLM's input thread
-keeps receiving requests meanwhile; they wait in its queue.
-
-A request that a rank serves for itself before it serves others.
-
-A model may be built, and even run once without a request, and still fail on each real one: rank after rank would end on
-the first that comes. So a rank goes all the way once: schedules, computes, samples, drafts, and takes drafts back.
-
-What a rank sends to the front end: its tokens, and its answers to vLLM's calls.
+The main thread steps, or is parked and follows instructions. The control thread receives the supervisor's messages and
+can interrupt the main thread anywhere, even inside a collective. vLLM's input thread keeps queueing requests meanwhile.
 """
 
 from __future__ import annotations
@@ -42,7 +34,6 @@ from vllm.v1.serial_utils import MsgpackEncoder
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ControlClosed, Fenced, PeerLost
 from elastic_daemon.multinode.network import RdmaPortMonitor
-from elastic_daemon.placement import SlotLoad
 from elastic_daemon.process.fence_word import FenceWord
 from elastic_daemon.rank.distributed.host_group import HostProcessGroup, find_peer_lost
 from elastic_daemon.rank.distributed.store_client import StoreClient
@@ -79,58 +70,58 @@ from elastic_daemon.wire.rank_messages import (
 )
 from watchdog.heartbeat.layout import Phase
 
+log = structlog.get_logger(__name__)
+
+FAULT_REPORT_DELAY_S = 0.05
+BUSY_REPORT_THRESHOLD_S = 0.5  # the fence timeout already allows for shorter work
+STORE_CONNECT_TIMEOUT_S = 30.0
+CALL_ALLOWANCE_S = 50.0  # above the timeout for reading experts, below the heartbeat timeout of a parked rank
+
 
 class OutputSender:
-    """In place of vLLM's queue of outputs and the thread that empties it: who has an output sends it.
+    """Replaces vLLM's output queue and output thread: the thread that has an output sends it.
 
-    That thread would take the GIL several times in each step, and the main thread would sleep each time until it is
-    back. With few requests a GPU waits for that one.
+    An output thread would take the GIL from the main thread several times per step, which idles a lightly loaded GPU.
     """
 
     def __init__(self, address: str, incarnation: int) -> None:
         self._incarnation = incarnation
         self._encoder = MsgpackEncoder()
-        # It connects, and keeps any number of messages: no send waits, also while there is no front end.
+        # No high-water mark, so a send never blocks, even while there is no front end.
         self._socket = make_zmq_socket(zmq.Context(), address, zmq.PUSH, bind=False, linger=0)
         self._lock = threading.Lock()
 
-    def put_nowait(self, addressed: tuple[int, EngineCoreOutputs]) -> None:
-        """From any thread. The number is that of a client of vLLM's engines, of which there is one."""
-        _, outputs = addressed
+    def put_nowait(self, item: tuple[int, EngineCoreOutputs]) -> None:
+        """Send (client index, outputs) to the only client, the front end. Thread-safe."""
+        _, outputs = item
         outputs.engine_index = self._incarnation
         with self._lock:
             self._socket.send_multipart(self._encoder.encode(outputs), copy=False)
 
 
 def run_self_test_request(scheduler: ElasticScheduler, core: EngineCore, num_tokens: int) -> None:
-    """Needs a group to rehearse in; what the rank says there is of no use. All is as before afterwards."""
+    """Run one request through scheduling, sampling and drafting in warm-up mode, and discard all of its state.
+
+    A model can pass a dummy run and still fail on every real request, which would crash one rank after another.
+    """
     executor = core.model_executor
     params = SamplingParams(temperature=0, max_tokens=num_tokens, ignore_eos=True)
-    prompt = [0, 1] * num_tokens  # repeated, so that a search for what came before finds something to draft
+    prompt = [0, 1] * num_tokens  # repetitive, so that n-gram speculation proposes draft tokens
     scheduler.add_request(Request("own", prompt, params, None, block_hasher=core.request_block_hasher))
     while scheduler.has_unfinished_requests():
-        planned = scheduler.schedule()
-        output = executor.execute_model(planned)
+        scheduled = scheduler.schedule()
+        output = executor.execute_model(scheduled)
         if output is None:
-            output = executor.sample_tokens(scheduler.get_grammar_bitmask(planned))
-        scheduler.update_from_output(planned, output)
-        core.post_step(planned.total_num_scheduled_tokens > 0)
+            output = executor.sample_tokens(scheduler.get_grammar_bitmask(scheduled))
+        scheduler.update_from_output(scheduled, output)
+        core.post_step(scheduled.total_num_scheduled_tokens > 0)
     scheduler.roll_back_steps()
     get_driver_worker(executor).clear_requests()
     scheduler.reset_prefix_cache(reset_connector=True)
 
 
-log = structlog.get_logger(__name__)
-
-
-FAULT_REPORT_DELAY_S = 0.05
-"""How long a rank that has lost a peer waits for others to speak of it."""
-BUSY_REPORT_THRESHOLD_S = 0.5
-"""The deadline of a fence has room for work that takes less."""
-
-
 class ElasticEngineCore(DPEngineCoreProc):
-    """A data-parallel engine core without coordinator, whose group changes with every epoch."""
+    """A data-parallel engine core without a coordinator, whose group changes with every epoch."""
 
     scheduler: ElasticScheduler
     engines_running: bool
@@ -159,13 +150,12 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._last_fence_epoch = 0
         self._rdma_ports = RdmaPortMonitor()
         self._quiescing = False
-        self._quiesced_cleanly = False
-        """It stands still, and all its processes have ended all steps: a fence takes nothing from its requests."""
+        self._quiesced_cleanly = False  # all shards finished all steps, so the fence needs no rollback
         self.epoch = 0
         self.plan = get_rank_plan(config)
         self._identity: p.Identity = (self.plan.rank, incarnation)
-        # What DPEngineCoreProc.__init__ sets up; it takes the rank for the identity, and ours is the incarnation: a
-        # message of a dead process can then never be taken for one of its replacement.
+        # Replaces DPEngineCoreProc.__init__, which identifies an engine by its rank. We use the incarnation, so that a
+        # dead process's message is never attributed to its replacement.
         self.prefill_schedule_interval = config.scheduler_config.prefill_schedule_interval
         self.dp_sync_interval = config.parallel_config.dp_sync_interval
         self.step_counter = 0
@@ -175,7 +165,7 @@ class ElasticEngineCore(DPEngineCoreProc):
         self.eep_scaling_state = None
         executor = TPDriverExecutor if self.plan.tp_worker_fds else LocalExecutor
         EngineCoreProc.__init__(self, config, True, "", executor, True, engine_index=0)
-        self.engine_index = incarnation  # vLLM has two bytes for it while it starts
+        self.engine_index = incarnation  # set late: vLLM's constructor packs the index into two bytes
         self.enable_fault_tolerance = True
         self.ft_sentinel = ElasticFaultSentinel(self)
         self.worker = get_driver_worker(self.model_executor)
@@ -197,7 +187,7 @@ class ElasticEngineCore(DPEngineCoreProc):
     def _init_data_parallel(self, vllm_config: VllmConfig) -> None:
         self.dp_rank, self.dp_size = self.plan.position, len(self.plan.members)
         self.dp_group: HostProcessGroup | None = None
-        # Here, between the making of vLLM's queues and their first use.
+        # This hook runs after vLLM creates its queues and before it uses them.
         self.input_queue: queue.Queue[tuple[EngineCoreRequestType, Any]] = HeartbeatQueue(self._page.beat)
         self.output_queue = OutputSender(self._addresses.outputs[0], self._identity[1])
 
@@ -205,10 +195,10 @@ class ElasticEngineCore(DPEngineCoreProc):
         super().process_input_sockets(addresses, coordinator, encode_zmq_identity(self._identity[1]), ready)
 
     def process_output_sockets(self, *_: Any, **__: Any) -> None:
-        """Body of vLLM's output thread, for which `OutputSender` leaves nothing to do."""
+        """Let vLLM's output thread exit immediately, because `OutputSender` replaces it."""
 
     def _initialize_kv_caches(self, vllm_config: VllmConfig) -> Any:
-        """Profiles, compiles and warms up: long work, and announced as such."""
+        """Report vLLM's profiling, compilation and warm-up to the watchdog as compilation."""
         self._page.set_phase(Phase.COMPILING)
         cache = super()._initialize_kv_caches(vllm_config)
         self._page.set_phase(Phase.LOADING)
@@ -224,21 +214,20 @@ class ElasticEngineCore(DPEngineCoreProc):
         if not self.engines_running:
             self.engines_running = True
             if self.dp_size > 1:
-                # The others sleep. The front end wakes them: without a coordinator nobody else knows them all.
+                # The other ranks are idle. Without a coordinator, the front end wakes them.
                 self.output_queue.put_nowait((0, EngineCoreOutputs(start_wave=self.current_wave)))
 
     def _process_aborts_queue(self) -> None:
-        """Called when the output of a step is there, before it counts: what a fenced step computed must not."""
+        """Raise Fenced if a step was aborted. vLLM calls this after it gets a step's output, before it uses it."""
         self._raise_if_fenced()
-        self._dummy_steps.wait_all()  # they were launched before
+        self._dummy_steps.wait_all()  # they were launched before this step
         self._steps.on_step_output()
         super()._process_aborts_queue()
 
     def execute_dummy_batch(self) -> None:
-        """A step without requests, to keep step with the others."""
         if self.worker.groups.dp.world_size == 1:
-            return  # a request that comes now would wait for it
-        self._dummy_steps.begin()
+            return  # no peer needs it, and it would delay the next request
+        self._steps.on_dummy_step_launched()
         super().execute_dummy_batch()
         self._dummy_steps.on_launched(self.worker.groups.ep.device_group.record_completion())
 
@@ -258,21 +247,21 @@ class ElasticEngineCore(DPEngineCoreProc):
             self._expert_tasks.stage_host_copies()
 
     def _has_global_unfinished_reqs(self, local_unfinished: bool) -> bool:
-        """Called on all ranks after each step, in lockstep. As vLLM's, with what the background has to agree on."""
+        """Extend vLLM's data-parallel sync with respread and quiesce. All ranks call this after each step."""
         self._expert_tasks.advance_respread()
         self.step_counter += 1
         if self.step_counter != 1 and self.step_counter % self.dp_sync_interval != 0:
             return True
-        found = self._expert_tasks.sync_dp_state(self.dp_group, local_unfinished, self.pending_pause, self._quiescing)
-        if found.paused:
+        state = self._expert_tasks.sync_dp_state(self.dp_group, local_unfinished, self.pending_pause, self._quiescing)
+        if state.paused:
             self.ignore_start_dp_wave = True
             self.pending_pause = False
-        if found.quiesced:
+        if state.quiesced:
             self._quiesce()
-        return found.running
+        return state.running
 
     def _quiesce(self) -> None:
-        """End the steps that are under way, begin none, and wait for the fence. Raises Fenced, or PeerLost."""
+        """Finish the steps in flight and wait for the fence. Always raises Fenced or PeerLost."""
         self._dummy_steps.wait_all()
         while self.batch_queue:
             future, scheduled, executed = self.batch_queue.pop()
@@ -283,30 +272,32 @@ class ElasticEngineCore(DPEngineCoreProc):
             self._attach_weight_version(outputs)
             for item in outputs.items():
                 self.output_queue.put_nowait(item)
-        ended = self.scheduler.is_between_steps and self.worker.finish_steps()
-        self._quiesced_cleanly = ended and not self.is_fenced  # last: after a fence a step may end with rubbish
+        finished = self.scheduler.is_between_steps and self.worker.finish_steps()
+        self._quiesced_cleanly = finished and not self.is_fenced  # check last: a fenced step may yield invalid data
         self._page.set_phase(Phase.PARKED)
         self._control.send(p.RankQuiesced(*self._identity, self.epoch))
         self.wait_for_fence()
         self._raise_if_fenced()
 
     def wait_for_fence(self) -> None:
-        """Nothing more happens in this epoch, and its connections stay until it is void: who leaves a group before may
-        have NCCL hand rubbish to its peers, which would count it."""
+        """Wait for the fence, keeping the connections open.
+
+        If a rank left earlier, NCCL could give its peers invalid data, which they would accept.
+        """
         while not self.is_fenced:
             match instruction := get_with_heartbeat(self._instructions, self._page.beat):
                 case Call():
                     self._handle_call(instruction)
                 case p.Fence():
-                    self._instructions.put(instruction)  # `park` answers it
+                    self._instructions.put(instruction)  # `park` responds to it
                 case p.Quiesce() | p.Regroup() | p.Resume() | p.Respread() | p.StoreExperts():
-                    pass  # of this epoch, which is over
+                    pass  # meant for the epoch that is ending
                 case _:
                     assert_never(instruction)
 
     @contextlib.contextmanager
     def log_error_detail(self, scheduler_output: SchedulerOutput) -> Iterator[None]:
-        """vLLM dumps its whole state with any error of a step; the loss of a peer is not one of ours."""
+        """Dump the engine's state when a step fails, as vLLM does, unless the cause is a lost peer."""
         try:
             yield
         except Exception as error:
@@ -316,28 +307,27 @@ class ElasticEngineCore(DPEngineCoreProc):
 
     @property
     def is_fenced(self) -> bool:
-        """Whether steps of this epoch are void. The message that says so may still be under way."""
+        """True once the fence word has ended this epoch, which can be before the fence message arrives."""
         return self._fence.epoch > self.epoch
 
     def _report_fault(self, error: str) -> None:
-        """From any thread."""
         self._control.send(p.RankFault(*self._identity, self.epoch, error))
 
     def delay_fault_report(self) -> None:
-        """Who speaks first of a fault is blamed for it. So a rank that has not broken its connections itself waits a
-        little for one that has, or for word of a death."""
-        group, until = self.dp_group, time.monotonic() + FAULT_REPORT_DELAY_S
-        while group is not None and not (group.aborted or self.is_fenced) and time.monotonic() < until:
+        """Wait briefly before reporting a lost peer, unless this rank aborted its own connections.
+
+        The supervisor blames the first reporter, so the faulty rank's report or exit should reach it first.
+        """
+        group, deadline = self.dp_group, time.monotonic() + FAULT_REPORT_DELAY_S
+        while group is not None and not (group.aborted or self.is_fenced) and time.monotonic() < deadline:
             time.sleep(0.001)
 
     def _raise_if_fenced(self) -> None:
         if self.is_fenced:
             raise Fenced(self._fence.epoch)
 
-    # In the control thread:
-
     def run_control_thread(self) -> None:
-        """Body of the control thread. The process ends when no supervisor comes any more: nobody would fence it."""
+        """Receive control messages. Exit the process if no supervisor is left, because nothing could fence it."""
         try:
             for message in self._control.messages():
                 if isinstance(message, SetLogLevel):
@@ -349,20 +339,20 @@ class ElasticEngineCore(DPEngineCoreProc):
                     self._store_ready.set()
                     continue
                 if isinstance(message, p.Fence):
-                    # Before the message itself: its answer allows the next group, which this must not break.
+                    # Abort before queueing: the response lets the next group form, which a late abort would break.
                     self._abort_collectives(message.epoch)
                 self._instructions.put(message)
                 self._wake()
         except ControlClosed:
             log.warning("supervisor_gone")
         except InvalidMessage:
-            pass  # what it was told it does not know: as good as gone
+            pass  # an incompatible supervisor counts as none
         except Exception:
             log.exception("control_thread_failed")
         os._exit(1)
 
     def _wake(self) -> None:
-        """Have the main thread look at its instructions, from any thread."""
+        """Make the main thread check its instructions. Thread-safe."""
         self.input_queue.put_nowait((EngineCoreRequestType.WAKEUP, None))
 
     def _abort_collectives(self, epoch: int) -> None:
@@ -374,28 +364,26 @@ class ElasticEngineCore(DPEngineCoreProc):
             self._control.send(p.RankBusy(*self._identity, epoch, busy_s))
         log.info("fenced", epoch=epoch, connections_broken=broken)
 
-    # In the main thread:
-
     def verify_model(self) -> None:
-        """Raises ConfigError where this model cannot be computed here, or would be another one after a recovery."""
+        """Raise ConfigError if the model cannot run here, or would compute different results after a recovery."""
         runner, plan = self.worker.model_runner, self.plan
-        if runner.device.type == "cpu":  # vLLM itself runs it once on others
+        if runner.device.type == "cpu":  # on GPUs, vLLM's profiling has already run a step
             self.worker.verify_step()
         with self.worker.warmup_mode():
             if self.vllm_config.speculative_config is not None:
-                self._page.set_phase(Phase.COMPILING)  # a search for drafts is compiled when it is first used
+                self._page.set_phase(Phase.COMPILING)  # the n-gram search is compiled on first use
                 verify_forward_pass(runner.device.type, functools.partial(run_self_test_request, self.scheduler, self))
                 self._page.set_phase(Phase.LOADING)
-            if self.vllm_config.parallel_config.enable_eplb:  # else experts never move
+            if self.vllm_config.parallel_config.enable_eplb:  # otherwise experts never move
                 layers = [layer.routed_experts for layer in runner._moe_model.moe_layers]
-                held = LocalExperts(
+                experts = LocalExperts(
                     layers, runner.expert_slots, self.worker.get_shard_expert_map(), plan.position * plan.slots
                 )
-                verify_experts(self.vllm_config, held)
+                verify_experts(self.vllm_config, experts)
         self.worker.prepare_expert_loads()
 
     def serve(self) -> None:
-        """Report what this rank holds, wait for the first epoch, then step until told otherwise."""
+        """Report readiness, wait for the first epoch, and run the busy loop."""
         self.verify_model()
         self.model_executor.before_step = self._steps.on_step_launched
         self._steps.has_remote_kv_loads = self.scheduler.has_remote_kv_loads
@@ -407,28 +395,28 @@ class ElasticEngineCore(DPEngineCoreProc):
         start_link_fault(self.plan.rank, self.worker.groups.abort, lambda: self.step_counter)
         ready = base64.b64encode(msgspec.msgpack.encode(self._make_ready_response())).decode()
         self._control.register(EngineHandshake(ready))
-        column, layout = to_expert_map(self.worker.get_expert_map()), self.worker.get_layout()
-        if isinstance(self.worker, TPDriverWorker):  # all have loaded their models
+        expert_map, layout = to_expert_map(self.worker.get_expert_map()), self.worker.get_layout()
+        if isinstance(self.worker, TPDriverWorker):  # all TP workers have loaded the model by now
             self.worker.tp_workers.start_monitor()
             self._page.set_tp_worker_pids(self.worker.tp_workers.pids)
         gpu = get_device_uuid(self.worker.model_runner.device)
         self._wait_for_store()
-        self._control.register(p.RankReady(*self._identity, len(column), column, gpu, layout))
+        self._control.register(p.RankReady(*self._identity, len(expert_map), expert_map, gpu, layout))
         self.park()
         self.run_busy_loop()
 
     def _wait_for_store(self) -> None:
-        """torch may wait for a name server as it connects. Once this rank joins, all clients would wait with it."""
-        until = time.monotonic() + STORE_CONNECT_TIMEOUT_S
+        """Connect to the store early: torch may block on DNS, which during a regroup would delay all clients."""
+        deadline = time.monotonic() + STORE_CONNECT_TIMEOUT_S
         if self._store_ready.wait(STORE_CONNECT_TIMEOUT_S):
             client = self._store
-            with contextlib.suppress(PeerLost):  # a regroup will tell
-                client.get_store(lambda: self._store is not client or time.monotonic() > until)
+            with contextlib.suppress(PeerLost):  # the regroup reports a failure that persists
+                client.get_store(lambda: self._store is not client or time.monotonic() > deadline)
 
     def leave_epoch(self, error: BaseException) -> None:
-        """End the current epoch here: nothing of a step in flight counts."""
+        """Leave the current group and discard all steps in flight."""
         self._page.set_phase(Phase.PARKED)
-        traceback.clear_frames(error.__traceback__)
+        traceback.clear_frames(error.__traceback__)  # the frames would keep the broken group and its connections alive
         self._expert_tasks.cancel()
         self._dummy_steps.reset()
         intact, self._quiesced_cleanly = self._quiesced_cleanly, False
@@ -436,11 +424,11 @@ class ElasticEngineCore(DPEngineCoreProc):
         self._steps.reset()
         if self.batch_queue is not None:
             self.batch_queue.clear()
-        self.deferred_step = None  # one that vLLM 0.35 has not sampled yet, and nothing is scheduled before it has
+        self.deferred_step = None  # vLLM 0.35 schedules nothing while a deferred step waits to be sampled
         kept = len(self.scheduler.requests) if intact else self.scheduler.roll_back_steps()
         self.dp_group, self.step_counter = None, 0
-        because = str(find_peer_lost(error) or error).splitlines()[0][:200]
-        log.info("parked", kept=kept, intact=intact, because=because)
+        reason = str(find_peer_lost(error) or error).splitlines()[0][:200]
+        log.info("parked", kept=kept, intact=intact, because=reason)
 
     def park(self) -> None:
         """Follow the supervisor's instructions until it resumes the epoch that this rank has joined."""
@@ -460,75 +448,67 @@ class ElasticEngineCore(DPEngineCoreProc):
                     joined = 0
                     self._page.set_phase(Phase.PARKED)
                     self.worker.release()
-                    self._control.send(
-                        p.RankFenced(*self._identity, epoch, to_expert_map(self.worker.get_expert_map()))
-                    )
+                    expert_map = to_expert_map(self.worker.get_expert_map())
+                    self._control.send(p.RankFenced(*self._identity, epoch, expert_map))
                 case p.Regroup():
                     joined = epoch if self._regroup(instruction) else 0
                 case p.Resume():
                     if epoch == joined:
                         return self._start_epoch(epoch)
                 case p.Quiesce() | p.Respread() | p.StoreExperts():
-                    pass  # for those who step
+                    pass  # only meant for serving ranks
                 case _:
                     assert_never(instruction)
 
     def _regroup(self, plan: p.Regroup) -> bool:
+        """Load missing experts, join the new group, and report the result. Return True on success."""
         epoch, placement = plan.epoch, plan.placement
         bind_process_fields(epoch=epoch)
 
-        def is_void() -> bool:
+        def is_aborted() -> bool:
             return self._fence.epoch > epoch
 
-        may_take_rdma = len(set(plan.hosts)) > 1 and self.worker.model_runner.device.type != "cpu"
+        may_use_rdma = len(set(plan.hosts)) > 1 and self.worker.model_runner.device.type != "cpu"
         started = repaired = time.monotonic()
         try:
-            loaded = self._load_slots(plan.loads)
+            loaded = LoadResult({}, ())
+            if plan.loads:
+                self._page.set_phase(Phase.LOADING)
+                loaded = self.worker.load_experts(plan.loads, self._host_copies)
             repaired = time.monotonic()
             self._page.set_phase(Phase.REGROUPING)
-            position, members = placement.ranks.index(self.plan.rank), len(placement.ranks)
+            group_rank, group_size = placement.ranks.index(self.plan.rank), len(placement.ranks)
             connections = self.worker.connect(
-                self._store.get_store(is_void), f"epoch/{epoch}", position, members, is_void, self._page
+                self._store.get_store(is_aborted), f"epoch/{epoch}", group_rank, group_size, is_aborted, self._page
             )
             self.worker.join_group(connections, placement, plan.hosts, plan.tokens)
             self.dp_group = connections.host
-            self.dp_rank, self.dp_size = position, members
+            self.dp_rank, self.dp_size = group_rank, group_size
         except PeerLost as error:
             self._page.set_phase(Phase.PARKED)
             self.worker.release()
-            if may_take_rdma:
+            if may_use_rdma:
                 self._rdma_ports.on_connect_failed(time.monotonic() - repaired)
             self._control.send(p.RegroupFailed(*self._identity, epoch, str(error)))
             return False
-        self._steps.begin_epoch(
-            epoch, single_rank=members == 1
-        )  # it answers for its part from here on, also before it steps
+        self._steps.begin_epoch(epoch, single_rank=group_size == 1)  # watched from here on, even before the first step
         seconds = {"repair": repaired - started, "group": time.monotonic() - repaired}
         tiers = {str(source): (tier.bytes, tier.seconds) for source, tier in loaded.by_source.items()}
         self._control.send(p.RankRegrouped(*self._identity, epoch, seconds, tiers, loaded.unusable_copies))
-        if may_take_rdma:
+        if may_use_rdma:
             self._rdma_ports.on_connected()
         return True
-
-    def _load_slots(self, loads: tuple[SlotLoad, ...]) -> LoadResult:
-        if not loads:
-            return LoadResult({}, ())
-        self._page.set_phase(Phase.LOADING)
-        return self.worker.load_experts(loads, self._host_copies)
 
     def _start_epoch(self, epoch: int) -> None:
         self.epoch, self._quiescing = epoch, False
         self._expert_tasks.begin_epoch(epoch)
         self.current_wave = first_wave(epoch)
-        self.step_counter = 0
+        self.step_counter = 0  # all ranks must count steps alike, or they deadlock in the periodic data-parallel sync
         self.pending_pause = self.ignore_start_dp_wave = False
         self.engines_running = True
 
     def _handle_call(self, call: Call) -> None:
-        """Run one of `_CALL_HANDLERS` here, in the main thread, and send its result or error back.
-
-        It may keep peers waiting.
-        """
+        """Run one of `_CALL_HANDLERS` in the main thread and reply with its result or error. Peers may have to wait."""
         try:
             with self._steps.allow_extra_time(CALL_ALLOWANCE_S):
                 result, error = _CALL_HANDLERS[call.name](self, call.chunk), None
@@ -537,13 +517,13 @@ class ElasticEngineCore(DPEngineCoreProc):
             result, error = None, f"{type(caught).__name__}: {caught}"
         self._control.send(Reply(call.id, result, error))
 
-    def find_wrong_slots(self, piece: int) -> list[list[int]] | None:
-        """(layer, slot, expert) of slots whose weights are not those of the expert they stand for."""
-        wrong = self.worker.find_wrong_slots(piece)
-        return None if wrong is None else [[content.layer, content.slot, content.expert] for content in wrong]
+    def find_wrong_slots(self, chunk: int) -> list[list[int]] | None:
+        """Return [layer, slot, expert] for each slot of a chunk with wrong weights, or None after the last chunk."""
+        wrong = self.worker.find_wrong_slots(chunk)
+        return None if wrong is None else [[slot.layer, slot.slot, slot.expert] for slot in wrong]
 
     def _handle_pending_instructions(self) -> None:
-        """Serve what does not end the epoch; instructions of a recovery stay queued for `park`."""
+        """Handle the instructions for a serving rank. Recovery instructions stay queued for `park`."""
         pending = [self._instructions.get() for _ in range(self._instructions.qsize())]
         for instruction in pending:
             match instruction:
@@ -553,25 +533,21 @@ class ElasticEngineCore(DPEngineCoreProc):
                     self._quiescing = self.engines_running = instruction.epoch == self.epoch
                 case p.Respread() | p.StoreExperts():
                     if self._expert_tasks.submit(instruction):
-                        self.engines_running = True  # the others do the same: each gets the message
+                        self.engines_running = True  # no wake-up needed: every rank gets this instruction
                 case p.Fence() | p.Regroup() | p.Resume():
                     self._instructions.put(instruction)
                 case _:
                     assert_never(instruction)
 
 
-STORE_CONNECT_TIMEOUT_S = 30.0
-CALL_ALLOWANCE_S = 50.0
-"""Longer than experts are waited for, and shorter than a parked rank may be silent."""
-
 _CALL_HANDLERS: dict[str, Callable[[ElasticEngineCore, int], Any]] = {
     "wrong_slots": ElasticEngineCore.find_wrong_slots,
-    "column": lambda core, _piece: core.worker.get_expert_map().tolist(),
+    "column": lambda core, _chunk: core.worker.get_expert_map().tolist(),
 }
 
 
 class ElasticFaultSentinel:
-    """Takes the place of vLLM's fault sentinel: what happens when the busy loop of a rank is interrupted."""
+    """Replaces vLLM's fault sentinel, which handles exceptions from the busy loop."""
 
     engine_recovery_timeout_sec = 0
     coordinator_disabled = False
@@ -582,17 +558,17 @@ class ElasticFaultSentinel:
         self.resumed.set()
 
     def activate_cpu_group_timeouts(self) -> None:
-        """Called as the busy loop begins. Our groups have their own timeouts from the start."""
+        """Do nothing: the daemon's groups have their own timeouts from the start."""
 
     def on_fault(self, error: Exception) -> None:
-        """Park after a fence or the loss of a peer. Any other error is this rank's own and ends it."""
+        """Park after a fence or the loss of a peer. Re-raise any other error, which exits the rank."""
         core = self._core
         if (lost := find_peer_lost(error)) is not None:
             core._page.set_phase(Phase.PARKED)
             core.delay_fault_report()
             core._report_fault(str(lost).splitlines()[0][:500])
             core.wait_for_fence()
-        elif not core.is_fenced:  # what a step trips over once its collectives were cut is no defect of this rank
+        elif not core.is_fenced:  # an aborted step can fail in any way, through no fault of this rank
             raise error
         core.leave_epoch(error)
         core.park()

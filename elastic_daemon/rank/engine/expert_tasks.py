@@ -1,4 +1,4 @@
-"""What a rank does with its experts while it serves: it moves them among ranks, and copies them to host memory."""
+"""Background work of a serving rank: moving experts between ranks, and copying them to host memory."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ log = structlog.get_logger(__name__)
 
 
 class BackgroundExpertTasks:
-    """Belongs to the main thread.
+    """Runs respreads and host copies between steps, in the main thread.
 
-    `send`: to the supervisor; `wake`: has `stage` called soon, from any thread; `copies`: None without host copies.
+    `send` sends to the supervisor. `wake` is called from any thread to request a call of `stage_host_copies`.
     """
 
     def __init__(
@@ -60,13 +60,12 @@ class BackgroundExpertTasks:
         self._epoch = epoch
 
     def cancel(self) -> None:
-        """The epoch has ended."""
         self._respreader.cancel()
         if self._copy_writer is not None:
             self._copy_writer.cancel()
 
     def submit(self, instruction: p.Respread | p.StoreExperts) -> bool:
-        """Follow an order of this epoch. Returns whether this rank has to step for it."""
+        """Start an instruction of the current epoch. Return True if the rank must step to carry it out."""
         if instruction.epoch != self._epoch:
             log.info("instruction_dropped", kind=type(instruction).__name__, epoch=instruction.epoch)
         elif isinstance(instruction, p.Respread):
@@ -77,29 +76,22 @@ class BackgroundExpertTasks:
 
     def _submit_respread(self, instruction: p.Respread) -> bool:
         try:
-            self._respreader.submit(
-                RespreadPlan(
-                    instruction.epoch,
-                    instruction.serial,
-                    instruction.placement.physical_to_logical(),
-                    instruction.balancing,
-                )
-            )
+            table = instruction.placement.physical_to_logical()
+            self._respreader.submit(RespreadPlan(instruction.epoch, instruction.serial, table, instruction.balancing))
         except ValueError as error:
             log.error("respread_refused", serial=instruction.serial, error=str(error))
             return False
         return True
 
     def stage_host_copies(self) -> None:
-        """Called between two steps, and when woken."""
         if self._copy_writer is not None:
             self._copy_writer.stage()
 
     def advance_respread(self) -> None:
-        """Called after each step: the next layers of a move go. Raises PeerLost.
+        """Move the next layers of a respread, after a step. Raises PeerLost.
 
-        It counts as a step in the heartbeat, the same for all: a rank that hangs before it can be told from its peers.
-        A GPU may still be busy with the step: the move is planned meanwhile, and follows it on the stream.
+        The heartbeat counts this as a step on all ranks, so that the watchdog can identify a rank that hangs before it.
+        A GPU may still be running the step: the move is planned meanwhile, and follows it on the stream.
         """
         if self._respreader.is_moving:
             self._steps.begin_step(Phase.DECODE)
@@ -109,20 +101,20 @@ class BackgroundExpertTasks:
     def sync_dp_state(
         self, group: ProcessGroup, unfinished: bool, pausing: bool, quiescing: bool = False
     ) -> DPSyncResult:
-        """Called at each sync of the engines; `running` if experts are moving, too. Raises PeerLost."""
-        found = sync_dp_state(group, unfinished, pausing, self._respreader.pending_serial, quiescing)
-        self._respreader.begin(found.agreed_serial)
-        return replace(found, running=found.running or self._respreader.is_moving)
+        """Run the data-parallel sync. The result is also `running` while experts are moving. Raises PeerLost."""
+        state = sync_dp_state(group, unfinished, pausing, self._respreader.pending_serial, quiescing)
+        self._respreader.begin(state.agreed_serial)
+        return replace(state, running=state.running or self._respreader.is_moving)
 
 
 def open_host_copies(directory: str | None, worker: ElasticWorker) -> HostCopies | None:
-    """The host copies of the model that `worker` serves, in `directory`; None without one."""
+    """Open the host copies of the worker's experts in `directory`, or return None if there is no directory."""
     if directory is None:
         return None
     model = worker.vllm_config.model_config
     plan = get_rank_plan(worker.vllm_config)
     writer = f"rank-{plan.rank}-{plan.shard}"
-    # Of a model of the hub some ranks know the snapshot, and others the repository.
+    # For a Hub model, `model.model` is the snapshot path on some ranks and the repository id on others.
     name = model.served_model_name if plan.checkpoint is None else plan.checkpoint.directory
-    layout = worker.shard_layout  # a rank that was there before may have had another one
+    layout = worker.shard_layout  # an earlier rank may have written copies in another layout
     return HostCopies(Path(directory), f"{name} {model.revision} {model.dtype} {layout and layout.digest}", writer)

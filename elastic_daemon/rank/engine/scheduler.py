@@ -1,4 +1,4 @@
-"""vLLM's schedulers, able to take back steps that never finished."""
+"""vLLM's schedulers, extended to roll back aborted steps and to resume migrated requests."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
-from typing import Any
+from typing import Any, cast
 
 from vllm.config import VllmConfig
 from vllm.v1.core.kv_cache_utils import KVCacheBlock
@@ -26,6 +26,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.request import Request, RequestStatus
 
 from elastic_daemon import patches
+from elastic_daemon.controller.policy import MAX_BUSY_EXTENSION_S
 from elastic_daemon.patches.scheduler import Scheduler032, blocking_adapter, during_construction, guard_allocation
 from elastic_daemon.rank.engine.structured_output import (
     GrammarBackendSelector,
@@ -45,7 +46,7 @@ from elastic_daemon.vllm_compat.resume_request import (
 from elastic_daemon.wire.engine_ids import is_retry_attempt
 
 APPEND_ONLY_MANAGERS = (FullAttentionManager, SlidingWindowManager, ChunkedLocalAttentionManager)
-"""Who has blocks that a step only adds to. They give up none that the last completed step still needs."""
+"""Managers whose blocks a step only appends to. They never free a block that the last completed step still needs."""
 
 _get_block_id = attrgetter("block_id")
 
@@ -53,43 +54,32 @@ _Base: Any = Scheduler032 if VLLM.needs_scheduler_fixes else Scheduler
 
 
 def _has_output(request: Request) -> bool:
-    """One that waits for its grammar has not got its output back yet."""
+    """Return True if a request has output, including resumed output that is withheld while its grammar compiles."""
     return bool(request.num_output_tokens or get_resume_tokens(request.sampling_params))
 
 
 class ElasticScheduler(_Base):
-    """Knows what the steps in flight are to compute: nothing of that is there if their group ends before them.
+    """A scheduler that tracks which KV blocks the steps in flight write, so that an abort can invalidate them.
 
-    Some of it belongs to no request. A request may give up its blocks while a step that fills them is in flight: it was
-    aborted, or preempted. A step may put the state of a recurrent layer into a block of the cache alone. The cache goes
-    on offering such blocks.
+    The prefix cache also offers such blocks when no request owns them: a request can be aborted or preempted while its
+    step is in flight, and a step can checkpoint a recurrent layer's state into a block that only the cache holds.
     """
 
-    def __init__(
-        self, vllm_config: VllmConfig, kv_cache_config: KVCacheConfig, *arguments: Any, **options: Any
-    ) -> None:
+    def __init__(self, vllm_config: VllmConfig, kv_cache_config: KVCacheConfig, *args: Any, **kwargs: Any) -> None:
         with during_construction(vllm_config, kv_cache_config):
-            super().__init__(vllm_config, kv_cache_config, *arguments, **options)
-        self._worker_req_ids: set[str] = set()
-        """Requests that the worker knows."""
-        self._in_flight_blocks: deque[set[int]] = deque()
-        """For each step, the oldest first: blocks that hold nothing before it is complete, and belong to no request."""
+            super().__init__(vllm_config, kv_cache_config, *args, **kwargs)
+        self._worker_req_ids: set[str] = set()  # requests that the worker has state for
+        self._in_flight_blocks: deque[set[int]] = deque()  # per step, oldest first: ownerless blocks that it writes
+        # On CPU, an aborted step fails before it writes anything.
         self._needs_block_sanitizing = (
             self.vllm_config.device_config.device_type != "cpu" and not self.needs_kv_cache_zeroing
         )
-        """Whether nobody else cleans up behind void steps: on a CPU they fail before they write anything."""
+        self._dirty_block_ids: set[int] = set()  # may hold NaN from aborted steps; sanitized until a step completes
         self._resuming_after_abort = False
-        """The next step is the first after void ones."""
         self._needs_reorder = False
-        """A request that has moved here stands at the end of the queue."""
-        self._migrated_req_ids: set[str] = set()
-        """Requests that have moved here, and have not been in a step since."""
-        self._yielding_lora_id: int | None = None
-        """The adapter that is to give up its slot, as far as the step that is being planned has got in the queue."""
-        self._dirty_block_ids: set[int] = set()
-        """Blocks where void steps may have left what is no number: to be cleaned until a step is complete."""
-        self.steps = StepTracker(NullHeartbeatPage())
-        """Reports slow scheduler work to the watchdog. The engine core replaces it when the rank starts to serve."""
+        self._migrated_req_ids: set[str] = set()  # migrated to this rank and not scheduled yet
+        self._yielding_lora_id: int | None = None  # the adapter whose new requests wait in this scheduling pass
+        self.steps = StepTracker(NullHeartbeatPage())  # the engine core replaces this when the rank starts to serve
         self.is_fenced: Callable[[], bool] = bool
         guard_allocation(self)
         manager = self.structured_output_manager
@@ -97,54 +87,54 @@ class ElasticScheduler(_Base):
         if VLLM.has_per_request_grammar_backend:
             manager.backends.update(get_grammar_backends(vllm_config))
         else:
-            libraries = GrammarBackendSelector(manager, get_grammar_backends(vllm_config))
-            patches.apply("grammar.backend_per_request", manager, grammar_init=libraries)
+            selector = GrammarBackendSelector(manager, get_grammar_backends(vllm_config))
+            patches.apply("grammar.backend_per_request", manager, grammar_init=selector)
 
-    def schedule(self, *arguments: Any, **options: Any) -> SchedulerOutput:
+    def schedule(self, *args: Any, **kwargs: Any) -> SchedulerOutput:
         with self.steps.scheduling(new_step=True):
-            return self._schedule_step(*arguments, **options)
+            return self._schedule_step(*args, **kwargs)
 
-    def finish_requests(self, *arguments: Any, **options: Any) -> Any:
+    def finish_requests(self, *args: Any, **kwargs: Any) -> Any:
         with self.steps.scheduling():
-            return super().finish_requests(*arguments, **options)
+            return super().finish_requests(*args, **kwargs)
 
     def get_grammar_bitmask(self, step: SchedulerOutput) -> GrammarOutput | None:
-        """Building the bitmask can take seconds while all ranks wait."""
+        """Build the bitmask under the maximum allowance, because it can take microseconds or scan the vocabulary."""
         if not step.has_structured_output_requests:
             return None
-        with self.steps.allow_bitmask_time():  # before the check: a fence that arrives from here on finds the rank busy
+        with self.steps.allow_extra_time(MAX_BUSY_EXTENSION_S):  # before the check: a later fence finds the rank busy
             if self.is_fenced():
                 return None  # the step is aborted, so its tokens are discarded
             return super().get_grammar_bitmask(step)
 
-    def _schedule_step(self, *arguments: Any, **options: Any) -> SchedulerOutput:
+    def _schedule_step(self, *args: Any, **kwargs: Any) -> SchedulerOutput:
         self._in_flight_blocks.append(set())
         self._yielding_lora_id = None
         if self._needs_reorder:
             self._reorder_migrated_requests()
         with self._prioritize_kv_holders():
-            planned = super().schedule(*arguments, **options)
-        self._worker_req_ids.difference_update(planned.finished_req_ids)
-        self._worker_req_ids.update(new.req_id for new in planned.scheduled_new_reqs)
+            step = super().schedule(*args, **kwargs)
+        self._worker_req_ids.difference_update(step.finished_req_ids)
+        self._worker_req_ids.update(new.req_id for new in step.scheduled_new_reqs)
         if self._migrated_req_ids:
-            self._migrated_req_ids.difference_update(planned.num_scheduled_tokens, planned.finished_req_ids)
-        self._in_flight_blocks[-1].update(copy.dst_block_id for copy in planned.kv_cache_block_copies or ())
-        self._in_flight_blocks[-1].update(VLLM.get_state_checkpoint_blocks(planned))
+            self._migrated_req_ids.difference_update(step.num_scheduled_tokens, step.finished_req_ids)
+        self._in_flight_blocks[-1].update(copy.dst_block_id for copy in step.kv_cache_block_copies or ())
+        self._in_flight_blocks[-1].update(VLLM.get_state_checkpoint_blocks(step))
         if self._dirty_block_ids:
-            planned.new_block_ids_to_zero = sorted(self._dirty_block_ids - self._get_loading_block_ids())
+            step.new_block_ids_to_zero = sorted(self._dirty_block_ids - self._get_loading_block_ids())
         if not self.running and self.connector is None:
             self._break_kv_deadlock()
-        return planned
+        return step
 
     def _reorder_migrated_requests(self) -> None:
-        """Requests that have moved here have waited elsewhere. Answers that have begun go first, as preempted ones
-        do, and all others in the order in which they came to the server. A queue by priority keeps its own.
+        """Sort the waiting queue, because migrated requests have already waited on another rank.
 
-        Of the former, those of this rank lead: the prefix cache may have them, until others need its blocks. Those that
-        have moved follow by the steps that they take.
+        Requests with output go first, like preempted ones: this rank's own, which may still be in the prefix cache,
+        then migrated ones by their number of prefill steps. The rest follow by arrival time. A priority queue keeps its
+        own order.
         """
 
-        def turn(request: Request) -> tuple[float, float]:
+        def sort_key(request: Request) -> tuple[float, float]:
             if not _has_output(request):
                 return math.inf, request.arrival_time
             steps = math.ceil(request.num_tokens / self.max_num_scheduled_tokens)
@@ -152,57 +142,57 @@ class ElasticScheduler(_Base):
 
         self._needs_reorder = False
         self._migrated_req_ids.intersection_update(self.requests)
-        in_turn = sorted(self.waiting, key=turn)
-        self.waiting.remove_requests(in_turn)
-        for request in in_turn:
+        ordered = sorted(self.waiting, key=sort_key)
+        self.waiting.remove_requests(ordered)
+        for request in ordered:
             self.waiting.add_request(request)
 
     def _reorder_waiting_by_cached_prefix(self) -> None:
-        """vLLM lets nobody pass an answer that has begun, but knows only those that it has preempted."""
+        """Let nothing overtake a request with output. vLLM only protects the requests that it preempted itself."""
         if self.waiting and not _has_output(self.waiting.peek_request()):
             super()._reorder_waiting_by_cached_prefix()
 
     @contextlib.contextmanager
     def _prioritize_kv_holders(self) -> Iterator[None]:
-        """Prompts that have moved here can take long, and all ranks wait for the slowest. The requests of most clients
-        need one token only, and get it before.
+        """Schedule requests that kept their KV blocks through an abort ahead of new ones.
 
-        They were admitted once, and vLLM must not ask again for the room that it wants of a new request: the watermark,
-        and blocks for all of the prompt. In a full cache they would stand still until others have ended.
+        They get the first step to themselves: most need a single token, while migrated prompts can take long and all
+        ranks wait for the slowest. They were already admitted, so they also skip vLLM's admission checks (the watermark
+        and blocks for the full prompt), which in a full cache would stall them until other requests finish.
         """
-        resumes, self._resuming_after_abort = self._resuming_after_abort, False
+        resuming, self._resuming_after_abort = self._resuming_after_abort, False
         if not self.kv_holding_waiting:
             yield
             return
-        with contextlib.ExitStack() as meanwhile:
-            if alone := resumes and self.pause_state == PauseState.UNPAUSED:
+        with contextlib.ExitStack() as stack:
+            if exclusive := resuming and self.pause_state == PauseState.UNPAUSED:
                 self.set_pause_state(PauseState.PAUSED_NEW)
-                meanwhile.callback(self.set_pause_state, PauseState.UNPAUSED)
-            if self.connector is None:  # else these are new ones, whose blocks were loaded
-                meanwhile.enter_context(override_attrs(self.kv_cache_manager, watermark_blocks=0))
-                if alone:
-                    meanwhile.enter_context(override_attrs(self, scheduler_reserve_full_isl=False))
+                stack.callback(self.set_pause_state, PauseState.UNPAUSED)
+            if self.connector is None:  # with a connector, the holders are new requests whose blocks were loaded
+                stack.enter_context(override_attrs(self.kv_cache_manager, watermark_blocks=0))
+                if exclusive:
+                    stack.enter_context(override_attrs(self, scheduler_reserve_full_isl=False))
             yield
 
     def _break_kv_deadlock(self) -> None:
-        """Nothing runs, so requests that kept their blocks wait for each other's. The last one gives its own up."""
+        """Preempt the last waiting block holder. With nothing running, the holders would wait for each other."""
         waiting = [request for request in self.kv_holding_waiting if request.status == RequestStatus.WAITING]
         if waiting:
             self.kv_holding_waiting.remove_request(waiting[-1])
             self._preempt_for_recompute(waiting[-1])
             self._reset_for_readmission(waiting[-1])
 
-    def update_from_output(self, *arguments: Any, **options: Any) -> Any:
+    def update_from_output(self, *args: Any, **kwargs: Any) -> Any:
         self._in_flight_blocks.popleft()
         self._dirty_block_ids.clear()
         with self.steps.scheduling():
-            return super().update_from_output(*arguments, **options)
+            return super().update_from_output(*args, **kwargs)
 
     def _free_request_blocks(self, request: Request) -> None:
         if request.num_in_flight_tokens > 0 and self._in_flight_blocks:
             self._in_flight_blocks[-1].update(self._get_in_flight_block_ids(request))
-        # By priority vLLM also preempts a request that it has just planned, and the cache offers what that was to
-        # compute. Nobody computes it now.
+        # The priority policy can preempt a request that it has just scheduled. Its new blocks are then in the prefix
+        # cache, but will never be computed.
         dropped = self.policy == SchedulingPolicy.PRIORITY and request.status == RequestStatus.RUNNING
         unwritten = self._get_in_flight_block_ids(request) if dropped else None
         super()._free_request_blocks(request)
@@ -214,48 +204,48 @@ class ElasticScheduler(_Base):
         return not self._in_flight_blocks
 
     def roll_back_steps(self) -> int:
-        """Return all requests to their last completed step. Returns how many there are.
+        """Roll all requests back to their last completed step, and return their number.
 
-        They keep their blocks if they can, and go on where they were. Others are computed again, as far as the prefix
-        cache does not have them. Blocks that void steps registered when they were scheduled hold nothing and leave the
-        cache, or a later request would read garbage.
+        Requests keep their blocks if possible, and are otherwise recomputed from the prefix cache. Blocks that aborted
+        steps registered in the prefix cache are evicted, or a later request would read invalid data.
         """
-        unwritten, void = set().union(*self._in_flight_blocks), self._pop_aborted_block_ids()
+        unwritten = set().union(*self._in_flight_blocks)
+        aborted = unwritten.union(*map(self._get_in_flight_block_ids, self.running))
+        self._in_flight_blocks.clear()
         if self._needs_block_sanitizing:
-            self._dirty_block_ids |= void
+            self._dirty_block_ids |= aborted
         self._worker_req_ids.clear()
         self._resuming_after_abort = True
         self._roll_back_kv_loads()
         while self.running:
             request = self.running.pop()
-            if self._can_keep_blocks(request, unwritten, void):
+            if self._can_keep_blocks(request, unwritten, aborted):
                 self._roll_back_request(request)
-                continue
-            self._preempt_for_recompute(request)
-        # Only now: a request that gives up its blocks hands the cache the state that it began from, a void one too.
-        self.kv_cache_manager.evict_blocks(void)
+            else:
+                self._preempt_for_recompute(request)
+        # Evict last: a preempted request puts its initial recurrent state into the cache, even an invalid one.
+        self.kv_cache_manager.evict_blocks(aborted)
         for request in self.requests.values():
             self._reset_for_readmission(request)
-        self.reset_encoder_cache()  # it names pictures that a void step was to encode
+        self.reset_encoder_cache()  # it lists inputs that an aborted step should have encoded
         VLLM.clear_previous_step(self)
         self.finished_req_ids.clear()
         self.reset_preempted_req_ids.clear()
         return len(self.requests)
 
     def _preempt_for_recompute(self, request: Request) -> None:
-        """Its blocks are free, and the prefix cache may still have some."""
         request.status = RequestStatus.RUNNING
-        # vLLM's count of preemptions tells of a lack of memory, and this is none.
+        # Keep this out of vLLM's preemption count, which signals a lack of memory.
         with override_attrs(self, **{VLLM.preemption_stats_attr: False}):
             self._preempt_request(request, time.monotonic(), drop_stale_output=True)
 
     def _can_keep_blocks(self, request: Request, unwritten: set[int], aborted: set[int]) -> bool:
-        """Whether its blocks hold what the steps before have computed, and that is all that it needs to go on.
+        """Return True if a request's blocks are valid up to its last completed step, and suffice to continue it.
 
-        A void step may have changed the state of a recurrent layer, or was to copy or to clear a block first. Scores of
-        a prompt come with its last token, from a worker that forgets them. `unwritten`: blocks that void steps were to
-        copy to, among others. `void`: all that they were to fill. The cache offers these to requests that begin in the
-        same step or the next, as if they were computed.
+        They do not if an aborted step may have changed a recurrent state, or should have copied or zeroed a block
+        (`unwritten`), or if the request's prompt logprobs are still in the worker, which drops them. `aborted` has all
+        blocks that aborted steps write: the prefix cache offers those as computed to requests that start in the same
+        or the next step.
         """
         return (
             request.num_computed_tokens > request.num_in_flight_tokens
@@ -271,12 +261,12 @@ class ElasticScheduler(_Base):
         )
 
     def _roll_back_request(self, request: Request) -> None:
-        """To the last completed step, with its blocks: as a request that has got them from another server."""
+        """Roll a request back with its blocks, and queue it like one whose KV cache came from another server."""
         computed = min(request.num_computed_tokens - request.num_in_flight_tokens, request.num_tokens - 1)
         request.num_computed_tokens = computed
         request.spec_token_ids = []
         request.status = RequestStatus.WAITING
-        for manager in self._block_managers:  # they have left the cache, and may come back
+        for manager in self._block_managers:  # evicted blocks must be cached again once they are recomputed
             cached = manager.num_cached_block
             if request.request_id in cached:
                 cached[request.request_id] = min(cached[request.request_id], computed // manager.block_size)
@@ -285,30 +275,30 @@ class ElasticScheduler(_Base):
 
     @property
     def _block_managers(self) -> Sequence[Any]:
-        """One for each kind of attention in the model."""
-        managers: Sequence[Any] = self.kv_cache_manager.coordinator.single_type_managers
-        return managers
+        """One manager for each type of attention in the model."""
+        return cast("Sequence[Any]", self.kv_cache_manager.coordinator.single_type_managers)
 
     def count_prompt_logprob_tokens(self, step: SchedulerOutput) -> int:
-        """Of requests that want scores of their prompts."""
-        planned = step.num_scheduled_tokens.items()
+        """Return how many prompt tokens of a step need logprobs."""
         return sum(
-            count for name, count in planned if count > 1 and wants_prompt_logprobs(self.requests[name].sampling_params)
+            count
+            for req_id, count in step.num_scheduled_tokens.items()
+            if count > 1 and wants_prompt_logprobs(self.requests[req_id].sampling_params)
         )
 
     def get_mm_input_sizes(self, step: SchedulerOutput) -> list[int]:
-        """The tokens of each that is encoded in a step."""
-        planned = step.scheduled_encoder_inputs.items()
-        return [self.requests[name].get_num_encoder_embeds(one) for name, inputs in planned for one in inputs]
+        """Return the size in tokens of each multimodal input that a step encodes."""
+        inputs = step.scheduled_encoder_inputs.items()
+        return [self.requests[req_id].get_num_encoder_embeds(index) for req_id, indices in inputs for index in indices]
 
     def has_remote_kv_loads(self) -> bool:
-        """Whether a request waits for those of another server."""
+        """Return True if a request is waiting for KV blocks from another server."""
         if self.connector is None or not self.connector.loads_survive_abort:
             return False
         return any(request.status == RequestStatus.WAITING_FOR_REMOTE_KVS for request in self.requests.values())
 
     def _get_loading_block_ids(self) -> set[int]:
-        """They are written to beside the steps, as a whole: also those of a request that has been aborted since."""
+        """Return the blocks that a connector is overwriting outside of steps, even for since aborted requests."""
         groups = (
             self.kv_cache_manager.get_block_ids(request.request_id)
             for request in self.requests.values()
@@ -317,9 +307,9 @@ class ElasticScheduler(_Base):
         return {block for blocks in groups for group in blocks for block in group}
 
     def _roll_back_kv_loads(self) -> None:
-        """Requests that wait for offloaded blocks, or have them and did not run yet, start over as those that run.
+        """Treat requests that are loading offloaded blocks, or have loaded them, as running so that they restart too.
 
-        Those that wait for blocks of another server go on waiting: no step touches these.
+        Loads from another server continue, because no step touches their blocks.
         """
         if self.connector is None:
             return
@@ -330,7 +320,7 @@ class ElasticScheduler(_Base):
             return
         VLLM.clear_pending_kv_loads(self)
         for request in tuple(self.requests.values()):
-            if request.is_finished():  # it was aborted, and kept until its blocks are there
+            if request.is_finished():  # aborted, but kept until its load completes
                 self._free_blocks(request)
         holding = tuple(self.kv_holding_waiting)
         self.kv_holding_waiting.remove_requests(holding)
@@ -339,19 +329,13 @@ class ElasticScheduler(_Base):
             request.status = RequestStatus.RUNNING
         self.running += holding
 
-    def _pop_aborted_block_ids(self) -> set[int]:
-        void = set().union(*map(self._get_in_flight_block_ids, self.running), *self._in_flight_blocks)
-        self._in_flight_blocks.clear()
-        return void
-
     def _get_in_flight_block_ids(self, request: Request) -> set[int]:
-        """Blocks of a request that hold, in part at least, what steps in flight are to compute."""
+        """Return the blocks of a request that steps in flight write to."""
         return {block.block_id for _, rest in self._split_at_completed(request) for block in rest}
 
     def _split_at_completed(self, request: Request) -> Iterator[tuple[Sequence[KVCacheBlock], Sequence[KVCacheBlock]]]:
-        """Its blocks of each kind of attention: those that it counts as full of what completed steps have computed, and
-        the rest."""
-        # Below 0 where it has been preempted since: of such a request more is in flight than it counts as computed.
+        """Yield, for each type of attention, the request's blocks that completed steps have filled, and the rest."""
+        # The difference is negative if the request was preempted while its step is in flight.
         computed = max(0, request.num_computed_tokens - request.num_in_flight_tokens)
         groups = self.kv_cache_manager.get_blocks(request.request_id).blocks
         for manager, blocks in zip(self._block_managers, groups, strict=True):
@@ -359,7 +343,7 @@ class ElasticScheduler(_Base):
             yield blocks[:full], blocks[full:]
 
     def _reset_for_readmission(self, request: Request) -> None:
-        # The worker forgets all requests, so each is new to it: it comes back with its output as output.
+        # The worker drops all requests, so each must be sent as a new one that carries its output.
         if request.status == RequestStatus.PREEMPTED:
             request.status = RequestStatus.WAITING
         save_output_tokens(request)
@@ -379,9 +363,9 @@ class ElasticScheduler(_Base):
         self.steps.held_tokens.add(request)
 
     def _handle_blocked_waiting_request(self, request: Request) -> bool:
-        """A request that came with output gets it as soon as its grammar has followed that, and never again.
+        """Restore a resumed request's output once, as soon as its grammar has been fast-forwarded through it.
 
-        One that waited for offloaded blocks is new to the worker if it began before a void step, or elsewhere.
+        A request that waited for offloaded blocks is new to the worker if it started before an abort or elsewhere.
         """
         compiling = request.status == RequestStatus.WAITING_FOR_STRUCTURED_OUTPUT_GRAMMAR
         ready: bool = super()._handle_blocked_waiting_request(request)
@@ -392,8 +376,10 @@ class ElasticScheduler(_Base):
         return ready and not self._must_yield_lora_slot(request)
 
     def _must_yield_lora_slot(self, request: Request) -> bool:
-        """vLLM lets requests pass one whose adapter has no slot. An answer that has moved here would stand still for as
-        long as they keep coming, so the new ones of one adapter wait behind it."""
+        """Return True if a new request must wait so that its adapter's slot becomes free for a migrated request.
+
+        vLLM lets requests overtake one whose adapter has no slot, which could starve a stream that has already begun.
+        """
         if not request.lora_request or request.num_computed_tokens:
             return False
         if not _has_output(request):
@@ -404,4 +390,4 @@ class ElasticScheduler(_Base):
 
 
 class ElasticAsyncScheduler(ElasticScheduler, AsyncScheduler):
-    """Plans a step before the output of the one before is there: several may be in flight, and all are void then."""
+    """Schedules a step before the previous one has finished, so an abort can discard several steps."""

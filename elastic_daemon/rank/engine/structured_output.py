@@ -1,12 +1,10 @@
-"""Grammars of requests that go on elsewhere: judged by the same library, and led to where they were.
+"""Structured output support: preloaded grammar backends, and grammar state for resumed requests.
 
-vLLM compiles a grammar in the background. What the request came with is fed to it there, too: thousands of tokens take
-seconds, in which the main thread would look hung.
+vLLM lets a backend read the vocabulary on its first request. With 130,000 tokens that holds the GIL for seconds, so all
+ranks would wait, even during a recovery, and the watchdog would exclude this one. Backends are therefore built early.
 
-The tokenizer, and what grammar libraries make of its vocabulary: there before any request needs them.
-
-vLLM lets a library read the vocabulary when the first request for it comes. With 130,000 tokens that takes seconds, in
-which the library holds the GIL: all ranks would wait, also in a recovery, and the watchdog would exclude this one.
+A resumed request keeps the backend that the front end chose. Its output is replayed through the grammar in vLLM's
+compilation threads, because thousands of tokens take seconds, during which the main thread would appear hung.
 """
 
 from __future__ import annotations
@@ -41,23 +39,25 @@ GRAMMAR_BACKENDS = {
     "guidance": "backend_guidance:GuidanceBackend",
     "outlines": "backend_outlines:OutlinesBackend",
 }
-"""Where vLLM has each. The front end chooses among them for each request, unless a flag names one."""
+"""The front end chooses one of these for each request, unless a flag selects one."""
 FORK_UNSAFE_BACKEND = "outlines"
-"""It may have a database, which forks cannot share. What it has read stays with the tokenizer."""
-TOKENIZER_CHECK_TIMEOUT_S = 60
-"""A tokenizer that takes longer to load is left to the ranks, whose starts have a deadline."""
+"""Forks cannot share its database, so it is only built for the vocabulary that it caches on the tokenizer."""
+TOKENIZER_CHECK_TIMEOUT_S = 60  # a slower tokenizer is left to the ranks, whose startup has its own timeout
+REASONING_SCAN_TOKENS = 64  # scanned at once for the end of reasoning, because some parsers rescan all earlier tokens
 
 _preloaded_backends: dict[str, StructuredOutputBackend] | None = None
 
 
 def get_grammar_backends(config: VllmConfig) -> dict[str, StructuredOutputBackend]:
-    """By name, those that are ready for a rank's requests."""
+    """Return the usable backends by name, building them unless the zygote already has."""
     return dict(_build_grammar_backends(config) if _preloaded_backends is None else _preloaded_backends)
 
 
 def preload_grammar_backends(config: VllmConfig) -> None:
-    """Once, in the zygote, which saves each rank and front end seconds of its start. They do it by themselves where the
-    tokenizer cannot be loaded here: it may be any code, and forks lack the threads that it starts."""
+    """Load the tokenizer and backends once in the zygote, which saves each rank and front end seconds at startup.
+
+    A tokenizer can run arbitrary code, and forks lose its threads, so this is skipped unless a trial fork succeeds.
+    """
     global _preloaded_backends
     try:
         run_in_fork(partial(_check_tokenizer_fork_safe, config), "tries the tokenizer")
@@ -71,31 +71,27 @@ def _check_tokenizer_fork_safe(config: VllmConfig) -> None:
     signal.alarm(TOKENIZER_CHECK_TIMEOUT_S)
     cached_tokenizer_from_config(config.model_config)
     if len(os.listdir("/proc/self/task")) > 1 or torch.cuda.is_initialized():
-        raise RuntimeError("it starts threads, or uses a GPU")
+        raise RuntimeError("loading the tokenizer starts threads or initializes CUDA")
 
 
 def _build_grammar_backends(config: VllmConfig) -> Iterator[tuple[str, StructuredOutputBackend]]:
     if (tokenizer := cached_tokenizer_from_config(config.model_config)) is None:
         return
-    for name, place in GRAMMAR_BACKENDS.items():
+    for name, path in GRAMMAR_BACKENDS.items():
         if config.structured_outputs_config.backend not in ("auto", name):
             continue
         try:
-            kind = pkgutil.resolve_name(f"vllm.v1.structured_output.{place}")
-            library = kind(config, tokenizer=tokenizer, vocab_size=config.model_config.get_vocab_size())
-        except Exception as error:  # of any kind, if it does not know such a tokenizer: a request for it is told so
+            backend_cls = pkgutil.resolve_name(f"vllm.v1.structured_output.{path}")
+            backend = backend_cls(config, tokenizer=tokenizer, vocab_size=config.model_config.get_vocab_size())
+        except Exception as error:  # an unsupported tokenizer can raise anything; requests for this backend then fail
             log.debug("grammar_library_not_ready", library=name, reason=str(error))
             continue
         if name != FORK_UNSAFE_BACKEND:
-            yield name, library
-
-
-REASONING_SCAN_TOKENS = 64
-"""Tokens that are searched at once for the end of a reasoning section. Some parsers read all that came before."""
+            yield name, backend
 
 
 class GrammarBackendSelector:
-    """In place of `grammar_init` of a rank's manager: takes the library that the front end chose for a request."""
+    """Replaces the manager's `grammar_init` so that each request uses the backend that the front end chose."""
 
     def __init__(self, manager: StructuredOutputManager, backends: Mapping[str, StructuredOutputBackend]) -> None:
         self._manager, self._backends = manager, backends
@@ -107,7 +103,7 @@ class GrammarBackendSelector:
         name = request.structured_output_request.params._backend
         manager = self._managers_by_backend.get(name)
         if manager is None:
-            # The first is the manager itself: its masks are used for all.
+            # The first backend goes to the original manager, which allocates the bitmasks for all of them.
             manager = copy.copy(self._manager) if self._managers_by_backend else self._manager
             manager.backend = self._backends.get(name or "")
         StructuredOutputManager.grammar_init(manager, request)
@@ -117,13 +113,13 @@ class GrammarBackendSelector:
 
     def _check_bitmask_shape(self, manager: StructuredOutputManager) -> None:
         assert manager.backend is not None and self._manager.backend is not None
-        ours, theirs = (one.backend.allocate_token_bitmask(1).shape for one in (self._manager, manager))
-        if ours != theirs:
-            raise ValueError(f"masks of the structured output libraries differ: {tuple(ours)} and {tuple(theirs)}")
+        expected, actual = (m.backend.allocate_token_bitmask(1).shape for m in (self._manager, manager))
+        if actual != expected:
+            raise ValueError(f"structured output backends differ in bitmask shape: {tuple(expected)}, {tuple(actual)}")
 
 
 def tolerate_thread_exhaustion(manager: StructuredOutputManager) -> None:
-    """Its pools start threads on demand, also for the rank's main thread, which must not end if there is none."""
+    """Make the manager's thread pools run a task in the caller if they cannot start a thread, instead of raising."""
     for name, pool in vars(manager).items():
         if isinstance(pool, ThreadPoolExecutor):
             patches.apply("grammar.executors", manager, **{name: CallerRunsExecutor(pool._max_workers, "grammars")})
@@ -131,7 +127,7 @@ def tolerate_thread_exhaustion(manager: StructuredOutputManager) -> None:
 
 @dataclass
 class _ReplayedRequest:
-    """A request as it was after some of its tokens, as far as the manager looks at it."""
+    """The fields of a request that the manager reads, at some point of its output."""
 
     request_id: str
     prompt_token_ids: list[int]
@@ -140,52 +136,51 @@ class _ReplayedRequest:
     use_structured_output: bool = field(default=True, init=False)
 
     @property
-    def _all_token_ids(self) -> list[int]:
-        """Under this name vLLM 0.35 looks for them."""
+    def _all_token_ids(self) -> list[int]:  # the name that vLLM 0.35 reads
         return self.all_token_ids
 
 
 def fast_forward_grammar(request: Request, output: Sequence[int], manager: StructuredOutputManager) -> None:
-    """Have the grammar of a request that comes with `output` ready only when it has been led through that."""
-    wanted = request.structured_output_request
-    assert wanted is not None
-    past = _ReplayedRequest(
-        request.request_id, request.prompt_token_ids or [], list(request.all_token_ids), copy.copy(wanted)
+    """Delay a resumed request's grammar until it has consumed `output`."""
+    structured = request.structured_output_request
+    assert structured is not None
+    replayed = _ReplayedRequest(
+        request.request_id, request.prompt_token_ids or [], list(request.all_token_ids), copy.copy(structured)
     )
-    compiled = wanted._grammar
+    compiled = structured._grammar
     assert isinstance(compiled, Future)
 
-    def lead() -> Any:
-        # Compiling began before, so that a thread is at it or has done it: this one does not wait in vain.
-        past.structured_output_request.grammar = grammar = compiled.result()
-        accepted = _accept_output_tokens(past, output, manager)
+    def replay() -> Any:
+        # No deadlock: the compilation was submitted to the same pool earlier, so it is running or done.
+        replayed.structured_output_request.grammar = grammar = compiled.result()
+        accepted = _accept_output_tokens(replayed, output, manager)
         if accepted < len(output):
             log.error("grammar_rejects_output", request=request.request_id, accepted=accepted)
-            raise ValueError("the grammar rejects the output that the request came with")
-        wanted.reasoning_ended = past.structured_output_request.reasoning_ended
+            raise ValueError("the grammar rejects the output of the resumed request")
+        structured.reasoning_ended = replayed.structured_output_request.reasoning_ended
         return grammar
 
-    wanted.grammar = manager.executor.submit(lead)
+    structured.grammar = manager.executor.submit(replay)
 
 
 def _accept_output_tokens(replayed: _ReplayedRequest, output: Sequence[int], manager: StructuredOutputManager) -> int:
-    """Returns how many tokens were accepted.
+    """Feed `output` to the grammar, and return how many tokens it accepted.
 
-    Each is fed after it became output, as it was when it came: what ends a reasoning section, and what comes after the
-    end of a grammar, depends on that. Only where no section ends many are passed over at once. Some parsers see no end
-    where another section begins behind it, so none of the many may be a token that marks such a thing.
+    Each token is appended before it is fed, as during generation: the end of reasoning, and tokens after the end of the
+    grammar, depend on that. A chunk inside a reasoning section is skipped as a whole, but only if it has no special
+    token, because some parsers miss the end of a section when another one begins after it.
     """
     request, done = cast(Request, replayed), 0
-    marks = set(manager.tokenizer.get_added_vocab().values()) if manager.reasoner_cls is not None else set()
+    special = set(manager.tokenizer.get_added_vocab().values()) if manager.reasoner_cls is not None else set()
     while done < len(output):
-        stride = list(output[done : done + REASONING_SCAN_TOKENS])
-        replayed.all_token_ids += stride
-        bounds = manager._get_constraint_bounds(request, stride, spec_tokens_committed=True)
-        if bounds.grammar_start <= len(stride) or not marks.isdisjoint(stride):
-            del replayed.all_token_ids[-len(stride) :]
-            for accepted, token in enumerate(stride):
+        chunk = list(output[done : done + REASONING_SCAN_TOKENS])
+        replayed.all_token_ids += chunk
+        bounds = manager._get_constraint_bounds(request, chunk, spec_tokens_committed=True)
+        if bounds.grammar_start <= len(chunk) or not special.isdisjoint(chunk):
+            del replayed.all_token_ids[-len(chunk) :]
+            for accepted, token in enumerate(chunk):
                 replayed.all_token_ids.append(token)
                 if not manager.accept_tokens(request, [token]):
                     return done + accepted
-        done += len(stride)
+        done += len(chunk)
     return done

@@ -1,0 +1,1 @@
+"""Progress reports of a rank for the watchdog."""

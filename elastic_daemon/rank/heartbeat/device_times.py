@@ -1,19 +1,17 @@
-"""How long a device computes between collectives and waits in them, measured in one step of a few.
+"""Samples how long a GPU computes between collectives and waits in them, for straggler detection.
 
-CUDA events are put on the stream around collectives, and read in a later step, when they have passed: the host never
-waits for them. What counts as work is what a healthy device does as fast as its peers do:
+CUDA events are recorded around collectives and read in a later step, so the host never waits for them. Compute time
+only includes work that takes equally long on all healthy devices:
 
-- The experts of a layer, from the end of its dispatch to its combine: they see the tokens of all ranks. The rest of a
-  layer, attention above all, takes longer the more its rank has to do, and says nothing about the device.
-- What a device that other processes share lets its host wait for when a step begins: it lost its turn while it had
-  nothing to do. Sampling of the step before and all layers up to the first experts are in there too, up to
-  `STEP_GAP_BASELINE_NS`. With a prompt they take far longer, so this is left out if the rank has one in either step.
+- The experts of a layer, from dispatch to combine, which see the tokens of all ranks. Attention and the rest of a layer
+  depend on the rank's own load.
+- The gap before a step's first dispatch, beyond `STEP_GAP_BASELINE_NS`. A GPU that other processes share loses its time
+  slice while it is idle between steps. The gap is ignored if this rank has a prefill in either step.
 
-Between two kernels the device may wait for its host, which launches them one by one. That time is told apart
-("starved"): it is none at all if the last kernel was on the stream before the device came to the first.
+Time in which the device waits for the host to launch the next kernel is reported separately, as starved.
 
-Events are never part of a CUDA graph. Where whole steps are graphs, now and then two of them run in pieces
-(`step_graphs.py`), and the first of these is timed.
+Events cannot be part of a CUDA graph. With full graphs, `cuda_graphs/schedule.py` occasionally runs two steps without
+one, and the first of them is timed.
 """
 
 from __future__ import annotations
@@ -27,14 +25,10 @@ from elastic_daemon.rank.distributed.interruptible import always_false
 from watchdog.heartbeat.layout import Collective
 
 TIMING_INTERVAL_STEPS = 16
-"""One step in so many is timed. An event costs its host 2 to 3 microseconds, so that a step with 60 expert layers, with
-240 of them, takes a millisecond more: spread over 16 steps, far below 0.5 %."""
-
-STEP_GAP_BASELINE_NS = 1_000_000
-"""A turn that is lost to another process is a time slice, of 2 ms by default."""
-
-MAX_STEP_GAP_NS = 100_000_000
-"""Between two steps. After a longer one, clocks of host and device do not compare to a millisecond any more."""
+"""An event costs the host 2 to 3 microseconds, so the 240 events of 60 MoE layers add about 1 ms to a timed step.
+Spread over 16 steps, that is far below 0.5 %."""
+STEP_GAP_BASELINE_NS = 1_000_000  # covers sampling and the first dense layers; a lost time slice is 2 ms by default
+MAX_STEP_GAP_NS = 100_000_000  # over a longer gap, host and device clocks can differ by more than 1 ms
 
 
 class TimingEvent(Protocol):
@@ -46,7 +40,7 @@ class TimingEvent(Protocol):
 
 
 class StepTimes(NamedTuple):
-    """In ns, as on the heartbeat page. `timed`: expert layers that `worked` is the sum of."""
+    """The times of one step. `num_layers` is the number of MoE layers in `compute_ns`."""
 
     compute_ns: int
     wait_ns: int
@@ -62,18 +56,16 @@ class _Marker(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Span:
-    """`host_ns`: how long the host took to launch what is in it; 0 if the device was never ahead of that."""
-
     start: TimingEvent
     end: TimingEvent
-    host_ns: int = 0
+    host_ns: int = 0  # the host's time to launch the span's kernels; 0 if the device never caught up with it
 
     def elapsed_ns(self) -> int:
         return max(0, round(self.start.elapsed_time(self.end) * 1e6))
 
 
 class DeviceTimer:
-    """Of the collectives of one group, all from one thread. Events of a group that was aborted go with it, unread."""
+    """Times the collectives of one group, from a single thread. The events of an aborted group are never read."""
 
     def __init__(
         self,
@@ -81,8 +73,10 @@ class DeviceTimer:
         clock: Callable[[], int] = monotonic_ns,
         is_freeing: Callable[[], bool] = always_false,
     ) -> None:
-        """`is_freeing`: whether memory of an older group is being freed. The driver may then not answer a query before
-        the kernels of this one have ended, and torch asks with the GIL held: nothing is timed meanwhile."""
+        """Nothing is timed while `is_freeing()`, that is, while an old group's memory is being freed.
+
+        The driver may then block an event query until this group's kernels finish, and torch holds the GIL in it.
+        """
         self._make_event = make_event
         self._clock = clock
         self._is_freeing = is_freeing
@@ -90,8 +84,7 @@ class DeviceTimer:
         self._used_events: list[TimingEvent] = []
         self._timing = False
         self._complete = False
-        self._prefill_flags = (False, False)
-        """Whether the step before had one, and whether this one has."""
+        self._prefill_flags = (False, False)  # of the previous and the current step
         self._enter_event: TimingEvent | None = None
         self._last_marker: _Marker | None = None
         self._output_ready_ns = 0
@@ -100,33 +93,30 @@ class DeviceTimer:
         self._step_gap_span: _Span | None = None
 
     def begin_step(self, number: int, is_prefill: bool = False) -> StepTimes | None:
-        """A step is about to be launched. Returns what an earlier one took, once that is known.
-
-        `prompt`: this rank computes tokens of one in it.
-        """
+        """Call this before launching a step. Return the times of an earlier step once they are known."""
         self._prefill_flags = (self._prefill_flags[1], is_prefill)
         if not self._used_events and self._is_freeing():
             return None
         times = self._collect_times()
-        # The step after a timed one is not timed: its first collective ends what is measured.
+        # The step after a timed one is not timed: its first collective ends the measurement.
         self._timing = not self._used_events and (self._timing or number % TIMING_INTERVAL_STEPS == 0)
         return times
 
     def skip_step(self) -> None:
-        """The step that is launched now is a graph, which tells nothing."""
+        """Skip a step that is replayed from a graph, and so has no events."""
         if self._last_marker is not None:
             self._last_marker, self._complete = None, True
 
     def on_step_output(self, is_latest: bool) -> None:
-        """The host has waited for the output of a step, and goes on. `newest`: it has launched none behind that.
+        """Note that a step's output has reached the host. `is_latest` means that no later step has been launched.
 
-        If it has, and the device is through with that as well, the host did not wait: it came late.
+        If one has, and the device has finished it too, the host was late and did not wait.
         """
         if self._last_marker is not None and (is_latest or not self._last_marker.event.query()):
             self._output_ready_ns = self._clock()
 
     def enter(self, kind: Collective) -> None:
-        """A collective is about to be put on the stream."""
+        """Call this before enqueuing a collective."""
         last, self._last_marker = self._last_marker, None
         if not self._timing and last is None:
             return
@@ -137,7 +127,7 @@ class DeviceTimer:
         self._enter_event = event if self._timing else None
 
     def complete(self, kind: Collective) -> None:
-        """The stream waits for the collective that was put on it last."""
+        """Call this once the stream waits for the last enqueued collective."""
         if self._enter_event is None:
             return
         now = self._clock()
@@ -164,20 +154,16 @@ class DeviceTimer:
     def _collect_times(self) -> StepTimes | None:
         if not self._complete or not self._used_events[-1].query():
             return None
-        worked = starved = 0
+        compute = starved = 0
         for span in self._expert_spans:
-            took = span.elapsed_ns()
-            worked += took
-            starved += min(took, span.host_ns)
-        if self._step_gap_span is not None and self._step_gap_span.host_ns <= MAX_STEP_GAP_NS:
-            worked += max(0, self._step_gap_span.elapsed_ns() - self._step_gap_span.host_ns - STEP_GAP_BASELINE_NS)
-        times = StepTimes(worked, sum(span.elapsed_ns() for span in self._wait_spans), starved, len(self._expert_spans))
+            elapsed = span.elapsed_ns()
+            compute += elapsed
+            starved += min(elapsed, span.host_ns)
+        if (gap := self._step_gap_span) is not None and gap.host_ns <= MAX_STEP_GAP_NS:
+            compute += max(0, gap.elapsed_ns() - gap.host_ns - STEP_GAP_BASELINE_NS)
+        wait = sum(span.elapsed_ns() for span in self._wait_spans)
+        times = StepTimes(compute, wait, starved, len(self._expert_spans))
         self._free_events += self._used_events
-        self._used_events, self._expert_spans, self._wait_spans, self._step_gap_span, self._complete = (
-            [],
-            [],
-            [],
-            None,
-            False,
-        )
+        self._used_events, self._expert_spans, self._wait_spans = [], [], []
+        self._step_gap_span, self._complete = None, False
         return times

@@ -1,9 +1,8 @@
-"""How long a healthy device may take for a step, so that nobody takes its rank for one that hangs.
+"""Upper bounds for the duration of a step on a healthy device, so that a slow step is not taken for a hang.
 
-Attention grows with the tokens of a step times their context. The first long prompt of a day may take a hundred times
-as long as all steps that the watchdog has learnt from, on each rank that it comes to. So may the first step with
-many rows of logits, each as long as the vocabulary, and the first after a loss, in which all requests are new to the
-worker.
+Attention grows with a step's tokens times their context, so the first long prompt can take 100 times as long as any
+step that the watchdog has seen, on every rank that it reaches. So can the first step with many rows of logits, and the
+first step after a loss, in which all requests are new to the worker.
 """
 
 from __future__ import annotations
@@ -18,115 +17,106 @@ from vllm.v1.core.sched.output import SchedulerOutput
 
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 
-MAX_LAYERS_BETWEEN_COLLECTIVES = 4
-"""Layers of a model between two collectives, at most: some begin with three dense ones."""
-MIN_DEVICE_FLOPS = {"cpu": 5e9, "cuda": 1e14}
-"""A core that others want too, and a tenth of what an H100 can do in bfloat16."""
+MAX_LAYERS_BETWEEN_COLLECTIVES = 4  # some models begin with three dense layers
+MIN_DEVICE_FLOPS = {"cpu": 5e9, "cuda": 1e14}  # a contended core; a tenth of an H100 in bfloat16
 PER_LOGIT_S = {"cpu": 5e-7, "cuda": 2e-9}
-"""To penalize, sort and rank one logit. A core that others wanted too took half of that; a GPU's is an estimate."""
+"""Penalizing, sorting and ranking one logit. A contended core took half of this. The GPU value is an estimate."""
 PER_INPUT_TOKEN_S = 2e-6
-"""For the host to hand a worker one token of a request that is new to it. A slow core took an eighth of that, and four
-times as long with followers. To look the token up in the prefix cache takes as long as the former."""
+"""Passing one token of a new request to the worker, or looking it up in the prefix cache. A slow core took an eighth of
+this for either, and half of it for the former with TP workers."""
 PER_REQUEST_PAIR_S = 2e-6
-"""For each pair of requests, when all are aborted one by one: vLLM makes its queue anew each time. With priorities a
-slow core took a tenth of that."""
-GC_PER_TOKEN_S = 5e-8
-"""For Python to look for garbage among the tokens of requests, also of those that wait. A core took half of that."""
-PER_LORA_WEIGHT_S = 3e-8
-"""For the host to copy, convert and scale one weight of an adapter, on GPUs too. A slow core took a third of that."""
-PER_MM_INPUT_S = 1.0
-"""Counted in each layer for a picture or video, however small. Its encoder runs before the first."""
-PATCHES_PER_MM_TOKEN = 4
-"""Of a picture, for each of its tokens. In an encoder each attends to all others, and at once, however a prompt is cut
-into steps."""
+"""Aborting requests one by one is quadratic, because vLLM rebuilds its queue each time. With the priority policy, a
+slow core took a tenth of this."""
+GC_PER_TOKEN_S = 5e-8  # garbage collection, for each token of a running or waiting request; a core took half of this
+PER_LORA_WEIGHT_S = 3e-8  # copying, converting and scaling one weight on the CPU; a slow core took a third of this
+PER_MM_INPUT_S = 1.0  # per layer for each image or video, however small; its encoder runs before the first layer
+PATCHES_PER_MM_TOKEN = 4  # all patches of an image attend to each other in one pass, regardless of chunked prefill
 MAX_HEAD_SIZE = 256
-"""vLLM names the latent vector as the head of latent attention, but prompts are computed with plain heads, unless
-batches are to be invariant."""
+"""For MLA, vLLM reports the latent size as the head size, but prefill uses plain heads unless it is batch invariant."""
 
 
 def _layer_flops(model: ModelConfig, parallel: ParallelConfig) -> tuple[float, float]:
-    """For a token, and for each that it attends to."""
+    """Return the FLOPs of one layer per token, and per pair of a token and a context token."""
     weights = 12 * model.get_hidden_size() ** 2 / parallel.tensor_parallel_size  # as in a dense layer
     head = model.get_head_size() if envs.VLLM_BATCH_INVARIANT else min(model.get_head_size(), MAX_HEAD_SIZE)
     return 2 * weights, 4 * model.get_num_attention_heads(parallel) * head
 
 
 def _count_draft_layers(config: VllmConfig) -> float:
-    """The model that drafts, in layers of the one that serves."""
+    """Return the cost of the draft model, in layers of the target model."""
     speculative = config.speculative_config
     if speculative is None or speculative.method == "ngram":
         return 0.0
-    drafting = speculative.draft_model_config
-    its = _layer_flops(drafting, speculative.draft_parallel_config)
-    served = _layer_flops(config.model_config, config.parallel_config)
-    return drafting.get_total_num_hidden_layers() * max(a / b for a, b in zip(its, served, strict=True) if b)
+    draft = _layer_flops(speculative.draft_model_config, speculative.draft_parallel_config)
+    target = _layer_flops(config.model_config, config.parallel_config)
+    ratio = max(a / b for a, b in zip(draft, target, strict=True) if b)
+    return speculative.draft_model_config.get_total_num_hidden_layers() * ratio
 
 
 @dataclass(frozen=True)
 class StepCostModel:
-    """In one of the `layers`: `token_s` for each token, and `attention_pair_s` for each that it attends to. Behind
-    them: `logit_row_s` for each row of logits. Before them: `lora_load_s` to load an adapter, by its name.
-
-    `stretch`: the most layers between two collectives. Both counts have all of a model that drafts, which may be dense.
-    """
+    """The unit costs of a model's steps. Both layer counts include the whole draft model, which may be dense."""
 
     num_layers: float = 0
-    token_s: float = 0.0
-    attention_pair_s: float = 0.0
+    token_s: float = 0.0  # per layer
+    attention_pair_s: float = 0.0  # per layer, for each pair of a token and a context token
     logit_row_s: float = 0.0
-    lora_load_s: Mapping[str, float] = field(default_factory=dict)
+    lora_load_s: Mapping[str, float] = field(default_factory=dict)  # by adapter name
     layers_between_collectives: float = MAX_LAYERS_BETWEEN_COLLECTIVES
 
     @classmethod
     def from_config(cls, config: VllmConfig) -> StepCostModel:
         model, device = config.model_config, config.device_config.device_type
         flops = MIN_DEVICE_FLOPS[device]
-        token_s, pair_s = (one / flops for one in _layer_flops(model, config.parallel_config))
+        token_s, pair_s = (count / flops for count in _layer_flops(model, config.parallel_config))
         row_s = model.get_vocab_size() * (2 * model.get_hidden_size() / flops + PER_LOGIT_S[device])
         adapters = get_rank_plan(config).adapters if config.lora_config else ()
-        adapter_s = {
-            one.name: PER_LORA_WEIGHT_S * sum(tensor.numel() for tensor in one.tensors.values()) for one in adapters
-        }
-        drafting = _count_draft_layers(config)
-        layers = model.get_total_num_hidden_layers() + drafting
-        return cls(layers, token_s, pair_s, row_s, adapter_s, MAX_LAYERS_BETWEEN_COLLECTIVES + drafting)
+        lora_s = {lora.name: PER_LORA_WEIGHT_S * sum(t.numel() for t in lora.tensors.values()) for lora in adapters}
+        draft_layers = _count_draft_layers(config)
+        layers = model.get_total_num_hidden_layers() + draft_layers
+        return cls(layers, token_s, pair_s, row_s, lora_s, MAX_LAYERS_BETWEEN_COLLECTIVES + draft_layers)
 
     @staticmethod
     def estimate_input_prep_s(step: SchedulerOutput) -> float:
-        """Of what is computed already: a step has room for few requests of which nothing is. And of the tokens that
-        requests list, which may be all of the vocabulary with runner V1."""
+        """Estimate the time to add a step's new requests to the worker.
+
+        Only computed tokens count, because a step fits few requests without any. So do the token ids in sampling
+        parameters, which with runner V1 can span the vocabulary.
+        """
         sampling = filter(None, (new.sampling_params for new in step.scheduled_new_reqs))
-        listed = sum(len(one.allowed_token_ids or ()) + len(one.logit_bias or ()) for one in sampling)
+        listed = sum(len(params.allowed_token_ids or ()) + len(params.logit_bias or ()) for params in sampling)
         return PER_INPUT_TOKEN_S * (listed + sum(new.num_computed_tokens for new in step.scheduled_new_reqs))
 
     @staticmethod
     def estimate_scheduling_s(num_requests: int, num_tokens: int) -> float:
-        """For the scheduler to admit, preempt or end all that it has. Requests that share a prefix each go through all
-        blocks of it, so that neither a step's budget of tokens nor the size of the KV cache bounds this."""
+        """Estimate the time to admit, preempt or finish all requests.
+
+        Neither the token budget nor the KV cache size bounds this, because each request walks a shared prefix again.
+        """
         return PER_INPUT_TOKEN_S * num_tokens + PER_REQUEST_PAIR_S * num_requests**2
 
     def estimate_decode_layer_s(self, step: SchedulerOutput) -> float:
-        """A layer of a step without prompts. Requests that share a prefix each attend to all of it, so that the size
-        of the KV cache does not bound this. Asked in each step, and therefore cheaper than `estimate_layer_s`."""
+        """Estimate one layer of a decode step, more cheaply than `estimate_layer_s` because it runs in every step.
+
+        The KV cache size does not bound this, because each request attends to all of a shared prefix.
+        """
         context = sum(step.scheduled_cached_reqs.num_computed_tokens) / len(step.num_scheduled_tokens)
         return step.total_num_scheduled_tokens * (self.token_s + context * self.attention_pair_s)
 
     def estimate_encoder_layer_s(self, sizes: Iterable[int]) -> float:
-        """Attention in pictures of so many tokens, in a layer. The model's layers stand in for the encoder's."""
+        """Estimate one layer of attention over multimodal inputs. The model's layers stand in for the encoder's."""
         return sum((PATCHES_PER_MM_TOKEN * tokens) ** 2 for tokens in sizes) * self.attention_pair_s
 
     def estimate_layer_s(self, step: SchedulerOutput) -> float:
         cached = step.scheduled_cached_reqs
         contexts = dict(zip(cached.req_ids, cached.num_computed_tokens, strict=True))
         contexts.update((new.req_id, new.num_computed_tokens) for new in step.scheduled_new_reqs)
-        pairs = sum(count * (contexts.get(name, 0) + count / 2) for name, count in step.num_scheduled_tokens.items())
-        pictures = sum(map(len, step.scheduled_encoder_inputs.values()))
-        return (
-            step.total_num_scheduled_tokens * self.token_s + pairs * self.attention_pair_s + pictures * PER_MM_INPUT_S
-        )
+        pairs = sum(n * (contexts.get(req_id, 0) + n / 2) for req_id, n in step.num_scheduled_tokens.items())
+        encoder_s = PER_MM_INPUT_S * sum(map(len, step.scheduled_encoder_inputs.values()))
+        return step.total_num_scheduled_tokens * self.token_s + pairs * self.attention_pair_s + encoder_s
 
     def estimate_step_s(self, step: SchedulerOutput) -> float:
-        """All of a step, for a follower. Only the core knows which prompts are scored, and how large pictures are."""
+        """Estimate a whole step for a TP worker, which knows neither image sizes nor which prompts need logprobs."""
         if step.scheduled_encoder_inputs:
             return math.inf
         return (

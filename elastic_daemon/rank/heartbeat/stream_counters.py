@@ -1,9 +1,8 @@
-"""Counters of collectives on the heartbeat page, written by the GPU in the order of its stream.
+"""Collective counters on the heartbeat page that the GPU writes in stream order.
 
-The host only puts collectives on a stream: what it counted would run ahead of the device by steps. So the page is
-mapped for the device, and a write is put on the stream before each collective and behind it (CUDA driver API, "Stream
-Memory Operations"). A write stores a number, so it would be wrong in a CUDA graph that is replayed: the collectives of
-a graph are counted before it and behind it, all at once.
+Counters on the host would run whole steps ahead of the device. The page is therefore mapped for the device, and a write
+is enqueued before and after each collective (CUDA driver API, "Stream Memory Operations"). A write stores a constant,
+so it cannot be part of a CUDA graph: all collectives of a graph are counted at once, before and after its replay.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ import structlog
 import torch
 
 from elastic_daemon.rank.distributed.nccl_lifecycle import NcclAbort
-from elastic_daemon.rank.heartbeat.device_times import DeviceTimer, StepTimes
+from elastic_daemon.rank.heartbeat.device_times import DeviceTimer
 from watchdog.heartbeat.layout import COMPLETED, ENTERED, PAGE_BYTES, Collective, Granularity
 
 log = structlog.get_logger(__name__)
@@ -27,20 +26,16 @@ _WORD_BYTES = 8
 
 
 class StreamCounters:
-    """What a rank counts collectives with on its GPU. The mapping lasts until the process ends, however it does."""
+    """A heartbeat page's mapping for the GPU, which lasts until the process exits."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
         self._driver: ctypes.CDLL | None = None
         self._page_address = 0
-        self._timer: DeviceTimer | None = None
+        self.timer: DeviceTimer | None = None  # of the newest group
 
     def map_page(self, page: mmap.mmap) -> Granularity:
-        """Map this process's page for the device. Returns what will be counted.
-
-        That is whole steps, and a line in the log, where the driver does not map it, as for files that are not in
-        memory.
-        """
+        """Map the page for the device. Fall back to counting steps if the driver refuses, as for a file on disk."""
         try:
             torch.cuda.set_device(self._device)
             torch.cuda.init()
@@ -51,33 +46,23 @@ class StreamCounters:
         return Granularity.DEVICE
 
     def make_counter(self) -> CollectiveCounter | None:
-        """For the collectives of a new group; nothing may be under way on the stream. None if steps are counted."""
+        """Return the counter for a new group, or None if the page is not mapped. The stream must be idle."""
         if self._driver is None:
             return None
-        self._timer = DeviceTimer(
+        self.timer = DeviceTimer(
             lambda: torch.cuda.Event(enable_timing=True), is_freeing=lambda: bool(NcclAbort.in_progress())
         )
-        return CollectiveCounter(self._write_word, self._timer)
-
-    def begin_step(self, number: int, is_prefill: bool) -> StepTimes | None:
-        """A step of the newest group is about to be launched. Returns what an earlier one took, once that is known."""
-        return self._timer.begin_step(number, is_prefill) if self._timer is not None else None
-
-    def on_step_output(self, is_latest: bool) -> None:
-        """The host has the output of a step. `newest`: it has launched none behind that."""
-        if self._timer is not None:
-            self._timer.on_step_output(is_latest)
+        return CollectiveCounter(self._write_word, self.timer)
 
     def _register_page(self, page: mmap.mmap, driver: ctypes.CDLL) -> None:
-        # CUresult cuStreamWriteValue64(CUstream, CUdeviceptr, cuuint64_t value, unsigned flags); flags 0: what was
-        # written before is visible first. cuMemHostGetDevicePointer(CUdeviceptr *, void *, unsigned flags)
-        # cuMemHostRegister(void *, size_t, unsigned flags); not the runtime's: torch would take its error for its own.
+        # cuStreamWriteValue64 without flags makes earlier writes visible first. The driver's cuMemHostRegister is used
+        # because torch would take an error of the runtime's version for its own.
         driver.cuStreamWriteValue64_v2.argtypes = [ctypes.c_void_p, ctypes.c_uint64, ctypes.c_uint64, ctypes.c_uint]
         driver.cuMemHostGetDevicePointer_v2.argtypes = [ctypes.POINTER(ctypes.c_uint64), ctypes.c_void_p, ctypes.c_uint]
+        driver.cuMemHostRegister_v2.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_uint]
         address = ctypes.addressof(ctypes.c_char.from_buffer(page))
         mapped = ctypes.c_uint64()
-        driver.cuMemHostRegister_v2.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_uint]
-        torch.cuda.synchronize(self._device)  # the device has a context now
+        torch.cuda.synchronize(self._device)  # creates the context
         _check_cuda("cuMemHostRegister", driver.cuMemHostRegister_v2(address, PAGE_BYTES, 0))
         _check_cuda("cuMemHostGetDevicePointer", driver.cuMemHostGetDevicePointer_v2(ctypes.byref(mapped), address, 0))
         self._page_address, self._driver = mapped.value, driver
@@ -102,9 +87,9 @@ class CollectiveCounter:
 
     @contextlib.contextmanager
     def capturing(self) -> Iterator[list[int]]:
-        """Collectives go into a graph meanwhile. Yields how many of each kind that are in the end.
+        """Count the collectives of a graph capture, by kind, into the yielded list.
 
-        Where groups share this count, the one that began last gets those of all.
+        If several groups share this counter, the last one to enter gets the counts of all.
         """
         self._captured = captured = [0] * len(Collective)
         try:
@@ -114,7 +99,7 @@ class CollectiveCounter:
 
     @contextlib.contextmanager
     def replaying(self, captured: Sequence[int]) -> Iterator[None]:
-        """A graph with so many collectives is put on the stream meanwhile."""
+        """Count the `captured` collectives of a graph that the block replays."""
         self._timer.skip_step()
         self._add_counts(self._entered, ENTERED, captured)
         yield
@@ -127,7 +112,7 @@ class CollectiveCounter:
                 self._write(first_word + kind, counts[kind])
 
     def enter(self, kind: Collective) -> None:
-        """A collective is about to be put on the stream."""
+        """Call this before enqueuing a collective."""
         if self._captured is not None:
             self._captured[kind] += 1
             return
@@ -136,7 +121,7 @@ class CollectiveCounter:
         self._timer.enter(kind)
 
     def complete(self, kind: Collective) -> None:
-        """The stream waits for the collective that was put on it last."""
+        """Call this once the stream waits for the last enqueued collective."""
         if self._captured is not None:
             return
         self._completed[kind] += 1

@@ -1,0 +1,1 @@
+"""Tensor-parallel ranks: the engine core and its TP worker processes."""

@@ -1,7 +1,4 @@
-"""Executor and worker of a rank's core where the rank has several processes: what they do, the followers do too.
-
-Blocks of the KV cache that the processes of a rank move to host memory and back, each its own part of them.
-"""
+"""The executor and worker of a tensor-parallel rank's engine core, which mirror their calls to the TP workers."""
 
 from __future__ import annotations
 
@@ -36,35 +33,13 @@ from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, get_rank_plan
 from elastic_daemon.wire.rank_messages import Rendezvous
 
 
-class KVTransferAggregator:
-    """In the core. A move is complete when it is in all processes. No step waits for the word of a follower: one that
-    comes late counts with the next."""
-
-    def __init__(self, tp_workers: TPWorkerGroup) -> None:
-        self._tp_workers = tp_workers
-        self._aggregator = KVOutputAggregator(1 + len(tp_workers))
-
-    def aggregate(self, output: ModelRunnerOutput) -> ModelRunnerOutput:
-        """The output of a step in the core, with the moves that are complete now."""
-        theirs = map(ModelRunnerOutput.with_kv_conn_output_only, self._tp_workers.drain_kv_outputs())
-        return self._aggregator.aggregate(
-            [copy.copy(output), *theirs]
-        )  # all steps without tokens may have the same object
-
-    def cancel(self, jobs: set[int]) -> None:
-        """Have the followers end these moves, and forget what any process has said of them."""
-        self._tp_workers.call("cancel_kv_transfers", jobs)
-        self._tp_workers.drain_kv_outputs()
-        self._aggregator = KVOutputAggregator(1 + len(self._tp_workers))
-
-
 class TPDriverExecutor(LocalExecutor):
-    """Has the followers call each method of vLLM's worker that it calls."""
+    """An executor that calls each vLLM worker method in the TP workers too."""
 
     def __init__(self, vllm_config: VllmConfig) -> None:
         plan = get_rank_plan(vllm_config)
         self.tp_workers = TPWorkerGroup(plan.tp_worker_fds, plan.on_failure)
-        self._kv_aggregator: KVTransferAggregator | None = None
+        self._kv_aggregator: KVOutputAggregator | None = None
         super().__init__(vllm_config)
         worker = get_driver_worker(self)
         assert isinstance(worker, TPDriverWorker)
@@ -79,39 +54,46 @@ class TPDriverExecutor(LocalExecutor):
         non_block: bool = False,
         single_value: bool = False,
     ) -> Any:
-        assert isinstance(method, str), "followers know methods by name"
+        assert isinstance(method, str), "TP workers are called by method name"
         self.tp_workers.broadcast(WorkerRpc(method, args, kwargs or {}))
         result = super().collective_rpc(method, timeout, args, kwargs, non_block, single_value)
-        if self._kv_aggregator is None or not isinstance(
-            output := result.result() if non_block else result, ModelRunnerOutput
-        ):
+        if self._kv_aggregator is None:
             return result
-        together: Future[ModelRunnerOutput] = Future()
-        together.set_result(self._kv_aggregator.aggregate(output))
-        return together if non_block else together.result()
+        if not isinstance(output := result.result() if non_block else result, ModelRunnerOutput):
+            return result
+        # A KV transfer is complete once every shard has moved its part. No step waits for a TP worker's report: a late
+        # one counts in the next step. The output is copied because all empty steps may share one object.
+        reports = map(ModelRunnerOutput.with_kv_conn_output_only, self.tp_workers.drain_kv_outputs())
+        merged: Future[ModelRunnerOutput] = Future()
+        merged.set_result(self._kv_aggregator.aggregate([copy.copy(output), *reports]))
+        return merged if non_block else merged.result()
 
     def init_kv_output_aggregator(self, connector: ElasticOffloadingConnector) -> None:
-        """Called by vLLM with the scheduler's half of the connector, if there is one."""
-        self._kv_aggregator = KVTransferAggregator(self.tp_workers)
-        connector.drop_on_tp_workers = self._kv_aggregator.cancel
+        """Start to aggregate KV transfers. vLLM calls this with the scheduler's connector, if there is one."""
+        self._kv_aggregator = KVOutputAggregator(1 + len(self.tp_workers))
+        connector.drop_on_tp_workers = self._cancel_kv_transfers
+
+    def _cancel_kv_transfers(self, jobs: set[int]) -> None:
+        self.tp_workers.call("cancel_kv_transfers", jobs)
+        self.tp_workers.drain_kv_outputs()
+        self._kv_aggregator = KVOutputAggregator(1 + len(self.tp_workers))
 
     def determine_available_memory(self) -> list[int]:
-        """For the KV cache, which has as many blocks in each process: where there is least."""
+        """Return the minimum over all shards, because their KV caches have the same number of blocks."""
         self.tp_workers.start_call("determine_available_memory")
         own = get_driver_worker(self).determine_available_memory()
         return [min(own, *self.tp_workers.collect_results())]
 
     def sample_tokens(self, grammar_output: GrammarOutput | None, non_block: bool = False) -> Any:
-        """All processes of a rank sample for themselves, and have to come to the same tokens: the next step builds on
-        them. So the followers compare theirs."""
+        """Sample, and have the TP workers compare their tokens. Each shard samples on its own, and all must agree."""
         output = super().sample_tokens(grammar_output, non_block)
         sampled = output.result() if isinstance(output, Future) else output
-        self.tp_workers.broadcast(ControlRpc("check_sampled_tokens", (sampled.sampled_token_ids,)))
+        self.tp_workers.notify("check_sampled_tokens", sampled.sampled_token_ids)
         return output
 
 
 class TPExpertMover:
-    """Moves experts as the core's own `ElasticEplbState` does, together with the followers."""
+    """An `ExpertMover` that mirrors each change to the TP workers."""
 
     def __init__(self, eplb_state: ElasticEplbState, tp_workers: TPWorkerGroup) -> None:
         self._eplb_state = eplb_state
@@ -122,43 +104,43 @@ class TPExpertMover:
         return self._eplb_state.rebalance_paused
 
     @rebalance_paused.setter
-    def rebalance_paused(self, postponed: bool) -> None:
-        self._tp_workers.broadcast(ControlRpc("set_rebalance_paused", (postponed,)))
-        self._eplb_state.rebalance_paused = postponed
+    def rebalance_paused(self, paused: bool) -> None:
+        self._tp_workers.notify("set_rebalance_paused", paused)
+        self._eplb_state.rebalance_paused = paused
 
     def find_changed_layers(self, table: IntArray) -> tuple[int, ...]:
         return self._eplb_state.find_changed_layers(table)
 
     def set_target_map(self, table: IntArray) -> None:
-        self._tp_workers.broadcast(ControlRpc("set_target_map", (table,)))
+        self._tp_workers.notify("expert_mover.set_target_map", table)
         self._eplb_state.set_target_map(table)
 
     def move_layers(self, layers: tuple[int, ...]) -> MoveResult:
-        self._tp_workers.broadcast(ControlRpc("move_layers", (layers,)))
+        self._tp_workers.notify("expert_mover.move_layers", layers)
         return self._eplb_state.move_layers(layers)
 
     def reset_load_stats(self) -> None:
-        self._tp_workers.broadcast(ControlRpc("reset_load_stats"))
+        self._tp_workers.notify("expert_mover.reset_load_stats")
         self._eplb_state.reset_load_stats()
 
 
 class TPDriverWorker(ElasticWorker):
-    """The core's worker. Where it speaks of the rank, the followers' parts are in it."""
+    """The worker of the first shard. Its rank-wide methods include the TP workers."""
 
     tp_workers: TPWorkerGroup
 
     @property
     def expert_mover(self) -> ExpertMover:
-        return TPExpertMover(self.model_runner.eplb_state, self.tp_workers)
+        return TPExpertMover(self._eplb_state, self.tp_workers)
 
     @contextlib.contextmanager
     def warmup_mode(self) -> Iterator[None]:
-        self.tp_workers.broadcast(ControlRpc("begin_warmup"))
+        self.tp_workers.notify("begin_warmup")
         try:
             with super().warmup_mode():
                 yield
         finally:
-            self.tp_workers.broadcast(ControlRpc("end_warmup"))
+            self.tp_workers.notify("end_warmup")
 
     def verify_step(self) -> None:
         self.tp_workers.start_call("verify_step")
@@ -170,54 +152,54 @@ class TPDriverWorker(ElasticWorker):
         return np.concatenate([self.get_shard_expert_map(), *self.tp_workers.collect_results()], axis=1)
 
     def get_layout(self) -> Layout | None:
-        """Raises ConfigError where its processes could not exchange tokens or experts."""
+        """Return the common layout. Raise ConfigError if the shards could not exchange tokens or experts."""
         self.tp_workers.start_call("get_layout")
         own = self.shard_layout
         for other in self.tp_workers.collect_results():
             if own is not None and other.digest != own.digest:
                 raise ConfigError(
-                    f"the expert kernels of this rank's processes do not fit: one has {own.kernels}, and another "
-                    f"{other.kernels}: give it GPUs of one kind"
+                    f"the shards of this rank use incompatible expert kernels ({own.kernels} and {other.kernels}). "
+                    "Give the rank GPUs of one type"
                 )
         return own
 
-    def find_wrong_slots(self, piece: int) -> list[SlotAssignment] | None:
-        self.tp_workers.start_call("find_wrong_slots", piece)
+    def find_wrong_slots(self, chunk: int) -> list[SlotAssignment] | None:
+        self.tp_workers.start_call("find_wrong_slots", chunk)
         try:
-            own = super().find_wrong_slots(piece)
-        finally:  # the rank goes on after an error, and these would pass for the answers to the next order
-            theirs = self.tp_workers.collect_results()
-        parts = [own or [], *theirs]
+            own = super().find_wrong_slots(chunk)
+        finally:  # the rank survives an error, and uncollected results would be taken for those of the next call
+            others = self.tp_workers.collect_results()
         if own is None:
             return None
         size = get_rank_plan(self.vllm_config).slots_per_shard
-        return [replace(one, slot=part * size + one.slot) for part, wrong in enumerate(parts) for one in wrong]
+        shards = enumerate([own, *others])
+        return [replace(wrong, slot=shard * size + wrong.slot) for shard, slots in shards for wrong in slots]
 
     def load_experts(self, loads: Iterable[SlotLoad], copies: HostCopies | None) -> LoadResult:
         size = get_rank_plan(self.vllm_config).slots_per_shard
-        parts: list[list[SlotLoad]] = [[] for _ in range(1 + len(self.tp_workers))]
-        for one in loads:
-            parts[one.slot // size].append(one._replace(slot=one.slot % size))
-        self.tp_workers.start_call_each("load_experts", parts[1:])
-        own = super().load_experts(parts[0], copies)
+        shards: list[list[SlotLoad]] = [[] for _ in range(1 + len(self.tp_workers))]
+        for load in loads:
+            shards[load.slot // size].append(load._replace(slot=load.slot % size))
+        self.tp_workers.scatter(ControlRpc("load_experts", (shard,), needs_reply=True) for shard in shards[1:])
+        own = super().load_experts(shards[0], copies)
         return _merge_load_results([own, *self.tp_workers.collect_results()])
 
     def dispatch_store_request(
         self, epoch: int, experts: Iterable[tuple[int, int, int]]
     ) -> Iterable[tuple[int, int, int]]:
         size = get_rank_plan(self.vllm_config).slots_per_shard
-        parts: list[list[tuple[int, int, int]]] = [[] for _ in range(1 + len(self.tp_workers))]
+        shards: list[list[tuple[int, int, int]]] = [[] for _ in range(1 + len(self.tp_workers))]
         for layer, slot, expert in experts:
-            parts[slot // size].append((layer, slot % size, expert))
-        self.tp_workers.send_each("store_experts", [(epoch, tuple(part)) for part in parts[1:]])
-        return parts[0]
+            shards[slot // size].append((layer, slot % size, expert))
+        self.tp_workers.scatter(ControlRpc("store_experts", (epoch, tuple(shard))) for shard in shards[1:])
+        return shards[0]
 
     def set_log_level(self, level: str) -> None:
-        self.tp_workers.broadcast(ControlRpc("set_log_level", (level,)))
+        self.tp_workers.notify("set_log_level", level)
         super().set_log_level(level)
 
     def set_rendezvous(self, rendezvous: Rendezvous) -> None:
-        self.tp_workers.broadcast(ControlRpc("set_rendezvous", (rendezvous,)))
+        self.tp_workers.notify("set_rendezvous", rendezvous)
 
     def connect(
         self,
@@ -231,14 +213,13 @@ class TPDriverWorker(ElasticWorker):
         self.tp_workers.start_call("connect", prefix, group_rank, group_size)
         connections, error = None, None
 
-        def is_in_vain() -> bool:
-            """All ranks would wait for a follower that has given up, until the deadline."""
+        def should_stop() -> bool:  # all ranks would otherwise wait for a failed TP worker until the timeout
             return is_aborted() or self.tp_workers.has_error
 
         try:
-            connections = super().connect(store, prefix, group_rank, group_size, is_in_vain, page)
+            connections = super().connect(store, prefix, group_rank, group_size, should_stop, page)
         except PeerLost as caught:
-            error = None if self.tp_workers.has_error else caught  # the first error says why
+            error = None if self.tp_workers.has_error else caught  # the first error is the cause
             self.tp_workers.abort_collectives()
         try:
             self.tp_workers.collect_results()
@@ -258,19 +239,19 @@ class TPDriverWorker(ElasticWorker):
         hosts: Sequence[int] = (),
         expert_load: Load | None = None,
     ) -> None:
-        self.tp_workers.broadcast(ControlRpc("join_group", (placement, hosts, expert_load, self.random_state)))
+        self.tp_workers.notify("join_group", placement, hosts, expert_load, self.random_state)
         super().join_group(connections, placement, hosts, expert_load)
 
     def clear_requests(self) -> None:
-        self.tp_workers.broadcast(ControlRpc("clear_requests"))
+        self.tp_workers.notify("clear_requests")
         super().clear_requests()
 
     def finish_steps(self) -> bool:
         return all(self.tp_workers.call("finish_steps"))
 
     def leave_group(self, keep_requests: bool = False) -> None:
-        self.tp_workers.abort_collectives()  # the fence may have been seen before it was heard
-        self.tp_workers.broadcast(ControlRpc("leave_group", (keep_requests,)))
+        self.tp_workers.abort_collectives()  # the fence word may have changed before the fence message arrived
+        self.tp_workers.notify("leave_group", keep_requests)
         super().leave_group(keep_requests)
 
     def abort(self) -> int:
@@ -278,18 +259,14 @@ class TPDriverWorker(ElasticWorker):
         return super().abort()
 
     def release(self) -> None:
-        self.tp_workers.broadcast(ControlRpc("release"))
+        self.tp_workers.notify("release")
         super().release()
 
 
-def _merge_load_results(parts: list[LoadResult]) -> LoadResult:
-    """They load at the same time."""
-    sources = {source for part in parts for source in part.by_source}
-    tiers = {source: [part.by_source[source] for part in parts if source in part.by_source] for source in sources}
-    return LoadResult(
-        {
-            source: LoadStats(sum(one.bytes for one in loads), max(one.seconds for one in loads))
-            for source, loads in tiers.items()
-        },
-        tuple(missing for part in parts for missing in part.unusable_copies),
-    )
+def _merge_load_results(results: list[LoadResult]) -> LoadResult:
+    """Merge the results of shards that loaded concurrently."""
+    merged = {}
+    for source in {source for result in results for source in result.by_source}:
+        stats = [result.by_source[source] for result in results if source in result.by_source]
+        merged[source] = LoadStats(sum(s.bytes for s in stats), max(s.seconds for s in stats))
+    return LoadResult(merged, tuple(expert for result in results for expert in result.unusable_copies))

@@ -1,10 +1,10 @@
-"""The processes of a rank beside its core, as the core has them: each computes its part of every step.
+"""The engine core's connections to its TP workers, and their messages. `worker_process.py` is the other end.
 
-They do what the core's own worker does, in the same order, and are told over sockets that they have inherited. The core
-waits for no word after a step: its own part ends with a collective that needs theirs. `following.py` is the other end.
+TP workers repeat the calls of the core's worker, in the same order. Steps need no reply, because the core's part ends
+with a collective that needs theirs.
 
-The core and its followers end together. A socket that closes tells each side of the other's end. The core passes
-on how a follower has ended: that decides whether its GPU is suspect, or the requests that it computed.
+A core and its TP workers exit together: a closed socket signals the other side's exit. The core reports how a TP worker
+exited, which decides whether its GPU or its requests become suspects.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import queue
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -36,15 +36,12 @@ from watchdog.heartbeat.process_state import is_compiling
 log = structlog.get_logger(__name__)
 
 PING_INTERVAL_S = 0.5
-"""Between two questions whether followers are alive."""
-
-MAX_MISSED_PINGS = 20
-"""So many in a row may go unanswered. Turns are counted, not seconds: the whole machine may stand still."""
+MAX_MISSED_PINGS = 20  # counted in pings, not seconds, because the whole machine may be paused
 
 
 @dataclass(frozen=True)
 class WorkerRpc:
-    """A method of vLLM's worker. It is not answered."""
+    """Calls a method of vLLM's worker, without a reply."""
 
     method: str
     args: tuple[Any, ...]
@@ -53,7 +50,7 @@ class WorkerRpc:
 
 @dataclass(frozen=True)
 class ControlRpc:
-    """A method of `Follower`. Answered by `RpcResult` if `answered`."""
+    """Calls a method of `TPWorkerProc` or, if it has none of that name, of its `ElasticWorker`."""
 
     method: str
     args: tuple[Any, ...] = ()
@@ -62,12 +59,12 @@ class ControlRpc:
 
 @dataclass(frozen=True)
 class AbortCollectives:
-    """Leave the collective that you are in. All steps that were ordered before are void."""
+    """Interrupts the current collective, and aborts all steps that were sent earlier."""
 
 
 @dataclass(frozen=True)
 class Ping:
-    """Answered by `Pong`, whatever the follower's main thread does."""
+    """Requests a `Pong`, which does not depend on the TP worker's main thread."""
 
 
 TPCommand = WorkerRpc | ControlRpc | AbortCollectives | Ping
@@ -75,7 +72,7 @@ TPCommand = WorkerRpc | ControlRpc | AbortCollectives | Ping
 
 @dataclass(frozen=True)
 class WorkerHello:
-    """The first word. `lifeline`: the file by which the follower's death is noticed at once, if there is one."""
+    """The first message of a TP worker. `lifeline` is the path of its lifeline, if it has one."""
 
     pid: int
     lifeline: str | None
@@ -83,7 +80,7 @@ class WorkerHello:
 
 @dataclass(frozen=True)
 class RpcResult:
-    """The answer to a `ControlRpc`: its result, or the error that it ended with."""
+    """The result or error of a `ControlRpc` with `needs_reply`."""
 
     result: Any = None
     error: PeerLost | ConfigError | None = None
@@ -91,138 +88,114 @@ class RpcResult:
 
 @dataclass(frozen=True)
 class StepFault:
-    """A step has lost a peer, or stands still. The core may not have noticed: it may wait for this very follower."""
+    """A step lost a peer or stalled. The core may not notice that, because it may be waiting for this TP worker."""
 
     error: str
 
 
 @dataclass(frozen=True)
 class Pong:
-    pass
-
-
-@dataclass(frozen=True)
-class ExpertsStored:
-    """Copies of experts that it has written to host memory, for the supervisor."""
-
-    report: RankStored
-
-
-@dataclass(frozen=True)
-class KVTransferUpdate:
-    """Its part of blocks of the KV cache has come to host memory, or back."""
-
-    report: KVConnectorOutput
+    """The reply to a `Ping`."""
 
 
 @dataclass(frozen=True)
 class LoadProgress:
-    """It loads experts, and has got on lately."""
+    """The TP worker is making progress in loading experts."""
 
 
-TPReply = WorkerHello | RpcResult | RankFailure | StepFault | Pong | ExpertsStored | KVTransferUpdate | LoadProgress
+TPReply = WorkerHello | RpcResult | RankFailure | StepFault | Pong | LoadProgress | RankStored | KVConnectorOutput
 
 
 class TPWorkerGroup:
-    """Orders go to all of them. Belongs to the main thread, but for `abort_collectives`."""
+    """The TP workers of a rank. Only the main thread may wait for results. `on_*` callbacks run in other threads."""
 
     def __init__(self, fds: Sequence[int], on_failure: Callable[[RankFailure], None]) -> None:
-        """`on_failure`: called in a thread of its own when one cannot go on. This process ends when it returns."""
+        """`on_failure` is called when a TP worker fails. This process exits when it returns."""
         self._on_failure = on_failure
         self._exit_lock = threading.Lock()  # never released: the first reason counts
-        self.pids = [0 for _ in fds]
-        """Known once they have answered anything."""
-        self._connections = [Connection(descriptor) for descriptor in fds]
+        self.pids = [0 for _ in fds]  # set by each worker's first message
+        self._connections = [Connection(fd) for fd in fds]
         self._results: list[queue.SimpleQueue[RpcResult]] = [queue.SimpleQueue() for _ in fds]
         self._responded = [True for _ in fds]
         self._first_error: PeerLost | ConfigError | None = None
         self._kv_outputs: queue.SimpleQueue[KVConnectorOutput] = queue.SimpleQueue()
         self._send_lock = threading.Lock()
         self.on_fault: Callable[[str], None] = lambda error: log.warning("follower_faulted", error=error)
-        """Called in a thread of its own with the error of a follower that has lost a peer."""
         self.on_stored: Callable[[RankStored], None] = lambda report: None
-        """Called in a thread of its own with the copies of experts that a follower has made."""
         self.on_progress: Callable[[], None] = lambda: None
-        """Called in a thread of its own when a follower gets on with its experts."""
-        self.beat: Callable[[], None] = lambda: None
-        """Called while answers are waited for."""
+        self.beat: Callable[[], None] = lambda: None  # called while the main thread waits for results
         for index in range(len(fds)):
-            threading.Thread(
-                target=self._run_receiver, args=(index,), name=f"follower-{index + 1}", daemon=True
-            ).start()
+            threading.Thread(target=self._run_receiver, args=(index,), name=f"tp-{index + 1}", daemon=True).start()
 
     def start_monitor(self) -> None:
-        """From now on, end with a follower that says nothing. A watchdog sees sooner that one is stopped."""
-        threading.Thread(target=self._monitor, name="followers", daemon=True).start()
+        """Start to ping the TP workers, and fail the rank if one stays silent. A watchdog detects a stop sooner."""
+        threading.Thread(target=self._monitor, name="tp-monitor", daemon=True).start()
 
     def __len__(self) -> int:
         return len(self._connections)
 
     def broadcast(self, command: TPCommand) -> None:
-        """All of them, and wait for nothing."""
-        line = pickle.dumps(command)
-        self._send([line] * len(self))
+        self._send([pickle.dumps(command)] * len(self))
+
+    def scatter(self, commands: Iterable[ControlRpc]) -> None:
+        """Send each TP worker its own command."""
+        self._send([pickle.dumps(command) for command in commands])
 
     def abort_collectives(self) -> None:
-        """Have them leave the collective that they are in. Safe from any thread."""
         self.broadcast(AbortCollectives())
 
-    def start_call(self, method: str, *arguments: Any) -> None:
-        """Have all of them do something that they answer. `answers` has to be called next."""
-        self.broadcast(ControlRpc(method, arguments, needs_reply=True))
+    def notify(self, method: str, *args: Any) -> None:
+        """Call a method in all TP workers, without a reply."""
+        self.broadcast(ControlRpc(method, args))
 
-    def start_call_each(self, method: str, arg_per_worker: Sequence[Any]) -> None:
-        """As `start`, with an argument for each."""
-        self._send([pickle.dumps(ControlRpc(method, (argument,), needs_reply=True)) for argument in arg_per_worker])
-
-    def send_each(self, method: str, args_per_worker: Sequence[tuple[Any, ...]]) -> None:
-        """Have each do something with arguments of its own. It is not answered."""
-        self._send([pickle.dumps(ControlRpc(method, own)) for own in args_per_worker])
+    def start_call(self, method: str, *args: Any) -> None:
+        """Call a method in all TP workers. `collect_results` must be called next."""
+        self.broadcast(ControlRpc(method, args, needs_reply=True))
 
     def collect_results(self) -> list[Any]:
-        """What they have come to, in order. Raises the error that came first, when all have answered."""
-        done = [get_with_heartbeat(answers, self.beat) for answers in self._results]
+        """Wait for all replies, then raise the earliest error or return the results in shard order."""
+        replies = [get_with_heartbeat(results, self.beat) for results in self._results]
         error, self._first_error = self._first_error, None
         if error is not None:
             raise error
-        return [one.result for one in done]
+        return [reply.result for reply in replies]
 
     @property
     def has_error(self) -> bool:
-        """Whether `answers` is going to raise."""
+        """True if `collect_results` is going to raise."""
         return self._first_error is not None
 
-    def call(self, method: str, *arguments: Any) -> list[Any]:
-        self.start_call(method, *arguments)
+    def call(self, method: str, *args: Any) -> list[Any]:
+        self.start_call(method, *args)
         return self.collect_results()
 
     def drain_kv_outputs(self) -> list[KVConnectorOutput]:
-        """What they have said of blocks since the last call."""
+        """Return the KV transfer reports that have arrived since the last call."""
         return [self._kv_outputs.get() for _ in range(self._kv_outputs.qsize())]
 
     def _monitor(self) -> None:
         missed, pings = 0, [pickle.dumps(Ping())] * len(self)
         while missed < MAX_MISSED_PINGS:
-            if self._send_lock.acquire(timeout=PING_INTERVAL_S):  # else another thread sends to one that does not read
+            if self._send_lock.acquire(timeout=PING_INTERVAL_S):  # else a send is blocked on a worker that is stuck
                 self._responded = [False for _ in self._responded]
                 self._write(pings)
                 self._send_lock.release()
             time.sleep(PING_INTERVAL_S)
-            silent = [pid for pid, heard in zip(self.pids, self._responded, strict=True) if not heard]
-            missed = 0 if all(map(is_compiling, silent)) else missed + 1  # a library may hold the GIL meanwhile
-        self._fail_rank(self._responded.index(False) if False in self._responded else 0, "does not answer")
+            silent = [pid for pid, responded in zip(self.pids, self._responded, strict=True) if not responded]
+            missed = 0 if all(map(is_compiling, silent)) else missed + 1  # a compiler may hold the GIL
+        self._fail_rank(self._responded.index(False) if False in self._responded else 0, "no response to pings")
 
     def _send(self, payloads: Sequence[bytes]) -> None:
         with self._send_lock:
             self._write(payloads)
 
     def _write(self, payloads: Sequence[bytes]) -> None:
-        for connection, line in zip(self._connections, payloads, strict=True):
-            with contextlib.suppress(OSError):  # it has ended, which `_run_receiver` sees too
-                connection.send_bytes(line)
+        for connection, payload in zip(self._connections, payloads, strict=True):
+            with contextlib.suppress(OSError):  # the worker has exited, which `_run_receiver` handles
+                connection.send_bytes(payload)
 
     def _run_receiver(self, index: int) -> None:
-        """Without this thread the core would beat on, and wait for answers that nobody reads."""
+        """Fail the rank when this thread ends. Otherwise it would look healthy while it waits for replies forever."""
         try:
             self._receive_messages(index)
         except Exception as error:
@@ -232,41 +205,37 @@ class TPWorkerGroup:
         self._on_worker_exit(index)
 
     def _receive_messages(self, index: int) -> None:
-        for word in iter_messages(self._connections[index]):
+        for message in iter_messages(self._connections[index]):
             self._responded[index] = True
-            match word:
+            match message:
                 case WorkerHello(pid, lifeline):
                     self.pids[index] = pid
                     if lifeline is not None:
                         watch_lifeline(Path(lifeline), lambda: self._on_worker_exit(index))
                 case RankFailure():
-                    self._fail_rank(index, word.error, word)
+                    self._fail_rank(index, message.error, message)
                 case StepFault(error):
                     self.on_fault(error)
-                case ExpertsStored(report):
-                    with contextlib.suppress(ControlClosed):  # which ends this process
-                        self.on_stored(report)
+                case RankStored():
+                    with contextlib.suppress(ControlClosed):  # the control thread exits the process
+                        self.on_stored(message)
                 case LoadProgress():
                     with contextlib.suppress(ControlClosed):
                         self.on_progress()
-                case KVTransferUpdate(moved):
-                    self._kv_outputs.put(moved)
+                case KVConnectorOutput():
+                    self._kv_outputs.put(message)
                 case RpcResult(error=failed):
                     if failed is not None and self._first_error is None:
                         failed.shard, self._first_error = index + 1, failed
-                    self._results[index].put(word)
+                    self._results[index].put(message)
 
     def _on_worker_exit(self, index: int) -> None:
-        ending = read_exit_reason(self.pids[index]) or "for no known reason"
-        because = f"process ended: {ending}"
-        self._fail_rank(
-            index,
-            because,
-            None if ending in EXTERNAL_EXIT_REASONS else RankFailure(because, by_device=ending == PROBE_TIMEOUT_REASON),
-        )
+        reason = read_exit_reason(self.pids[index]) or "unknown reason"
+        failure = RankFailure(f"process ended: {reason}", by_device=reason == PROBE_TIMEOUT_REASON)
+        self._fail_rank(index, failure.error, None if reason in EXTERNAL_EXIT_REASONS else failure)
 
     def _fail_rank(self, index: int, reason: str, failure: RankFailure | None = None) -> None:
-        """The rank cannot go on without a follower. Without a `failure` it ends as if it were killed from outside."""
+        """Exit the rank after losing a TP worker. Without a `failure`, it dies as if it were killed from outside."""
         self._exit_lock.acquire()
         log.warning("follower_lost", shard=index + 1, because=reason)
         if failure is None:
@@ -277,7 +246,7 @@ class TPWorkerGroup:
 
 
 def iter_messages(connection: Connection) -> Iterator[Any]:
-    """What comes over a connection, until its other end closes."""
+    """Yield the messages of a connection until the other end closes it."""
     while True:
         try:
             yield connection.recv()

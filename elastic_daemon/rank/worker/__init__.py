@@ -1,0 +1,1 @@
+"""The workers and model runners of a rank."""

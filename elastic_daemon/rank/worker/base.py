@@ -1,7 +1,4 @@
-"""The worker side of a rank: built alone, joined to a group by a regroup, parted from it by a fence.
-
-What is the same on every device; `cpu_worker` and `gpu_worker` derive from it and from vLLM's worker.
-"""
+"""Device-independent mixins for vLLM's workers and model runners, which let them leave and join groups."""
 
 from __future__ import annotations
 
@@ -11,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import structlog
@@ -66,11 +63,11 @@ from elastic_daemon.wire.rank_messages import Rendezvous
 log = structlog.get_logger(__name__)
 
 NO_DP_PREPARE_FINALIZE = (MoEPrepareAndFinalizeNoDPEPModular, MoEPrepareAndFinalizeNoDPEPMonolithic)
-"""What vLLM puts around the experts of a group of one."""
+"""The prepare/finalize classes that vLLM uses in a single-rank group."""
 
 
 class ElasticModelRunner:
-    """What a model runner of vLLM is given so that expert placement and group size can change while it lives."""
+    """A mixin for vLLM's model runners that lets the expert placement and the group size change at run time."""
 
     vllm_config: VllmConfig
     parallel_config: ParallelConfig
@@ -81,14 +78,11 @@ class ElasticModelRunner:
     _moe_model: MixtureOfExperts
     _step_state: ModelStepState
     execute_model_state: Any
-    """Of vLLM's runners: what the model has computed of a step whose tokens are yet to be sampled."""
     maybe_select_dummy_loras: Callable[..., contextlib.AbstractContextManager[None]]
-    """Of vLLM's runners: says which adapters a step without requests is computed with."""
     reset_encoder_cache: Callable[[], None]
-    """Of vLLM's runners: drops the features of pictures."""
 
     def load_elastic_model(self) -> torch.nn.Module:
-        """The model with the experts of this rank's planned column."""
+        """Load the model with the experts of this rank's planned expert map."""
         self._loaded_models = load_target_model(self.vllm_config)
         return self._loaded_models.models[0]
 
@@ -97,16 +91,15 @@ class ElasticModelRunner:
         return self._loaded_models.models[-1]
 
     def load_lora_model(self, model: torch.nn.Module, vllm_config: VllmConfig, device: torch.device) -> torch.nn.Module:
-        """Called by vLLM's runners where adapters are served."""
         self.lora_manager = ElasticWorkerLoRAManager(vllm_config, device, getattr(model, "embedding_modules", {}))
         return self.lora_manager.create_lora_manager(model, vllm_config)
 
     def sample_tokens(self, grammar_output: Any) -> Any:
-        """vLLM's runners score the prompts of a step here, too."""
+        """Sample in the LoRA context for prompt logprobs, which vLLM's runners also compute here."""
         step = self.execute_model_state
-        adapted = self.vllm_config.lora_config is not None and step is not None
-        with self.lora_manager.prompt_logprobs_context(step.hidden_states) if adapted else contextlib.nullcontext():
-            return super().sample_tokens(grammar_output)  # type: ignore[misc]  # of vLLM's runners
+        has_lora = self.vllm_config.lora_config is not None and step is not None
+        with self.lora_manager.prompt_logprobs_context(step.hidden_states) if has_lora else contextlib.nullcontext():
+            return super().sample_tokens(grammar_output)  # type: ignore[misc]  # mixin
 
     @contextlib.contextmanager
     def maybe_dummy_run_with_lora(
@@ -116,29 +109,31 @@ class ElasticModelRunner:
         num_sampled_tokens: Any,
         remove_lora: bool = True,
         num_active_loras: int = 0,
-        **rest: Any,
+        **kwargs: Any,
     ) -> Iterator[None]:
-        """Around each step without requests. vLLM's own drops all adapters with those that it makes up for the step,
-        also where it needs none: a rank would load them again after each pause of its clients."""
-        step: contextlib.AbstractContextManager[None]
+        """Keep the loaded adapters through a dummy run that needs none.
+
+        vLLM's version always removes all adapters, so a rank would reload them after every idle step.
+        """
+        context: contextlib.AbstractContextManager[None]
         if lora_config is not None and not num_active_loras:
-            step = self.maybe_select_dummy_loras(
+            context = self.maybe_select_dummy_loras(
                 lora_config, num_scheduled_tokens, num_sampled_tokens=num_sampled_tokens
             )
         else:
             if lora_config is not None and remove_lora:
-                self.lora_manager.remove_all_adapters()  # vLLM will; until then their numbers would be in its way
-            step = super().maybe_dummy_run_with_lora(  # type: ignore[misc]  # of vLLM's runners
-                lora_config, num_scheduled_tokens, num_sampled_tokens, remove_lora, num_active_loras, **rest
+                self.lora_manager.remove_all_adapters()  # earlier than vLLM, whose dummy adapters reuse their ids
+            context = super().maybe_dummy_run_with_lora(  # type: ignore[misc]  # mixin
+                lora_config, num_scheduled_tokens, num_sampled_tokens, remove_lora, num_active_loras, **kwargs
             )
-        with step:
+        with context:
             yield
 
     def init_expert_state(self) -> None:
-        """Set up expert slots and load balancing over what is loaded."""
+        """Set up the expert slots and load balancing for the loaded models."""
         self._moe_model = self._loaded_models.experts
-        for drafting in self._loaded_models.models[1:]:
-            strip_lora_layers(drafting)
+        for draft_model in self._loaded_models.models[1:]:
+            strip_lora_layers(draft_model)
         modules = (module for model in self._loaded_models.models for module in model.modules())
         self._step_state = ModelStepState([*modules, *(layer.shared_experts for layer in self._moe_model.moe_layers)])
         compilation = self.vllm_config.compilation_config
@@ -146,47 +141,45 @@ class ElasticModelRunner:
         within_graphs = not self.parallel_config.enable_eplb or piecewise_graphs_have_collectives(self.vllm_config)
         if largest_graph and compilation.cudagraph_mode.has_piecewise_cudagraphs() and not within_graphs:
             outputs = StaticMoEOutputs(largest_graph)
-            for number, layer in enumerate(self._moe_model.moe_layers):
-                outputs.wrap_layer(number, layer)
+            for index, layer in enumerate(self._moe_model.moe_layers):
+                outputs.wrap_layer(index, layer)
         self.expert_slots = self._loaded_models.slots
         self.eplb_state = ElasticEplbState(self.parallel_config, self.device)
-        self.eplb_state.on_transfer = make_transfer_fault_hook(get_rank_plan(self.vllm_config).rank)
-        made_for = get_ep_group().world_size * get_rank_plan(self.vllm_config).slots_per_shard
-        table = self._loaded_models.placement.physical_to_logical()[:, :made_for]
+        plan = get_rank_plan(self.vllm_config)
+        self.eplb_state.on_transfer = make_transfer_fault_hook(plan.rank)
+        num_slots = get_ep_group().world_size * plan.slots_per_shard
+        table = self._loaded_models.placement.physical_to_logical()[:, :num_slots]
         self.eplb_state.reset_placement(self.model_config, self._moe_model, table)
 
-    @torch.inference_mode()  # as the steps that made it: what they allocate can be changed nowhere else
+    @torch.inference_mode()  # tensors that a step created can only be modified in inference mode
     def clear_requests(self) -> None:
-        """Drop all state of requests and of a step cut short. The scheduler admits all anew after a regroup."""
+        """Drop all state of requests and of an aborted step. The scheduler readmits the requests after a regroup."""
         self._step_state.reset()
-        self.reset_encoder_cache()  # the scheduler counts none as encoded, and would never have these freed
+        self.reset_encoder_cache()  # the scheduler has reset its side, and would never free these entries
         self._clear_request_state()
 
     def _clear_request_state(self) -> None:
-        """What depends on the generation of vLLM's model runner."""
         raise NotImplementedError
 
     def release_group_resources(self) -> None:
-        """Drop what holds on to the connections of an epoch."""
+        """Release everything that refers to the connections of an epoch."""
 
     def set_dp_rank(self, group_rank: int) -> None:
-        """This rank is at dense `position` of its group from now on."""
+        """Update the runner's copies of this rank's index in the group."""
 
 
 class ElasticWorker:
-    """What a worker of vLLM is given so that its groups belong to an epoch."""
+    """A mixin for vLLM's workers whose process groups are rebound in each epoch."""
 
     vllm_config: VllmConfig
     parallel_config: ParallelConfig
     model_runner: Any
     groups: EpochGroups
     determine_available_memory: Callable[[], int]
-    """Of vLLM's workers: bytes for the KV cache."""
     stream_counters: StreamCounters | None = None
-    """Counts collectives on a device, where there is one."""
 
     def install_groups(self, device: torch.device) -> None:
-        """Replace vLLM's groups of this rank alone by ones that an epoch can bind."""
+        """Replace vLLM's single-process groups with groups that an epoch can bind."""
         plan = get_rank_plan(self.vllm_config)
         set_data_parallel(self.parallel_config, len(plan.members), plan.position)
         if plan.shards == 1:
@@ -196,88 +189,88 @@ class ElasticWorker:
             self.groups = TPEpochGroups.install_shard(plan.position, len(plan.members), shard, device)
         self.groups.set_num_physical_experts(plan.slots * len(plan.members))
 
-    def load_model(self, *arguments: Any, **options: Any) -> None:
-        """If kernels are made for a part of the planned group, it goes on as if that had grown."""
+    def load_model(self, *args: Any, **kwargs: Any) -> None:
+        """Load the model. If the kernels need a smaller group than planned, load for that size and then scale up."""
         enable_info_logging(get_requested_loggers(self.vllm_config))
         plan, parallel = get_rank_plan(self.vllm_config), self.parallel_config
-        load = partial(super().load_model, *arguments, **options)  # type: ignore[misc]  # of vLLM's worker
-        experts = self.vllm_config.model_config.get_num_experts()
-        members = get_kernel_group_size(len(plan.members), plan.slots, experts)
-        if members == len(plan.members):
+        load = partial(super().load_model, *args, **kwargs)  # type: ignore[misc]  # mixin
+        num_experts = self.vllm_config.model_config.get_num_experts()
+        size = get_kernel_group_size(len(plan.members), plan.slots, num_experts)
+        if size == len(plan.members):
             load()
             if parallel.enable_eplb:
                 with set_current_vllm_config(self.vllm_config):
                     wrap_kernels_early(get_routed_experts(self.model_runner._moe_model))
             return
-        set_data_parallel(parallel, members, plan.position % members)
-        parallel.eplb_config.num_redundant_experts = members * plan.slots - experts
-        with self.groups.warmup_mode(plan.position % members, members):
+        set_data_parallel(parallel, size, plan.position % size)
+        parallel.eplb_config.num_redundant_experts = size * plan.slots - num_experts
+        with self.groups.warmup_mode(plan.position % size, size):
             load()
         self.apply_placement(self.model_runner._loaded_models.placement)
 
     def initialize_from_config(self, kv_cache_config: Any) -> None:
-        super().initialize_from_config(kv_cache_config)  # type: ignore[misc]  # of vLLM's worker
+        super().initialize_from_config(kv_cache_config)  # type: ignore[misc]  # mixin
         VLLM.sort_caches_for_block_copy(self.model_runner.kv_caches)
 
     def warm_up_group_sizes(self) -> None:
-        """Run the model alone for this group and those after a loss or two. Experts stay where they are, so that what
-        comes out is of no use. Needs the KV cache, and no connections; all is as before afterwards.
+        """Run dummy steps for the planned group size and for the sizes after one or two losses.
 
-        Raises ConfigError if some steps go past expert layers."""
+        This needs the KV cache but no connections. No expert moves, so the outputs are meaningless, and the placement
+        is restored afterwards. Raises ConfigError if some batch sizes bypass MoE layers.
+        """
         started = time.monotonic()
         plan, runner = get_rank_plan(self.vllm_config), self.model_runner
-        experts, layers = runner._moe_model.num_logical_experts, len(runner._moe_model.moe_layers)
-        chosen = runner._moe_model.moe_layers[0].moe_config.experts_per_token
-        most = self.vllm_config.scheduler_config.max_num_batched_tokens
+        num_experts, layers = runner._moe_model.num_logical_experts, runner._moe_model.moe_layers
+        top_k = layers[0].moe_config.experts_per_token
+        max_tokens = self.vllm_config.scheduler_config.max_num_batched_tokens
         sizes: tuple[int, ...] = ()
-        if self.parallel_config.enable_eplb:  # else no loss leaves a group
-            sizes = get_warmup_group_sizes(len(plan.members), math.ceil(experts / plan.slots))
-        same_layers = MoELayerCoverageCheck(get_routed_experts(runner._moe_model))
-        for members in sizes:
-            position = min(plan.position, members - 1)
-            with self.groups.warmup_mode(position, members):
-                self.apply_placement(initial(experts, layers, range(members), plan.slots))
-                ids = KernelIdMapper.for_layer(runner._moe_model.moe_layers[0].routed_experts).num_kernel_ids
-                for tokens in get_group_token_counts(members, most, ids, chosen):
-                    own = math.ceil(tokens / members)
-                    missing = own * members - tokens
-                    with (
-                        self.groups.warmup_mode(position, members, num_short_ranks=missing),
-                        same_layers.check_step(own, members),
-                    ):
-                        runner._dummy_run(own, skip_eplb=True)
+        if self.parallel_config.enable_eplb:  # otherwise no group survives a loss
+            sizes = get_warmup_group_sizes(len(plan.members), math.ceil(num_experts / plan.slots))
+        coverage = MoELayerCoverageCheck(get_routed_experts(runner._moe_model))
+        for size in sizes:
+            rank = min(plan.position, size - 1)
+            with self.groups.warmup_mode(rank, size):
+                self.apply_placement(initial(num_experts, len(layers), range(size), plan.slots))
+                num_ids = KernelIdMapper.for_layer(layers[0].routed_experts).num_kernel_ids
+                for total in get_group_token_counts(size, max_tokens, num_ids, top_k):
+                    tokens = math.ceil(total / size)
+                    short = tokens * size - total
+                    with self.groups.warmup_mode(rank, size, num_short_ranks=short), coverage.check_step(tokens, size):
+                        runner._dummy_run(tokens, skip_eplb=True)
         self.apply_placement(runner._loaded_models.placement)
         with ElasticWorker.warmup_mode(self), torch.inference_mode():
-            for own in get_local_token_counts(most) if sizes else ():
-                _, of_requests = runner._dummy_run(own, skip_eplb=True)
-                runner.get_model().compute_logits(of_requests)
+            for tokens in get_local_token_counts(max_tokens) if sizes else ():
+                _, last_hidden_states = runner._dummy_run(tokens, skip_eplb=True)
+                runner.get_model().compute_logits(last_hidden_states)
         log.info("groups_rehearsed", sizes=sizes, seconds=round(time.monotonic() - started, 3))
 
     def warmup_mode(self) -> contextlib.AbstractContextManager[None]:
-        """Steps meanwhile seem to be those of the planned group."""
+        """Return a context in which steps run without peers, but with the shapes of the planned group."""
         plan = get_rank_plan(self.vllm_config)
         return self.groups.warmup_mode(plan.position, len(plan.members))
 
     def compile_or_warm_up_model(self) -> Any:
-        """vLLM then seeds a rank by its place in the group. One that came back would repeat the samples that clients
-        got before, or draw the same as a peer that started in that place."""
-        times = super().compile_or_warm_up_model()  # type: ignore[misc]  # of vLLM's worker
+        """Warm up, then seed the rank by its incarnation.
+
+        vLLM seeds by position in the group, so a restarted rank would repeat its own or a peer's samples.
+        """
+        times = super().compile_or_warm_up_model()  # type: ignore[misc]  # mixin
         set_random_seed(self.vllm_config.model_config.seed, get_rank_plan(self.vllm_config).incarnation - 1)
         return times
 
     def verify_step(self) -> None:
-        """Run the model alone. Raises ConfigError with what the device lacks."""
+        """Run the model without peers. Raise ConfigError if the device cannot run it."""
         runner = self.model_runner
 
         def step(tokens: int) -> None:
-            for some in (tokens, 1):  # torch compiles functions anew for one, and all ranks would wait for that later
-                runner._dummy_run(some, force_attention=True, skip_eplb=True)
+            for size in (tokens, 1):  # torch.compile specializes on size 1, and all ranks would wait for that later
+                runner._dummy_run(size, force_attention=True, skip_eplb=True)
 
         with self.warmup_mode():
             verify_forward_pass(runner.device.type, step)
 
     def verify_adapters(self, *sizes: int) -> None:
-        """In steps of so many tokens, in each process by itself. Raises ConfigError if one would lack a part."""
+        """Raise ConfigError if steps of these sizes skip a part of a LoRA adapter. Each shard checks on its own."""
         if self.vllm_config.lora_config is None:
             return
         with ElasticWorker.warmup_mode(self):
@@ -293,102 +286,96 @@ class ElasticWorker:
         is_aborted: Callable[[], bool],
         page: HeartbeatPage,
     ) -> EpochConnections:
-        """Meet the other members of an epoch, while it is not void. `page`: this rank's heartbeat. Raises PeerLost."""
+        """Connect to the other ranks of an epoch. Raise PeerLost on failure, or once `is_aborted` returns True."""
         raise NotImplementedError
 
     @property
+    def _eplb_state(self) -> ElasticEplbState:
+        return cast(ElasticEplbState, self.model_runner.eplb_state)
+
+    @property
+    def _shard_slots(self) -> tuple[int, int]:
+        """This process's index in the expert-parallel group, and its number of slots."""
+        return self.groups.ep.rank_in_group, get_rank_plan(self.vllm_config).slots_per_shard
+
+    @property
     def expert_mover(self) -> ExpertMover:
-        """Moves experts between this rank and others."""
-        state: ElasticEplbState = self.model_runner.eplb_state
-        return state
+        return self._eplb_state
 
     def get_expert_map(self) -> IntArray:
-        """Expert ids that this rank's slots hold now, [layers, slots]."""
+        """Return the expert in each slot of the whole rank, as [layers, slots]."""
         return self.get_shard_expert_map()
 
     def get_shard_expert_map(self) -> IntArray:
-        """Of these slots, those of this process."""
-        state: ElasticEplbState = self.model_runner.eplb_state
-        return state.get_expert_map(self.groups.ep.rank_in_group, get_rank_plan(self.vllm_config).slots_per_shard)
+        """Return the expert in each slot of this process."""
+        return self._eplb_state.get_expert_map(*self._shard_slots)
 
     def get_device_expert_map(self) -> torch.Tensor:
-        """The same in a copy on the device, without waiting for it."""
-        state: ElasticEplbState = self.model_runner.eplb_state
-        return state.get_device_expert_map(
-            self.groups.ep.rank_in_group, get_rank_plan(self.vllm_config).slots_per_shard
-        )
+        """Return a copy of this process's expert map on the device, without synchronizing."""
+        return self._eplb_state.get_device_expert_map(*self._shard_slots)
 
     def get_layout(self) -> Layout | None:
-        """Of this rank's experts. None where one process has them all for good."""
+        """Return the memory layout of the rank's experts, or None without expert parallelism."""
         return self.shard_layout
 
     @cached_property
     def shard_layout(self) -> Layout | None:
-        """Of those of this process."""
         if not self.parallel_config.enable_eplb:
             return None
-        # Where each rank has each expert once, none ever moves. Tokens go from rank to rank all the same.
-        moving = get_rank_plan(self.vllm_config).slots != self.vllm_config.model_config.get_num_experts()
+        # If every rank holds every expert, weights never move, but ranks still exchange tokens.
+        experts_move = get_rank_plan(self.vllm_config).slots != self.vllm_config.model_config.get_num_experts()
         slots: ExpertSlots = self.model_runner.expert_slots
         with set_current_vllm_config(self.vllm_config):
-            return slots.get_layout(include_weights=moving)
+            return slots.get_layout(include_weights=experts_move)
 
-    def find_wrong_slots(self, piece: int) -> list[SlotAssignment] | None:
-        """Of a piece of the slots, those that do not hold the expert they stand for. None behind the last piece."""
+    def find_wrong_slots(self, chunk: int) -> list[SlotAssignment] | None:
+        """Return the slots of a chunk that do not hold their expert's weights, or None after the last chunk."""
         slots: ExpertSlots = self.model_runner.expert_slots
         with set_current_vllm_config(self.vllm_config):
-            return slots.find_wrong_slots_in_piece(self.get_shard_expert_map(), piece)
+            return slots.find_wrong_slots_in_piece(self.get_shard_expert_map(), chunk)
 
     def prepare_expert_loads(self) -> None:
-        """Once, while the rank starts."""
-        if self.parallel_config.enable_eplb:  # else all experts are here for good
-            others = max(1, self.groups.ep.world_size - 1)
+        """Create the loader that repairs use. Called once, at startup."""
+        if self.parallel_config.enable_eplb:  # otherwise experts never move
+            slots, num_peers = self.model_runner.expert_slots, max(1, self.groups.ep.world_size - 1)
             with set_current_vllm_config(self.vllm_config):
-                self.direct_loader = DirectLoader.create(
-                    self.model_runner.expert_slots, self.get_shard_expert_map(), others
-                )
+                self.direct_loader = DirectLoader.create(slots, self.get_shard_expert_map(), num_peers)
 
     def load_experts(self, loads: Iterable[SlotLoad], copies: HostCopies | None) -> LoadResult:
-        """Carry out the loads of a regroup, outside a group."""
+        """Load the experts of a repair plan, while the rank is parked."""
         loads = tuple(loads)
         if not loads:
             return LoadResult({}, ())
         with set_current_vllm_config(self.vllm_config):
             loaded = load_slots(self.model_runner.expert_slots, self.direct_loader, copies, loads)
-        self.record_loaded_slots(SlotAssignment(load.layer, load.slot, load.expert) for load in loads)
+        contents = (SlotAssignment(load.layer, load.slot, load.expert) for load in loads)
+        self._eplb_state.record_loaded_slots(*self._shard_slots, contents)
         return loaded
 
     def dispatch_store_request(
         self, epoch: int, experts: Iterable[tuple[int, int, int]]
     ) -> Iterable[tuple[int, int, int]]:
-        """Of the (layer, slot, expert) that this rank is to copy to host memory, those in slots of this process."""
+        """Return the (layer, slot, expert) triples that this process must copy to host memory itself."""
         return experts
 
     def set_log_level(self, level: str) -> None:
-        """Have all processes of this rank log from `level` on. Safe from any thread."""
+        """Set the log level in all processes of the rank. Thread-safe."""
         configure_logging(level)
 
     def set_rendezvous(self, rendezvous: Rendezvous) -> None:
-        """Where the store of the next groups is. For workers that do not get theirs from the core."""
+        """Pass the rendezvous store's address to the TP workers, if there are any."""
 
     def abort(self) -> int:
-        """Break the connections of the group: frees this rank from a collective. Safe from any thread."""
+        """Break the group's connections to interrupt a collective, and return their number. Thread-safe."""
         return self.groups.abort()
 
     def release(self) -> None:
-        """Drop the connections of a group in which no step was begun."""
+        """Close the connections of a group that has not run a step."""
         self.groups.release()
-
-    def record_loaded_slots(self, contents: Iterable[SlotAssignment]) -> None:
-        """Slots have been filled, outside a group."""
-        state: ElasticEplbState = self.model_runner.eplb_state
-        state.record_loaded_slots(
-            self.groups.ep.rank_in_group, get_rank_plan(self.vllm_config).slots_per_shard, contents
-        )
 
     @property
     def random_state(self) -> tuple[Any, ...]:
-        """Of all that draws where a request has no seed: runner V1 by torch, here and on a device, V2 by NumPy."""
+        """The generator states for unseeded requests. Runner V1 samples with torch, and V2 with NumPy."""
         return torch.get_rng_state(), np.random.get_state()
 
     @random_state.setter
@@ -397,15 +384,14 @@ class ElasticWorker:
         np.random.set_state(state[1])
 
     def clear_requests(self) -> None:
-        """What was computed in a rehearsal is of no use."""
         self.model_runner.clear_requests()
 
     def finish_steps(self) -> bool:
-        """Wait until all processes of the rank are through with the steps so far. Returns whether none was cut."""
+        """Wait until all shards have finished their steps. Return False if a step was aborted."""
         return True
 
     def leave_group(self, keep_requests: bool = False) -> None:
-        """After a fence: drop the broken connections, and all state of requests unless no step was cut."""
+        """Close the broken connections after a fence, and drop all request state unless `keep_requests` is set."""
         self.groups.release()
         self.model_runner.release_group_resources()
         if not keep_requests:
@@ -418,14 +404,16 @@ class ElasticWorker:
         hosts: Sequence[int] = (),
         expert_load: Load | None = None,
     ) -> None:
-        """Adopt the group, size, rank and expert tables of a new epoch. Loads must be done before. `hosts`: as in
-        `EpochGroups.locate`; `tokens`: as in `ElasticEplbState.adopt`."""
+        """Bind the connections of a new epoch and apply its placement, whose experts must already be loaded.
+
+        `hosts` is passed to `EpochGroups.set_topology`, and `expert_load` to `ElasticEplbState.reset_placement`.
+        """
         self.groups.bind(connections)
         self.groups.set_topology(hosts)
         self.apply_placement(placement, expert_load)
 
     def apply_placement(self, placement: Placement, expert_load: Load | None = None) -> None:
-        """Give layers and tables the size and rank of the group that is bound now, and `placement`."""
+        """Reconfigure the MoE layers and routing tables for `placement` and the currently bound group."""
         set_data_parallel(self.parallel_config, self.groups.dp.world_size, self.groups.dp.rank_in_group)
         self.model_runner.set_dp_rank(self.groups.dp.rank_in_group)
         with set_current_vllm_config(self.vllm_config):
@@ -437,39 +425,35 @@ class ElasticWorker:
 
     def _reconfigure_layers(self, placement: Placement) -> None:
         moe = self.model_runner._moe_model
-        physical = placement.slots_per_rank * len(placement.ranks)
-        self.parallel_config.eplb_config.num_redundant_experts = physical - moe.num_logical_experts
-        for runner in moe.moe_layers:
-            config = replace(
-                runner.moe_config,
-                num_experts=physical,
-                moe_parallel_config=replace(self._make_moe_parallel_config(runner.moe_config.sp_size), use_ep=True),
+        num_physical = placement.slots_per_rank * len(placement.ranks)
+        self.parallel_config.eplb_config.num_redundant_experts = num_physical - moe.num_logical_experts
+        for layer in moe.moe_layers:
+            parallel = FusedMoEParallelConfig.make(
+                tp_size_=get_tp_group().world_size,
+                pcp_size_=get_pcp_group().world_size,
+                dp_size_=self.parallel_config.data_parallel_size,
+                sp_size_=layer.moe_config.sp_size,
+                vllm_parallel_config=self.parallel_config,
             )
-            config.hidden_dim = runner.moe_config.hidden_dim
-            config.intermediate_size_per_partition = runner.moe_config.intermediate_size_per_partition
-            view = KernelIdMapper.for_layer(runner.routed_experts) if self.parallel_config.enable_eplb else None
-            runner._set_moe_config(config)
-            if view is not None:
-                view.set_range(ExpertIdRange.from_layer(runner.routed_experts))
-            _enable_dispatch(runner, config)
-            maps = runner.routed_experts.expert_map_manager
-            if maps._expert_map is None:  # a group of one has none, and vLLM's update wants one to start from
+            parallel = replace(parallel, use_ep=True)
+            config = replace(layer.moe_config, num_experts=num_physical, moe_parallel_config=parallel)
+            config.hidden_dim = layer.moe_config.hidden_dim
+            config.intermediate_size_per_partition = layer.moe_config.intermediate_size_per_partition
+            mapper = KernelIdMapper.for_layer(layer.routed_experts) if self.parallel_config.enable_eplb else None
+            layer._set_moe_config(config)
+            if mapper is not None:
+                mapper.set_range(ExpertIdRange.from_layer(layer.routed_experts))
+            _enable_dispatch(layer, config)
+            maps = layer.routed_experts.expert_map_manager
+            if maps._expert_map is None:  # a single-rank group has none, but vLLM's update needs one
                 maps._expert_map = torch.empty(0, dtype=torch.int32, device=self.model_runner.device)
-        set_physical_expert_counts(moe, physical, placement.slots_per_rank // get_rank_plan(self.vllm_config).shards)
-        self.groups.set_num_physical_experts(physical)
-
-    def _make_moe_parallel_config(self, sp_size: int) -> FusedMoEParallelConfig:
-        return FusedMoEParallelConfig.make(
-            tp_size_=get_tp_group().world_size,
-            pcp_size_=get_pcp_group().world_size,
-            dp_size_=self.parallel_config.data_parallel_size,
-            sp_size_=sp_size,
-            vllm_parallel_config=self.parallel_config,
-        )
+        num_local = placement.slots_per_rank // get_rank_plan(self.vllm_config).shards
+        set_physical_expert_counts(moe, num_physical, num_local)
+        self.groups.set_num_physical_experts(num_physical)
 
 
 def _enable_dispatch(layer: Any, config: FusedMoEConfig) -> None:
-    """vLLM builds the experts of a rank that starts alone without a way to send tokens to others: give them one."""
+    """Add token dispatch to a layer that vLLM built for a single rank, once the group has more."""
     kernel = layer.routed_experts.quant_method.moe_kernel
     if config.moe_parallel_config.dp_size > 1 and isinstance(kernel.prepare_finalize, NO_DP_PREPARE_FINALIZE):
         kernel.impl.prepare_finalize = maybe_make_prepare_finalize(
@@ -479,25 +463,19 @@ def _enable_dispatch(layer: Any, config: FusedMoEConfig) -> None:
 
 def set_data_parallel(config: ParallelConfig, size: int, rank: int) -> None:
     config.data_parallel_size = size
-    config.data_parallel_rank = rank
-    config.data_parallel_index = rank
+    config.data_parallel_rank = config.data_parallel_index = rank
 
 
 @contextlib.contextmanager
 def single_process_config(config: ParallelConfig) -> Iterator[None]:
-    """Let vLLM build its default groups for this process only: one that spans more would be unusable after a death."""
-    size, rank, index = config.data_parallel_size, config.data_parallel_rank, config.data_parallel_index
-    set_data_parallel(config, 1, 0)
-    try:
-        with override_attrs(config, tensor_parallel_size=1, world_size=1):
-            yield
-    finally:
-        set_data_parallel(config, size, rank)
-        config.data_parallel_index = index
+    """Make vLLM build its default groups for this process only. A larger one would be unusable after a loss."""
+    single_rank = {"data_parallel_size": 1, "data_parallel_rank": 0, "data_parallel_index": 0}
+    with override_attrs(config, **single_rank, tensor_parallel_size=1, world_size=1):
+        yield
 
 
 def get_driver_worker(executor: UniProcExecutor) -> ElasticWorker:
-    """The worker object behind an executor that shares the process with the engine core."""
+    """Return the worker of an executor that runs in the engine core's process."""
     worker = executor.driver_worker.worker
     assert isinstance(worker, ElasticWorker)
     return worker

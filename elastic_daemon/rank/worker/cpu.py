@@ -1,4 +1,4 @@
-"""The worker of a rank on CPU."""
+"""The worker of a CPU rank."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from elastic_daemon.vllm_compat.amx import enable_amx
 
 
 class ElasticCPUWorker(ElasticWorker, CPUWorker):
-    """vLLM's CPU worker with groups that belong to an epoch."""
+    """vLLM's CPU worker with process groups that are rebound in each epoch."""
 
     def init_device(self) -> None:
         enable_amx(self.model_config.dtype)
@@ -65,4 +65,4 @@ class ElasticCPUWorker(ElasticWorker, CPUWorker):
 
 
 class TPDriverCPUWorker(TPDriverWorker, ElasticCPUWorker):
-    """That of the core of a rank with several processes."""
+    """The first shard of a tensor-parallel CPU rank."""

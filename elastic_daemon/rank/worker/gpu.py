@@ -1,4 +1,4 @@
-"""The worker of a rank on a GPU, for both generations of vLLM's model runner."""
+"""The worker of a GPU rank, for model runners V1 and V2."""
 
 from __future__ import annotations
 
@@ -29,17 +29,15 @@ from elastic_daemon.rank.worker.workspace import ElasticWorkspace, StepMemoryPea
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.rank_plan import get_rank_plan
 
-NCCL_WARMUP_RELEASE_TIMEOUT_S = 5.0
-"""How long the memory of the group that prepares NCCL is waited for. It took 0.5 s."""
-HOPPER_CAPABILITY = 90
-"""The compute capability from which vLLM has FlashInfer tune its kernels."""
+NCCL_WARMUP_RELEASE_TIMEOUT_S = 5.0  # freeing the warm-up communicator was measured at 0.5 s
+HOPPER_CAPABILITY = 90  # vLLM autotunes FlashInfer from this compute capability on
 
 
 class ElasticGPUWorker(ElasticWorker, Worker):
-    """vLLM's GPU worker with groups that belong to an epoch."""
+    """vLLM's GPU worker with process groups that are rebound in each epoch."""
 
     def init_device(self) -> None:
-        if self.parallel_config.enable_eplb:  # else all experts are here for good
+        if self.parallel_config.enable_eplb:  # otherwise this rank has all experts and no peers
             exact_sums.install()
             gil.install(self.vllm_config.compilation_config.inductor_compile_config)
         if envs.VLLM_BATCH_INVARIANT:
@@ -51,11 +49,11 @@ class ElasticGPUWorker(ElasticWorker, Worker):
         self._nccl_warmup_abort = warm_up_nccl(self.device)
 
     def _make_model_runner(self) -> ElasticModelRunner:
-        """Called by vLLM when its groups of this rank alone are there."""
-        shards = get_rank_plan(self.vllm_config).shards  # `alone` has hidden them, and takes them back itself
+        """Install the elastic groups and build the runner. vLLM calls this after it creates its default groups."""
+        shards = get_rank_plan(self.vllm_config).shards  # hidden by `single_process_config`, which is still active
         self.parallel_config.tensor_parallel_size = self.parallel_config.world_size = shards
-        self.install_groups(self.device)  # the runner looks at the size of the group while it is made
-        # Of the two generations, some versions of vLLM lack one, and some machines what the other needs.
+        self.install_groups(self.device)  # the runner's constructor reads the group size
+        # Imported late: newer vLLM versions lack V1, and V2 needs Triton.
         if VLLM.uses_runner_v1(self.vllm_config):
             from elastic_daemon.rank.worker.runner_v1.gpu import ElasticGPUModelRunner
 
@@ -71,7 +69,7 @@ class ElasticGPUWorker(ElasticWorker, Worker):
         return runner
 
     def determine_available_memory(self) -> int:
-        self._nccl_warmup_abort.wait(NCCL_WARMUP_RELEASE_TIMEOUT_S)  # or its memory would count as the model's
+        self._nccl_warmup_abort.wait(NCCL_WARMUP_RELEASE_TIMEOUT_S)  # otherwise its memory would count as the model's
         with ElasticWorker.warmup_mode(self):
             return int(super().determine_available_memory())
 
@@ -79,38 +77,40 @@ class ElasticGPUWorker(ElasticWorker, Worker):
         super().initialize_from_config(kv_cache_config)
         if not kv_cache_config.needs_kv_cache_zeroing:
             layers = self.vllm_config.compilation_config.static_forward_context.values()
-            cleaner = KVBlockSanitizer(layers, kv_cache_config.num_blocks)
-            cleaner.warmup(kv_cache_config.num_blocks)  # a recovery would wait for kernels that are loaded
-            self.model_runner.set_kv_block_zeroer(cleaner)
+            sanitizer = KVBlockSanitizer(layers, kv_cache_config.num_blocks)
+            sanitizer.warmup(kv_cache_config.num_blocks)  # load its kernels now, not during a recovery
+            self.model_runner.set_kv_block_zeroer(sanitizer)
 
     def compile_or_warm_up_model(self) -> Any:
         self._autotune_flashinfer()
-        self.verify_adapters(1, self.scheduler_config.max_num_batched_tokens)  # models choose their kernels by size
-        self.warm_up_group_sizes()  # before vLLM captures graphs and begins to complain of kernels that are compiled
-        members = len(get_rank_plan(self.vllm_config).members)
+        self.verify_adapters(1, self.scheduler_config.max_num_batched_tokens)  # the kernels depend on the batch size
+        self.warm_up_group_sizes()  # before vLLM captures graphs and starts to warn about JIT compilation
+        group_size = len(get_rank_plan(self.vllm_config).members)
         with ElasticWorker.warmup_mode(self):
-            peak = self._measure_step_peak() if self.parallel_config.elastic_ep_max_dp_size > members else None
+            peak = self._measure_step_peak() if self.parallel_config.elastic_ep_max_dp_size > group_size else None
             times = super().compile_or_warm_up_model()
-        self._workspace = ElasticWorkspace(current_workspace_manager(), members, peak)
+        self._workspace = ElasticWorkspace(current_workspace_manager(), group_size, peak)
         return times
 
     def _measure_step_peak(self) -> StepMemoryPeak:
-        """Of the largest step that was rehearsed."""
         runner = self.model_runner
         step = partial(runner._dummy_run, self.scheduler_config.max_num_batched_tokens, skip_eplb=True)
         return StepMemoryPeak.measure(step, get_routed_experts(runner._moe_model), self.device)
 
     def _autotune_flashinfer(self) -> None:
-        """Have FlashInfer choose its kernels, earlier than vLLM would, and run each. Where it finds its choices in its
-        cache, it compiles one only when a step needs it, which takes seconds."""
-        wanted = self.vllm_config.kernel_config.enable_flashinfer_autotune is not False
-        if not (wanted and current_platform.has_device_capability(HOPPER_CAPABILITY) and has_flashinfer()):
+        """Autotune FlashInfer earlier than vLLM would, and run each chosen kernel.
+
+        With cached tuning results, FlashInfer compiles a kernel only on first use, which takes seconds.
+        """
+        enabled = self.vllm_config.kernel_config.enable_flashinfer_autotune is not False
+        if not (enabled and current_platform.has_device_capability(HOPPER_CAPABILITY) and has_flashinfer()):
             return
-        members, most = len(get_rank_plan(self.vllm_config).members), self.scheduler_config.max_num_batched_tokens
+        group_size = len(get_rank_plan(self.vllm_config).members)
         with ElasticWorker.warmup_mode(self):
             flashinfer_autotune(self.model_runner)
-            for tokens in flashinfer_get_hybrid_num_tokens_buckets(members * most):
-                self.model_runner._dummy_run(max(1, tokens // members), skip_eplb=True)
+            max_tokens = group_size * self.scheduler_config.max_num_batched_tokens
+            for tokens in flashinfer_get_hybrid_num_tokens_buckets(max_tokens):
+                self.model_runner._dummy_run(max(1, tokens // group_size), skip_eplb=True)
 
     def connect(
         self,
@@ -122,25 +122,25 @@ class ElasticGPUWorker(ElasticWorker, Worker):
         page: HeartbeatPage,
     ) -> EpochConnections:
         self._workspace.reserve(group_size)
-        count = self.stream_counters.make_counter() if self.stream_counters is not None else None
+        counter = self.stream_counters.make_counter() if self.stream_counters is not None else None
         if not isinstance(self.groups, TPEpochGroups):
-            return NcclConnections(store, prefix, group_rank, group_size, self.device, is_aborted, page, count)
+            return NcclConnections(store, prefix, group_rank, group_size, self.device, is_aborted, page, counter)
 
         def make_group(
             store: Store,
             prefix: str,
-            place: int,
+            rank: int,
             size: int,
-            void: Callable[[], bool],
-            told: HeartbeatPage,
+            is_aborted: Callable[[], bool],
+            group_page: HeartbeatPage,
             pairs: bool = False,
         ) -> NcclConnections:
-            counted = count if told is page else None  # not what happens within the rank
-            return NcclConnections(store, prefix, place, size, self.device, void, told, counted, pairs)
+            group_counter = counter if group_page is page else None  # collectives within the rank are not counted
+            return NcclConnections(store, prefix, rank, size, self.device, is_aborted, group_page, group_counter, pairs)
 
-        moving = partial(make_group, pairs=True)
+        make_transfer_group = partial(make_group, pairs=True)
         return TPConnections(
-            store, prefix, group_rank, group_size, self.groups.shard, is_aborted, page, make_group, moving
+            store, prefix, group_rank, group_size, self.groups.shard, is_aborted, page, make_group, make_transfer_group
         )
 
     @property
@@ -149,9 +149,9 @@ class ElasticGPUWorker(ElasticWorker, Worker):
 
     @random_state.setter
     def random_state(self, state: tuple[Any, ...]) -> None:
-        ElasticWorker.random_state.fset(self, state[:-1])  # type: ignore[attr-defined]  # of a property
+        ElasticWorker.random_state.fset(self, state[:-1])  # type: ignore[attr-defined]  # a property
         torch.cuda.set_rng_state(state[-1], self.device)
 
 
 class TPDriverGPUWorker(TPDriverWorker, ElasticGPUWorker):
-    """That of the core of a rank with several processes."""
+    """The first shard of a tensor-parallel GPU rank."""

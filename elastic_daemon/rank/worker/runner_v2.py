@@ -1,4 +1,4 @@
-"""vLLM's model runner of the second generation, with experts and groups that change. It needs Triton."""
+"""vLLM's model runner V2 with a changing group and expert placement. It requires Triton."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
     def load_model(
         self, *_: Any, weights_allocation_context: AbstractContextManager[Any] | None = None, **__: Any
     ) -> None:
-        """vLLM 0.36 leaves it to its runner to enter what sets the allocator up for weights."""
+        """Load the models. Since vLLM 0.36, the runner must enter the allocation context for weights itself."""
         with weights_allocation_context or nullcontext():
             self._load_models()
 
@@ -33,44 +33,48 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
         with self.jit_warmup_registry.activate():
             model = self.load_elastic_model()
             if self.parallel_config.enable_eplb and self.device.type == "cuda":
-                register_top_k_top_p_warmups()  # they are compiled by the size of the batch, which a loss changes
+                register_top_k_top_p_warmups()  # these kernels are specialized on the batch size, which a loss changes
         if self._has_draft_model:
             patch_speculator(self.speculator, self.vllm_config, self._load_draft_model)
-        with override_attrs(self.parallel_config, enable_eplb=False):  # ours takes the place of vLLM's
+        with override_attrs(self.parallel_config, enable_eplb=False):  # ElasticEplbState replaces vLLM's EPLB
             super().load_model(model=model)
         self.init_expert_state()
         self.eplb._has_registered_models = True
         if self._has_draft_model:
             self.speculator.set_eplb_state(self.eplb_state)
 
-    def capture_model(self, **options: Any) -> int:
+    def capture_model(self, **kwargs: Any) -> int:
         if isinstance(self.cudagraph_manager, ElasticCudaGraphManager):
             self.cudagraph_manager.drop_step_state = self._step_state.reset
-        return int(super().capture_model(**options))
+        return int(super().capture_model(**kwargs))
 
     def update_requests(self, step: SchedulerOutput) -> None:
-        """Here vLLM clears blocks, and copies to them. What they held may still be on its way to host memory, and
-        before 0.36 it waits for that only afterwards: later requests would load zeros. To wait twice does no harm."""
+        """Wait for pending offloads before vLLM zeroes or overwrites their blocks.
+
+        Before 0.36, vLLM only waits afterwards, so later requests would load zeros. Waiting twice is harmless.
+        """
         if (step.new_block_ids_to_zero or step.kv_cache_block_copies) and has_kv_transfer_group():
             get_kv_transfer_group().handle_preemptions(step.kv_connector_metadata)
         super().update_requests(step)
 
     def sample_tokens(self, grammar_output: Any) -> Any:
-        """vLLM hands out the tokens of a step while the device still drafts. But the step must not count before that is
-        done: drafting has collectives too, and fills its part of the same blocks."""
+        """Delay the output until drafting is done, which vLLM does not wait for.
+
+        Drafting has collectives and writes to the same blocks, so the step can still be aborted until then.
+        """
         output = super().sample_tokens(grammar_output)
         if output is not None and self._has_draft_model and self.parallel_config.enable_eplb:
             self.output_copy_stream.wait_stream(self.main_stream)
             output.copy_event.record(self.output_copy_stream)
         return output
 
-    def sample(self, *arguments: Any, **options: Any) -> Any:
-        """The next step may be queued already, and look up what this one samples. In a void one logits may be NaN, and
-        the token none of the vocabulary: that would end the device's context, and with it this rank.
+    def sample(self, *args: Any, **kwargs: Any) -> Any:
+        """Clamp sampled ids to the vocabulary, because an already queued step may look them up.
 
-        A rank without peers has no void steps. But where it drafts, a NaN of the model's own has the same effect.
+        NaN logits can yield an invalid id, which would destroy the CUDA context. They come from aborted steps. A rank
+        without peers has none, but its drafter is equally exposed to a NaN from the model itself.
         """
-        sampled = super().sample(*arguments, **options)
+        sampled = super().sample(*args, **kwargs)
         if self.parallel_config.enable_eplb or self.speculator is not None:
             sampled[0].sampled_token_ids.clamp_(0, self.vocab_size - 1)
         return sampled
@@ -79,17 +83,16 @@ class ElasticRunnerV2(ElasticModelRunner, GPUModelRunner):
         self.kv_block_zeroer = zeroer
 
     def set_dp_rank(self, group_rank: int) -> None:
-        self.release_group_resources()  # or this rank would count other steps than those that it joins
+        self.release_group_resources()  # restart the capture schedule, which must match that of the new peers
         if self._has_draft_model:
             self.speculator.dp_size, self.speculator.dp_rank = self.parallel_config.data_parallel_size, group_rank
 
     def release_group_resources(self) -> None:
-        """Its graphs."""
         if isinstance(self.cudagraph_manager, ElasticCudaGraphManager):
             self.cudagraph_manager.release_epoch_graphs()
 
     def _clear_request_state(self) -> None:
         self.execute_model_state = None
-        self.kv_connector.set_disabled(False)  # as it is after each step without requests that was not cut
+        self.kv_connector.set_disabled(False)  # an aborted dummy step leaves it disabled
         for request in list(self.req_states.req_id_to_index):
             self._remove_request(request)

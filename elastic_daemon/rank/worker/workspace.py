@@ -1,10 +1,10 @@
-"""The scratch memory of expert kernels, in a group with more ranks than a rank has started with.
+"""Growth of the MoE kernels' workspace when a group becomes larger than the one that a rank warmed up for.
 
-A kernel gets the tokens of all ranks. vLLM sizes its memory by the largest step of the warm-up, and forbids it to grow
-once there are CUDA graphs: the first larger step would end all ranks that were there before.
+A kernel gets the tokens of all ranks. vLLM sizes the workspace by the largest warm-up step and locks it after capturing
+CUDA graphs, so the first larger step would crash all existing ranks.
 
-Other memory is taken in each step and given back: for the gathered tokens, and all that FlashInfer's TRTLLM kernels
-need. That cannot be set aside, so a group is refused if it would not be there.
+Other memory is allocated in each step: for the gathered tokens, and everything that FlashInfer's TRTLLM kernels use.
+That cannot be reserved, so a group is refused if it would not fit.
 """
 
 from __future__ import annotations
@@ -28,32 +28,30 @@ from elastic_daemon.rank.errors import is_device_fault, summarize_error
 
 log = structlog.get_logger(__name__)
 
-ROUNDING_BYTES = 1 << 20
-"""For kernels that round their rows up."""
+ROUNDING_BYTES = 1 << 20  # for kernels that round their row count up
 
 
 @dataclass
 class StepMemoryPeak:
-    """Bytes that a step holds for a moment. `within` an expert layer, from dispatch to combine: these grow with the
-    group. `around` it, for the rank's own tokens: these do not."""
+    """The transient memory of a step."""
 
     device: torch.device
-    moe_bytes: int = 0
-    non_moe_bytes: int = 0
+    moe_bytes: int = 0  # from dispatch to combine; grows with the group
+    non_moe_bytes: int = 0  # for the rank's own tokens; does not grow
 
     @classmethod
     def measure(
         cls, step: Callable[[], object], layers: Iterable[RoutedExperts], device: torch.device
     ) -> StepMemoryPeak:
-        """Resets torch's peak, so vLLM must have sized its cache by now. `step` has run before, and is no graph."""
-        peak, at_rest = cls(device), torch.cuda.memory_allocated(device)
+        """Measure an eager step that has run before. This resets torch's peak, so the KV cache must be sized first."""
+        peak, baseline = cls(device), torch.cuda.memory_allocated(device)
 
-        def measured(forward: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        def measured(forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
             before = torch.cuda.memory_allocated(device)
             torch.cuda.reset_peak_memory_stats(device)
-            output = forward(*arguments, **options)
+            output = forward(*args, **kwargs)
             peak.moe_bytes = max(peak.moe_bytes, torch.cuda.max_memory_allocated(device) - before)
-            peak.non_moe_bytes = max(peak.non_moe_bytes, before - at_rest)
+            peak.non_moe_bytes = max(peak.non_moe_bytes, before - baseline)
             return output
 
         with contextlib.ExitStack() as stack:
@@ -64,46 +62,46 @@ class StepMemoryPeak:
         return peak
 
     def estimate_free_bytes(self, factor: float) -> float:
-        """Bytes that would be left in a group so many times as large."""
+        """Return the memory that would stay free in a group `factor` times as large."""
         free, _ = torch.cuda.mem_get_info(self.device)
         return free + _cached_bytes(self.device) - self.non_moe_bytes - self.moe_bytes * factor
 
 
 def _cached_bytes(device: torch.device) -> int:
-    """What torch keeps for later steps. What is free in the pool of CUDA graphs is of no use to these."""
-    if torch.cuda.get_allocator_backend() == "cudaMallocAsync":  # it refuses snapshots, and does not count graphs
+    """Return the free memory in torch's cache, except in CUDA graph pools, which eager steps cannot use."""
+    if torch.cuda.get_allocator_backend() == "cudaMallocAsync":  # has no snapshots, and does not count graph memory
         return torch.cuda.memory_reserved(device) - torch.cuda.memory_allocated(device)
-    own = (part for part in torch.cuda.memory_snapshot() if not any(part["segment_pool_id"]))
-    return sum(part["total_size"] - part["allocated_size"] for part in own)
+    segments = (segment for segment in torch.cuda.memory_snapshot() if not any(segment["segment_pool_id"]))
+    return sum(segment["total_size"] - segment["allocated_size"] for segment in segments)
 
 
 def _out_of_memory_error(group_size: int) -> PeerLost:
     return PeerLost(
-        f"this GPU has no memory left for the tokens of {group_size} ranks: start the daemon with as many, or "
+        f"this GPU lacks the memory for the tokens of {group_size} ranks. Start the daemon with that many ranks, or "
         "with a lower --gpu-memory-utilization or --max-num-batched-tokens"
     )
 
 
 class ElasticWorkspace:
-    """Of a process that has warmed up for a group of `members`. `peak`: of its largest step there."""
+    """The workspace of a process that has warmed up for `group_size` ranks. `peak` is from its largest step."""
 
     def __init__(self, manager: WorkspaceManager, group_size: int, peak: StepMemoryPeak | None = None) -> None:
         self._manager = manager
         self._peak = peak
-        self._initial_bytes = sum(len(one) for one in manager._current_workspaces if one is not None)
+        self._initial_bytes = sum(len(buffer) for buffer in manager._current_workspaces if buffer is not None)
         self._initial_group_size = self._reserved_group_size = group_size
-        # Graphs that outlive their group may use these. Without graphs vLLM replaces them when they are too small.
+        # Graphs that outlive their group may still use these. An unlocked workspace grows by itself.
         self._initial_buffers = list(manager._current_workspaces) if manager.is_locked() else []
-        # Kernels that sort tokens by expert keep the indices apart, and the same holds for these.
+        # The same applies to the index buffers of kernels that sort tokens by expert.
         self._initial_scratch = [
-            (kept, key, one)
-            for kept in manager._persistent_resources
-            for key, one in kept.items()
-            if isinstance(one, MoEPermuteScratch)
+            (resources, key, scratch)
+            for resources in manager._persistent_resources
+            for key, scratch in resources.items()
+            if isinstance(scratch, MoEPermuteScratch)
         ]
 
     def reserve(self, group_size: int) -> None:
-        """Between two epochs. Raises PeerLost, so that this group is not built, and the one before goes on."""
+        """Grow the workspace between epochs. Raise PeerLost if memory is short, so that the previous group resumes."""
         if group_size <= self._reserved_group_size:
             return
         factor = group_size / self._initial_group_size
@@ -114,11 +112,11 @@ class ElasticWorkspace:
         self._reserved_group_size = group_size
 
     def _lacks_memory(self, factor: float) -> bool:
-        """By an estimate, which all ranks make at once: none ends for want of it."""
+        """Estimate whether memory is short. All ranks do this at once, so a failed estimate must not be fatal."""
+        if self._peak is None:
+            return False
         try:
-            return self._peak is not None and self._peak.estimate_free_bytes(factor) < self._estimate_growth_bytes(
-                factor
-            )
+            return self._peak.estimate_free_bytes(factor) < self._estimate_growth_bytes(factor)
         except Exception as error:
             if is_device_fault(error):
                 raise
@@ -126,28 +124,26 @@ class ElasticWorkspace:
             return False
 
     def _estimate_growth_bytes(self, factor: float) -> float:
-        """Bytes that the scratch memory will take beyond those that it has now."""
-        now = [one for one in self._manager._current_workspaces if one is not None]
-        return self._initial_bytes * factor - sum(
-            len(one) for one in now if all(one is not kept for kept in self._initial_buffers)
-        )
+        buffers = [buffer for buffer in self._manager._current_workspaces if buffer is not None]
+        replaceable = [buffer for buffer in buffers if all(buffer is not initial for initial in self._initial_buffers)]
+        return self._initial_bytes * factor - sum(map(len, replaceable))
 
     def _grow(self, group_size: int, factor: float) -> None:
         try:
-            grown = [
-                None if first is None else first.new_empty(math.ceil(len(first) * factor) + ROUNDING_BYTES)
-                for first in self._initial_buffers
+            buffers = [
+                None if initial is None else initial.new_empty(math.ceil(len(initial) * factor) + ROUNDING_BYTES)
+                for initial in self._initial_buffers
             ]
-            indices = [(kept, key, self._grow_scratch(first, factor)) for kept, key, first in self._initial_scratch]
+            scratches = [(owner, key, self._grow_scratch(old, factor)) for owner, key, old in self._initial_scratch]
         except torch.OutOfMemoryError as error:
             raise _out_of_memory_error(group_size) from error
-        self._manager._current_workspaces[:] = grown
-        for kept, key, larger in indices:
-            kept[key] = larger
-        log.info("workspace_grown", members=group_size, mib=sum(len(one) for one in grown if one is not None) >> 20)
+        self._manager._current_workspaces[:] = buffers
+        for owner, key, scratch in scratches:
+            owner[key] = scratch
+        log.info("workspace_grown", members=group_size, mib=sum(len(b) for b in buffers if b is not None) >> 20)
 
     def _grow_scratch(self, scratch: MoEPermuteScratch, factor: float) -> MoEPermuteScratch:
-        larger = replace(scratch)  # for the same experts, and without memory so far
+        larger = replace(scratch)  # same configuration, no buffers yet
         self._manager.unlock()
         try:
             larger.reserve(math.ceil(scratch.max_expanded_rows * factor))

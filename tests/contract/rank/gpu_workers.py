@@ -1,4 +1,4 @@
-"""The worker for GPUs, where there is none."""
+"""Imports the GPU worker on a machine without a GPU."""
 
 import importlib.util
 import sys
@@ -6,7 +6,7 @@ from unittest.mock import MagicMock
 
 
 def copy_of_gpu_worker(monkeypatch):
-    """Of the module, since builds for CPUs lack what it imports. A test may change it at will."""
+    """Return a private copy of the module, with the imports that CPU builds lack mocked. Tests may modify it."""
     monkeypatch.setitem(sys.modules, "elastic_daemon.rank.distributed.nccl", MagicMock(REQUIRED_NCCL_ENV={}))
     spec = importlib.util.find_spec("elastic_daemon.rank.worker.gpu")
     module = importlib.util.module_from_spec(spec)

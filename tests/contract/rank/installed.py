@@ -1,4 +1,4 @@
-"""Which vLLM the tests run with."""
+"""The installed vLLM version."""
 
 import pytest
 import vllm
@@ -9,7 +9,7 @@ from elastic_daemon.vllm_compat.versions import V0_35, V0_36
 
 
 def has(version):
-    """Whether it is this one, or a later one."""
+    """Return True if the installed vLLM is at least `version`."""
     return Version(vllm.__version__) >= Version(version)
 
 
@@ -20,4 +20,4 @@ def needs(version):
 LATER_FLAGS = frozenset().union(
     *(flags for version, flags in ((V0_35, SINCE_0_35), (V0_36, SINCE_0_36)) if not has(version))
 )
-"""Those that it does not have yet."""
+"""Flags that the installed vLLM does not have yet."""

@@ -1,8 +1,10 @@
-"""A rank that vLLM builds on CPU for a group of one: `python -m ... MODEL SCRATCH_DIR MAX_RANKS`.
+"""Builds a CPU rank for a group of one. Arguments: MODEL SCRATCH_DIR MAX_RANKS.
 
-Prints one JSON object: whether its experts may move, how many of its layers look them up in a table, and the tokens
-that its experts got in each layer of a step of eight, alone and, if there may be a second rank, beside it. `late`: how
-many modules of vLLM it imported although forks had been prepared, and whether it replaced kernels once more.
+It prints one JSON object:
+
+- `balanced`: EPLB is enabled. `tables`: the number of layers that route through an EPLB table.
+- `alone`, `with_peer`: the tokens that each layer's experts get in a step of eight, in groups of one and two.
+- `late`: how many vLLM modules it imported despite preloading, and whether it replaced kernels again.
 """
 
 from __future__ import annotations
@@ -42,30 +44,30 @@ def main(model: str, scratch_dir: str, max_ranks: str) -> None:
     for layer in layers:
         experts = layer.routed_experts.quant_method.moe_kernel.fused_experts
         experts.apply = _counting(experts.apply, seen)
-    found = {
+    result = {
         "late": [len(late), getattr(kernels, "expand_kernel", None) is not kernel],
         "balanced": worker.parallel_config.enable_eplb,
         "tables": sum(layer.eplb_state is not None for layer in layers),
         "alone": _step(worker, 1, deployment, seen),
     }
     if int(max_ranks) > 1:
-        found["beside"] = _step(worker, 2, deployment, seen)
-    print(json.dumps(found))
+        result["with_peer"] = _step(worker, 2, deployment, seen)
+    print(json.dumps(result))
 
 
 def _counting(apply: Any, seen: list[int]) -> Any:
-    def counted(*arguments: Any, **named: Any) -> Any:
-        seen.append(len(named["hidden_states"] if "hidden_states" in named else arguments[0]))
-        return apply(*arguments, **named)
+    def counted(*args: Any, **kwargs: Any) -> Any:
+        seen.append(len(kwargs["hidden_states"] if "hidden_states" in kwargs else args[0]))
+        return apply(*args, **kwargs)
 
     return counted
 
 
-def _step(worker: Any, members: int, deployment: Any, seen: list[int]) -> list[int]:
+def _step(worker: Any, group_size: int, deployment: Any, seen: list[int]) -> list[int]:
     seen.clear()
-    with worker.groups.warmup_mode(0, members):
+    with worker.groups.warmup_mode(0, group_size):
         layers = len(worker.model_runner._moe_model.moe_layers)
-        worker.apply_placement(initial(deployment.experts, layers, range(members), deployment.slots))
+        worker.apply_placement(initial(deployment.experts, layers, range(group_size), deployment.slots))
         worker.model_runner._dummy_run(TOKENS, skip_eplb=True)
     return list(seen)
 

@@ -1,4 +1,4 @@
-"""Which errors a GPU is blamed for. Texts are those of CUDA and torch."""
+"""Which errors are blamed on the GPU. The messages are those of CUDA and torch."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def wrapped(error: Exception) -> Exception:
     ],
     ids=str,
 )
-def test_what_the_device_says_speaks_against_it(error: Exception) -> None:
+def test_device_errors_are_device_faults(error: Exception) -> None:
     assert is_device_fault(error)
     assert is_device_fault(wrapped(error))
 
@@ -54,7 +54,7 @@ def test_what_the_device_says_speaks_against_it(error: Exception) -> None:
     ],
     ids=str,
 )
-def test_what_has_another_cause_does_not(error: Exception) -> None:
+def test_errors_with_other_causes_are_not_device_faults(error: Exception) -> None:
     assert not is_device_fault(error)
     assert not is_device_fault(wrapped(error))
 
@@ -62,7 +62,7 @@ def test_what_has_another_cause_does_not(error: Exception) -> None:
 @pytest.mark.parametrize(
     ("text", "blamed"),
     [
-        ("cuda:0 computes wrongly: 3 of 65536 products differ", True),
+        ("cuda:0 failed the matmul test: 3 of 65536 products differ", True),
         ("No CUDA GPUs are available", True),
         ("CUDA error: unspecified launch failure", True),
         ("CUDA error: out of memory", False),
@@ -75,12 +75,12 @@ def test_what_has_another_cause_does_not(error: Exception) -> None:
         ("CUDA unknown error - this may be due to an incorrectly set up environment, e.g. changing env", False),
     ],
 )
-def test_a_probe_that_all_gpus_of_the_host_would_fail_bars_none(text, blamed):
-    """As while the fabric manager is down, or another GPU keeps CUDA from starting."""
+def test_node_wide_probe_errors_are_not_device_faults(text, blamed):
+    """For example, the fabric manager is down, or another GPU keeps CUDA from initializing."""
     assert is_device_fault(RuntimeError(text), in_probe=True) == blamed
 
 
-def test_an_error_in_one_line() -> None:
+def test_summarize_error() -> None:
     assert summarize_error(RuntimeError("\n  CUDA error: unknown error\nCompile with …")) == (
         "RuntimeError: CUDA error: unknown error"
     )

@@ -1,4 +1,4 @@
-"""The probe of a device, on this machine's CPU."""
+"""The device probe, on CPU."""
 
 from __future__ import annotations
 
@@ -16,25 +16,27 @@ pytestmark = pytest.mark.contract
 CPU = torch.device("cpu")
 
 
-def test_a_device_that_computes_passes() -> None:
+def test_healthy_device_passes() -> None:
     probe_device(CPU)
 
 
-def test_one_wrong_bit_is_found() -> None:
+def test_single_wrong_product_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     def flip(left: torch.Tensor, right: torch.Tensor) -> torch.Tensor:
         product = left @ right
         product[17, 4] += 1
         return product
 
-    with pytest.raises(StartError, match=r"1 of 65536 products differ"):
-        probe_device(CPU, flip)
+    monkeypatch.setattr(torch, "matmul", flip)
+    with pytest.raises(StartError, match=r"\b1 of 65536\b"):
+        probe_device(CPU)
 
 
-def test_a_device_that_never_answers_ends_the_process() -> None:
+def test_hung_device_kills_the_process() -> None:
     code = (
         "import time, torch\n"
         "from elastic_daemon.rank.device_probe import probe_device\n"
-        "probe_device(torch.device('cpu'), lambda left, right: time.sleep(60), timeout_s=0.2)\n"
+        "torch.matmul = lambda left, right: time.sleep(60)\n"
+        "probe_device(torch.device('cpu'), timeout_s=0.2)\n"
     )
-    done = subprocess.run([sys.executable, "-c", code], timeout=60, check=False)
-    assert done.returncode == -14, "SIGALRM"
+    result = subprocess.run([sys.executable, "-c", code], timeout=60, check=False)
+    assert result.returncode == -14, "SIGALRM"

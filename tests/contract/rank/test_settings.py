@@ -1,4 +1,4 @@
-"""The real control thread of a rank: it follows new settings, and ends with what it cannot read."""
+"""A rank's control thread applies new settings, and exits on an invalid message."""
 
 from __future__ import annotations
 
@@ -18,44 +18,44 @@ from elastic_daemon.wire.rank_messages import SetLogLevel, ToRank
 pytestmark = pytest.mark.contract
 
 
-class Over(Exception):
-    """In place of the end of the process."""
+class Exited(Exception):
+    """Raised in place of a process exit."""
 
 
-def test_a_rank_logs_at_the_level_it_is_told_whatever_it_does_just_now(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_control_thread_applies_the_log_level_itself(monkeypatch: pytest.MonkeyPatch) -> None:
     levels: list[str] = []
 
     def messages() -> Iterator[ToRank]:
         yield SetLogLevel("debug")
         yield p.Resume(0, 3)
 
-    def leave(_: int) -> None:
-        raise Over
+    def fake_exit(_: int) -> None:
+        raise Exited
 
-    monkeypatch.setattr(os, "_exit", leave)
+    monkeypatch.setattr(os, "_exit", fake_exit)
     core: Any = object.__new__(ElasticEngineCore)
     core._control = SimpleNamespace(messages=messages)
     core.worker = SimpleNamespace(set_log_level=levels.append)
     core._instructions, core.input_queue = queue.SimpleQueue(), queue.Queue()
-    with pytest.raises(Over):
+    with pytest.raises(Exited):
         core.run_control_thread()
     assert levels == ["debug"]
-    assert core._instructions.get_nowait() == p.Resume(0, 3), "only this one is for the main thread"
+    assert core._instructions.get_nowait() == p.Resume(0, 3), "only this message is for the main thread"
     assert core._instructions.empty()
 
 
-def test_a_rank_that_cannot_read_what_it_is_told_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would hear of no fence any more."""
+def test_invalid_message_exits_the_rank(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the rank would never receive another fence."""
 
     def messages() -> Iterator[ToRank]:
         raise InvalidMessage("Fence: no epoch")
         yield
 
-    def leave(_: int) -> None:
-        raise Over
+    def fake_exit(_: int) -> None:
+        raise Exited
 
-    monkeypatch.setattr(os, "_exit", leave)
+    monkeypatch.setattr(os, "_exit", fake_exit)
     core: Any = object.__new__(ElasticEngineCore)
     core._control = SimpleNamespace(messages=messages)
-    with pytest.raises(Over):
+    with pytest.raises(Exited):
         core.run_control_thread()

@@ -1,4 +1,4 @@
-"""A group of one: as vLLM has it where that is for good, and ready for a second rank where one may come."""
+"""A single rank runs like plain vLLM if it stays alone, and is ready for a peer if the group may grow."""
 
 from __future__ import annotations
 
@@ -13,28 +13,27 @@ from tests.support import fork_server
 
 pytestmark = pytest.mark.contract
 
-LIMIT_S = 180
-LAYERS = 4
-"""Of the bundled model."""
+TIMEOUT_S = 180
+LAYERS = 4  # of the bundled model
 
 
-def built(scratch: Path, max_ranks: int) -> dict[str, Any]:
-    arguments = (str(BUNDLED_MODEL), str(scratch), str(max_ranks))
-    found = fork_server.run_for_json("tests.contract.rank.single_rank", *arguments, timeout_s=LIMIT_S)
-    late_modules, replaced_again = found.pop("late")
-    assert late_modules < 30 and not replaced_again, "each rank would do it after its fork"
-    return found
+def build_rank(scratch: Path, max_ranks: int) -> dict[str, Any]:
+    args = (str(BUNDLED_MODEL), str(scratch), str(max_ranks))
+    result = fork_server.run_for_json("tests.contract.rank.single_rank", *args, timeout_s=TIMEOUT_S)
+    late_modules, replaced_again = result.pop("late")
+    assert late_modules < 30 and not replaced_again, "each rank would repeat this after its fork"
+    return result
 
 
-def test_a_rank_that_stays_alone_computes_as_vllm_does(tmp_path: Path) -> None:
-    assert built(tmp_path, 1) == {"balanced": False, "tables": 0, "alone": [TOKENS] * LAYERS}
+def test_rank_that_stays_alone_runs_without_eplb(tmp_path: Path) -> None:
+    assert build_rank(tmp_path, 1) == {"balanced": False, "tables": 0, "alone": [TOKENS] * LAYERS}
 
 
-def test_a_rank_that_began_alone_shares_its_tokens_with_the_next(tmp_path: Path) -> None:
-    found = built(tmp_path, 2)
-    assert found == {
+def test_rank_that_started_alone_exchanges_tokens_with_a_peer(tmp_path: Path) -> None:
+    result = build_rank(tmp_path, 2)
+    assert result == {
         "balanced": True,
         "tables": LAYERS,
         "alone": [TOKENS] * LAYERS,
-        "beside": [2 * TOKENS] * LAYERS,
+        "with_peer": [2 * TOKENS] * LAYERS,
     }

@@ -1,4 +1,4 @@
-"""What a host lacks for a moment is no fault of the model: systemd would never start the daemon again."""
+"""A temporary shortage on the node is not a configuration error, after which systemd would not restart the daemon."""
 
 import builtins
 import errno
@@ -25,16 +25,16 @@ from tests.support.lora_adapters import write_adapter
 pytestmark = pytest.mark.contract
 
 
-def building(fail):
+def in_model_build(fail):
     with initial_load._wrap_model_errors():
         fail()
 
 
-def stepping(fail):
+def in_forward_pass(fail):
     verify.verify_forward_pass("cpu", lambda _: fail())
 
 
-def adapting(fail):
+def in_adapter_load(fail):
     with manager._wrap_adapter_errors(SimpleNamespace(name="one")):
         fail()
 
@@ -46,7 +46,7 @@ def raising(error, cause=None):
     return fail
 
 
-@pytest.mark.parametrize("part", [building, stepping, adapting])
+@pytest.mark.parametrize("stage", [in_model_build, in_forward_pass, in_adapter_load])
 @pytest.mark.parametrize(
     "fail",
     [
@@ -56,24 +56,24 @@ def raising(error, cause=None):
         raising(ValueError("the compiler has failed"), OSError(errno.ENOSPC, "No space left on device")),
     ],
 )
-def test_a_shortage_is_no_wrong_setting(part, fail):
+def test_shortage_is_not_a_config_error(stage, fail):
     with pytest.raises((RuntimeError, MemoryError, ValueError)) as raised:
-        part(fail)
+        stage(fail)
     assert not isinstance(raised.value, ConfigError)
 
 
-@pytest.mark.parametrize("part", [stepping, adapting])
-def test_what_is_missing_stays_missing(part):
+@pytest.mark.parametrize("stage", [in_forward_pass, in_adapter_load])
+def test_missing_program_is_a_config_error(stage):
     with pytest.raises(ConfigError, match="ninja"):
-        part(raising(FileNotFoundError(errno.ENOENT, "No such file or directory", "ninja")))
+        stage(raising(FileNotFoundError(errno.ENOENT, "No such file or directory", "ninja")))
 
 
-def answered(status):
+def http_error(status):
     return httpx.HTTPStatusError("", request=None, response=httpx.Response(status))
 
 
 @pytest.mark.parametrize(
-    ("error", "passes"),
+    ("error", "transient"),
     [
         (ConnectionResetError(), True),
         (TimeoutError(), True),
@@ -81,20 +81,20 @@ def answered(status):
         (ExceptionGroup("tasks", [ValueError()]), False),
         (socket.gaierror(socket.EAI_AGAIN, "no answer"), True),
         (socket.gaierror(socket.EAI_NONAME, "no such name"), False),
-        (answered(503), True),
-        (answered(429), True),
-        (answered(404), False),
+        (http_error(503), True),
+        (http_error(429), True),
+        (http_error(404), False),
     ],
 )
-def test_trouble_with_another_server(error, passes):
-    assert is_transient(error) is passes
+def test_network_errors_are_classified(error, transient):
+    assert is_transient(error) is transient
 
 
-def test_a_hub_that_is_switched_off_stays_away():
+def test_offline_mode_is_not_transient():
     assert not is_transient(OfflineModeIsEnabled("HF_HUB_OFFLINE is set"))
 
 
-def test_a_server_that_is_not_up_yet():
+def test_refused_connection_is_transient():
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         with pytest.raises(httpx.ConnectError) as raised:
@@ -103,14 +103,14 @@ def test_a_server_that_is_not_up_yet():
 
 
 @pytest.mark.parametrize("name", ["model/config.json", "a/adapter_config.json", "a/adapter_model.safetensors"])
-def test_a_disk_that_fails_to_read(monkeypatch, tmp_path, name):
+def test_read_error_is_a_start_error(monkeypatch, tmp_path, name):
     model, adapter = shutil.copytree(BUNDLED_MODEL, tmp_path / "model"), write_adapter(tmp_path / "a", 1)
-    sound = open
+    real_open = open
 
-    def failing(path, *more, **named):
+    def failing(path, *args, **kwargs):
         if str(path) == str(tmp_path / name):
             raise OSError(errno.EIO, "Input/output error")
-        return sound(path, *more, **named)
+        return real_open(path, *args, **kwargs)
 
     for module in (builtins, io):
         monkeypatch.setattr(module, "open", failing)
@@ -118,9 +118,9 @@ def test_a_disk_that_fails_to_read(monkeypatch, tmp_path, name):
         build_deployment(["--model", str(model), "--enable-lora", "--lora-modules", f"a={adapter}"], 2, 1, "cpu")
 
 
-def test_no_process_to_look_at_the_model(monkeypatch, tmp_path):
-    monkeypatch.setenv("VLLM_CACHE_ROOT", str(tmp_path))  # where vLLM would find what it saw before
-    monkeypatch.setattr(registry, "_try_inspect_model_cls", registry._try_inspect_model_cls.__wrapped__)  # likewise
+def test_failed_fork_for_model_inspection_is_a_start_error(monkeypatch, tmp_path):
+    monkeypatch.setenv("VLLM_CACHE_ROOT", str(tmp_path))  # bypass both of vLLM's caches of inspected models
+    monkeypatch.setattr(registry, "_try_inspect_model_cls", registry._try_inspect_model_cls.__wrapped__)
     monkeypatch.setattr(os, "fork", raising(OSError(errno.EAGAIN, "Resource temporarily unavailable")))
-    with pytest.raises(StartError, match=r"cannot look at the model now: .* Resource temporarily unavailable$"):
+    with pytest.raises(StartError, match=r"Resource temporarily unavailable$"):
         build_deployment(["--model", str(BUNDLED_MODEL)], 2, 1, "cpu")

@@ -1,4 +1,4 @@
-"""What an agent makes of its flags, and of the GPUs that it finds."""
+"""An agent's flags, GPU discovery and reaction to the head node."""
 
 import asyncio
 from types import SimpleNamespace
@@ -22,7 +22,7 @@ from watchdog.policy.state import STATE_FILE_NAME
 
 
 def on_eight_gpus(ranks, monkeypatch, tmp_path, visible=None):
-    """One of them cannot be read."""
+    """Return an agent on a node with eight GPUs, one of which is unreadable."""
     listed = listing(*(None if index == 3 else f"GPU-{index}" for index in range(8)))
     monkeypatch.delenv(VISIBLE_DEVICES_ENV, raising=False)
     if visible is not None:
@@ -38,45 +38,45 @@ def gpus_for(ranks, monkeypatch, tmp_path):
     return asyncio.run(on_eight_gpus(ranks, monkeypatch, tmp_path)._find_gpus())
 
 
-def test_its_watchdog_is_told_where_the_gpus_of_ranks_are(monkeypatch, tmp_path):
-    made = on_eight_gpus(None, monkeypatch, tmp_path)
-    asyncio.run(made._find_gpus())
-    made._ranks, made._rank_gpus = SimpleNamespace(rank_pids={(2, 7): (98, 99)}), {(2, 7): ("GPU-4", "GPU-5")}
-    [row] = made._watchdog_handler.bindings()["ranks"]
+def test_watchdog_bindings_have_the_gpu_slots(monkeypatch, tmp_path):
+    node = on_eight_gpus(None, monkeypatch, tmp_path)
+    asyncio.run(node._find_gpus())
+    node._ranks, node._rank_gpus = SimpleNamespace(rank_pids={(2, 7): (98, 99)}), {(2, 7): ("GPU-4", "GPU-5")}
+    [row] = node._watchdog_handler.bindings()["ranks"]
     assert (row["gpu"], row["slot"], row["heartbeat"]) == ("GPU-4", "slot-4", None)
     assert row["gpus"] == [{"gpu": "GPU-4", "slot": "slot-4"}, {"gpu": "GPU-5", "slot": "slot-5"}]
 
 
-def test_a_new_gpu_of_others_is_told_of_once(monkeypatch, tmp_path):
-    made = on_eight_gpus(None, monkeypatch, tmp_path, visible="0")
-    asyncio.run(made._find_gpus())
+def test_new_foreign_gpu_is_logged_once(monkeypatch, tmp_path):
+    node = on_eight_gpus(None, monkeypatch, tmp_path, visible="0")
+    asyncio.run(node._find_gpus())
     body = GpusBody(gpus=[{"uuid": "GPU-new", "index": 1, "slot": "slot-1", "fit": True, "verdict": "ok"}])
     with capture_logs() as logs:
-        made._watchdog_handler.on_gpus(body)
-        made._watchdog_handler.on_gpus(body)
-    assert [(line["event"], line["gpu"]) for line in logs] == [("gpu_not_ours", "GPU-new")]
+        node._watchdog_handler.on_gpus(body)
+        node._watchdog_handler.on_gpus(body)
+    assert [(entry["event"], entry["gpu"]) for entry in logs] == [("gpu_not_ours", "GPU-new")]
 
 
-@pytest.mark.parametrize(("ranks", "said"), [(8, ["gpus_missing"]), (7, []), (None, [])])
-def test_it_joins_with_the_gpus_that_are_left(monkeypatch, tmp_path, ranks, said):
+@pytest.mark.parametrize(("ranks", "expected"), [(8, ["gpus_missing"]), (7, []), (None, [])])
+def test_agent_joins_with_the_readable_gpus(monkeypatch, tmp_path, ranks, expected):
     with capture_logs() as logs:
         assert len(gpus_for(ranks, monkeypatch, tmp_path)) == 7
-    assert [line["event"] for line in logs] == ["gpus_unread", *said]
+    assert [entry["event"] for entry in logs] == ["gpus_unread", *expected]
 
 
-def test_it_does_not_choose_among_more_gpus_than_ranks(monkeypatch, tmp_path):
-    with pytest.raises(ConfigError, match="has 7 GPUs"):
+def test_more_gpus_than_ranks_is_refused(monkeypatch, tmp_path):
+    with pytest.raises(ConfigError, match=rf"--ranks 6\b.*\b7 GPUs.*{VISIBLE_DEVICES_ENV}"):
         gpus_for(6, monkeypatch, tmp_path)
 
 
 @pytest.mark.parametrize("device", Device)
-def test_only_simulated_gpus_are_remembered_in_the_runtime_directory(monkeypatch, tmp_path, device):
+def test_only_simulated_gpus_keep_state_in_the_runtime_directory(monkeypatch, tmp_path, device):
     monkeypatch.setattr(agent, "ZygoteProcess", Mock())
-    made = agent.Agent(agent.AgentConfig("b", "0.1.0", device, 1, "lo"), Mock(path=tmp_path), Mock(), Mock(), Mock())
-    assert ("--state-dir" in made._watchdog._command) is (device is Device.CPU)
+    node = agent.Agent(agent.AgentConfig("b", "0.1.0", device, 1, "lo"), Mock(path=tmp_path), Mock(), Mock(), Mock())
+    assert ("--state-dir" in node._watchdog._command) is (device is Device.CPU)
 
 
-def test_quarantine_of_an_earlier_agent_is_kept(monkeypatch, tmp_path):
+def test_watchdog_state_of_an_earlier_release_is_migrated(monkeypatch, tmp_path):
     monkeypatch.setenv("STATE_DIRECTORY", str(tmp_path / "lasting"))
     (tmp_path / "state").mkdir()
     for contents in ("first", "second"):
@@ -85,23 +85,23 @@ def test_quarantine_of_an_earlier_agent_is_kept(monkeypatch, tmp_path):
         assert (tmp_path / "lasting" / STATE_FILE_NAME).read_text() == "first"
 
 
-def run(tmp_path, *flags, first="127.0.0.1:8311"):
-    line = ["agent", first, "--hosts-key", str(tmp_path / "hosts.pem"), "--runtime-dir", str(tmp_path / "run"), *flags]
-    return run_agent(make_parser().parse_args(line))
+def run(tmp_path, *flags, head="127.0.0.1:8311"):
+    argv = ["agent", head, "--hosts-key", str(tmp_path / "hosts.pem"), "--runtime-dir", str(tmp_path / "run"), *flags]
+    return run_agent(make_parser().parse_args(argv))
 
 
-def test_modelscope_needs_its_package_on_each_host(clean_environment, tmp_path):
-    clean_environment.setenv("ELASTIC_LOG_LEVEL", "info")  # so that it is put back
+def test_modelscope_requires_its_package_on_each_node(clean_environment, tmp_path):
+    clean_environment.setenv("ELASTIC_LOG_LEVEL", "info")  # so that it is restored
     clean_environment.setenv(environment.MODELSCOPE_ENV_VAR, "1")
     clean_environment.setattr(environment, "find_spec", lambda _: None)
-    with pytest.raises(ConfigError, match="pip install modelscope, or unset it"):
+    with pytest.raises(ConfigError, match="pip install modelscope"):
         run(tmp_path)
 
 
 @pytest.fixture
-def take_part(clean_environment):
-    """In the place of all that follows the checks."""
-    clean_environment.setenv("ELASTIC_LOG_LEVEL", "info")  # so that it is put back
+def agent_loop(clean_environment):
+    """Mock everything that follows the checks of the flags."""
+    clean_environment.setenv("ELASTIC_LOG_LEVEL", "info")  # so that it is restored
     for name in (
         "load_client_context",
         "bind_listener",
@@ -112,77 +112,77 @@ def take_part(clean_environment):
     ):
         clean_environment.setattr(agent_command, name, Mock())
     clean_environment.setattr(agent_command, "ClientPorts", Mock())
-    clean_environment.setattr(agent_command, "_run_agent_loop", made := AsyncMock())
-    return made
+    clean_environment.setattr(agent_command, "_run_agent_loop", loop := AsyncMock())
+    return loop
 
 
 @pytest.mark.parametrize(
-    ("flag", "said"),
+    ("flag", "expected"),
     [
         ("--shutdown-timeout=nan", "--shutdown-timeout"),
         ("--shutdown-timeout=-1", "--shutdown-timeout"),
-        ("--host=127.0.0.1:8312", "--host: expected the address"),
-        ("--host=", "--host: it is empty"),
-        ("--runtime-dir=", "--runtime-dir: it is empty"),
-        ("--hosts-key=$HOME/k.pem", "--hosts-key: variables are not expanded"),
-        ("--ports=8312,8312", "each once"),
+        ("--host=127.0.0.1:8312", r"--host\b"),
+        ("--host=", r"--host\b"),
+        ("--runtime-dir=", "--runtime-dir"),
+        ("--hosts-key=$HOME/k.pem", "--hosts-key"),
+        ("--ports=8312,8312", "8312, 8312"),
     ],
 )
-def test_flags_are_refused_as_by_serve(take_part, tmp_path, flag, said):
-    with pytest.raises(ConfigError, match=said):
+def test_invalid_flags_are_refused_as_by_serve(agent_loop, tmp_path, flag, expected):
+    with pytest.raises(ConfigError, match=expected):
         run(tmp_path, flag)
 
 
 @pytest.mark.parametrize("port", [0, 99999])
-def test_the_first_host_has_a_port_that_can_be(take_part, tmp_path, port):
-    with pytest.raises(ConfigError, match="expected the address and port"):
-        run(tmp_path, first=f"127.0.0.1:{port}")
+def test_invalid_head_port_is_refused(agent_loop, tmp_path, port):
+    with pytest.raises(ConfigError, match=rf"127\.0\.0\.1:{port}"):
+        run(tmp_path, head=f"127.0.0.1:{port}")
 
 
 @pytest.mark.parametrize("variable", ["ELASTIC_LOG_LEVEL", "ELASTIC_LOG_FORMAT"])
-def test_variables_of_the_log_are_checked(take_part, monkeypatch, tmp_path, variable):
+def test_logging_variables_are_validated(agent_loop, monkeypatch, tmp_path, variable):
     monkeypatch.setenv(variable, "verbose")
     with pytest.raises(ConfigError, match=variable):
         run(tmp_path)
 
 
-def test_flags_are_read_as_by_serve_and_variables_of_a_daemon_are_not(take_part, monkeypatch, tmp_path):
+def test_flags_are_parsed_as_by_serve_and_daemon_variables_are_ignored(agent_loop, monkeypatch, tmp_path):
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("ELASTIC_PORT", "tcp://10.0.0.1:8000")
     run(tmp_path, "--hosts-key=~/k.pem", "--runtime-dir=~/there", "--device=CPU")
     agent_command.load_client_context.assert_called_once_with(tmp_path / "k.pem")
-    place, runtime, *_ = take_part.call_args.args
-    assert place.device is Device.CPU and runtime.path == tmp_path / "there"
+    config, runtime, *_ = agent_loop.call_args.args
+    assert config.device is Device.CPU and runtime.path == tmp_path / "there"
 
 
-def test_an_endless_timeout_is_one_that_clocks_can_take(take_part, tmp_path):
+def test_infinite_timeout_becomes_finite(agent_loop, tmp_path):
     run(tmp_path, "--ports=8312", "--shutdown-timeout=inf")
     assert agent_command.ClientPorts.call_args.args[-1] == FOREVER_S
 
 
-def test_its_watchdog_gets_the_flags_for_it(take_part, monkeypatch, tmp_path):
+def test_watchdog_flags_are_passed_on(agent_loop, monkeypatch, tmp_path):
     monkeypatch.setattr(agent, "ZygoteProcess", Mock())
     run(tmp_path, "--watchdog-flags=--mode observe")
-    made = agent.Agent(take_part.call_args.args[0], Mock(path=tmp_path), Mock(), Mock(), Mock())
-    assert made._watchdog._command[-2:] == ("--mode", "observe")
+    node = agent.Agent(agent_loop.call_args.args[0], Mock(path=tmp_path), Mock(), Mock(), Mock())
+    assert node._watchdog._command[-2:] == ("--mode", "observe")
 
 
-def test_clients_are_refused_while_the_first_host_does_not_answer(monkeypatch, tmp_path):
-    one = on_eight_gpus(None, monkeypatch, tmp_path)
-    one._joined, one._tasks, one._clients = True, Mock(spawn=asyncio.run), Mock(open=AsyncMock())
-    done = []
-    for one._proxy.unacked_s in (agent.REFUSE_CLIENTS_AFTER_S, agent.REFUSE_CLIENTS_AFTER_S + 0.1, 0.0, 0.0):
-        one._check_link()
-        done.append((one._clients.stop_listening.call_count, one._clients.open.await_count))
-    assert done == [(0, 0), (1, 0), (1, 1), (1, 1)]
+def test_clients_are_refused_while_the_head_node_is_unresponsive(monkeypatch, tmp_path):
+    node = on_eight_gpus(None, monkeypatch, tmp_path)
+    node._joined, node._tasks, node._clients = True, Mock(spawn=asyncio.run), Mock(open=AsyncMock())
+    counts = []
+    for node._proxy.unacked_s in (agent.REFUSE_CLIENTS_AFTER_S, agent.REFUSE_CLIENTS_AFTER_S + 0.1, 0.0, 0.0):
+        node._check_link()
+        counts.append((node._clients.stop_listening.call_count, node._clients.open.await_count))
+    assert counts == [(0, 0), (1, 0), (1, 1), (1, 1)]
 
 
-def test_each_supervisor_hears_the_verdicts_again_once_it_can_act(monkeypatch, tmp_path):
-    one = on_eight_gpus(None, monkeypatch, tmp_path)
-    one._ranks, one._tasks, one._join = SimpleNamespace(rank_pids={}), Mock(), Mock()
-    anew = []
-    for message in (JoinConfig("life", Mock()), FenceEpoch(2), FenceEpoch(3)) * 2:
-        before = one._watchdog_handler.bindings()["instance"]
-        asyncio.run(one._on_message(message))
-        anew.append(one._watchdog_handler.bindings()["instance"] != before)
-    assert anew == [False, True, False] * 2
+def test_verdicts_are_resent_after_each_supervisors_first_fence(monkeypatch, tmp_path):
+    node = on_eight_gpus(None, monkeypatch, tmp_path)
+    node._ranks, node._tasks, node._join = SimpleNamespace(rank_pids={}), Mock(), Mock()
+    resent = []
+    for message in (JoinConfig("daemon", Mock()), FenceEpoch(2), FenceEpoch(3)) * 2:
+        before = node._watchdog_handler.bindings()["instance"]
+        asyncio.run(node._on_message(message))
+        resent.append(node._watchdog_handler.bindings()["instance"] != before)
+    assert resent == [False, True, False] * 2

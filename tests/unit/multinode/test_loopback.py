@@ -1,4 +1,4 @@
-"""The rendezvous store listens where no name server is asked, if that can be reached."""
+"""The rendezvous store listens on IPv6 loopback, which needs no DNS lookup, if that works."""
 
 import socket
 
@@ -7,7 +7,7 @@ import pytest
 from elastic_daemon.multinode.network import listen_on_loopback
 
 
-def test_on_ipv6_where_the_host_has_it():
+def test_ipv6_is_preferred():
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
     except OSError:
@@ -16,7 +16,7 @@ def test_on_ipv6_where_the_host_has_it():
         assert listener.getsockname()[0] == "::1"
 
 
-def test_on_ipv4_where_a_firewall_drops_the_other(monkeypatch):
+def test_ipv4_is_used_if_a_firewall_drops_ipv6(monkeypatch):
     def dropped(*_):
         raise TimeoutError
 

@@ -1,4 +1,4 @@
-"""What is the same for all model runners of vLLM's first generation, on any device."""
+"""The device-independent mixin for vLLM's model runner V1."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from elastic_daemon.rank.worker.runner_v1 import seeds
 
 
 class ElasticRunnerV1(ElasticModelRunner):
-    drafter: Any
-    """Where speculative decoding is on."""
+    drafter: Any  # only set with speculative decoding
     requests: dict[str, Any]
     input_batch: Any
     sampler: Any
@@ -24,11 +23,10 @@ class ElasticRunnerV1(ElasticModelRunner):
     is_token_ids: Any
     inputs_embeds: Any
     mamba_state_idx: dict[str, int]
-    """By request: in which of its blocks the running state of recurrent layers is."""
 
     def __init__(self, config: VllmConfig, device: torch.device) -> None:
         runner_v1.install()
-        super().__init__(config, device)  # type: ignore[call-arg]  # of vLLM's GPUModelRunner
+        super().__init__(config, device)  # type: ignore[call-arg]  # mixin
 
     def load_elastic_model(self) -> torch.nn.Module:
         model = super().load_elastic_model()
@@ -46,9 +44,9 @@ class ElasticRunnerV1(ElasticModelRunner):
             self.drafter.dp_rank = group_rank
 
     def _update_states(self, scheduler_output: SchedulerOutput) -> Any:
-        """A request that is new here, with output, gets its generator where it was after that."""
-        new = [one.req_id for one in scheduler_output.scheduled_new_reqs if one.req_id not in self.requests]
-        corrections = super()._update_states(scheduler_output)  # type: ignore[misc]  # of vLLM's GPUModelRunner
+        """Also advance the generator of a resumed request with a seed past its existing output."""
+        new = [request.req_id for request in scheduler_output.scheduled_new_reqs if request.req_id not in self.requests]
+        corrections = super()._update_states(scheduler_output)  # type: ignore[misc]  # mixin
         config = self.model_config
         for state in map(self.requests.__getitem__, new):
             if state.generator is not None:
@@ -56,38 +54,42 @@ class ElasticRunnerV1(ElasticModelRunner):
                 seeds.advance_generator(state.generator, tokens, config.get_vocab_size(), config.use_fp64_gumbel)
         return corrections
 
-    def _preprocess(self, scheduler_output: SchedulerOutput, *arguments: Any, **options: Any) -> Any:
-        """vLLM looks up only those places of a step that have no embedding yet, and adapters of the embedding count
-        all places. So all are looked up, and those that had one get it back."""
-        prepare = super()._preprocess  # type: ignore[misc]  # of vLLM's GPUModelRunner
+    def _preprocess(self, scheduler_output: SchedulerOutput, *args: Any, **kwargs: Any) -> Any:
+        """With LoRA and prompt embeddings, embed all positions and then restore the given embeddings.
+
+        vLLM only embeds the positions that have token ids, but embedding adapters index over all positions.
+        """
+        preprocess = super()._preprocess  # type: ignore[misc]  # mixin
         if not self.enable_prompt_embeds or self.vllm_config.lora_config is None:
-            return prepare(scheduler_output, *arguments, **options)
+            return preprocess(scheduler_output, *args, **kwargs)
         is_token = self.is_token_ids.np[: scheduler_output.total_num_scheduled_tokens]
-        places = (~is_token).nonzero()[0].tolist()
-        given = self.inputs_embeds.gpu[places]
+        positions = (~is_token).nonzero()[0].tolist()
+        embeddings = self.inputs_embeds.gpu[positions]
         is_token[:] = True
-        prepared = prepare(scheduler_output, *arguments, **options)
-        self.inputs_embeds.gpu[places] = given
-        return prepared
+        inputs = preprocess(scheduler_output, *args, **kwargs)
+        self.inputs_embeds.gpu[positions] = embeddings
+        return inputs
 
     def sample_tokens(self, grammar_output: GrammarOutput | None) -> Any:
-        """vLLM samples after each part of a long prefill too, throws the token away, and turns the generator back:
-        generators on CPU cannot be turned back, and raise. So none is drawn from for a token that nobody gets."""
+        """Sample without advancing the generators of requests whose token is discarded.
+
+        vLLM also samples after each prefill chunk and then rewinds the generator, which raises on CPU.
+        """
         mask = self.discard_request_mask.np[: self.input_batch.num_reqs]
         with seeds.detach_generators(self.input_batch.generators, mask.nonzero()[0].tolist()):
             return super().sample_tokens(grammar_output)
 
     def _sample(self, logits: torch.Tensor | None, spec_decode_metadata: Any) -> Any:
         with runner_v1.requested_logprobs(self.sampler, self.input_batch):
-            return super()._sample(logits, spec_decode_metadata)  # type: ignore[misc]  # of vLLM's GPUModelRunner
+            return super()._sample(logits, spec_decode_metadata)  # type: ignore[misc]  # mixin
 
     def _clear_request_state(self) -> None:
         self.execute_model_state = self.kv_connector_output = None
-        gone = SchedulerOutput.make_empty()
-        gone.finished_req_ids = set(self.requests)
-        self._update_states(gone)
-        self.mamba_state_idx.clear()  # a request comes back under its old id, and with other blocks
-        # What a step in flight was to sample, on the device and on its way to the host.
+        step = SchedulerOutput.make_empty()
+        step.finished_req_ids = set(self.requests)
+        self._update_states(step)
+        self.mamba_state_idx.clear()  # a request returns with the same id but other blocks
+        # Drop the sampled and draft tokens of the steps in flight.
         batch = self.input_batch
         batch.prev_sampled_token_ids = batch.prev_req_id_to_index = None
         batch.sampled_token_ids_cpu = batch.async_copy_ready_event = None

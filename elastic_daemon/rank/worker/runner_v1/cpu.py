@@ -1,4 +1,4 @@
-"""Model runner V1 on a CPU."""
+"""Model runner V1 on CPU."""
 
 from __future__ import annotations
 
@@ -11,14 +11,11 @@ from elastic_daemon.rank.worker.runner_v1.base import ElasticRunnerV1
 
 
 class ElasticCPUModelRunner(ElasticRunnerV1, CPUModelRunner):
-    """vLLM's CPU model runner, with experts and groups that change."""
-
     def __init__(self, config: VllmConfig, device: torch.device) -> None:
         fix_cpu_rejection_sampler()
         super().__init__(config, device)
 
     def load_model(self, load_dummy_weights: bool = False) -> None:
-        """Load the model with the experts of this rank's planned column, and set up load balancing over it."""
         self.model = self.load_elastic_model()
         if self.lora_config is not None:
             self.model = self.load_lora_model(self.model, self.vllm_config, self.device)

@@ -1,4 +1,4 @@
-"""Model runner V1 on a GPU."""
+"""Model runner V1 on GPUs."""
 
 from __future__ import annotations
 
@@ -11,12 +11,10 @@ from elastic_daemon.vllm_compat.overrides import override_attrs
 
 
 class ElasticGPUModelRunner(ElasticRunnerV1, GPUModelRunner):
-    """vLLM's model runner of the first generation, with experts and groups that change."""
-
     def load_model(self, load_dummy_weights: bool = False, **_: Any) -> None:
         with self.jit_warmup_registry.activate():
             model = self.load_elastic_model()
-        with override_attrs(self.parallel_config, enable_eplb=False):  # ours takes the place of vLLM's
+        with override_attrs(self.parallel_config, enable_eplb=False):  # ElasticEplbState replaces vLLM's EPLB
             super().load_model(model=model)
         self.init_expert_state()
 

@@ -1,7 +1,7 @@
-"""Generators of requests with a `seed`, in model runner V1.
+"""Generator handling for requests with a `seed` in model runner V1.
 
-Each token takes one draw from the generator of its request, and nothing counts them; a request that comes with output
-finds a fresh one. Model runner V2 makes each draw from seed and position, and needs none of this.
+Each token advances the request's generator by one draw, but a resumed request gets a new generator. Model runner V2
+derives each draw from the seed and position, and does not need this.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ import torch
 
 
 def advance_generator(generator: torch.Generator, num_tokens: int, vocab_size: int, fp64_noise: bool) -> None:
-    """Bring a fresh generator to where it is after so many tokens. `fp64_noise`: of the model's configuration."""
+    """Advance a new generator past `num_tokens` draws. `fp64_noise` is the model's `use_fp64_gumbel`."""
     if not num_tokens:
         return
     if generator.device.type != "cpu":
-        # Counter-based: each draw moves the offset by the same.
+        # The generator is counter-based, so every draw advances the offset by the same amount.
         _sample_noise(generator, vocab_size, fp64_noise)
         generator.set_offset(num_tokens * generator.get_offset())
     elif fp64_noise:
@@ -34,9 +34,9 @@ def _sample_noise(generator: torch.Generator, vocab_size: int, fp64_noise: bool)
 
 @contextlib.contextmanager
 def detach_generators(generators: dict[int, torch.Generator], rows: Iterable[int]) -> Iterator[None]:
-    """Take the generators of these rows away meanwhile: others are drawn from in their place."""
-    kept = {row: generators.pop(row) for row in rows if row in generators}
+    """Temporarily remove the generators of `rows`, so that these rows sample from the global generator."""
+    detached = {row: generators.pop(row) for row in rows if row in generators}
     try:
         yield
     finally:
-        generators.update(kept)
+        generators.update(detached)

@@ -1,4 +1,4 @@
-"""How often attention breaks the capture of a graph where the engine was imported first: `python -m ...`."""
+"""Prints how often attention breaks a graph capture if the engine was imported first."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from elastic_daemon.zygote import import_engine
 
 
 class Capture:
-    """As vLLM's, without a GPU."""
+    """A stand-in for vLLM's breakable capture that needs no GPU."""
 
     _capturing = True
     breaks = 0

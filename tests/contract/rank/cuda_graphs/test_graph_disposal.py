@@ -1,4 +1,4 @@
-"""Graphs are captured and destroyed for vLLM's wrappers. Without a GPU: torch's own calls are noted instead."""
+"""Capturing and destroying the graphs of vLLM's wrappers, with torch's CUDA calls recorded instead of run."""
 
 from __future__ import annotations
 
@@ -10,8 +10,7 @@ import torch
 from vllm.compilation.breakable_cudagraph import BreakableCUDAGraphCapture, _BreakableEntry
 from vllm.compilation.cuda_graph import CUDAGraphEntry
 
-from elastic_daemon.rank.cuda_graphs import capture as piece_capture
-from elastic_daemon.rank.cuda_graphs.capture import GraphDestroyer, piecewise_capture
+from elastic_daemon.rank.cuda_graphs.capture import GraphDestroyer, _PiecewiseGraph, piecewise_capture
 
 pytestmark = pytest.mark.contract
 
@@ -22,9 +21,9 @@ DEVICE = torch.device("cuda", 3)
 def calls(monkeypatch):
     calls = []
     graph = torch.cuda.CUDAGraph
-    monkeypatch.setattr(piece_capture._PiecewiseGraph, "__new__", lambda cls: object.__new__(cls))
-    monkeypatch.setattr(piece_capture._PiecewiseGraph, "__init__", lambda self: None)
-    monkeypatch.setattr(graph, "capture_begin", lambda _, *arguments: calls.append(("begin", *arguments)))
+    monkeypatch.setattr(_PiecewiseGraph, "__new__", lambda cls: object.__new__(cls))
+    monkeypatch.setattr(_PiecewiseGraph, "__init__", lambda self: None)
+    monkeypatch.setattr(graph, "capture_begin", lambda _, *args: calls.append(("begin", *args)))
     monkeypatch.setattr(graph, "capture_end", lambda _: calls.append("end"))
     monkeypatch.setattr(graph, "reset", lambda _: calls.append("reset"))
     monkeypatch.setattr(torch.cuda, "current_blas_handle", lambda: calls.append("workspace"))
@@ -39,49 +38,49 @@ def compiled_piece():
     return CUDAGraphEntry(None, cudagraph=graph)
 
 
-def broken_step():
+def breakable_step():
     with piecewise_capture(), BreakableCUDAGraphCapture(pool="pool") as capture:
         capture.add_eager([].clear)
     return _BreakableEntry(None, capture=capture)
 
 
-def destroying():
-    return [thread for thread in threading.enumerate() if thread.name == "graphs-over"]
+def cleanup_threads():
+    return [thread for thread in threading.enumerate() if thread.name == "graph-cleanup"]
 
 
 def wait_for_all():
-    for thread in destroying():
+    for thread in cleanup_threads():
         thread.join()
 
 
-@pytest.mark.parametrize(("capture", "pieces"), [(compiled_piece, 1), (broken_step, 2)])
-def test_the_workspace_of_cublas_is_made_within_a_capture(calls, capture, pieces):
+@pytest.mark.parametrize(("capture", "pieces"), [(compiled_piece, 1), (breakable_step, 2)])
+def test_cublas_workspace_is_allocated_inside_the_capture(calls, capture, pieces):
     capture()
     assert calls == [("begin", "pool", "thread_local"), "workspace", "end"] * pieces
 
 
-@pytest.mark.parametrize("capture", [compiled_piece, broken_step])
-def test_no_memory_for_the_workspace_leaves_no_stream_capturing(calls, capture, monkeypatch):
-    def short():
+@pytest.mark.parametrize("capture", [compiled_piece, breakable_step])
+def test_failed_workspace_allocation_ends_the_capture(calls, capture, monkeypatch):
+    def out_of_memory():
         raise torch.OutOfMemoryError
 
-    monkeypatch.setattr(torch.cuda, "current_blas_handle", short)
+    monkeypatch.setattr(torch.cuda, "current_blas_handle", out_of_memory)
     with pytest.raises(torch.OutOfMemoryError):
         capture()
     assert calls[1:] == ["end"]
     assert not BreakableCUDAGraphCapture.is_active(), "the next capture would be refused"
 
 
-def test_all_graphs_end_on_their_device_but_none_during_a_capture(calls):
-    whole = [compiled_piece().cudagraph]
-    entries = [compiled_piece(), broken_step(), CUDAGraphEntry(None), _BreakableEntry(None)]
+def test_graphs_are_destroyed_on_their_device_but_not_during_a_capture(calls):
+    full_graphs = [compiled_piece().cudagraph]
+    entries = [compiled_piece(), breakable_step(), CUDAGraphEntry(None), _BreakableEntry(None)]
     calls.clear()
-    disposal = GraphDestroyer(DEVICE)
-    with disposal.paused():
-        disposal.destroy_async(whole, entries)
-        destroying()[-1].join(0.2)
+    destroyer = GraphDestroyer(DEVICE)
+    with destroyer.paused():
+        destroyer.destroy_async(full_graphs, entries)
+        cleanup_threads()[-1].join(0.2)
         assert "reset" not in calls
     wait_for_all()
     assert calls == [DEVICE, *["reset"] * 4]
-    assert not whole
+    assert not full_graphs
     assert not entries

@@ -1,4 +1,4 @@
-"""Outputs of expert layers are where a graph behind them was told that they are."""
+"""The outputs of MoE layers stay at the addresses that the following graph has captured."""
 
 from __future__ import annotations
 
@@ -18,39 +18,39 @@ LARGEST, WIDTH = 8, 3
 
 
 def layer(shared: bool = False) -> SimpleNamespace:
-    """One whose experts add one; shared ones add two."""
+    """Return a MoE layer whose routed experts add one, and whose shared experts add two."""
     routed = lambda hidden, *_: hidden + 1  # noqa: E731
     both = lambda hidden, *_: (hidden + 2, hidden + 1)  # noqa: E731
     return SimpleNamespace(_forward_impl=both if shared else routed)
 
 
 def step(layer: SimpleNamespace, monkeypatch: pytest.MonkeyPatch, tokens: int, value: float) -> Any:
-    """As vLLM's operator does it."""
+    """Run the layer through vLLM's custom operator."""
     monkeypatch.setattr(moe_runner, "get_layer_from_name", lambda name: layer)
     operator = moe_runner._moe_forward
     return operator(torch.full((tokens, WIDTH), value), torch.empty(0), None, None, "layer", 0)
 
 
-def test_they_stay_where_they_are(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outputs_keep_their_address(monkeypatch: pytest.MonkeyPatch) -> None:
     outputs, experts = StaticMoEOutputs(LARGEST), layer()
     outputs.wrap_layer(0, experts)
     first = step(experts, monkeypatch, LARGEST, 1.0)
-    kept = [torch.empty(LARGEST, WIDTH) for _ in range(50)]  # whatever else is allocated meanwhile
+    kept = [torch.empty(LARGEST, WIDTH) for _ in range(50)]  # unrelated allocations in between
     again = step(experts, monkeypatch, 5, 4.0)
     assert isinstance(first, torch.Tensor) and isinstance(again, torch.Tensor) and len(kept) == 50
     assert first.data_ptr() == again.data_ptr()
     assert again.shape == (5, WIDTH) and bool((again == 5.0).all())
 
 
-def test_a_layer_leaves_alone_what_the_one_before_it_computed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_layer_does_not_overwrite_the_previous_output(monkeypatch: pytest.MonkeyPatch) -> None:
     outputs, layers = StaticMoEOutputs(LARGEST), [layer() for _ in range(3)]
     for number, experts in enumerate(layers):
         outputs.wrap_layer(number, experts)
-    found = [step(experts, monkeypatch, 4, float(number)) for number, experts in enumerate(layers[:2])]
-    assert [float(output.mean()) for output in found if isinstance(output, torch.Tensor)] == [1.0, 2.0]
+    result = [step(experts, monkeypatch, 4, float(number)) for number, experts in enumerate(layers[:2])]
+    assert [float(output.mean()) for output in result if isinstance(output, torch.Tensor)] == [1.0, 2.0]
 
 
-def test_shared_experts_have_a_place_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shared_experts_have_their_own_buffer(monkeypatch: pytest.MonkeyPatch) -> None:
     outputs, experts = StaticMoEOutputs(LARGEST), layer(shared=True)
     outputs.wrap_layer(0, experts)
     shared, routed = step(experts, monkeypatch, 4, 0.0)
@@ -59,27 +59,27 @@ def test_shared_experts_have_a_place_of_their_own(monkeypatch: pytest.MonkeyPatc
     assert again.data_ptr() == shared.data_ptr()
 
 
-def test_a_step_too_large_for_graphs_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_step_too_large_for_graphs_is_not_copied(monkeypatch: pytest.MonkeyPatch) -> None:
     outputs, experts = StaticMoEOutputs(LARGEST), layer()
     outputs.wrap_layer(0, experts)
-    found = step(experts, monkeypatch, LARGEST + 1, 0.0)
-    assert isinstance(found, torch.Tensor) and found.shape[0] == LARGEST + 1
+    result = step(experts, monkeypatch, LARGEST + 1, 0.0)
+    assert isinstance(result, torch.Tensor) and result.shape[0] == LARGEST + 1
     assert outputs._buffers == {}
 
 
-def test_a_layer_breaks_a_capture_where_nothing_else_splits_graphs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_layer_breaks_a_breakable_capture(monkeypatch: pytest.MonkeyPatch) -> None:
     outputs, experts, replayed = StaticMoEOutputs(LARGEST), layer(), []
     with breakable_cudagraph_imports():
         outputs.wrap_layer(0, experts)
     capture = SimpleNamespace(_capturing=True, add_eager=lambda run: replayed.append(run) or run())
-    monkeypatch.setattr(breakable_cudagraph, "_weak_ref_capture_arg", lambda given: given)
+    monkeypatch.setattr(breakable_cudagraph, "_weak_ref_capture_arg", lambda arg: arg)
     monkeypatch.setattr(breakable_cudagraph.BreakableCUDAGraphCapture._tls, "active", capture, raising=False)
     first = step(experts, monkeypatch, 4, 1.0)
     assert len(replayed) == 1
     first.zero_()
-    replayed[0]()  # as a graph does it
+    replayed[0]()  # as a graph replay would
     assert bool((first == 2.0).all())
 
 
-def test_attention_breaks_a_capture_though_it_was_imported_before_the_model_was_known() -> None:
+def test_attention_breaks_a_capture_despite_the_early_import() -> None:
     assert fork_server.run_for_json("tests.contract.rank.cuda_graphs.breaking_attention", timeout_s=120) == 2

@@ -1,4 +1,7 @@
-"""Why steps run without graphs after a regroup (docs/gpu-recovery.md): vLLM cuts a compiled model in one way only."""
+"""vLLM splits a compiled model only once, which is why steps run without graphs after a regroup.
+
+See docs/gpu-recovery.md.
+"""
 
 import pytest
 import torch
@@ -13,9 +16,10 @@ ATTENTION, EXPERTS = "aten::sin", "aten::cos"
 
 
 @pytest.mark.parametrize(
-    ("cuts", "other_cuts", "pieces"), [([ATTENTION], [ATTENTION, EXPERTS], 2), ([ATTENTION, EXPERTS], [ATTENTION], 3)]
+    ("splits", "other_splits", "pieces"),
+    [([ATTENTION], [ATTENTION, EXPERTS], 2), ([ATTENTION, EXPERTS], [ATTENTION], 3)],
 )
-def test_a_model_keeps_the_pieces_of_its_first_step(cuts, other_cuts, pieces, monkeypatch):
+def test_model_keeps_the_splits_of_its_first_step(splits, other_splits, pieces, monkeypatch):
     @support_torch_compile
     class Layer(torch.nn.Module):
         def forward(self, hidden: torch.Tensor):
@@ -30,6 +34,6 @@ def test_a_model_keeps_the_pieces_of_its_first_step(cuts, other_cuts, pieces, mo
     torch.compiler.reset()
     with set_current_vllm_config(config), set_forward_context(None, config):
         layer = Layer(vllm_config=config)
-        for compilation.splitting_ops, new in ((cuts, pieces), (other_cuts, 0)):
+        for compilation.splitting_ops, new in ((splits, pieces), (other_splits, 0)):
             with compilation_counter.expect(num_piecewise_capturable_graphs_seen=new):
                 layer(torch.ones(4))

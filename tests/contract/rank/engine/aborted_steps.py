@@ -1,11 +1,9 @@
-"""Requests of a rank whose steps are void again and again: `python -m ... SCRATCH_DIR [FLAG ...]`.
+"""Runs requests on a rank whose steps are aborted repeatedly. Arguments: SCRATCH_DIR [VLLM_FLAG ...].
 
-Steps are cut as late as they can be, with all that a device may have under way, and compute what is no number, as after
-a collective that was aborted: logits, and all that they have written to the KV cache.
+Steps are aborted as late as possible, with the maximum in flight, and produce NaN logits and KV cache entries, as after
+an aborted collective. With flags, the rank is built as one that may get peers.
 
-With flags for vLLM the rank is built as one that may get peers.
-
-Prints one JSON object: the tokens of each prompt, undisturbed and with void steps.
+It prints one JSON object with the tokens of each prompt, without and with aborts.
 """
 
 from __future__ import annotations
@@ -30,12 +28,11 @@ from elastic_daemon.vllm_compat.rank_plan import LocalExecutor, RankPlan
 FLAGS = (
     *("--enforce-eager", "--max-model-len", "256", "--kv-cache-memory-bytes", str(16 << 20)),
     *("--max-num-batched-tokens", "256", "--max-num-seqs", "8"),
-    *("--gpu-memory-utilization", "0.05"),  # others may use the GPU
+    *("--gpu-memory-utilization", "0.05"),  # the GPU may be shared
 )
 PROMPTS = make_prompts(4)
 TOKENS = 40
-EVERY = 3
-"""Steps from one void one to the next: requests have to get on in between."""
+ABORT_INTERVAL = 3  # in steps, so that requests advance in between
 
 
 def make_engine(scratch: str, *flags: str) -> Any:
@@ -45,7 +42,7 @@ def make_engine(scratch: str, *flags: str) -> Any:
     )
     config = build_rank_config(deployment.config, RankPlan(0, (0,), deployment.slots, scratch))
     engine = LLMEngine(config, LocalExecutor, log_stats=False)
-    if device == "cpu":  # what its worker does on a GPU
+    if device == "cpu":  # as the GPU worker does
         core = engine.engine_core.engine_core
         core.scheduler._needs_block_sanitizing = True
         runner = get_driver_worker(core.model_executor).model_runner
@@ -54,21 +51,21 @@ def make_engine(scratch: str, *flags: str) -> Any:
     return engine
 
 
-def void_steps(core: Any) -> None:
-    """The group ends while all steps are under way that the scheduler has planned."""
+def abort_steps(core: Any) -> None:
+    """Launch as many steps as the batch queue holds, and abort them."""
     worker = get_driver_worker(core.model_executor)
     layers = worker.vllm_config.compilation_config.static_forward_context.values()
     caches = [layer.kv_cache for layer in layers if isinstance(getattr(layer, "kv_cache", None), torch.Tensor)]
     before = [cache.clone() for cache in caches]
-    models = worker.model_runner._loaded_models.models  # one that drafts, too
+    models = worker.model_runner._loaded_models.models  # including a draft model
     norms = [weight for model in models for name, weight in model.named_parameters() if name.endswith(".norm.weight")]
     intact = [weight.clone() for weight in norms]
     for weight in norms:
         weight.fill_(float("nan"))
     for _ in range(core.batch_queue_size):
-        planned = core.scheduler.schedule()
-        if core.model_executor.execute_model(planned) is None:
-            core.model_executor.sample_tokens(core.scheduler.get_grammar_bitmask(planned))
+        step = core.scheduler.schedule()
+        if core.model_executor.execute_model(step) is None:
+            core.model_executor.sample_tokens(core.scheduler.get_grammar_bitmask(step))
     for weight, old in zip(norms, intact, strict=True):
         weight.copy_(old)
     for cache, old in zip(caches, before, strict=True):
@@ -84,14 +81,14 @@ def tokens(engine: Any, *, disturbed: bool) -> list[list[int]]:
     )
     for number, prompt in enumerate(PROMPTS):
         engine.add_request(str(number), prompt, params)
-    ended: dict[str, list[int]] = {}
+    finished: dict[str, list[int]] = {}
     steps = 0
     while engine.has_unfinished_requests():
         steps += 1
-        if disturbed and steps % EVERY == 0:
-            void_steps(engine.engine_core.engine_core)
-        ended |= {output.request_id: list(output.outputs[0].token_ids) for output in engine.step()}
-    return [ended[str(number)] for number in range(len(PROMPTS))]
+        if disturbed and steps % ABORT_INTERVAL == 0:
+            abort_steps(engine.engine_core.engine_core)
+        finished |= {output.request_id: list(output.outputs[0].token_ids) for output in engine.step()}
+    return [finished[str(number)] for number in range(len(PROMPTS))]
 
 
 def main(scratch: str, *flags: str) -> None:

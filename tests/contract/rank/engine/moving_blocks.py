@@ -1,8 +1,7 @@
-"""Requests whose blocks come and go beside the steps, while steps are cut: vLLM's scheduler and connector, with numbers
-in place of a model.
+"""A simulation of vLLM's scheduler and a KV connector under aborted steps, with checksums in place of a model.
 
-What the cache holds of a token follows from all tokens up to it. So whatever a request reads can be checked, be it
-computed, shared, or loaded.
+A token's cache entry is a function of all tokens up to it, so every read can be checked, whether the entry was
+computed, shared or loaded.
 """
 
 from __future__ import annotations
@@ -32,12 +31,11 @@ from tests.support.documents import ROOT
 
 MODEL = ROOT / "elastic_daemon" / "models" / "tiny_moe"
 
-HALF_DONE = 0x55
-"""What a step that was cut has left in the cache."""
+HALF_DONE = 0x55  # what an aborted step leaves in the cache
 
 
 def held(tokens: list[int]) -> int:
-    """What the cache holds of the last of these tokens."""
+    """Return the cache entry of the last of these tokens."""
     return zlib.crc32(bytes(tokens)) % 80
 
 
@@ -50,7 +48,7 @@ def continued(prompt: list[int], more: int) -> list[int]:
 
 @dataclass(frozen=True)
 class Part:
-    """What a step computes of a request: `tokens` from `start` to `end`, into these blocks of each kind of layer."""
+    """A request's share of a step: `tokens[start:end]`, written to `blocks` for each type of layer."""
 
     start: int
     end: int
@@ -60,17 +58,16 @@ class Part:
 
 
 class World:
-    """Whoever derives from it makes `scheduler`, `worker` (that half of the connector) and `cache`, [blocks, tokens].
+    """Subclasses create `scheduler`, `worker` (the connector's worker side) and `cache`, as [blocks, tokens].
 
-    `block`: tokens of a block. `reach`: how far back each kind of layer looks.
+    `block` is the block size, and `reach` the attention window of each type of layer.
     """
 
     scheduler: ElasticScheduler
     worker: Any
     cache: torch.Tensor
     block: int
-    late_s: float = 0.0
-    """How long ago new requests came to the front end."""
+    late_s: float = 0.0  # how long ago new requests arrived at the front end
 
     def __init__(self, seed: int, reach: list[int]) -> None:
         self.random = random.Random(seed)
@@ -80,7 +77,7 @@ class World:
         self.steps: deque[tuple[SchedulerOutput, dict[str, Part]]] = deque()
         self.loaded = 0
 
-    def config(self, kind: type[ElasticScheduler], **arguments: Any) -> VllmConfig:
+    def config(self, kind: type[ElasticScheduler], **kwargs: Any) -> VllmConfig:
         init_none_hash(sha256)
         config = EngineArgs(
             str(MODEL),
@@ -89,13 +86,13 @@ class World:
             max_num_batched_tokens=64,
             max_num_seqs=4,
             enforce_eager=True,
-            **arguments,
+            **kwargs,
         ).create_engine_config()
         config.scheduler_config.async_scheduling = kind is ElasticAsyncScheduler
         return config
 
     def ask(self, name: str) -> None:
-        """For some tokens more. Many requests begin alike."""
+        """Add a random request. Many requests share a prefix."""
         begin = [5 + self.random.randrange(7)] * self.random.choice((40, 70))
         prompt = [*begin, *(self.random.randrange(4) for _ in range(self.random.randrange(1, 20)))]
         self.ask_for(name, prompt, self.random.randrange(1, 30))
@@ -109,35 +106,35 @@ class World:
         self.scheduler.add_request(request)
 
     def extra(self, prompt: list[int]) -> dict[str, Any] | None:
-        """What else a request with this prompt brings."""
+        """Return the `extra_args` for a request with this prompt."""
         return None
 
     def plan(self) -> None:
-        planned, parts = self.scheduler.schedule(), {}
-        for name, tokens in planned.num_scheduled_tokens.items():
+        step, parts = self.scheduler.schedule(), {}
+        for name, tokens in step.num_scheduled_tokens.items():
             request = self.requests[name]
             end = request.num_computed_tokens
             blocks = tuple(map(list, self.scheduler.kv_cache_manager.get_block_ids(name)))
             parts[name] = Part(end - tokens, end, blocks, self.truth[name], not request.is_prefill_chunk)
-        self.steps.append((planned, parts))
+        self.steps.append((step, parts))
 
-    def compute(self, planned: SchedulerOutput, parts: dict[str, Part], *, cut: bool = False) -> KVConnectorOutput:
-        """As vLLM's runners do it, also when a step is cut: the connector is told of its blocks all the same."""
-        meta: Any = planned.kv_connector_metadata
+    def compute(self, step: SchedulerOutput, parts: dict[str, Part], *, cut: bool = False) -> KVConnectorOutput:
+        """Run a step like vLLM's runners, which call the connector even if the step is aborted (`cut`)."""
+        meta: Any = step.kv_connector_metadata
         self.worker.handle_preemptions(meta)
         self.worker.bind_connector_metadata(meta)
         for part in parts.values():
             for blocks, reach in zip(part.blocks, self.reach, strict=True):
                 for at in range(max(0, part.start - reach + 1), part.end):
                     slot = blocks[at // self.block], at % self.block
-                    right = held(part.tokens[: at + 1])
+                    expected = held(part.tokens[: at + 1])
                     if at >= part.start:
-                        self.cache[slot] = HALF_DONE if cut else right
+                        self.cache[slot] = HALF_DONE if cut else expected
                     elif not cut:
-                        assert self.cache[slot] == right, f"token {at} of {part.start} that are there"
-        self.worker.start_load_kv(None)  # type: ignore[arg-type]  # not looked at
+                        assert self.cache[slot] == expected, f"token {at} of {part.start} computed ones"
+        self.worker.start_load_kv(None)  # type: ignore[arg-type]  # unused
         self.worker.wait_for_save()
-        done = self.worker.get_transfer_results(planned.finished_req_ids)
+        done = self.worker.get_transfer_results(step.finished_req_ids)
         self.loaded += len(done.finished_recving)
         output = KVConnectorOutput(done.finished_sending, done.finished_recving, failed_recving=done.failed_recving)
         output.invalid_block_ids = self.worker.get_block_ids_with_load_errors()
@@ -146,34 +143,34 @@ class World:
         return output
 
     def complete(self) -> None:
-        """The oldest step."""
-        planned, parts = self.steps.popleft()
-        moved = self.compute(planned, parts)
-        output = sampled(planned, [])
+        """Complete the oldest step."""
+        step, parts = self.steps.popleft()
+        moved = self.compute(step, parts)
+        output = sampled(step, [])
         output.sampled_token_ids = [
             [part.tokens[part.end]] if part.samples and part.end < len(part.tokens) else [] for part in parts.values()
         ]
         output.kv_connector_output = moved
-        self.told(self.scheduler.update_from_output(planned, output))
+        self.told(self.scheduler.update_from_output(step, output))
 
     def told(self, outputs: Mapping[int, EngineCoreOutputs]) -> None:
-        """What the front end gets of a step."""
+        """Receive the outputs that the front end would get."""
 
     def cut(self) -> None:
-        """Of the steps in flight some were begun, and none counts."""
-        for planned, parts in list(self.steps)[: self.random.randrange(len(self.steps) + 1)]:
-            self.compute(planned, parts, cut=True)
+        """Abort all steps in flight, after running some of them."""
+        for step, parts in list(self.steps)[: self.random.randrange(len(self.steps) + 1)]:
+            self.compute(step, parts, cut=True)
         self.steps.clear()
         self.scheduler.roll_back_steps()
 
     def live(self, in_flight: int) -> None:
-        """Requests come, are aborted, and end, while steps are planned, computed and cut. Each reads what is right."""
-        asked = 0
+        """Add, abort and finish requests at random while steps run and abort, and check every read."""
+        num_added = 0
         for _ in range(1200):
             chance = self.random.random()
-            if chance < 0.15 and len(self.scheduler.requests) < 7 and asked < 60:
-                self.ask(f"r{asked}")
-                asked += 1
+            if chance < 0.15 and len(self.scheduler.requests) < 7 and num_added < 60:
+                self.ask(f"r{num_added}")
+                num_added += 1
             elif chance < 0.18 and self.scheduler.requests:
                 name = self.random.choice(list(self.scheduler.requests))
                 self.scheduler.finish_requests(name, RequestStatus.FINISHED_ABORTED)
@@ -188,9 +185,9 @@ class World:
                 break
             self.plan()
             self.complete()
-        assert not self.scheduler.requests, "none waits for blocks that never come"
+        assert not self.scheduler.requests, "a request waits for blocks that never arrive"
         for name, request in self.requests.items():
             if request.status != RequestStatus.FINISHED_ABORTED:
                 assert list(request.all_token_ids) == self.truth[name]
         pool = self.scheduler.kv_cache_manager.block_pool
-        assert pool.get_num_free_blocks() == len(self.cache) - 1, "one is never used"
+        assert pool.get_num_free_blocks() == len(self.cache) - 1, "all but the null block are free"

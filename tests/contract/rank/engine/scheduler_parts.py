@@ -1,4 +1,4 @@
-"""What a scheduler is told of caches and steps, in the words of the vLLM that is installed."""
+"""KV cache configurations and step outputs for a scheduler, in the API of the installed vLLM."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.contract.rank.installed import has
 
 
 def attention(block: int) -> Any:
-    """A group of one attention layer with blocks of so many tokens."""
+    """Return a KV cache group of one full attention layer, with `block` tokens per block."""
     layout = {"block_size": block, "num_kv_heads": 1, "head_size": 8, "dtype": torch.float32}
     if VLLM.has_runner_v1:
         return interface.KVCacheGroupSpec(["layer"], interface.FullAttentionSpec(**layout))
@@ -27,7 +27,7 @@ def attention(block: int) -> Any:
 
 
 def sliding(block: int, window: int) -> Any:
-    """The same of a layer that looks back so many tokens."""
+    """Return a KV cache group of one sliding window layer."""
     layout = {"block_size": block, "num_kv_heads": 1, "head_size": 8, "dtype": torch.float32}
     if VLLM.has_runner_v1:
         return interface.KVCacheGroupSpec(["sliding"], interface.SlidingWindowSpec(**layout, sliding_window=window))
@@ -37,14 +37,16 @@ def sliding(block: int, window: int) -> Any:
     return interface.KVCacheGroup.from_layers({"sliding": layer})
 
 
-def recurrent(block: int, page_bytes: int, **more: Any) -> Any:
-    """A group of one recurrent layer that keeps a state for so many tokens, and lets the prefix cache have it."""
+def recurrent(block: int, page_bytes: int, **kwargs: Any) -> Any:
+    """Return a KV cache group of one recurrent layer, whose state is cached every `block` tokens."""
     state = {"block_size": block, "shapes": ((16,),), "dtypes": (torch.float32,), "page_size_padded": page_bytes}
     if VLLM.has_runner_v1:
-        return interface.KVCacheGroupSpec(["recurrent"], interface.MambaSpec(**state, mamba_cache_mode="align", **more))
+        return interface.KVCacheGroupSpec(
+            ["recurrent"], interface.MambaSpec(**state, mamba_cache_mode="align", **kwargs)
+        )
     from vllm.v1.core.single_type_kv_cache_manager import MambaManager
 
-    layer = MambaManager.layer_config(interface.MambaSpec(**state), enable_prefix_caching=True, **more)
+    layer = MambaManager.layer_config(interface.MambaSpec(**state), enable_prefix_caching=True, **kwargs)
     return interface.KVCacheGroup.from_layers({"recurrent": layer})
 
 
@@ -54,16 +56,16 @@ def page_bytes(group: Any) -> int:
 
 
 def cache(blocks: int, *groups: Any) -> interface.KVCacheConfig:
-    kept = interface.KVCacheConfig(blocks, [], list(groups))
+    config = interface.KVCacheConfig(blocks, [], list(groups))
     if has(V0_36):
         layers = frozenset(name for group in groups for name in group.kv_cache_specs)
-        kept.pipeline_stages = (interface.KVCacheStage(page_bytes(groups[0]), layers),)
-        kept.global_kv_cache_groups = groups
-    return kept
+        config.pipeline_stages = (interface.KVCacheStage(page_bytes(groups[0]), layers),)
+        config.global_kv_cache_groups = groups
+    return config
 
 
 def sampled(step: SchedulerOutput, tokens: Sequence[int]) -> ModelRunnerOutput:
-    """The output of a step: these tokens for each of its requests."""
+    """Return a step's output with `tokens` for each request."""
     names = list(step.num_scheduled_tokens)
     output = {"req_ids": names, "sampled_token_ids": [list(tokens) for _ in names]}
     if VLLM.has_runner_v1:

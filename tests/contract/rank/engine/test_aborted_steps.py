@@ -1,4 +1,4 @@
-"""What void steps leave in the KV cache does not reach the tokens of later ones."""
+"""Invalid data from aborted steps does not affect later tokens."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ NAN = float("nan")
         (torch.float8_e5m2, "fp8_e5m2", torch.uint8),
     ],
 )
-def test_numbers_stay_and_others_go(dtype: torch.dtype, name: str, stored_as: torch.dtype) -> None:
-    blocks, parts = SANITIZE_BATCH_BLOCKS + 2, 2  # a kernel may take smaller blocks than the scheduler
+def test_sanitizer_zeroes_only_non_finite_values(dtype: torch.dtype, name: str, stored_as: torch.dtype) -> None:
+    blocks, parts = SANITIZE_BATCH_BLOCKS + 2, 2  # a kernel may use smaller blocks than the scheduler
     cache = torch.ones(blocks * parts, 2, 4, 8).to(dtype)
     cache[:, 1, 3] = torch.tensor([NAN, 2.0, -NAN, 0.5] * 2).to(dtype)
     layers = [
@@ -42,22 +42,22 @@ def test_numbers_stay_and_others_go(dtype: torch.dtype, name: str, stored_as: to
         SimpleNamespace(kv_cache=()),
     ]
     KVBlockSanitizer(layers, blocks).zero_block_ids(list(range(1, blocks)))
-    found = cache.float()
-    assert found[:parts, 1, 3].isnan().any(), "nobody asked for this one"
-    assert found[parts:, 1, 3].unique(dim=0).tolist() == [[0.0, 2.0, 0.0, 0.5] * 2]
-    assert found[:, 0].unique().tolist() == found[:, 1, :3].unique().tolist() == [1.0]
+    values = cache.float()
+    assert values[:parts, 1, 3].isnan().any(), "block 0 was not requested"
+    assert values[parts:, 1, 3].unique(dim=0).tolist() == [[0.0, 2.0, 0.0, 0.5] * 2]
+    assert values[:, 0].unique().tolist() == values[:, 1, :3].unique().tolist() == [1.0]
 
 
-def test_what_is_not_known_to_be_keys_and_values_stays() -> None:
-    """Some bytes are scales, and some layers keep something else."""
+def test_sanitizer_skips_unknown_cache_formats() -> None:
+    """Some formats contain scales, and some layers store other state."""
     packed, state = torch.full((4, 1, 2, 8), 0x7F, dtype=torch.uint8), torch.full((4, 8), -float("inf"))
     layers = [SimpleNamespace(kv_cache=packed, kv_cache_dtype="fp8_ds_mla"), SimpleNamespace(kv_cache=state)]
     KVBlockSanitizer(layers, 4).zero_block_ids([0, 1, 2, 3])
     assert (packed.unique().tolist(), state.unique().tolist()) == ([0x7F], [-float("inf")])
 
 
-def test_a_void_step_samples_tokens_of_the_vocabulary(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever a sampler makes of NaN."""
+def test_sampled_ids_are_clamped_to_the_vocabulary(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A sampler may return any id for NaN logits."""
     sampled = SimpleNamespace(sampled_token_ids=torch.tensor([[-1], [5], [127], [1023]]))
     monkeypatch.setattr(GPUModelRunner, "sample", lambda *_: (sampled, "accepted", "rejected"))
     runner = ElasticRunnerV2.__new__(ElasticRunnerV2)
@@ -66,14 +66,14 @@ def test_a_void_step_samples_tokens_of_the_vocabulary(monkeypatch: pytest.Monkey
     assert sampled.sampled_token_ids.tolist() == [[0], [5], [127], [127]]
 
 
-@pytest.mark.skipif(VLLM.has_runner_v1, reason="on a CPU, this vLLM has one step under way, which is computed anew")
+@pytest.mark.skipif(VLLM.has_runner_v1, reason="on CPU, this vLLM has only one step in flight")
 @pytest.mark.parametrize(
     "method", [None, "ngram", "draft_model", "eagle3", pytest.param("mtp", marks=pytest.mark.newer_vllm)]
 )
-def test_requests_go_on_behind_what_is_no_number(method: str | None, tmp_path: Path) -> None:
+def test_requests_survive_nan_from_aborted_steps(method: str | None, tmp_path: Path) -> None:
     flags = drafting_flags(method, tmp_path / "model") if method else ()
-    said = fork_server.run_for_json("tests.contract.rank.engine.aborted_steps", str(tmp_path), *flags, timeout_s=280)
-    assert [len(tokens) for tokens in said["undisturbed"]] == [TOKENS] * len(PROMPTS)
-    assert said["void"] == said["undisturbed"]
-    if method != "mtp":  # of the bundled model
-        assert said["void"] == [answer.token_ids for answer in expected_streams(PROMPTS, TOKENS)]
+    result = fork_server.run_for_json("tests.contract.rank.engine.aborted_steps", str(tmp_path), *flags, timeout_s=280)
+    assert [len(tokens) for tokens in result["undisturbed"]] == [TOKENS] * len(PROMPTS)
+    assert result["void"] == result["undisturbed"]
+    if method != "mtp":  # MTP uses another model than the bundled one
+        assert result["void"] == [answer.token_ids for answer in expected_streams(PROMPTS, TOKENS)]

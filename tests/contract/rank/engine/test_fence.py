@@ -1,4 +1,4 @@
-"""A rank whose group is fenced counts nothing, be the message under way or not."""
+"""A fenced engine core discards its steps, whether or not the fence message has arrived."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 
 @pytest.fixture
-def word(tmp_path: Path) -> FenceWord:
+def fence_word(tmp_path: Path) -> FenceWord:
     return FenceWord(tmp_path / "fence", writer=True)
 
 
 @pytest.fixture
-def core(word: FenceWord, tmp_path: Path) -> Any:
-    """In epoch 4, with nothing but what a fence concerns."""
+def core(fence_word: FenceWord, tmp_path: Path) -> Any:
+    """An engine core in epoch 4, with only the state that fencing needs."""
     core: Any = object.__new__(ElasticEngineCore)
     core._fence, core.epoch, core._last_fence_epoch = FenceWord(tmp_path / "fence"), 4, 0
     core._identity, core._instructions = (1, 2), queue.SimpleQueue()
@@ -41,57 +41,57 @@ def core(word: FenceWord, tmp_path: Path) -> Any:
         on_step_output=lambda: pytest.fail("the step counted"), busy_s=0.0, reset=lambda: None
     )
     core._dummy_steps, core._quiesced_cleanly = DummyStepTracker(core._steps), False
-    word.fence(4)
+    fence_word.fence(4)
     assert not core.is_fenced
     return core
 
 
-def test_the_output_of_a_step_is_dropped_once_the_word_is_written(core: Any, word: FenceWord) -> None:
-    word.fence(5)
+def test_step_output_is_discarded_once_the_fence_word_changes(core: Any, fence_word: FenceWord) -> None:
+    fence_word.fence(5)
     for leave in (core._process_aborts_queue, core._process_input_queue):
         with pytest.raises(Fenced, match="5"):
             leave()
 
 
-def test_connections_are_broken_when_the_message_comes_and_once(core: Any, word: FenceWord) -> None:
+def test_connections_are_aborted_once_per_fence_message(core: Any, fence_word: FenceWord) -> None:
     aborts: list[int] = []
 
     def abort() -> int:
-        aborts.append(word.epoch)
+        aborts.append(fence_word.epoch)
         return 3
 
     core.worker = SimpleNamespace(abort=abort)
-    word.fence(5)
+    fence_word.fence(5)
     assert aborts == []
     for epoch in (5, 5, 4):
         core._abort_collectives(epoch)
     assert aborts == [5]
-    word.fence(6)
+    fence_word.fence(6)
     core._abort_collectives(6)
     assert aborts == [5, 6]
 
 
-def test_a_busy_rank_says_so_when_it_is_fenced(core):
+def test_busy_rank_reports_its_remaining_work(core):
     sent = []
     core.worker, core._control, core._steps.busy_s = SimpleNamespace(abort=int), SimpleNamespace(send=sent.append), 9.0
     core._abort_collectives(5)
     assert sent == [p.RankBusy(1, 2, 5, 9.0)]
 
 
-def test_who_loses_a_peer_keeps_its_connections_until_the_epoch_is_void(core: Any, word: FenceWord) -> None:
-    """An abort before would hand rubbish to peers that nothing tells to drop it."""
-    told: list[tuple[object, int]] = []
+def test_rank_that_lost_a_peer_keeps_its_connections_until_the_fence(core: Any, fence_word: FenceWord) -> None:
+    """An earlier abort would give invalid data to peers that do not know that they must discard it."""
+    events: list[tuple[object, int]] = []
     core._page = SimpleNamespace(set_phase=lambda phase: None, beat=lambda: None)
     core.dp_group = SimpleNamespace(aborted=True)
-    core._control = SimpleNamespace(send=lambda message: told.append((type(message), word.epoch)))
-    core._handle_call = lambda call: told.append((call.name, word.epoch))
+    core._control = SimpleNamespace(send=lambda message: events.append((type(message), fence_word.epoch)))
+    core._handle_call = lambda call: events.append((call.name, fence_word.epoch))
     core.leave_epoch, core.park = (
-        lambda error: told.append(("left", word.epoch)),
-        lambda: told.append(("parked", word.epoch)),
+        lambda error: events.append(("left", fence_word.epoch)),
+        lambda: events.append(("parked", fence_word.epoch)),
     )
 
     def fence() -> None:
-        word.fence(5)
+        fence_word.fence(5)
         core._instructions.put(p.Fence(1, 5))
 
     for instruction in (Call(1, "column"), p.Quiesce(1, 4)):
@@ -100,85 +100,87 @@ def test_who_loses_a_peer_keeps_its_connections_until_the_epoch_is_void(core: An
     timer.start()
     ElasticFaultSentinel(core).on_fault(PeerLost("a connection broke"))
     timer.join()
-    assert told == [(p.RankFault, 4), ("column", 4), ("left", 5), ("parked", 5)]
-    assert core._instructions.get_nowait() == p.Fence(1, 5), "it is answered when it is parked"
+    assert events == [(p.RankFault, 4), ("column", 4), ("left", 5), ("parked", 5)]
+    assert core._instructions.get_nowait() == p.Fence(1, 5), "`park` responds to it"
     assert core._instructions.empty()
 
 
-@pytest.mark.parametrize(("broke_it", "told_in"), [(True, 4), (False, 5)])
-def test_who_has_broken_its_connections_speaks_first(
-    core: Any, word: FenceWord, broke_it: bool, told_in: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("aborted", "reported_in"), [(True, 4), (False, 5)])
+def test_rank_that_aborted_its_connections_reports_first(
+    core: Any, fence_word: FenceWord, aborted: bool, reported_in: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The supervisor blames whoever it hears first."""
+    """The supervisor blames the first rank that reports."""
     monkeypatch.setattr("elastic_daemon.rank.engine.core.FAULT_REPORT_DELAY_S", 30.0)
-    told: list[int] = []
+    events: list[int] = []
     core._page = SimpleNamespace(set_phase=lambda phase: None, beat=lambda: None)
-    core.dp_group = SimpleNamespace(aborted=broke_it)
-    core._control = SimpleNamespace(send=lambda _: told.append(word.epoch))
+    core.dp_group = SimpleNamespace(aborted=aborted)
+    core._control = SimpleNamespace(send=lambda _: events.append(fence_word.epoch))
     core.leave_epoch, core.park = lambda _: None, lambda: None
 
     def fence() -> None:
-        word.fence(5)
+        fence_word.fence(5)
         core._instructions.put(p.Fence(1, 5))
 
     timer = threading.Timer(0.3, fence)
     timer.start()
     ElasticFaultSentinel(core).on_fault(PeerLost("a connection broke"))
     timer.join()
-    assert told == [told_in]
+    assert events == [reported_in]
 
 
-def test_a_defect_of_its_own_ends_a_rank_unless_it_is_fenced(core: Any, word: FenceWord) -> None:
+def test_own_error_exits_the_rank_unless_it_is_fenced(core: Any, fence_word: FenceWord) -> None:
     left: list[Exception] = []
     core.leave_epoch, core.park = left.append, lambda: None
     with pytest.raises(ZeroDivisionError):
         ElasticFaultSentinel(core).on_fault(ZeroDivisionError())
-    word.fence(5)
+    fence_word.fence(5)
     ElasticFaultSentinel(core).on_fault(error := ZeroDivisionError())
-    assert left == [error], "what a step trips over that was cut"
+    assert left == [error], "an aborted step may fail in any way"
 
 
-def test_nothing_waits_for_a_step_of_the_epoch_that_was_left(core: Any) -> None:
-    """vLLM 0.35 schedules nothing while a step waits to be sampled, which one of a void epoch would do for ever."""
+def test_leave_epoch_drops_all_pending_steps(core: Any) -> None:
+    """vLLM 0.35 schedules nothing while a step waits to be sampled, which an aborted one would do forever."""
     core._page = SimpleNamespace(set_phase=lambda phase: None)
     core._expert_tasks = SimpleNamespace(cancel=lambda: None)
     core.worker = SimpleNamespace(leave_group=lambda keep_requests: None)
     core.scheduler = SimpleNamespace(roll_back_steps=lambda: 3)
-    core.batch_queue, core.deferred_step = deque(["a step in flight"]), ("one that waits for a grammar", "its future")
-    core._dummy_steps._in_flight.append(lambda: pytest.fail("one without requests, too"))
+    core.batch_queue, core.deferred_step = deque(["a step in flight"]), ("a step waiting for a grammar", "its future")
+    core._dummy_steps._in_flight.append(lambda: pytest.fail("waited for an aborted dummy step"))
     core.leave_epoch(PeerLost("a connection broke"))
     core._dummy_steps.wait_all()
     assert (list(core.batch_queue), core.deferred_step) == ([], None)
 
 
-@pytest.mark.parametrize("spoilt", [None, "a step is in flight", "a follower was cut", "the fence came meanwhile"])
-def test_a_rank_that_stood_still_keeps_all_of_its_requests(core, word, spoilt):
-    done = []
+@pytest.mark.parametrize("problem", [None, "step in flight", "TP worker aborted", "early fence"])
+def test_only_a_clean_quiesce_skips_the_rollback(core, fence_word, problem):
+    calls = []
 
-    def end_steps():
-        if spoilt == "the fence came meanwhile":
-            word.fence(5)
-        return spoilt != "a follower was cut"
+    def finish_steps():
+        if problem == "early fence":
+            fence_word.fence(5)
+        return problem != "TP worker aborted"
 
     core._page = SimpleNamespace(set_phase=lambda phase: None)
     core._expert_tasks, core.batch_queue = SimpleNamespace(cancel=lambda: None), None
-    core._control = SimpleNamespace(send=lambda _: word.fence(5))
-    core.worker = SimpleNamespace(finish_steps=end_steps, leave_group=lambda keep_requests: done.append(keep_requests))
+    core._control = SimpleNamespace(send=lambda _: fence_word.fence(5))
+    core.worker = SimpleNamespace(
+        finish_steps=finish_steps, leave_group=lambda keep_requests: calls.append(keep_requests)
+    )
     core.scheduler = SimpleNamespace(
-        is_between_steps=spoilt != "a step is in flight", requests={}, roll_back_steps=lambda: done.append("void")
+        is_between_steps=problem != "step in flight", requests={}, roll_back_steps=lambda: calls.append("rollback")
     )
     with pytest.raises(Fenced) as fenced:
         core._quiesce()
     core.leave_epoch(fenced.value)
-    assert done == ([False, "void"] if spoilt else [True])
+    assert calls == ([False, "rollback"] if problem else [True])
     core.leave_epoch(PeerLost("in a step of the next epoch"))
-    assert done[-2:] == [False, "void"]
+    assert calls[-2:] == [False, "rollback"]
 
 
-def test_the_last_steps_of_an_epoch_name_their_weights_as_all_others(core, word):
+def test_outputs_during_quiesce_carry_the_weight_version(core, fence_word):
     sent, done = [], SimpleNamespace(result=lambda: "an output")
     core._page = SimpleNamespace(set_phase=lambda phase: None)
-    core._control = SimpleNamespace(send=lambda _: word.fence(5))
+    core._control = SimpleNamespace(send=lambda _: fence_word.fence(5))
     core.batch_queue, core._weight_version = deque([(done, "a step", done)]), "default"
     core.log_error_detail, core._process_aborts_queue = contextlib.nullcontext, lambda: None
     core.scheduler = SimpleNamespace(is_between_steps=False, update_from_output=lambda *_: {0: SimpleNamespace()})
@@ -188,57 +190,57 @@ def test_the_last_steps_of_an_epoch_name_their_weights_as_all_others(core, word)
     assert [outputs.weight_version for _, outputs in sent] == ["default"]
 
 
-def test_a_rank_takes_requests_under_its_incarnation_however_high(core, monkeypatch):
-    monkeypatch.setattr(DPEngineCoreProc, "process_input_sockets", lambda *given: identities.append(given[3]))
+def test_zmq_identity_fits_large_incarnations(core, monkeypatch):
+    monkeypatch.setattr(DPEngineCoreProc, "process_input_sockets", lambda *args: identities.append(args[3]))
     identities, core._identity = [], (1, 1 << 16)
     core.process_input_sockets([], None, b"\0\0", None)
     assert identities == [b"\0\0\1"]
 
 
 @pytest.mark.parametrize(
-    ("hosts", "device", "ends"), [((0, 1), "cuda", True), ((), "cuda", False), ((0, 1), "cpu", False)]
+    ("hosts", "device", "exits"), [((0, 1), "cuda", True), ((), "cuda", False), ((0, 1), "cpu", False)]
 )
-def test_only_gpus_of_several_hosts_ask_whether_a_port_has_failed_them(core, hosts, device, ends):
+def test_rdma_ports_are_checked_only_for_multi_node_gpu_groups(core, hosts, device, exits):
     sent = []
     core._rdma_ports = mock.Mock(**{"on_connect_failed.side_effect": ElasticError("a port")})
-    core.worker = mock.Mock(**{"connect.side_effect": PeerLost("nobody came"), "model_runner.device.type": device})
+    core.worker = mock.Mock(**{"connect.side_effect": PeerLost("timed out"), "model_runner.device.type": device})
     core._page, core._store, core.plan = mock.Mock(), mock.Mock(), SimpleNamespace(rank=1)
     core._control = SimpleNamespace(send=sent.append)
     placement = Placement(2, dict.fromkeys((0, 1), np.array([[0, 1]])))
-    with pytest.raises(ElasticError, match="a port") if ends else contextlib.nullcontext():
+    with pytest.raises(ElasticError, match="a port") if exits else contextlib.nullcontext():
         core._regroup(p.Regroup(1, 5, (0, 1), placement, (), hosts=hosts))
-    assert sent == ([] if ends else [p.RegroupFailed(1, 2, 5, "nobody came")])
+    assert sent == ([] if exits else [p.RegroupFailed(1, 2, 5, "timed out")])
 
 
-def test_instructions_of_an_epoch_that_is_void_are_dropped(core: Any, word: FenceWord) -> None:
-    answered: list[object] = []
+def test_instructions_of_a_fenced_epoch_are_dropped(core: Any, fence_word: FenceWord) -> None:
+    responses: list[object] = []
     core._page = SimpleNamespace(set_phase=lambda phase: None, beat=lambda: None)
-    core._control = SimpleNamespace(send=answered.append)
+    core._control = SimpleNamespace(send=responses.append)
     core.worker = SimpleNamespace(release=lambda: None, get_expert_map=lambda: np.array([[0, 1]]))
     started: list[int] = []
     core._start_epoch, core._regroup = started.append, lambda plan: True
-    word.fence(6)
+    fence_word.fence(6)
     placement = Placement(2, {1: np.array([[0, 1]])})
     regroup = [p.Regroup(1, epoch, (1,), placement, ()) for epoch in (5, 6)]
     for instruction in (regroup[0], p.Resume(1, 5), p.Fence(1, 5), p.Fence(1, 6), regroup[1], p.Resume(1, 6)):
         core._instructions.put(instruction)
     core.park()
-    assert answered == [p.RankFenced(1, 2, 6, ((0, 1),))]
+    assert responses == [p.RankFenced(1, 2, 6, ((0, 1),))]
     assert started == [6]
 
 
-def test_a_rank_is_not_ready_before_it_has_reached_the_store(core):
-    def reach(is_void):
-        assert not is_void()
-        core._store = "that of the next supervisor"
-        assert is_void()
-        raise PeerLost("left")
+def test_store_wait_ends_when_the_store_is_replaced(core):
+    def get_store(is_aborted):
+        assert not is_aborted()
+        core._store = "the next supervisor's store"
+        assert is_aborted()
+        raise PeerLost("aborted")
 
-    def told():
-        core._store = SimpleNamespace(get_store=reach)
+    def announce_store():
+        core._store = SimpleNamespace(get_store=get_store)
         core._store_ready.set()
 
     core._store_ready = threading.Event()
-    threading.Timer(0.05, told).start()
+    threading.Timer(0.05, announce_store).start()
     core._wait_for_store()
-    assert core._store == "that of the next supervisor"
+    assert core._store == "the next supervisor's store"

@@ -1,4 +1,4 @@
-"""What a rank sends to the front end, over real sockets."""
+"""`OutputSender`, over real sockets."""
 
 import inspect
 import re
@@ -33,50 +33,50 @@ def listen(tmp_path):
 
 @pytest.fixture
 def outputs(tmp_path):
-    made = OutputSender(output_address(tmp_path), INCARNATION)
-    yield made
-    made._socket.context.destroy(linger=0)  # a rank keeps it until its process ends
+    sender = OutputSender(output_address(tmp_path), INCARNATION)
+    yield sender
+    sender._socket.context.destroy(linger=0)  # a rank keeps it until its process exits
 
 
-def say(outputs, request_id, token, **more):
-    outputs.put_nowait((0, EngineCoreOutputs(outputs=[EngineCoreOutput(request_id, [token], **more)])))
+def send(outputs, request_id, token, **kwargs):
+    outputs.put_nowait((0, EngineCoreOutputs(outputs=[EngineCoreOutput(request_id, [token], **kwargs)])))
 
 
-def heard(socket):
+def receive(socket):
     message = MsgpackDecoder(EngineCoreOutputs).decode(socket.recv_multipart(copy=False))
     assert message.engine_index == INCARNATION
     return message.outputs[0]
 
 
-def test_a_step_does_not_wait_for_a_front_end_that_is_away(outputs, listen):
-    tokens = range(5000)  # ZMQ keeps 1000 by default
+def test_send_does_not_block_without_a_front_end(outputs, listen):
+    tokens = range(5000)  # ZMQ's default high-water mark is 1000
     for token in tokens:
-        say(outputs, "a", token)
+        send(outputs, "a", token)
     socket = listen()
-    assert [heard(socket).new_token_ids for _ in tokens] == [[token] for token in tokens]
+    assert [receive(socket).new_token_ids for _ in tokens] == [[token] for token in tokens]
 
 
-def test_messages_of_several_threads_stay_whole_and_in_order(outputs, listen):
+def test_concurrent_sends_stay_intact_and_ordered(outputs, listen):
     socket, names, tokens = listen(), "abcd", range(200)
 
-    def talk(name):
+    def send_all(name):
         for token in tokens:
-            values = torch.full((300, 100), ord(name) * 1000 + token)  # each goes as a frame of its own, not copied
-            say(outputs, name, token, new_prompt_logprobs_tensors=LogprobsTensors(values, values + 1, values + 2))
+            values = torch.full((300, 100), ord(name) * 1000 + token)  # large enough for a zero-copy frame of its own
+            send(outputs, name, token, new_prompt_logprobs_tensors=LogprobsTensors(values, values + 1, values + 2))
 
-    said = {name: [] for name in names}
+    received = {name: [] for name in names}
     with ThreadPoolExecutor(len(names)) as threads:
-        talking = threads.map(talk, names)
+        sending = threads.map(send_all, names)
         for _ in range(len(names) * len(tokens)):
-            output = heard(socket)
+            output = receive(socket)
             (token,), first = output.new_token_ids, ord(output.request_id) * 1000
-            found = [values.unique().item() for values in output.new_prompt_logprobs_tensors[:3]]
-            assert found == [first + token + more for more in range(3)]
-            said[output.request_id].append(token)
-        list(talking)
-    assert said == {name: list(tokens) for name in names}
+            contents = [values.unique().item() for values in output.new_prompt_logprobs_tensors[:3]]
+            assert contents == [first + token + offset for offset in range(3)]
+            received[output.request_id].append(token)
+        list(sending)
+    assert received == {name: list(tokens) for name in names}
 
 
-def test_vllm_only_puts_into_its_queue_but_in_the_thread_that_we_leave_out():
+def test_vllm_only_calls_put_nowait_outside_its_output_thread():
     source = inspect.getsource(core).replace(inspect.getsource(core.EngineCoreProc.process_output_sockets), "")
     assert set(re.findall(r"\.output_queue\.(\w+)", source)) == {"put_nowait"}

@@ -1,5 +1,7 @@
-"""States of recurrent layers in the prefix cache while steps are cut: vLLM's scheduler, with numbers in place of a
-model. A state is one number for all tokens so far, so whatever a request starts from can be checked."""
+"""Recurrent states in the prefix cache under aborted steps, with vLLM's scheduler and checksums in place of a model.
+
+A state is a checksum of all tokens so far, so the state that a request starts from can be checked.
+"""
 
 import zlib
 from types import SimpleNamespace
@@ -24,7 +26,7 @@ from tests.contract.rank.installed import has
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 BLOCK, BLOCKS = 16, 90
-RUBBISH = -1
+INVALID = -1
 
 
 def state_of(tokens):
@@ -35,75 +37,74 @@ class RecurrentWorld(World):
     block = BLOCK
 
     def __init__(self, kind, seed, within_steps, unit=BLOCK):
-        """`within_steps`: whether the layer can hand out a state from within a prompt. `unit`: of hits, in tokens."""
+        """`within_steps` lets the layer checkpoint its state inside a prompt. `unit` is the prefix match unit."""
         super().__init__(seed, [])
         self.within_steps, self.unit = within_steps, unit
         config = self.config(kind)
         config.cache_config.num_gpu_blocks, config.cache_config.mamba_cache_mode = BLOCKS, "align"
         layers = attention(BLOCK)
-        able = {"num_prefill_checkpoint_blocks": 1, "prefill_checkpoint_alignment": 1} if within_steps else {}
-        kept = cache(BLOCKS, layers, recurrent(BLOCK, page_bytes(layers), **able))
-        kept.prefix_cache_retention_interval = config.cache_config.prefix_cache_retention_interval
-        self.scheduler = kind(config, kept, StructuredOutputManager(config), BLOCK, hash_block_size=unit)
-        self.cache = torch.full((BLOCKS,), RUBBISH)
-        self.keys = torch.full((BLOCKS, BLOCK), RUBBISH)
-        """Of the layer with attention: the tokens themselves."""
+        checkpoints = {"num_prefill_checkpoint_blocks": 1, "prefill_checkpoint_alignment": 1} if within_steps else {}
+        kv_config = cache(BLOCKS, layers, recurrent(BLOCK, page_bytes(layers), **checkpoints))
+        kv_config.prefix_cache_retention_interval = config.cache_config.prefix_cache_retention_interval
+        self.scheduler = kind(config, kv_config, StructuredOutputManager(config), BLOCK, hash_block_size=unit)
+        self.cache = torch.full((BLOCKS,), INVALID)
+        self.keys = torch.full((BLOCKS, BLOCK), INVALID)  # the attention layer's cache, which holds the token ids
 
     def ask(self, name):
-        """Requests come in pairs, from one conversation: the same turn or the next. Some have been on another rank."""
+        """Add requests in pairs from one conversation, for the same turn or the next. Some are resumed."""
         if len(self.requests) % 2 == 0:
             self.conversation = continued([self.random.randrange(100) for _ in range(10)], 120)
             self.known = self.random.randrange(20, 90)
-        told = self.known + self.random.randrange(4)
-        prompt = self.random.choice((told, self.random.randrange(10, told)))
-        self.admit(name, self.conversation[: told + self.random.randrange(1, 30)], prompt, told)
+        delivered = self.known + self.random.randrange(4)
+        prompt = self.random.choice((delivered, self.random.randrange(10, delivered)))
+        self.admit(name, self.conversation[: delivered + self.random.randrange(1, 30)], prompt, delivered)
 
-    def admit(self, name, truth, prompt, told):
-        """So many tokens of `truth` are its prompt, and so many its client has."""
+    def admit(self, name, truth, prompt, delivered):
+        """Add a request whose prompt is `truth[:prompt]`, and whose client has everything up to `delivered`."""
         self.truth[name] = truth
         params = SamplingParams(max_tokens=len(truth) - prompt, ignore_eos=True)
-        params = make_resume_params(params, truth[prompt:told])
+        params = make_resume_params(params, truth[prompt:delivered])
         hasher = get_request_block_hasher(self.unit, sha256)
         request = self.requests[name] = Request(name, truth[:prompt], params, None, block_hasher=hasher)
         restore_output_tokens(request)
         self.scheduler.add_request(request)
 
-    def compute(self, planned, parts, *, cut=False):
+    def compute(self, step, parts, *, cut=False):
         def write(block, tokens):
-            self.cache[block] = RUBBISH if cut else state_of(tokens)
+            self.cache[block] = INVALID if cut else state_of(tokens)
 
-        copies = planned.kv_cache_block_copies or ()
+        copies = step.kv_cache_block_copies or ()
         sources, targets = [copy.src_block_id for copy in copies], [copy.dst_block_id for copy in copies]
         self.cache[targets], self.keys[targets] = self.cache[sources], self.keys[sources]  # all at once
         for part in parts.values():
             keys = self.keys[part.blocks[0]].flatten()
-            keys[part.start : part.end] = RUBBISH if cut else torch.tensor(part.tokens[part.start : part.end])
+            keys[part.start : part.end] = INVALID if cut else torch.tensor(part.tokens[part.start : part.end])
             self.keys[part.blocks[0]] = keys.view(-1, BLOCK)
         for part in parts.values():
             if part.start and not cut:
                 assert self.keys[part.blocks[0]].flatten()[: part.start].tolist() == part.tokens[: part.start]
-                found = self.cache[part.blocks[1][(part.start - 1) // self.block]]
-                assert found == state_of(part.tokens[: part.start]), f"the state after {part.start} tokens"
-        within = self.states_within(planned, parts) if self.within_steps else {}
+                result = self.cache[part.blocks[1][(part.start - 1) // self.block]]
+                assert result == state_of(part.tokens[: part.start]), f"the state after {part.start} tokens"
+        within = self.states_within(step, parts) if self.within_steps else {}
         for name, part in parts.items():
             write(part.blocks[1][(part.end - 1) // self.block], part.tokens[: part.end])
             if name in within:
                 offset, block = within[name]
                 write(block, part.tokens[: part.start + offset])
 
-    def states_within(self, planned, parts):
-        """By request: after how many tokens of the step a layer hands out a state, and to which block."""
+    def states_within(self, step, parts):
+        """Return, by request, the offset in the step and the block of its state checkpoint."""
         if has(V0_36):
-            return (planned.mamba_prefill_checkpoints or {}).get(1, {})
+            return (step.mamba_prefill_checkpoints or {}).get(1, {})
         from vllm.model_executor.layers.mamba.checkpoint import compute_mamba_prefill_checkpoints
 
-        found, last = {}, (self.unit, 0) if has(V0_35) else (False, self.unit)
+        result, last = {}, (self.unit, 0) if has(V0_35) else (False, self.unit)
         for name, part in parts.items():
             lengths = [part.end], [part.end - part.start]
-            (offset,), (column,) = compute_mamba_prefill_checkpoints(*lengths, self.unit, self.block, 1, *last)
+            (offset,), (index,) = compute_mamba_prefill_checkpoints(*lengths, self.unit, self.block, 1, *last)
             if offset:
-                found[name] = offset, part.blocks[1][column]
-        return found
+                result[name] = offset, part.blocks[1][index]
+        return result
 
 
 @pytest.mark.parametrize(("kind", "in_flight"), [(ElasticScheduler, 1), (ElasticAsyncScheduler, 2)])
@@ -111,14 +112,16 @@ class RecurrentWorld(World):
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.slow
 @pytest.mark.ci
-def test_a_request_starts_from_the_right_state_whatever_was_cut(kind, in_flight, within_steps, seed):
+def test_requests_start_from_the_right_state_after_aborts(kind, in_flight, within_steps, seed):
     RecurrentWorld(kind, seed, within_steps).live(in_flight)
 
 
 @pytest.mark.parametrize("keys_evicted", [False, True])
-def test_a_hit_within_a_block_waits_until_that_is_written(keys_evicted):
-    """Two answers to a known prompt move here at once. The first one copies the block in which that prompt ends, or
-    computes it again, and the cache offers that block to the second."""
+def test_partial_hit_waits_until_the_block_is_written(keys_evicted):
+    """Two requests with a cached prompt migrate here at once.
+
+    The first copies or recomputes the prompt's last block, which the cache then offers to the second.
+    """
     world, truth = RecurrentWorld(ElasticScheduler, 0, False, unit=4), continued(list(range(38)), 20)
 
     def finish():
@@ -129,20 +132,20 @@ def test_a_hit_within_a_block_waits_until_that_is_written(keys_evicted):
     world.admit("earlier", truth[:39], 38, 38)
     finish()
     if keys_evicted:
-        found, _, _ = world.scheduler.kv_cache_manager.get_computed_blocks(world.requests["earlier"])
-        world.scheduler.kv_cache_manager.evict_blocks({found.blocks[0][-1].block_id})
-        world.keys[found.blocks[0][-1].block_id] = RUBBISH
+        result, _, _ = world.scheduler.kv_cache_manager.get_computed_blocks(world.requests["earlier"])
+        world.scheduler.kv_cache_manager.evict_blocks({result.blocks[0][-1].block_id})
+        world.keys[result.blocks[0][-1].block_id] = INVALID
     for name in ("first", "second"):
         world.admit(name, truth, 38, 50)
     finish()
     assert [list(world.requests[name].all_token_ids) for name in ("first", "second")] == [truth, truth]
 
 
-def test_an_answer_that_moves_onto_a_hit_within_a_block_leaves_no_wrong_state():
-    """Its hit ends at 20, its prompt soon after 32, and its first step could reach to 53."""
+def test_migrated_request_on_a_partial_hit_caches_no_wrong_state():
+    """The hit ends at 20, the prompt just after 32, and the first step could reach 53."""
     world, truth = RecurrentWorld(ElasticScheduler, 0, True, unit=4), continued(list(range(10)), 46)
-    for name, prompt, told in (("earlier", 22, 22), ("moved", 33, 53), ("later", 33, 33)):
-        world.admit(name, truth[: told + 3], prompt, told)
+    for name, prompt, delivered in (("earlier", 22, 22), ("moved", 33, 53), ("later", 33, 33)):
+        world.admit(name, truth[: delivered + 3], prompt, delivered)
         while world.scheduler.requests:
             world.plan()
             world.complete()
@@ -150,27 +153,27 @@ def test_an_answer_that_moves_onto_a_hit_within_a_block_leaves_no_wrong_state():
 
 
 @pytest.mark.parametrize(("window", "together"), [(4, False), (2 * BLOCK, True)])
-def test_a_hit_on_the_inputs_of_a_convolution_waits_until_they_are_written(window, together):
-    """Inkling keeps them as a short window. Attention does without the wait: it reads after all is written."""
+def test_hit_on_convolution_inputs_waits_until_they_are_written(window, together):
+    """Inkling caches them as a short window. Attention need not wait, because it reads after all writes."""
     if has(V0_36):
-        pytest.skip("there a layer asks for the wait itself")
+        pytest.skip("since vLLM 0.36, a layer requests this wait itself")
     world = RecurrentWorld(ElasticScheduler, 0, False)
     config = world.config(ElasticScheduler)
     config.cache_config.num_gpu_blocks = BLOCKS
-    kept = cache(BLOCKS, attention(BLOCK), sliding(BLOCK, window))
-    world.scheduler = ElasticScheduler(config, kept, StructuredOutputManager(config), BLOCK)
+    kv_config = cache(BLOCKS, attention(BLOCK), sliding(BLOCK, window))
+    world.scheduler = ElasticScheduler(config, kv_config, StructuredOutputManager(config), BLOCK)
     for name in ("first", "second"):
         world.admit(name, continued(list(range(38)), 5), 38, 38)
     world.plan()
     assert ("second" in world.steps[0][1]) == together
     if not together:
         world.plan()
-    assert world.steps[-1][1]["second"].start == 2 * BLOCK, "it has the hit all the same"
+    assert world.steps[-1][1]["second"].start == 2 * BLOCK, "the request still gets the hit"
 
 
-def test_a_hit_within_a_block_gets_all_of_that_block(monkeypatch):
-    """A state is smaller than the keys and values that other blocks have in its place."""
-    memory = torch.arange(2 * 4 * 8.0).view(2, 4, 8)  # layers, blocks, numbers
+def test_block_copy_covers_the_whole_block(monkeypatch):
+    """A recurrent state is smaller than the keys and values that share its memory."""
+    memory = torch.arange(2 * 4 * 8.0).view(2, 4, 8)  # layers, blocks, elements
 
     class WithCaches:
         def initialize_from_config(self, _):

@@ -1,7 +1,6 @@
-"""What a request asks for, and what comes of it, when it is computed again: its client must get each part once.
+"""The parameters and outputs of a replayed request, whose client must get each part exactly once.
 
-The tables name every field that vLLM has. A field of a new version fails the tests until somebody has decided what a
-replay does to it.
+The tables list every field that vLLM has, so a new field fails these tests until its behavior on replay is decided.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
 WITH_THE_FIRST_TOKEN = {"new_prompt_logprobs_tensors", "prompt_token_id_logprobs", "prefill_stats"}
 WITH_EACH_TOKEN = {"request_id", "new_token_ids", "new_logprobs", "new_sampling_mask", "num_nans_in_logits", "events"}
-WITH_THE_LAST = {
+WITH_THE_LAST_TOKEN = {
     "finish_reason",
     "kv_transfer_params",
     "mm_cache_miss_hashes",
@@ -39,10 +38,15 @@ NEVER = {
     "ec_transfer_params": "ec_transfer_config",
     "routed_experts": "enable_return_routed_experts",
 }
-"""Fields of what is refused, with the flag that would ask for it."""
+"""Fields of refused features, with the flag that would enable each."""
 
-SCORES_THE_PROMPT = {"prompt_logprobs", "prompt_logprob_token_ids", "prompt_logprob_start", "skip_reading_prefix_cache"}
-GOES_ON_WITH_THE_OUTPUT = {
+PROMPT_LOGPROB_PARAMS = {
+    "prompt_logprobs",
+    "prompt_logprob_token_ids",
+    "prompt_logprob_start",
+    "skip_reading_prefix_cache",
+}
+KEPT_ON_RESUME = {
     "_all_stop_token_ids",
     "_bad_words_token_ids",
     "_eos_token_id",
@@ -73,7 +77,7 @@ GOES_ON_WITH_THE_OUTPUT = {
     "trace_decode_token_ids",
     "watermarking",
 }
-OF_THE_FRONT_END = {
+FRONT_END_PARAMS = {
     "detokenize",
     "include_stop_str_in_output",
     "n",
@@ -88,75 +92,74 @@ OF_THE_FRONT_END = {
 
 
 SINCE_0_35 = {
-    "error": "with the last",
-    "watermarking": "with the first token, and alike on all ranks",
-    "_detokenize_logprobs": "of the front end",
-    "_stop_token_ids_set": "goes on with the output",
+    "error": "with the last token",
+    "watermarking": "with the first token, and the same on all ranks",
+    "_detokenize_logprobs": "handled by the front end",
+    "_stop_token_ids_set": "kept on resume",
 }
 """Fields that vLLM 0.32 lacks."""
 SINCE_0_36 = {"aux_objects": "never: aux_output_config"}
-GONE_SINCE_0_36 = {"new_logprobs"}
-"""They are in the message of the step."""
+GONE_SINCE_0_36 = {"new_logprobs"}  # moved to the step's message
 
 
-def fields(of: type[msgspec.Struct], known: set[str]) -> set[str]:
-    """All, but for new ones that are known too."""
+def fields(struct: type[msgspec.Struct], known: set[str]) -> set[str]:
+    """Return a struct's fields, adjusted for the differences between vLLM versions that are listed above."""
     new = set() if VLLM.has_runner_v1 else SINCE_0_35.keys() - known
     gone = GONE_SINCE_0_36 & known if has(V0_36) else set()
-    return set(of.__struct_fields__) - new - SINCE_0_36.keys() | gone
+    return set(struct.__struct_fields__) - new - SINCE_0_36.keys() | gone
 
 
-def test_every_output_of_a_request_has_its_time() -> None:
-    known = WITH_THE_FIRST_TOKEN | WITH_EACH_TOKEN | WITH_THE_LAST | NEVER.keys()
+def test_every_output_field_is_classified() -> None:
+    known = WITH_THE_FIRST_TOKEN | WITH_EACH_TOKEN | WITH_THE_LAST_TOKEN | NEVER.keys()
     assert fields(EngineCoreOutput, known) == known
     refused = {refusal.flag for refusal in UNSUPPORTED_FLAGS} | PARTLY_SUPPORTED_FLAGS.keys()
     assert {flag for flag in NEVER.values() if flag != "runner"} <= refused
 
 
-def test_what_a_second_prefill_yields_is_dropped() -> None:
-    one = torch.zeros(1, 1)
+def test_results_of_a_second_prefill_are_stripped() -> None:
+    zeros = torch.zeros(1, 1)
     events = [EngineCoreEvent(type_, 1.0) for type_ in EngineCoreEventType]
-    whole = EngineCoreOutput(
+    output = EngineCoreOutput(
         "r",
         [7],
-        new_prompt_logprobs_tensors=LogprobsTensors(one, one, one[0]),
-        prompt_token_id_logprobs=one,
+        new_prompt_logprobs_tensors=LogprobsTensors(zeros, zeros, zeros[0]),
+        prompt_token_id_logprobs=zeros,
         prefill_stats=PrefillStats(),
         finish_reason=FinishReason.STOP,
         stop_reason=7,
         events=events,
     )
     if not has(V0_36):
-        whole.new_logprobs = LogprobsLists(np.zeros((1, 1)), np.zeros((1, 1)), np.zeros(1))
-    before = {name: getattr(whole, name) for name in whole.__struct_fields__}
-    strip_prefill_results(whole)
-    changed = {name for name, value in before.items() if getattr(whole, name) is not value}
+        output.new_logprobs = LogprobsLists(np.zeros((1, 1)), np.zeros((1, 1)), np.zeros(1))
+    before = {name: getattr(output, name) for name in output.__struct_fields__}
+    strip_prefill_results(output)
+    changed = {name for name, value in before.items() if getattr(output, name) is not value}
     assert changed == WITH_THE_FIRST_TOKEN | {"events"}
-    assert all(getattr(whole, name) is None for name in WITH_THE_FIRST_TOKEN)
-    assert whole.events == events[1:], "vLLM would take the time in the queue from the second one: less than none"
+    assert all(getattr(output, name) is None for name in WITH_THE_FIRST_TOKEN)
+    assert output.events == events[1:], "with a second QUEUED event, vLLM would compute a negative queue time"
 
 
-def test_every_parameter_of_a_request_is_known() -> None:
-    known = SCORES_THE_PROMPT | GOES_ON_WITH_THE_OUTPUT | OF_THE_FRONT_END
+def test_every_sampling_parameter_is_classified() -> None:
+    known = PROMPT_LOGPROB_PARAMS | KEPT_ON_RESUME | FRONT_END_PARAMS
     assert fields(SamplingParams, known) == known
 
 
 @pytest.mark.parametrize("skip_clone", [False, True])
-def test_a_request_with_output_asks_for_no_scores_of_its_prompt(skip_clone: bool) -> None:
+def test_resumed_request_drops_prompt_logprobs(skip_clone: bool) -> None:
     ids = np.zeros((2, 1), dtype=np.int64)
     fields = {"prompt_logprob_token_ids": ids, "prompt_logprob_start": 1, "logprobs": 2, "seed": 5}
     params = SamplingParams(prompt_logprobs=1, skip_clone=skip_clone, extra_args={"a": 1}, **fields)
     resumed = make_resume_params(params, [7])
     decoded = MsgpackDecoder(SamplingParams).decode(MsgpackEncoder().encode(resumed))  # as it reaches another rank
     expected = {**msgspec.structs.asdict(params), "extra_args": {"a": 1, RESUME_KEY: [7]}}
-    expected |= dict.fromkeys(SCORES_THE_PROMPT, None) | {"skip_reading_prefix_cache": False}
-    for found in (resumed, decoded):
-        assert msgspec.structs.asdict(found) == expected
-    assert (params.prompt_logprobs, params.skip_reading_prefix_cache) == (1, True), "it may have to start from nothing"
+    expected |= dict.fromkeys(PROMPT_LOGPROB_PARAMS, None) | {"skip_reading_prefix_cache": False}
+    for result in (resumed, decoded):
+        assert msgspec.structs.asdict(result) == expected
+    assert (params.prompt_logprobs, params.skip_reading_prefix_cache) == (1, True), "the original may be needed again"
 
 
-def test_only_scores_of_the_prompt_keep_a_request_from_the_cache() -> None:
-    for asked in (None, True, False):
+def test_resume_keeps_an_explicit_skip_reading_prefix_cache() -> None:
+    for requested in (None, True, False):
         assert make_resume_params(
-            SamplingParams(skip_reading_prefix_cache=asked), [7]
-        ).skip_reading_prefix_cache is bool(asked)
+            SamplingParams(skip_reading_prefix_cache=requested), [7]
+        ).skip_reading_prefix_cache is bool(requested)

@@ -1,4 +1,4 @@
-"""A grammar goes on where it was, in vLLM's real schedulers and with its real grammars, without a model."""
+"""The grammar of a resumed request continues at the right state, with vLLM's real schedulers and backends."""
 
 from __future__ import annotations
 
@@ -41,35 +41,35 @@ CASES = [
     ("xgrammar", GRAMMAR, "123;456"),
     ("xgrammar", GRAMMAR, "123;4"),
     ("xgrammar", SCHEMA, "[1,23,4"),
-    ("xgrammar", {"grammar": choice_as_grammar(CHOICE["choice"])}, "abc"),  # as vLLM's front end hands it on
+    ("xgrammar", {"grammar": choice_as_grammar(CHOICE["choice"])}, "abc"),  # as vLLM's front end converts it
     ("xgrammar", SHORT, "12<eos>ab"),
     ("outlines", GRAMMAR, "123;4"),
     ("outlines", SCHEMA, "[1,23,4"),
     ("outlines", CHOICE, "abc"),
     ("outlines", SHORT, "12<eos>ab"),
 ]
-"""Of the other backends, one does not know the bundled model's tokenizer, and one does not know this vLLM."""
+"""Of the other backends, one does not support the bundled model's tokenizer, and one does not support this vLLM."""
 
-KINDS = [ElasticScheduler, ElasticAsyncScheduler]
+SCHEDULERS = [ElasticScheduler, ElasticAsyncScheduler]
 
 
 class Bench:
-    """A scheduler, and the requests that are put into it."""
+    """A scheduler with helpers for structured output requests."""
 
-    def __init__(self, config: VllmConfig, kind: type[ElasticScheduler], backend: str = "xgrammar") -> None:
+    def __init__(self, config: VllmConfig, scheduler_cls: type[ElasticScheduler], backend: str = "xgrammar") -> None:
         config.cache_config.num_gpu_blocks = 64
         self.manager = StructuredOutputManager(config)
-        self.scheduler = kind(config, cache(64, attention(BLOCK)), self.manager, BLOCK)
+        self.scheduler = scheduler_cls(config, cache(64, attention(BLOCK)), self.manager, BLOCK)
         self._backend = backend
 
     def tokens(self, text: str) -> list[int]:
         return list(self.manager.tokenizer.encode(text, add_special_tokens=False))
 
     def admit(self, grammar: dict[str, Any], output: Sequence[int] = (), name: str = "request") -> Request:
-        """As the engine core does, and wait for the grammar."""
-        wanted = StructuredOutputsParams(**grammar)
-        wanted._backend = self._backend
-        params = SamplingParams(max_tokens=64, ignore_eos=True, structured_outputs=wanted)
+        """Add a request as the engine core does, and wait for its grammar."""
+        structured = StructuredOutputsParams(**grammar)
+        structured._backend = self._backend
+        params = SamplingParams(max_tokens=64, ignore_eos=True, structured_outputs=structured)
         hasher = get_request_block_hasher(BLOCK, sha256)
         request = Request(
             name, PROMPT, make_resume_params(params, output) if output else params, None, block_hasher=hasher
@@ -83,14 +83,14 @@ class Bench:
         return request
 
     def step(self, token: int | None = None) -> tuple[SchedulerOutput, Any]:
-        """One step of all requests, which is completed with a token for each unless there is none."""
-        planned = self.scheduler.schedule()
+        """Schedule a step, and complete it with `token` for each request unless that is None."""
+        scheduled = self.scheduler.schedule()
         if token is None:
-            return planned, None
-        return planned, self.scheduler.update_from_output(planned, sampled(planned, [token]))
+            return scheduled, None
+        return scheduled, self.scheduler.update_from_output(scheduled, sampled(scheduled, [token]))
 
-    def lived(self, grammar: dict[str, Any], output: Sequence[int], name: str = "lived") -> Request:
-        """A request that has got this output here, token by token."""
+    def generate(self, grammar: dict[str, Any], output: Sequence[int], name: str = "generated") -> Request:
+        """Return a request that has generated `output` here, token by token."""
         request = self.admit(grammar, name=name)
         for token in output:
             self.step(token)
@@ -98,10 +98,10 @@ class Bench:
         return request
 
     def mask(self, request: Request) -> list[int]:
-        """What the next token of a request may be, as bits."""
-        found = self.manager.grammar_bitmask({request.request_id: request}, [request.request_id], {})
-        assert found is not None
-        return [int(word) for word in np.asarray(found)[0]]
+        """Return the bitmask for a request's next token."""
+        bitmask = self.manager.grammar_bitmask({request.request_id: request}, [request.request_id], {})
+        assert bitmask is not None
+        return [int(word) for word in np.asarray(bitmask)[0]]
 
     def allows(self, request: Request) -> str:
         words = self.mask(request)
@@ -112,35 +112,35 @@ class Bench:
 @pytest.fixture(scope="module")
 def config() -> VllmConfig:
     init_none_hash(sha256)
-    arguments = EngineArgs(str(BUNDLED_MODEL), block_size=BLOCK, max_model_len=512, enforce_eager=True)
-    return arguments.create_engine_config()
+    args = EngineArgs(str(BUNDLED_MODEL), block_size=BLOCK, max_model_len=512, enforce_eager=True)
+    return args.create_engine_config()
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("scheduler_cls", SCHEDULERS)
 @pytest.mark.parametrize(("backend", "grammar", "text"), CASES)
-def test_it_allows_what_it_would_have_allowed(
-    config: VllmConfig, kind: type[ElasticScheduler], backend: str, grammar: dict[str, Any], text: str
+def test_resumed_grammar_has_the_same_mask(
+    config: VllmConfig, scheduler_cls: type[ElasticScheduler], backend: str, grammar: dict[str, Any], text: str
 ) -> None:
-    bench = Bench(config, kind, backend)
+    bench = Bench(config, scheduler_cls, backend)
     output = bench.tokens(text)
-    lived = bench.lived(grammar, output)
+    generated = bench.generate(grammar, output)
     resumed = bench.admit(grammar, output, "resumed")
-    assert resumed.num_output_tokens == 0, "it waits for its grammar"
-    planned, _ = bench.step()
-    assert "resumed" in planned.num_scheduled_tokens
+    assert resumed.num_output_tokens == 0, "the output is withheld until the grammar is ready"
+    scheduled, _ = bench.step()
+    assert "resumed" in scheduled.num_scheduled_tokens
     assert list(resumed.output_token_ids) == output
     assert (resumed.num_preemptions, resumed.prefill_stats) == (1, None)
-    assert bench.mask(resumed) == bench.mask(lived)
+    assert bench.mask(resumed) == bench.mask(generated)
 
 
-def test_the_mask_tells_where_it_is(config: VllmConfig) -> None:
+def test_mask_reflects_the_resumed_position(config: VllmConfig) -> None:
     bench = Bench(config, ElasticScheduler)
     request = bench.admit(GRAMMAR, bench.tokens("123;456"))
     bench.step()
     assert bench.allows(request) == ";"
 
 
-def test_it_goes_on_where_no_thread_can_be_started(config: VllmConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_works_without_new_threads(config: VllmConfig, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(_thread: threading.Thread) -> None:
         raise RuntimeError("can't start new thread")
 
@@ -151,30 +151,28 @@ def test_it_goes_on_where_no_thread_can_be_started(config: VllmConfig, monkeypat
     assert bench.allows(request) == "ad"
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_request_that_starts_over_is_not_fed_again(config: VllmConfig, kind: type[ElasticScheduler]) -> None:
-    bench = Bench(config, kind)
+@pytest.mark.parametrize("scheduler_cls", SCHEDULERS)
+def test_rollback_does_not_feed_the_grammar_again(config: VllmConfig, scheduler_cls: type[ElasticScheduler]) -> None:
+    bench = Bench(config, scheduler_cls)
     request = bench.admit(GRAMMAR, bench.tokens("12"))
     bench.step(bench.tokens("3")[0])
     for _ in range(2):
         bench.step()
         bench.scheduler.roll_back_steps()
-    planned, _ = bench.step()
-    assert [one.req_id for one in planned.scheduled_new_reqs] == ["request"]
+    scheduled, _ = bench.step()
+    assert [item.req_id for item in scheduled.scheduled_new_reqs] == ["request"]
     assert list(request.output_token_ids) == bench.tokens("123")
     assert bench.allows(request) == ";"
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_request_that_starts_over_while_its_grammar_is_compiled(
-    config: VllmConfig, kind: type[ElasticScheduler]
-) -> None:
-    bench = Bench(config, kind)
+@pytest.mark.parametrize("scheduler_cls", SCHEDULERS)
+def test_rollback_while_the_grammar_compiles(config: VllmConfig, scheduler_cls: type[ElasticScheduler]) -> None:
+    bench = Bench(config, scheduler_cls)
     request = bench.admit(GRAMMAR, bench.tokens("123"))
-    wanted = request.structured_output_request
-    assert wanted is not None
-    compiled, compiling = wanted.grammar, Future[Any]()
-    wanted.grammar = compiling
+    structured = request.structured_output_request
+    assert structured is not None
+    compiled, compiling = structured.grammar, Future[Any]()
+    structured.grammar = compiling
     assert not bench.step()[0].num_scheduled_tokens
     bench.scheduler.roll_back_steps()
     assert not bench.step()[0].num_scheduled_tokens
@@ -184,27 +182,27 @@ def test_a_request_that_starts_over_while_its_grammar_is_compiled(
     assert bench.allows(request) == ";"
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_output_that_the_grammar_rejects_ends_the_request(config: VllmConfig, kind: type[ElasticScheduler]) -> None:
-    bench = Bench(config, kind)
+@pytest.mark.parametrize("scheduler_cls", SCHEDULERS)
+def test_rejected_output_fails_only_that_request(config: VllmConfig, scheduler_cls: type[ElasticScheduler]) -> None:
+    bench = Bench(config, scheduler_cls)
     other = bench.admit(GRAMMAR, name="other")
     with capture_logs() as logs:
         request = bench.admit(GRAMMAR, bench.tokens("12a4"))
-        bench.step()  # another may be planned before the output of the first is there
-        if kind is ElasticScheduler:
+        bench.step()  # an async scheduler can schedule another step before this one's output
+        if scheduler_cls is ElasticScheduler:
             bench.scheduler.roll_back_steps()
         _, outputs = bench.step(bench.tokens("5")[0])
-    told = {"event": "grammar_rejects_output", "log_level": "error", "request": "request", "accepted": 2}
-    assert logs == [told], "it is tried once"
-    ended = [one for one in outputs[0].outputs if one.finish_reason is not None]
-    assert [(one.request_id, one.finish_reason) for one in ended] == [("request", FinishReason.ERROR)]
+    expected = {"event": "grammar_rejects_output", "log_level": "error", "request": "request", "accepted": 2}
+    assert logs == [expected], "the output is only fed once"
+    ended = [item for item in outputs[0].outputs if item.finish_reason is not None]
+    assert [(item.request_id, item.finish_reason) for item in ended] == [("request", FinishReason.ERROR)]
     assert request.status == RequestStatus.FINISHED_ERROR
     assert list(bench.scheduler.requests) == ["other"]
     assert list(other.output_token_ids) == bench.tokens("5")
 
 
 class Reasoner:
-    """Ends its section with the first `~`."""
+    """A reasoning parser whose section ends at the first `~`."""
 
     def __init__(self, tokenizer: Any, **_: Any) -> None:
         (self._end,) = tokenizer.encode("~", add_special_tokens=False)
@@ -212,7 +210,7 @@ class Reasoner:
     implicit_reasoning_end_token_ids: frozenset[int] = frozenset()
 
     def find_reasoning_end(self, _: Sequence[int]) -> None:
-        """Not by token id alone."""
+        """Decline to find the end by token id alone."""
 
     def is_reasoning_end(self, token_ids: Sequence[int]) -> bool:
         return self._end in token_ids
@@ -222,35 +220,35 @@ class Reasoner:
 
 
 @pytest.mark.parametrize(("text", "ended"), [("abc", False), ("abc~", True), ("abc~123;4", True)])
-def test_reasoning_is_no_part_of_it(config: VllmConfig, text: str, ended: bool) -> None:
+def test_reasoning_is_not_fed_to_the_grammar(config: VllmConfig, text: str, ended: bool) -> None:
     bench = Bench(config, ElasticScheduler)
     bench.manager.reasoner_cls = Reasoner
     output = bench.tokens(text)
-    lived = bench.lived(GRAMMAR, output)
+    generated = bench.generate(GRAMMAR, output)
     resumed = bench.admit(GRAMMAR, output, "resumed")
     bench.step()
-    assert bench.mask(resumed) == bench.mask(lived)
+    assert bench.mask(resumed) == bench.mask(generated)
     assert (len(bench.allows(resumed)) == 10) is ended
 
 
 @pytest.mark.parametrize("ended", [False, True])
-def test_long_thinking_holds_up_nobody(config: VllmConfig, ended: bool) -> None:
-    """Its parser reads all that came before, each time that it is asked."""
+def test_long_reasoning_is_scanned_in_the_background(config: VllmConfig, ended: bool) -> None:
+    """The parser rereads all earlier tokens on each call."""
     bench = Bench(config, ElasticScheduler)
-    bench.manager.reasoner_cls = Reader
-    asked = Reader.asked = []
+    bench.manager.reasoner_cls = RecordingReasoner
+    calls = RecordingReasoner.calls = []
     output = bench.tokens("ab" * 4000 + ("~123;4" if ended else ""))
     resumed = bench.admit(GRAMMAR, output)
-    assert all(thread is not threading.main_thread() for thread, _ in asked)
-    if VLLM.has_runner_v1:  # vLLM 0.35 asks parsers of this kind about each token, whatever it is given at once
-        assert sum(read for _, read in asked) < 200 * len(output)
+    assert all(thread is not threading.main_thread() for thread, _ in calls)
+    if VLLM.has_runner_v1:  # vLLM 0.35 calls such parsers for each token, even if it gets a chunk
+        assert sum(read for _, read in calls) < 200 * len(output)
     bench.step()
     assert list(resumed.output_token_ids) == output
     assert (len(bench.allows(resumed)) == 10) is ended
 
 
-class Rethinker(Reasoner):
-    """Goes by the last mark that it is shown, as Kimi K3's parser does. The token for unknown text begins a section."""
+class LastMarkerReasoner(Reasoner):
+    """Only considers the last marker, like Kimi K3's parser. The unknown token begins a section."""
 
     BEGIN = 2
 
@@ -258,34 +256,34 @@ class Rethinker(Reasoner):
         return [token for token in delta if token in (self._end, self.BEGIN)][-1:] == [self._end]
 
 
-def test_the_first_end_of_reasoning_counts_though_more_of_it_follows(config):
+def test_first_end_of_reasoning_counts_even_if_more_follows(config):
     bench = Bench(config, ElasticScheduler)
-    bench.manager.reasoner_cls = Rethinker
-    grammar, output = {"regex": "1[^;]*;"}, [*bench.tokens("ab~1"), Rethinker.BEGIN]
-    lived = bench.lived(grammar, output)
+    bench.manager.reasoner_cls = LastMarkerReasoner
+    grammar, output = {"regex": "1[^;]*;"}, [*bench.tokens("ab~1"), LastMarkerReasoner.BEGIN]
+    generated = bench.generate(grammar, output)
     resumed = bench.admit(grammar, output, "resumed")
     bench.step()
     assert resumed.structured_output_request.reasoning_ended
-    assert bench.mask(resumed) == bench.mask(lived)
+    assert bench.mask(resumed) == bench.mask(generated)
 
 
-class Reader(Reasoner):
-    asked: ClassVar[list[tuple[threading.Thread, int]]] = []
+class RecordingReasoner(Reasoner):
+    calls: ClassVar[list[tuple[threading.Thread, int]]] = []
 
     def is_reasoning_end(self, token_ids: Sequence[int]) -> bool:
-        self.asked.append((threading.current_thread(), len(token_ids)))
+        self.calls.append((threading.current_thread(), len(token_ids)))
         return super().is_reasoning_end(token_ids)
 
 
-def test_each_request_has_the_grammar_library_that_was_chosen_for_it(config: VllmConfig) -> None:
-    """Whatever another rank was asked for first."""
+def test_each_request_uses_its_own_backend(config: VllmConfig) -> None:
+    """The result must not depend on which backend a rank saw first."""
     bench = Bench(config, ElasticScheduler, "outlines")
     output = bench.tokens("[1,2")
-    lived = bench.lived(SCHEMA, output)
-    bench.scheduler.finish_requests("lived", RequestStatus.FINISHED_ABORTED)
+    generated = bench.generate(SCHEMA, output)
+    bench.scheduler.finish_requests("generated", RequestStatus.FINISHED_ABORTED)
     bench._backend = "xgrammar"
-    other = bench.lived(SCHEMA, output, "other")
-    libraries = [type(one.structured_output_request.grammar).__name__ for one in (lived, other)]  # type: ignore[union-attr]
-    assert libraries == ["OutlinesGrammar", "XgrammarGrammar"]
+    other = bench.generate(SCHEMA, output, "other")
+    grammar_types = [type(item.structured_output_request.grammar).__name__ for item in (generated, other)]  # type: ignore[union-attr]
+    assert grammar_types == ["OutlinesGrammar", "XgrammarGrammar"]
     alone = Bench(config, ElasticScheduler, "xgrammar")
-    assert bench.mask(other) == alone.mask(alone.lived(SCHEMA, output))
+    assert bench.mask(other) == alone.mask(alone.generate(SCHEMA, output))

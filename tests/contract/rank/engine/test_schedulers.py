@@ -1,4 +1,4 @@
-"""What becomes of steps in flight when their group ends: vLLM's real schedulers and KV cache, without a model."""
+"""Rollback of steps in flight, and scheduling of migrated requests, with vLLM's real schedulers but no model."""
 
 from __future__ import annotations
 
@@ -52,13 +52,13 @@ def first_hash() -> None:
 
 @pytest.fixture(scope="module")
 def config() -> VllmConfig:
-    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, enforce_eager=True)
-    return arguments.create_engine_config()
+    args = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, enforce_eager=True)
+    return args.create_engine_config()
 
 
-def make(kind: type[ElasticScheduler], config: VllmConfig, blocks: int = 64) -> ElasticScheduler:
+def make_scheduler(scheduler_cls: type[ElasticScheduler], config: VllmConfig, blocks: int = 64) -> ElasticScheduler:
     config.cache_config.num_gpu_blocks = blocks
-    return kind(config, cache(blocks, attention(BLOCK)), StructuredOutputManager(config), BLOCK)
+    return scheduler_cls(config, cache(blocks, attention(BLOCK)), StructuredOutputManager(config), BLOCK)
 
 
 def request(name: str, **fields: Any) -> Request:
@@ -68,21 +68,21 @@ def request(name: str, **fields: Any) -> Request:
 
 
 def complete(scheduler: ElasticScheduler, step: SchedulerOutput, token: int) -> None:
-    """The output of a step comes back: one token for each request."""
+    """Complete a step with one token for each request."""
     scheduler.update_from_output(step, sampled(step, [token]))
 
 
 def cached_tokens(scheduler: ElasticScheduler) -> int:
-    """How much of the prompt the cache offers to a request that comes now."""
+    """Return how many tokens of the prompt the prefix cache offers to a new request."""
     _, tokens, *_ = scheduler.kv_cache_manager.get_computed_blocks(request("probe"))
     return int(tokens)
 
 
-@pytest.mark.parametrize(("kind", "in_flight"), [(ElasticScheduler, 1), (ElasticAsyncScheduler, 2)])
-def test_requests_keep_what_came_back_and_nothing_else(
-    kind: type[ElasticScheduler], in_flight: int, config: VllmConfig
+@pytest.mark.parametrize(("scheduler_cls", "in_flight"), [(ElasticScheduler, 1), (ElasticAsyncScheduler, 2)])
+def test_rollback_keeps_only_completed_output(
+    scheduler_cls: type[ElasticScheduler], in_flight: int, config: VllmConfig
 ) -> None:
-    scheduler = make(kind, config)
+    scheduler = make_scheduler(scheduler_cls, config)
     scheduler.add_request(kept := request("kept"))
     for token in (1, 2):
         complete(scheduler, scheduler.schedule(), token)
@@ -103,9 +103,9 @@ def test_requests_keep_what_came_back_and_nothing_else(
     assert list(kept.output_token_ids) == [1, 2, 3]
 
 
-@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
-def test_slow_scheduler_work_is_announced_while_it_runs(kind, config, monkeypatch):
-    scheduler, steps, busy = make(kind, config), StepTracker(NullHeartbeatPage()), []
+@pytest.mark.parametrize("scheduler_cls", [ElasticScheduler, ElasticAsyncScheduler])
+def test_slow_scheduler_work_is_announced_while_it_runs(scheduler_cls, config, monkeypatch):
+    scheduler, steps, busy = make_scheduler(scheduler_cls, config), StepTracker(NullHeartbeatPage()), []
     steps.track_requests(scheduler.requests)
     scheduler.steps = steps
     monkeypatch.setattr(StepCostModel, "estimate_scheduling_s", lambda _, requests, tokens: tokens / 10)
@@ -123,23 +123,23 @@ def test_slow_scheduler_work_is_announced_while_it_runs(kind, config, monkeypatc
 
 
 def test_bitmasks_are_announced_and_skipped_after_a_fence(config, monkeypatch):
-    scheduler, step = make(ElasticScheduler, config), SimpleNamespace(has_structured_output_requests=True)
+    scheduler, step = make_scheduler(ElasticScheduler, config), SimpleNamespace(has_structured_output_requests=True)
     monkeypatch.setattr(Scheduler, "get_grammar_bitmask", lambda self, _: self.steps.busy_s)
     assert scheduler.get_grammar_bitmask(step) == MAX_BUSY_EXTENSION_S
     scheduler.is_fenced = lambda: True
     assert (scheduler.get_grammar_bitmask(step), scheduler.steps.busy_s) == (None, 0)
 
 
-def order_of_admission(policy, *arrivals):
-    """With one seat. Each of `arrivals`: name, when it came to the server, tokens that its client has, priority."""
-    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=1, scheduling_policy=policy)
-    scheduler = make(ElasticScheduler, arguments.create_engine_config())
-    for name, came, output, priority in arrivals:
-        one = request(name)
-        one.arrival_time, one.priority = came, priority
-        one.sampling_params = make_resume_params(one.sampling_params, output)
-        restore_output_tokens(one)
-        scheduler.add_request(one)
+def admission_sequence(policy, *arrivals):
+    """Return the sequence in which one batch slot admits `arrivals`: (name, arrival time, output, priority)."""
+    args = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=1, scheduling_policy=policy)
+    scheduler = make_scheduler(ElasticScheduler, args.create_engine_config())
+    for name, arrival_time, output, priority in arrivals:
+        req = request(name)
+        req.arrival_time, req.priority = arrival_time, priority
+        req.sampling_params = make_resume_params(req.sampling_params, output)
+        restore_output_tokens(req)
+        scheduler.add_request(req)
     admitted = []
     for _ in arrivals:
         step = scheduler.schedule()
@@ -149,70 +149,69 @@ def order_of_admission(policy, *arrivals):
     return admitted
 
 
-def test_requests_that_move_here_keep_their_turn():
+def test_migrated_requests_are_sorted_into_the_queue():
     waited, begun, begun_later = (retry_attempt_id(name, 2) for name in ("waited", "begun", "begun later"))
     own = ("old", 1, [], 0), ("young", 3, [], 0)
     moved = (waited, 2, [], 0), (begun_later, 5, [7], 0), (begun, 4, [7, 8], 0)
-    assert order_of_admission("fcfs", *own, *moved) == [begun, begun_later, "old", waited, "young"]
+    assert admission_sequence("fcfs", *own, *moved) == [begun, begun_later, "old", waited, "young"]
 
 
-def test_answers_of_this_rank_lead_and_short_ones_that_moved_come_next():
-    """In steps of 64 tokens."""
+def test_own_streams_go_first_then_short_migrated_ones():
     long, short = (retry_attempt_id(name, 2) for name in ("long", "short"))
-    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=1, max_num_batched_tokens=64)
-    scheduler = make(ElasticScheduler, arguments.create_engine_config())
+    args = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=1, max_num_batched_tokens=64)
+    scheduler = make_scheduler(ElasticScheduler, args.create_engine_config())
     for name, tokens in ((long, 30), (short, 2), ("own", 40)):
-        one = request(name)
-        one.sampling_params = make_resume_params(one.sampling_params, [7] * tokens)
-        restore_output_tokens(one)
-        scheduler.add_request(one)
+        req = request(name)
+        req.sampling_params = make_resume_params(req.sampling_params, [7] * tokens)
+        restore_output_tokens(req)
+        scheduler.add_request(req)
     assert list(scheduler.schedule().num_scheduled_tokens) == ["own"]
-    assert [one.request_id for one in scheduler.waiting] == [short, long]
+    assert [req.request_id for req in scheduler.waiting] == [short, long]
 
 
 @needs(V0_35)
-def test_no_request_passes_an_answer_that_has_moved_for_what_the_cache_has_of_it():
+def test_cached_prefix_does_not_overtake_a_migrated_stream():
     window = {"cache_aware_admission_window": 8, "cache_aware_admission_threshold": 0.0}
-    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=1, **window)
-    scheduler = make(ElasticScheduler, arguments.create_engine_config())
+    args = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=1, **window)
+    scheduler = make_scheduler(ElasticScheduler, args.create_engine_config())
     params = SamplingParams(max_tokens=64)
 
     def uncached(name, first, own):
-        one = Request(name, [first] * 40, own, None, block_hasher=get_request_block_hasher(BLOCK, sha256))
-        restore_output_tokens(one)
-        return one
+        req = Request(name, [first] * 40, own, None, block_hasher=get_request_block_hasher(BLOCK, sha256))
+        restore_output_tokens(req)
+        return req
 
     moved, admitted = retry_attempt_id("moved", 2), []
     others = uncached("plain", 5, params), request("cached"), uncached(moved, 6, make_resume_params(params, [7]))
-    for coming in ([request("first")], others, (), ()):
-        for one in coming:
-            scheduler.add_request(one)
+    for arrivals in ([request("first")], others, (), ()):
+        for req in arrivals:
+            scheduler.add_request(req)
         complete(scheduler, step := scheduler.schedule(), 1)
         admitted += step.num_scheduled_tokens
         scheduler.finish_requests(admitted[-1], RequestStatus.FINISHED_ABORTED)
     assert admitted == ["first", moved, "cached", "plain"]
 
 
-def test_the_queue_is_that_of_vllm_while_no_request_moves():
-    assert order_of_admission("fcfs", ("a~", 2, [], 0), ("3", 1, [], 0), ("c~2-ab", 0, [], 0)) == ["a~", "3", "c~2-ab"]
+def test_queue_is_not_reordered_without_migrations():
+    assert admission_sequence("fcfs", ("a~", 2, [], 0), ("3", 1, [], 0), ("c~2-ab", 0, [], 0)) == ["a~", "3", "c~2-ab"]
 
 
-def test_priorities_count_for_requests_that_move_too():
+def test_priorities_apply_to_migrated_requests():
     moved = retry_attempt_id("moved", 2)
     arrivals = ("low", 1, [], 2), ("high", 3, [], 0), (moved, 2, [7], 1)
-    assert order_of_admission("priority", *arrivals) == ["high", moved, "low"]
+    assert admission_sequence("priority", *arrivals) == ["high", moved, "low"]
 
 
-@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
-def test_the_cache_offers_nothing_that_was_planned_before_an_urgent_request_took_the_room(kind):
-    """The third part of a prompt gets the last two blocks, and the urgent request needs one in the same step."""
+@pytest.mark.parametrize("scheduler_cls", [ElasticScheduler, ElasticAsyncScheduler])
+def test_blocks_of_a_request_preempted_by_priority_leave_the_cache(scheduler_cls):
+    """The third chunk of a prompt gets the last two blocks, and the urgent request needs one in the same step."""
     flags = {"scheduling_policy": "priority", "long_prefill_token_threshold": 2 * BLOCK}
-    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_batched_tokens=4 * BLOCK, **flags)
-    scheduler = make(kind, arguments.create_engine_config(), blocks=11)
+    args = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_batched_tokens=4 * BLOCK, **flags)
+    scheduler = make_scheduler(scheduler_cls, args.create_engine_config(), blocks=11)
     params, hasher = SamplingParams(max_tokens=8, ignore_eos=True), get_request_block_hasher(BLOCK, sha256)
     long = Request("long", list(range(9 * BLOCK)), params, None, priority=1, block_hasher=hasher)
-    for one in (long, Request("urgent", [7] * 2 * BLOCK, params, None, block_hasher=hasher)):
-        scheduler.add_request(one)
+    for req in (long, Request("urgent", [7] * 2 * BLOCK, params, None, block_hasher=hasher)):
+        scheduler.add_request(req)
         step = scheduler.schedule()
         output = sampled(step, [])
         output.sampled_token_ids = [[1] if name == "urgent" else [] for name in output.req_ids]
@@ -222,9 +221,9 @@ def test_the_cache_offers_nothing_that_was_planned_before_an_urgent_request_took
     assert offered == 6 * BLOCK
 
 
-def test_void_steps_do_not_count_towards_the_last_token(config: VllmConfig) -> None:
-    """vLLM plans no step behind those that are sure to end a request."""
-    scheduler = make(ElasticAsyncScheduler, config)
+def test_aborted_steps_do_not_count_toward_max_tokens(config: VllmConfig) -> None:
+    """vLLM schedules no step after those that are certain to finish a request."""
+    scheduler = make_scheduler(ElasticAsyncScheduler, config)
     scheduler.add_request(kept := request("kept"))
     complete(scheduler, scheduler.schedule(), 1)
     for _ in range(kept.max_tokens):
@@ -232,32 +231,32 @@ def test_void_steps_do_not_count_towards_the_last_token(config: VllmConfig) -> N
         scheduler.roll_back_steps()
 
 
-@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
-def test_the_cache_offers_nothing_of_a_void_prefill(kind: type[ElasticScheduler], config: VllmConfig) -> None:
-    scheduler = make(kind, config)
-    scheduler.add_request(request("void"))
+@pytest.mark.parametrize("scheduler_cls", [ElasticScheduler, ElasticAsyncScheduler])
+def test_aborted_prefill_leaves_the_cache(scheduler_cls: type[ElasticScheduler], config: VllmConfig) -> None:
+    scheduler = make_scheduler(scheduler_cls, config)
+    scheduler.add_request(request("prefill"))
     scheduler.schedule()
-    assert cached_tokens(scheduler) == 3 * BLOCK, "vLLM offers blocks as soon as they are planned"
+    assert cached_tokens(scheduler) == 3 * BLOCK, "vLLM offers blocks as soon as they are scheduled"
     scheduler.roll_back_steps()
     assert cached_tokens(scheduler) == 0
 
 
 @pytest.mark.parametrize("completes", [False, True])
-def test_blocks_of_a_request_that_was_aborted_in_flight(completes: bool, config: VllmConfig) -> None:
-    scheduler = make(ElasticAsyncScheduler, config)
+def test_blocks_of_a_request_aborted_in_flight_stay_only_if_computed(completes: bool, config: VllmConfig) -> None:
+    scheduler = make_scheduler(ElasticAsyncScheduler, config)
     scheduler.add_request(request("aborted"))
     prefill = scheduler.schedule()
     scheduler.finish_requests("aborted", RequestStatus.FINISHED_ABORTED)
-    assert cached_tokens(scheduler) == 3 * BLOCK, "given up, and offered all the same"
+    assert cached_tokens(scheduler) == 3 * BLOCK, "freed blocks are still offered"
     if completes:
         complete(scheduler, prefill, 1)
     scheduler.roll_back_steps()
     assert cached_tokens(scheduler) == (3 * BLOCK if completes else 0)
 
 
-def test_a_request_preempted_in_flight_and_taken_up_again(config: VllmConfig) -> None:
-    """More of it is in flight than it counts as computed."""
-    scheduler = make(ElasticAsyncScheduler, config)
+def test_rollback_of_a_request_preempted_in_flight_and_readmitted(config: VllmConfig) -> None:
+    """The request has more tokens in flight than it counts as computed."""
+    scheduler = make_scheduler(ElasticAsyncScheduler, config)
     scheduler.add_request(kept := request("kept"))
     complete(scheduler, scheduler.schedule(), 1)
     scheduler.schedule()
@@ -269,23 +268,23 @@ def test_a_request_preempted_in_flight_and_taken_up_again(config: VllmConfig) ->
     assert cached_tokens(scheduler) == 0
 
 
-@pytest.mark.parametrize(("kind", "in_flight"), [(ElasticScheduler, 1), (ElasticAsyncScheduler, 2)])
-def test_a_prompt_is_scored_until_its_client_has_the_scores(
-    kind: type[ElasticScheduler], in_flight: int, config: VllmConfig
+@pytest.mark.parametrize(("scheduler_cls", "in_flight"), [(ElasticScheduler, 1), (ElasticAsyncScheduler, 2)])
+def test_prompt_logprobs_are_recomputed_until_delivered(
+    scheduler_cls: type[ElasticScheduler], in_flight: int, config: VllmConfig
 ) -> None:
-    scheduler = make(kind, config)
+    scheduler = make_scheduler(scheduler_cls, config)
     scheduler.add_request(request("cached"))
     complete(scheduler, scheduler.schedule(), 1)
     scheduler.finish_requests("cached", RequestStatus.FINISHED_ABORTED)
     scheduler.add_request(scored := request("scored", prompt_logprobs=1))
 
-    def begin_again() -> tuple[int | None, int]:
-        """What the worker is asked for when it meets the request anew, and how much of it the cache gives."""
+    def readmit() -> tuple[int | None, int]:
+        """Return the `prompt_logprobs` and the computed tokens with which the worker gets the request again."""
         (new,) = scheduler.schedule().scheduled_new_reqs
         assert new.sampling_params is not None
         return new.sampling_params.prompt_logprobs, new.num_computed_tokens
 
-    assert begin_again() == (1, 0), "from the cache come no scores"
+    assert readmit() == (1, 0), "the prefix cache has no logprobs"
     scheduler.roll_back_steps()
     step = scheduler.schedule()
     assert [new.num_computed_tokens for new in step.scheduled_new_reqs] == [0]
@@ -293,16 +292,16 @@ def test_a_prompt_is_scored_until_its_client_has_the_scores(
     for _ in range(in_flight):
         scheduler.schedule()
     scheduler.roll_back_steps()
-    assert begin_again() == (None, len(PROMPT))
+    assert readmit() == (None, len(PROMPT))
     assert list(scored.output_token_ids) == [1]
 
 
 @pytest.mark.parametrize("caches", [True, False])
-@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
-def test_requests_go_on_with_their_blocks(kind: type[ElasticScheduler], caches: bool, config: VllmConfig) -> None:
-    """Nothing of them is computed again, and they come first and alone, in the order of before."""
+@pytest.mark.parametrize("scheduler_cls", [ElasticScheduler, ElasticAsyncScheduler])
+def test_aborted_step_keeps_kv_blocks(scheduler_cls: type[ElasticScheduler], caches: bool, config: VllmConfig) -> None:
+    """Nothing is recomputed, and the requests get the first step to themselves, in their previous sequence."""
     with override_attrs(config.cache_config, enable_prefix_caching=caches):
-        scheduler = make(kind, config)
+        scheduler = make_scheduler(scheduler_cls, config)
     names = ["first", "second"]
     for name in names:
         scheduler.add_request(request(name))
@@ -314,7 +313,7 @@ def test_requests_go_on_with_their_blocks(kind: type[ElasticScheduler], caches: 
     scheduler.roll_back_steps()
     scheduler.add_request(request("new"))
     step, later = scheduler.schedule(), scheduler.schedule()
-    assert [new.req_id for new in step.scheduled_new_reqs] == names, "they get a token before a prompt is computed"
+    assert [new.req_id for new in step.scheduled_new_reqs] == names, "they get a token before any new prompt runs"
     assert [new.req_id for new in later.scheduled_new_reqs] == ["new"]
     assert [new.block_ids for new in step.scheduled_new_reqs] == blocks
     assert [step.num_scheduled_tokens[name] for name in names] == [1, 1]
@@ -324,9 +323,9 @@ def test_requests_go_on_with_their_blocks(kind: type[ElasticScheduler], caches: 
 
 
 @pytest.mark.parametrize("in_one_step", [True, False])
-def test_a_request_with_blocks_that_another_was_to_fill_starts_over(in_one_step: bool, config: VllmConfig) -> None:
-    """The cache offers what the first is to compute to the second, in the same step or in one behind it."""
-    scheduler = make(ElasticAsyncScheduler, config)
+def test_request_that_shared_unwritten_blocks_starts_over(in_one_step: bool, config: VllmConfig) -> None:
+    """The cache offers the first request's uncomputed blocks to the second, in the same step or the next."""
+    scheduler = make_scheduler(ElasticAsyncScheduler, config)
     scheduler.add_request(request("first"))
     if not in_one_step:
         scheduler.schedule()
@@ -336,16 +335,16 @@ def test_a_request_with_blocks_that_another_was_to_fill_starts_over(in_one_step:
     step = scheduler.schedule()
     assert [new.num_computed_tokens for new in step.scheduled_new_reqs] == [0, 3 * BLOCK]
     first, second = (new.block_ids[0][:3] for new in step.scheduled_new_reqs)
-    assert first == second, "which the first computes now"
+    assert first == second, "the first request now computes the shared blocks"
 
 
-def test_blocks_that_void_steps_have_written_to_are_cleaned(config: VllmConfig) -> None:
-    """On a device, where such a step goes on with whatever an aborted collective hands on."""
-    scheduler = make(ElasticAsyncScheduler, config)
+def test_blocks_written_by_aborted_steps_are_sanitized(config: VllmConfig) -> None:
+    """On a GPU, an aborted step continues with whatever the collective returned."""
+    scheduler = make_scheduler(ElasticAsyncScheduler, config)
     scheduler.add_request(request("kept"))
     complete(scheduler, scheduler.schedule(), 1)
     scheduler.schedule()
-    assert not scheduler._needs_block_sanitizing, "on a CPU it has failed"
+    assert not scheduler._needs_block_sanitizing, "on CPU, an aborted step fails instead"
     scheduler._needs_block_sanitizing = True
     scheduler.roll_back_steps()
     (blocks,) = scheduler.kv_cache_manager.get_block_ids("kept")
@@ -354,23 +353,23 @@ def test_blocks_that_void_steps_have_written_to_are_cleaned(config: VllmConfig) 
     assert [step.new_block_ids_to_zero for step in (*steps, scheduler.schedule())] == [blocks[3:], blocks[3:], None]
 
 
-def test_blocks_that_something_else_writes_to_are_left_alone(config: VllmConfig) -> None:
-    scheduler = make(ElasticAsyncScheduler, config)
+def test_blocks_being_loaded_are_not_sanitized(config: VllmConfig) -> None:
+    scheduler = make_scheduler(ElasticAsyncScheduler, config)
     scheduler._needs_block_sanitizing = True
-    scheduler.add_request(one := request("loading"))
+    scheduler.add_request(req := request("loading"))
     complete(scheduler, scheduler.schedule(), 1)
     scheduler.schedule()
     scheduler.roll_back_steps()
-    one.status = RequestStatus.WAITING_FOR_REMOTE_KVS
+    req.status = RequestStatus.WAITING_FOR_REMOTE_KVS
     assert scheduler.schedule().new_block_ids_to_zero == []
 
 
-def test_requests_that_hold_all_blocks_do_not_wait_for_each_other(config: VllmConfig) -> None:
-    """Each needs one more, and nobody runs who could give some up."""
-    scheduler = make(ElasticScheduler, config, blocks=6)  # vLLM keeps one, and they share three
+def test_requests_that_hold_all_blocks_do_not_deadlock(config: VllmConfig) -> None:
+    """Each request needs one more block, and none is running that could be preempted."""
+    scheduler = make_scheduler(ElasticScheduler, config, blocks=6)  # one is vLLM's null block, and three are shared
     for name in ("first", "second"):
-        scheduler.add_request(one := request(name))
-        one.max_tokens = 20  # for which there is room, for one of them
+        scheduler.add_request(req := request(name))
+        req.max_tokens = 20  # fits for one of them
     for token in range(1, BLOCK + 1):
         complete(scheduler, scheduler.schedule(), token)
     assert scheduler.kv_cache_manager.block_pool.get_num_free_blocks() == 0
@@ -380,14 +379,14 @@ def test_requests_that_hold_all_blocks_do_not_wait_for_each_other(config: VllmCo
         step = scheduler.schedule()
         if step.total_num_scheduled_tokens:
             complete(scheduler, step, token)
-    assert [one.num_output_tokens for one in kept] == [20, 20]
+    assert [req.num_output_tokens for req in kept] == [20, 20]
 
 
-@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
-def test_requests_that_have_grown_into_the_watermark_go_on(kind: type[ElasticScheduler]) -> None:
-    """It keeps new requests out, and these would stand still until the first has ended."""
-    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, watermark=0.2)
-    scheduler = make(kind, arguments.create_engine_config(), blocks=11)
+@pytest.mark.parametrize("scheduler_cls", [ElasticScheduler, ElasticAsyncScheduler])
+def test_resumed_requests_ignore_the_watermark(scheduler_cls: type[ElasticScheduler]) -> None:
+    """The watermark is meant for new requests, and would stall these until the first one finishes."""
+    args = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, watermark=0.2)
+    scheduler = make_scheduler(scheduler_cls, args.create_engine_config(), blocks=11)
     names = ["first", "second", "third"]
     for name in names:
         scheduler.add_request(request(name))
@@ -401,27 +400,27 @@ def test_requests_that_have_grown_into_the_watermark_go_on(kind: type[ElasticSch
         assert list(step.num_scheduled_tokens) == names
 
 
-def test_a_prompt_that_fits_no_more_as_a_whole_holds_up_no_answer_behind_it() -> None:
-    """A later request has taken some of its room."""
-    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, long_prefill_token_threshold=4 * BLOCK)
-    scheduler = make(ElasticScheduler, arguments.create_engine_config(), blocks=27)
+def test_prompt_that_no_longer_fits_does_not_block_later_requests() -> None:
+    """A later request has taken some of the blocks that the full prompt needs."""
+    args = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, long_prefill_token_threshold=4 * BLOCK)
+    scheduler = make_scheduler(ElasticScheduler, args.create_engine_config(), blocks=27)
     hasher = get_request_block_hasher(BLOCK, sha256)
     long = Request("long", [7] * 22 * BLOCK, SamplingParams(), None, block_hasher=hasher)
-    for one in (request("first"), long, request("last")):
-        scheduler.add_request(one)
+    for req in (request("first"), long, request("last")):
+        scheduler.add_request(req)
     step = scheduler.schedule()
     output = sampled(step, [1])
     output.sampled_token_ids[1].clear()
     scheduler.update_from_output(step, output)
-    void = scheduler.schedule()
-    assert len(void.num_scheduled_tokens) == 3
+    aborted = scheduler.schedule()
+    assert len(aborted.num_scheduled_tokens) == 3
     scheduler.roll_back_steps()
-    assert scheduler.schedule().num_scheduled_tokens == void.num_scheduled_tokens
+    assert scheduler.schedule().num_scheduled_tokens == aborted.num_scheduled_tokens
 
 
-def test_a_request_whose_block_a_void_step_was_to_copy_starts_over(config: VllmConfig) -> None:
-    """vLLM copies a part of a block where kinds of attention with blocks of several sizes share a prompt."""
-    scheduler = make(ElasticScheduler, config)
+def test_request_with_an_aborted_block_copy_starts_over(config: VllmConfig) -> None:
+    """vLLM copies partial blocks when attention types with different block sizes share a prompt."""
+    scheduler = make_scheduler(ElasticScheduler, config)
     scheduler.add_request(request("kept"))
     complete(scheduler, scheduler.schedule(), 1)
     step = scheduler.schedule()
@@ -431,13 +430,13 @@ def test_a_request_whose_block_a_void_step_was_to_copy_starts_over(config: VllmC
     assert scheduler.schedule().num_scheduled_tokens == {"kept": len(PROMPT) + 1}
 
 
-def test_a_block_that_a_void_step_was_to_fill_is_offered_once_it_is_full(config: VllmConfig) -> None:
-    scheduler = make(ElasticScheduler, config)
+def test_block_of_an_aborted_step_is_cached_again_once_full(config: VllmConfig) -> None:
+    scheduler = make_scheduler(ElasticScheduler, config)
     scheduler.add_request(request("kept"))
     complete(scheduler, scheduler.schedule(), 1)
     for token in range(2, BLOCK):
         complete(scheduler, scheduler.schedule(), token)
-    scheduler.schedule()  # of the last token of a block
+    scheduler.schedule()  # the last token of a block
     scheduler.roll_back_steps()
     longer = Request(
         "longer",
@@ -451,9 +450,9 @@ def test_a_block_that_a_void_step_was_to_fill_is_offered_once_it_is_full(config:
     assert scheduler.kv_cache_manager.get_computed_blocks(longer)[1] == 4 * BLOCK
 
 
-def test_a_change_of_the_group_counts_as_no_lack_of_memory(config: VllmConfig) -> None:
-    scheduler = make(ElasticScheduler, config)
-    scheduler.log_stats = scheduler.collect_stats = True  # of vLLM 0.32, and of 0.35
+def test_rollback_does_not_count_as_preemption(config: VllmConfig) -> None:
+    scheduler = make_scheduler(ElasticScheduler, config)
+    scheduler.log_stats = scheduler.collect_stats = True  # the names in vLLM 0.32 and 0.35
     scheduler.add_request(kept := request("kept"))
     scheduler.schedule()
     before = [event.type for event in kept.events]
@@ -461,85 +460,86 @@ def test_a_change_of_the_group_counts_as_no_lack_of_memory(config: VllmConfig) -
     assert (
         [event.type for event in kept.events] == before == [EngineCoreEventType.QUEUED, EngineCoreEventType.SCHEDULED]
     )
-    assert not getattr(scheduler, "_num_preempted_reqs", 0)  # what vLLM 0.35 counts by
+    assert not getattr(scheduler, "_num_preempted_reqs", 0)  # vLLM 0.35's counter
 
 
-@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
-def test_a_picture_that_a_void_step_was_to_encode_is_encoded(kind: type[ElasticScheduler], config: VllmConfig) -> None:
-    scheduler = make(kind, config)
+@pytest.mark.parametrize("scheduler_cls", [ElasticScheduler, ElasticAsyncScheduler])
+def test_image_of_an_aborted_step_is_encoded_again(scheduler_cls: type[ElasticScheduler], config: VllmConfig) -> None:
+    scheduler = make_scheduler(scheduler_cls, config)
     scheduler.encoder_cache_manager = EncoderCacheManager(100)
     scheduler.max_num_encoder_input_tokens = 100
-    picture = MultiModalFeatureSpec(None, "image", "picture", PlaceholderRange(2, 20))
-    seeing = request("seeing")
-    seeing.mm_features = [picture]
-    scheduler.add_request(seeing)
-    assert scheduler.schedule().scheduled_encoder_inputs == {"seeing": [0]}
+    multimodal = request("image")
+    multimodal.mm_features = [MultiModalFeatureSpec(None, "image", "hash", PlaceholderRange(2, 20))]
+    scheduler.add_request(multimodal)
+    assert scheduler.schedule().scheduled_encoder_inputs == {"image": [0]}
     scheduler.roll_back_steps()
-    assert scheduler.schedule().scheduled_encoder_inputs == {"seeing": [0]}
+    assert scheduler.schedule().scheduled_encoder_inputs == {"image": [0]}
 
 
-def steps_of_pictures(*lengths, encoded=512, adapters=(), **flags):
-    """Prompts that come at once: 4 tokens of text, a picture, and 4 more. Where the steps of each one end."""
+def image_chunk_ends(*lengths, encoded=512, adapters=(), **flags):
+    """Return where the prefill chunks end for simultaneous prompts of 4 text tokens, an image, and 4 more."""
     flags |= {"max_num_batched_tokens": 64, "max_num_seqs": 8, "enable_prefix_caching": False}
-    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, **flags)
-    scheduler = make(ElasticScheduler, arguments.create_engine_config())
+    args = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, **flags)
+    scheduler = make_scheduler(ElasticScheduler, args.create_engine_config())
     scheduler.encoder_cache_manager, scheduler.max_num_encoder_input_tokens = EncoderCacheManager(encoded), encoded
     ends = {str(number): [] for number in range(len(lengths))}
     for name, length, adapter in zip_longest(ends, lengths, adapters):
-        pictures = [MultiModalFeatureSpec(None, "image", name, PlaceholderRange(4, length))] if length else []
+        images = [MultiModalFeatureSpec(None, "image", name, PlaceholderRange(4, length))] if length else []
         params, lora = SamplingParams(max_tokens=3), adapter and LoRARequest(str(adapter), adapter, "/none")
-        scheduler.add_request(Request(name, [7] * (length + 8), params, None, mm_features=pictures, lora_request=lora))
+        scheduler.add_request(Request(name, [7] * (length + 8), params, None, mm_features=images, lora_request=lora))
     while scheduler.requests:
         step = scheduler.schedule()
         assert step.num_scheduled_tokens
         output = sampled(step, [1])
         for name, tokens in zip(output.req_ids, output.sampled_token_ids, strict=True):
-            one = scheduler.requests[name]
-            if not one.num_output_tokens:
-                ends[name].append(one.num_computed_tokens)
-            if one.is_prefill_chunk:
+            req = scheduler.requests[name]
+            if not req.num_output_tokens:
+                ends[name].append(req.num_computed_tokens)
+            if req.is_prefill_chunk:
                 tokens.clear()
         scheduler.update_from_output(step, output)
     return list(ends.values())
 
 
-def test_pictures_that_come_at_once_are_each_read_in_one_step():
-    assert steps_of_pictures(40, 40, 40, disable_chunked_mm_input=True) == [[48], [4, 48], [4, 48]]
+def test_simultaneous_images_are_not_chunked():
+    assert image_chunk_ends(40, 40, 40, disable_chunked_mm_input=True) == [[48], [4, 48], [4, 48]]
 
 
-@pytest.mark.skipif(not VLLM.needs_scheduler_fixes, reason="later versions wait for good")
-def test_a_picture_that_no_step_has_room_for_is_read_in_parts():
-    assert steps_of_pictures(70, disable_chunked_mm_input=True) == [[4, 68, 78]]
-    parts = steps_of_pictures(40, 40, disable_chunked_mm_input=True, long_prefill_token_threshold=30)
+@pytest.mark.skipif(not VLLM.needs_scheduler_fixes, reason="later vLLM versions never schedule such an image")
+def test_image_larger_than_a_step_is_chunked():
+    assert image_chunk_ends(70, disable_chunked_mm_input=True) == [[4, 68, 78]]
+    parts = image_chunk_ends(40, 40, disable_chunked_mm_input=True, long_prefill_token_threshold=30)
     assert parts == [[4, 34, 48]] * 2
 
 
-def test_a_prompt_that_sits_a_step_out_keeps_the_slot_of_its_adapter():
-    """The encoder takes one picture in a step, so the third waits beside room for the text."""
-    steps = steps_of_pictures(30, 30, 30, 0, encoded=32, adapters=(1, 1, 2, 3), enable_lora=True, max_loras=2)
+def test_prompt_that_skips_a_step_keeps_its_lora_slot():
+    """The encoder takes one image per step, so the third prompt waits although there is capacity for the text."""
+    steps = image_chunk_ends(30, 30, 30, 0, encoded=32, adapters=(1, 1, 2, 3), enable_lora=True, max_loras=2)
     assert [ends[-1] for ends in steps] == [38, 38, 38, 8]
 
 
 @pytest.mark.parametrize(("priority", "waits"), [(0, 3), (1, 20)])
-def test_an_answer_that_moves_here_gets_a_slot_for_its_adapter_while_others_keep_coming(priority, waits):
-    """Unless those are more urgent. Only the adapter with fewer requests gives way."""
+def test_migrated_stream_gets_a_lora_slot_under_load(priority, waits):
+    """Unless the other requests have a higher priority. Only the adapter with fewer requests yields."""
     flags = {"enable_lora": True, "max_loras": 2, "scheduling_policy": "priority" if priority else "fcfs"}
-    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, **flags)
-    scheduler, moved, steps = make(ElasticScheduler, arguments.create_engine_config()), retry_attempt_id("moved", 2), []
+    args = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, **flags)
+    scheduler, moved, steps = (
+        make_scheduler(ElasticScheduler, args.create_engine_config()),
+        retry_attempt_id("moved", 2),
+        [],
+    )
 
-    def ask(name, adapter, tokens, output=(), priority=0):
-        params, lora = (
-            make_resume_params(SamplingParams(max_tokens=tokens), output),
-            LoRARequest(name, adapter, "/none"),
-        )
-        restore_output_tokens(one := Request(name, [7] * 4, params, None, lora_request=lora, priority=priority))
-        scheduler.add_request(one)
+    def add(name, adapter, tokens, output=(), priority=0):
+        params = make_resume_params(SamplingParams(max_tokens=tokens), output)
+        lora = LoRARequest(name, adapter, "/none")
+        restore_output_tokens(req := Request(name, [7] * 4, params, None, lora_request=lora, priority=priority))
+        scheduler.add_request(req)
 
     for number in range(28):
-        ask(f"busy{number}", 1, 6)
-        ask(f"calm{number}", 2, 4)
+        add(f"busy{number}", 1, 6)
+        add(f"calm{number}", 2, 4)
         if number == 8:
-            ask(moved, 3, 4, [5], priority)
+            add(moved, 3, 4, [5], priority)
         complete(scheduler, step := scheduler.schedule(), 1)
         assert f"busy{number}" in step.num_scheduled_tokens
         steps.append(step.num_scheduled_tokens)
@@ -547,109 +547,109 @@ def test_an_answer_that_moves_here_gets_a_slot_for_its_adapter_while_others_keep
     assert "calm27" in steps[-1]
 
 
-def seeing(name, length, *pictures, priority=0):
-    """`pictures`: where each begins, and its tokens."""
-    features = [MultiModalFeatureSpec(None, "image", f"{name}{at}", PlaceholderRange(at, n)) for at, n in pictures]
+def image_request(name, length, *images, priority=0):
+    """Each of `images` is (offset, tokens)."""
+    features = [MultiModalFeatureSpec(None, "image", f"{name}{at}", PlaceholderRange(at, n)) for at, n in images]
     return Request(name, [7] * length, SamplingParams(max_tokens=3), None, mm_features=features, priority=priority)
 
 
-def step_with_pictures(scheduler, encoded):
-    """`encoded`: what the worker holds. It is all that the step reads."""
+def step_with_images(scheduler, encoded):
+    """Run a step, and check that `encoded`, the worker's encoder cache, has every image that it reads."""
     step = scheduler.schedule()
     encoded.difference_update(step.free_encoder_mm_hashes)
     output = sampled(step, [1])
     for (name, count), tokens in zip(step.num_scheduled_tokens.items(), output.sampled_token_ids, strict=True):
-        one = scheduler.requests[name]
-        encoded.update(one.mm_features[number].identifier for number in step.scheduled_encoder_inputs.get(name, ()))
-        for picture in one.mm_features:
-            if 0 < one.num_computed_tokens - picture.mm_position.offset < picture.mm_position.length + count:
-                assert picture.identifier in encoded
-        if one.is_prefill_chunk:
+        req = scheduler.requests[name]
+        encoded.update(req.mm_features[number].identifier for number in step.scheduled_encoder_inputs.get(name, ()))
+        for image in req.mm_features:
+            if 0 < req.num_computed_tokens - image.mm_position.offset < image.mm_position.length + count:
+                assert image.identifier in encoded
+        if req.is_prefill_chunk:
             tokens.clear()
     scheduler.update_from_output(step, output)
 
 
-def scheduler_of_pictures(blocks, **flags):
-    """Its cache of encoded ones has room for 64 tokens."""
-    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, enable_prefix_caching=False, **flags)
-    scheduler = make(ElasticScheduler, arguments.create_engine_config(), blocks)
+def image_scheduler(blocks, **flags):
+    """Return a scheduler whose encoder cache holds 64 tokens."""
+    args = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, enable_prefix_caching=False, **flags)
+    scheduler = make_scheduler(ElasticScheduler, args.create_engine_config(), blocks)
     scheduler.encoder_cache_manager, scheduler.max_num_encoder_input_tokens = EncoderCacheManager(64), 64
     return scheduler
 
 
-def test_a_picture_of_a_request_that_is_preempted_by_priority_is_encoded():
-    """The third step reaches the picture, and then has no block left for the urgent request."""
-    scheduler, encoded = scheduler_of_pictures(5, scheduling_policy="priority", long_prefill_token_threshold=16), set()
-    scheduler.add_request(patient := seeing("patient", 60, (34, 20), priority=1))
-    scheduler.add_request(seeing("last", 64, priority=2))  # a prompt that is alone is read in one step
-    step_with_pictures(scheduler, encoded)
+def test_image_of_a_request_preempted_by_priority_is_encoded():
+    """The third step reaches the image, and leaves no block for the urgent request."""
+    scheduler, encoded = image_scheduler(5, scheduling_policy="priority", long_prefill_token_threshold=16), set()
+    scheduler.add_request(preempted := image_request("preempted", 60, (34, 20), priority=1))
+    scheduler.add_request(image_request("last", 64, priority=2))  # a single prompt would not be chunked
+    step_with_images(scheduler, encoded)
     scheduler.finish_requests("last", RequestStatus.FINISHED_ABORTED)
-    scheduler.add_request(seeing("urgent", 16))
+    scheduler.add_request(image_request("urgent", 16))
     for _ in range(12):
-        step_with_pictures(scheduler, encoded)
-    assert patient.num_preemptions and not scheduler.requests
+        step_with_images(scheduler, encoded)
+    assert preempted.num_preemptions and not scheduler.requests
 
 
 @pytest.mark.parametrize("between", [0, 1])
-def test_pictures_in_a_row_do_not_wait_for_each_other_while_a_model_drafts(between, monkeypatch):
-    """The cache has room for both of one request, and is full with the first of each."""
+def test_adjacent_images_do_not_deadlock_with_speculative_decoding(between, monkeypatch):
+    """The encoder cache holds both images of one request, but is filled by the first image of each."""
     monkeypatch.setattr(VllmConfig, "num_prefill_lookahead_tokens", 1)
-    scheduler, encoded = scheduler_of_pictures(64, long_prefill_token_threshold=16), set()
+    scheduler, encoded = image_scheduler(64, long_prefill_token_threshold=16), set()
     for name in "ab":
-        scheduler.add_request(seeing(name, 70, (4, 30), (34 + between, 30)))
+        scheduler.add_request(image_request(name, 70, (4, 30), (34 + between, 30)))
     for _ in range(20):
-        step_with_pictures(scheduler, encoded)
+        step_with_images(scheduler, encoded)
     assert not scheduler.requests
 
 
-@pytest.mark.parametrize("kind", [ElasticScheduler, ElasticAsyncScheduler])
+@pytest.mark.parametrize("scheduler_cls", [ElasticScheduler, ElasticAsyncScheduler])
 @pytest.mark.parametrize("spare", [0, 2])
-def test_the_longest_requests_end_in_the_least_cache_with_hits_within_blocks(kind, spare):
+def test_longest_requests_finish_in_the_smallest_cache_with_partial_hits(scheduler_cls, spare):
     wide = 4 * BLOCK
     config = EngineArgs(str(MODEL), block_size=wide, max_model_len=4 * wide).create_engine_config()
-    config.cache_config.num_gpu_blocks = blocks = 1 + 4 + 2 + spare  # none, those of attention, and two states
+    config.cache_config.num_gpu_blocks = blocks = 1 + 4 + 2 + spare  # the null block, attention, and two states
     config.cache_config.mamba_cache_mode = "align"
     layers = attention(wide)
     kept = cache(blocks, layers, recurrent(wide, page_bytes(layers)))
-    scheduler = kind(config, kept, StructuredOutputManager(config), wide, hash_block_size=BLOCK)
+    scheduler = scheduler_cls(config, kept, StructuredOutputManager(config), wide, hash_block_size=BLOCK)
     params, hasher = SamplingParams(max_tokens=4, ignore_eos=True), get_request_block_hasher(BLOCK, sha256)
     for name in ("first", "alike"):
-        scheduler.add_request(one := Request(name, list(range(250)), params, None, block_hasher=hasher))
+        scheduler.add_request(req := Request(name, list(range(250)), params, None, block_hasher=hasher))
         in_flight = []
         for _ in range(20):
             step = scheduler.schedule()
-            in_flight.append((step, sampled(step, [] if one.is_prefill_chunk else [1])))
-            if len(in_flight) > (kind is ElasticAsyncScheduler):
+            in_flight.append((step, sampled(step, [] if req.is_prefill_chunk else [1])))
+            if len(in_flight) > (scheduler_cls is ElasticAsyncScheduler):
                 scheduler.update_from_output(*in_flight.pop(0))
-        assert one.is_finished()
+        assert req.is_finished()
         for step, output in in_flight:
             scheduler.update_from_output(step, output)
     assert scheduler.kv_cache_manager.coordinator.enable_partial_hash_hits == bool(spare)
 
 
 @pytest.mark.parametrize(("scheduled", "drafts"), [(100, 0), (512, 3)])
-def test_without_chunked_prefill_a_step_has_room_for_the_longest_request(monkeypatch, scheduled, drafts):
-    monkeypatch.setattr(SpeculativeConfig, "max_num_new_slots_for_drafting", drafts)  # as heads do that draft at once
+def test_longest_request_fits_in_a_step_without_chunked_prefill(monkeypatch, scheduled, drafts):
+    monkeypatch.setattr(SpeculativeConfig, "max_num_new_slots_for_drafting", drafts)  # as with parallel drafting
     flags = ["--model", str(MODEL), "--max-model-len", "512", "--max-num-batched-tokens", "512"]
     flags += ["--block-size", str(BLOCK), "--no-enable-chunked-prefill", "--max-num-scheduled-tokens", str(scheduled)]
     flags += ["--speculative-config", '{"method": "ngram", "num_speculative_tokens": 3}']
-    if has(V0_36):  # it sees that by itself
+    if has(V0_36):  # vLLM checks this itself
         with pytest.raises(ConfigError, match=f"one step fits only {scheduled - drafts} prompt tokens"):
             build_deployment(flags, 1, 0, current_platform.device_type)
         return
     config = build_deployment(flags, 1, 0, current_platform.device_type).config
-    scheduler = make(ElasticScheduler, config)
+    scheduler = make_scheduler(ElasticScheduler, config)
     hasher = get_request_block_hasher(BLOCK, sha256)
     scheduler.add_request(Request("longest", [7] * 511, SamplingParams(), None, block_hasher=hasher))
     assert scheduler.schedule().num_scheduled_tokens == {"longest": 511}
     assert config.compilation_config.compile_ranges_endpoints[-1] == config.scheduler_config.max_num_batched_tokens
 
 
-def test_a_state_that_a_void_step_was_to_copy_leaves_the_cache() -> None:
-    """vLLM keeps the state of a recurrent layer at the end of a prompt in a block that belongs to no request."""
+def test_state_copy_of_an_aborted_step_leaves_the_cache() -> None:
+    """vLLM keeps a recurrent layer's state at the end of a prompt in a block that no request owns."""
     wide, fine = 4 * BLOCK, BLOCK
-    arguments = EngineArgs(str(MODEL), block_size=wide, max_model_len=512, max_num_batched_tokens=wide, max_num_seqs=4)
-    config = arguments.create_engine_config()
+    args = EngineArgs(str(MODEL), block_size=wide, max_model_len=512, max_num_batched_tokens=wide, max_num_seqs=4)
+    config = args.create_engine_config()
     config.cache_config.num_gpu_blocks = 64
     config.cache_config.mamba_cache_mode = "align"
     layers = attention(wide)
@@ -663,24 +663,24 @@ def test_a_state_that_a_void_step_was_to_copy_leaves_the_cache() -> None:
     def offered() -> int:
         return int(scheduler.kv_cache_manager.get_computed_blocks(long("probe"))[1])
 
-    scheduler.add_request(long("void"))
+    scheduler.add_request(long("aborted"))
     first = scheduler.schedule()
-    assert first.num_scheduled_tokens == {"void": wide}
+    assert first.num_scheduled_tokens == {"aborted": wide}
     scheduler.update_from_output(first, sampled(first, []))
     scheduler.schedule()
     (copy,) = scheduler.schedule().kv_cache_block_copies or ()
     assert offered() == 96
-    assert copy.dst_block_id not in scheduler._get_in_flight_block_ids(scheduler.requests["void"])
+    assert copy.dst_block_id not in scheduler._get_in_flight_block_ids(scheduler.requests["aborted"])
     scheduler.roll_back_steps()
     assert offered() == wide
 
 
 @needs(V0_36)
 @pytest.mark.parametrize("completes", [False, True])
-def test_a_state_from_within_a_void_step_leaves_the_cache(completes):
-    """The attention layers of the same prompt are computed again later, and the cache would offer both then."""
-    arguments = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=4)
-    config = arguments.create_engine_config()
+def test_state_checkpoint_of_an_aborted_step_leaves_the_cache(completes):
+    """Otherwise it would become a hit once the prompt's attention blocks have been recomputed."""
+    args = EngineArgs(str(MODEL), block_size=BLOCK, max_model_len=512, max_num_seqs=4)
+    config = args.create_engine_config()
     config.cache_config.num_gpu_blocks = 64
     layers = attention(BLOCK)
     states = recurrent(BLOCK, page_bytes(layers), num_prefill_checkpoint_blocks=1, prefill_checkpoint_alignment=BLOCK)
@@ -689,7 +689,7 @@ def test_a_state_from_within_a_void_step_leaves_the_cache(completes):
     step = scheduler.schedule()
     ((_, number),) = step.mamba_prefill_checkpoints[1].values()
     block = scheduler.kv_cache_manager.block_pool.blocks[number]
-    assert block.block_hash is not None, "vLLM offers it as soon as it is planned"
+    assert block.block_hash is not None, "vLLM offers the block as soon as it is scheduled"
     assert number not in scheduler.kv_cache_manager.get_block_ids("first")[1]
     if completes:
         complete(scheduler, step, 1)
@@ -697,8 +697,8 @@ def test_a_state_from_within_a_void_step_leaves_the_cache(completes):
     assert (block.block_hash is not None) == completes
 
 
-def test_only_prompts_that_are_scored_count_as_that(config: VllmConfig) -> None:
-    scheduler = make(ElasticScheduler, config)
+def test_count_prompt_logprob_tokens(config: VllmConfig) -> None:
+    scheduler = make_scheduler(ElasticScheduler, config)
     scheduler.add_request(request("plain"))
     scheduler.add_request(request("scored", prompt_logprobs=1))
     assert scheduler.count_prompt_logprob_tokens(scheduler.schedule()) == len(PROMPT)

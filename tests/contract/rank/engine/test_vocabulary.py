@@ -1,4 +1,4 @@
-"""Grammar libraries read the vocabulary before a rank serves, and once for all ranks where forks can share that."""
+"""Grammar backends read the vocabulary before a rank serves, and in the zygote if forks can share it."""
 
 import threading
 
@@ -23,43 +23,43 @@ def config(monkeypatch):
     return EngineArgs(str(BUNDLED_MODEL), block_size=BLOCK, max_model_len=512).create_engine_config()
 
 
-def too_late(*_):
-    raise AssertionError("the vocabulary is read for a request")
+def fail(*_):
+    raise AssertionError("the vocabulary was read for a request")
 
 
-@pytest.mark.parametrize("library", ["xgrammar", "outlines"])
-def test_no_request_has_it_read(config, monkeypatch, library):
-    bench = Bench(config, ElasticScheduler, library)
-    monkeypatch.setattr(backend_xgrammar.XgrammarBackend, "__post_init__", too_late)
-    monkeypatch.setattr(utils, "_reduced_vocabulary", too_late)
+@pytest.mark.parametrize("backend", ["xgrammar", "outlines"])
+def test_requests_do_not_read_the_vocabulary(config, monkeypatch, backend):
+    bench = Bench(config, ElasticScheduler, backend)
+    monkeypatch.setattr(backend_xgrammar.XgrammarBackend, "__post_init__", fail)
+    monkeypatch.setattr(utils, "_reduced_vocabulary", fail)
     assert bench.allows(bench.admit(GRAMMAR)) == "0123456789"
 
 
-def test_libraries_that_do_not_know_the_tokenizer_or_open_files_are_left_out(config):
+def test_unsupported_and_fork_unsafe_backends_are_left_out(config):
     assert list(structured_output.get_grammar_backends(config)) == ["xgrammar"]
 
 
-def test_only_the_library_that_a_flag_names_reads_it(config, monkeypatch):
+def test_only_the_configured_backend_is_built(config, monkeypatch):
     read = []
     monkeypatch.setattr(backend_outlines, "get_outlines_vocabulary", read.append)
     config.structured_outputs_config.backend = "xgrammar"
     assert (list(structured_output.get_grammar_backends(config)), read) == (["xgrammar"], [])
 
 
-def test_ranks_take_what_the_zygote_has_read(config):
+def test_ranks_reuse_the_preloaded_backends(config):
     structured_output.preload_grammar_backends(config)
-    one, other = (structured_output.get_grammar_backends(config)["xgrammar"] for _ in range(2))
-    assert one is other
+    first, second = (structured_output.get_grammar_backends(config)["xgrammar"] for _ in range(2))
+    assert first is second
 
 
 def hang():
     threading.Event().wait()
 
 
-@pytest.mark.parametrize("does", [lambda: threading.Thread(target=hang).start(), too_late, hang])
-def test_the_zygote_loads_no_tokenizer_that_starts_a_thread_fails_or_hangs(config, monkeypatch, does):
+@pytest.mark.parametrize("load", [lambda: threading.Thread(target=hang).start(), fail, hang])
+def test_tokenizer_that_starts_a_thread_fails_or_hangs_is_not_preloaded(config, monkeypatch, load):
     loaded = []
     monkeypatch.setattr(structured_output, "TOKENIZER_CHECK_TIMEOUT_S", 1)
-    monkeypatch.setattr(structured_output, "cached_tokenizer_from_config", lambda _: loaded.append(does()))
+    monkeypatch.setattr(structured_output, "cached_tokenizer_from_config", lambda _: loaded.append(load()))
     structured_output.preload_grammar_backends(config)
     assert (loaded, structured_output._preloaded_backends) == ([], None)

@@ -1,6 +1,6 @@
-"""A process compiles something as it starts, and again in a step: `python -m ... SCRATCH_DIR COMPILER`. Needs no GPU.
+"""A process that compiles at startup and again in a step, without a GPU. Arguments: SCRATCH_DIR COMPILER.
 
-Prints the phases of its page and its words of progress, as JSON, and asks itself for its stacks.
+It prints its page's phases and its progress reports as JSON, and dumps its stacks.
 """
 
 import hashlib
@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
-from elastic_daemon.rank.heartbeat import compilation as module
+from elastic_daemon.rank.heartbeat import compilation
 from elastic_daemon.rank.heartbeat.compilation import CompileMonitor
 from watchdog.heartbeat.layout import Phase
 from watchdog.heartbeat.writer import HeartbeatWriter
@@ -56,13 +56,13 @@ def by_flashinfer():
 def by_flashinfer_download():
     from flashinfer.jit import cubin_loader
 
-    server = Path(cubin_loader.FLASHINFER_CUBINS_REPOSITORY)  # a folder, in place of NVIDIA's
+    server = Path(cubin_loader.FLASHINFER_CUBINS_REPOSITORY)  # a directory that stands in for NVIDIA's server
     server.mkdir()
 
     def fetch(size):
         name, code = f"{size}.cubin", bytes(size)
         (server / name).write_bytes(code)
-        for _ in range(2):  # the second time it is there
+        for _ in range(2):  # the second call hits the cache
             assert cubin_loader.get_artifact(name, hashlib.sha256(code).hexdigest()) == code
 
     return fetch
@@ -79,22 +79,22 @@ def by_humming():
 
 
 def main(scratch, compiler):
-    said, run = [], globals()[f"by_{compiler}"]()
+    events, run = [], globals()[f"by_{compiler}"]()
 
     class Page(HeartbeatWriter):
         def set_phase(self, phase):
             super().set_phase(phase)
-            said.append(self.phase.name)
+            events.append(self.phase.name)
 
-    module.PROGRESS_INTERVAL_S = 3600  # however long a compiler takes here
+    compilation.PROGRESS_INTERVAL_S = 3600  # no periodic reports, however long a compiler takes
     page = Page(Path(scratch), 0, 1)
-    compilers = CompileMonitor(page, lambda: said.append("progress"))
+    monitor = CompileMonitor(page, lambda: events.append("progress"))
     for size, phase in enumerate((Phase.LOADING, Phase.DECODE), 1):
-        compilers.install_hooks(serving=phase.serving)
+        monitor.install_hooks(serving=phase.serving)
         page.set_phase(phase)
         run(size)
     signal.raise_signal(signal.SIGUSR1)
-    print(json.dumps(said))
+    print(json.dumps(events))
 
 
 if __name__ == "__main__":

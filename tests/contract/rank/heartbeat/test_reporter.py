@@ -1,4 +1,4 @@
-"""How a rank comes to write its heartbeat: vLLM's idle loop, steps, and collectives of real processes."""
+"""Heartbeats and allowances from vLLM's idle loop, from steps, and from collectives of real processes."""
 
 from __future__ import annotations
 
@@ -47,28 +47,28 @@ from watchdog.heartbeat.writer import HeartbeatWriter
 pytestmark = pytest.mark.contract
 
 
-def test_the_queue_is_made_before_the_group_and_read_after_it() -> None:
-    """Our queue takes the place of vLLM's in `_init_data_parallel`."""
+def test_vllm_creates_the_input_queue_before_the_dp_hook_and_uses_it_after() -> None:
+    """`_init_data_parallel` replaces vLLM's queue with a `HeartbeatQueue`."""
     source = inspect.getsource(EngineCoreProc.__init__)
-    made, group, filled = (
+    created, group, filled = (
         source.index(text) for text in ("self.input_queue = ", "self._init_data_parallel(", "input_thread.start()")
     )
-    assert made < group < filled
+    assert created < group < filled
     assert source.count("self.input_queue = ") == 1
 
 
-def test_it_says_when_it_compiles(monkeypatch: pytest.MonkeyPatch) -> None:
-    """vLLM compiles while it sizes the cache, and no peer may take that for a rank that hangs."""
-    told: list[Phase] = []
-    meanwhile: list[Phase] = []
-    monkeypatch.setattr(EngineCore, "_initialize_kv_caches", lambda *_: meanwhile.extend(told) or "a cache")
+def test_kv_cache_initialization_is_reported_as_compiling(monkeypatch: pytest.MonkeyPatch) -> None:
+    """vLLM compiles while it sizes the cache, which must not look like a hang."""
+    phases: list[Phase] = []
+    during: list[Phase] = []
+    monkeypatch.setattr(EngineCore, "_initialize_kv_caches", lambda *_: during.extend(phases) or "a cache")
     core = object.__new__(ElasticEngineCore)
-    core._page = SimpleNamespace(set_phase=told.append)  # type: ignore[assignment]
+    core._page = SimpleNamespace(set_phase=phases.append)  # type: ignore[assignment]
     assert core._initialize_kv_caches(None) == "a cache"  # type: ignore[arg-type]
-    assert (meanwhile, told) == ([Phase.COMPILING], [Phase.COMPILING, Phase.LOADING])
+    assert (during, phases) == ([Phase.COMPILING], [Phase.COMPILING, Phase.LOADING])
 
 
-def test_vllms_idle_loop_beats_until_work_comes() -> None:
+def test_vllm_idle_loop_beats_until_work_arrives() -> None:
     beats: list[float] = []
     source: HeartbeatQueue[Any] = HeartbeatQueue(lambda: beats.append(time.monotonic()))
     handled: list[Any] = []
@@ -91,15 +91,15 @@ def test_vllms_idle_loop_beats_until_work_comes() -> None:
     started = time.monotonic()
     threading.Timer(1.0, source.put, [(EngineCoreRequestType.WAKEUP, None)]).start()
     EngineCoreProc._process_input_queue(core)
-    took = time.monotonic() - started
+    elapsed = time.monotonic() - started
     assert handled == [(EngineCoreRequestType.WAKEUP, None)]
-    beats.pop()  # for the item, whenever that came
-    assert 5 <= len(beats) <= took / (BEAT_INTERVAL_S * 0.9)
+    beats.pop()  # the beat for the item itself
+    assert 5 <= len(beats) <= elapsed / (BEAT_INTERVAL_S * 0.9)
     gaps = [after - before for before, after in zip([started, *beats], beats, strict=False)]
     assert min(gaps) >= BEAT_INTERVAL_S * 0.9
 
 
-def test_other_ways_to_read_the_queue_are_as_ever() -> None:
+def test_nonblocking_reads_do_not_beat() -> None:
     source: HeartbeatQueue[int] = HeartbeatQueue(lambda: pytest.fail("a beat without a wait"))
     with pytest.raises(queue.Empty):
         source.get_nowait()
@@ -109,8 +109,8 @@ def test_other_ways_to_read_the_queue_are_as_ever() -> None:
     assert source.get_nowait() == 1
 
 
-def test_an_idle_loop_that_is_woken_without_a_pause_beats():
-    """As for each few experts that it copies to host memory, of thousands."""
+def test_queue_beats_for_each_item():
+    """Copying thousands of experts to host memory wakes the idle loop without a pause."""
     beats = []
     source = HeartbeatQueue(lambda: beats.append(None))
     for number in range(3):
@@ -118,13 +118,13 @@ def test_an_idle_loop_that_is_woken_without_a_pause_beats():
         assert (source.get(), len(beats)) == (number, number + 1)
 
 
-def newcomer(name: str, computed: int = 0, sampling: SamplingParams | None = None) -> Any:
+def new_request(name: str, computed: int = 0, sampling: SamplingParams | None = None) -> Any:
     return SimpleNamespace(req_id=name, num_computed_tokens=computed, sampling_params=sampling)
 
 
 def scheduled(tokens: dict[str, int], new: int = 0, drafts: dict[str, list[int]] | None = None) -> SchedulerOutput:
     output = SchedulerOutput.make_empty()
-    output.scheduled_new_reqs = [newcomer(str(index)) for index in range(new)]
+    output.scheduled_new_reqs = [new_request(str(index)) for index in range(new)]
     output.scheduled_cached_reqs = CachedRequestData.make_empty()
     output.num_scheduled_tokens = tokens
     output.total_num_scheduled_tokens = sum(tokens.values())
@@ -142,7 +142,7 @@ def scheduled(tokens: dict[str, int], new: int = 0, drafts: dict[str, list[int]]
         (scheduled({"a": 4}, drafts={"a": [1, 2, 3]}), Phase.DECODE),
     ],
 )
-def test_phase_of_a_step(output: SchedulerOutput, phase: Phase) -> None:
+def test_step_phase(output: SchedulerOutput, phase: Phase) -> None:
     assert get_step_phase(output) is phase
 
 
@@ -155,7 +155,7 @@ def read(directory: Path) -> PageSnapshot:
 
 
 @pytest.mark.parametrize("per_step", [False, True])
-def test_steps_on_the_page(tmp_path: Path, per_step: bool) -> None:
+def test_steps_appear_on_the_page(tmp_path: Path, per_step: bool) -> None:
     granularity = Granularity.STEP if per_step else Granularity.COLLECTIVE
     page = open_heartbeat_page(str(tmp_path), 2, 7, lambda page: granularity)
     steps = StepTracker(page)
@@ -172,16 +172,16 @@ def test_steps_on_the_page(tmp_path: Path, per_step: bool) -> None:
     assert inside.granularity is granularity
     assert inside.collective is (Collective.STEP if per_step else None)
     assert after.entered == after.completed == (0, 0, 0, 2 if per_step else 0)
-    steps.on_step_launched(scheduled({"a": 1}))  # one that never ends, since a peer was lost
+    steps.on_step_launched(scheduled({"a": 1}))  # never completes, as after the loss of a peer
     steps.begin_epoch(4)
     steps.on_step_output()
-    anew = read(tmp_path)
-    assert (anew.epoch, anew.step, anew.entered, anew.completed) == (4, 0, (0,) * 4, (0,) * 4)
+    restarted = read(tmp_path)
+    assert (restarted.epoch, restarted.step, restarted.entered, restarted.completed) == (4, 0, (0,) * 4, (0,) * 4)
     page.close()
 
 
-def test_steps_in_flight_land_in_order(tmp_path: Path) -> None:
-    """As asynchronous scheduling launches them: one behind the other, some of them empty."""
+def test_steps_in_flight_complete_in_order(tmp_path: Path) -> None:
+    """Asynchronous scheduling launches steps back to back, and some of them are empty."""
     page = open_heartbeat_page(str(tmp_path), 0, 1, lambda page: Granularity.STEP)
     steps = StepTracker(page)
     steps.begin_epoch(1)
@@ -195,54 +195,54 @@ def test_steps_in_flight_land_in_order(tmp_path: Path) -> None:
     page.close()
 
 
-def test_a_rank_without_requests_is_one_step_ahead_of_its_device(tmp_path: Path) -> None:
+def test_idle_rank_stays_one_dummy_step_ahead(tmp_path: Path) -> None:
     page = open_heartbeat_page(str(tmp_path), 0, 1, lambda page: Granularity.STEP)
     steps = StepTracker(page)
     steps.begin_epoch(1)
-    idle, waited = DummyStepTracker(steps), []
+    dummy_steps, waited = DummyStepTracker(steps), []
 
     def step(number: int) -> tuple[int, int]:
-        idle.begin()
-        idle.on_launched(lambda: waited.append(number))
+        steps.on_dummy_step_launched()
+        dummy_steps.on_launched(lambda: waited.append(number))
         return read(tmp_path).entered[Collective.STEP], read(tmp_path).completed[Collective.STEP]
 
     assert [step(number) for number in range(3)] == [(1, 0), (2, 1), (3, 2)]
     assert waited == [0, 1]
-    idle.wait_all()
+    dummy_steps.wait_all()
     assert waited == [0, 1, 2]
     assert read(tmp_path).completed[Collective.STEP] == 3
 
     def lost() -> None:
         raise PeerLost("the group was aborted")
 
-    idle.begin()
-    idle.on_launched(lost)
+    steps.on_dummy_step_launched()
+    dummy_steps.on_launched(lost)
     with pytest.raises(PeerLost):
-        idle.wait_all()
+        dummy_steps.wait_all()
     step(4)
-    idle.reset()
-    idle.wait_all()
+    dummy_steps.reset()
+    dummy_steps.wait_all()
     assert waited == [0, 1, 2]
     page.close()
 
 
-def test_a_page_that_cannot_be_made_is_no_reason_to_end(tmp_path: Path) -> None:
+def test_page_creation_failure_is_not_fatal(tmp_path: Path) -> None:
     (tmp_path / "heartbeats").write_text("a file where a directory should be")
     page = open_heartbeat_page(str(tmp_path), 0, 1)
     page.begin_epoch(1)
     page.start_step(1, Phase.DECODE)
 
 
-def test_a_page_waits_for_room_but_not_for_ever(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_creation_retries_on_a_full_disk_until_a_timeout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     full = OSError(errno.ENOSPC, "No space left on device")
-    allocate, troubles = os.posix_fallocate, [full, full]
+    allocate, errors = os.posix_fallocate, [full, full]
 
-    def allocate_at_last(*arguments: int) -> None:
-        if troubles:
-            raise troubles.pop()
-        allocate(*arguments)
+    def flaky_allocate(*args: int) -> None:
+        if errors:
+            raise errors.pop()
+        allocate(*args)
 
-    monkeypatch.setattr(os, "posix_fallocate", allocate_at_last)
+    monkeypatch.setattr(os, "posix_fallocate", flaky_allocate)
     page = open_heartbeat_page(str(tmp_path), 2, 7)
     assert read(tmp_path).incarnation == 7
     page.close()
@@ -251,7 +251,7 @@ def test_a_page_waits_for_room_but_not_for_ever(tmp_path: Path, monkeypatch: pyt
     assert isinstance(open_heartbeat_page(str(tmp_path), 2, 8), NullHeartbeatPage)
 
 
-def test_all_calls_are_those_of_the_writer() -> None:
+def test_null_page_has_the_signatures_of_the_writer() -> None:
     for name, method in vars(NullHeartbeatPage).items():
         if callable(method) and not name.startswith("_"):
             assert inspect.signature(method) == inspect.signature(getattr(HeartbeatWriter, name))
@@ -263,9 +263,7 @@ def ranks() -> Iterator[Ranks]:
         yield started
 
 
-def test_collectives_are_counted_waits_beat_and_what_was_cut_short_is_never_complete(
-    ranks: Ranks, tmp_path: Path
-) -> None:
+def test_real_collectives_are_counted_beat_and_stay_incomplete_if_aborted(ranks: Ranks, tmp_path: Path) -> None:
     members = ranks.spawn(3)
     for index, rank in enumerate(members):
         rank.start("watch", str(tmp_path), index)
@@ -285,11 +283,11 @@ def test_collectives_are_counted_waits_beat_and_what_was_cut_short_is_never_comp
     wait_until(lambda: [entered[0] for entered, _ in counts()] == [2, 2, 1], 30, "two ranks in the collective")
     began, before = time.monotonic(), pages.read()[0]
     time.sleep(0.5)
-    after, took = pages.read()[0], time.monotonic() - began
+    after, elapsed = pages.read()[0], time.monotonic() - began
     assert counts() == [((2, 0, 1, 0), (1, 0, 1, 0))] * 2 + [((1, 0, 1, 0), (1, 0, 1, 0))]
     for waiting in (0, 1):
-        looks = (after[waiting].sequence - before[waiting].sequence) / 2
-        assert 3 <= looks <= took / POLL_INTERVAL_S + 1, "it looks up every 50 ms"
+        beats = (after[waiting].sequence - before[waiting].sequence) / 2
+        assert 3 <= beats <= elapsed / POLL_INTERVAL_S + 1, "a waiting rank beats every 50 ms"
     assert after[2].sequence == before[2].sequence
 
     for rank in members[:2]:
@@ -299,18 +297,18 @@ def test_collectives_are_counted_waits_beat_and_what_was_cut_short_is_never_comp
     pages.close()
 
 
-def test_a_long_prompt_is_announced_until_its_step_has_landed(tmp_path):
+def test_allowance_for_a_long_prompt_lasts_until_its_output(tmp_path):
     def step(tokens, context):
-        planned = SchedulerOutput.make_empty()
-        planned.num_scheduled_tokens, planned.total_num_scheduled_tokens = {"a": tokens}, tokens
-        planned.scheduled_cached_reqs = SimpleNamespace(req_ids=["a"], num_computed_tokens=[context])
-        return planned
+        output = SchedulerOutput.make_empty()
+        output.num_scheduled_tokens, output.total_num_scheduled_tokens = {"a": tokens}, tokens
+        output.scheduled_cached_reqs = SimpleNamespace(req_ids=["a"], num_computed_tokens=[context])
+        return output
 
     page = HeartbeatWriter(tmp_path, 0, 1)
     steps = StepTracker(page, cost=StepCostModel(num_layers=10, token_s=1e-3, attention_pair_s=1e-7))
     with HeartbeatReader(page.path) as reader:
         steps.on_step_launched(step(1000, 9500))
-        steps.on_step_launched(step(1, 10500))  # while the device is at the one before
+        steps.on_step_launched(step(1, 10500))  # while the device still runs the previous step
         assert (reader.read().allowance_ns / 1e9, steps.busy_s) == pytest.approx(
             (MAX_LAYERS_BETWEEN_COLLECTIVES * 2.0, 20.0)
         )
@@ -323,18 +321,18 @@ def test_a_long_prompt_is_announced_until_its_step_has_landed(tmp_path):
     page.set_phase(Phase.COMPILING)
     assert steps.busy_s == MAX_BUSY_EXTENSION_S
     page.set_phase(Phase.LOADING)
-    assert steps.busy_s == 20.0, "it may be waiting for the checkpoint"
+    assert steps.busy_s == 20.0, "the rank may be waiting for the checkpoint"
 
 
 @pytest.mark.parametrize(("requests", "drafts", "layer_s"), [(1, 0, 0.0), (200, 0, 1.0), (200, 2, 3.0)])
-def test_so_are_many_answers_to_one_long_prompt(tmp_path, requests, drafts, layer_s):
+def test_allowance_for_many_decodes_of_a_long_context(tmp_path, requests, drafts, layer_s):
     names = list(map(str, range(requests)))
-    planned = scheduled(dict.fromkeys(names, 1 + drafts), drafts={name: [7] * drafts for name in names})
-    planned.scheduled_cached_reqs = SimpleNamespace(req_ids=names, num_computed_tokens=[50_000] * requests)
+    output = scheduled(dict.fromkeys(names, 1 + drafts), drafts={name: [7] * drafts for name in names})
+    output.scheduled_cached_reqs = SimpleNamespace(req_ids=names, num_computed_tokens=[50_000] * requests)
     page = HeartbeatWriter(tmp_path, 0, 1)
     steps = StepTracker(page, cost=StepCostModel(num_layers=10, attention_pair_s=1e-7))
     with HeartbeatReader(page.path) as reader:
-        steps.on_step_launched(planned)
+        steps.on_step_launched(output)
         assert reader.read().phase is Phase.DECODE
         assert (reader.read().allowance_ns / 1e9, steps.busy_s) == pytest.approx(
             (MAX_LAYERS_BETWEEN_COLLECTIVES * layer_s, 10 * layer_s)
@@ -343,133 +341,133 @@ def test_so_are_many_answers_to_one_long_prompt(tmp_path, requests, drafts, laye
         assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
 
 
-def test_so_are_many_tokens_that_a_deep_model_drafts_behind(tmp_path):
+def test_allowance_for_a_deep_draft_model(tmp_path):
     names = list(map(str, range(200)))
-    planned = scheduled(dict.fromkeys(names, 3), drafts={name: [7, 7] for name in names})
-    planned.scheduled_cached_reqs = SimpleNamespace(req_ids=names, num_computed_tokens=[2] * 200)
+    output = scheduled(dict.fromkeys(names, 3), drafts={name: [7, 7] for name in names})
+    output.scheduled_cached_reqs = SimpleNamespace(req_ids=names, num_computed_tokens=[2] * 200)
     page = HeartbeatWriter(tmp_path, 0, 1)
     steps = StepTracker(page, cost=StepCostModel(num_layers=110, token_s=1e-4, layers_between_collectives=104))
     with HeartbeatReader(page.path) as reader:
-        steps.on_step_launched(planned)
+        steps.on_step_launched(output)
         assert (reader.read().allowance_ns / 1e9, steps.busy_s) == pytest.approx((104 * 0.06, 110 * 0.06))
 
 
-def test_so_is_a_large_picture_of_which_a_step_computes_few_tokens(tmp_path):
-    planned = SchedulerOutput.make_empty()
-    planned.num_scheduled_tokens, planned.total_num_scheduled_tokens = {"a": 2}, 2
+def test_allowance_for_a_large_image_in_a_small_step(tmp_path):
+    output = SchedulerOutput.make_empty()
+    output.num_scheduled_tokens, output.total_num_scheduled_tokens = {"a": 2}, 2
     page = HeartbeatWriter(tmp_path, 0, 1)
-    planned.scheduled_encoder_inputs = {"a": [0]}
+    output.scheduled_encoder_inputs = {"a": [0]}
     cost = StepCostModel(num_layers=10, attention_pair_s=1e-9)
     steps = StepTracker(page, cost=cost)
     steps.get_mm_input_sizes = lambda _: [10_000]
-    steps.on_step_launched(planned)
+    steps.on_step_launched(output)
     assert steps.busy_s == pytest.approx(26.0)
-    assert cost.estimate_step_s(planned) >= steps.busy_s
+    assert cost.estimate_step_s(output) >= steps.busy_s
 
 
-def test_so_are_many_rows_of_logits_and_masks(tmp_path):
+def test_allowance_for_logit_rows_and_bitmasks(tmp_path):
     def step(requests, tokens):
-        planned = SchedulerOutput.make_empty()
-        planned.num_scheduled_tokens = dict.fromkeys(map(str, range(requests)), tokens)
-        planned.total_num_scheduled_tokens = requests * tokens
-        return planned
+        output = SchedulerOutput.make_empty()
+        output.num_scheduled_tokens = dict.fromkeys(map(str, range(requests)), tokens)
+        output.total_num_scheduled_tokens = requests * tokens
+        return output
 
     page = HeartbeatWriter(tmp_path, 0, 1)
     steps = StepTracker(page, cost=StepCostModel(logit_row_s=0.01))
-    steps.count_prompt_logprob_tokens = lambda planned: planned.total_num_scheduled_tokens
+    steps.count_prompt_logprob_tokens = lambda output: output.total_num_scheduled_tokens
     with HeartbeatReader(page.path) as reader:
-        for planned, expected_s in ((step(5, 1), 0), (step(200, 1), 2), (step(1, 999), 10)):
-            steps.on_step_launched(planned)
-            with steps.allow_bitmask_time():
+        for output, expected_s in ((step(5, 1), 0), (step(200, 1), 2), (step(1, 999), 10)):
+            steps.on_step_launched(output)
+            with steps.allow_extra_time(MAX_BUSY_EXTENSION_S):
                 assert reader.read().allowance_ns / 1e9 == steps.busy_s == MAX_BUSY_EXTENSION_S
             assert reader.read().allowance_ns / 1e9 == steps.busy_s == expected_s
             steps.on_step_output()
             assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
 
 
-def test_so_are_the_contexts_that_a_worker_is_given_again_after_a_loss(tmp_path):
-    """Each request computes one token. Taken for hung, the rank would be fenced, and have to begin with it again."""
-    planned = SchedulerOutput.make_empty()
-    planned.num_scheduled_tokens, planned.total_num_scheduled_tokens = dict.fromkeys(map(str, range(50)), 1), 50
-    planned.scheduled_new_reqs = [newcomer(name, 200_000) for name in planned.num_scheduled_tokens]
+def test_allowance_for_contexts_resent_after_a_loss(tmp_path):
+    """Each request computes one token. If the rank were taken for hung, the fence would make it start over."""
+    output = SchedulerOutput.make_empty()
+    output.num_scheduled_tokens, output.total_num_scheduled_tokens = dict.fromkeys(map(str, range(50)), 1), 50
+    output.scheduled_new_reqs = [new_request(name, 200_000) for name in output.num_scheduled_tokens]
     page = HeartbeatWriter(tmp_path, 0, 1)
     steps = StepTracker(page)
     with HeartbeatReader(page.path) as reader:
-        steps.on_step_launched(planned)
+        steps.on_step_launched(output)
         assert (reader.read().allowance_ns / 1e9, steps.busy_s) == pytest.approx((20, 20))
         steps.on_step_output()
         assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
 
 
 @pytest.mark.parametrize("listed", [{"allowed_token_ids": [7] * 5000}, {"logit_bias": dict.fromkeys(range(5000), 1.0)}])
-def test_so_are_the_tokens_that_new_requests_list(listed):
-    planned = scheduled(dict.fromkeys(map(str, range(100)), 1))
-    planned.scheduled_new_reqs = [newcomer(name, 0, SamplingParams(**listed)) for name in planned.num_scheduled_tokens]
+def test_allowance_for_token_ids_in_sampling_params(listed):
+    output = scheduled(dict.fromkeys(map(str, range(100)), 1))
+    output.scheduled_new_reqs = [new_request(name, 0, SamplingParams(**listed)) for name in output.num_scheduled_tokens]
     steps = StepTracker(NullHeartbeatPage())
-    steps.on_step_launched(planned)
+    steps.on_step_launched(output)
     assert steps.busy_s == pytest.approx(1.0)
 
 
-def test_so_are_adapters_that_may_have_to_be_loaded():
+def test_allowance_for_loading_adapters():
     adapters = {"a": SimpleNamespace(lora_name="a"), "b": SimpleNamespace(lora_name="b"), "-": None}
     steps = StepTracker(NullHeartbeatPage(), cost=StepCostModel(lora_load_s={"a": 2.0, "b": 3.0}))
-    steps.track_requests({name: SimpleNamespace(lora_request=one) for name, one in adapters.items()})
+    steps.track_requests({name: SimpleNamespace(lora_request=adapter) for name, adapter in adapters.items()})
 
-    def asked(names):
+    def allowance(names):
         steps.on_step_launched(scheduled(dict.fromkeys(names, 1)))
         seconds = steps.busy_s
         steps.on_step_output()
         return seconds
 
-    assert [asked(names) for names in ("-", "a-", "a", "ab", "b", "a")] == [0, 2, 0, 5, 0, 2]
+    assert [allowance(names) for names in ("-", "a-", "a", "ab", "b", "a")] == [0, 2, 0, 5, 0, 2]
     steps.reset()
-    assert asked("a") == 2, "its step may have been cut before it was loaded"
+    assert allowance("a") == 2, "the step may have been aborted before it loaded the adapter"
 
 
-def arrive(held, queue, requests, tokens):
+def add_requests(estimator, queue, requests, tokens):
     for number in range(requests):
         queue[number] = SimpleNamespace(num_tokens=tokens)
-        held.add(queue[number])
+        estimator.add(queue[number])
 
 
-def test_a_long_queue_is_counted_anew_only_now_and_then():
-    held = TokenCountEstimator(queue := {})
-    arrive(held, queue, 4 * RECOUNT_REQUESTS_PER_STEP, 10)
+def test_long_queue_is_recounted_periodically():
+    estimator = TokenCountEstimator(queue := {})
+    add_requests(estimator, queue, 4 * RECOUNT_REQUESTS_PER_STEP, 10)
     queue[0].num_tokens += 5
-    assert [held.update() - 40 * RECOUNT_REQUESTS_PER_STEP for _ in range(5)] == [0, 0, 0, 5, 5]
+    assert [estimator.update() - 40 * RECOUNT_REQUESTS_PER_STEP for _ in range(5)] == [0, 0, 0, 5, 5]
 
 
 @pytest.mark.parametrize(
     ("requests", "tokens", "expected_s"),
     [(20, 1000, 0.0), (10, 100_000, 2.0002), (4000, 5, 32.04)],
-    ids=["few", "answers to one long prompt", "a long queue"],
+    ids=["few", "shared long prompt", "long queue"],
 )
-def test_so_is_the_work_of_the_scheduler_but_only_while_it_lasts(tmp_path, requests, tokens, expected_s):
+def test_allowance_for_scheduling_lasts_only_for_the_call(tmp_path, requests, tokens, expected_s):
     page = HeartbeatWriter(tmp_path, 0, 1)
     steps = StepTracker(page)
     with HeartbeatReader(page.path) as reader:
 
-        def asked():
+        def allowance():
             return reader.read().allowance_ns / 1e9, steps.busy_s
 
         steps.track_requests(queue := {})
-        arrive(steps.held_tokens, queue, requests, tokens)
+        add_requests(steps.held_tokens, queue, requests, tokens)
         for new_step in (True, False):
             with steps.scheduling(new_step):
                 with steps.scheduling():  # as when vLLM finishes a failed request during its update
                     pass
-                assert asked() == pytest.approx((expected_s, expected_s))
-            assert asked() == (0, 0)
+                assert allowance() == pytest.approx((expected_s, expected_s))
+            assert allowance() == (0, 0)
 
 
-def test_a_look_for_garbage_is_allowed_for_as_long_as_many_tokens_wait(tmp_path):
+def test_allowance_for_garbage_collection_follows_the_queued_tokens(tmp_path):
     page = HeartbeatWriter(tmp_path, 0, 1)
     steps = StepTracker(page)
     steps.track_requests(queue := {})
     with HeartbeatReader(page.path) as reader:
         for requests, expected_s in ((2020, 3.0), (0, 0.0), (700, 1.0)):
             queue.clear()
-            arrive(steps.held_tokens, queue, requests, 30_000)
+            add_requests(steps.held_tokens, queue, requests, 30_000)
             with steps.scheduling(new_step=True):
                 pass
             assert (reader.read().allowance_ns / 1e9, steps.busy_s) == pytest.approx((expected_s, expected_s))
@@ -477,7 +475,7 @@ def test_a_look_for_garbage_is_allowed_for_as_long_as_many_tokens_wait(tmp_path)
         assert (reader.read().allowance_ns, steps.busy_s) == (0, 0)
 
 
-def test_so_are_blocks_from_another_server_also_in_steps_without_tokens(tmp_path):
+def test_allowance_for_remote_kv_loads_also_in_empty_steps(tmp_path):
     page = HeartbeatWriter(tmp_path, 0, 1)
     steps = StepTracker(page)
     steps.has_remote_kv_loads = iter([True, False]).__next__
@@ -488,12 +486,12 @@ def test_so_are_blocks_from_another_server_also_in_steps_without_tokens(tmp_path
             assert reader.read().allowance_ns / 1e9 == steps.busy_s == expected_s
 
 
-def test_a_rank_alone_asks_for_the_time_of_all_its_layers(tmp_path):
+def test_single_rank_allowance_covers_all_layers(tmp_path):
     page = open_heartbeat_page(str(tmp_path), 0, 1)
-    steps, asked = StepTracker(page, cost=StepCostModel(num_layers=40, token_s=1e-3)), []
-    for alone in (False, True):
-        steps.begin_epoch(1, alone)
+    steps, allowance = StepTracker(page, cost=StepCostModel(num_layers=40, token_s=1e-3)), []
+    for single_rank in (False, True):
+        steps.begin_epoch(1, single_rank)
         steps.on_step_launched(scheduled({"a": 500}, new=1))
-        asked.append(read(tmp_path).allowance_ns / 1e9)
-    assert asked == pytest.approx([2.0, 20.0])
+        allowance.append(read(tmp_path).allowance_ns / 1e9)
+    assert allowance == pytest.approx([2.0, 20.0])
     page.close()

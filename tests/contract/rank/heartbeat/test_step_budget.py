@@ -1,4 +1,4 @@
-"""What a rank reads of vLLM's configuration for the time that its steps may take."""
+"""The step cost model that is derived from vLLM's configuration."""
 
 import pytest
 
@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 @pytest.mark.parametrize(
     ("method", "layers"), [("ngram", 0), ("eagle3", 1), ("mtp", 1), ("draft_model", 4), ("dense", 28 * 4**2)]
 )
-def test_a_model_that_drafts_counts_in_layers_of_the_one_that_serves(method, layers, tmp_path):
+def test_draft_model_counts_in_layers_of_the_target(method, layers, tmp_path):
     flags = drafting_flags(method, tmp_path / "model")
     config = build_deployment(["--model", str(BUNDLED_MODEL), *flags], 2, 1, "cpu").config
     cost = StepCostModel.from_config(config)

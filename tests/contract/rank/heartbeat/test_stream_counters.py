@@ -1,4 +1,4 @@
-"""Counters of collectives in stream order: what is written, and what is done where no device can write."""
+"""Collective counters in stream order, and the fallback without a GPU."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ pytestmark = pytest.mark.contract
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU, which maps the page")
-def test_without_a_gpu_whole_steps_are_counted(tmp_path: Path) -> None:
-    with capture_logs() as said:
+def test_whole_steps_are_counted_without_a_gpu(tmp_path: Path) -> None:
+    with capture_logs() as logs:
         counters = StreamCounters(torch.device("cuda", 0))
         page = open_heartbeat_page(str(tmp_path), 0, 1, counters.map_page)
     assert page.granularity is Granularity.STEP
     assert counters.make_counter() is None
-    assert "heartbeat_per_step" in [one["event"] for one in said]
+    assert "heartbeat_per_step" in [entry["event"] for entry in logs]
     page.close()
 
 
-def test_each_group_counts_from_the_start_and_each_kind_for_itself() -> None:
+def test_each_group_counts_each_kind_from_zero() -> None:
     written: list[tuple[int, int]] = []
     for _ in range(2):
-        # No step has begun: none is timed, and no event is made.
-        count = CollectiveCounter(lambda word, value: written.append((word, value)), DeviceTimer(pytest.fail))
-        count.enter(Collective.DISPATCH)
-        count.complete(Collective.DISPATCH)
-        count.enter(Collective.COMBINE)
-        count.complete(Collective.COMBINE)
-        count.enter(Collective.DISPATCH)
+        # No step has begun, so nothing is timed and no event is created.
+        counter = CollectiveCounter(lambda word, value: written.append((word, value)), DeviceTimer(pytest.fail))
+        counter.enter(Collective.DISPATCH)
+        counter.complete(Collective.DISPATCH)
+        counter.enter(Collective.COMBINE)
+        counter.complete(Collective.COMBINE)
+        counter.enter(Collective.DISPATCH)
     dispatch, combine = Collective.DISPATCH, Collective.COMBINE
     assert written == 2 * [
         (ENTERED + dispatch, 1),
@@ -48,12 +48,12 @@ def test_each_group_counts_from_the_start_and_each_kind_for_itself() -> None:
     ]
 
 
-def test_a_host_that_syncs_looks_up_from_that_and_not_from_what_its_device_is_in(tmp_path: Path) -> None:
+def test_sync_is_the_blocking_collective_while_the_device_is_in_another(tmp_path: Path) -> None:
     page = open_heartbeat_page(str(tmp_path), 0, 1)
     steps = StepTracker(page)
     steps.begin_epoch(1)
     steps.begin_step(Phase.DECODE)
-    page.enter(Collective.DISPATCH)  # as its device would
+    page.enter(Collective.DISPATCH)  # as the device would
     page.enter(Collective.SYNC)
     pages = PageDirectory(tmp_path)
     (both,), _ = pages.read()
@@ -65,23 +65,24 @@ def test_a_host_that_syncs_looks_up_from_that_and_not_from_what_its_device_is_in
     page.close()
 
 
-class TimedSteps(StreamCounters):
-    """Has always just learnt what a step took."""
+class FakeTimer:
+    """Returns fixed times in every TIMING_INTERVAL_STEPS-th step."""
 
-    landings = 0
-    prompts: tuple[int, ...] = ()
+    outputs = 0
+    prefill_steps: tuple[int, ...] = ()
 
     def begin_step(self, number: int, is_prefill: bool) -> StepTimes | None:
-        self.prompts += (number,) * is_prefill
+        self.prefill_steps += (number,) * is_prefill
         return StepTimes(9, 8, 7, 2) if number == TIMING_INTERVAL_STEPS else None
 
     def on_step_output(self, is_latest: bool) -> None:
         assert is_latest
-        self.landings += 1
+        self.outputs += 1
 
 
-def test_times_of_steps_get_onto_the_page(tmp_path: Path) -> None:
-    counters = TimedSteps(torch.device("cuda", 0))
+def test_device_times_are_written_to_the_page(tmp_path: Path) -> None:
+    counters = StreamCounters(torch.device("cuda", 0))
+    counters.timer = timer = FakeTimer()
     page = open_heartbeat_page(str(tmp_path), 0, 1, lambda page: Granularity.DEVICE)
     steps = StepTracker(page, counters)
     steps.begin_epoch(1)
@@ -91,6 +92,6 @@ def test_times_of_steps_get_onto_the_page(tmp_path: Path) -> None:
     pages = PageDirectory(tmp_path)
     (read,), _ = pages.read()
     assert (read.worked_ns, read.waited_ns, read.starved_ns, read.timed) == (9, 8, 7, 2)
-    assert (counters.landings, counters.prompts) == (TIMING_INTERVAL_STEPS, (3,))
+    assert (timer.outputs, timer.prefill_steps) == (TIMING_INTERVAL_STEPS, (3,))
     pages.close()
     page.close()

@@ -1,13 +1,11 @@
-"""Two ranks say what one process says, also where each has several.
-
-That is tensor parallelism within a rank, and expert parallelism over all, on real groups.
-"""
+"""Two ranks with tensor and expert parallelism give the same output as a single process, on real groups."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 import os
+import re
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,6 +20,7 @@ from elastic_daemon.vllm_compat.config.tensor_parallel import (
     TESTED_TRANSFORMERS_ARCHS,
     check_tp_config,
 )
+from elastic_daemon.vllm_compat.versions import V0_35
 from tests.contract.models.families import FAMILIES, write
 from tests.contract.models.multimodal_prompts import READERS
 from tests.contract.rank.tensor_parallel.tp_ranks import BUNDLED, RANKS, Said, dtype, told
@@ -33,30 +32,31 @@ SERVED = [name for name, family in FAMILIES.items() if not family.refused]
 SHARDS = 2
 SOME = ["deepseek_v3", "glm4_moe", "glm4_moe_lite", "solar_open"]
 COMPARED = [BUNDLED, *(SERVED if "ALL_FAMILIES" in os.environ else SOME)]
-"""Each takes ten seconds. After a change of groups or layers: ALL_FAMILIES=1."""
+"""Each family takes ten seconds. Set ALL_FAMILIES=1 after changing groups or layers."""
 REFUSED = "jamba:2"
 ROUNDING = 0.03
-"""Of a logprob in bfloat16, where each process rounds its part of a sum. Weights that differ in their last bit change
-it by as much, and half of a sum that is missing by 0.5."""
-FREE_WITHIN_S = 10.0
-"""A collective whose connections nobody breaks waits for ten minutes."""
+"""The tolerance for a bfloat16 logprob, because each shard rounds its part of a sum. Weights that differ in their last
+bit change it by as much, and a missing half of a sum changes it by 0.5."""
+FREE_WITHIN_S = 10.0  # a collective that is not aborted waits for ten minutes
 
 
 @pytest.fixture(scope="module")
 def answers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
-    """One process for all, as for `test_families`."""
+    """The results of all families, from a single process."""
     directory = str(tmp_path_factory.mktemp("sharded"))
-    asked = [f"{name}:{SHARDS}" for name in COMPARED]
-    return told("tests.contract.rank.tensor_parallel.tp_ranks", directory, *asked, REFUSED)
+    requested = [f"{name}:{SHARDS}" for name in COMPARED]
+    return told("tests.contract.rank.tensor_parallel.tp_ranks", directory, *requested, REFUSED)
 
 
-def assert_same(said: Said, expected: Said, within: float = 1e-4) -> None:
-    for tokens, wanted in zip(said, expected, strict=True):
-        assert [token for token, _ in tokens] == [token for token, _ in wanted]
-        assert [logprob for _, logprob in tokens] == pytest.approx([logprob for _, logprob in wanted], abs=within)
+def assert_same(output: Said, expected: Said, within: float = 1e-4) -> None:
+    for tokens, expected_tokens in zip(output, expected, strict=True):
+        assert [token for token, _ in tokens] == [token for token, _ in expected_tokens]
+        assert [logprob for _, logprob in tokens] == pytest.approx(
+            [logprob for _, logprob in expected_tokens], abs=within
+        )
 
 
-def test_all_that_is_served_can_be_compared() -> None:
+def test_all_served_architectures_can_be_compared() -> None:
     assert {FAMILIES[name].model for name in SERVED} == TESTED_ARCHS | TESTED_TRANSFORMERS_ARCHS
     assert {reader.architecture for reader in READERS.values()} == TESTED_MULTIMODAL_ARCHS
 
@@ -64,77 +64,75 @@ def test_all_that_is_served_can_be_compared() -> None:
 @pytest.mark.parametrize("family", COMPARED)
 @pytest.mark.slow
 @pytest.mark.ci
-def test_two_ranks_say_what_one_process_says(answers: dict[str, Any], family: str) -> None:
-    found = answers[f"{family}:{SHARDS}"]
-    assert "failed" not in found, found
-    by_rank = [found["stock"][rank] for rank in range(RANKS) for _ in range(SHARDS)]
-    for said, expected in zip(found["together"], by_rank, strict=True):
-        assert_same(said, expected)
+def test_two_ranks_match_stock_vllm(answers: dict[str, Any], family: str) -> None:
+    result = answers[f"{family}:{SHARDS}"]
+    assert "failed" not in result, result
+    by_rank = [result["stock"][rank] for rank in range(RANKS) for _ in range(SHARDS)]
+    for output, expected in zip(result["together"], by_rank, strict=True):
+        assert_same(output, expected)
 
 
 @pytest.mark.parametrize("family", COMPARED)
-def test_the_processes_of_a_rank_come_free_and_go_on_when_the_other_rank_is_killed(
-    answers: dict[str, Any], family: str
-) -> None:
-    found = answers[f"{family}:{SHARDS}"]
-    assert len(found["survivors"]) == SHARDS
-    for survivor in found["survivors"]:
+def test_shards_survive_the_death_of_the_other_rank(answers: dict[str, Any], family: str) -> None:
+    result = answers[f"{family}:{SHARDS}"]
+    assert len(result["survivors"]) == SHARDS
+    for survivor in result["survivors"]:
         assert survivor["peer_fault"]
         assert survivor["freed_s"] < FREE_WITHIN_S
-        for said, expected in zip(survivor["alone"], found["stock"], strict=True):
-            assert_same(said, expected)
+        for output, expected in zip(survivor["alone"], result["stock"], strict=True):
+            assert_same(output, expected)
 
 
 @pytest.mark.parametrize("family", COMPARED)
-def test_a_rank_that_never_has_peers_says_the_same_with_fewer_collectives(answers: dict[str, Any], family: str) -> None:
-    found = answers[f"{family}:{SHARDS}"]
-    assert [process.get("shares_out", process) for process in found["lone"]] == [False] * SHARDS
-    for process in found["lone"]:
-        for said, expected in zip(process["said"], found["stock"], strict=True):
-            assert_same(said, expected, 1e-4 if dtype(family) == "float32" else ROUNDING)
+def test_rank_without_peers_matches_without_sequence_parallelism(answers: dict[str, Any], family: str) -> None:
+    result = answers[f"{family}:{SHARDS}"]
+    assert [process.get("sequence_parallel", process) for process in result["lone"]] == [False] * SHARDS
+    for process in result["lone"]:
+        for output, expected in zip(process["said"], result["stock"], strict=True):
+            assert_same(output, expected, 1e-4 if dtype(family) == "float32" else ROUNDING)
 
 
-def test_what_torch_compiles_is_compiled_before_a_rank_serves(answers: dict[str, Any]) -> None:
-    """In a step all ranks would wait for it, and all clients."""
+def test_torch_compiles_nothing_while_serving(answers: dict[str, Any]) -> None:
+    """All ranks and clients would wait for a compilation during a step."""
     assert [survivor["compiled"] for survivor in answers[f"{BUNDLED}:{SHARDS}"]["survivors"]] == [0] * SHARDS
 
 
-def test_what_was_not_compared_is_refused(answers: dict[str, Any]) -> None:
+def test_untested_architecture_is_refused(answers: dict[str, Any]) -> None:
     errors = [process["error"] for process in answers[REFUSED]["failed"]]
-    assert any("--tensor-parallel-size 2: JambaForCausalLM is not proven" in error for error in errors)
+    assert any("--tensor-parallel-size 2" in error and "JambaForCausalLM" in error for error in errors)
 
 
-def test_so_is_a_shared_expert_of_which_each_token_would_get_a_part(tmp_path):
+def test_sharded_shared_expert_is_refused(tmp_path):
     model = write("qwen3_moe", tmp_path / "model")
     config = json.loads((model / "config.json").read_text())
     (model / "config.json").write_text(json.dumps(config | {"shared_expert_intermediate_size": 64}))
     flags = ("--data-parallel-size", "2", "--tensor-parallel-size", "2", "--max-model-len", "256", "--port", "0")
     flags += ("--runtime-dir", str(tmp_path / "run"))
-    status, said = fork_server.run("elastic_daemon.cli", "serve", str(model), *flags, timeout_s=120)
+    status, output = fork_server.run("elastic_daemon.cli", "serve", str(model), *flags, timeout_s=120)
     assert status == 2
-    assert "--tensor-parallel-size 2: in model.layers.0.mlp.experts" in said
+    assert re.search(r"--tensor-parallel-size 2\b.*model\.layers\.0\.mlp\.experts", output)
 
 
 @pytest.mark.parametrize(
-    ("name", "ranks", "given", "refused"),
+    ("name", "ranks", "features", "refused"),
     [
         ("Qwen3Moe", 2, (), None),
         ("MiniMaxM2", 2, (), None),
         ("DeepseekV4", 1, ("speculative", "pieces"), None),
-        ("DeepseekV4", 2, (), "on several ranks"),
+        ("DeepseekV4", 2, (), "DeepseekV4ForCausalLM"),
         ("Jamba", 1, (), "JambaForCausalLM"),
-        ("Qwen3Moe", 2, ("older",), "another vLLM"),
+        ("Qwen3Moe", 2, ("older",), V0_35),
         ("Qwen3Moe", 1, ("lora",), "--enable-lora"),
-        ("Qwen3Moe", 1, ("kv_transfer",), "host memory"),
+        ("Qwen3Moe", 1, ("kv_transfer",), "KV cache"),
         ("Qwen3Moe", 2, ("speculative",), "--speculative-config"),
         ("Qwen3Moe", 2, ("pieces",), "piecewise"),
     ],
 )
-def test_what_has_not_run_on_gpus_is_an_experiment(monkeypatch, name, ranks, given, refused):
-    monkeypatch.setattr(VLLM, "scaled_down_models_tested", "older" not in given)
-    graphs = CUDAGraphMode.FULL_AND_PIECEWISE if "pieces" in given else CUDAGraphMode.FULL_DECODE_ONLY
+def test_untested_gpu_configurations_require_experimental(monkeypatch, name, ranks, features, refused):
+    monkeypatch.setattr(VLLM, "scaled_down_models_tested", "older" not in features)
+    graphs = CUDAGraphMode.FULL_AND_PIECEWISE if "pieces" in features else CUDAGraphMode.FULL_DECODE_ONLY
     config = SimpleNamespace(
-        **{f"{one}_config": one in given or None for one in ("lora", "kv_transfer", "speculative")},
+        **{f"{feature}_config": feature in features or None for feature in ("lora", "kv_transfer", "speculative")},
         compilation_config=SimpleNamespace(cudagraph_mode=graphs),
         parallel_config=SimpleNamespace(tensor_parallel_size=2),
         device_config=SimpleNamespace(device_type="cuda"),

@@ -1,4 +1,4 @@
-"""What a core and the followers of its rank tell each other. Their workers only write down what they are asked for."""
+"""The protocol between an engine core and its TP workers, with fake workers that record their calls."""
 
 from __future__ import annotations
 
@@ -45,22 +45,21 @@ from watchdog.heartbeat.process_state import process_start_time, read_rank_state
 
 pytestmark = pytest.mark.contract
 
-PATIENCE_S = 120
-"""The first process imports vLLM."""
+TIMEOUT_S = 120  # the first process imports vLLM
 
 
-class Notes:
-    """Takes the place of a worker. A step that is told to wait says so, and waits for its peers until it is freed."""
+class FakeWorker:
+    """Records its calls. A step with `waits` sends a `Pong`, and then blocks until it is aborted."""
 
-    def __init__(self, say: Callable[[TPReply], None]) -> None:
+    def __init__(self, send_reply: Callable[[TPReply], None]) -> None:
         self.done: list[str] = []
-        self._say = say
+        self._send_reply = send_reply
         self._freed = threading.Event()
 
     def step(self, name: str, waits: bool = False) -> None:
         self.done.append(name)
         if waits:
-            self._say(Pong())
+            self._send_reply(Pong())
             self._freed.wait()
             raise PeerLost("the group was aborted")
 
@@ -75,10 +74,10 @@ class Notes:
         self.done.append("left")
 
 
-class NotingFollower(TPWorkerProc):
+class RecordingTPWorker(TPWorkerProc):
     def __init__(self, connection: Connection) -> None:
         super().__init__(connection, (0, 1), None)
-        self._worker: Any = Notes(self.send)
+        self._worker: Any = FakeWorker(self.send)
 
     def _execute(self, command: WorkerRpc | ControlRpc) -> Any:
         if isinstance(command, WorkerRpc):
@@ -89,41 +88,41 @@ class NotingFollower(TPWorkerProc):
         done: list[str] = self._worker.done
         return done
 
-    def lose_patience(self) -> None:
+    def expire_stall_timeout(self) -> None:
         worker_process.STEP_STALL_TIMEOUT_S = 0
 
-    def lose_threads(self) -> None:
+    def fail_aborts(self) -> None:
         self._worker.abort = mock.Mock(side_effect=RuntimeError("can't start new thread"))
 
     def lose_a_peer(self) -> None:
-        raise PeerLost("nobody is there")
+        raise PeerLost("connection reset")
 
 
-def _follow(connection: Connection) -> None:
-    NotingFollower(connection).run_busy_loop()
+def _run_tp_worker(connection: Connection) -> None:
+    RecordingTPWorker(connection).run_busy_loop()
 
 
 @pytest.fixture
-def follower() -> Iterator[Connection]:
-    """The core's end."""
+def tp_worker() -> Iterator[Connection]:
+    """The engine core's end of the connection to a TP worker."""
     ours, theirs = SPAWN.Pipe()
-    process = SPAWN.Process(target=_follow, args=(theirs,), daemon=True)
+    process = SPAWN.Process(target=_run_tp_worker, args=(theirs,), daemon=True)
     process.start()
     theirs.close()
     yield ours
     ours.close()
-    process.join(PATIENCE_S)
-    assert process.exitcode == 0, "it ends with its core"
+    process.join(TIMEOUT_S)
+    assert process.exitcode == 0, "a TP worker exits with its core"
 
 
-def tell(follower: Connection, *orders: TPCommand) -> None:
-    for order in orders:
-        follower.send_bytes(pickle.dumps(order))
+def send(tp_worker: Connection, *commands: TPCommand) -> None:
+    for command in commands:
+        tp_worker.send_bytes(pickle.dumps(command))
 
 
-def hear(follower: Connection) -> Any:
-    assert follower.poll(PATIENCE_S)
-    return follower.recv()
+def receive(tp_worker: Connection) -> Any:
+    assert tp_worker.poll(TIMEOUT_S)
+    return tp_worker.recv()
 
 
 def step(name: str, waits: bool = False) -> WorkerRpc:
@@ -132,95 +131,99 @@ def step(name: str, waits: bool = False) -> WorkerRpc:
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_steps_that_were_ordered_before_a_fence_are_void(follower: Connection) -> None:
-    tell(
-        follower, step("first"), step("second", waits=True), step("third"), ControlRpc("check_sampled_tokens", ([[1]],))
+def test_steps_sent_before_a_fence_are_skipped(tp_worker: Connection) -> None:
+    send(
+        tp_worker,
+        step("first"),
+        step("second", waits=True),
+        step("third"),
+        ControlRpc("check_sampled_tokens", ([[1]],)),
     )
-    assert isinstance(hear(follower), Pong)
-    tell(follower, AbortCollectives())
-    tell(
-        follower,
-        step("built on a void one"),
+    assert isinstance(receive(tp_worker), Pong)
+    send(tp_worker, AbortCollectives())
+    send(
+        tp_worker,
+        step("depends on an aborted step"),
         ControlRpc("leave_group"),
         step("of the next epoch"),
         ControlRpc("done", needs_reply=True),
     )
-    assert hear(follower).result == ["first", "second", "left", "of the next epoch"]
+    assert receive(tp_worker).result == ["first", "second", "left", "of the next epoch"]
 
 
-def test_a_follower_says_whether_it_has_ended_all_steps(follower):
-    tell(follower, step("whole"), ControlRpc("finish_steps", needs_reply=True))
-    assert hear(follower).result is True
-    tell(follower, step("cut", waits=True), ControlRpc("finish_steps", needs_reply=True))
-    assert isinstance(hear(follower), Pong)
-    tell(follower, AbortCollectives())
-    assert hear(follower).result is False
+def test_finish_steps_reports_an_aborted_step(tp_worker):
+    send(tp_worker, step("complete"), ControlRpc("finish_steps", needs_reply=True))
+    assert receive(tp_worker).result is True
+    send(tp_worker, step("aborted", waits=True), ControlRpc("finish_steps", needs_reply=True))
+    assert isinstance(receive(tp_worker), Pong)
+    send(tp_worker, AbortCollectives())
+    assert receive(tp_worker).result is False
 
 
-def test_who_waits_for_long_asks_for_a_fence_and_goes_on(follower: Connection) -> None:
-    """On GPUs all followers of all ranks do so when one GPU hangs: none may end its rank for that."""
-    tell(follower, ControlRpc("lose_patience"), step("long", waits=True))
-    assert isinstance(hear(follower), Pong)
-    tell(follower, Ping())
-    assert [type(hear(follower)) for _ in range(2)] == [Pong, StepFault]
-    tell(follower, AbortCollectives(), ControlRpc("leave_group"), ControlRpc("done", needs_reply=True))
-    assert hear(follower).result == ["long", "left"]
+def test_stalled_step_reports_a_fault_without_exiting(tp_worker: Connection) -> None:
+    """When one GPU hangs, the TP workers of all ranks stall, so this must not fail their ranks."""
+    send(tp_worker, ControlRpc("expire_stall_timeout"), step("long", waits=True))
+    assert isinstance(receive(tp_worker), Pong)
+    send(tp_worker, Ping())
+    assert [type(receive(tp_worker)) for _ in range(2)] == [Pong, StepFault]
+    send(tp_worker, AbortCollectives(), ControlRpc("leave_group"), ControlRpc("done", needs_reply=True))
+    assert receive(tp_worker).result == ["long", "left"]
 
 
-def test_errors_of_peers_are_answered(follower: Connection) -> None:
-    tell(follower, ControlRpc("lose_a_peer", needs_reply=True), Ping())
-    heard = [hear(follower), hear(follower)]
-    assert any(isinstance(word, Pong) for word in heard)
-    assert any(isinstance(word, RpcResult) and isinstance(word.error, PeerLost) for word in heard)
+def test_peer_loss_is_returned_as_an_error(tp_worker: Connection) -> None:
+    send(tp_worker, ControlRpc("lose_a_peer", needs_reply=True), Ping())
+    replies = [receive(tp_worker), receive(tp_worker)]
+    assert any(isinstance(reply, Pong) for reply in replies)
+    assert any(isinstance(reply, RpcResult) and isinstance(reply.error, PeerLost) for reply in replies)
 
 
-def test_a_verification_that_fails_ends_no_follower(follower):
-    tell(follower, ControlRpc("find_wrong_slots", (0,), needs_reply=True))
-    assert str(hear(follower).error) == "RuntimeError: can't start new thread"
+def test_failed_verification_does_not_exit_the_worker(tp_worker):
+    send(tp_worker, ControlRpc("find_wrong_slots", (0,), needs_reply=True))
+    assert str(receive(tp_worker).error) == "RuntimeError: can't start new thread"
 
 
-def test_a_follower_that_cannot_break_free_says_why(follower: Connection) -> None:
-    tell(follower, ControlRpc("lose_threads", needs_reply=True))
-    assert hear(follower) == RpcResult(None)
-    tell(follower, AbortCollectives())
-    assert hear(follower) == RankFailure("RuntimeError: can't start new thread", by_device=False)
+def test_failed_abort_is_reported(tp_worker: Connection) -> None:
+    send(tp_worker, ControlRpc("fail_aborts", needs_reply=True))
+    assert receive(tp_worker) == RpcResult(None)
+    send(tp_worker, AbortCollectives())
+    assert receive(tp_worker) == RankFailure("RuntimeError: can't start new thread", by_device=False)
 
 
-def _lead() -> None:
-    """A core, which would end with its followers: so it has a process of its own."""
+def _run_core() -> None:
+    """Run a core in a process of its own, because it would exit with its TP workers."""
     pairs = [SPAWN.Pipe() for _ in range(2)]
     (_, first), (_, second) = pairs
-    followers = TPWorkerGroup([ours.fileno() for ours, _ in pairs], print)
+    tp_workers = TPWorkerGroup([ours.fileno() for ours, _ in pairs], print)
     first.send_bytes(pickle.dumps(RpcResult(error=ConfigError("not with this model"))))
     second.send_bytes(pickle.dumps(RpcResult(1)))
     with pytest.raises(ConfigError, match="not with this model"):
-        followers.call("get_expert_map")
+        tp_workers.call("get_expert_map")
     progress = []
-    followers.on_progress = lambda: progress.append(True)
+    tp_workers.on_progress = lambda: progress.append(True)
     for answer, connection in enumerate((first, second)):
         assert connection.recv() == ControlRpc("get_expert_map", needs_reply=True)
         connection.send_bytes(pickle.dumps(LoadProgress()))
         connection.send_bytes(pickle.dumps(RpcResult(answer)))
-    assert followers.collect_results() == [0, 1]
+    assert tp_workers.collect_results() == [0, 1]
     assert progress == [True, True]
-    os._exit(ALL_WELL)
+    os._exit(SUCCESS)
 
 
-ALL_WELL = 42
+SUCCESS = 42
 
 
-def test_a_core_hears_of_an_error_when_all_have_answered() -> None:
-    process = SPAWN.Process(target=_lead)
+def test_core_raises_an_error_after_all_replies() -> None:
+    process = SPAWN.Process(target=_run_core)
     process.start()
-    process.join(PATIENCE_S)
-    assert process.exitcode == ALL_WELL
+    process.join(TIMEOUT_S)
+    assert process.exitcode == SUCCESS
 
 
 ECC = "CUDA error: uncorrectable ECC error encountered"
 
 
 @pytest.mark.parametrize(
-    ("end", "told"),
+    ("end", "expected"),
     [
         (signal.SIGKILL, None),
         (signal.SIGTERM, None),
@@ -229,52 +232,52 @@ ECC = "CUDA error: uncorrectable ECC error encountered"
         (RankFailure(ECC, by_device=True), RankFailure(ECC, by_device=True, shard=1)),
     ],
 )
-def test_a_core_ends_as_its_follower_has(end: signal.Signals | RankFailure, told: RankFailure | None) -> None:
-    """Requests of a rank that was killed are no suspects, and a GPU that fails is named."""
-    (ours, theirs), (hearing, telling) = SPAWN.Pipe(), SPAWN.Pipe()
-    core = SPAWN.Process(target=_wait_with, args=(ours, telling))
+def test_core_exits_like_its_tp_worker(end: signal.Signals | RankFailure, expected: RankFailure | None) -> None:
+    """An external kill makes no request a suspect, and a device fault blames the GPU."""
+    (ours, theirs), (supervisor, control) = SPAWN.Pipe(), SPAWN.Pipe()
+    core = SPAWN.Process(target=_run_idle_core, args=(ours, control))
     core.start()
     ours.close()
-    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[theirs.fileno()]) as follower:
-        theirs.send(WorkerHello(follower.pid, None))
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, pass_fds=[theirs.fileno()]) as tp_worker:
+        theirs.send(WorkerHello(tp_worker.pid, None))
         if isinstance(end, RankFailure):
             theirs.send(end)
         else:
-            follower.send_signal(end)
+            tp_worker.send_signal(end)
         theirs.close()
-        core.join(PATIENCE_S)
-    assert core.exitcode == (1 if told else -signal.SIGKILL)
-    assert (hearing.recv() if hearing.poll() else None) == told
+        core.join(TIMEOUT_S)
+    assert core.exitcode == (1 if expected else -signal.SIGKILL)
+    assert (supervisor.recv() if supervisor.poll() else None) == expected
 
 
-def test_a_core_that_cannot_hear_its_follower_ends_and_says_why() -> None:
-    (ours, theirs), (hearing, telling) = SPAWN.Pipe(), SPAWN.Pipe()
-    core = SPAWN.Process(target=_wait_with, args=(ours, telling), daemon=True)
+def test_core_exits_on_an_unreadable_message() -> None:
+    (ours, theirs), (supervisor, control) = SPAWN.Pipe(), SPAWN.Pipe()
+    core = SPAWN.Process(target=_run_idle_core, args=(ours, control), daemon=True)
     core.start()
-    theirs.send_bytes(b"no word")
-    core.join(PATIENCE_S)
+    theirs.send_bytes(b"no pickle")
+    core.join(TIMEOUT_S)
     assert core.exitcode == 1
-    assert hearing.recv().error.startswith("UnpicklingError")
+    assert supervisor.recv().error.startswith("UnpicklingError")
 
 
-def _wait_with(connection: Connection, supervisor: Connection) -> None:
+def _run_idle_core(connection: Connection, supervisor: Connection) -> None:
     TPWorkerGroup([connection.fileno()], supervisor.send)
     threading.Event().wait()
 
 
-def test_the_watchdog_sees_that_a_follower_compiles():
-    name, pulse, seen = worker_process.PROC_COMM_PATH.read_bytes(), worker_process.TPWorkerHeartbeat(), []
+def test_watchdog_sees_a_compiling_tp_worker():
+    name, heartbeat, seen = worker_process.PROC_COMM_PATH.read_bytes(), worker_process.TPWorkerHeartbeat(), []
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as core:
         core.stdin.write(b"\n")
-        core.stdout.readline()  # it has been loaded
+        core.stdout.readline()  # wait until `cat` runs
         for phase in (Phase.COMPILING, Phase.IDLE):
-            pulse.set_phase(phase)
+            heartbeat.set_phase(phase)
             seen.append(read_rank_state(core.pid, process_start_time(core.pid), [os.getpid()]))
     assert seen == [ProcessState.COMPILING, ProcessState.RUNNING]
     assert worker_process.PROC_COMM_PATH.read_bytes() == name
 
 
-def test_a_follower_says_that_it_gets_on_with_its_weights(monkeypatch):
+def test_tp_worker_reports_load_progress(monkeypatch):
     monkeypatch.setattr(TPWorkerProc, "_run_receiver", lambda _: None)
     monkeypatch.setattr(rank_process, "PROGRESS_INTERVAL_S", 0.0)
     monkeypatch.setattr(worker_process, "LocalExecutor", lambda config: get_rank_plan(config).on_progress() or 1 / 0)
@@ -286,75 +289,75 @@ def test_a_follower_says_that_it_gets_on_with_its_weights(monkeypatch):
     assert ours.recv() == LoadProgress()
 
 
-def test_a_rank_reads_its_weights_for_as_long_as_a_follower_does(monkeypatch):
+def test_rank_is_loaded_only_after_its_tp_workers(monkeypatch):
     monkeypatch.setattr(ElasticEngineCore, "_initialize_kv_caches", lambda *_: None)
     monkeypatch.setattr(rank_process, "CompileMonitor", mock.Mock())
-    core, said = object.__new__(rank_process.SupervisedEngineCore), []
-    core._identity, core._page, core._control = (0, 1), None, mock.Mock(send=said.append)
-    core.plan = RankPlan(0, (0,), 4, "", on_progress=lambda: said.append(RankReading(0, 1)))
+    core, sent = object.__new__(rank_process.SupervisedEngineCore), []
+    core._identity, core._page, core._control = (0, 1), None, mock.Mock(send=sent.append)
+    core.plan = RankPlan(0, (0,), 4, "", on_progress=lambda: sent.append(RankReading(0, 1)))
     core.model_executor = object.__new__(TPDriverExecutor)
-    followers = core.model_executor.tp_workers = mock.Mock()
-    followers.call = lambda name: followers.on_progress() or getattr(TPWorkerProc, name)(None)
+    tp_workers = core.model_executor.tp_workers = mock.Mock()
+    tp_workers.call = lambda name: tp_workers.on_progress() or getattr(TPWorkerProc, name)(None)
     core._initialize_kv_caches(None)
-    assert said == [RankReading(0, 1), RankLoaded(0, 1)]
+    assert sent == [RankReading(0, 1), RankLoaded(0, 1)]
 
 
-def test_tokens_of_a_void_step_may_differ_and_no_others(monkeypatch):
+def test_sampled_tokens_may_only_differ_in_an_aborted_step(monkeypatch):
     monkeypatch.setattr(TPWorkerProc, "_run_receiver", lambda _: None)
     word = [3]
-    follower = TPWorkerProc(None, (0, 1), None, lambda: word[0])
-    follower._worker = follower._store = follower._is_aborted = mock.Mock()
+    tp_worker = TPWorkerProc(None, (0, 1), None, lambda: word[0])
+    tp_worker._worker = tp_worker._store = tp_worker._is_aborted = mock.Mock()
     for _ in range(2):
-        follower.connect("group", 0, 2)
-        follower._sampled_token_ids = [[5]]
-        with pytest.raises(RuntimeError, match="this process sampled"):
-            follower.check_sampled_tokens([[20]])
+        tp_worker.connect("group", 0, 2)
+        tp_worker._sampled_token_ids = [[5]]
+        with pytest.raises(RuntimeError, match=r"\[\[5\]\].*\[\[20\]\]"):
+            tp_worker.check_sampled_tokens([[20]])
         word[0] += 1
-        follower.check_sampled_tokens([[20]])
+        tp_worker.check_sampled_tokens([[20]])
 
 
-def test_the_groups_of_a_follower_are_void_by_the_fence_word_before_its_core_says_so(monkeypatch):
+def test_fence_word_aborts_tp_worker_groups_before_the_core_does(monkeypatch):
     monkeypatch.setattr(TPWorkerProc, "_run_receiver", lambda _: None)
     word = [3]
-    follower = TPWorkerProc(None, (0, 1), None, lambda: word[0])
-    follower._worker, follower._store, follower._is_aborted = mock.Mock(), mock.Mock(), lambda: False
-    follower.connect("group", 0, 2)
-    is_void = follower._worker.connect.call_args.args[4]
-    assert not is_void()
+    tp_worker = TPWorkerProc(None, (0, 1), None, lambda: word[0])
+    tp_worker._worker, tp_worker._store, tp_worker._is_aborted = mock.Mock(), mock.Mock(), lambda: False
+    tp_worker.connect("group", 0, 2)
+    is_aborted = tp_worker._worker.connect.call_args.args[4]
+    assert not is_aborted()
     word[0] += 1
-    assert is_void()
+    assert is_aborted()
 
 
-@pytest.mark.parametrize("first", ["core", "follower"])
-def test_a_rank_says_at_once_why_one_of_its_processes_cannot_connect(monkeypatch, first):
+@pytest.mark.parametrize("first", ["core", "tp_worker"])
+def test_connect_raises_the_first_error_of_any_shard(monkeypatch, first):
     ends = [SPAWN.Pipe() for _ in range(2)]
 
-    def follow(end, fails):
+    def run_tp_worker(end, fails):
         while not fails and not isinstance(pickle.loads(end.recv_bytes()), AbortCollectives):
             pass
-        end.send(RpcResult(error=PeerLost("no memory" if fails else "the group is void")))
+        end.send(RpcResult(error=PeerLost("no memory" if fails else "the group was aborted")))
 
-    def meet(_, store, prefix, position, members, is_void, page):
+    def connect(_, store, prefix, group_rank, group_size, is_aborted, page):
         if first == "core":
             raise PeerLost("no memory")
-        until(is_void, "an end of the meeting", PATIENCE_S)
-        raise PeerLost("the group is void")
+        until(is_aborted, "the abort", TIMEOUT_S)
+        raise PeerLost("the group was aborted")
 
-    monkeypatch.setattr(ElasticWorker, "connect", meet, raising=False)
+    monkeypatch.setattr(ElasticWorker, "connect", connect, raising=False)
     worker = object.__new__(TPDriverWorker)
     worker.tp_workers = TPWorkerGroup([os.dup(ours.fileno()) for ours, _ in ends], print)
-    worker.tp_workers._on_worker_exit = lambda index: None  # or it would end this process
-    for (_, theirs), fails in zip(ends, (False, first == "follower"), strict=True):
-        threading.Thread(target=follow, args=(theirs, fails), daemon=True).start()
+    worker.tp_workers._on_worker_exit = lambda index: None  # otherwise it would exit this process
+    for (_, theirs), fails in zip(ends, (False, first == "tp_worker"), strict=True):
+        threading.Thread(target=run_tp_worker, args=(theirs, fails), daemon=True).start()
     with pytest.raises(PeerLost, match="no memory"):
         worker.connect(None, "group", 0, 2, lambda: False, None)
     assert not worker.tp_workers.has_error
 
 
-def test_a_rank_whose_processes_lay_experts_out_otherwise_is_refused():
+def test_shards_with_different_layouts_are_refused():
     own, other = Layout("aa", "Triton"), Layout("bb", "Marlin")
     worker = mock.Mock(shard_layout=own)
     worker.tp_workers.collect_results.side_effect = [[own, own], [own, other]]
     assert TPDriverWorker.get_layout(worker) == own
-    with pytest.raises(ConfigError, match="one has Triton, and another Marlin: give it GPUs of one kind"):
+    with pytest.raises(ConfigError, match=r"Triton.*Marlin"):
         TPDriverWorker.get_layout(worker)

@@ -1,13 +1,16 @@
-"""Two ranks of some processes each, and stock vLLM in one: `python -m ... SCRATCH_DIR FAMILY:PROCESSES...`.
+"""Runs two tensor-parallel ranks, and stock vLLM in one process. Arguments: SCRATCH_DIR FAMILY:SHARDS...
 
-Each process has an engine core of its own; those of a rank are asked the same, and so they schedule the same. After its
-answers rank 1 is killed in the middle of a step, and rank 0 goes on alone.
+Each shard has its own engine core. The shards of a rank get the same requests, so they schedule alike. After the first
+outputs, rank 1 is killed in the middle of a step, and rank 0 continues alone.
 
-Prints a line of JSON for each that was `asked` for: what stock vLLM says to the prompts of each rank, what each process
-says to those of its own (`together`), and of each survivor what it says to all of them afterwards (`alone`), whether it
-took its error for the loss of a peer (`peer_fault`), how long after the fence it had it (`freed_s`), and how many
-functions torch has compiled in its steps (`compiled`, of the bundled model). `lone`: what each process of a rank that
-never has peers says to all prompts, and whether its layers share the tokens out.
+It prints one JSON line for each argument (`asked`):
+
+- `stock`: stock vLLM's outputs for the prompts of each rank.
+- `together`: each shard's outputs for its rank's prompts.
+- `survivors`: each surviving shard's outputs for all prompts (`alone`), whether its error was a lost peer
+  (`peer_fault`), how long after the fence it was raised (`freed_s`), and, for the bundled model, how many functions
+  torch compiled during steps (`compiled`).
+- `lone`: for each shard of a rank that never has peers, its outputs (`said`), and whether it uses `sequence_parallel`.
 """
 
 from __future__ import annotations
@@ -52,15 +55,14 @@ from tests.contract.models.family_ranks import Fork, checkpoint, prepare
 from tests.support import fork_server
 from watchdog.system.linux import die_with_parent
 
-BUNDLED = "tiny-moe"
-"""Taken for a family."""
+BUNDLED = "tiny-moe"  # treated as a family
 
 RANKS = 2
-LENGTHS = ((40, 7, 13), (21, 5))
-"""Of the prompts of each rank. Odd numbers of tokens cannot be shared out evenly."""
+LENGTHS = ((40, 7, 13), (21, 5))  # of each rank's prompts; odd lengths cannot be sharded evenly
 TOKENS = 12
-SOONER = 2
-"""So many tokens before the one ahead of it a prompt ends: the last steps have one token, which is hardest to share."""
+STAGGER_TOKENS = (
+    2  # each request ends this much earlier than the previous, so the last steps have a single token to shard
+)
 ENDLESS = 200
 FLAGS = (
     "--max-model-len",
@@ -71,13 +73,13 @@ FLAGS = (
     str(32 << 20),
 )
 
-LIMIT_S = 100 if DEVICE == "cpu" else 300
+TIMEOUT_S = 100 if DEVICE == "cpu" else 300
 
-OF_GPU = {"gpu_memory_utilization": 0.01, "moe_backend": "triton", "max_num_batched_tokens": 128}
-SWITCHES_OF_GPU = ("--enforce-eager", "--no-enable-flashinfer-autotune")
+GPU_ARGS = {"gpu_memory_utilization": 0.01, "moe_backend": "triton", "max_num_batched_tokens": 128}
+GPU_FLAGS = ("--enforce-eager", "--no-enable-flashinfer-autotune")
 
 Said = list[list[list[float]]]
-"""For each prompt its tokens, each with the logarithm of its probability."""
+"""For each prompt, its output as [token, logprob] pairs."""
 
 
 def dtype(model: str) -> str:
@@ -94,11 +96,13 @@ def prompts(rank: int) -> list[list[int]]:
 def generate(
     core: EngineCore, asked: list[list[int]], tokens: int = TOKENS, adapters: Sequence[str | None] = (None,)
 ) -> Said:
-    """The prompts take turns with `adapters`."""
-    said: dict[str, list[list[float]]] = {}
+    """Generate greedily, cycling through `adapters`."""
+    output: dict[str, list[list[float]]] = {}
     for number, prompt in enumerate(asked):
-        said[str(number)] = []
-        sampling = SamplingParams(temperature=0, max_tokens=tokens - SOONER * number, ignore_eos=True, logprobs=1)
+        output[str(number)] = []
+        sampling = SamplingParams(
+            temperature=0, max_tokens=tokens - STAGGER_TOKENS * number, ignore_eos=True, logprobs=1
+        )
         place = number % len(adapters)
         adapter = None if adapters[place] is None else LoRARequest(adapters[place], place + 1, "memory")
         request = EngineCoreRequest(str(number), prompt, None, sampling, None, 0.0, adapter, None, None)
@@ -106,14 +110,16 @@ def generate(
     while core.scheduler.has_requests():
         for outputs in (core.step_fn()[0] or {}).values():
             for request_id, new in tokens_with_logprobs(outputs):
-                said[request_id] += new
-    return list(said.values())
+                output[request_id] += new
+    return list(output.values())
 
 
 @contextlib.contextmanager
 def store_apart() -> Iterator[Rendezvous]:
-    """Where ranks meet, in a process of its own. Its thread looks up addresses, and whoever is forked meanwhile could
-    never look one up."""
+    """Run the rendezvous store in its own process.
+
+    Its thread resolves addresses, and a process that is forked during a lookup could never resolve one.
+    """
     parent, (reader, writer) = os.getpid(), os.pipe()
     if (pid := os.fork()) == 0:
         die_with_parent(parent)
@@ -132,19 +138,19 @@ def store_apart() -> Iterator[Rendezvous]:
 
 
 def stock(model: str) -> list[Said]:
-    own: dict[str, Any] = {"max_model_len": 256, "max_num_seqs": 8, "kv_cache_memory_bytes": 32 << 20}
+    kwargs: dict[str, Any] = {"max_model_len": 256, "max_num_seqs": 8, "kv_cache_memory_bytes": 32 << 20}
     if DEVICE == "cpu":
         patch_stock_for_cpu()
-        own["attention_backend"] = CPU_MLA_BACKEND
+        kwargs["attention_backend"] = CPU_MLA_BACKEND
     else:
-        own |= {**OF_GPU, "async_scheduling": False, "enable_flashinfer_autotune": False}
-    config = EngineArgs(model=model, dtype=dtype(model), enforce_eager=True, **own).create_engine_config()
+        kwargs |= {**GPU_ARGS, "async_scheduling": False, "enable_flashinfer_autotune": False}
+    config = EngineArgs(model=model, dtype=dtype(model), enforce_eager=True, **kwargs).create_engine_config()
     core = EngineCore(config, UniProcExecutor, False)
     return [generate(core, prompts(rank)) for rank in range(RANKS)]
 
 
 class Process:
-    """Shard `shard` of `rank`."""
+    """One shard of a rank."""
 
     def __init__(
         self,
@@ -159,7 +165,7 @@ class Process:
     ) -> None:
         flags = ["--model", model, "--dtype", dtype(model), "--tensor-parallel-size", str(shards), *FLAGS, *more]
         if DEVICE != "cpu":
-            flags += [*SWITCHES_OF_GPU, *(f"--{name}={value}" for name, value in OF_GPU.items())]
+            flags += [*GPU_FLAGS, *(f"--{name}={value}" for name, value in GPU_ARGS.items())]
         else:
             flags += ["--attention-backend", CPU_MLA_BACKEND]
         deployment = build_deployment(flags, ranks, ranks - 1, DEVICE, ranks * shards, experimental=DEVICE != "cpu")
@@ -172,7 +178,7 @@ class Process:
         self.fenced = 0.0
 
     def await_others(self, processes: int) -> None:
-        """Until as many are built. A group waits two seconds for its members, and a busy machine takes longer."""
+        """Wait until `processes` are built. A group only waits 2 s for its members, and a busy machine is slower."""
         self._store.add("built", 1)
         while self._store.add("built", 0) < processes:
             time.sleep(0.01)
@@ -196,7 +202,7 @@ class Process:
         self.worker.groups.abort()
 
     def leave(self) -> None:
-        """Also drops the requests: the processes may have counted different steps."""
+        """Leave the group and drop the requests, because the shards may have completed different steps."""
         self.worker.leave_group()
         self.core.abort_requests(list(self.core.scheduler.requests))
         self.core.scheduler.roll_back_steps()
@@ -210,24 +216,24 @@ def serve(model: str, scratch: Path, place: Any, rank: int, shard: int, shards: 
         process.worker.verify_step()
     compiled = counters["stats"]["unique_graphs"]
     process.join(1, tuple(range(RANKS)))
-    found: dict[str, Any] = {"together": generate(process.core, prompts(rank))}
+    result: dict[str, Any] = {"together": generate(process.core, prompts(rank))}
     process.worker.execute_dummy_batch()
-    found["compiled"] = counters["stats"]["unique_graphs"] - compiled
-    said = scratch / f"said-{rank}-{shard}"
-    said.with_suffix(".new").write_text(json.dumps(found["together"]))
-    said.with_suffix(".new").rename(said)
+    result["compiled"] = counters["stats"]["unique_graphs"] - compiled
+    result_file = scratch / f"output-{rank}-{shard}"
+    result_file.with_suffix(".new").write_text(json.dumps(result["together"]))
+    result_file.with_suffix(".new").rename(result_file)
     try:
         generate(process.core, prompts(rank), ENDLESS)
     except Exception as error:
         freed = time.monotonic()
-        while not process.fenced:  # a neighbour of the dead hears of it before anybody is fenced
+        while not process.fenced:  # a direct peer notices the death before the fence
             time.sleep(0.001)
-        found["freed_s"] = max(0.0, freed - process.fenced)
-        found["peer_fault"] = find_peer_lost(error) is not None
+        result["freed_s"] = max(0.0, freed - process.fenced)
+        result["peer_fault"] = find_peer_lost(error) is not None
     process.leave()
     process.join(2, (rank,))
-    found["alone"] = [generate(process.core, prompts(other)) for other in range(RANKS)]
-    return found
+    result["alone"] = [generate(process.core, prompts(other)) for other in range(RANKS)]
+    return result
 
 
 def serve_alone(model: str, scratch: Path, place: Any, shard: int, shards: int) -> dict[str, Any]:
@@ -235,14 +241,15 @@ def serve_alone(model: str, scratch: Path, place: Any, shard: int, shards: int) 
     process = Process(model, scratch, connect_store(place), 0, shard, shards, ranks=1)
     process.await_others((RANKS + 1) * shards)
     process.join(3, (0,))
+    layers = process.worker.model_runner._moe_model.moe_layers
     return {
         "said": [generate(process.core, prompts(rank)) for rank in range(RANKS)],
-        "shares_out": any(layer.moe_config.sp_size > 1 for layer in process.worker.model_runner._moe_model.moe_layers),
+        "sequence_parallel": any(layer.moe_config.sp_size > 1 for layer in layers),
     }
 
 
 def answers(family: str, shards: int, scratch: Path) -> dict[str, Any]:
-    """Of all processes, `shards` in each rank, and of stock vLLM, or the error of one of them."""
+    """Return the results of stock vLLM and of all shards, or their errors."""
     model = str(scratch / family)
     if family == BUNDLED:
         os.symlink(BUNDLED_MODEL, model)
@@ -264,27 +271,27 @@ def _answers_of_ranks(model: str, shards: int, scratch: Path, place: Rendezvous,
         for rank in range(RANKS)
         for shard in range(shards)
     }
-    said = {one: scratch / f"said-{one[0]}-{one[1]}" for one in forks}
-    deadline = time.monotonic() + LIMIT_S
-    while not all(path.exists() for path in said.values()):
+    files = [scratch / f"output-{rank}-{shard}" for rank, shard in forks]
+    deadline = time.monotonic() + TIMEOUT_S
+    while not all(path.exists() for path in files):
         if time.monotonic() > deadline or not all(fork.runs for fork in forks.values()):
             for fork in forks.values():
                 os.kill(fork.pid, signal.SIGKILL)
             return {"failed": [fork.answer() for fork in forks.values()]}
         time.sleep(0.01)
-    time.sleep(0.1)  # some steps later
+    time.sleep(0.1)  # a few steps later
     for shard in range(shards):
         os.kill(forks[1, shard].pid, signal.SIGKILL)
     fence.fence(2)
     survivors = [forks[0, shard].answer() for shard in range(shards)]
-    together = [json.loads(path.read_text()) for path in said.values()]
+    together = [json.loads(path.read_text()) for path in files]
     alone = partial(serve_alone, scratch=scratch, place=place, shards=shards)
     lone = [Fork(partial(alone, shard=shard), model, scratch / f"lone-{shard}.log") for shard in range(shards)]
     return {"together": together, "survivors": survivors, "lone": [fork.answer() for fork in lone]}
 
 
 def tell(answers: Callable[[str, int, Path], dict[str, Any]], directory: str, *families: str) -> None:
-    """Print a line with the answers for each of `families`, as FAMILY:PROCESSES."""
+    """Print one line of results for each of `families`, given as FAMILY:SHARDS."""
     if DEVICE != "cpu":
         _avoid_cuda_init()
     prepare()
@@ -295,11 +302,11 @@ def tell(answers: Callable[[str, int, Path], dict[str, Any]], directory: str, *f
 
 
 def told(module: str, directory: str, *families: str) -> dict[str, Any]:
-    """What `module` tells in a process of its own, by what was asked for."""
-    status, said = fork_server.run(module, directory, *families, timeout_s=800)
-    assert status == 0, said[-3000:]
-    found = [json.loads(line) for line in said.splitlines() if line.startswith('{"asked"')]
-    return {answer["asked"]: answer for answer in found}
+    """Run `module` in its own process, and return its results by family."""
+    status, output = fork_server.run(module, directory, *families, timeout_s=800)
+    assert status == 0, output[-3000:]
+    result = [json.loads(line) for line in output.splitlines() if line.startswith('{"asked"')]
+    return {answer["asked"]: answer for answer in result}
 
 
 main = partial(tell, answers)

@@ -1,4 +1,4 @@
-"""How model runner V1 makes the state of a request, which is where a resumed one gets its output."""
+"""Model runner V1 builds a resumed request's state with its earlier output."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def test_model_runner_builds_request_states_by_their_global_name() -> None:
 
 def test_request_states_start_with_the_output_of_a_resumed_request(undo_patches: None) -> None:
     runner_v1.install()
-    (made,) = calls(GPUModelRunner._update_states, "CachedRequestState")
-    keywords = {str(keyword.arg): None for keyword in made.keywords}
+    (call,) = calls(GPUModelRunner._update_states, "CachedRequestState")
+    keywords = {str(keyword.arg): None for keyword in call.keywords}
     assert {"sampling_params", "output_token_ids", "prompt_token_ids"} <= keywords.keys()
     fields: dict[str, Any] = {
         **keywords,

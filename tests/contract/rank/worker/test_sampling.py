@@ -1,4 +1,4 @@
-"""Nothing is compiled when a request first asks for logprobs."""
+"""The first request for logprobs compiles nothing."""
 
 from __future__ import annotations
 
@@ -17,14 +17,16 @@ pytestmark = pytest.mark.contract
 
 
 def names(code: CodeType) -> set[str]:
-    return {str(one.argval) for one in dis.get_instructions(code) if one.opname == "LOAD_GLOBAL"}
+    return {
+        str(instruction.argval) for instruction in dis.get_instructions(code) if instruction.opname == "LOAD_GLOBAL"
+    }
 
 
-def test_vllm_calls_it_by_its_global_name() -> None:
+def test_vllm_calls_the_rank_function_by_its_global_name() -> None:
     assert "batched_count_greater_than" in names(inspect.unwrap(sampler.Sampler.gather_logprobs).__code__)
 
 
-def test_it_gives_what_it_should_and_compiles_nothing(undo_patches: None) -> None:
+def test_token_ranks_are_correct_and_not_compiled(undo_patches: None) -> None:
     runner_v1.install()
     runner_v1.install()
     counters.clear()

@@ -1,4 +1,4 @@
-"""What vLLM's sampler (model runner V1) takes from the generator of a seeded request, and what it does with it."""
+"""How model runner V1's sampler uses the generator of a seeded request."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def generator(seed: int = 5) -> torch.Generator:
 
 @pytest.mark.parametrize("fp64_noise", [False, True])
 @pytest.mark.parametrize("tokens", [0, 1, 37])
-def test_as_many_draws_as_tokens(tokens: int, fp64_noise: bool) -> None:
+def test_advance_generator_matches_the_sampler(tokens: int, fp64_noise: bool) -> None:
     sampler, drawn, advanced = TopKTopPSampler(use_fp64_gumbel=fp64_noise), generator(), generator()
     for number in range(tokens):
         logits = torch.randn(3, VOCABULARY)
@@ -38,14 +38,14 @@ def test_as_many_draws_as_tokens(tokens: int, fp64_noise: bool) -> None:
     assert torch.equal(drawn.get_state(), advanced.get_state())
 
 
-def test_generators_on_cpu_cannot_be_turned_back() -> None:
-    """vLLM turns them back after each part of a long prefill: hence ElasticRunnerV1.sample_tokens."""
+def test_cpu_generators_cannot_be_rewound() -> None:
+    """vLLM rewinds them after each prefill chunk, which `ElasticRunnerV1.sample_tokens` avoids."""
     with pytest.raises(RuntimeError):
         generator().set_offset(generator().get_offset() - 4)
 
 
-def test_the_sampler_draws_from_those_of_the_batch() -> None:
-    """So that one which is taken out of the batch is not drawn from."""
+def test_sampler_shares_the_generators_of_the_batch() -> None:
+    """A generator that is removed from the batch is therefore not used."""
     batch = InputBatch(2, 64, 64, torch.device("cpu"), VOCABULARY, [16], [4])
     assert batch.sampling_metadata.generators is batch.generators
     batch.refresh_metadata()
@@ -53,14 +53,14 @@ def test_the_sampler_draws_from_those_of_the_batch() -> None:
 
 
 class Stock:
-    """What of vLLM's runner matters here."""
+    """The relevant parts of vLLM's runner."""
 
     def _update_states(self, scheduled: Any) -> str:
         for new in scheduled.scheduled_new_reqs:
             fields = {"prompt_token_ids": [1], "mm_features": [], "block_ids": ([0],), "num_computed_tokens": 0}
-            own = generator(new.params.seed) if new.params.seed is not None else None
+            seeded = generator(new.params.seed) if new.params.seed is not None else None
             state = ResumableRequestState(
-                req_id=new.req_id, sampling_params=new.params, generator=own, output_token_ids=[], **fields
+                req_id=new.req_id, sampling_params=new.params, generator=seeded, output_token_ids=[], **fields
             )
             self.requests[new.req_id] = state  # type: ignore[attr-defined]
         return "corrections"
@@ -85,18 +85,18 @@ class Runner(ElasticRunnerV1, Stock):
         return self.requests[name]
 
 
-def test_a_request_that_comes_with_output_finds_its_generator_behind_it() -> None:
+def test_resumed_request_gets_an_advanced_generator() -> None:
     runner = Runner()
     state = runner.admit("resumed", make_resume_params(SamplingParams(seed=5), [7, 8, 9]))
-    behind = generator()
-    torch.randint(0, 2**31, (3,), generator=behind)
-    assert torch.equal(state.generator.get_state(), behind.get_state())
+    advanced = generator()
+    torch.randint(0, 2**31, (3,), generator=advanced)
+    assert torch.equal(state.generator.get_state(), advanced.get_state())
     fresh = runner.admit("fresh", SamplingParams(seed=5))
     assert torch.equal(fresh.generator.get_state(), generator().get_state())
     assert runner.admit("unseeded", make_resume_params(SamplingParams(), [7])).generator is None
 
 
-def test_nothing_is_drawn_for_a_token_that_is_thrown_away() -> None:
+def test_discarded_tokens_do_not_use_generators() -> None:
     runner = Runner()
     assert runner.sample_tokens(None) == [0, 3]
     assert sorted(runner.input_batch.generators) == [0, 2, 3]

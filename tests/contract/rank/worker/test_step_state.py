@@ -1,8 +1,8 @@
-"""Nothing of a step that was cut is left in a rank: what vLLM's models and model runners keep, and how it goes.
+"""No state of an aborted step survives in vLLM's models and model runners.
 
-The tables say for each thing that vLLM's sources keep why nothing of a void step is in it. What is in none of them has
-come with another vLLM: find out who reads it, and let `rank/worker/abort_cleanup.py` or a runner's
-`_clear_request_state` drop it.
+The tables list each attribute that vLLM's sources keep, under the reason why an aborted step leaves nothing in it. An
+unlisted one comes from a new vLLM version: find out what reads it, and reset it in `rank/worker/abort_cleanup.py` or in
+a runner's `_clear_request_state`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.contract.rank.installed import has
 
 pytestmark = [pytest.mark.contract, pytest.mark.newer_vllm]
 
-HOLDS_NOTHING = {
+HARMLESS = {
     "computed from the configuration or the weights alone": {
         "B12xExperts._plans",
         "FlashInferB12xExperts._wrapper",
@@ -49,7 +49,7 @@ HOLDS_NOTHING = {
         "SparseAttnIndexerKpool._cp_kv_cache_interleave_size",
         "VisionTransformer._freqs_cis",
     },
-    "written by each step, in all rows that it reads": {
+    "each step writes all rows that it reads": {
         "Gemma3nForConditionalGeneration.per_layer_embeddings",
         "Gemma3nTextModel.hidden_states",
         "Gemma3nTextModel.per_layer_inputs",
@@ -63,7 +63,7 @@ HOLDS_NOTHING = {
         "Qwen4ExpPLEPinnedHostEmbedding._prefetch_stream",
         "ZeroExpertRouter._zero_expert_output",
     },
-    "an epoch brings its own tables": {
+    "rebuilt in each epoch": {
         "ExpertMapManager._expert_map",
         "ExpertMapManager._expert_mask",
         "ExpertMapManager._local_num_experts",
@@ -71,17 +71,17 @@ HOLDS_NOTHING = {
         "ExpertMapManager.global_num_experts",
         "ExpertMapManager.moe_parallel_config",
     },
-    "records which experts were chosen, which the start refuses": {"FusedMoERouter._routing_replay_out"},
-    "read for speculation only": {"Qwen4ExpModel._mtp_hidden_buffer"},
-    "of models that embed and write no text": {
+    "records the routed experts, which is refused at startup": {"FusedMoERouter._routing_replay_out"},
+    "only read for speculative decoding": {"Qwen4ExpModel._mtp_hidden_buffer"},
+    "embedding models only": {
         "CLIPEmbeddingModel._has_text_tokens",
         "CLIPEmbeddingModel._mm_token_mask",
         "SiglipEmbeddingModel._has_text_tokens",
         "SiglipEmbeddingModel._mm_token_mask",
     },
-    "the largest values of pictures that came, whose encoder no peer can cut": {"MMEncoderAttention._fp8_amax_pos"},
+    "maxima over past images, whose encoder has no collective to abort": {"MMEncoderAttention._fp8_amax_pos"},
 }
-"""What a step of a model writes, by the reason why the next one finds nothing of it."""
+"""The attributes that a model's step writes, by the reason why they cannot affect the next step."""
 
 SINCE_0_35 = {
     "computed from the configuration or the weights alone": {
@@ -96,7 +96,7 @@ SINCE_0_35 = {
         "SparseIndexerTopk._gvr2_warmed",
         "_Sm90BF16x3RouterGemm.shared_storage",
     },
-    "room for a step, by shape, which each one fills before it reads": {
+    "scratch buffers, which each step fills before it reads them": {
         "DeepGemmMegaMoEExperts._symm_buffers",
         "DeepGemmMegaMoEExperts._synchronized_ep_groups",
         "HpcRopeNorm._kv_scratch",
@@ -109,7 +109,7 @@ SINCE_0_35 = {
         "Step5PrimsTSSWA.plans",
         "Step5PrimsTSSparse._decode_plans",
     },
-    "written by each step, in all rows that it reads": {
+    "each step writes all rows that it reads": {
         "Base._aux_hidden_states",
         "MusePostExpertFinalize.output_reduced",
         "Step5PrimsTSPrefill.cache",
@@ -123,7 +123,7 @@ SINCE_0_35 = {
         "Step5PrimsTSPrefill.v_scale",
         "Step5PrimsTSPrefill.wrapper",
     },
-    "for pipelines, which the start refuses": {"Base._intermediate_hidden_states"},
+    "for pipeline parallelism, which is refused at startup": {"Base._intermediate_hidden_states"},
     "set on other devices only": {"MuseSparkRouter.__dict__"},
 }
 SINCE_0_36 = {
@@ -131,9 +131,9 @@ SINCE_0_36 = {
         "FusedMoEConfig._defer_moe_finalize",
         "FusedMoEConfig.defer_moe_finalize_max_num_tokens",
     },
-    "an epoch brings its own tables": {"ExpertMapManager._expert_map_cpu"},
+    "rebuilt in each epoch": {"ExpertMapManager._expert_map_cpu"},
     "written by each step before it is read": {"ErgoMoE._tp_shared"},
-    "of kernels that go past the expert layers, which the start refuses where experts move": {
+    "for kernels that bypass the MoE layers, which are refused with expert parallelism": {
         "ZayaLowRowMoE.kernel",
         "ZayaTrtllmMxFp8MoE._finalized",
         "ZayaTrtllmMxFp8MoE.w2_weight",
@@ -158,7 +158,7 @@ GONE_SINCE = {
 
 RUNNERS = {
     "v1/worker/gpu_model_runner.py": {
-        "forgotten": {
+        "cleared with the requests": {
             "encoder_cache",
             "execute_model_state",
             "in_progress_prompt_logprobs_cpu",
@@ -198,9 +198,9 @@ RUNNERS = {
             "shared_kv_cache_layers",
             "transfer_event",
         },
-        "blocks of void steps leave the prefix cache, and an epoch brings its own tables": {"eplb_state", "kv_caches"},
-        "times, for metrics": {"encoder_timing_registry"},
-        "for speculation and pipelines, which the start refuses": {
+        "aborted blocks are evicted, and each epoch rebuilds the tables": {"eplb_state", "kv_caches"},
+        "timings for metrics": {"encoder_timing_registry"},
+        "for speculative decoding (reset with the requests) and pipeline parallelism (refused)": {
             "_draft_prob_req_ids",
             "_draft_probs",
             "_draft_token_ids",
@@ -224,8 +224,8 @@ RUNNERS = {
         },
     },
     "v1/worker/gpu/model_runner.py": {
-        "forgotten": {"encoder_cache", "execute_model_state", "prompt_logprobs_worker", "req_states"},
-        "set anew for each request that is added": {"block_tables", "sampler"},
+        "cleared with the requests": {"encoder_cache", "execute_model_state", "prompt_logprobs_worker", "req_states"},
+        "set again for each added request": {"block_tables", "sampler"},
         "written by each step before it is read": {"fast_prefill", "input_buffers", "structured_outputs_worker"},
         "the same for all steps": {
             "cudagraph_manager",
@@ -233,8 +233,8 @@ RUNNERS = {
             "kv_block_zeroer",
             "output_copy_stream",
         },
-        "an epoch brings its own tables": {"eplb"},
-        "for speculation, adapters, pipelines, pooling and the like, which the start refuses": {
+        "rebuilt in each epoch": {"eplb"},
+        "for speculative decoding, LoRA, pipeline parallelism, pooling and similar features": {
             "adaptive_verification",
             "aux_output_connector",
             "batch_sharder",
@@ -252,32 +252,32 @@ RUNNERS = {
         },
     },
 }
-"""What a model runner has that is empty at first, or an object of its own, by why nothing of a void step is in it."""
+"""The mutable attributes of each model runner, by the reason why an aborted step leaves nothing in them."""
 
 
-def test_all_that_models_write_in_a_step_is_dropped_or_holds_nothing() -> None:
-    known = set(STEP_STATE_RESETS).union(*HOLDS_NOTHING.values())
+def test_all_step_state_of_models_is_reset_or_harmless() -> None:
+    known = set(STEP_STATE_RESETS).union(*HARMLESS.values())
     if not VLLM.has_runner_v1:
         known = known.union(*SINCE_0_35.values()) - GONE_SINCE
     if has(V0_36):
         known = known.union(*SINCE_0_36.values())
-    found = written_in_steps()
-    assert found - known == set(), "kept by a model, and perhaps beyond its step"
-    assert known - found == set(), "no longer there: the tables are out of date"
+    actual = written_in_steps()
+    assert actual - known == set(), "new model state, which may outlive its step"
+    assert known - actual == set(), "removed from vLLM: update the tables"
 
 
 @pytest.mark.parametrize("file", [file for file in RUNNERS if VLLM.has_runner_v1 or "/gpu/" in file])
-def test_all_that_model_runners_hold_is_forgotten_or_of_no_step(file: str) -> None:
+def test_all_state_of_model_runners_is_cleared_or_harmless(file: str) -> None:
     known = set[str]().union(*RUNNERS[file].values())
     if not VLLM.has_runner_v1:
-        known = known - {"output_copy_stream", "pcp_manager"} | {"extensible_kv_cache"}  # it is switched off
-    found = held(file, "GPUModelRunner")
-    assert found - known == set(), "held by a model runner, and perhaps of a void step"
-    assert known - found == set(), "no longer there: the tables are out of date"
+        known = known - {"output_copy_stream", "pcp_manager"} | {"extensible_kv_cache"}  # which is disabled
+    actual = held(file, "GPUModelRunner")
+    assert actual - known == set(), "new runner state, which may come from an aborted step"
+    assert known - actual == set(), "removed from vLLM: update the tables"
 
 
 class Qwen3VLForConditionalGeneration(torch.nn.Module):
-    """What vLLM's of this name has for deepstack."""
+    """The deepstack state of vLLM's class with this name."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -294,27 +294,27 @@ class SharedExperts:
         self._output = [torch.ones(1), None]
 
 
-@pytest.mark.parametrize("within", [torch.inference_mode, torch.enable_grad])
-def test_features_of_pictures_and_of_shared_experts_are_dropped(within: Any) -> None:
-    """The buffers grow in a step, and what is made there can be changed in inference mode only."""
+@pytest.mark.parametrize("mode", [torch.inference_mode, torch.enable_grad])
+def test_image_features_and_shared_expert_outputs_are_reset(mode: Any) -> None:
+    """The buffers grow during a step, and tensors created there can only be modified in inference mode."""
     model, shared = Qwen3VLMoeForConditionalGeneration(), SharedExperts()
     state = ModelStepState([torch.nn.Linear(1, 1), model, None, shared])
-    with within():
+    with mode():
         model.deepstack_input_embeds = [torch.ones(5, 2), torch.ones(5, 2)]
     buffers = [buffer.data_ptr() for buffer in model.deepstack_input_embeds]
     state.reset()
-    assert not torch.cat(model.deepstack_input_embeds).any(), "over their whole length"
-    assert [buffer.data_ptr() for buffer in model.deepstack_input_embeds] == buffers, "graphs know them by address"
+    assert not torch.cat(model.deepstack_input_embeds).any(), "the whole buffers are zeroed"
+    assert [buffer.data_ptr() for buffer in model.deepstack_input_embeds] == buffers, "graphs hold their addresses"
     assert model.deepstack_input_embeds_num_tokens == 0
     assert shared._output == [None, None]
 
 
-def test_a_runner_drops_pictures_with_its_requests() -> None:
+def test_clear_requests_also_clears_the_encoder_cache() -> None:
     dropped: list[str] = []
     runner: Any = SimpleNamespace(
         _step_state=SimpleNamespace(reset=lambda: dropped.append("step")),
-        reset_encoder_cache=lambda: dropped.append("pictures"),
+        reset_encoder_cache=lambda: dropped.append("encoder"),
         _clear_request_state=lambda: dropped.append("requests"),
     )
     ElasticModelRunner.clear_requests(runner)
-    assert sorted(dropped) == ["pictures", "requests", "step"]
+    assert sorted(dropped) == ["encoder", "requests", "step"]

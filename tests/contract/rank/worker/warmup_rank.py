@@ -1,9 +1,8 @@
-"""A rank that vLLM builds on CPU, alone, and that rehearses the groups to come: `python -m ... MODEL SCRATCH_DIR`.
+"""Builds a CPU rank and warms it up for smaller groups. Arguments: MODEL SCRATCH_DIR [BYPASS].
 
-A third argument is one of `SHORT_CUTS`; the answer is then why the rank is `refused`.
-
-Prints one JSON object: the steps as [members, tokens of all of them, expert slots of the group], for how many requests
-it has computed logits, whether it is as it was before, and the `peak` of a step, in tokens that an expert layer gets.
+It prints one JSON object: the `steps` as [group size, total tokens, expert slots], the batch sizes of `logits`, whether
+the rank is `unchanged`, and a step's `peak` in dispatched tokens. With a key of `BYPASSES`, it prints why the model was
+`refused`.
 """
 
 from __future__ import annotations
@@ -25,26 +24,26 @@ from tests.contract.rank.gpu_workers import copy_of_gpu_worker
 
 RANKS, SURVIVE_LOSSES = 4, 2
 FLAGS = ("--max-model-len", "256", "--max-num-seqs", "8", "--max-num-batched-tokens", "256")
-SHORT_CUTS = {
-    "always": lambda layer, tokens, members: True,
-    "few tokens": lambda layer, tokens, members: layer == 1 and tokens <= 24,
-    "after a loss": lambda layer, tokens, members: layer == 1 and members == 2,
+BYPASSES = {
+    "always": lambda layer, tokens, group_size: True,
+    "few tokens": lambda layer, tokens, group_size: layer == 1 and tokens <= 24,
+    "after a loss": lambda layer, tokens, group_size: layer == 1 and group_size == 2,
 }
 
 
-def go_past(worker, when):
-    """As code of a model that has a kernel of its own for some steps. `when`: of a layer's number, tokens, members."""
+def bypass_layers(worker, when):
+    """Act like a model with its own kernel for the steps in which `when(layer, tokens, group_size)` is true."""
     for number, layer in enumerate(worker.model_runner._moe_model.moe_layers):
 
-        def forward(hidden_states, *rest, number=number, usual=layer.forward, **more):
+        def forward(hidden_states, *args, number=number, original=layer.forward, **kwargs):
             if when(number, len(hidden_states), worker.groups.ep.world_size):
                 return hidden_states
-            return usual(hidden_states, *rest, **more)
+            return original(hidden_states, *args, **kwargs)
 
         layer.forward = forward
 
 
-def main(model: str, scratch_dir: str, short_cut: str = "") -> None:
+def main(model: str, scratch_dir: str, bypass: str = "") -> None:
     deployment = build_deployment(["--model", model, *FLAGS], RANKS, SURVIVE_LOSSES, "cpu")
     plan = RankPlan(RANKS - 1, tuple(range(RANKS)), deployment.slots, scratch_dir)
     core = EngineCore(build_rank_config(deployment.config, plan), LocalExecutor, False)
@@ -54,34 +53,34 @@ def main(model: str, scratch_dir: str, short_cut: str = "") -> None:
     communicator = worker.groups.ep.device_communicator
     stock_dummy_run, stock_dispatch = worker.model_runner._dummy_run, communicator.dispatch
 
-    def dummy_run(tokens: int, **rest: Any) -> Any:
+    def dummy_run(tokens: int, **kwargs: Any) -> Any:
         (state,) = worker.model_runner.eplb_state.model_states.values()
         steps.append([worker.groups.ep.world_size, 0, state.physical_to_logical_map.shape[1]])
-        return stock_dummy_run(tokens, **rest)
+        return stock_dummy_run(tokens, **kwargs)
 
-    def dispatch(*tensors: Any, **rest: Any) -> Any:
-        dispatched = stock_dispatch(*tensors, **rest)
+    def dispatch(*tensors: Any, **kwargs: Any) -> Any:
+        dispatched = stock_dispatch(*tensors, **kwargs)
         steps[-1][1] = len(dispatched[0])
         return dispatched
 
     worker.model_runner._dummy_run, communicator.dispatch = dummy_run, dispatch
     logits = []
-    worker.get_model().logits_processor.register_forward_hook(lambda _, __, found: logits.append(len(found)))
+    worker.get_model().logits_processor.register_forward_hook(lambda _, __, output: logits.append(len(output)))
     before = _state(worker)
-    if short_cut:
-        go_past(worker, SHORT_CUTS[short_cut])
+    if bypass:
+        bypass_layers(worker, BYPASSES[bypass])
     try:
         worker.warm_up_group_sizes()
     except ConfigError as error:
         print(json.dumps({"refused": str(error)}))
         return
     unchanged = _state(worker) == before
-    found = {"slots": deployment.slots, "steps": list(steps), "logits": list(logits), "unchanged": unchanged}
-    print(json.dumps(found | {"peak": _peak(worker, steps)}))
+    result = {"slots": deployment.slots, "steps": list(steps), "logits": list(logits), "unchanged": unchanged}
+    print(json.dumps(result | {"peak": _peak(worker, steps)}))
 
 
 def _peak(worker: Any, steps: list[list[int]]) -> int:
-    """As a worker on a GPU measures it, if each token that is dispatched took a byte there until the next reset."""
+    """Measure the peak as a GPU worker does, as if each dispatched token took one byte until the next reset."""
 
     def reset(_: object) -> None:
         steps[-1][1] = 0

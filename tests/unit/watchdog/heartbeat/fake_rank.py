@@ -1,8 +1,7 @@
-"""A process that writes a heartbeat page like a rank: RUNTIME_DIR RANK MODE.
+"""A process that writes a heartbeat page like a rank. Arguments: RUNTIME_DIR RANK MODE.
 
-MODE `idle` turns an idle loop, `busy` updates without a pause, `torn` stops itself (SIGSTOP) in the middle of one.
-`waiting` runs the script `work` of RUNTIME_DIR in a step, as a library would, and then hangs; `dispatching` waits
-for it in a collective.
+Mode `idle` runs an idle loop, `busy` updates without a pause, and `torn` stops itself in the middle of an update.
+`waiting` runs the script RUNTIME_DIR/work during a step and then hangs, and `dispatching` waits in a collective.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Hangs, fences and regroups teach the judge nothing: the fiftieth is seen as fast as the first."""
+"""Hangs, fences and regroups do not widen the limits: the fiftieth hang is detected as fast as the first."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ HANGS = 50
 
 @dataclass
 class Group:
-    """Four ranks that step in unison at each look of the reader. `granularity`: as ranks on CPU or on GPUs count."""
+    """Four ranks that take one step for each observation."""
 
     granularity: Granularity
-    judge: FailureDetector = field(default_factory=FailureDetector)
+    detector: FailureDetector = field(default_factory=FailureDetector)
     now: float = 1000.0
     epoch: int = 1
     step: int = 0
@@ -35,33 +35,32 @@ class Group:
         for _ in range(round(seconds / PERIOD_S)):
             self.step += 1
             self.pages = [self._page(rank) for rank in range(RANKS)]
-            assert not self._look(), "nobody is to be accused"
+            assert not self._observe(), "a healthy rank was blamed"
 
     def hang(self, seconds: float, stopped: bool) -> float:
-        """The victim does nothing before the collective that its peers wait in. Seconds until it is named."""
+        """Hang the victim before the collective that its peers wait in, and return the time to detect it."""
         self.step += 1
         process = ProcessState.STOPPED if stopped else ProcessState.RUNNING
         waiting = [self._page(rank, waits=True) for rank in range(RANKS)]
         self.pages = [replace(self.pages[VICTIM], process=process) if r == VICTIM else waiting[r] for r in range(RANKS)]
-        started, named = self.now, None
+        started, detected_after = self.now, None
         while self.now - started < seconds:
-            if self.granularity is Granularity.COLLECTIVE:  # its peers look up from the wait
+            if self.granularity is Granularity.COLLECTIVE:  # its peers beat while they wait
                 self.beats += 1
                 self.pages = [
                     page if page.rank == VICTIM else replace(page, sequence=page.sequence + self.beats * 2)
                     for page in self.pages
                 ]
-            if VICTIM in self._look() and named is None:
-                named = self.now - started
-        assert named is not None, f"not named within {seconds} s"
-        return named
+            if VICTIM in self._observe() and detected_after is None:
+                detected_after = self.now - started
+        assert detected_after is not None, f"not detected within {seconds} s"
+        return detected_after
 
     def regroup(self, seconds: float) -> None:
-        """Fenced, parked, and together again in another epoch."""
         for phase, share in ((Phase.PARKED, 0.5), (Phase.REGROUPING, 0.5)):
             self.pages = [replace(page, phase=phase, sequence=page.sequence + 2) for page in self.pages]
             for _ in range(round(seconds * share / PERIOD_S)):
-                self._look()
+                self._observe()
         self.epoch, self.step = self.epoch + 1, 0
 
     def _page(self, rank: int, waits: bool = False) -> PageSnapshot:
@@ -83,11 +82,11 @@ class Group:
             completed=(completed[0], completed[1], completed[2], completed[3]),
         )
 
-    def _look(self) -> set[int | None]:
-        """Ranks that are named."""
+    def _observe(self) -> set[int | None]:
+        """Return the ranks that are confirmed as hung."""
         self.now += PERIOD_S
-        findings = self.judge.observe(self.now, self.pages, self.epoch)
-        return {one.rank for one in findings if one.confirmed and one.kind is FindingKind.HUNG}
+        findings = self.detector.observe(self.now, self.pages, self.epoch)
+        return {finding.rank for finding in findings if finding.confirmed and finding.kind is FindingKind.HUNG}
 
 
 def hangs(group: Group, stopped: bool, regroup: bool) -> Iterator[float]:
@@ -103,7 +102,7 @@ def hangs(group: Group, stopped: bool, regroup: bool) -> Iterator[float]:
 @pytest.mark.parametrize("regroup", [False, True])
 @pytest.mark.slow
 @pytest.mark.ci
-def test_hangs_do_not_blunt_the_judge(granularity: Granularity, stopped: bool, regroup: bool) -> None:
+def test_repeated_hangs_do_not_slow_detection(granularity: Granularity, stopped: bool, regroup: bool) -> None:
     group = Group(granularity)
     group.work(60.0)
     times = list(hangs(group, stopped, regroup))

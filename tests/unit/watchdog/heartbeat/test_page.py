@@ -1,4 +1,4 @@
-"""Heartbeat pages: what a writer writes, what a reader makes of it, and of everything that is no page."""
+"""Writing and reading heartbeat pages, including damaged and foreign files."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_a_new_epoch_counts_from_zero(writer: HeartbeatWriter) -> None:
     assert (page.epoch, page.entered, page.completed, page.in_collective) == (4, (0, 0, 1, 0), (0, 0, 1, 0), False)
 
 
-def test_fields_keep_their_documented_places(writer: HeartbeatWriter) -> None:
+def test_fields_keep_their_documented_positions(writer: HeartbeatWriter) -> None:
     writer.begin_epoch(3)
     writer.start_step(5, Phase.PREFILL)
     writer.enter(Collective.COMBINE)
@@ -92,7 +92,7 @@ def test_fields_keep_their_documented_places(writer: HeartbeatWriter) -> None:
 
 
 @pytest.mark.parametrize("granularity", [Granularity.STEP, Granularity.DEVICE])
-def test_a_host_does_not_time_what_its_device_waits_for(tmp_path: Path, granularity: Granularity) -> None:
+def test_host_does_not_time_device_collectives(tmp_path: Path, granularity: Granularity) -> None:
     writer = HeartbeatWriter(tmp_path, 2, 7, lambda page: granularity)
     writer.begin_epoch(3)
     writer.enter(Collective.SYNC)
@@ -104,7 +104,7 @@ def test_a_host_does_not_time_what_its_device_waits_for(tmp_path: Path, granular
 
 
 @given(st.lists(st.tuples(*4 * [st.integers(0, 2**62)]), min_size=1, max_size=5))
-def test_times_of_a_device_add_up_and_start_anew(
+def test_device_times_accumulate_and_reset(
     tmp_path_factory: pytest.TempPathFactory, steps: list[tuple[int, int, int, int]]
 ) -> None:
     writer = HeartbeatWriter(tmp_path_factory.mktemp("pages"), 0, 1, lambda page: Granularity.DEVICE)
@@ -113,7 +113,7 @@ def test_times_of_a_device_add_up_and_start_anew(
     with HeartbeatReader(writer.path) as reader:
         page = reader.read()
         assert not page.torn
-        sums = tuple(sum(one) & WORD_MASK for one in zip(*steps, strict=True))
+        sums = tuple(sum(values) & WORD_MASK for values in zip(*steps, strict=True))
         assert (page.worked_ns, page.waited_ns, page.starved_ns, page.timed) == sums
         writer.begin_epoch(2)
         page = reader.read()
@@ -140,7 +140,7 @@ def test_an_unfinished_update_is_torn_and_keeps_the_last_good_values(writer: Hea
         set_word(writer.path, layout.EPOCH, 99)
         torn = reader.read()
         assert (torn.torn, torn.epoch, torn.sequence) == (True, 3, good.sequence + 1)
-        writer.beat()  # the writer lives on: its next update mends the page
+        writer.beat()  # the next update repairs the page
         assert not reader.read().torn
     set_word(writer.path, layout.SEQUENCE, good.sequence + 3)
     with HeartbeatReader(writer.path) as reader:
@@ -148,7 +148,7 @@ def test_an_unfinished_update_is_torn_and_keeps_the_last_good_values(writer: Hea
     assert (first.torn, first.epoch) == (True, 99)
 
 
-def test_an_exception_in_the_middle_of_an_update_is_mended_by_the_next(writer: HeartbeatWriter) -> None:
+def test_next_update_repairs_an_interrupted_one(writer: HeartbeatWriter) -> None:
     with pytest.raises(IndexError):
         writer.enter(99)
     with HeartbeatReader(writer.path) as reader:
@@ -158,7 +158,7 @@ def test_an_exception_in_the_middle_of_an_update_is_mended_by_the_next(writer: H
     assert (page.torn, page.entered) == (False, (0, 0, 1, 0))
 
 
-def test_a_phase_that_changes_inside_a_collective_is_no_error(writer: HeartbeatWriter) -> None:
+def test_phase_change_inside_a_collective_does_not_raise(writer: HeartbeatWriter) -> None:
     writer.begin_epoch(3)
     writer.enter(Collective.DISPATCH)
     writer.set_phase(Phase.COMPILING)
@@ -167,7 +167,7 @@ def test_a_phase_that_changes_inside_a_collective_is_no_error(writer: HeartbeatW
 
 
 @given(st.binary(max_size=5000))
-def test_what_is_no_page_is_refused(tmp_path_factory: pytest.TempPathFactory, content: bytes) -> None:
+def test_arbitrary_file_is_refused(tmp_path_factory: pytest.TempPathFactory, content: bytes) -> None:
     path = tmp_path_factory.mktemp("pages") / "rank-1.page"
     path.write_bytes(content)
     with pytest.raises(PageInvalid, match=r"rank-1\.page"):
@@ -175,7 +175,7 @@ def test_what_is_no_page_is_refused(tmp_path_factory: pytest.TempPathFactory, co
 
 
 @given(words=st.dictionaries(st.integers(0, 63), st.integers(0, WORD_MASK), min_size=1, max_size=6))
-def test_damage_is_an_error_of_ours_or_a_snapshot(
+def test_damage_yields_a_snapshot_or_page_corrupt(
     tmp_path_factory: pytest.TempPathFactory, words: dict[int, int]
 ) -> None:
     writer = HeartbeatWriter(tmp_path_factory.mktemp("pages"), 0, 1)
@@ -190,7 +190,7 @@ def test_damage_is_an_error_of_ours_or_a_snapshot(
 
 
 @pytest.mark.parametrize(
-    ("spoil", "error"),
+    ("damage", "error"),
     [
         (lambda path: set_word(path, 1, 2), PageVersionMismatch),
         (lambda path: set_word(path, 0, 1), PageInvalid),
@@ -202,28 +202,28 @@ def test_damage_is_an_error_of_ours_or_a_snapshot(
         (lambda path: (path.rename(path.with_suffix(".x")), path.symlink_to(path.with_suffix(".x"))), PageInvalid),
     ],
 )
-def test_errors_say_which_file(
-    writer: HeartbeatWriter, spoil: Callable[[Path], object], error: type[Exception]
+def test_errors_name_the_file(
+    writer: HeartbeatWriter, damage: Callable[[Path], object], error: type[Exception]
 ) -> None:
-    spoil(writer.path)
+    damage(writer.path)
     with pytest.raises(error, match=r"rank-7\.page"):
         HeartbeatReader(writer.path)
 
 
-def test_a_page_that_is_cut_short_while_it_is_read(writer: HeartbeatWriter) -> None:
+def test_truncation_after_opening_raises(writer: HeartbeatWriter) -> None:
     with HeartbeatReader(writer.path) as reader:
         os.truncate(writer.path, 256)
-        with pytest.raises(PageInvalid, match="cut short"):
+        with pytest.raises(PageInvalid, match=r"\b256 bytes"):
             reader.read()
 
 
-def test_a_page_that_cannot_be_made(tmp_path: Path) -> None:
+def test_creation_failure_raises(tmp_path: Path) -> None:
     (tmp_path / "heartbeats").write_text("in the way")
     with pytest.raises(PageNotCreated, match=r"rank-7\.page"):
         HeartbeatWriter(tmp_path, 2, 7)
 
 
-def test_pages_come_go_and_are_replaced(tmp_path: Path) -> None:
+def test_directory_follows_added_removed_and_replaced_pages(tmp_path: Path) -> None:
     pages = PageDirectory(tmp_path)
     assert pages.read() == ([], [])
     HeartbeatWriter(tmp_path, 1, 11)
@@ -242,7 +242,7 @@ def test_pages_come_go_and_are_replaced(tmp_path: Path) -> None:
     pages.close()
 
 
-def test_a_pid_that_was_used_again_is_another_process(writer: HeartbeatWriter) -> None:
+def test_reused_pid_counts_as_gone(writer: HeartbeatWriter) -> None:
     set_word(writer.path, layout.PID_START, 1)
     with HeartbeatReader(writer.path) as reader:
         assert reader.read().process is ProcessState.GONE

@@ -1,4 +1,4 @@
-"""Real writer processes that are stopped and killed while a reader watches."""
+"""Real writer processes that are stopped and killed while their pages are read."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_every_reading_of_a_busy_writer_is_consistent(start: Start, tmp_path: Pa
         good, last = 0, 0
         deadline = time.monotonic() + 30
         while good < 200:  # most readings meet an update: this writer does nothing else
-            assert time.monotonic() < deadline, f"only {good} readings were whole"
+            assert time.monotonic() < deadline, f"only {good} readings were consistent"
             page = reader.read()
             if page.torn:
                 continue
@@ -66,7 +66,7 @@ def test_every_reading_of_a_busy_writer_is_consistent(start: Start, tmp_path: Pa
             assert (
                 page.entered[dispatch] >= page.completed[dispatch] >= page.entered[combine] >= page.completed[combine]
             )
-            # Five updates a step, after the one that began the epoch: the sequence says what the counters must be.
+            # One update begins the epoch, and each step has five, so the sequence determines the counters.
             updates = page.entered_total + page.completed_total + page.step
             assert page.sequence == 2 * (updates + 1)
             assert page.sequence >= last
@@ -85,11 +85,11 @@ def test_a_kill_at_any_moment_leaves_a_readable_page(start: Start, tmp_path: Pat
             assert page.step > 100 * rank and page.epoch == 3
 
 
-def test_a_writer_that_ends_in_the_middle_of_an_update(start: Start, tmp_path: Path) -> None:
+def test_writer_dies_during_an_update(start: Start, tmp_path: Path) -> None:
     process = start(0, "torn")
     with HeartbeatReader(page_path(tmp_path, 10)) as reader:
         read_until(reader, lambda page: page.process is ProcessState.STOPPED)
-        stopped = reader.read()  # that reading may have been of the page before the stop
+        stopped = reader.read()  # the previous reading may predate the stop
         assert stopped.torn and stopped.sequence % 2 == 1
         process.kill()
         process.wait()
@@ -98,16 +98,16 @@ def test_a_writer_that_ends_in_the_middle_of_an_update(start: Start, tmp_path: P
 
 
 def watch(
-    tmp_path: Path, judge: FailureDetector, seconds: float, until: Callable[[list[Finding]], bool]
+    tmp_path: Path, detector: FailureDetector, seconds: float, until: Callable[[list[Finding]], bool]
 ) -> list[Finding]:
-    """What is found first; with nothing in `seconds`, an empty list."""
+    """Return the first findings that satisfy `until`, or an empty list after `seconds`."""
     pages = PageDirectory(tmp_path)
     end = time.monotonic() + seconds
     try:
         while time.monotonic() < end:
             snapshots, errors = pages.read()
             assert errors == []
-            findings = judge.observe(time.monotonic(), snapshots)
+            findings = detector.observe(time.monotonic(), snapshots)
             if findings and until(findings):
                 return findings
             time.sleep(0.05)
@@ -119,27 +119,29 @@ def watch(
 @pytest.mark.long
 def test_stall_stop_and_death_of_idle_ranks(start: Start, tmp_path: Path) -> None:
     processes = [start(rank, "idle") for rank in range(3)]
-    judge = FailureDetector()
-    assert watch(tmp_path, judge, 0.5, bool) == []
+    detector = FailureDetector()
+    assert watch(tmp_path, detector, 0.5, bool) == []
 
-    processes[1].send_signal(signal.SIGSTOP)  # half a second: no finding, also not afterwards
-    assert watch(tmp_path, judge, 0.5, bool) == []
+    processes[1].send_signal(signal.SIGSTOP)  # a stop of half a second causes no finding, even later
+    assert watch(tmp_path, detector, 0.5, bool) == []
     processes[1].send_signal(signal.SIGCONT)
-    assert watch(tmp_path, judge, 1.0, bool) == []
+    assert watch(tmp_path, detector, 1.0, bool) == []
 
     processes[2].send_signal(signal.SIGSTOP)
-    # The bar is 3 s; a loaded machine stalls the reader too, and time that it did not see does not count.
-    [hung] = watch(tmp_path, judge, 8.0, lambda findings: all(finding.confirmed for finding in findings))
-    assert (hung.kind, hung.rank, hung.evidence["process"]) == (FindingKind.HUNG, 2, "stopped")
+    # The target is 3 s, but a loaded machine stalls the reader too, and unobserved time does not count.
+    [hung] = watch(tmp_path, detector, 8.0, lambda findings: all(finding.confirmed for finding in findings))
+    assert (hung.kind, hung.rank) == (FindingKind.HUNG, 2)
+    with HeartbeatReader(page_path(tmp_path, 12)) as reader:
+        assert reader.read().process is ProcessState.STOPPED
 
     processes[0].kill()
-    found = watch(tmp_path, judge, 8.0, lambda findings: len(findings) == 2)
-    assert [(finding.kind, finding.rank) for finding in found] == [(FindingKind.DEAD, 0), (FindingKind.HUNG, 2)]
+    final = watch(tmp_path, detector, 8.0, lambda findings: len(findings) == 2)
+    assert [(finding.kind, finding.rank) for finding in final] == [(FindingKind.DEAD, 0), (FindingKind.HUNG, 2)]
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(("program", "waited_for"), [("nvcc", True), ("other", False), ("compiling", False)])
-def test_a_rank_is_waited_for_while_its_compiler_runs(start, tmp_path, program, waited_for):
+def test_rank_is_not_hung_while_its_compiler_runs(start, tmp_path, program, waited_for):
     if not Path(f"/proc/self/task/{os.getpid()}/children").exists():
         pytest.skip("this kernel does not list the children of a process")
     os.mkfifo(source := tmp_path / "source")
@@ -147,19 +149,19 @@ def test_a_rank_is_waited_for_while_its_compiler_runs(start, tmp_path, program, 
     (tmp_path / "work").write_text(f"exec {tmp_path / program} -c 'read line' <{source}")
     start(0, "waiting")
     start(1, "dispatching")
-    judge, now_s = FailureDetector(), 0.0
+    detector, now_s = FailureDetector(), 0.0
 
     def hung_after(seconds):
         nonlocal now_s
         for _ in range(int(10 * seconds)):
-            findings = judge.observe(now_s := now_s + 0.1, [one.read(), other.read()])
+            findings = detector.observe(now_s := now_s + 0.1, [reader.read(), peer_reader.read()])
         return [finding.rank for finding in findings]
 
-    with HeartbeatReader(page_path(tmp_path, 10)) as one, HeartbeatReader(page_path(tmp_path, 11)) as other:
-        read_until(other, lambda page: page.in_collective)
+    with HeartbeatReader(page_path(tmp_path, 10)) as reader, HeartbeatReader(page_path(tmp_path, 11)) as peer_reader:
+        read_until(peer_reader, lambda page: page.in_collective)
         with source.open("w"):
-            read_until(one, lambda page: page.phase is (Phase.COMPILING if waited_for else Phase.DECODE))
+            read_until(reader, lambda page: page.phase is (Phase.COMPILING if waited_for else Phase.DECODE))
             assert hung_after(30) == ([] if waited_for else [0])
-        read_until(one, lambda page: page.phase is Phase.DECODE)
+        read_until(reader, lambda page: page.phase is Phase.DECODE)
         assert hung_after(0.5) == ([] if waited_for else [0])
         assert hung_after(3) == [0]

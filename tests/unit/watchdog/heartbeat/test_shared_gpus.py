@@ -1,4 +1,4 @@
-"""Ranks that share a GPU are not compared, from the pages and bindings to what the watchdog says."""
+"""The monitor reports no straggler if ranks share a GPU."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from watchdog.heartbeat.writer import HeartbeatWriter
 from watchdog.policy.verdict import RankProgress
 
 
-class Told:
+class FakeTracker:
     def __init__(self) -> None:
         self.rank_progress: dict[int, RankProgress] = {}
-        self.last_slow_at: set[int] = set()
+        self.stragglers: set[int] = set()
 
     def set_rank_condition(self, binding: Binding, signal: str, active: bool, now: float, **detail: Any) -> None:
         if signal == "straggler" and active:
-            self.last_slow_at.add(binding.rank)
+            self.stragglers.add(binding.rank)
 
 
 @pytest.mark.parametrize(
@@ -33,19 +33,21 @@ class Told:
         (("GPU-a", "GPU-a", "GPU-b"), set()),
     ],
 )
-def test_who_is_told_of(tmp_path: Path, gpus: tuple[str | None, ...], slow: set[int]) -> None:
+def test_stragglers_are_reported_only_without_shared_gpus(
+    tmp_path: Path, gpus: tuple[str | None, ...], slow: set[int]
+) -> None:
     writers = [HeartbeatWriter(tmp_path, rank, 10 + rank, lambda _: Granularity.DEVICE) for rank in range(3)]
     bindings = Bindings(
         1, tuple(Binding(rank, 10 + rank, gpu, (), writers[rank].path) for rank, gpu in enumerate(gpus))
     )
-    heartbeats, told = HeartbeatMonitor(), Told()
+    monitor, tracker = HeartbeatMonitor(), FakeTracker()
     for writer in writers:
         writer.begin_epoch(1)
     for tick in range(150):
         for rank, writer in enumerate(writers):
             writer.add_times(4_000_000 if rank == 1 else 1_000_000, 0, 0, 4)
-        heartbeats.observe(bindings, told, 100.0 + tick / 10)
-    assert told.last_slow_at == slow
-    heartbeats.close()
+        monitor.observe(bindings, tracker, 100.0 + tick / 10)
+    assert tracker.stragglers == slow
+    monitor.close()
     for writer in writers:
         writer.close()

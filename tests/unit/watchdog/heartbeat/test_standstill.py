@@ -1,4 +1,4 @@
-"""When a group that stands still is fenced."""
+"""When a standstill is fenced, and which rank it is attributed to afterwards."""
 
 import itertools
 
@@ -8,69 +8,70 @@ from watchdog.bindings import Binding, Bindings
 from watchdog.heartbeat.detector import Finding, FindingKind, FindingReason
 from watchdog.heartbeat.monitor import MIN_FENCE_DELAY_S, STANDSTILL_HISTORY_S, StandstillTimer, find_unresponsive_rank
 
-LIMIT_S, LONGEST_S, TICK_S = 2.0, 30.0, 0.25
+LIMIT_S, MAX_S, TICK_S = 2.0, 30.0, 0.25
 
 
 class Group:
-    def __init__(self, ranks=(1, 2, 3), longest_s=LONGEST_S):
+    def __init__(self, ranks=(1, 2, 3), max_s=MAX_S):
         self.ranks, self.epoch, self.now = set(ranks), 1, 0.0
-        self._standstills = StandstillTimer(longest_s)
+        self._standstills = StandstillTimer(max_s)
 
-    def stand(self, for_s=60.0, reason=FindingReason.ALL_IN_SAME_COLLECTIVE, **more):
-        """After how long beyond the limit it is fenced; None if it goes on by itself before."""
+    def stall(self, for_s=60.0, reason=FindingReason.ALL_IN_SAME_COLLECTIVE, **kwargs):
+        """Stall, and return the time from the limit to the fence, or None if the stall ends first."""
         for tick in range(int(for_s / TICK_S) + 1):
             self.now += TICK_S
             seconds = LIMIT_S + tick * TICK_S
-            found = Finding(FindingKind.STANDSTILL, None, None, self.epoch, True, reason, seconds, LIMIT_S, **more)
-            self.patience_s = self._standstills.update(found, set(self.ranks), self.now)
-            if self.patience_s is not None:
+            finding = Finding(FindingKind.STANDSTILL, None, None, self.epoch, True, reason, seconds, LIMIT_S, **kwargs)
+            self.remaining_s = self._standstills.update(finding, set(self.ranks), self.now)
+            if self.remaining_s is not None:
                 self.epoch += 1
                 return tick * TICK_S
         assert self._standstills.update(None, set(self.ranks), self.now) is None
         return None
 
 
-def test_each_hang_is_fenced_soon_and_slow_ranks_keep_the_rest_of_the_time():
+def test_standstill_is_fenced_soon_and_leaves_the_rest_of_the_timeout():
     group = Group()
     for replacement in range(4, 10):
-        assert (group.stand(), group.patience_s) == (MIN_FENCE_DELAY_S, LONGEST_S - MIN_FENCE_DELAY_S)
+        assert (group.stall(), group.remaining_s) == (MIN_FENCE_DELAY_S, MAX_S - MIN_FENCE_DELAY_S)
         group.ranks = {1, 2, replacement}
 
 
-def test_a_step_that_is_only_slow_ends_after_a_few_fences_and_has_none_afterwards():
+def test_fence_delay_grows_until_a_slow_step_completes():
     group = Group()
-    assert list(itertools.takewhile(bool, (group.stand(for_s=6.0) for _ in range(10)))) == [1.0, 2.0, 4.0]
-    assert [group.stand(for_s=11.0), group.stand()] == [None, 22.0]
-    assert (group.stand(), group.patience_s) == (LONGEST_S, 0.0)
+    assert list(itertools.takewhile(bool, (group.stall(for_s=6.0) for _ in range(10)))) == [1.0, 2.0, 4.0]
+    assert [group.stall(for_s=11.0), group.stall()] == [None, 22.0]
+    assert (group.stall(), group.remaining_s) == (MAX_S, 0.0)
     group.now += STANDSTILL_HISTORY_S
-    assert group.stand() == MIN_FENCE_DELAY_S
+    assert group.stall() == MIN_FENCE_DELAY_S
 
 
-def test_a_fence_that_would_free_nobody_comes_last():
-    assert Group().stand(reason=FindingReason.ALL_SILENT) == Group(ranks=[1]).stand() == LONGEST_S
+def test_fence_that_would_free_no_rank_waits_the_maximum():
+    assert Group().stall(reason=FindingReason.ALL_SILENT) == Group(ranks=[1]).stall() == MAX_S
 
 
-@pytest.mark.parametrize(("graph_s", "due_s"), [(0.1, MIN_FENCE_DELAY_S), (7.0, 7.0), (900.0, LONGEST_S)])
-def test_a_long_prompt_in_graphs_gets_its_time(graph_s, due_s):
-    assert Group().stand(graph_allowance_s=graph_s) == due_s
+@pytest.mark.parametrize(("graph_s", "due_s"), [(0.1, MIN_FENCE_DELAY_S), (7.0, 7.0), (900.0, MAX_S)])
+def test_graph_allowance_delays_the_fence(graph_s, due_s):
+    assert Group().stall(graph_allowance_s=graph_s) == due_s
 
 
-def test_an_operator_may_want_it_sooner():
-    assert Group(longest_s=0.5).stand() == 0.5
+def test_maximum_may_be_below_the_minimum_delay():
+    assert Group(max_s=0.5).stall() == 0.5
 
 
 @pytest.mark.parametrize(
-    ("epoch", "left", "instance", "hung"),
+    ("epoch", "survivors", "instance", "hung"),
     [
-        pytest.param(9, (1, 3), "a", 2, id="one did not answer"),
-        pytest.param(9, (1, 3, 4), "a", 2, id="and is back"),
-        pytest.param(8, (1, 2, 3), "a", None, id="all answered"),
+        pytest.param(9, (1, 3), "a", 2, id="one did not respond"),
+        pytest.param(9, (1, 3, 4), "a", 2, id="one did not respond and was replaced"),
+        pytest.param(8, (1, 2, 3), "a", None, id="all responded"),
         pytest.param(8, (1, 3), "a", None, id="one died before the fence"),
-        pytest.param(9, (1,), "a", None, id="the driver may have held up several"),
+        pytest.param(9, (1,), "a", None, id="several did not respond"),
         pytest.param(9, (1, 3), "b", None, id="another daemon"),
     ],
 )
-def test_who_has_hung(epoch, left, instance, hung):
-    fenced = Bindings(7, tuple(Binding(one, one) for one in (1, 2, 3)), instance="a")
-    found = find_unresponsive_rank(fenced, Bindings(epoch, tuple(Binding(one, one) for one in left), instance=instance))
-    assert (found and found.incarnation) == hung
+def test_find_unresponsive_rank(epoch, survivors, instance, hung):
+    fenced = Bindings(7, tuple(Binding(rank, rank) for rank in (1, 2, 3)), instance="a")
+    after = Bindings(epoch, tuple(Binding(rank, rank) for rank in survivors), instance=instance)
+    binding = find_unresponsive_rank(fenced, after)
+    assert (binding and binding.incarnation) == hung

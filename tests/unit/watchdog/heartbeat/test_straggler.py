@@ -1,4 +1,4 @@
-"""For how long a slow rank stays named."""
+"""How long a straggler finding lasts."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from watchdog.heartbeat.straggler import StragglerDetector, StragglerPolicy
 
 class Group:
     def __init__(self):
-        self.watch, self.worked, self.timed = StragglerDetector(StragglerPolicy()), [0, 0, 0, 0], 0
+        self.detector, self.worked, self.timed = StragglerDetector(StragglerPolicy()), [0, 0, 0, 0], 0
 
-    def named_after(self, seconds, slowdown=None, phase=Phase.DECODE):
-        """Whether rank 2 is. `slowdown`: its own; None if nothing is timed."""
+    def is_straggler_after(self, seconds, slowdown=None, phase=Phase.DECODE):
+        """Return True if rank 2 is a straggler after `seconds` at `slowdown`. With None, nothing is timed."""
         for _ in range(seconds):
             if slowdown is not None:
                 self.timed += 10
@@ -20,28 +20,28 @@ class Group:
                 PageSnapshot(rank, rank, 100 + rank, phase=phase, worked_ns=ns, timed=self.timed)
                 for rank, ns in enumerate(self.worked)
             ]
-            named = self.watch.observe(pages, 1, 1.0)
-        return 2 in named
+            reported = self.detector.observe(pages, 1, 1.0)
+        return 2 in reported
 
 
-def test_a_rank_near_the_threshold_does_not_flap():
+def test_rank_near_the_threshold_does_not_flap():
     group = Group()
-    named = [group.named_after(12, slowdown) for slowdown in (1.9, 2.1, 1.9, 1.6, 1.4, 1.9)]
-    assert named == [False, True, True, True, False, False]
+    reported = [group.is_straggler_after(12, slowdown) for slowdown in (1.9, 2.1, 1.9, 1.6, 1.4, 1.9)]
+    assert reported == [False, True, True, True, False, False]
 
 
-def test_a_name_ends_when_the_group_is_idle_for_long_and_comes_back_with_the_evidence():
+def test_finding_ends_after_long_idleness_and_returns_with_new_samples():
     group = Group()
-    assert group.named_after(12, 3.0)
-    assert group.named_after(50, phase=Phase.IDLE)
-    assert not group.named_after(20, phase=Phase.IDLE)
-    assert group.named_after(1, 3.0)
+    assert group.is_straggler_after(12, 3.0)
+    assert group.is_straggler_after(50, phase=Phase.IDLE)
+    assert not group.is_straggler_after(20, phase=Phase.IDLE)
+    assert group.is_straggler_after(1, 3.0)
 
 
-def test_with_graphs_a_name_lasts_until_the_next_step_that_is_timed():
+def test_finding_lasts_until_the_next_timed_step():
     group = Group()
-    assert group.named_after(12, 3.0)
-    assert group.named_after(200)
-    assert group.named_after(1, 3.0)
-    assert group.named_after(200)
-    assert not group.named_after(1, 1.0)
+    assert group.is_straggler_after(12, 3.0)
+    assert group.is_straggler_after(200)
+    assert group.is_straggler_after(1, 3.0)
+    assert group.is_straggler_after(200)
+    assert not group.is_straggler_after(1, 1.0)

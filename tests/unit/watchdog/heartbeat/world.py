@@ -1,4 +1,4 @@
-"""A simulated group of ranks and what a reader sees on their pages, at any time. Times in seconds."""
+"""A simulated group of ranks, and the pages that the watchdog reads from it at any time. Times are in seconds."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from watchdog.heartbeat.layout import WORD_MASK, Collective, PageSnapshot, Phase
 
 LATENCY_S = 0.0005
 IDLE_BEAT_S = 0.2
-LOOK_UP_S = 0.05
+WAIT_BEAT_S = 0.05
 KINDS = (Collective.DISPATCH, Collective.COMBINE)
 
 
@@ -26,7 +26,7 @@ class Where(StrEnum):
 
 @dataclass(frozen=True)
 class Hang:
-    """From collective number `at` on, this rank does nothing any more. `stopped`: the kernel says so (SIGSTOP)."""
+    """The rank stops at collective number `at`. `stopped` means that the kernel reports it (SIGSTOP)."""
 
     rank: int
     at: int
@@ -36,18 +36,15 @@ class Hang:
 
 @dataclass
 class World:
-    """`stalls`: per rank, when its process does not run (start, length). `idle`: before which collectives the group is
-    idle, and for how long. `first`: what the counters start from, to have them wrap around."""
-
     seed: int
     ranks: int = 4
     work_s: float = 0.01
     slowdown: dict[int, float] = field(default_factory=dict)
-    stalls: dict[int, list[tuple[float, float]]] = field(default_factory=dict)
-    idle: dict[int, float] = field(default_factory=dict)
+    stalls: dict[int, list[tuple[float, float]]] = field(default_factory=dict)  # by rank: (start, duration)
+    idle: dict[int, float] = field(default_factory=dict)  # the idle time before a collective, by its number
     hangs: tuple[Hang, ...] = ()
-    look_up: bool = True
-    first: int = 0
+    beats_in_wait: bool = True
+    first: int = 0  # the initial value of the counters, to test wraparound
     end_s: float = 10.0
     epoch: int = 3
 
@@ -62,15 +59,15 @@ class World:
             self._times.append([0.0])
         self._simulate()
 
-    def see(self, now_s: float) -> list[PageSnapshot]:
-        seen = []
+    def pages_at(self, now_s: float) -> list[PageSnapshot]:
+        pages = []
         for rank in range(self.ranks):
             page = self._pages[rank][bisect.bisect_right(self._times[rank], now_s) - 1]
             hang = next((hang for hang in self.hangs if hang.rank == rank), None)
             stopped = hang is not None and hang.stopped and now_s >= self.hung_at.get(rank, math.inf)
             stopped |= any(start <= now_s < start + length for start, length in self.stalls.get(rank, ()))
-            seen.append(replace(page, process=ProcessState.STOPPED if stopped else ProcessState.RUNNING))
-        return seen
+            pages.append(replace(page, process=ProcessState.STOPPED if stopped else ProcessState.RUNNING))
+        return pages
 
     def _simulate(self) -> None:
         free = [0.0] * self.ranks
@@ -118,25 +115,25 @@ class World:
         now = self._run(rank, free, work)
         page = self._pages[rank][-1]
         worked_ns = page.worked_ns + int(1e9 * (now - free))
-        self._write(rank, now, entered=_more(page.entered, kind), worked_ns=worked_ns)
+        self._write(rank, now, entered=_incremented(page.entered, kind), worked_ns=worked_ns)
         return now
 
     def _complete(self, rank: int, kind: Collective, done: float) -> float:
         now = self._run(rank, max(done, self._times[rank][-1]), LATENCY_S)
         page = self._pages[rank][-1]
-        self._write(rank, now, completed=_more(page.completed, kind), timed=page.timed + 1)
+        self._write(rank, now, completed=_incremented(page.completed, kind), timed=page.timed + 1)
         return now
 
     def _wait(self, entered: list[float], until: float, skip: Set[int] = frozenset()) -> None:
         for rank in range(self.ranks):
-            if rank in skip or not self.look_up or math.isinf(entered[rank]):
+            if rank in skip or not self.beats_in_wait or math.isinf(entered[rank]):
                 continue
             now = entered[rank]
-            while (now := self._run(rank, now, LOOK_UP_S)) < until:
+            while (now := self._run(rank, now, WAIT_BEAT_S)) < until:
                 self._write(rank, now)
 
     def _run(self, rank: int, now: float, seconds: float) -> float:
-        """When a rank that needs this long gets it done, its stalls included."""
+        """Return when a rank finishes `seconds` of work, including its stalls."""
         for start, length in self.stalls.get(rank, ()):
             if start + length <= now:
                 continue
@@ -155,16 +152,19 @@ class World:
         self._times[rank].append(now)
 
 
-def _more(counters: tuple[int, int, int, int], kind: Collective) -> tuple[int, int, int, int]:
+def _incremented(counters: tuple[int, int, int, int], kind: Collective) -> tuple[int, int, int, int]:
     values = list(counters)
     values[kind] = (values[kind] + 1) & WORD_MASK
     return values[0], values[1], values[2], values[3]
 
 
 def watch(
-    world: World, judge: FailureDetector, period_s: float = 0.1, reader_stalls: list[tuple[float, float]] | None = None
+    world: World,
+    detector: FailureDetector,
+    period_s: float = 0.1,
+    reader_stalls: list[tuple[float, float]] | None = None,
 ) -> Iterator[tuple[float, list[Finding]]]:
-    """What the judge finds at each observation, until the end. The reader may stall, its schedule jitters."""
+    """Yield the findings of each observation. The reader's schedule jitters, and may stall."""
     jitter = random.Random(world.seed + 1)
     now = 0.0
     while now < world.end_s + 4.0:
@@ -172,4 +172,4 @@ def watch(
         for start, length in reader_stalls or ():
             if start <= now < start + length:
                 now = start + length
-        yield now, judge.observe(1000.0 + now, world.see(now), world.epoch)
+        yield now, detector.observe(1000.0 + now, world.pages_at(now), world.epoch)
