@@ -176,7 +176,7 @@ class DirectLoader:
         samples = [SlotAssignment(layer, int(row.argmax()), int(row.max())) for layer, row in enumerate(expert_map)]
         permutations: Mapping[int, PermutationLoadPlan] = {}
         replays: Mapping[int, ReplayLoadPlan] = {}
-        with contextlib.suppress(torch.OutOfMemoryError):  # needs memory for eight experts; vLLM's loaders need less
+        with contextlib.suppress(torch.OutOfMemoryError):  # needs memory for more experts than vLLM's loaders do
             permutations = build_permutation_plans(slots, _read_samples(slots, staging, samples))
         if slots.device.type != "cpu" or slots.expert_bytes <= MAX_CPU_REPLAY_BYTES:
             samples = [sample for sample in samples if sample.layer not in permutations]

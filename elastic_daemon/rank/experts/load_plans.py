@@ -90,21 +90,27 @@ def _may_be_permutation(slot: Weights, raw: RawExpert) -> bool:
 
 
 def _infer_permutation(slots: ExpertSlots, sample: SlotAssignment, template: RawExpert) -> PermutationLoadPlan | None:
+    def build(raw: RawExpert) -> Weights | None:
+        try:
+            return slots.build_from_bytes(sample, raw)
+        except (AssertionError, ValueError, RuntimeError) as error:  # the loaders validate the values
+            log.debug("loaders_judge_weights", layer=sample.layer, error=str(error))
+            return None
+
     generator = torch.Generator(slots.device).manual_seed(0)  # leaves the global generator's state alone
     random = {role: torch.empty_like(tensor).random_(generator=generator) for role, tensor in template.items()}
-    zeros = {role: torch.zeros_like(tensor) for role, tensor in template.items()}
-    try:
-        from_random, from_zeros = (slots.build_from_bytes(sample, raw) for raw in (random, zeros))
-    except (AssertionError, ValueError, RuntimeError) as error:  # the loaders validate the values
-        log.debug("loaders_judge_weights", layer=sample.layer, error=str(error))
+    if (loaded := build(random)) is None:
         return None
     first_words, order = _concat_blocks(random.values())[:, 0].contiguous().sort()
     blocks = {
         name: order[torch.searchsorted(first_words[:-1], _as_blocks(weights)[:, 0].contiguous())]
-        for name, weights in from_random.items()
+        for name, weights in loaded.items()
     }
-    plan = PermutationLoadPlan(tuple(template), blocks)
-    return plan if plan.reproduces(from_random, random) and plan.reproduces(from_zeros, zeros) else None
+    if not (plan := PermutationLoadPlan(tuple(template), blocks)).reproduces(loaded, random):
+        return None
+    del loaded, random  # free both experts before the next two are allocated
+    zeros = {role: torch.zeros_like(tensor) for role, tensor in template.items()}
+    return plan if (loaded := build(zeros)) is not None and plan.reproduces(loaded, zeros) else None
 
 
 @dataclass(frozen=True)

@@ -23,7 +23,7 @@ from tests.support import fork_server
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
 
-DEFAULT_FORMATS = ("fp8-static", "fp8-dynamic", "compressed-int4", "modelopt-nvfp4", "gpt-oss")
+DEFAULT_FORMATS = ("fp8-static", "fp8-dynamic", "compressed-fp8", "compressed-int4", "modelopt-nvfp4", "gpt-oss")
 SELECTED_FORMATS = tuple(FORMATS) if os.environ.get("ALL_FORMATS") else DEFAULT_FORMATS
 
 
