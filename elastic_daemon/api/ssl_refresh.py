@@ -19,28 +19,15 @@ from watchdog.system import linux
 POLL_INTERVAL_S = 2.0
 
 
-class ChangeDebouncer:
-    """Reports a polled value once it has changed and settled, since a certificate and its key are replaced in turn."""
-
-    def __init__(self, initial: object) -> None:
-        self._applied = self._last_seen = initial
-
-    def update(self, current: object) -> bool:
-        """Return True, once per change, if `current` is new and equal to the previous sample."""
-        changed = current == self._last_seen and current != self._applied
-        if changed:
-            self._applied = current
-        self._last_seen = current
-        return changed
-
-
 async def watch_files(paths: Iterable[str], on_change: Callable[[], None], interval_s: float = POLL_INTERVAL_S) -> None:
-    """Call `on_change` whenever the files have changed and then stayed the same for one interval."""
+    """Call `on_change` when changed files have settled for one interval. A certificate and its key change in turn."""
     read_stamps = partial(_read_stamps, tuple(paths))
-    debouncer = ChangeDebouncer(read_stamps())
+    applied = current = read_stamps()
     while True:
         await asyncio.sleep(interval_s)
-        if debouncer.update(await run_in_daemon_thread(read_stamps)):
+        previous, current = current, await run_in_daemon_thread(read_stamps)
+        if current == previous and current != applied:
+            applied = current
             on_change()
 
 

@@ -72,16 +72,11 @@ class HostCopyEvictor:
     """Deletes host copies, redundant ones first, and reports them to the controller."""
 
     def __init__(
-        self,
-        runtime: RuntimePaths,
-        placement: Callable[[], PlacementView | None],
-        dispatch: Callable[[p.Event], None],
-        get_capacities: Callable[[Path], Sequence[Capacity]] = directory_capacities,
+        self, runtime: RuntimePaths, placement: Callable[[], PlacementView | None], dispatch: Callable[[p.Event], None]
     ) -> None:
         self._runtime = runtime
         self._placement = placement
         self._dispatch = dispatch
-        self._get_capacities = get_capacities
         self._view_without_redundant: PlacementView | None = None
         self._executor = ThreadPoolExecutor(1, "eviction")  # the default one may be busy with clients or a slow disk
 
@@ -92,7 +87,7 @@ class HostCopyEvictor:
     async def check(self) -> float:
         """Evict copies if memory is low, and return the seconds until the next check."""
         in_thread = partial(asyncio.get_running_loop().run_in_executor, self._executor)
-        capacities = await in_thread(self._get_capacities, self._runtime.experts_dir)
+        capacities = await in_thread(directory_capacities, self._runtime.experts_dir)
         if not (shortfall := REDUNDANT_WATERMARKS.bytes_to_free(capacities)):
             return next_check_delay_s(capacities)
         view = self._placement()

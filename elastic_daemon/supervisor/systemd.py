@@ -6,9 +6,10 @@ import asyncio
 import contextlib
 import time
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol
+from typing import Any
 
 from elastic_daemon.api.paths import LIVENESS_TIMEOUT_S
+from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.settings.schema import Settings
 from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
@@ -17,14 +18,6 @@ STARTUP_POLL_INTERVAL_S = 1.0
 EXIT_TIMEOUT_S = 20.0
 """The longest time from the end of the drain until the last process has exited."""
 SERVING_STATUSES = (Status.OK, Status.DEGRADED)
-
-
-class StatusSource(Protocol):
-    @property
-    def status(self) -> Status: ...
-    @property
-    def reason(self) -> str: ...
-    def describe(self) -> str: ...
 
 
 class SystemdReporter:
@@ -57,7 +50,7 @@ class SystemdReporter:
                 self.notifier.tick(lambda: f"starting: {self._phase}", serving=False)
             await asyncio.wait(futures, timeout=STARTUP_POLL_INTERVAL_S, return_when=asyncio.FIRST_COMPLETED)
 
-    def tick(self, controller: StatusSource | None) -> None:
+    def tick(self, controller: Controller | None) -> None:
         self._last_tick_at = time.monotonic()
         self.send_heartbeat()
         if controller is not None:
@@ -76,7 +69,7 @@ class SystemdReporter:
         self.notifier.notify_stopping(drain_s + EXIT_TIMEOUT_S)
 
 
-def format_status(controller: StatusSource) -> str:
+def format_status(controller: Controller) -> str:
     """Return the controller's current activity, followed by its status reason if that adds anything."""
     activity, reason = controller.describe(), controller.reason
     return f"{activity} ({reason})" if reason and reason not in activity else activity

@@ -14,10 +14,11 @@ from elastic_daemon.api.dashboard.routes import add_dashboard_routes
 from elastic_daemon.api.error_responses import bad_request, error_response, not_found, unavailable
 from elastic_daemon.api.paths import is_control_path
 from elastic_daemon.api.routes.diskless import NoSourceLookupRoute
-from elastic_daemon.api.routes.event_stream import MAX_STREAMS, EventStream, EventStreams, StreamTimeouts
-from elastic_daemon.api.routes.group_status import GroupPlane, make_group_router
+from elastic_daemon.api.routes.event_stream import MAX_STREAMS, EventStream, EventStreams
+from elastic_daemon.api.routes.group_status import PlacementCache, RecoveryHistory
 from elastic_daemon.api.routes.operator import OperatorPlane, make_operator_router
 from elastic_daemon.api.routes.request_bodies import InvalidBody
+from elastic_daemon.controller.health import PlacementView
 from elastic_daemon.errors import ControlClosed
 from elastic_daemon.telemetry.events import MAX_EVENTS, EventLog
 from elastic_daemon.telemetry.metrics import METRICS_CONTENT_TYPE, Metrics
@@ -27,19 +28,21 @@ PROBE_METHODS = ["GET", "HEAD", "OPTIONS"]
 RANK_CALL_ERRORS = (TimeoutError, ControlClosed, RuntimeError)
 
 
-class ControlPlane(OperatorPlane, GroupPlane, Protocol):
+class ControlPlane(OperatorPlane, Protocol):
     """The supervisor, as the routes see it."""
 
     events: EventLog
     metrics: Metrics
+    recoveries: RecoveryHistory
 
     @property
     def is_loop_alive(self) -> bool: ...
 
+    def placement(self) -> PlacementView | None: ...
     async def call_ranks(self, method: str, chunk: int = 0) -> dict[int, Any]: ...
 
 
-def make_control_app(plane: ControlPlane, stream_timeouts: StreamTimeouts | None = None) -> FastAPI:
+def make_control_app(plane: ControlPlane) -> FastAPI:
     # No schema route: the front end serves this schema merged with vLLM's.
     app = FastAPI(title="elastic-daemon control", docs_url=None, redoc_url=None, openapi_url=None)
     app.router.route_class = NoSourceLookupRoute
@@ -75,7 +78,7 @@ def make_control_app(plane: ControlPlane, stream_timeouts: StreamTimeouts | None
         """Return request outcomes and token gaps since the daemon started."""
         return JSONResponse(plane.metrics.totals())
 
-    streams = EventStreams(plane, stream_timeouts)
+    streams = EventStreams(plane)
 
     @app.get("/events")
     async def events(
@@ -110,8 +113,24 @@ def make_control_app(plane: ControlPlane, stream_timeouts: StreamTimeouts | None
             return _rank_call_failed(error)
         return JSONResponse({"ok": not any(wrong.values()), "wrong_slots": wrong})
 
+    cache = PlacementCache()
+
+    @app.get("/placement")
+    async def placement(layer: int | None = None) -> Response:
+        """Return the number of replicas of each expert and the ranks that hold them, for one layer or for all."""
+        view = plane.placement()
+        if view is None:
+            return unavailable("there is no group yet")
+        if layer is not None and not 0 <= layer < view.layers:
+            return bad_request(f"layer: expected 0 to {view.layers - 1}, got {layer}")
+        return Response(await cache.get(view, layer), media_type="application/json")
+
+    @app.get("/recoveries")
+    async def recoveries() -> JSONResponse:
+        """List the latest 64 recoveries, oldest first."""
+        return JSONResponse(plane.recoveries.to_json())
+
     app.include_router(make_operator_router(plane))
-    app.include_router(make_group_router(plane))
     add_dashboard_routes(app)
 
     @app.api_route(

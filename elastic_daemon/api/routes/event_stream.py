@@ -7,7 +7,6 @@ if it stops reading or falls behind the oldest retained event, and can resume wi
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
 from typing import Protocol
 
 import structlog
@@ -21,17 +20,13 @@ log = structlog.get_logger(__name__)
 
 MAX_STREAMS = 64
 MAX_BURST_EVENTS = 32  # written to one reader before yielding to the event loop
+HEARTBEAT_INTERVAL_S = 15.0  # an idle stream gets a comment this often
+SEND_TIMEOUT_S = 20.0  # a reader that blocks a write for this long is disconnected
 SSE_HEADERS = [
     (b"content-type", b"text/event-stream; charset=utf-8"),
     (b"cache-control", b"no-store"),
     (b"x-accel-buffering", b"no"),
 ]
-
-
-@dataclass(frozen=True)
-class StreamTimeouts:
-    heartbeat_s: float = 15.0  # an idle stream gets a comment this often
-    send_s: float = 20.0  # a reader that blocks a write for this long is disconnected
 
 
 class SlowReaderError(Exception):
@@ -46,9 +41,8 @@ class EventSource(Protocol):
 class EventStreams:
     """Serves all readers of an event log. `source` is not accessed before the first reader connects."""
 
-    def __init__(self, source: EventSource, timeouts: StreamTimeouts | None = None) -> None:
+    def __init__(self, source: EventSource) -> None:
         self._source = source
-        self._timeouts = timeouts or StreamTimeouts()
         self._readers = 0
 
     @property
@@ -95,17 +89,17 @@ class EventStreams:
             if events.closed:
                 return await send({"type": "http.response.body", "body": b""})
             try:
-                async with asyncio.timeout(self._timeouts.heartbeat_s):
+                async with asyncio.timeout(HEARTBEAT_INTERVAL_S):
                     await events.wait_for_event(last_id)
             except TimeoutError:
                 await self._send(send, ": still here\n\n")
 
     async def _send(self, send: Send, text: str) -> None:
         try:
-            async with asyncio.timeout(self._timeouts.send_s):
+            async with asyncio.timeout(SEND_TIMEOUT_S):
                 await send({"type": "http.response.body", "body": text.encode(), "more_body": True})
         except TimeoutError as error:
-            raise SlowReaderError(f"the reader accepted no data for {self._timeouts.send_s:g} s") from error
+            raise SlowReaderError(f"the reader accepted no data for {SEND_TIMEOUT_S:g} s") from error
 
 
 class EventStream(Response):

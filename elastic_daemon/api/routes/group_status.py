@@ -1,4 +1,4 @@
-"""The read-only routes `/placement` and `/recoveries`."""
+"""The data behind `/recoveries` and `/placement`."""
 
 from __future__ import annotations
 
@@ -6,13 +6,8 @@ import asyncio
 import json
 from collections import deque
 from datetime import UTC, datetime
-from typing import Any, Protocol
+from typing import Any
 
-from fastapi import APIRouter, Response
-from fastapi.responses import JSONResponse
-
-from elastic_daemon.api.error_responses import bad_request, unavailable
-from elastic_daemon.api.routes.diskless import NoSourceLookupRoute
 from elastic_daemon.controller.health import PlacementView, recovery_to_json
 from elastic_daemon.controller.protocol import RecoveryKind, RecoveryReport
 from elastic_daemon.telemetry.events import LineStore
@@ -54,36 +49,7 @@ class RecoveryHistory:
         return list(self._rows)
 
 
-class GroupPlane(Protocol):
-    @property
-    def recoveries(self) -> RecoveryHistory: ...
-
-    def placement(self) -> PlacementView | None: ...
-
-
-def make_group_router(plane: GroupPlane) -> APIRouter:
-    router = APIRouter(route_class=NoSourceLookupRoute)
-    cache = _PlacementCache()
-
-    @router.get("/placement")
-    async def placement(layer: int | None = None) -> Response:
-        """Return the number of replicas of each expert and the ranks that hold them, for one layer or for all."""
-        view = plane.placement()
-        if view is None:
-            return unavailable("there is no group yet")
-        if layer is not None and not 0 <= layer < view.layers:
-            return bad_request(f"layer: expected 0 to {view.layers - 1}, got {layer}")
-        return Response(await cache.get(view, layer), media_type="application/json")
-
-    @router.get("/recoveries")
-    async def recoveries() -> JSONResponse:
-        """List the latest 64 recoveries, oldest first."""
-        return JSONResponse(plane.recoveries.to_json())
-
-    return router
-
-
-class _PlacementCache:
+class PlacementCache:
     """Caches the encoded responses until the placement changes, which is rare."""
 
     def __init__(self) -> None:

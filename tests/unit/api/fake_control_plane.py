@@ -129,9 +129,9 @@ class OperatorPlane:
                 case p.StoreTarget():
                     self.stored.append(action.target)
                 case _:
-                    self._replies.extend(self._replies_to(action))
+                    self._replies.extend(self._answer(action))
 
-    def _replies_to(self, action: p.Action) -> list[p.Event]:
+    def _answer(self, action: p.Action) -> list[p.Event]:
         assert self.controller is not None
         incarnations = {row.rank: row.incarnation for row in self.controller.health_snapshot(self.now).ranks}
         match action:

@@ -11,8 +11,9 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from elastic_daemon.api.routes import event_stream
 from elastic_daemon.api.routes.app import make_control_app
-from elastic_daemon.api.routes.event_stream import MAX_STREAMS, StreamTimeouts
+from elastic_daemon.api.routes.event_stream import MAX_STREAMS
 from elastic_daemon.telemetry.events import MAX_EVENTS
 from tests.support.messages import numbers_in
 from tests.unit.supervisor.supervised_plane import Plane, control_client
@@ -34,14 +35,7 @@ async def client(plane: Plane) -> AsyncIterator[httpx.AsyncClient]:
 class Stream:
     """Reads `/events` as a stream, which httpx's ASGI transport cannot. Clearing `reading` blocks the server's send."""
 
-    def __init__(
-        self,
-        plane: Plane,
-        headers: dict[str, str],
-        query: str = "",
-        timeouts: StreamTimeouts | None = None,
-        app: Any = None,
-    ) -> None:
+    def __init__(self, plane: Plane, headers: dict[str, str], query: str = "", app: Any = None) -> None:
         self.status = 0
         self.reading = asyncio.Event()
         self.reading.set()
@@ -60,7 +54,7 @@ class Stream:
             "query_string": query.encode(),
             "headers": [(k.encode(), v.encode()) for k, v in {"accept": "text/event-stream", **headers}.items()],
         }
-        self.task = asyncio.create_task((app or make_control_app(plane, timeouts))(scope, self._receive, self._send))
+        self.task = asyncio.create_task((app or make_control_app(plane))(scope, self._receive, self._send))
 
     async def _receive(self) -> dict[str, Any]:
         await self._disconnected.wait()
@@ -147,8 +141,9 @@ async def test_stream_reports_evicted_events(plane: Plane) -> None:
     await stream.close()
 
 
-async def test_idle_stream_sends_heartbeats(plane: Plane) -> None:
-    stream = Stream(plane, {}, timeouts=StreamTimeouts(heartbeat_s=0.05))
+async def test_idle_stream_sends_heartbeats(plane: Plane, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(event_stream, "HEARTBEAT_INTERVAL_S", 0.05)
+    stream = Stream(plane, {})
     for _ in range(3):
         comment = await stream.text()
         assert comment.startswith(":") and comment.endswith("\n\n")
@@ -164,9 +159,9 @@ def _samples(plane: Plane) -> dict[str, float]:
     return {sample.name: sample.value for family in text_string_to_metric_families(text) for sample in family.samples}
 
 
-async def test_blocked_reader_is_dropped_without_delaying_others(plane: Plane) -> None:
-    timeouts = StreamTimeouts(heartbeat_s=5.0, send_s=0.2)
-    slow, other = Stream(plane, {}, timeouts=timeouts), Stream(plane, {}, timeouts=timeouts)
+async def test_blocked_reader_is_dropped_without_delaying_others(plane: Plane, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(event_stream, "SEND_TIMEOUT_S", 0.2)
+    slow, other = Stream(plane, {}), Stream(plane, {})
     slow.reading.clear()
     for number in range(100):
         plane.events.record(f"e{number}", {})

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from elastic_daemon.api.ssl_refresh import ChangeDebouncer, _read_stamps, reload_certificate_async, watch_files
+from elastic_daemon.api.ssl_refresh import _read_stamps, reload_certificate_async, watch_files
 
 POLL_S = 0.02
 
@@ -80,9 +80,18 @@ async def test_replaced_file_is_detected(pair: tuple[Path, Path], tmp_path: Path
         ("abbaa", "  b a"),
     ],
 )
-def test_debouncer(samples: str, changes: str) -> None:
-    debouncer = ChangeDebouncer("a")
-    assert "".join(sample if debouncer.update(sample) else " " for sample in samples) == changes
+async def test_change_is_reported_once_it_has_settled(samples: str, changes: str, monkeypatch) -> None:
+    read_stamps = Mock(side_effect=["a", *samples, EOFError])
+    monkeypatch.setattr("elastic_daemon.api.ssl_refresh._read_stamps", read_stamps)
+    reported = [" "] * len(samples)
+
+    def on_change() -> None:
+        index = read_stamps.call_count - 2  # the first call takes the initial sample
+        reported[index] = samples[index]
+
+    with pytest.raises(EOFError):
+        await watch_files((), on_change, 0.0)
+    assert "".join(reported) == changes
 
 
 async def test_deleted_and_recreated_file(pair: tuple[Path, Path]) -> None:

@@ -44,7 +44,7 @@ class Host:
         for copy in self.known:
             self.runtime.expert_copy_path(*copy).write_bytes(bytes(UNIT))
         self.ranks, self.other_usage, self.dispatched = (0, 1), 0, []
-        self.evictor = HostCopyEvictor(self.runtime, self.view, self.dispatch, self.capacities)
+        self.evictor = HostCopyEvictor(self.runtime, self.view, self.dispatch)
 
     @property
     def free(self):
@@ -71,9 +71,11 @@ class Host:
 
 
 @pytest.fixture
-def host():
+def host(monkeypatch):
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
-        yield Host(Path(directory))
+        host = Host(Path(directory))
+        monkeypatch.setattr("elastic_daemon.supervisor.copy_eviction.directory_capacities", host.capacities)
+        yield host
 
 
 def test_no_eviction_with_enough_free_memory(host):
