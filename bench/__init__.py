@@ -1,1 +1,1 @@
-"""Benchmarks: ratios measured side by side, each in one run on one machine."""
+"""Benchmarks, most of which compare against a baseline that is measured in the same run."""

@@ -1,7 +1,7 @@
-"""How even balancing makes the load of ranks, and how much it moves for that: the tables of `docs/performance.md`.
+"""Simulate how well expert load balancing evens out the ranks, and how many experts it moves.
 
-It counts tokens, so that its figures are the same on each machine. The first table has loads that stay as they are,
-beside vLLM's policy. In the second one a trained model serves, and each window has other answers.
+It counts tokens, so its results are the same on every machine. The first table compares with vLLM's policy on constant
+loads. The second replays a trained model's routing, with different responses in each window. See docs/performance.md.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from statistics import fmean
 
 import numpy as np
 
-from bench.lib.cli import positive_int
+from bench.lib.cli import add_count
 from bench.lib.report import make_table
 from bench.loads import answers, experts
 from bench.placement import stock_plan
@@ -43,39 +43,34 @@ CASES = (
     ("tiny_moe_all_tasks", 4, 8),
     ("tiny_moe_count", 4, 6),
 )
-"""A recorded load, ranks, and the slots of each."""
+"""Each case is a recorded load, a number of ranks, and the slots per rank."""
 
 GROUP_SHAPES, CLIENT_COUNTS = ((4, 11), (8, 5), (16, 3)), (1, 16, 256)
-WINDOW_STEPS = 1000
-"""Steps, as by vLLM's default."""
+WINDOW_STEPS = 1000  # vLLM's default
 NUM_WINDOWS = 100
 WARMUP_FRACTION = 0.2
-"""The share of the turns that does not count."""
 
 
 @dataclass(frozen=True)
 class PlanResult:
-    """`moved`: the share of the slots that have changed. `serving`: slots that get tokens, for each expert."""
-
     balancedness: float
-    moved: float
-    replicas_per_expert: float
+    moved: float  # the fraction of slots that changed
+    replicas_per_expert: float  # replicas that receive tokens
     safety: int
 
 
 @dataclass(frozen=True)
 class ServingResult:
-    """Means over the turns. `balancedness`: of the window after each. `moved`: the share of the layers."""
+    """Means over all windows after the warm-up."""
 
-    balancedness: float
-    moved: float
+    balancedness: float  # with the placement from the previous window
+    moved: float  # the fraction of layers that changed
 
 
 class SimulatedGroup:
-    """What ranks and supervisor do with the loads that are counted."""
+    """Balances a table [layers, ranks * slots] in the same way as the ranks and the supervisor."""
 
     def __init__(self, initial_table: IntArray, num_experts: int, ranks: int) -> None:
-        """`first`: the table [layers, N * S] of so many experts."""
         self.table, self._ranks = initial_table, ranks
         self.routes = choose_replicas(initial_table, ranks, np.ones((len(initial_table), num_experts)))
 
@@ -87,31 +82,29 @@ class SimulatedGroup:
         before = self.table
         routes, excesses = reroute(self.routes, before, self._ranks, load)
         self.table = rebalance(load, before, self._ranks, excesses=excesses)
-        self.routes = routes.with_layers(
-            (self.table != before).any(axis=1), choose_replicas(self.table, self._ranks, load)
-        )
+        changed_layers = (self.table != before).any(axis=1)
+        self.routes = routes.with_layers(changed_layers, choose_replicas(self.table, self._ranks, load))
 
 
 def evaluate_daemon_policy(load: IntArray, initial_table: IntArray, ranks: int) -> PlanResult:
     group = SimulatedGroup(initial_table, load.shape[1], ranks)
     group.balance(load)
     safety = expert_safety(placement_from_table(group.table, load.shape[1], ranks))
-    return PlanResult(
-        group.balancedness(load), (group.table != initial_table).mean(), group.routes.counts.mean(), safety
-    )
+    moved = (group.table != initial_table).mean()
+    return PlanResult(group.balancedness(load), moved, group.routes.counts.mean(), safety)
 
 
 def balancedness_after_loss(load: IntArray, placement: Placement) -> tuple[float, ...]:
-    """The balancedness without the first rank of a balanced group: at once, and when experts are spread anew."""
-    left = placement.ranks[1:]
-    if len(left) * placement.slots_per_rank < placement.experts:
+    """Return the balancedness after a balanced group loses its first rank: after the repair, and after the respread."""
+    survivors = placement.ranks[1:]
+    if len(survivors) * placement.slots_per_rank < placement.experts:
         return ()
-    repaired = repair(respread(placement, placement.ranks, load=load).placement, left).placement
-    return balancedness(repaired, load), balancedness(respread(repaired, left, load=load).placement, load)
+    repaired = repair(respread(placement, placement.ranks, load=load).placement, survivors).placement
+    return balancedness(repaired, load), balancedness(respread(repaired, survivors, load=load).placement, load)
 
 
 def evaluate_vllm_policy(load: IntArray, initial_table: IntArray, ranks: int) -> PlanResult:
-    """vLLM shares the tokens of an expert out among all its copies."""
+    """Evaluate vLLM's plan, which splits each expert's tokens evenly among all its replicas."""
     table = stock_plan(load, initial_table, ranks)
     count = np.stack([np.bincount(layer) for layer in table])
     tokens = np.take_along_axis(load / count, table, axis=1).reshape(len(load), ranks, -1).sum(axis=2)
@@ -122,63 +115,57 @@ def evaluate_vllm_policy(load: IntArray, initial_table: IntArray, ranks: int) ->
 def simulate_serving(
     response_loads: IntArray, ranks: int, slots: int, clients: int, min_tokens: int, num_windows: int
 ) -> ServingResult:
-    """Clients take one answer after the other, drawn from `response_loads`. `enough`: tokens of a rank, as in
-    `LoadAccumulator`."""
-    random, tally = np.random.default_rng(0), LoadAccumulator(min_tokens * ranks)
-    _, layers, number = response_loads.shape
-    group = SimulatedGroup(initial(number, layers, range(ranks), slots).physical_to_logical(), number, ranks)
-    even, moved = [], []
+    """Simulate clients that repeatedly sample from `response_loads`. Rebalancing needs `min_tokens` per rank."""
+    rng, accumulator = np.random.default_rng(0), LoadAccumulator(min_tokens * ranks)
+    _, layers, num_experts = response_loads.shape
+    group = SimulatedGroup(initial(num_experts, layers, range(ranks), slots).physical_to_logical(), num_experts, ranks)
+    scores, moved = [], []
     for _ in range(num_windows):
-        window = random.choice(response_loads, clients * WINDOW_STEPS // answers.TOKENS).sum(axis=0)
-        even.append(group.balancedness(window))
+        window = rng.choice(response_loads, clients * WINDOW_STEPS // answers.TOKENS).sum(axis=0)
+        scores.append(group.balancedness(window))
         before = group.table
-        if (load := tally.add(window)) is not None:
+        if (load := accumulator.add(window)) is not None:
             group.balance(load)
         moved.append((group.table != before).any(axis=1).mean())
-    settled = int(WARMUP_FRACTION * num_windows)
-    return ServingResult(fmean(even[settled:]), fmean(moved[settled:]))
+    warmup = int(WARMUP_FRACTION * num_windows)
+    return ServingResult(fmean(scores[warmup:]), fmean(moved[warmup:]))
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.balance", description=__doc__.splitlines()[0])
-    parser.add_argument(
-        "--trials", type=positive_int, default=NUM_WINDOWS, metavar="N", help=f"windows in a row ({NUM_WINDOWS})"
-    )
+    add_count(parser, "--trials", NUM_WINDOWS, "consecutive windows to simulate")
     return parser
 
 
 def main() -> None:
-    turns, console = make_parser().parse_args().trials, make_console()
+    num_windows, console = make_parser().parse_args().trials, make_console()
     loads = experts.load_recorded()
-    table = make_table("ours, vLLM's", "N x S", "before", "balancedness", "moved", "serving", "safety", "a loss")
+    table = make_table("daemon, vLLM", "N x S", "before", "balancedness", "moved", "replicas", "safety", "after a loss")
     for name, ranks, slots in CASES:
         load = loads[name].astype(np.int64)
-        first = initial(load.shape[1], len(load), range(ranks), slots)
-        own, other = (
-            policy(load, first.physical_to_logical(), ranks)
-            for policy in (evaluate_daemon_policy, evaluate_vllm_policy)
-        )
+        placement = initial(load.shape[1], len(load), range(ranks), slots)
+        daemon = evaluate_daemon_policy(load, placement.physical_to_logical(), ranks)
+        vllm = evaluate_vllm_policy(load, placement.physical_to_logical(), ranks)
         table.add_row(
             name,
             f"{ranks} x {slots}",
-            f"{balancedness(first, load):.2f}",
-            f"{own.balancedness:.2f}, {other.balancedness:.2f}",
-            f"{own.moved:.0%}, {other.moved:.0%}",
-            f"{own.replicas_per_expert:.2f}, {other.replicas_per_expert:.2f}",
-            f"{own.safety}, {other.safety}",
-            ", ".join(f"{even:.2f}" for even in balancedness_after_loss(load, first)),
+            f"{balancedness(placement, load):.2f}",
+            f"{daemon.balancedness:.2f}, {vllm.balancedness:.2f}",
+            f"{daemon.moved:.0%}, {vllm.moved:.0%}",
+            f"{daemon.replicas_per_expert:.2f}, {vllm.replicas_per_expert:.2f}",
+            f"{daemon.safety}, {vllm.safety}",
+            ", ".join(f"{score:.2f}" for score in balancedness_after_loss(load, placement)),
         )
     console.print(table)
 
-    of_answers = answers.load_recorded()
-    table = make_table("N x S", "clients", "balancedness: by default, at each turn", "layers that move in a turn")
+    responses = answers.load_recorded()
+    table = make_table("N x S", "clients", "balancedness: default, rebalancing every window", "layers moved per window")
     for ranks, slots in GROUP_SHAPES:
         for clients in CLIENT_COUNTS:
-            usual, each = (
-                simulate_serving(of_answers, ranks, slots, clients, enough, turns) for enough in (REBALANCE_TOKENS, 0)
-            )
-            even = f"{usual.balancedness:.2f}, {each.balancedness:.2f}"
-            table.add_row(f"{ranks} x {slots}", str(clients), even, f"{usual.moved:.1%}, {each.moved:.1%}")
+            default = simulate_serving(responses, ranks, slots, clients, REBALANCE_TOKENS, num_windows)
+            eager = simulate_serving(responses, ranks, slots, clients, 0, num_windows)
+            scores = f"{default.balancedness:.2f}, {eager.balancedness:.2f}"
+            table.add_row(f"{ranks} x {slots}", str(clients), scores, f"{default.moved:.1%}, {eager.moved:.1%}")
     console.print(table)
 
 

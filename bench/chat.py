@@ -10,8 +10,6 @@ import argparse
 import asyncio
 import json
 import os
-import shlex
-import signal
 import sys
 import time
 from collections.abc import Awaitable, Sequence
@@ -22,11 +20,11 @@ from typing import Any
 import httpx
 from rich.table import Table
 
-from bench.lib.cli import log_progress, make_base_parser, positive_int
-from bench.lib.deployment import run_with_daemon, wait_until_serving
+from bench.lib.cli import add_count, add_device, add_serve_args, log_progress, make_base_parser
+from bench.lib.deployment import kill_rank, run_with_daemon, single_loss_flags, wait_until_serving
 from bench.lib.report import Report, make_table, run_benchmark
 from bench.lib.servers import http_client
-from elastic_daemon.cli.drill.daemon import DaemonHandle, open_rank_processes
+from elastic_daemon.cli.drill.daemon import DaemonHandle
 from elastic_daemon.errors import ElasticError
 
 PROMPTS = (
@@ -74,9 +72,8 @@ class ChatReport(Report):
     def tables(self) -> list[Table | str]:
         table = make_table("phase", "streams", "lost", "changed", "max ITL, ms")
         for phase in self.phases:
-            table.add_row(
-                phase.name, str(phase.streams), str(phase.lost), str(phase.changed), f"{phase.max_itl_s * 1000:.0f}"
-            )
+            counts = map(str, (phase.streams, phase.lost, phase.changed))
+            table.add_row(phase.name, *counts, f"{phase.max_itl_s * 1000:.0f}")
         return [table, *(f"{phase.name}: {phase.sample!r}" for phase in self.phases)]
 
 
@@ -109,21 +106,21 @@ async def chat(http: httpx.AsyncClient, prompt: str, max_tokens: int) -> Stream:
     return stream
 
 
-async def under_load(url: str, options: argparse.Namespace, action: Awaitable[object]) -> list[Stream]:
+async def under_load(url: str, args: argparse.Namespace, action: Awaitable[object]) -> list[Stream]:
     """Run `action` once every client has completed a request, and return all streams up to its end."""
     streams: list[Stream] = []
-    warm, done = asyncio.Barrier(options.clients + 1), asyncio.Event()
+    warm, done = asyncio.Barrier(args.clients + 1), asyncio.Event()
 
     async def repeat(prompt: str) -> None:
         async with http_client(url, TIMEOUT_S) as http:
-            streams.append(await chat(http, prompt, options.tokens))
+            streams.append(await chat(http, prompt, args.tokens))
             await warm.wait()
             while not done.is_set():
-                streams.append(stream := await chat(http, prompt, options.tokens))
+                streams.append(stream := await chat(http, prompt, args.tokens))
                 if stream.error:
                     await asyncio.sleep(RETRY_S)
 
-    clients = [asyncio.create_task(repeat(PROMPTS[index % len(PROMPTS)])) for index in range(options.clients)]
+    clients = [asyncio.create_task(repeat(PROMPTS[index % len(PROMPTS)])) for index in range(args.clients)]
     try:
         await warm.wait()
         # Half a response later, so that the fault interrupts decoding.
@@ -135,11 +132,11 @@ async def under_load(url: str, options: argparse.Namespace, action: Awaitable[ob
     return streams
 
 
-async def run_cycle(report: ChatReport, daemon: DaemonHandle, options: argparse.Namespace) -> None:
-    ranks = options.ranks
+async def run_cycle(report: ChatReport, daemon: DaemonHandle, args: argparse.Namespace) -> None:
+    ranks = args.ranks
     await wait_until_serving(daemon, ranks)
     async with http_client(daemon.url, TIMEOUT_S) as http:
-        reference = {prompt: await chat(http, prompt, options.tokens) for prompt in PROMPTS[: options.clients]}
+        reference = {prompt: await chat(http, prompt, args.tokens) for prompt in PROMPTS[: args.clients]}
 
     async def request(path: str, body: dict[str, Any], active: int) -> None:
         response = await daemon.post(path, body, TIMEOUT_S)
@@ -148,20 +145,16 @@ async def run_cycle(report: ChatReport, daemon: DaemonHandle, options: argparse.
         await wait_until_serving(daemon, active)
 
     async def kill() -> None:
-        with open_rank_processes(await daemon.health(), [0]) as victims:
-            victims[0].send_signal(signal.SIGKILL)
+        await kill_rank(daemon, 0)
         await wait_until_serving(daemon, ranks - 1)
 
     async def phase(name: str, action: Awaitable[object]) -> None:
         log_progress(f"  {name}")
-        streams = await under_load(daemon.url, options, action)
+        streams = await under_load(daemon.url, args, action)
         errors = [stream.error for stream in streams if stream.error]
         changed = [s for s in streams if not s.error and s.token_ids != reference[s.prompt].token_ids]
-        itl, slowest = max(
-            ((b - a, s) for s in streams for a, b in pairwise(s.arrivals[1:])),
-            key=lambda gap: gap[0],
-            default=(0.0, streams[0]),
-        )
+        gaps = ((end - start, stream) for stream in streams for start, end in pairwise(stream.arrivals[1:]))
+        itl, slowest = max(gaps, key=lambda gap: gap[0], default=(0.0, streams[0]))
         report.phases.append(Phase(name, len(streams), len(errors), len(changed), itl, slowest.text))
         if errors:
             report.problems.append(f"{name}: {len(errors)} streams failed, the first with: {errors[0]}")
@@ -177,32 +170,23 @@ async def run_cycle(report: ChatReport, daemon: DaemonHandle, options: argparse.
     report.recoveries = await daemon.get("/recoveries")
 
 
-def parser() -> argparse.ArgumentParser:
+def make_parser() -> argparse.ArgumentParser:
     parser = make_base_parser("chat", __doc__)
     parser.add_argument("--model", required=True, help="directory or Hugging Face id of a chat model")
-    parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu", help="default: %(default)s")
-    parser.add_argument("--ranks", type=positive_int, default=4, metavar="N", help="default: %(default)s")
-    parser.add_argument("--ranks-per-gpu", type=positive_int, default=1, metavar="R", help="default: %(default)s")
-    parser.add_argument("--clients", type=positive_int, default=16, metavar="N", help="default: %(default)s")
-    parser.add_argument(
-        "--tokens", type=positive_int, default=128, metavar="N", help="per response (default: %(default)s)"
-    )
-    parser.add_argument("--serve-args", default="", metavar="FLAGS", help="more flags for `elastic-daemon serve`")
+    add_device(parser)
+    add_count(parser, "--ranks", 4, "ranks of the daemon")
+    add_count(parser, "--ranks-per-gpu", 1, "ranks that share a GPU", "R")
+    add_count(parser, "--clients", 16, "concurrent clients")
+    add_count(parser, "--tokens", 128, "tokens per response")
+    add_serve_args(parser)
     return parser
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    options = parser().parse_args(arguments)
-    # The fewest slots that survive one loss, so that a kill forces experts to be loaded again.
-    flags = [options.model, "--device", options.device, "--survive-losses", "1", "--restore", "off"]
-    if options.ranks_per_gpu > 1:
-        flags += ["--ranks-per-gpu", str(options.ranks_per_gpu)]
-    flags += shlex.split(options.serve_args)
-    report = ChatReport()
-    work = run_with_daemon(
-        report, options.model, options.ranks, lambda daemon: run_cycle(report, daemon, options), flags
-    )
-    return run_benchmark(report, work, options.json)
+def main(argv: Sequence[str] | None = None) -> int:
+    args, report = make_parser().parse_args(argv), ChatReport()
+    flags = single_loss_flags(args)
+    work = run_with_daemon(report, args.model, args.ranks, lambda daemon: run_cycle(report, daemon, args), flags)
+    return run_benchmark(report, work, args.json)
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""What a heartbeat costs the rank that writes it.
+"""Measure the time that a rank spends writing its heartbeat.
 
-Times a whole step as a rank writes it (start, then each collective entered and completed) against an empty loop of the
-same shape, in the same run, and prints its share of a GPU's step, which a slower processor would not make longer.
+The heartbeat updates of one step (the start, then entering and completing each collective) are timed against an empty
+loop. The target is a fraction of a fixed GPU step time, which a slower CPU would not lengthen.
 """
 
 from __future__ import annotations
@@ -10,9 +10,10 @@ import sys
 import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from statistics import median
 from time import perf_counter, perf_counter_ns
 
-from bench.lib.cli import make_base_parser, write_json
+from bench.lib.cli import add_float, make_base_parser, write_json
 from watchdog.heartbeat.layout import Collective, Phase
 from watchdog.heartbeat.writer import HeartbeatWriter
 
@@ -22,20 +23,20 @@ COLLECTIVE_KINDS = (Collective.DISPATCH, Collective.COMBINE)
 
 
 def median_ns(work: Callable[[], object], seconds: float) -> float:
-    """Median time of one call, so that what else runs on the machine does not count."""
+    """Return the median time of one call, which is robust against other load on the machine."""
     times = []
     end = perf_counter() + seconds
     while perf_counter() < end:
         start = perf_counter_ns()
         work()
         times.append(perf_counter_ns() - start)
-    return float(sorted(times)[len(times) // 2])
+    return median(times)
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def main(argv: Sequence[str] | None = None) -> int:
     parser = make_base_parser("heartbeat_cost", __doc__)
-    parser.add_argument("--seconds", type=float, default=2.0, metavar="S", help="how long to measure (default 2)")
-    options = parser.parse_args(arguments)
+    add_float(parser, "--seconds", 2.0, "duration")
+    args = parser.parse_args(argv)
     kinds = [COLLECTIVE_KINDS[index % 2] for index in range(COLLECTIVES)]
     with tempfile.TemporaryDirectory() as directory:
         writer = HeartbeatWriter(Path(directory), rank=0, incarnation=1)
@@ -51,16 +52,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
             for _ in kinds:
                 pass
 
-        cost = median_ns(step, options.seconds) - median_ns(empty_step, options.seconds / 4)
+        cost_ns = median_ns(step, args.seconds) - median_ns(empty_step, args.seconds / 4)
         writer.close()
-    share, update_ns = cost / (STEP_MS * 1e6), cost / (2 * COLLECTIVES + 1)
-    print(f"an update of the page: {update_ns:.0f} ns")
-    verdict = "met" if share <= MAX_STEP_FRACTION else "NOT met"
-    print(
-        f"{share * 100:.2f} % of a step of {STEP_MS} ms with {COLLECTIVES} collectives, bar "
-        f"{MAX_STEP_FRACTION * 100} % {verdict}"
-    )
-    write_json(options.json, {"update_ns": update_ns, "share": share})
+    share, update_ns = cost_ns / (STEP_MS * 1e6), cost_ns / (2 * COLLECTIVES + 1)
+    target = f"target {MAX_STEP_FRACTION:.1%} {'met' if share <= MAX_STEP_FRACTION else 'NOT met'}"
+    print(f"one heartbeat update: {update_ns:.0f} ns")
+    print(f"{share:.2%} of a {STEP_MS} ms step with {COLLECTIVES} collectives, {target}")
+    write_json(args.json, {"update_ns": update_ns, "share": share})
     return 0
 
 

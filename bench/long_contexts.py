@@ -1,8 +1,8 @@
-"""What clients wait when a rank is lost and when it joins again, with short and with long contexts.
+"""Measure client pauses when a rank is lost and when it rejoins, with short and with long contexts.
 
-Two CPU ranks serve a model of one small layer that looks back a few tokens only, and all prompts are alike but for
-their ends. So a step costs the same with any context, and the prefix cache has nearly all of a request that moves. What
-is left is the work of the host for each token that ranks hold, which no GPU makes faster.
+Two CPU ranks serve a model with one small sliding-window layer, and the prompts differ only in their last token. A step
+therefore costs the same at any context length, and a replayed request is almost entirely in the prefix cache. This
+isolates the CPU work per context token, which a GPU does not speed up.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import argparse
 import asyncio
 import json
 import random
-import shlex
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -23,30 +22,30 @@ from statistics import median
 from rich.table import Table
 
 from bench.gpu.checkpoint import ModelShape, write_checkpoint
-from bench.lib.cli import log_progress, make_base_parser, positive_int
+from bench.lib.cli import add_count, add_serve_args, log_progress, make_base_parser
 from bench.lib.deployment import RUN_TIMEOUT_S, DaemonUnderLoad, EventFeed, run_with_daemon
 from bench.lib.group_changes import BASELINE_S, MARGIN_BEFORE_S, GroupChange
 from bench.lib.load_generator import LoadGenerator
-from bench.lib.report import Report, Threshold, make_table, run_benchmark
+from bench.lib.report import Report, Threshold, at_most, make_table, run_benchmark
 from elastic_daemon.cli.drill.daemon import DaemonHandle
 from elastic_daemon.cli.drill.load import run_streams
 from elastic_daemon.cli.drill.sampling import Sampling
 from elastic_daemon.errors import ElasticError
 
 SHAPE = ModelShape(layers=1, hidden=64, experts=8, chosen=2, expert=32, heads=2, kv_heads=2, head=32, vocabulary=4096)
-RANKS, SLIDING_WINDOW, SHORT_CONTEXT, TOKENS = 2, 128, 256, 8192
-"""`TOKENS`: more than a stream gets meanwhile."""
+RANKS, SLIDING_WINDOW, SHORT_CONTEXT = 2, 128, 256
+TOKENS = 8192  # more than a stream receives during a trial
 MAX_JOIN_GAP_RATIO = 2.0
 
 
 @dataclass(frozen=True)
 class TokenGaps:
-    """The longest for a token, in seconds. At a loss: of the clients whose rank lives, and of those who move."""
+    """The maximum ITL in each phase of one trial."""
 
     context: int
     undisturbed_s: float
-    stayed_s: float
-    moved_s: float
+    stayed_s: float  # at the loss, of requests on the surviving rank
+    moved_s: float  # at the loss, of replayed requests
     join_s: float
 
 
@@ -55,57 +54,47 @@ class LongContextReport(Report):
     trials: list[TokenGaps] = field(default_factory=list)
 
     def median_gap(self, context: int, name: str) -> float:
-        return median(getattr(one, name) for one in self.trials if one.context == context)
+        return median(getattr(trial, name) for trial in self.trials if trial.context == context)
 
     @property
     def contexts(self) -> list[int]:
-        return sorted({one.context for one in self.trials})
+        return sorted({trial.context for trial in self.trials})
 
     def thresholds(self) -> list[Threshold]:
-        waits = [
-            self.median_gap(context, "join_s") / self.median_gap(context, "undisturbed_s") for context in self.contexts
-        ]
-        return [Threshold("wait at a join / undisturbed", "<=", MAX_JOIN_GAP_RATIO, max(waits, default=None))]
+        ratios = [self.median_gap(n, "join_s") / self.median_gap(n, "undisturbed_s") for n in self.contexts]
+        return [at_most("pause at a join / baseline", MAX_JOIN_GAP_RATIO, max(ratios, default=None))]
 
     def tables(self) -> list[Table | str]:
-        table = make_table("longest wait, ms", "undisturbed", "loss: who stays", "who moves", "join")
+        table = make_table("max ITL, ms", "baseline", "loss, surviving rank", "loss, replayed", "join")
         for context in self.contexts:
-            figures = (
-                self.median_gap(context, figure) for figure in ("undisturbed_s", "stayed_s", "moved_s", "join_s")
-            )
-            table.add_row(f"contexts of {context}", *(f"{1e3 * seconds:.0f}" for seconds in figures))
+            gaps = (self.median_gap(context, name) for name in ("undisturbed_s", "stayed_s", "moved_s", "join_s"))
+            table.add_row(f"contexts of {context}", *(f"{1e3 * seconds:.0f}" for seconds in gaps))
         return [table]
 
 
 def compute_gaps(context: int, change: GroupChange, arrivals: Sequence[Sequence[float]], moved: int) -> TokenGaps:
-    """`arrivals`: when each client got tokens. Those `moved` are taken to be the ones who waited longest."""
+    """Evaluate each client's token arrival times. The `moved` clients that waited longest count as replayed."""
 
-    def longest(since: float, until: float) -> list[float]:
-        gaps = ([end - begin for begin, end in pairwise(own) if since < end and begin < until] for own in arrivals)
-        return sorted(max(own) for own in gaps)
+    def max_gaps(since: float, until: float) -> list[float]:
+        gaps = ([end - start for start, end in pairwise(times) if since < end and start < until] for times in arrivals)
+        return sorted(map(max, gaps))
 
     loss, join = (regroup.window for regroup in change.regroups)
-    at_loss = longest(change.started_at, loss.until + 0.5)
-    before = longest(change.started_at - BASELINE_S / 2, change.started_at - BASELINE_S / 4)
-    return TokenGaps(
-        context,
-        before[-1],
-        at_loss[-moved - 1],
-        at_loss[-1],
-        longest(join.since - MARGIN_BEFORE_S, join.until + 0.5)[-1],
-    )
+    baseline = max_gaps(change.started_at - BASELINE_S / 2, change.started_at - BASELINE_S / 4)
+    at_loss = max_gaps(change.started_at, loss.until + 0.5)
+    at_join = max_gaps(join.since - MARGIN_BEFORE_S, join.until + 0.5)
+    return TokenGaps(context, baseline[-1], at_loss[-moved - 1], at_loss[-1], at_join[-1])
 
 
 async def run_trial(report: LongContextReport, daemon: DaemonHandle, context: int, streams: int, rank: int) -> None:
-    drawn = random.Random(context)
-    shared = [drawn.randrange(300, SHAPE.vocabulary) for _ in range(context - 1)]
-    asked = [Sampling("long", {"prompt": [*shared, 300 + number]}) for number in range(streams)]
-    arrivals: list[list[float]] = [[] for _ in asked]
-    clock = asyncio.get_running_loop().time
-    await run_streams(daemon.url, [""] * RANKS, 1, samplings=asked[:RANKS])  # each rank computes what all share
-    feed = EventFeed(daemon)
+    rng = random.Random(context)
+    prefix = [rng.randrange(300, SHAPE.vocabulary) for _ in range(context - 1)]
+    samplings = [Sampling("long", {"prompt": [*prefix, 300 + index]}) for index in range(streams)]
+    arrivals: list[list[float]] = [[] for _ in samplings]
+    clock, feed = asyncio.get_running_loop().time, EventFeed(daemon)
+    await run_streams(daemon.url, [""] * RANKS, 1, samplings=samplings[:RANKS])  # cache the prefix on each rank
     streaming = asyncio.create_task(
-        run_streams(daemon.url, [""] * streams, TOKENS, lambda one, _: arrivals[one].append(clock()), samplings=asked)
+        run_streams(daemon.url, [""] * streams, TOKENS, lambda i, _: arrivals[i].append(clock()), samplings=samplings)
     )
     try:
         async with feed.subscribe(), asyncio.timeout(RUN_TIMEOUT_S):
@@ -113,44 +102,40 @@ async def run_trial(report: LongContextReport, daemon: DaemonHandle, context: in
                 await asyncio.sleep(0.1)
             change = await DaemonUnderLoad(daemon, feed, RANKS, LoadGenerator(daemon.url, ())).signal_rank(rank)
         if streaming.done():
-            raise ElasticError(f"the streams have ended too soon: {streaming.result()[0].error}")
+            raise ElasticError(f"the streams ended before the rank rejoined: {streaming.result()[0].error}")
     finally:
         streaming.cancel()
     report.trials.append(compute_gaps(context, change, arrivals, streams // RANKS))
     log_progress(f"  {report.trials[-1]}")
 
 
-async def measure(report: LongContextReport, options: argparse.Namespace) -> None:
+async def measure(report: LongContextReport, args: argparse.Namespace) -> None:
     async def body(daemon: DaemonHandle) -> None:
-        for trial in range(options.trials):
-            for context in (SHORT_CONTEXT, options.context):
-                await run_trial(report, daemon, context, options.streams, trial % RANKS)
+        for trial in range(args.trials):
+            for context in (SHORT_CONTEXT, args.context):
+                await run_trial(report, daemon, context, args.streams, trial % RANKS)
 
     with tempfile.TemporaryDirectory() as model:
         write_checkpoint(Path(model), SHAPE, "float32")
-        longest, config = options.context + TOKENS, Path(model, "config.json")
-        window = {"use_sliding_window": True, "sliding_window": SLIDING_WINDOW, "max_position_embeddings": longest}
+        max_len, config = args.context + TOKENS, Path(model, "config.json")
+        window = {"use_sliding_window": True, "sliding_window": SLIDING_WINDOW, "max_position_embeddings": max_len}
         config.write_text(json.dumps(json.loads(config.read_text()) | window))
-        flags = f"--enforce-eager --block-size 32 --max-num-seqs {options.streams} --kv-cache-memory-bytes {256 << 20}"
-        await run_with_daemon(report, "two ranks", RANKS, body, (model, *flags.split(), *options.serve_args))
+        flags = f"--enforce-eager --block-size 32 --max-num-seqs {args.streams} --kv-cache-memory-bytes {256 << 20}"
+        await run_with_daemon(report, "two ranks", RANKS, body, (model, *flags.split(), *args.serve_args))
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = make_base_parser("long_contexts", __doc__)
-    parser.add_argument(
-        "--context", type=positive_int, default=32768, metavar="N", help="tokens of a long one (%(default)s)"
-    )
-    parser.add_argument("--streams", type=positive_int, default=128, metavar="N", help="default: %(default)s")
-    parser.add_argument("--trials", type=positive_int, default=3, metavar="N", help="of each (%(default)s)")
-    parser.add_argument(
-        "--serve-args", type=shlex.split, default=[], metavar="FLAGS", help="further ones of the daemon"
-    )
+    add_count(parser, "--context", 32768, "tokens of a long context")
+    add_count(parser, "--streams", 128, "concurrent streams")
+    add_count(parser, "--trials", 3, "trials per context length")
+    add_serve_args(parser)
     return parser
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    chosen, report = make_parser().parse_args(arguments), LongContextReport()
-    return run_benchmark(report, measure(report, chosen), chosen.json)
+def main(argv: Sequence[str] | None = None) -> int:
+    args, report = make_parser().parse_args(argv), LongContextReport()
+    return run_benchmark(report, measure(report, args), args.json)
 
 
 if __name__ == "__main__":

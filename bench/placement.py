@@ -1,20 +1,21 @@
-"""CPU time of one plan at the largest sizes: 58 layers, of 256 experts on 72 ranks and of 384 on eight.
+"""Measure the CPU time of placement plans at the largest sizes: 58 layers, 256 experts on 72 ranks or 384 on eight.
 
-The table of `docs/performance.md`. Process time, best of five, so that other processes on the machine count little.
-Machines differ, so the bar is a multiple of what vLLM's own policy takes to balance as many slots.
+The best of several trials counts, which limits the effect of other processes. Because machines differ, the target is a
+multiple of the time that vLLM's policy takes to balance the same slots. See docs/performance.md.
 """
 
 from __future__ import annotations
 
 import argparse
 import time
+import timeit
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
 import numpy as np
 
-from bench.lib.cli import positive_int
+from bench.lib.cli import add_count
 from elastic_daemon.placement import IntArray, Placement, RepairPlan, evacuate, initial, repair, respread
 
 MAX_TIME_RATIO = 3.0
@@ -27,12 +28,10 @@ Workload = Callable[[], object]
 
 @dataclass(frozen=True)
 class GroupSize:
-    """`slots`: of a rank in a layer. `lost`: as many ranks as the copies allow, at most a whole host."""
-
     experts: int
     ranks: int
-    slots: int
-    lost: int
+    slots: int  # per rank and layer
+    lost: int  # as many ranks as the replicas allow, but at most one node
 
     @property
     def hosts(self) -> dict[int, str]:
@@ -50,27 +49,26 @@ def zipf_load(generator: np.random.Generator, experts: int) -> IntArray:
 
 
 def stock_plan(load: IntArray, table: IntArray, ranks: int) -> IntArray:
-    """The table [layers, N * S] that vLLM's policy changes `table` to."""
-    import torch  # with vLLM it takes seconds, which a wrong argument does not wait for
+    """Return the table [layers, ranks * slots] that vLLM's policy turns `table` into."""
+    import torch  # imported late, so that --help and argument errors are fast
     from vllm.distributed.eplb.policy import DefaultEplbPolicy
 
     groups = nodes = 1
     before = torch.tensor(table, dtype=torch.int64)
-    return np.asarray(
-        DefaultEplbPolicy.rebalance_experts(torch.from_numpy(load), table.shape[1], groups, nodes, ranks, before)
-    )
+    plan = DefaultEplbPolicy.rebalance_experts(torch.from_numpy(load), table.shape[1], groups, nodes, ranks, before)
+    return np.asarray(plan)
 
 
 def stock_workload(size: GroupSize) -> Workload:
-    """vLLM's plan for the load of `works`, from the same placement."""
+    """Return vLLM's planning for the same load and placement as `daemon_workloads`."""
     load = zipf_load(np.random.default_rng(0), size.experts)
     work = partial(stock_plan, load, size.initial_placement().physical_to_logical(), size.ranks)
-    work()  # imports
+    work()  # do the imports before it is timed
     return work
 
 
 def daemon_workloads(size: GroupSize) -> dict[str, Workload]:
-    """What a daemon plans, by name."""
+    """Return each kind of plan that the daemon computes, by name."""
     generator = np.random.default_rng(0)
     load, placement = zipf_load(generator, size.experts), size.initial_placement()
     ranks, lost, hosts = range(size.ranks), range(size.lost), size.hosts
@@ -89,23 +87,13 @@ def daemon_workloads(size: GroupSize) -> dict[str, Workload]:
 
 
 def min_cpu_time_s(work: Workload, trials: int) -> float:
-    """The least of `trials`, in seconds."""
-
-    def once() -> float:
-        started = time.process_time()
-        work()
-        return time.process_time() - started
-
-    return min(once() for _ in range(trials))
-
-
-def format_load_count(plan: object) -> str:
-    return f", {len(plan.loads):,} loads" if isinstance(plan, RepairPlan) else ""
+    # timeit disables garbage collection unless the setup enables it.
+    return min(timeit.repeat(work, "gc.enable()", time.process_time, repeat=trials, number=1))
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.placement", description=__doc__.splitlines()[0])
-    parser.add_argument("--trials", type=positive_int, default=TRIALS, metavar="N", help=f"of each plan ({TRIALS})")
+    add_count(parser, "--trials", TRIALS, "trials per plan")
     return parser
 
 
@@ -115,12 +103,10 @@ def main() -> None:
         stock_s = min_cpu_time_s(stock_workload(size), trials)
         print(f"\n{size.ranks} x {size.slots} slots, {size.lost} lost; vLLM's policy takes {stock_s * 1e3:.0f} ms")
         for name, work in daemon_workloads(size).items():
-            seconds = min_cpu_time_s(work, trials)
-            verdict = (
-                f"{seconds / stock_s:.2f} of that, bar {MAX_TIME_RATIO:g} "
-                f"{'met' if seconds <= MAX_TIME_RATIO * stock_s else 'NOT met'}"
-            )
-            print(f"  {name:42} {seconds * 1e3:6.0f} ms, {verdict}{format_load_count(work())}")
+            seconds, plan = min_cpu_time_s(work, trials), work()
+            target = f"target {MAX_TIME_RATIO:g} {'met' if seconds <= MAX_TIME_RATIO * stock_s else 'NOT met'}"
+            loads = f", {len(plan.loads):,} loads" if isinstance(plan, RepairPlan) else ""
+            print(f"  {name:42} {seconds * 1e3:6.0f} ms, {seconds / stock_s:.2f} of vLLM's, {target}{loads}")
 
 
 if __name__ == "__main__":

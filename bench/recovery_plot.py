@@ -11,6 +11,7 @@ import math
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
@@ -127,27 +128,24 @@ async def measure(report: Timeline, daemon: DaemonHandle) -> None:
         change = await deployment.measure_change(
             ChangeKind.REJOIN, stream_through_kill, f"kill of rank {VICTIM}", rank_rejoined(VICTIM)
         )
-    for expected, actual in zip(reference, streams, strict=True):
-        report.outcome.record(expected, actual)
+    report.outcome.record_all(reference, streams)
     rejoin_s = change.completed_at - change.started_at
     points = token_latencies(streams, change.started_at)
     report.points = [point for point in points if -MARGIN_S <= point[0] <= rejoin_s + MARGIN_S]
     report.markers = {"SIGKILL": 0.0, "rank rejoins": rejoin_s}
 
 
-def parser() -> argparse.ArgumentParser:
+def make_parser() -> argparse.ArgumentParser:
     parser = make_base_parser("recovery_plot", __doc__)
     parser.add_argument("output", type=Path, metavar="FILE", help="the SVG file to write")
     return parser
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    options = parser().parse_args(arguments)
+def main(argv: Sequence[str] | None = None) -> int:
+    args = make_parser().parse_args(argv)
     report, machine, load = Timeline(), Machine.detect(), load_average()
-    work = run_with_daemon(
-        report, "kill and rejoin", RANKS, lambda daemon: measure(report, daemon), ("--restore", "auto")
-    )
-    if status := run_benchmark(report, work, options.json):
+    work = run_with_daemon(report, "kill and rejoin", RANKS, partial(measure, report), ("--restore", "auto"))
+    if status := run_benchmark(report, work, args.json):
         return status
     versions = ", ".join(f"{name} {version}" for name, version in machine.versions.items())
     captions = (
@@ -155,7 +153,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         f"{machine.cores} cores ({machine.processor}), {versions}; load average {load} before the run",
         summary(report.points),
     )
-    options.output.write_text(render_svg(report.points, report.markers, captions), encoding="utf-8")
+    args.output.write_text(render_svg(report.points, report.markers, captions), encoding="utf-8")
     return 0
 
 

@@ -1,9 +1,8 @@
-"""Whether a healthy deployment is left alone: load and noise for ten minutes, and nothing may come of it.
+"""Check that harmless noise causes no exclusion in a healthy deployment.
 
-Starts a real daemon with four CPU ranks, a real watchdog and simulated GPUs, keeps it under a load of streams, and
-makes noise: clocks that are lowered for seconds, corrected memory errors, Xids of the kind that programs cause, ranks
-that stand still for half a second, a process that competes for the processor. Every exclusion, every other act of the
-watchdog, and every stream that is lost or changed is a failure; so is noise that the watchdog has not even seen.
+A daemon with four CPU ranks, a real watchdog and simulated GPUs serves streams during throttling blips, corrected ECC
+errors, application Xids, half-second rank stalls and CPU contention. The run fails on any exclusion or other watchdog
+action, on any lost or changed stream, and on noise that the watchdog did not record.
 """
 
 from __future__ import annotations
@@ -19,18 +18,18 @@ from functools import partial
 from rich.table import Table
 
 from bench.lib.cli import make_base_parser
-from bench.lib.deployment import run_reference, run_with_daemon, under_load
+from bench.lib.deployment import cancel_tasks, run_reference, run_with_daemon, under_load
 from bench.lib.group_changes import Event
 from bench.lib.load_generator import Window
 from bench.lib.noise import Noise, NoiseStats, inject_noise
-from bench.lib.report import Report, make_table, run_benchmark
+from bench.lib.report import Report, count_table, run_benchmark
 from elastic_daemon.cli.drill.daemon import DaemonHandle
 from watchdog.status import read_status
 
 RANKS, STREAMS, TOKENS = 4, 6, 60
 POLL_INTERVAL_S = 0.5
 MIN_FULL_RUN_MINUTES = 2.0
-"""In less, some kinds of noise may not come up."""
+"""In a shorter run, some kinds of noise may not occur."""
 
 DISRUPTION_EVENTS = (
     "rank_excluded",
@@ -40,92 +39,84 @@ DISRUPTION_EVENTS = (
     "watchdog_down",
     "regrouping",
 )
-"""Events of a daemon that serves, of which there must be none."""
 
 
 @dataclass
 class SoakReport(Report):
-    """`verdicts`: 'suspect xid:13' -> how many. `acted`: those that lead to something, and events of DISTURBING.
-    `signals`: what the watchdog has on record."""
-
     minutes: float = 10.0
     made: NoiseStats = field(default_factory=NoiseStats)
-    verdicts: dict[str, int] = field(default_factory=dict)
-    acted: list[str] = field(default_factory=list)
-    signals: set[str] = field(default_factory=set)
+    verdicts: dict[str, int] = field(default_factory=dict)  # counts, with keys such as "suspect xid:13"
+    acted: list[str] = field(default_factory=list)  # DISRUPTION_EVENTS, and verdicts that call for an action
+    signals: set[str] = field(default_factory=set)  # recorded by the watchdog
     longest_wait_s: float = 0.0
 
     def on_event(self, event: Event) -> None:
         if event["event"] in DISRUPTION_EVENTS:
             self.acted.append(str(event))
         elif event["event"] == "verdict":
-            what = f"{event['verdict']} {event.get('signal') or '-'}"
-            self.verdicts[what] = self.verdicts.get(what, 0) + 1
-            self.signals |= {one["signal"] for one in event.get("evidence", ())}
+            key = f"{event['verdict']} {event.get('signal') or '-'}"
+            self.verdicts[key] = self.verdicts.get(key, 0) + 1
+            self.signals |= {evidence["signal"] for evidence in event.get("evidence", ())}
             if event["verdict"] not in ("ok", "suspect"):
-                self.acted.append(f"{what}: {event.get('reason', '')}{'' if event['act'] else ' (held back)'}")
+                self.acted.append(f"{key}: {event.get('reason', '')}{'' if event['act'] else ' (not acted on)'}")
 
     def failures(self) -> list[str]:
-        found = [*super().failures(), *(f"the daemon was not left alone: {one}" for one in self.acted)]
+        failures = [*super().failures(), *(f"false alarm: {action}" for action in self.acted)]
         if not self.outcome.streams:
-            found.append("there was no load")
-        if unseen := self.made.expected - self.signals:
-            found.append(f"noise that the watchdog has not seen: {', '.join(sorted(unseen))}")
-        missing = [kind for kind in Noise if not self.made.counts.get(kind)]
-        if missing and self.minutes >= MIN_FULL_RUN_MINUTES:
-            found.append(f"noise that was not made: {', '.join(missing)}")
-        return found
+            failures.append("no stream was served")
+        if missed := self.made.expected - self.signals:
+            failures.append(f"the watchdog did not record: {', '.join(sorted(missed))}")
+        absent = [kind for kind in Noise if not self.made.counts.get(kind)]
+        if absent and self.minutes >= MIN_FULL_RUN_MINUTES:
+            failures.append(f"never injected: {', '.join(absent)}")
+        return failures
 
     def tables(self) -> list[Table | str]:
-        tables: list[Table | str] = []
-        for title, counts in (("noise", self.made.counts), ("verdicts", self.verdicts)):
-            tables.append(table := make_table(title, "times"))
-            for name, count in sorted(counts.items()):
-                table.add_row(name, str(count))
-        stall, wait = self.made.longest_stall_s * 1000, self.longest_wait_s * 1000
-        return [*tables, f"longest wait {wait:.0f} ms; longest stall made {stall:.0f} ms"]
+        return [
+            count_table("noise", sorted(self.made.counts.items())),
+            count_table("verdicts", sorted(self.verdicts.items())),
+            f"max token gap {self.longest_wait_s * 1e3:.0f} ms; max stall {self.made.longest_stall_s * 1e3:.0f} ms",
+        ]
 
 
 async def run_soak(report: SoakReport, daemon: DaemonHandle) -> None:
     reference = await run_reference(daemon, STREAMS, TOKENS)
     async with under_load(daemon, reference, RANKS, report.outcome) as deployment:
         await deployment.wait_for_watchdog()
-        began = time.monotonic()
+        started_at = time.monotonic()
         task = asyncio.create_task(inject_noise(daemon, report.made))
         try:
-            while (now := time.monotonic()) < began + 60 * report.minutes and not task.done():
+            while (now := time.monotonic()) < started_at + 60 * report.minutes and not task.done():
                 status = read_status(daemon.control.runtime_dir)
                 rows = (*status["gpus"], *status["ranks"])
-                report.signals |= {one["signal"] for row in rows for one in row["evidence"]}
+                report.signals |= {evidence["signal"] for row in rows for evidence in row["evidence"]}
                 await asyncio.sleep(POLL_INTERVAL_S)
             if task.done():
                 await task
         finally:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
-            await asyncio.sleep(2 * POLL_INTERVAL_S)  # what came last is still to be seen
+            await cancel_tasks(task)
+            await asyncio.sleep(2 * POLL_INTERVAL_S)  # for the events that the last noise causes
             for event in deployment.feed.since(0):
                 report.on_event(event)
-    report.longest_wait_s = deployment.load.timeline.max_gap(Window(began, now))
+    report.longest_wait_s = deployment.load.timeline.max_gap(Window(started_at, now))
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = make_base_parser("soak", __doc__)
-    parser.add_argument("--minutes", type=_parse_minutes, default=10.0, metavar="N", help="of noise (default: 10)")
+    parser.add_argument("--minutes", type=_parse_minutes, default=10.0, metavar="N", help="duration (default: 10)")
     return parser
 
 
 def _parse_minutes(text: str) -> float:
-    if not 0 < (number := float(text)) < 24 * 60:
-        raise argparse.ArgumentTypeError(f"expected minutes above 0 and below a day, got {text}")
-    return number
+    if not 0 < (minutes := float(text)) < 24 * 60:
+        raise argparse.ArgumentTypeError(f"expected more than 0 minutes and less than a day, got {text}")
+    return minutes
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    options = make_parser().parse_args(arguments)
-    soak = SoakReport(minutes=options.minutes)
-    name = f"noise for {soak.minutes:g} minutes"
-    return run_benchmark(soak, run_with_daemon(soak, name, RANKS, partial(run_soak, soak)), options.json)
+def main(argv: Sequence[str] | None = None) -> int:
+    args = make_parser().parse_args(argv)
+    report, name = SoakReport(minutes=args.minutes), f"noise for {args.minutes:g} minutes"
+    return run_benchmark(report, run_with_daemon(report, name, RANKS, partial(run_soak, report)), args.json)
 
 
 if __name__ == "__main__":

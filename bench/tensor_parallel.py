@@ -1,7 +1,7 @@
-"""What the loss of a rank costs clients if it has two processes, beside ranks of one.
+"""Compare the client pause after a rank failure at tensor parallel sizes 1 and 2.
 
-Two daemons with two CPU ranks each are asked in turn. In the middle of all streams one process gets a signal, each
-time another one. Its rank comes back when the streams have ended, which are compared with undisturbed ones.
+Two daemons with two CPU ranks each are measured in turn. Halfway through the streams, one process gets a signal, a
+different one in each trial. Its rank is restored after the streams finish. They are compared with a run without faults.
 """
 
 from __future__ import annotations
@@ -13,68 +13,54 @@ import signal
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from rich.table import Table
 
-from bench.lib.cli import log_progress, make_base_parser, positive_int
+from bench.lib.cli import add_count, log_progress, make_base_parser
 from bench.lib.deployment import RUN_TIMEOUT_S, run_reference, run_with_daemon, wait_until_serving
 from bench.lib.load_generator import FaultTrigger
-from bench.lib.report import Report, Threshold, percentile_table, run_benchmark
+from bench.lib.report import Report, Threshold, at_most, percentile_table, run_benchmark
 from elastic_daemon.cli.drill.daemon import DaemonHandle, RankProcesses
 from elastic_daemon.cli.drill.load import run_streams
 from elastic_daemon.cli.drill.report import StreamResult, percentile
 
 RANKS, KILLS, STOPS = 2, 12, 4
-"""With more stops a GPU would be taken out, as one whose ranks hang too often."""
+"""With more stops, the watchdog would remove a GPU for repeated hangs."""
 STREAMS, TOKENS = 8, 60
 MAX_OUTAGE_RATIO = 1.5
 
 
 @dataclass(frozen=True)
 class Trial:
-    """The longest wait for a token after the signal: `outage_s` of any client, `half_s` of the luckier half."""
-
-    shards: int
+    shards: int  # the tensor parallel size
     signal: str
-    outage_s: float
-    half_s: float
+    outage_s: float  # the maximum ITL after the signal
+    half_s: float  # the median of the clients' maximum ITLs
 
 
 @dataclass
 class TensorParallelReport(Report):
     trials: list[Trial] = field(default_factory=list)
 
-    def select_trials(self, shards: int, signal_name: str) -> list[Trial]:
-        return [one for one in self.trials if (one.shards, one.signal) == (shards, signal_name)]
+    def _values(self, signal_name: str, shards: int, name: str) -> list[float]:
+        return [getattr(trial, name) for trial in self.trials if (trial.shards, trial.signal) == (shards, signal_name)]
 
     @property
     def signals(self) -> list[str]:
-        return sorted({one.signal for one in self.trials})
+        return sorted({trial.signal for trial in self.trials})
 
     def thresholds(self) -> list[Threshold]:
-        bars = []
+        targets = []
         for name in self.signals:
-            one, two = (
-                percentile([trial.outage_s for trial in self.select_trials(shards, name)], 0.5) for shards in (1, 2)
-            )
-            bars.append(
-                Threshold(
-                    f"{name}: median outage, two processes to one", "<=", MAX_OUTAGE_RATIO, two / one if two else None
-                )
-            )
-        return bars
+            tp1, tp2 = (percentile(self._values(name, shards, "outage_s"), 0.5) for shards in (1, 2))
+            targets.append(at_most(f"{name}: median outage, TP 2 / TP 1", MAX_OUTAGE_RATIO, tp2 / tp1 if tp2 else None))
+        return targets
 
     def tables(self) -> list[Table | str]:
-        rows = {
-            f"{name}, {shards} a rank": self.select_trials(shards, name) for name in self.signals for shards in (1, 2)
-        }
         return [
-            percentile_table(
-                "longest wait of any client", {name: [one.outage_s for one in row] for name, row in rows.items()}
-            ),
-            percentile_table(
-                "of half of the clients", {name: [one.half_s for one in row] for name, row in rows.items()}
-            ),
+            percentile_table(title, {f"{s}, TP {tp}": self._values(s, tp, name) for s in self.signals for tp in (1, 2)})
+            for title, name in (("max ITL of any client", "outage_s"), ("of the median client", "half_s"))
         ]
 
 
@@ -87,55 +73,47 @@ async def run_trial(
 ) -> None:
     row = (await daemon.health())["ranks"][trial_index % RANKS]
     rank, pids = row["rank"], row["pids"]
-    shard = trial_index // RANKS % len(pids)
+    shard, prompts = trial_index // RANKS % len(pids), [stream.prompt for stream in reference]
     with contextlib.closing(RankProcesses(rank, [pids[shard]])) as victim:
-        strike = FaultTrigger(lambda: victim.send_signal(signum), STREAMS * TOKENS / 2)
+        trigger = FaultTrigger(lambda: victim.send_signal(signum), STREAMS * TOKENS / 2)
         async with asyncio.timeout(RUN_TIMEOUT_S):
-            streams = await run_streams(daemon.url, [one.prompt for one in reference], TOKENS, strike.on_tokens)
-    for expected, actual in zip(reference, streams, strict=True):
-        report.outcome.record(expected, actual)
-    waits = [stream.longest_gap(strike.fired_at) for stream in streams]
-    report.trials.append(Trial(len(pids), signum.name, max(waits), percentile(waits, 0.5)))
+            streams = await run_streams(daemon.url, prompts, TOKENS, trigger.on_tokens)
+    report.outcome.record_all(reference, streams)
+    gaps = [stream.longest_gap(trigger.fired_at) for stream in streams]
+    report.trials.append(Trial(len(pids), signum.name, max(gaps), percentile(gaps, 0.5)))
     shrink = (await daemon.health())["last_shrink"]
-    log_progress(
-        f"  {signum.name}, process {shard + 1} of {len(pids)}: {max(waits):.3f} s; recovery {shrink['seconds']}"
-    )
+    log_progress(f"  {signum.name}, TP rank {shard} of {len(pids)}: {max(gaps):.3f} s; recovery {shrink['seconds']}")
     if shrink["ranks"] != [rank]:
-        report.problems.append(f"rank {rank} got {signum.name}, and {shrink['ranks']} were excluded")
+        report.problems.append(f"rank {rank} got {signum.name}, but {shrink['ranks']} were excluded")
     await daemon.post(f"/ranks/{rank}/release", {}, RUN_TIMEOUT_S)
     await wait_until_serving(daemon, RANKS)
-    await run_streams(daemon.url, [one.prompt for one in reference], TOKENS // 2)  # the new rank warms up
+    await run_streams(daemon.url, prompts, TOKENS // 2)  # warm up the new rank
 
 
-async def measure(report: TensorParallelReport, signals: Sequence[signal.Signals], *started: DaemonHandle) -> None:
-    """Starts the daemons that are not `started` yet."""
-    if (shards := len(started) + 1) <= 2:
-        options = ("--restore", "off", "--tensor-parallel-size", str(shards))
-        name = f"ranks of {shards}"
-        return await run_with_daemon(
-            report, name, RANKS, lambda daemon: measure(report, signals, *started, daemon), options
-        )
-    reference = await run_reference(started[0], STREAMS, TOKENS)  # of one process, for both
-    await run_reference(started[1], STREAMS, TOKENS)
-    for turn, number in enumerate(signals):
-        for daemon in started:
-            await run_trial(report, daemon, reference, number, turn)
+async def measure(report: TensorParallelReport, signals: Sequence[signal.Signals], *daemons: DaemonHandle) -> None:
+    """Start the two daemons by recursion, then run the trials on both."""
+    if (shards := len(daemons) + 1) <= 2:
+        flags = ("--restore", "off", "--tensor-parallel-size", str(shards))
+        return await run_with_daemon(report, f"TP {shards}", RANKS, partial(measure, report, signals, *daemons), flags)
+    reference = await run_reference(daemons[0], STREAMS, TOKENS)  # TP 1 is the reference for both
+    await run_reference(daemons[1], STREAMS, TOKENS)
+    for index, signum in enumerate(signals):
+        for daemon in daemons:
+            await run_trial(report, daemon, reference, signum, index)
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = make_base_parser("tensor_parallel", __doc__)
-    parser.add_argument("--kills", type=positive_int, default=KILLS, metavar="N", help=f"SIGKILLs in each ({KILLS})")
-    parser.add_argument(
-        "--stops", type=int, choices=range(STOPS + 1), default=STOPS, metavar="N", help=f"SIGSTOPs in each ({STOPS})"
-    )
+    add_count(parser, "--kills", KILLS, "SIGKILLs per daemon")
+    stops = f"SIGSTOPs per daemon (default and maximum: {STOPS})"
+    parser.add_argument("--stops", type=int, choices=range(STOPS + 1), default=STOPS, metavar="N", help=stops)
     return parser
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    options = make_parser().parse_args(arguments)
-    report = TensorParallelReport()
-    signals = [signal.SIGKILL] * options.kills + [signal.SIGSTOP] * options.stops
-    return run_benchmark(report, measure(report, signals), options.json)
+def main(argv: Sequence[str] | None = None) -> int:
+    args, report = make_parser().parse_args(argv), TensorParallelReport()
+    signals = [signal.SIGKILL] * args.kills + [signal.SIGSTOP] * args.stops
+    return run_benchmark(report, measure(report, signals), args.json)
 
 
 if __name__ == "__main__":

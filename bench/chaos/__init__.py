@@ -1,0 +1,1 @@
+"""Random faults under requests of all kinds."""

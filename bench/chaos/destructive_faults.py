@@ -1,4 +1,4 @@
-"""What `bench.chaos --blows` does beside its faults: more than clients can be spared, at any moment."""
+"""The faults that `bench.chaos --blows` adds, after which requests may fail."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from bench.lib.cli import log_progress
-from bench.lib.process_stats import descendants, process_title
+from bench.lib.process_stats import descendants, process_titles
 
 INTERVAL_RANGE_S = (15.0, 25.0)
-"""The daemon ends, as it should, where its front end dies more than five times in a minute."""
+"""Long enough, because the daemon exits by design if its front end dies more than five times in a minute."""
 FOLLOW_UP_RANGE_S = (0.0, 2.0)
-"""Each blow is followed by another one, while the daemon gets over the first."""
+"""Each fault is followed by a second one during the recovery."""
 HOLD_FLAGS = ("--hold-timeout", "2")
-"""About as long as ranks take to come back, so that some requests outlast it and others do not."""
+"""About the restart time of a rank, so that only some held requests time out."""
 
 
 class DestructiveFault(StrEnum):
@@ -41,8 +41,6 @@ PROCESS_TITLES = {
 
 @dataclass
 class DestructiveFaultInjector:
-    """`root`: the first process of the daemon. `made`: how many of each kind."""
-
     master_pid: int
     rng: random.Random
     counts: dict[str, int]
@@ -54,20 +52,13 @@ class DestructiveFaultInjector:
                 self._inject(self.rng.choice(list(DestructiveFault)))
 
     def _inject(self, fault: DestructiveFault) -> None:
-        pids = self._find_pids(PROCESS_TITLES[fault])
+        prefix = f"elastic-daemon: {PROCESS_TITLES[fault]}"
+        pids = [pid for pid, title in process_titles(descendants(self.master_pid)).items() if title.startswith(prefix)]
         self.rng.shuffle(pids)
-        struck = {DestructiveFault.ALL_RANKS: pids, DestructiveFault.MOST_RANKS: pids[1:]}.get(fault, pids[:1])
-        for pid in struck:
+        victims = {DestructiveFault.ALL_RANKS: pids, DestructiveFault.MOST_RANKS: pids[1:]}.get(fault, pids[:1])
+        for pid in victims:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        if struck:
+        if victims:
             log_progress(f"  {fault}")
             self.counts[fault] = self.counts.get(fault, 0) + 1
-
-    def _find_pids(self, title_prefix: str) -> list[int]:
-        found = []
-        for pid in descendants(self.master_pid):
-            with contextlib.suppress(OSError):  # it ends just now
-                if process_title(pid).startswith(f"elastic-daemon: {title_prefix}"):
-                    found.append(pid)
-        return found

@@ -1,4 +1,4 @@
-"""What `bench.chaos` does to a daemon: which fault comes next, and to whom, is drawn from the seed."""
+"""The faults of `bench.chaos`. The seed determines their order and their victims."""
 
 from __future__ import annotations
 
@@ -18,26 +18,26 @@ from tenacity import retry, retry_if_exception_type, stop_after_delay, wait_fixe
 
 from bench.chaos.operations import is_internal_error
 from bench.lib.cli import log_progress
+from bench.lib.deployment import find_process, get_master_pid, request_scale
 from bench.lib.noise import hog_cpu, stall_process
 from bench.lib.process_stats import descendants
-from bench.supervisor_restart import find_supervisor_pid
 from elastic_daemon.cli.drill.daemon import DaemonHandle, RankProcesses
 from elastic_daemon.errors import ConfigError, DaemonUnreachable, ElasticError
 from elastic_daemon.process.startup import CRASH_SIGNALS
 from watchdog.simulator import Simulator
 
 HANG_FAULT_ENV = {"ELASTIC_FAULT_HANG": '{"rank": null}'}
-"""For the environment of the daemon."""
+"""Makes the daemon's ranks hang when they receive SIGUSR2."""
 INTERVAL_RANGE_S = (1.0, 6.0)
 GPU_REPLACEMENT_RANGE_S = (2.0, 8.0)
 DISK_FULL_RANGE_S = (1.0, 4.0)
 OPERATION_TIMEOUT_S = 60.0
 EXPECTED_EXCLUSION_S = 30.0
-"""For so long after a fault the exclusion of its rank is no wonder."""
+"""How long after a fault the exclusion of its rank is expected."""
 EXPECTED_STATUSES = (200, 408, 409)
-"""Done, undone in time, or refused because another operation runs or no GPU is free."""
+"""Completed, timed out and rolled back, or rejected because another operation is running or no GPU is free."""
 EXPECTED_DESTRUCTIVE_STATUSES = (*EXPECTED_STATUSES, 400, 500, 503)
-"""Or impossible by now, undone by another order, or forgotten with a supervisor."""
+"""Also: no longer possible, undone by another operation, or lost in a supervisor failover."""
 
 
 class Fault(StrEnum):
@@ -68,26 +68,23 @@ WEIGHTS = {
     Fault.SUPERVISOR: 2,
 }
 RANKS_LOST = {Fault.KILL: 1, Fault.KILL_TWO: 2, Fault.CRASH: 1, Fault.STOP: 1, Fault.HANG: 1, Fault.GPU: 1}
-"""How many ranks are lost."""
 
 
 @dataclass
 class FaultInjector:
-    """`ranks`: that serve at rest. `spare`: how many of them may be away at once. `excused`: until when the exclusion
-    of a rank is expected, by rank. `troubles`: orders that ended as none may. `blows`: are dealt meanwhile."""
+    """Injects one random fault after another, while at most `max_ranks_down` of the `ranks` are out."""
 
     daemon: DaemonHandle
     rng: random.Random
     ranks: int
     max_ranks_down: int
     counts: dict[str, int]
-    destructive: bool = False
-    exclusion_expected_until: dict[int, float] = field(default_factory=dict)
-    errors: list[str] = field(default_factory=list)
+    destructive: bool = False  # destructive faults are injected at the same time
+    exclusion_expected_until: dict[int, float] = field(default_factory=dict)  # by rank
+    errors: list[str] = field(default_factory=list)  # operations with an unacceptable response
 
     async def run(self, deadline: float) -> None:
-        """One after the other, and GPUs and files get well meanwhile."""
-        acts: Mapping[Fault, Callable[[list[dict[str, Any]]], Awaitable[object]]] = {
+        actions: Mapping[Fault, Callable[[list[dict[str, Any]]], Awaitable[object]]] = {
             Fault.KILL: lambda rows: self._send_signal(rows[:1], signal.SIGKILL),
             Fault.KILL_TWO: lambda rows: self._send_signal(rows[:2], signal.SIGKILL),
             Fault.CRASH: lambda rows: self._send_signal(rows[:1], self.rng.choice(CRASH_SIGNALS)),
@@ -100,21 +97,19 @@ class FaultInjector:
             Fault.DISK: lambda _: self._fill_disk(),
             Fault.SUPERVISOR: lambda _: self._kill_supervisor(),
         }
-        gone = (ElasticError, ProcessLookupError) if self.destructive else (DaemonUnreachable, ConfigError)
+        victim_gone = (ElasticError, ProcessLookupError) if self.destructive else (DaemonUnreachable, ConfigError)
         while time.monotonic() < deadline:
             await asyncio.sleep(self.rng.uniform(*INTERVAL_RANGE_S))
             fault = self.rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
-            with contextlib.suppress(*gone):  # its victim has gone meanwhile, and it does not count
+            with contextlib.suppress(*victim_gone):  # such a fault is not counted
                 health = await self.daemon.health()
                 rows = [row for row in health["ranks"] if row["state"] in ("active", "suspect") and row["pids"]]
-                away = self.ranks - len(rows)
                 self.rng.shuffle(rows)
-                struck = RANKS_LOST.get(fault, 0)
-                if rows and away + (struck or fault is Fault.SCALE) <= self.max_ranks_down:
-                    log_progress(
-                        f"  {fault}" + (f": {', '.join(str(row['rank']) for row in rows[:struck])}" if struck else "")
-                    )
-                    await acts[fault](rows)
+                down, lost = self.ranks - len(rows), RANKS_LOST.get(fault, 0)
+                if rows and down + (lost or fault is Fault.SCALE) <= self.max_ranks_down:
+                    victims = ", ".join(str(row["rank"]) for row in rows[:lost])
+                    log_progress(f"  {fault}: {victims}" if victims else f"  {fault}")
+                    await actions[fault](rows)
                     self.counts[fault] = self.counts.get(fault, 0) + 1
 
     def is_exclusion_expected(self, rank: int) -> bool:
@@ -126,9 +121,9 @@ class FaultInjector:
                 self.exclusion_expected_until[victim.rank] = time.monotonic() + EXPECTED_EXCLUSION_S
                 victim.send_signal(signum)
 
-    def _pick(self, parts: Sequence[Any]) -> Any:
-        """Of the processes or GPUs of a rank."""
-        return self.rng.choice(parts) if len(parts) > 1 else parts[0]
+    def _pick(self, choices: Sequence[Any]) -> Any:
+        """Pick one of a rank's processes or GPUs. A single choice consumes no random number."""
+        return self.rng.choice(choices) if len(choices) > 1 else choices[0]
 
     async def _lose_gpu(self, row: dict[str, Any]) -> None:
         self.exclusion_expected_until[row["rank"]] = time.monotonic() + EXPECTED_EXCLUSION_S
@@ -139,22 +134,19 @@ class FaultInjector:
             simulator.replace(gpu)
 
     async def _scale(self) -> None:
-        """One fewer, and back."""
+        """Scale down by one rank and back up."""
+        expected = EXPECTED_DESTRUCTIVE_STATUSES if self.destructive else EXPECTED_STATUSES
         for size in (self.ranks - 1, self.ranks):
-            body = {"new_data_parallel_size": size, "drain_timeout": OPERATION_TIMEOUT_S}
-            answer = await self.daemon.post("/scale_elastic_ep", body, 2 * OPERATION_TIMEOUT_S)
-            if answer.status_code not in (
-                EXPECTED_DESTRUCTIVE_STATUSES if self.destructive else EXPECTED_STATUSES
-            ) or is_internal_error(answer):
-                self.errors.append(f"scale to {size}: {answer.status_code}: {answer.text}")
+            response = await request_scale(self.daemon, size, OPERATION_TIMEOUT_S)
+            if response.status_code not in expected or is_internal_error(response):
+                self.errors.append(f"scaling to {size} returned {response.status_code}: {response.text}")
             await asyncio.sleep(self.rng.uniform(*INTERVAL_RANGE_S))
 
     async def _kill_supervisor(self) -> None:
-        os.kill(find_supervisor_pid(self.daemon), signal.SIGKILL)
+        os.kill(find_process(self.daemon, "supervisor"), signal.SIGKILL)
 
     async def _fill_disk(self) -> None:
-        assert self.daemon.process is not None
-        with simulate_full_disk(self.daemon.process.pid):
+        with simulate_full_disk(get_master_pid(self.daemon)):
             await asyncio.sleep(self.rng.uniform(*DISK_FULL_RANGE_S))
 
     @retry(
@@ -164,22 +156,21 @@ class FaultInjector:
         reraise=True,
     )
     async def restore(self) -> None:
-        """As many ranks as at the start are wanted. The last fault may have left no supervisor to hear that yet."""
+        """Request the original group size. Retried, because the last fault may have killed the supervisor."""
         await self.daemon.post("/automation", {"enabled": True}, OPERATION_TIMEOUT_S)
         for rank in range(self.ranks):
             await self.daemon.post(f"/ranks/{rank}/release", {}, OPERATION_TIMEOUT_S)
-        body = {"new_data_parallel_size": self.ranks, "drain_timeout": OPERATION_TIMEOUT_S}
-        await self.daemon.post("/scale_elastic_ep", body, 2 * OPERATION_TIMEOUT_S)
+        await request_scale(self.daemon, self.ranks, OPERATION_TIMEOUT_S)
 
 
 @contextlib.contextmanager
 def simulate_full_disk(root_pid: int) -> Iterator[None]:
-    """Each write that would make a file longer fails, in process `root`, in all below it and in those to come."""
+    """Make every write that would grow a file fail, in the process tree of `root_pid`, including new children."""
     try:
         _set_file_size_limit(root_pid, 0)
         yield
     finally:
-        for _ in range(2):  # one that was forked in between has the limit of its parent
+        for _ in range(2):  # a process forked during the first pass inherits the limit
             _set_file_size_limit(root_pid, resource.RLIM_INFINITY)
 
 

@@ -1,6 +1,6 @@
-"""An operator in `bench.chaos --blows`, who asks and orders at any moment, also what cannot be done.
+"""The simulated operator of `bench.chaos --blows`, which polls and requests random operations, even impossible ones.
 
-The daemon may refuse an order, or give it up. But it answers each, and never with an error of its own.
+The daemon may reject or roll back an operation, but must respond to each one, and never with an internal error.
 """
 
 from __future__ import annotations
@@ -25,23 +25,21 @@ MAX_BODY_CHARS = 300
 
 
 def is_internal_error(response: httpx.Response) -> bool:
-    """An order that was undone has the same status, as when the rank that it starts is excluded meanwhile."""
+    """Tell a bug from a rolled-back operation, which also has status 500 but carries an operation id."""
     if response.status_code != 500:
         return False
     try:
         return response.json().get("operation_id") is None
-    except ValueError:  # the plain text of the HTTP server
+    except ValueError:  # the HTTP server's plain-text error
         return True
 
 
 @dataclass
 class RandomOperator:
-    """`ranks`: that serve at rest. `troubles`: answers that none may be."""
-
     url: str
     rng: random.Random
     ranks: int
-    errors: list[str]
+    errors: list[str]  # unacceptable responses are appended here
 
     async def run(self, deadline: float) -> None:
         async with (
@@ -53,34 +51,33 @@ class RandomOperator:
                 calls.create_task(self._call(client, "POST", *self._random_operation()))
                 await asyncio.sleep(self.rng.uniform(*OPERATION_INTERVAL_RANGE_S))
 
-    async def _poll(self, client: httpx.AsyncClient, until: float) -> None:
-        while time.monotonic() < until:
+    async def _poll(self, client: httpx.AsyncClient, deadline: float) -> None:
+        while time.monotonic() < deadline:
             for path in POLLED_ROUTES:
                 await self._call(client, "GET", path)
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     def _random_operation(self) -> tuple[str, dict[str, Any]]:
-        drawn = self.rng
-        rank = f"/ranks/{drawn.randrange(self.ranks + 1)}"
-        how = {"drain_timeout": drawn.choice(DRAIN_TIMEOUTS_S), "wait": drawn.random() < 0.7}
-        orders: list[tuple[str, dict[str, Any]]] = [
-            *[("/scale_elastic_ep", {"new_data_parallel_size": drawn.randint(1, self.ranks), **how})] * 2,
-            (f"{rank}/drain", how),
+        rank = f"/ranks/{self.rng.randrange(self.ranks + 1)}"
+        options = {"drain_timeout": self.rng.choice(DRAIN_TIMEOUTS_S), "wait": self.rng.random() < 0.7}
+        operations: list[tuple[str, dict[str, Any]]] = [
+            *[("/scale_elastic_ep", {"new_data_parallel_size": self.rng.randint(1, self.ranks), **options})] * 2,
+            (f"{rank}/drain", options),
             (f"{rank}/exclude", {}),
             *[(f"{rank}/release", {})] * 3,
-            ("/automation", {"enabled": drawn.random() < 0.8}),
+            ("/automation", {"enabled": self.rng.random() < 0.8}),
             ("/upgrade", {}),
         ]
-        return drawn.choice(orders)
+        return self.rng.choice(operations)
 
     async def _call(self, client: httpx.AsyncClient, method: str, path: str, body: Any = None) -> None:
         try:
-            answer = await client.request(method, path, json=body)
+            response = await client.request(method, path, json=body)
         except httpx.TimeoutException:
-            self.errors.append(f"{path} {body}: no answer")
+            self.errors.append(f"{path} {body}: timed out")
         except httpx.TransportError:
             pass  # the front end was killed
         else:
-            wrong_experts = path == "/experts/verify" and answer.is_success and not answer.json()["ok"]
-            if is_internal_error(answer) or wrong_experts:
-                self.errors.append(f"{path} {body}: {answer.status_code}: {answer.text[:MAX_BODY_CHARS]}")
+            wrong_experts = path == "/experts/verify" and response.is_success and not response.json()["ok"]
+            if is_internal_error(response) or wrong_experts:
+                self.errors.append(f"{path} {body}: {response.status_code}: {response.text[:MAX_BODY_CHARS]}")

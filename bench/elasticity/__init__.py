@@ -1,0 +1,1 @@
+"""The benchmark of rejoins, GPU replacement and scaling."""

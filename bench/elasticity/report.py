@@ -1,161 +1,127 @@
-"""What `bench.elasticity` makes of its measurements. Pure."""
+"""The tables and targets of `bench.elasticity`."""
 
 from __future__ import annotations
 
 import math
 import statistics
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 from rich.table import Table
 
 from bench.lib.group_changes import MARGIN_AFTER_S, MARGIN_BEFORE_S, PROBATION_S, ChangeKind, ClientImpact
 from bench.lib.process_stats import RESOURCE_NAMES, Footprint
-from bench.lib.report import Report, Threshold, percentile_table, ratio_to_baseline
+from bench.lib.report import Report, Threshold, at_least, at_most, percentile_table, ratio_to_baseline
 from elastic_daemon.cli.drill.report import Percentiles
 
 MAX_GAP_RATIO, MAX_GAP_RATIO_P99 = 2.0, 5.0
-"""How many times as long as in an undisturbed window a client may wait: machines differ."""
+"""Targets for a pause, relative to the longest token gap in a baseline window."""
 MAX_REPLACEMENT_RATIO = 2.5
-"""How many times as long as one more rank by order a new GPU may take, its probation aside."""
+"""The target for putting a new GPU into service, without its probation, relative to scaling up by one rank."""
 MIN_THROUGHPUT_WHILE_LOADING, MIN_THROUGHPUT_AFTER = 0.6, 0.97
 MAX_GROWTH_MIB = 16
-"""What the memory of a lasting process may have grown by after all changes: the C library keeps some of what is freed.
-Less than a MiB for each of the cycles."""
+"""Allowed RSS growth of a long-lived process, under 1 MiB per cycle. The C library keeps some freed memory."""
 
 BASELINE_WINDOW_S = MARGIN_BEFORE_S + MARGIN_AFTER_S + 0.05
-"""As long as what is looked at around a regroup, which takes about 50 ms."""
+"""As long as the window around a regroup, which takes about 50 ms."""
 
 ThroughputPairs = list[tuple[float, float]]
-"""Tokens per second of the daemon that is changed, and just before or after of one that is left alone."""
+"""Tokens per second of the changed daemon and of the control daemon, measured back to back."""
+
+PAUSE_ROWS = {
+    "rejoin after a kill": (ChangeKind.REJOIN, "join_pause_s"),
+    "join on a replaced GPU": (ChangeKind.REPLACEMENT, "join_pause_s"),
+    "scale down by one, whole operation": (ChangeKind.SCALE_DOWN, "whole_pause_s"),
+    "scale up by one": (ChangeKind.SCALE_UP, "join_pause_s"),
+    f"{ChangeKind.SCALE_SEQUENCE}, ranks join": (ChangeKind.SCALE_SEQUENCE, "join_pause_s"),
+    f"{ChangeKind.SCALE_SEQUENCE}, ranks leave": (ChangeKind.SCALE_SEQUENCE, "loss_pause_s"),
+}
+DURATION_ROWS = {
+    "SIGKILL and rejoin": ChangeKind.REJOIN,
+    "lost GPU, with a spare": ChangeKind.SPARE,
+    "a new GPU appears": ChangeKind.REPLACEMENT,
+    "scale down by one": ChangeKind.SCALE_DOWN,
+    "scale up by one": ChangeKind.SCALE_UP,
+}
 
 
 @dataclass
 class ElasticityReport(Report):
-    """`calm`: the longest wait in each undisturbed `BASELINE_WINDOW_S`. `before`, `after`: all changes with spare
-    GPUs."""
-
-    calm: list[float] = field(default_factory=list)
+    calm: list[float] = field(default_factory=list)  # the longest token gap in each baseline window
     changes: list[ClientImpact] = field(default_factory=list)
     footprints: dict[str, Footprint] = field(default_factory=dict)
-    before: ThroughputPairs = field(default_factory=list)
+    before: ThroughputPairs = field(default_factory=list)  # before and after the changes of the run with spare GPUs
     after: ThroughputPairs = field(default_factory=list)
 
-    def _values(self, kind: ChangeKind, get_value: Callable[[ClientImpact], float | Sequence[float]]) -> list[float]:
-        found = [get_value(one) for one in self.changes if one.kind is kind]
-        return [value for one in found for value in (one if isinstance(one, Sequence) else [one])]
+    def _values(self, kind: ChangeKind, name: str) -> list[float]:
+        """Return field `name` of all changes of one kind, with tuples flattened."""
+        values = [getattr(change, name) for change in self.changes if change.kind is kind]
+        return [item for value in values for item in (value if isinstance(value, Sequence) else [value])]
 
-    def _ratio_to_baseline(self, wait_s: float | None) -> float | None:
-        return ratio_to_baseline(wait_s, self.calm)
+    def _shares(self) -> list[float]:
+        return [change.share for change in self.changes if change.share is not None]
 
     def thresholds(self) -> list[Threshold]:
-        joins = {kind: Percentiles.from_values(self._values(kind, lambda one: one.join_pause_s)) for kind in ChangeKind}
-        shares = [one.share for one in self.changes if one.share is not None]
-        found = []
-        for kind, name in ((ChangeKind.REJOIN, "rejoin"), (ChangeKind.SCALE_UP, "one more rank")):
-            p50, p99 = (joins[kind].p50, joins[kind].p99) if joins[kind].count else (None, None)
-            found.append(
-                Threshold(
-                    f"{name}: longest wait around the join / undisturbed, p50",
-                    "<=",
-                    MAX_GAP_RATIO,
-                    self._ratio_to_baseline(p50),
-                )
-            )
-            found.append(Threshold(f"{name}: the same, p99", "<=", MAX_GAP_RATIO_P99, self._ratio_to_baseline(p99)))
-        replaced = max(self._values(ChangeKind.REPLACEMENT, lambda one: one.took_s - PROBATION_S), default=None)
-        ordered = self._values(ChangeKind.SCALE_UP, lambda one: one.took_s)
-        down = max(self._values(ChangeKind.SCALE_DOWN, lambda one: one.whole_pause_s), default=None)
-        found += [
-            Threshold(
-                "new GPU until full capacity, worst, less probation / by order",
-                "<=",
-                MAX_REPLACEMENT_RATIO,
-                ratio_to_baseline(replaced, ordered),
-            ),
-            Threshold(
-                "one rank less: longest wait, order to end / undisturbed, worst",
-                "<=",
-                MAX_GAP_RATIO,
-                self._ratio_to_baseline(down),
-            ),
-            Threshold(
-                "tokens/s while a rank loads / before, median",
-                ">=",
-                MIN_THROUGHPUT_WHILE_LOADING,
-                statistics.median(shares or [0.0]),
-            ),
+        targets = []
+        for kind, name in ((ChangeKind.REJOIN, "rejoin"), (ChangeKind.SCALE_UP, "scale up")):
+            pauses = Percentiles.from_values(self._values(kind, "join_pause_s"))
+            for label, limit, pause_s in (("p50", MAX_GAP_RATIO, pauses.p50), ("p99", MAX_GAP_RATIO_P99, pauses.p99)):
+                ratio = ratio_to_baseline(pause_s if pauses.count else None, self.calm)
+                targets.append(at_most(f"{name}: {label} pause at the join / baseline", limit, ratio))
+        new_gpu_s = max((took - PROBATION_S for took in self._values(ChangeKind.REPLACEMENT, "took_s")), default=None)
+        new_gpu = ratio_to_baseline(new_gpu_s, self._values(ChangeKind.SCALE_UP, "took_s"))
+        down = ratio_to_baseline(max(self._values(ChangeKind.SCALE_DOWN, "whole_pause_s"), default=None), self.calm)
+        share = statistics.median(self._shares() or [0.0])
+        targets += [
+            at_most("new GPU: max time to full capacity, without probation / scale up", MAX_REPLACEMENT_RATIO, new_gpu),
+            at_most("scale down: max pause / baseline", MAX_GAP_RATIO, down),
+            at_least("tokens/s while a rank loads / before, median", MIN_THROUGHPUT_WHILE_LOADING, share),
         ]
-        if len(taken := list(self.footprints.values())) > 1:
-            grown = taken[-1].growth(taken[0])
-            found += [Threshold(f"growth in {name}", "<=", 0, grown[name]) for name in RESOURCE_NAMES]
-            found.append(
-                Threshold("growth of a lasting process's memory, MiB", "<=", MAX_GROWTH_MIB, grown["memory"] / 1024)
+        if len(footprints := list(self.footprints.values())) > 1:
+            growth = footprints[-1].growth(footprints[0])
+            targets += [at_most(f"growth in {name}", 0, growth[name]) for name in RESOURCE_NAMES]
+            targets.append(
+                at_most("memory growth of a long-lived process, MiB", MAX_GROWTH_MIB, growth["memory"] / 1024)
             )
         if self.before and self.after:
-            found.append(
-                Threshold(
-                    "tokens/s after all changes / before, of two",
-                    ">=",
-                    MIN_THROUGHPUT_AFTER,
-                    self.throughput_ratio()[0],
-                )
+            targets.append(
+                at_least("tokens/s after all changes / before", MIN_THROUGHPUT_AFTER, self.throughput_ratio()[0])
             )
-        return found
+        return targets
 
     def throughput_ratio(self) -> tuple[float, float]:
-        """Throughput after all changes relative to before, and its standard error. Both beside the daemon that is left
-        alone: two that have just started differ by more than the bar allows, and the machine drifts by more."""
-        ratios = [[worn / alone for worn, alone in rates] for rates in (self.before, self.after)]
-        was, now = map(statistics.median, ratios)
-        errors = [statistics.stdev(some) / math.sqrt(len(some)) if len(some) > 1 else math.inf for some in ratios]
-        return now / was, now / was * math.hypot(errors[0] / was, errors[1] / now)
+        """Return the throughput after all changes relative to before, and its standard error.
+
+        Both are normalized by the control daemon, because machine drift, and even the difference between two fresh
+        daemons, exceeds the target.
+        """
+        ratios = [[changed / control for changed, control in pairs] for pairs in (self.before, self.after)]
+        before, after = map(statistics.median, ratios)
+        errors = [
+            statistics.stdev(sample) / math.sqrt(len(sample)) if len(sample) > 1 else math.inf for sample in ratios
+        ]
+        return after / before, after / before * math.hypot(errors[0] / before, errors[1] / after)
 
     def tables(self) -> list[Table | str]:
-        waits = {
-            f"undisturbed, in windows of {BASELINE_WINDOW_S * 1000:.0f} ms": self.calm,
-            "a rank joins after a kill": self._values(ChangeKind.REJOIN, lambda one: one.join_pause_s),
-            "a rank joins on a replaced GPU": self._values(ChangeKind.REPLACEMENT, lambda one: one.join_pause_s),
-            "one rank leaves by order, from order to end": self._values(
-                ChangeKind.SCALE_DOWN, lambda one: one.whole_pause_s
-            ),
-            "one rank joins by order": self._values(ChangeKind.SCALE_UP, lambda one: one.join_pause_s),
-            f"{ChangeKind.SCALE_SEQUENCE}, ranks join": self._values(
-                ChangeKind.SCALE_SEQUENCE, lambda one: one.join_pause_s
-            ),
-            f"{ChangeKind.SCALE_SEQUENCE}, ranks leave": self._values(
-                ChangeKind.SCALE_SEQUENCE, lambda one: one.loss_pause_s
-            ),
-        }
-        times = {
-            "SIGKILL, the rank is back": ChangeKind.REJOIN,
-            "lost GPU, the rank is on a spare one": ChangeKind.SPARE,
-            "a new GPU appears": ChangeKind.REPLACEMENT,
-            "one rank less by order": ChangeKind.SCALE_DOWN,
-            "one rank more by order": ChangeKind.SCALE_UP,
-        }
+        pauses = {f"baseline, in windows of {BASELINE_WINDOW_S * 1000:.0f} ms": self.calm}
+        pauses |= {label: self._values(kind, name) for label, (kind, name) in PAUSE_ROWS.items()}
+        durations = {label: self._values(kind, "took_s") for label, kind in DURATION_ROWS.items()}
         parts: list[Table | str] = [
-            percentile_table("the longest wait of any client for a token", waits),
-            percentile_table(
-                "until full capacity",
-                {name: self._values(kind, lambda one: one.took_s) for name, kind in times.items()},
-                "s",
-            ),
-            *(f"  {name}: {said}" for name, kind in times.items() if (said := self._format_phases(kind))),
+            percentile_table("longest token gap of any client", pauses),
+            percentile_table("time to full capacity", durations, "s"),
+            *(f"  {label}: {phases}" for label, kind in DURATION_ROWS.items() if (phases := self._format_phases(kind))),
         ]
-        if shares := [one.share for one in self.changes if one.share is not None]:
-            parts.append(f"tokens/s while a rank loads / before: n {len(shares)}, the least {min(shares):.2f}")
+        if shares := self._shares():
+            parts.append(f"tokens/s while a rank loads / before: n {len(shares)}, min {min(shares):.2f}")
         if self.before and self.after:
-            parts.append(
-                "tokens/s after all changes / before: {:.3f}, standard error {:.3f}".format(*self.throughput_ratio())
-            )
+            ratio, error = self.throughput_ratio()
+            parts.append(f"tokens/s after all changes / before: {ratio:.3f}, standard error {error:.3f}")
         return parts
 
     def _format_phases(self, kind: ChangeKind) -> str:
-        """Each as a share of the median of all."""
-        some = [one for one in self.changes if one.kind is kind and one.phases]
-        whole = statistics.median(one.took_s for one in some) if some else 0.0
-        medians = {
-            name: statistics.median(one.phases[name] for one in some) for name in (some[0].phases if some else ())
-        }
-        return ", ".join(f"{name} {seconds / whole * 100:.0f} %" for name, seconds in medians.items())
+        """Format the median of each phase as a percentage of the median duration."""
+        if not (changes := [change for change in self.changes if change.kind is kind and change.phases]):
+            return ""
+        total_s = statistics.median(change.took_s for change in changes)
+        medians = {name: statistics.median(change.phases[name] for change in changes) for name in changes[0].phases}
+        return ", ".join(f"{name} {seconds / total_s * 100:.0f} %" for name, seconds in medians.items())

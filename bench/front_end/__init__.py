@@ -1,0 +1,1 @@
+"""The benchmark of the front end's CPU time."""

@@ -1,8 +1,7 @@
-"""What the front end's process computes for each token and each request, beside stock vLLM's.
+"""Compare the CPU time per token and per request of the daemon's front end and stock vLLM's API server.
 
-The real front ends of both are fed by engines without a model (`bench/front_end/fake_engine.py`), and asked by clients
-that take one completion after the other. Processor time is counted, and of both at the same time: whatever else the
-machine does makes both dearer.
+Both are real, but connected to fake engines without a model, and serve clients that send completions back to back.
+They are measured at the same time, so that other load on the machine affects both equally.
 """
 
 from __future__ import annotations
@@ -12,26 +11,33 @@ import asyncio
 import base64
 import contextlib
 import os
-import shlex
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import median
-from typing import Any
 
 import httpx
 from rich.table import Table
 
 from bench.front_end import fake_engine
 from bench.lib import child_process
-from bench.lib.cli import log_progress, make_base_parser, positive_int
-from bench.lib.report import Report, Threshold, make_table, run_benchmark
-from bench.lib.servers import RunningServer as Server
-from bench.lib.servers import ServerConfig, ServerKind, ServerSpec, http_client, stock_arguments, tail_log
-from bench.steady.benchmark import cpu_times_by_title, measure_load, read_vocab_size
+from bench.lib.cli import add_count, add_float, add_serve_args, log_progress, make_base_parser, positive_int
+from bench.lib.ports import find_free_ports
+from bench.lib.process_stats import cpu_times_by_title
+from bench.lib.report import Report, Threshold, at_most, make_table, run_benchmark
+from bench.lib.servers import (
+    RunningServer,
+    ServerConfig,
+    ServerKind,
+    ServerSpec,
+    http_client,
+    stock_arguments,
+    tail_log,
+)
+from bench.steady.benchmark import measure_load, read_vocab_size
 from bench.steady.report import LoadLevel
 from elastic_daemon.api.listeners import bind_listener
 from elastic_daemon.errors import StartError
@@ -48,67 +54,48 @@ START_TIMEOUT_S = 300.0
 POLL_INTERVAL_S = 0.1
 SCRAPES = 10
 INCARNATION = 1
-"""Of the engine that the daemon's front end knows. Stock vLLM counts from 0."""
+"""The incarnation of the daemon's first engine. Stock vLLM counts from 0."""
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = make_base_parser("front_end", __doc__)
-    parser.add_argument("--model", metavar="DIR", help="whose tokenizer is used, instead of the bundled model")
-    parser.add_argument("--clients", type=positive_int, default=128, metavar="N", help="at once (%(default)s)")
-    parser.add_argument("--prompt", type=positive_int, default=64, metavar="N", help="tokens of a prompt (%(default)s)")
-    parser.add_argument(
-        "--tokens",
-        type=positive_int,
-        nargs=2,
-        default=(128, 8),
-        metavar="N",
-        help="of a completion: many, and few (128 8)",
-    )
-    parser.add_argument(
-        "--behind",
-        type=positive_int,
-        default=4,
-        metavar="N",
-        help="steps that the front ends get at once (%(default)s)",
-    )
-    parser.add_argument("--serve-args", type=shlex.split, default=[], metavar="FLAGS", help="vLLM's, for both")
-    parser.add_argument("--api-servers", type=positive_int, default=1, metavar="N", help="ours (default: %(default)s)")
-    parser.add_argument(
-        "--ranks", type=positive_int, default=1, metavar="N", help="engines; several without stock vLLM (1)"
-    )
-    parser.add_argument("--seconds", type=float, default=6.0, metavar="S", help="for each measurement (%(default)g)")
-    parser.add_argument("--rounds", type=positive_int, default=5, metavar="N", help="default: %(default)s")
-    parser.add_argument("--logs", type=Path, metavar="DIR", help="where the front ends' logs are to stay")
+    parser.add_argument("--model", type=os.path.abspath, metavar="DIR", help="use this model's tokenizer")
+    add_count(parser, "--clients", 128, "concurrent clients")
+    add_count(parser, "--prompt", 64, "tokens per prompt")
+    lengths = "tokens of a long and of a short completion (default: 128 8)"
+    parser.add_argument("--tokens", type=positive_int, nargs=2, default=(128, 8), metavar="N", help=lengths)
+    add_count(parser, "--behind", 4, "engine steps that the front ends receive in one burst")
+    add_serve_args(parser, "vLLM flags for both servers")
+    add_count(parser, "--api-servers", 1, "API servers of the daemon")
+    add_count(parser, "--ranks", 1, "fake engines; with more than one, stock vLLM is omitted")
+    add_float(parser, "--seconds", 6.0, "duration of each measurement")
+    add_count(parser, "--rounds", 5, "repetitions")
+    parser.add_argument("--logs", type=Path, metavar="DIR", help="directory for stock vLLM's log")
     return parser
 
 
 @dataclass(frozen=True)
 class CpuCost:
-    """Processor time in microseconds: of each token of completions of this length, the request's own included.
-
-    `per_token_us`: of the busiest process, `all_us`: of all, `own_us`: of the one that has the ledger.
-    """
+    """CPU time per token for completions of one length, including the per-request overhead."""
 
     side: str
     tokens: int
-    per_token_us: float
+    per_token_us: float  # of the busiest process
     tokens_per_s: float
-    all_us: float = 0.0
-    own_us: float = 0.0
+    all_us: float = 0.0  # of all processes
+    own_us: float = 0.0  # of the front end process, which has the ledger
 
 
 @dataclass(frozen=True)
 class ScrapeCost:
-    """Of `/metrics`, with processor time as in `CpuCost`."""
+    """CPU time of one request to `/metrics`."""
 
     lines: int
     all_ms: float
     own_ms: float
 
     def __str__(self) -> str:
-        return (
-            f"/metrics, {self.lines} lines: {self.all_ms:.0f} ms in all processes, {self.own_ms:.0f} in the front end"
-        )
+        return f"/metrics, {self.lines} lines: {self.all_ms:.0f} ms in total, {self.own_ms:.0f} ms in the front end"
 
 
 @dataclass
@@ -116,86 +103,81 @@ class FrontendReport(Report):
     costs: list[CpuCost] = field(default_factory=list)
     scrape: ScrapeCost | None = None
 
-    def per_token(self, side: str, tokens: int) -> list[float]:
-        return [cost.per_token_us for cost in self.costs if (cost.side, cost.tokens) == (side, tokens)]
+    def _values(self, side: str, tokens: int, name: str = "per_token_us") -> list[float]:
+        return [getattr(cost, name) for cost in self.costs if (cost.side, cost.tokens) == (side, tokens)]
 
     def token_and_request_cost(self, side: str) -> tuple[float, float] | None:
-        """A token, and a request without its tokens. None if only one length was measured."""
+        """Separate the cost of a token from the fixed cost of a request. This needs two completion lengths."""
         lengths = sorted({cost.tokens for cost in self.costs if cost.side == side})
         if len(lengths) < 2:
             return None
-        few, many = lengths[0], lengths[-1]
-        of_few, of_many = (median(self.per_token(side, tokens)) for tokens in (few, many))
-        request = (of_few - of_many) / (1 / few - 1 / many)
-        return of_many - request / many, request
+        short, long = lengths[0], lengths[-1]
+        short_us, long_us = (median(self._values(side, tokens)) for tokens in (short, long))
+        request_us = (short_us - long_us) / (1 / short - 1 / long)
+        return long_us - request_us / long, request_us
 
     def thresholds(self) -> list[Threshold]:
-        found = []
+        targets = []
         for tokens in dict.fromkeys(cost.tokens for cost in self.costs):
-            stock, ours = self.per_token("stock", tokens), self.per_token("ours", tokens)
+            stock, ours = self._values("stock", tokens), self._values("ours", tokens)
             if stock and ours:
-                share = median(ours) / median(stock)
-                found.append(Threshold(f"completions of {tokens}: processor time / stock's", "<=", 1.0, share))
-        return found
+                targets.append(at_most(f"completions of {tokens}: CPU time / stock", 1.0, median(ours) / median(stock)))
+        return targets
 
     def tables(self) -> list[Table | str]:
-        table = make_table(
-            "busiest process: time of a token, µs", "median", "least", "most", "all", "front end", "tokens/s"
-        )
+        table = make_table("busiest process, µs per token", "median", "min", "max", "all", "front end", "tokens/s")
         for side, tokens in dict.fromkeys((cost.side, cost.tokens) for cost in self.costs):
-            some = self.per_token(side, tokens)
-            costs = [cost for cost in self.costs if (cost.side, cost.tokens) == (side, tokens)]
-            speed, all_ = median(cost.tokens_per_s for cost in costs), median(cost.all_us for cost in costs)
-            own = median(cost.own_us for cost in costs)
-            figures = (f"{figure:.1f}" for figure in (median(some), min(some), max(some), all_, own))
-            table.add_row(f"{side}, completions of {tokens}", *figures, f"{speed:.0f}")
-        parts = make_table("of that, µs", "a token", "a request")
+            busiest = self._values(side, tokens)
+            total, own, rate = (
+                median(self._values(side, tokens, name)) for name in ("all_us", "own_us", "tokens_per_s")
+            )
+            cells = (f"{value:.1f}" for value in (median(busiest), min(busiest), max(busiest), total, own))
+            table.add_row(f"{side}, completions of {tokens}", *cells, f"{rate:.0f}")
+        breakdown = make_table("breakdown, µs", "per token", "per request")
         for side in dict.fromkeys(cost.side for cost in self.costs):
-            if (found := self.token_and_request_cost(side)) is not None:
-                parts.add_row(side, *(f"{part:.1f}" for part in found))
-        return [table, parts] if self.scrape is None else [table, parts, str(self.scrape)]
+            if (costs := self.token_and_request_cost(side)) is not None:
+                breakdown.add_row(side, *(f"{cost:.1f}" for cost in costs))
+        return [table, breakdown] if self.scrape is None else [table, breakdown, str(self.scrape)]
 
 
 @contextlib.asynccontextmanager
 async def _start_fake_engine(
-    home: Path, incarnation: int, options: argparse.Namespace
+    directory: Path, incarnation: int, args: argparse.Namespace
 ) -> AsyncIterator[tuple[child_process.ChildProcess, str, str]]:
-    """It, and where it is to be met."""
-    addresses = f"ipc://{home}/input.sock", f"ipc://{home}/output.sock"
-    wanted = fake_engine.FakeEngineConfig(
-        *addresses, incarnation, options.behind, read_vocab_size(options.model), options.ranks
-    )
-    engine = child_process.spawn_child(fake_engine.run_fake_engines, wanted)
+    """Yield the engine process with its input and output addresses."""
+    addresses = f"ipc://{directory}/input.sock", f"ipc://{directory}/output.sock"
+    config = fake_engine.FakeEngineConfig(*addresses, incarnation, args.behind, read_vocab_size(args.model), args.ranks)
+    engine = child_process.spawn_child(fake_engine.run_fake_engines, config)
     try:
         yield engine, *addresses
     finally:
         engine.kill()
 
 
-def _spawn_stock(log: Path, *arguments: str) -> subprocess.Popen[bytes]:
+def _spawn_stock(log: Path, *args: str) -> subprocess.Popen[bytes]:
     parent = os.getpid()
     with log.open("wb") as output:
         return subprocess.Popen(
-            [sys.executable, "-m", "bench.front_end.stock_server", *arguments],
+            [sys.executable, "-m", "bench.front_end.stock_server", *args],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
-            start_new_session=True,  # as the zygote: Linux shares processors out among sessions first
+            start_new_session=True,  # like the zygote, because Linux divides CPU time among sessions first
             preexec_fn=lambda: die_with_parent(parent),  # noqa: PLW1509 (no other thread takes locks here)
         )
 
 
 @contextlib.asynccontextmanager
-async def start_stock_frontend(home: Path, log: Path, options: argparse.Namespace) -> AsyncIterator[Server]:
-    setting = ServerConfig("cpu", options.model, flags=tuple(options.serve_args))
-    with contextlib.closing(bind_listener("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
-    flags = stock_arguments(ServerSpec("stock", ServerKind.STOCK), setting, port)
-    async with _start_fake_engine(home, 0, options) as (engine, *addresses):
+async def start_stock_frontend(directory: Path, args: argparse.Namespace) -> AsyncIterator[RunningServer]:
+    log = (args.logs or Path(tempfile.mkdtemp(prefix="elastic-front-end-"))) / "stock.log"
+    log.parent.mkdir(parents=True, exist_ok=True)
+    config, port = ServerConfig("cpu", args.model, flags=tuple(args.serve_args)), find_free_ports()
+    flags = stock_arguments(ServerSpec("stock", ServerKind.STOCK), config, port)
+    async with _start_fake_engine(directory, 0, args) as (engine, *addresses):
         process = _spawn_stock(log, *addresses, *flags)
         try:
             engine.pipe.send(process.pid)
-            server = Server(f"http://127.0.0.1:{port}", setting.served_name, process.pid)
+            server = RunningServer(f"http://127.0.0.1:{port}", config.served_name, process.pid)
             await _wait_until_ready(server, log, lambda: process.poll() is not None)
             yield server
         finally:
@@ -204,44 +186,43 @@ async def start_stock_frontend(home: Path, log: Path, options: argparse.Namespac
 
 
 @contextlib.asynccontextmanager
-async def start_daemon_frontend(home: Path, log: Path, options: argparse.Namespace) -> AsyncIterator[Server]:
-    """Forked by the zygote as always, and told by us what a supervisor tells it."""
-    del log  # it says what is wrong where we do
-    setting = ServerConfig("cpu", options.model)
-    named = ("--served-model-name", setting.served_name) if options.model is not None else ()
-    flags = (*named, *options.serve_args, "--api-server-count", str(options.api_servers))
-    settings = Settings(model=options.model, data_parallel_size=options.ranks, device=Device.CPU, engine_flags=flags)
-    ended = asyncio.Event()
+async def start_daemon_frontend(directory: Path, args: argparse.Namespace) -> AsyncIterator[RunningServer]:
+    """Fork the front end from a real zygote, and act as its supervisor. It logs to our stderr."""
+    served_name = ServerConfig("cpu", args.model).served_name
+    name_flags = ("--served-model-name", served_name) if args.model is not None else ()
+    flags = (*name_flags, *args.serve_args, "--api-server-count", str(args.api_servers))
+    settings = Settings(model=args.model, data_parallel_size=args.ranks, device=Device.CPU, engine_flags=flags)
+    exited = asyncio.Event()
 
-    async with _start_fake_engine(home, INCARNATION, options) as (engine, input_address, output_address):
-        introduction = await asyncio.to_thread(engine.receive, START_TIMEOUT_S)
-        ranks = {INCARNATION + rank: rank for rank in range(options.ranks)}
-        membership = Membership(1, True, True, "", ranks, dict.fromkeys(ranks, base64.b64encode(introduction).decode()))
+    async with _start_fake_engine(directory, INCARNATION, args) as (engine, input_address, output_address):
+        ready_response = base64.b64encode(await asyncio.to_thread(engine.receive, START_TIMEOUT_S)).decode()
+        ranks = {INCARNATION + rank: rank for rank in range(args.ranks)}
+        membership = Membership(1, True, True, "", ranks, dict.fromkeys(ranks, ready_response))
 
         async def supervise(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             writer.write(encode(membership))
-            with contextlib.suppress(asyncio.CancelledError):  # when the measurement is over
+            with contextlib.suppress(asyncio.CancelledError):  # at the end of the measurement
                 while await reader.readline():
-                    pass  # it says every half a second how it is
+                    pass  # discard its status messages
             writer.close()
 
-        async def tell_no_metrics(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        async def serve_empty_metrics(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with contextlib.suppress(asyncio.IncompleteReadError, asyncio.CancelledError), contextlib.closing(writer):
                 while await reader.readuntil(b"\r\n\r\n"):
                     writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
 
-        control, routes = home / "control.sock", home / "http.sock"
+        control, routes = directory / "control.sock", directory / "http.sock"
         listener = bind_listener("127.0.0.1", 0)
         process = ZygoteProcess([listener])
         try:
             async with (
                 await asyncio.start_unix_server(supervise, control),
-                await asyncio.start_unix_server(tell_no_metrics, routes),
+                await asyncio.start_unix_server(serve_empty_metrics, routes),
             ):
                 zygote = ZygoteClient(process.handle)
-                await zygote.connect(ended.set)
+                await zygote.connect(exited.set)
                 await zygote.call(make_configure_request(settings), ModelInfo)
-                order = ForkFrontend(
+                request = ForkFrontend(
                     control_socket=str(control),
                     http_socket=str(routes),
                     listen_fds=(listener.fileno(),),
@@ -250,10 +231,10 @@ async def start_daemon_frontend(home: Path, log: Path, options: argparse.Namespa
                     input_address=input_address,
                     output_address=output_address,
                 )
-                child = await zygote.fork(order, lambda _: ended.set())
+                child = await zygote.fork(request, lambda _: exited.set())
                 engine.pipe.send(child.pid)
-                server = Server(f"http://127.0.0.1:{listener.getsockname()[1]}", setting.served_name, process.pid)
-                await _wait_until_ready(server, None, ended.is_set)
+                server = RunningServer(f"http://127.0.0.1:{listener.getsockname()[1]}", served_name, process.pid)
+                await _wait_until_ready(server, None, exited.is_set)
                 yield server
                 child.close()
                 zygote.stop()
@@ -262,63 +243,50 @@ async def start_daemon_frontend(home: Path, log: Path, options: argparse.Namespa
             listener.close()
 
 
-async def _wait_until_ready(server: Server, log: Path | None, has_exited: Any) -> None:
-    """Raises StartError."""
-    async with asyncio.timeout(START_TIMEOUT_S), http_client(server.url) as asking:
-        while True:
-            if has_exited():
-                raise StartError("a front end has ended" + ("" if log is None else f"; its log:\n{tail_log(log)}"))
+async def _wait_until_ready(server: RunningServer, log: Path | None, has_exited: Callable[[], bool]) -> None:
+    async with asyncio.timeout(START_TIMEOUT_S), http_client(server.url) as client:
+        while not has_exited():
             with contextlib.suppress(httpx.HTTPError):
-                answer = await asking.get("/v1/models")
-                if answer.status_code == 200:
-                    server.max_model_len = int(answer.json()["data"][0]["max_model_len"])
+                response = await client.get("/v1/models")
+                if response.status_code == 200:
+                    server.max_model_len = int(response.json()["data"][0]["max_model_len"])
                     return
             await asyncio.sleep(POLL_INTERVAL_S)
+    raise StartError("a front end exited during startup" + (f". Its log ends with:\n{tail_log(log)}" if log else ""))
 
 
-async def measure(report: FrontendReport, options: argparse.Namespace) -> None:
-    logs = options.logs or Path(tempfile.mkdtemp(prefix="elastic-front-end-"))
-    logs.mkdir(parents=True, exist_ok=True)
-    load = LoadLevel(options.prompt, options.clients)
-    async with contextlib.AsyncExitStack() as lives:
+async def measure(report: FrontendReport, args: argparse.Namespace) -> None:
+    load, vocab_size = LoadLevel(args.prompt, args.clients), read_vocab_size(args.model)
+    starters = {"stock": start_stock_frontend} if args.ranks == 1 else {}
+    async with contextlib.AsyncExitStack() as stack:
         servers = {}
-        for side, start in (
-            {"stock": start_stock_frontend, "ours": start_daemon_frontend}
-            if options.ranks == 1
-            else {"ours": start_daemon_frontend}
-        ).items():
-            home = Path(lives.enter_context(tempfile.TemporaryDirectory(prefix="elastic-")))
-            servers[side] = await lives.enter_async_context(start(home, logs / f"{side}.log", options))
-            log_progress(f"{side}: the front end answers")
-        for _ in range(options.rounds):
-            for tokens in options.tokens:
-                ids = read_vocab_size(options.model)
-                loaded = (measure_load(load, server, tokens, options.seconds, ids) for server in servers.values())
-                for side, figures in zip(servers, await asyncio.gather(*loaded), strict=True):
-                    shares = figures.max_process_cpu, figures.total_cpu, _frontend_cpu(figures.processors)
-                    busiest, all_, own = (share / figures.tokens_per_s * 1e6 for share in shares)
-                    cost = CpuCost(side, tokens, busiest, figures.tokens_per_s, all_, own)
-                    report.costs.append(cost)
-                    log_progress(str(cost))
+        for side, start in (starters | {"ours": start_daemon_frontend}).items():
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="elastic-")))
+            servers[side] = await stack.enter_async_context(start(directory, args))
+            log_progress(f"{side}: the front end is ready")
+        for tokens in [*args.tokens] * args.rounds:
+            runs = (measure_load(load, server, tokens, args.seconds, vocab_size) for server in servers.values())
+            for side, result in zip(servers, await asyncio.gather(*runs), strict=True):
+                cores = result.max_process_cpu, result.total_cpu, _frontend_cpu(result.processors)
+                busiest, total, own = (value / result.tokens_per_s * 1e6 for value in cores)
+                report.costs.append(CpuCost(side, tokens, busiest, result.tokens_per_s, total, own))
+                log_progress(str(report.costs[-1]))
         report.scrape = await _measure_scrape(servers["ours"])
 
 
-async def _measure_scrape(server: Server) -> ScrapeCost:
-    async with http_client(server.url) as asking:
-        await asking.get("/metrics")  # the first one learns the names
+async def _measure_scrape(server: RunningServer) -> ScrapeCost:
+    async with http_client(server.url) as client:
+        await client.get("/metrics")  # warm-up: the first scrape discovers the metric names
         before = cpu_times_by_title(server.pid)
-        answers = [(await asking.get("/metrics")).raise_for_status() for _ in range(SCRAPES)]
-        spent = {name: 1e3 * (now - before[name]) / SCRAPES for name, now in cpu_times_by_title(server.pid).items()}
-    return ScrapeCost(answers[-1].text.count("\n"), sum(spent.values()), _frontend_cpu(spent))
+        responses = [(await client.get("/metrics")).raise_for_status() for _ in range(SCRAPES)]
+        cpu_ms = {name: 1e3 * (now - before[name]) / SCRAPES for name, now in cpu_times_by_title(server.pid).items()}
+    return ScrapeCost(responses[-1].text.count("\n"), sum(cpu_ms.values()), _frontend_cpu(cpu_ms))
 
 
 def _frontend_cpu(by_title: Mapping[str, float]) -> float:
-    return sum(share for title, share in by_title.items() if title.endswith("front end"))
+    return sum(value for title, value in by_title.items() if title.endswith("front end"))
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    chosen = make_parser().parse_args(arguments)
-    if chosen.model is not None:
-        chosen.model = os.path.abspath(chosen.model)
-    report = FrontendReport()
-    return run_benchmark(report, measure(report, chosen), chosen.json)
+def main(argv: Sequence[str] | None = None) -> int:
+    args, report = make_parser().parse_args(argv), FrontendReport()
+    return run_benchmark(report, measure(report, args), args.json)

@@ -1,8 +1,7 @@
-"""An engine core without a model, for measurements of what stands before one: it speaks vLLM's protocol over ZMQ.
+"""An engine core without a model that speaks vLLM's ZMQ protocol and gives each request a random token per step.
 
-Every request that it has gets a random token in each step, up to as many as it asked for. A front end that is behind
-hands on several tokens of a request at once, which is less work for each. So a given number of steps follow each other
-at once, and the next ones begin when the front end rests: it is as far behind on any machine, whatever else that does.
+A front end that lags behind sends several tokens of a request in one chunk, which is cheaper per token. To make that
+lag the same on every machine, the engine runs a fixed burst of steps and then waits until the front end is idle.
 """
 
 from __future__ import annotations
@@ -21,35 +20,27 @@ from bench.steady.clients import FIRST_TOKEN_ID
 from elastic_daemon.wire.engine_ids import encode_zmq_identity
 
 MAX_MODEL_LEN = 2048
-"""Tokens of a prompt and its completion together."""
-
 POLL_INTERVAL_S = 0.001
 IDLE_POLLS = 3
-"""So often in a row a process is seen waiting before it counts as at rest."""
-
+"""A process counts as idle after this many consecutive polls in which it slept."""
 TOKEN_POOL_SIZE = 4096
-"""So many random tokens are drawn beforehand."""
 
 
 @dataclass(frozen=True)
 class FakeEngineConfig:
-    """`incarnation`: how the front end knows the engine. `steps`: that follow each other at once. `vocabulary`: tokens
-    have ids below this. `ranks`: so many engines, with the incarnations from this one on, which step together."""
-
     input_address: str
     output_address: str
-    incarnation: int
+    incarnation: int  # of the first engine; the others count up from it
     steps_per_burst: int
     vocab_size: int
-    ranks: int = 1
+    ranks: int = 1  # the number of engines, which step together
 
 
 def run_fake_engines(pipe: Connection, _: Any, config: FakeEngineConfig) -> None:
-    """Sends what the engine has to say of itself, is sent the pid of the front end, and serves until it is killed."""
+    """Send the ready response through `pipe`, receive the front end's pid from it, and serve until killed."""
     context, poller = zmq.Context(), zmq.Poller()
-    engines = [
-        _FakeEngine(replace(config, incarnation=config.incarnation + rank), context) for rank in range(config.ranks)
-    ]
+    incarnations = range(config.incarnation, config.incarnation + config.ranks)
+    engines = [_FakeEngine(replace(config, incarnation=incarnation), context) for incarnation in incarnations]
     pipe.send(engines[0].ready_response)
     by_input = {engine.input: engine for engine in engines}
     for engine in engines:
@@ -57,8 +48,8 @@ def run_fake_engines(pipe: Connection, _: Any, config: FakeEngineConfig) -> None
         poller.register(engine.input, zmq.POLLIN)
     front_end: _IdleDetector | None = None
     while True:
-        while asked := poller.poll(0 if any(engine.has_requests for engine in engines) else None):
-            for socket, _events in asked:
+        while readable := poller.poll(0 if any(engine.has_requests for engine in engines) else None):
+            for socket, _events in readable:
                 by_input[socket].on_message(socket.recv_multipart())
         front_end = front_end or _IdleDetector(pipe.recv())
         front_end.wait()
@@ -68,25 +59,23 @@ def run_fake_engines(pipe: Connection, _: Any, config: FakeEngineConfig) -> None
 
 
 class _IdleDetector:
-    """Tells when a process has done all that there was to do."""
-
     def __init__(self, pid: int) -> None:
         self._status = Path(f"/proc/{pid}/task/{pid}/status")
 
     def _read_state(self) -> tuple[bool, int]:
-        """Whether its main thread waits, and how often it has begun to."""
+        """Return whether the main thread is sleeping, and its number of voluntary context switches."""
         text = self._status.read_text()
-        waits = text.partition("\nState:\t")[2][0] == "S"
-        return waits, int(text.partition("\nvoluntary_ctxt_switches:\t")[2].partition("\n")[0])
+        sleeping = text.partition("\nState:\t")[2][0] == "S"
+        return sleeping, int(text.partition("\nvoluntary_ctxt_switches:\t")[2].partition("\n")[0])
 
     def wait(self) -> None:
-        """It has been woken since the last call, and waits for longer than a moment."""
-        last, quiet = self._read_state(), 0
-        while quiet < IDLE_POLLS:
+        """Block until the main thread has slept through `IDLE_POLLS` polls."""
+        previous, idle_polls = self._read_state(), 0
+        while idle_polls < IDLE_POLLS:
             time.sleep(POLL_INTERVAL_S)
-            now = self._read_state()
-            quiet = quiet + 1 if now == last and now[0] else 0
-            last = now
+            state = self._read_state()
+            idle_polls = idle_polls + 1 if state == previous and state[0] else 0
+            previous = state
 
 
 class _FakeEngine:
@@ -95,19 +84,16 @@ class _FakeEngine:
         from vllm.v1.serial_utils import MsgpackDecoder, MsgpackEncoder
 
         self._config = config
-        self._encoder, self._request_decoder, self._generic_decoder = (
-            MsgpackEncoder(),
-            MsgpackDecoder(EngineCoreRequest),
-            MsgpackDecoder(),
-        )
+        self._encoder = MsgpackEncoder()
+        self._request_decoder, self._generic_decoder = MsgpackDecoder(EngineCoreRequest), MsgpackDecoder()
         self.input, self._output = context.socket(zmq.DEALER), context.socket(zmq.PUSH)
         self.input.identity = encode_zmq_identity(config.incarnation)
         for socket in (self.input, self._output):
             socket.set_hwm(0)
-        self._tokens_left: dict[str, int] = {}  # tokens, of each request
-        self._prompt_lengths: dict[str, int] = {}  # tokens, of each that has got none yet
-        chosen = random.Random(config.incarnation)
-        self._tokens = [[chosen.randrange(FIRST_TOKEN_ID, config.vocab_size)] for _ in range(TOKEN_POOL_SIZE)]
+        self._tokens_left: dict[str, int] = {}
+        self._prompt_lengths: dict[str, int] = {}  # of requests that have no token yet
+        rng = random.Random(config.incarnation)
+        self._tokens = [[rng.randrange(FIRST_TOKEN_ID, config.vocab_size)] for _ in range(TOKEN_POOL_SIZE)]
         ready = EngineCoreReadyResponse(
             max_model_len=MAX_MODEL_LEN,
             num_gpu_blocks=1 << 20,
@@ -157,13 +143,12 @@ class _FakeEngine:
                 self._send(EngineCoreOutputs(utility_output=UtilityOutput(call_id, result=result)))
 
     def step(self) -> None:
-        """One token for each request."""
         from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, FinishReason
         from vllm.v1.metrics.stats import SchedulerStats
 
-        outputs, at = [], random.randrange(TOKEN_POOL_SIZE)
-        for number, (request_id, left) in enumerate(self._tokens_left.items()):
-            output = EngineCoreOutput(request_id, self._tokens[(at + number) % TOKEN_POOL_SIZE])
+        outputs = []
+        for index, (request_id, left) in enumerate(self._tokens_left.items(), random.randrange(TOKEN_POOL_SIZE)):
+            output = EngineCoreOutput(request_id, self._tokens[index % TOKEN_POOL_SIZE])
             if left == 1:
                 output.finish_reason = FinishReason.LENGTH
             if self._prompt_lengths and request_id in self._prompt_lengths:
@@ -173,14 +158,13 @@ class _FakeEngine:
         stats = SchedulerStats(num_running_reqs=len(self._tokens_left), kv_cache_usage=0.5)
         self._send(EngineCoreOutputs(outputs=outputs, scheduler_stats=stats, weight_version="default"))
 
-    def _add_prefill_stats(self, output: Any, prompt: int) -> None:
-        """What comes with a first token alone."""
+    def _add_prefill_stats(self, output: Any, prompt_tokens: int) -> None:
         from vllm.v1.engine import EngineCoreEvent, EngineCoreEventType
         from vllm.v1.metrics.stats import PrefillStats
 
         kinds = EngineCoreEventType.QUEUED, EngineCoreEventType.SCHEDULED
         output.events = [EngineCoreEvent.new_event(kind) for kind in kinds]
-        output.prefill_stats = PrefillStats(num_prompt_tokens=prompt, num_computed_tokens=prompt)
+        output.prefill_stats = PrefillStats(num_prompt_tokens=prompt_tokens, num_computed_tokens=prompt_tokens)
 
     def _send(self, outputs: Any) -> None:
         outputs.engine_index = self._config.incarnation

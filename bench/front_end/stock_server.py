@@ -1,6 +1,6 @@
-"""The front end of stock vLLM alone, as vLLM starts it where several share the engines: others start those.
+"""Runs stock vLLM's API server without engines, as vLLM does when several API servers share them.
 
-`python -m bench.front_end.stock_server INPUT OUTPUT FLAGS` meets them at these two addresses.
+`python -m bench.front_end.stock_server INPUT OUTPUT FLAGS` expects the engines at these two ZMQ addresses.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ def main() -> None:
     from elastic_daemon.vllm_compat.by_version import VLLM
 
     input_address, output_address, *flags = sys.argv[1:]
-    arguments = VLLM.make_arg_parser(FlexibleArgumentParser()).parse_args(flags)
-    VLLM.validate_parsed_serve_args(arguments)
-    listen_address, listener = setup_server(arguments, reuse_port=False)
+    args = VLLM.make_arg_parser(FlexibleArgumentParser()).parse_args(flags)
+    VLLM.validate_parsed_serve_args(args)
+    listen_address, listener = setup_server(args, reuse_port=False)
     engines = {"input_address": input_address, "output_address": output_address}
-    uvloop.run(run_server_worker(listen_address, listener, arguments, client_config=engines))
+    uvloop.run(run_server_worker(listen_address, listener, args, client_config=engines))
 
 
 if __name__ == "__main__":

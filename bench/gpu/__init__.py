@@ -1,1 +1,1 @@
-"""The parts of `bench.gpu_drill`."""
+"""GPU microbenchmarks, and generators of test checkpoints."""

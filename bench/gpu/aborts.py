@@ -1,15 +1,13 @@
-"""What the end of a broken NCCL group costs those who survive it, by what they do meanwhile.
+"""Measure how long survivors pause after an NCCL group breaks, with two abort policies.
 
-    python -m bench.gpu.aborts [--members 4] [--trials 5] [--per-gpu 4] [--json FILE] [--device cpu]
+Processes compute in lockstep like MoE layers: an all-gather, a matrix product and an all-to-all. One is killed; the
+others abort, form a new group and continue. The policies alternate:
 
-Processes compute in lockstep, as layers of experts do: an all-gather, a product, an all-to-all. One is killed; the
-others abort, make a group without it and go on. Policies, in turn:
+    beside  form the next group immediately, while the abort continues in its thread, as the daemon does
+    after   wait for the abort first
 
-    beside  the next group is made at once, while the abort goes on in its thread, as the daemon does
-    after   the abort is waited for first
-
-`wait` is what a client would have waited: the longest time without a step, from just before the kill to the end. No
-vLLM, no daemon. --device cpu tries the script itself, over sockets, and says nothing about NCCL.
+`wait` is the pause that a client would see: the longest time between two steps. Neither vLLM nor the daemon is
+involved. --device cpu only tests this script, over sockets.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ from rich.console import Console
 from torch.distributed import PrefixStore, Store, TCPStore
 
 from bench.lib.child_process import ChildProcess, spawn_child
-from bench.lib.cli import log_progress, make_base_parser, positive_int, write_json
+from bench.lib.cli import add_count, log_progress, make_base_parser, write_json
 from bench.lib.report import percentile_table
 from elastic_daemon.errors import PeerLost
 from elastic_daemon.process.launcher import CHILD_ENV_DEFAULTS
@@ -43,14 +41,13 @@ from elastic_daemon.rank.distributed.interruptible import always_false
 POLICIES = ("beside", "after")
 LAYERS, ROWS, WIDTH = 8, 8, 256
 STEPS = 40
-"""After the new group has met. Four processes that share a GPU take 0.1 s for each; an abort has ended long before."""
+"""Steps in the new group. Each takes 0.1 s with four processes on one GPU, so they outlast the abort."""
 WARMUP_S = 1.0
 ABORT_TIMEOUT_S, REPLY_TIMEOUT_S = 5.0, 60.0
 
 
 class StepGroup:
-    """Members who compute the layers of a step together. `connections`: theirs; `ended`: whether the abort of these is
-    over within so many seconds."""
+    """One member's view of a group that computes steps together. `wait_aborted` takes a timeout in seconds."""
 
     def __init__(
         self,
@@ -69,7 +66,7 @@ class StepGroup:
         self._tokens = torch.rand(ROWS, WIDTH, device=device)
 
     def step(self) -> None:
-        """Raises PeerLost."""
+        """Compute one step. Raise PeerLost if the group is aborted."""
         tokens, splits = self._tokens, [ROWS] * self._members
         for _ in range(LAYERS):
             gathered = tokens.new_zeros(self._members * ROWS, WIDTH)
@@ -84,7 +81,7 @@ class StepGroup:
 def make_nccl_group(
     store: Store, prefix: str, position: int, members: int, is_aborted: Callable[[], bool]
 ) -> StepGroup:
-    from elastic_daemon.rank.distributed.nccl import NcclProcessGroup  # torch for CPUs has none
+    from elastic_daemon.rank.distributed.nccl import NcclProcessGroup  # CPU builds of torch have no NCCL
 
     device = torch.device("cuda", 0)
     group = NcclProcessGroup(PrefixStore(prefix, store), position, members, device, is_aborted)
@@ -100,17 +97,14 @@ def make_host_group(
 
 @dataclass(frozen=True)
 class SurvivorTimes:
-    """Of one survivor, in seconds since it was told: until its kernels had ended, and its abort was over. `wait`: the
-    longest time without a step."""
-
-    freed: float
-    ended: float
-    wait: float
+    freed: float  # from the abort signal until the survivor's kernels have stopped
+    ended: float  # from the abort signal until the abort has completed
+    wait: float  # the longest time between two steps
 
 
 def run_member(pipe: Connection, abort_event: Any, port: int, device: str) -> None:
-    """A process of the group. Says when it is ready, has met, and has survived."""
-    make = make_nccl_group if device == "cuda" else make_host_group
+    """Send "ready". Then, for each trial, send "connected" and, if this process survives, its SurvivorTimes."""
+    make_group = make_nccl_group if device == "cuda" else make_host_group
     if device == "cuda":
         from elastic_daemon.rank.distributed.nccl import REQUIRED_NCCL_ENV
 
@@ -118,117 +112,113 @@ def run_member(pipe: Connection, abort_event: Any, port: int, device: str) -> No
         torch.ones(1, device="cuda")
     store = TCPStore("127.0.0.1", port, is_master=False, timeout=timedelta(seconds=30))
     pipe.send("ready")
-    while (order := pipe.recv()) is not None:
-        prefix, position, members, after, policy = order
-        group = make(store, prefix, position, members, abort_event.is_set)
-        pipe.send("met")
-        pipe.send(run_through_abort(group, abort_event, policy, partial(make, store, after), pipe))
+    while True:
+        trial, position, members, policy = pipe.recv()
+        group = make_group(store, f"{trial}", position, members, abort_event.is_set)
+        pipe.send("connected")
+        pipe.send(run_through_abort(group, abort_event, policy, partial(make_group, store, f"{trial}/after"), pipe))
 
 
 def run_through_abort(
     group: StepGroup, abort_event: Any, policy: str, connect: Callable[..., StepGroup], pipe: Connection
 ) -> SurvivorTimes:
-    """Steps until the group is void, and then those of the next one. Other threads abort and watch. `orders`: tells the
-    place in the next group, and how many it has."""
-    at = {"step": time.monotonic()}
+    """Step until `group` is aborted, then step in the next group, whose position and size arrive through `pipe`."""
+    times = {"step": time.monotonic()}
 
     def abort() -> None:
         abort_event.wait()
-        at["told"] = time.monotonic()
+        times["signaled"] = time.monotonic()
         group.abort()
 
     def watch() -> None:
         group.wait_aborted(ABORT_TIMEOUT_S)
-        at["ended"] = time.monotonic()
+        times["ended"] = time.monotonic()
 
-    aborter, watcher = (threading.Thread(target=work, daemon=True) for work in (abort, watch))
+    aborter, watcher = (threading.Thread(target=target, daemon=True) for target in (abort, watch))
     aborter.start()
     with contextlib.suppress(PeerLost):
         while True:
             group.step()
-            at["step"] = time.monotonic()
-    at["freed"] = time.monotonic()
+            times["step"] = time.monotonic()
+    times["freed"] = time.monotonic()
     aborter.join()
     watcher.start()
     if policy == "after":
         watcher.join()
     group.close()
-    following, times = connect(*pipe.recv(), always_false), [at["step"]]
+    next_group, step_times = connect(*pipe.recv(), always_false), [times["step"]]
     for _ in range(STEPS):
-        following.step()
-        times.append(time.monotonic())
+        next_group.step()
+        step_times.append(time.monotonic())
     watcher.join()
-    following.abort()
-    following.close()
-    following.wait_aborted(ABORT_TIMEOUT_S)
-    wait = max(later - earlier for earlier, later in itertools.pairwise(times))
-    return SurvivorTimes(at["freed"] - at["told"], at["ended"] - at["told"], wait)
+    next_group.abort()
+    next_group.close()
+    next_group.wait_aborted(ABORT_TIMEOUT_S)
+    wait = max(later - earlier for earlier, later in itertools.pairwise(step_times))
+    return SurvivorTimes(times["freed"] - times["signaled"], times["ended"] - times["signaled"], wait)
 
 
-def start_member(gpu: int, port: int, options: argparse.Namespace) -> ChildProcess:
-    os.environ["CUDA_VISIBLE_DEVICES"] = str(gpu)  # for the one that is spawned now
-    return spawn_child(run_member, port, options.device)
+def start_member(gpu: int, port: int, device: str) -> ChildProcess:
+    os.environ["CUDA_VISIBLE_DEVICES"] = str(gpu)  # inherited by the child
+    return spawn_child(run_member, port, device)
 
 
-def run_trial(number: int, policy: str, survivors: list[ChildProcess], victim: ChildProcess) -> list[SurvivorTimes]:
-    """The victim is the last but one of the group, so that a survivor changes its position."""
-    group = [*survivors[:-1], victim, survivors[-1]]
-    for position, one in enumerate(group):
-        one.pipe.send((f"{number}", position, len(group), f"{number}/after", policy))
-    for one in group:
-        assert one.receive(REPLY_TIMEOUT_S) == "met"
+def run_trial(trial: int, policy: str, survivors: list[ChildProcess], victim: ChildProcess) -> list[SurvivorTimes]:
+    group = [*survivors[:-1], victim, survivors[-1]]  # so that one survivor changes its position
+    for position, member in enumerate(group):
+        member.pipe.send((trial, position, len(group), policy))
+    for member in group:
+        assert member.receive(REPLY_TIMEOUT_S) == "connected"
     time.sleep(WARMUP_S)
     victim.kill()
-    for one in survivors:
-        one.stop_event.set()
-    for position, one in enumerate(survivors):
-        one.pipe.send((position, len(survivors)))
-    survived = [one.receive(REPLY_TIMEOUT_S) for one in survivors]
-    for one in survivors:
-        one.stop_event.clear()
-    return survived
+    for member in survivors:
+        member.stop_event.set()
+    for position, member in enumerate(survivors):
+        member.pipe.send((position, len(survivors)))
+    results = [member.receive(REPLY_TIMEOUT_S) for member in survivors]
+    for member in survivors:
+        member.stop_event.clear()
+    return results
 
 
-def measure(options: argparse.Namespace) -> dict[str, list[SurvivorTimes]]:
+def measure(args: argparse.Namespace) -> dict[str, list[SurvivorTimes]]:
     os.environ.update({**CHILD_ENV_DEFAULTS, "NCCL_MULTI_RANK_GPU_ENABLE": "1"})
     store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
-    gpus = [number // options.per_gpu for number in range(options.members)]
-    processes = [start_member(gpu, store.port, options) for gpu in gpus]
-    victim_gpu = gpus[-2]
-    found: dict[str, list[SurvivorTimes]] = {policy: [] for policy in POLICIES}
+    gpus = [index // args.per_gpu for index in range(args.members)]
+    processes = [start_member(gpu, store.port, args.device) for gpu in gpus]
+    results: dict[str, list[SurvivorTimes]] = {policy: [] for policy in POLICIES}
     try:
-        for one in processes:
-            one.receive(REPLY_TIMEOUT_S)
+        for process in processes:
+            process.receive(REPLY_TIMEOUT_S)
         survivors, victim = [*processes[:-2], processes[-1]], processes[-2]
-        for number, policy in enumerate(POLICIES * options.trials):
-            processes.append(start_member(victim_gpu, store.port, options))
-            processes[-1].receive(REPLY_TIMEOUT_S)  # the next victim, before this one: a start would disturb the others
-            of_trial = run_trial(number, policy, survivors, victim)
-            found[policy] += of_trial
-            log_progress(f"{policy}: {max(one.wait for one in of_trial):.3f} s without a step")
+        for trial, policy in enumerate(POLICIES * args.trials):
+            processes.append(start_member(gpus[-2], store.port, args.device))
+            processes[-1].receive(REPLY_TIMEOUT_S)  # start the next victim now, so that it does not disturb a trial
+            results[policy] += (times := run_trial(trial, policy, survivors, victim))
+            log_progress(f"{policy}: {max(survivor.wait for survivor in times):.3f} s without a step")
             victim = processes[-1]
     finally:
-        for one in processes:
-            one.kill()
-    return found
+        for process in processes:
+            process.kill()
+    return results
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def main(argv: Sequence[str] | None = None) -> int:
     parser = make_base_parser("gpu.aborts", __doc__)
-    parser.add_argument("--members", type=positive_int, default=4, help="3 at least (default: 4)")
-    parser.add_argument("--per-gpu", type=positive_int, default=4, help="that share a GPU (default: 4)")
-    parser.add_argument("--trials", type=positive_int, default=5, help="of each policy (default: 5)")
-    parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda")
-    options = parser.parse_args(arguments)
-    if options.members < 3:
-        parser.error("--members: a group of two has no survivors who could meet")
-    if options.device == "cuda" and not torch.cuda.is_available():
-        parser.error("no CUDA device; --device cpu tries the script itself")
-    found = measure(options)
-    for policy, survived in found.items():
-        rows = {name: [getattr(one, name) for one in survived] for name in SurvivorTimes.__dataclass_fields__}
-        Console().print(percentile_table(f"{policy}: since a survivor was told", rows))
-    write_json(options.json, {policy: [asdict(one) for one in survived] for policy, survived in found.items()})
+    add_count(parser, "--members", 4, "group size, at least 3")
+    add_count(parser, "--per-gpu", 4, "members that share a GPU")
+    add_count(parser, "--trials", 5, "trials per policy")
+    parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda", help="default: %(default)s")
+    args = parser.parse_args(argv)
+    if args.members < 3:
+        parser.error("--members must be at least 3, so that the survivors can form a group")
+    if args.device == "cuda" and not torch.cuda.is_available():
+        parser.error("no CUDA device found; use --device cpu to test the script itself")
+    results = {policy: list(map(asdict, times)) for policy, times in measure(args).items()}
+    for policy, survivors in results.items():
+        rows = {name: [survivor[name] for survivor in survivors] for name in survivors[0]}
+        Console().print(percentile_table(f"{policy}: since the abort signal", rows))
+    write_json(args.json, results)
     return 0
 
 

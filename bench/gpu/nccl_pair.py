@@ -1,4 +1,4 @@
-"""Two processes that measure something over NCCL, in the environment of ranks."""
+"""Starts two processes for an NCCL measurement, with the same environment as ranks."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from elastic_daemon.process.launcher import CHILD_ENV_DEFAULTS
 
 
 @contextlib.contextmanager
-def start_nccl_pair(target: Callable[..., None], *arguments: Any) -> Iterator[list[child_process.ChildProcess]]:
-    """Each runs `body(orders, void, store, position, *arguments)` meanwhile. `store`: the file where they meet."""
+def start_nccl_pair(target: Callable[..., None], *args: Any) -> Iterator[list[child_process.ChildProcess]]:
+    """Run `target(pipe, stop_event, store_path, position, *args)` in both processes, and kill them on exit."""
     for name, value in {**CHILD_ENV_DEFAULTS, **GPU_ENVIRONMENT}.items():
         os.environ.setdefault(name, value)
     with tempfile.TemporaryDirectory() as directory:
-        peers = [child_process.spawn_child(target, f"{directory}/store", position, *arguments) for position in range(2)]
+        peers = [child_process.spawn_child(target, f"{directory}/store", position, *args) for position in range(2)]
         try:
             yield peers
         finally:

@@ -1,8 +1,8 @@
-"""What the paths can do by which experts reach a GPU, to hold the figures of `bench.gpu_drill` against.
+"""Measure the raw bandwidth of each path by which experts reach a GPU, as a baseline for `bench.gpu_drill`.
 
-Bytes alone move, unchecked and in no layout. Files are read by all processors into pinned memory, from which the device
-takes them meanwhile: those of a checkpoint, and others in memory, as copies of experts are. Two peers exchange theirs
-over NCCL, with a GPU each if there are two. The best pass counts, so that a checkpoint is in the page cache.
+Only bytes are moved, without checksums or layout changes. All cores read files into pinned memory while the device
+copies from it: the files of a checkpoint, and files in /dev/shm, where expert copies live. Two peers exchange bytes
+over NCCL, on separate GPUs if there are two. The best pass counts, so the checkpoint is read from the page cache.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ PEER_TIMEOUT_S = 120.0
 def measure_gb_per_s(size: int, transfer: Callable[[], object]) -> float:
     import torch
 
-    taken = []
+    times = []
     for _ in range(PASSES):
         torch.cuda.synchronize()
         started = time.perf_counter()
         transfer()
         torch.cuda.synchronize()
-        taken.append(time.perf_counter() - started)
-    return round(size / min(taken) / 1e9, 1)
+        times.append(time.perf_counter() - started)
+    return round(size / min(times) / 1e9, 1)
 
 
 def pinned_bandwidth() -> float:
@@ -50,64 +50,62 @@ def pinned_bandwidth() -> float:
 def file_bandwidth(paths: Sequence[Path]) -> float:
     import torch
 
-    pieces = [(path, number * CHUNK_BYTES) for path in paths for number in range(path.stat().st_size // CHUNK_BYTES)][
-        :NUM_CHUNKS
-    ]
-    lanes = len(os.sched_getaffinity(0))
-    pinned = torch.zeros((lanes, CHUNK_BYTES), dtype=torch.uint8, pin_memory=True)
-    there, streams = pinned.cuda(), [torch.cuda.Stream() for _ in range(lanes)]
+    chunks = [(path, index * CHUNK_BYTES) for path in paths for index in range(path.stat().st_size // CHUNK_BYTES)]
+    chunks, threads = chunks[:NUM_CHUNKS], len(os.sched_getaffinity(0))
+    pinned = torch.zeros((threads, CHUNK_BYTES), dtype=torch.uint8, pin_memory=True)
+    on_device, streams = pinned.cuda(), [torch.cuda.Stream() for _ in range(threads)]
 
-    def bring(lane: int) -> None:
-        with torch.cuda.stream(streams[lane]):
-            for path, offset in pieces[lane::lanes]:
+    def upload(thread: int) -> None:
+        with torch.cuda.stream(streams[thread]):
+            for path, offset in chunks[thread::threads]:
                 with path.open("rb", buffering=0) as file:
-                    os.preadv(file.fileno(), [memoryview(pinned[lane].numpy())], offset)
-                there[lane].copy_(pinned[lane], non_blocking=True)
+                    os.preadv(file.fileno(), [memoryview(pinned[thread].numpy())], offset)
+                on_device[thread].copy_(pinned[thread], non_blocking=True)
 
-    with ThreadPoolExecutor(lanes) as threads:
-        return measure_gb_per_s(len(pieces) * CHUNK_BYTES, lambda: list(threads.map(bring, range(lanes))))
+    with ThreadPoolExecutor(threads) as pool:
+        return measure_gb_per_s(len(chunks) * CHUNK_BYTES, lambda: list(pool.map(upload, range(threads))))
 
 
 def run_peer(pipe: Connection, _: Any, store: str, position: int) -> None:
     import torch
 
-    from elastic_daemon.rank.distributed.nccl import NcclProcessGroup  # builds of torch for CPUs have no NCCL
+    from elastic_daemon.rank.distributed.nccl import NcclProcessGroup  # CPU builds of torch have no NCCL
 
-    os.environ.pop("NCCL_MAX_P2P_NCHANNELS", None)  # what the path can do, not what ranks take of it
+    os.environ.pop("NCCL_MAX_P2P_NCHANNELS", None)  # measure without the limit that ranks have
     device = torch.device("cuda", position % torch.cuda.device_count())
     torch.cuda.set_device(device)
     group = NcclProcessGroup(torch.distributed.FileStore(store), position, 2, device)
     sent, received = torch.zeros((2, TRANSFER_BYTES), dtype=torch.uint8, device=device)
     splits = [TRANSFER_BYTES * (member != position) for member in range(2)]
     pipe.send(measure_gb_per_s(TRANSFER_BYTES, lambda: group.alltoall_base(received, sent, splits, splits).wait()))
-    pipe.recv()  # the other one may still need this one
+    pipe.recv()  # stay alive until killed, because the peer may not have finished
 
 
 def peer_bandwidth() -> float:
-    """Of a GPU: one that has both peers takes in the bytes of both."""
+    """Return the GB/s that one GPU receives. A GPU that hosts both peers receives the bytes of both."""
     import torch
 
     with start_nccl_pair(run_peer) as peers:
-        each = min(float(peer.receive(PEER_TIMEOUT_S)) for peer in peers)
-    return each if torch.cuda.device_count() > 1 else 2 * each
+        per_peer = min(float(peer.receive(PEER_TIMEOUT_S)) for peer in peers)
+    return per_peer if torch.cuda.device_count() > 1 else 2 * per_peer
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = make_base_parser("gpu.paths", __doc__)
-    parser.add_argument("model", type=Path, metavar="DIR", help="a checkpoint of some gigabytes")
+    parser.add_argument("model", type=Path, metavar="DIR", help="a checkpoint of several gigabytes")
     return parser
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    chosen = make_parser().parse_args(arguments)
-    if not (checkpoint := [path for path in chosen.model.glob("*.safetensors") if path.stat().st_size >= CHUNK_BYTES]):
-        make_parser().error(f"{chosen.model} has no safetensors file of {CHUNK_BYTES >> 20} MiB or more")
-    import torch  # it takes seconds, which a wrong argument does not wait for
+def main(argv: Sequence[str] | None = None) -> int:
+    args = make_parser().parse_args(argv)
+    if not (checkpoint := [path for path in args.model.glob("*.safetensors") if path.stat().st_size >= CHUNK_BYTES]):
+        make_parser().error(f"{args.model} has no safetensors file of at least {CHUNK_BYTES >> 20} MiB")
+    import torch  # imported late, so that argument errors are fast
 
     if not torch.cuda.is_available():
-        make_parser().error("torch finds no GPU")
+        make_parser().error("no CUDA device found")
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory:
-        copies = [Path(directory, str(number)) for number in range(NUM_CHUNKS)]
+        copies = [Path(directory, str(index)) for index in range(NUM_CHUNKS)]
         for path in copies:
             path.write_bytes(bytes(CHUNK_BYTES))
         speeds = {
@@ -118,7 +116,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         }
     for source, speed in speeds.items():
         print(f"{source:14} {speed:7.1f} GB/s")
-    write_json(chosen.json, {"gb_per_s": speeds})
+    write_json(args.json, {"gb_per_s": speeds})
     return 0
 
 

@@ -1,0 +1,1 @@
+"""Fault injection drills on real GPUs."""

@@ -1,10 +1,11 @@
-"""Keeps the GPU of CUDA_VISIBLE_DEVICES busy, as a process that has lost its way onto it would.
+"""Keeps the visible GPU busy, like a stray process.
 
-Says a line once it does. Ends by itself after the seconds that it is given, or when whoever started it is gone.
+It prints a line once it is running, and exits after the given number of seconds or when its parent exits.
 """
 
 from __future__ import annotations
 
+import itertools
 import os
 import sys
 import time
@@ -12,26 +13,24 @@ import time
 import torch
 
 MATRIX_SIZE = 8192
-"""A product takes 1.5 ms on an H100, about a time slice: there is always one that waits for its turn."""
+"""One product takes 1.5 ms on an H100, about a time slice, so another one is always waiting."""
 
 IN_FLIGHT = 4
 
 
 def main() -> None:
-    until, parent = time.monotonic() + float(sys.argv[1]), os.getppid()
+    deadline, parent = time.monotonic() + float(sys.argv[1]), os.getppid()
     left, right = (torch.rand(MATRIX_SIZE, MATRIX_SIZE, dtype=torch.bfloat16, device="cuda") for _ in range(2))
     product = torch.empty_like(left)
     torch.mm(left, right, out=product)
     torch.cuda.synchronize()
     print("burning", flush=True)
-    done = [torch.cuda.Event() for _ in range(IN_FLIGHT)]
-    number = 0
-    while time.monotonic() < until and os.getppid() == parent:
-        event = done[number % IN_FLIGHT]
+    events = itertools.cycle([torch.cuda.Event() for _ in range(IN_FLIGHT)])
+    while time.monotonic() < deadline and os.getppid() == parent:
+        event = next(events)
         event.synchronize()
         torch.mm(left, right, out=product)
         event.record()
-        number += 1
 
 
 if __name__ == "__main__":

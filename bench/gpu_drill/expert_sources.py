@@ -1,5 +1,4 @@
-"""Parts `sources` and `peers`: how fast experts come from host memory, the checkpoint and peers, beside what each path
-can do."""
+"""The parts `sources` and `peers`: expert load speeds from host memory, the checkpoint and peers."""
 
 from __future__ import annotations
 
@@ -10,118 +9,101 @@ import sys
 import tempfile
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
 from bench.gpu_drill import scenarios
 from bench.gpu_drill.results import PartResult
-from bench.gpu_drill.session import DaemonSession
+from bench.gpu_drill.session import DaemonSession, DrillConfig
 from bench.lib.cli import log_progress
 from bench.lib.group_changes import ChangeKind
-from bench.lib.report import Threshold
+from bench.lib.report import at_least
 from elastic_daemon.errors import ElasticError
 
 MIN_BANDWIDTH_FRACTION = 0.7
-"""Of what a path can do."""
+"""The target, as a fraction of the raw bandwidth that `bench.gpu.paths` measures."""
 SOURCES = ("host", "checkpoint")
 
 
-async def run_sources(session: DaemonSession, findings: PartResult, trials: int) -> None:
-    """Each trial has two kills. Before the second one the copies in host memory are deleted. At the end a rank
-    leaves by order, and comes back: only then do peers hand over experts."""
-    setting = session.config
-    paths, earlier = await _prepare(session, findings)
-    async with scenarios.checked_load(session, findings) as deployment:
+async def run_sources(session: DaemonSession, result: PartResult, trials: int) -> None:
+    """Kill two ranks per trial, the second after deleting the host copies. Then scale, which moves experts to peers."""
+    config = session.config
+    bandwidths, new_moves = await _measure_bandwidths(config, result), session.follow_log("experts_respread")
+    async with scenarios.checked_load(session, result) as deployment:
         for rank, source in zip(scenarios.pick_victims(session, 2 * trials), SOURCES * trials, strict=True):
             await session.wait_for_host_copies()
             if source == "checkpoint":
                 session.delete_host_copies()
-            before = len(session.logged_events("experts_loaded"))
+            new_loads = session.follow_log("experts_loaded")
             trial = await scenarios.kill_rank(session, deployment, rank)
-            size, speed = aggregate_bandwidth(
-                session.logged_events("experts_loaded")[before:], source, setting.effective_ranks_per_gpu
-            )
-            findings.trials.append({**trial, "source": source, "bytes": size, "gb_per_s": speed})
+            size, speed = aggregate_bandwidth(new_loads(), source, config.effective_ranks_per_gpu)
+            result.trials.append({**trial, "source": source, "bytes": size, "gb_per_s": speed})
             log_progress(f"  rank {rank}: {size / 1e9:.2f} GB from {source} at {speed:.1f} GB/s")
-        await deployment.scale(ChangeKind.SCALE_DOWN, setting.ranks - 1)
-        await deployment.scale(ChangeKind.SCALE_UP, setting.ranks)
-    findings.summarize_timings()
+        await deployment.scale(ChangeKind.SCALE_DOWN, config.ranks - 1)
+        await deployment.scale(ChangeKind.SCALE_UP, config.ranks)
+    result.summarize_timings()
     for source in SOURCES:
-        kills = [trial for trial in findings.trials if trial["source"] == source]
-        speeds = findings.figures[f"GB/s of a GPU from {source}"] = [kill["gb_per_s"] for kill in kills]
-        findings.bars.append(
-            Threshold(f"bytes from {source} in each such kill", ">=", 1, min(kill["bytes"] for kill in kills))
-        )
-        if paths:
-            findings.bars.append(
-                Threshold(f"share of the path from {source}", ">=", MIN_BANDWIDTH_FRACTION, min(speeds) / paths[source])
-            )
-    _check_peer_bandwidth(session, findings, paths, earlier)
+        kills = [trial for trial in result.trials if trial["source"] == source]
+        speeds = result.figures[f"GB/s of a GPU from {source}"] = [kill["gb_per_s"] for kill in kills]
+        _add_targets(result, source, min(kill["bytes"] for kill in kills), min(speeds), bandwidths)
+    _check_peer_transfers(config, result, new_moves(), bandwidths)
 
 
-async def run_peers(session: DaemonSession, findings: PartResult, trials: int) -> None:
-    """Nobody is killed, so that it runs under MPS too."""
-    paths, earlier = await _prepare(session, findings)
-    await scenarios.run_scale(session, findings, trials)
-    _check_peer_bandwidth(session, findings, paths, earlier)
+async def run_peers(session: DaemonSession, result: PartResult, trials: int) -> None:
+    """Measure transfers between peers by scaling. No process is killed, so this also works under MPS."""
+    bandwidths, new_moves = await _measure_bandwidths(session.config, result), session.follow_log("experts_respread")
+    await scenarios.run_scale(session, result, trials)
+    _check_peer_transfers(session.config, result, new_moves(), bandwidths)
 
 
-async def _prepare(session: DaemonSession, findings: PartResult) -> tuple[dict[str, float], int]:
-    """What the paths can do, and how many moves between peers have been logged before."""
-    setting = session.config
-    paths = (
-        await _measure_path_bandwidths(setting.model) if setting.device == "cuda" and setting.model is not None else {}
-    )
-    findings.figures["GB/s of the paths"] = paths or "not measured without a GPU and --model"
-    return paths, len(session.logged_events("experts_respread"))
-
-
-def _check_peer_bandwidth(
-    session: DaemonSession, findings: PartResult, paths: Mapping[str, float], earlier: int
+def _check_peer_transfers(
+    config: DrillConfig, result: PartResult, moves: Sequence[Mapping[str, Any]], bandwidths: Mapping[str, float]
 ) -> None:
-    size, speed = largest_transfer(
-        session.logged_events("experts_respread")[earlier:], session.config.effective_ranks_per_gpu
-    )
-    findings.figures |= {"bytes of the largest move between peers": size, "GB/s of a GPU from peer": speed}
-    findings.bars.append(Threshold("bytes from peers", ">=", 1, size))
-    if paths:
-        findings.bars.append(
-            Threshold("share of the path from peer", ">=", MIN_BANDWIDTH_FRACTION, speed / paths["peer"])
-        )
+    size, speed = largest_transfer(moves, config.effective_ranks_per_gpu)
+    result.figures |= {"bytes of the largest move between peers": size, "GB/s of a GPU from peer": speed}
+    _add_targets(result, "peer", size, speed, bandwidths)
+
+
+def _add_targets(result: PartResult, source: str, size: int, speed: float, bandwidths: Mapping[str, float]) -> None:
+    result.bars.append(at_least(f"bytes from {source}", 1, size))
+    if bandwidths:
+        fraction = speed / bandwidths[source]
+        result.bars.append(at_least(f"speed from {source} / raw bandwidth", MIN_BANDWIDTH_FRACTION, fraction))
 
 
 def largest_transfer(moves: Sequence[Mapping[str, Any]], ranks_per_gpu: int) -> tuple[int, float]:
-    """As `together`, of the plan that moved most between steps; the slowest, if several moved as much. `moves`: what
-    ranks have logged of all plans."""
+    """Return the bytes and GB/s per GPU of the largest respread in these log events, or the slowest among equals."""
     plans, sizes = defaultdict(list), Counter[int]()
     for move in moves:
         plans[move["serial"]].append({name: {"peer": move[name]} for name in ("gb_per_s", "seconds")})
         sizes[move["serial"]] += move["bytes"]
-    most = max(sizes.values(), default=0)
-    speeds = (
-        aggregate_bandwidth(loads, "peer", ranks_per_gpu)[1] for serial, loads in plans.items() if sizes[serial] == most
-    )
-    return most, min(speeds, default=0.0)
+    max_size = max(sizes.values(), default=0)
+    largest = (loads for serial, loads in plans.items() if sizes[serial] == max_size)
+    return max_size, min((aggregate_bandwidth(loads, "peer", ranks_per_gpu)[1] for loads in largest), default=0.0)
 
 
 def aggregate_bandwidth(loads: Sequence[Mapping[str, Any]], source: str, ranks_per_gpu: int) -> tuple[int, float]:
-    """Bytes and GB/s that came from `source` in one recovery. `loads`: what its ranks have logged.
+    """Return the bytes and the GB/s per GPU that came from `source`, given the ranks' log events of one recovery.
 
-    Clients wait for the slowest rank. Those on one GPU, `sharing` of them, have one path for all their bytes.
+    The slowest rank sets the duration, because clients wait for it. Ranks on one GPU share its bandwidth.
     """
-    taken = [(load["gb_per_s"][source], load["seconds"][source]) for load in loads if load["gb_per_s"].get(source)]
-    if not taken:
+    sizes_gb = [load["gb_per_s"][source] * load["seconds"][source] for load in loads if load["gb_per_s"].get(source)]
+    if not sizes_gb:
         return 0, 0.0
-    gb = sum(speed * seconds for speed, seconds in taken)
-    slowest_s = max(load["seconds"].get(source, 0) for load in loads)  # also one that only sends
-    gpus = math.ceil(len(taken) / ranks_per_gpu)
-    return round(gb * 1e9), round(gb / gpus / slowest_s, 2)
+    slowest_s = max(load["seconds"].get(source, 0) for load in loads)  # including ranks that only send
+    gpus = math.ceil(len(sizes_gb) / ranks_per_gpu)
+    return round(sum(sizes_gb) * 1e9), round(sum(sizes_gb) / gpus / slowest_s, 2)
 
 
-async def _measure_path_bandwidths(model: str) -> dict[str, float]:
-    """Measured while the daemon is idle, by a process whose memory is free afterwards. Raises ElasticError."""
-    with tempfile.NamedTemporaryFile(suffix=".json") as result:
-        command = (sys.executable, "-m", "bench.gpu.paths", model, "--json", result.name)
+async def _measure_bandwidths(config: DrillConfig, result: PartResult) -> dict[str, float]:
+    bandwidths = await _run_paths(config.model) if config.device == "cuda" and config.model is not None else {}
+    result.figures["GB/s of the paths"] = bandwidths or "not measured without a GPU and --model"
+    return bandwidths
+
+
+async def _run_paths(model: str) -> dict[str, float]:
+    """Run `bench.gpu.paths` while the daemon is idle, in a subprocess so that its GPU memory is freed afterwards."""
+    with tempfile.NamedTemporaryFile(suffix=".json") as file:
+        command = (sys.executable, "-m", "bench.gpu.paths", model, "--json", file.name)
         process = await asyncio.create_subprocess_exec(*command)
         try:
             status = await process.wait()
@@ -130,6 +112,5 @@ async def _measure_path_bandwidths(model: str) -> dict[str, float]:
                 process.kill()
                 await process.wait()
         if status != 0:
-            raise ElasticError(f"python -m bench.gpu.paths {model} ended with exit status {status}")
-        speeds: dict[str, float] = json.loads(await asyncio.to_thread(Path(result.name).read_text))["gb_per_s"]
-        return speeds
+            raise ElasticError(f"python -m bench.gpu.paths {model} exited with status {status}")
+        return json.load(file)["gb_per_s"]

@@ -1,4 +1,4 @@
-"""Programs of nobody's that share the GPU of a rank: they compute on it, or break something there."""
+"""Runs foreign programs on a rank's GPU, to slow it down or to cause an Xid."""
 
 from __future__ import annotations
 
@@ -19,23 +19,23 @@ XID_SCRIPT = Path(__file__).with_name("xid.py")
 
 @contextlib.asynccontextmanager
 async def run_on_gpu(
-    gpu: str, script: Path, *arguments: str, ready_line: str, count: int = 1
+    gpu: str, script: Path, *args: str, ready_line: str, count: int = 1
 ) -> AsyncIterator[list[asyncio.subprocess.Process]]:
-    """So many processes of `script` that see the GPU with this UUID alone, and have begun: they said so, in a line.
+    """Run `count` processes of `script` on the GPU with this UUID, and kill them on exit.
 
-    They are killed at the end. Raises ElasticError if one does not begin, TimeoutError if not in time.
+    The context is entered once all have printed `ready_line`. Raise ElasticError or TimeoutError if one does not.
     """
-    environment, pipe = {**os.environ, "CUDA_VISIBLE_DEVICES": gpu}, asyncio.subprocess.PIPE
-    command = (sys.executable, str(script), *arguments)
+    env, pipe = {**os.environ, "CUDA_VISIBLE_DEVICES": gpu}, asyncio.subprocess.PIPE
+    command = (sys.executable, str(script), *args)
     processes: list[asyncio.subprocess.Process] = []
     try:
         for _ in range(count):
-            processes.append(await asyncio.create_subprocess_exec(*command, env=environment, stdin=pipe, stdout=pipe))
+            processes.append(await asyncio.create_subprocess_exec(*command, env=env, stdin=pipe, stdout=pipe))
         for process in processes:
             assert process.stdout is not None
             async with asyncio.timeout(START_TIMEOUT_S):
                 if await process.stdout.readline() != f"{ready_line}\n".encode():
-                    raise ElasticError(f"{script.name} on {gpu} ended with status {await process.wait()}")
+                    raise ElasticError(f"{script.name} on {gpu} exited with status {await process.wait()}")
         yield processes
     finally:
         for process in processes:
@@ -47,8 +47,10 @@ async def run_on_gpu(
 
 @contextlib.asynccontextmanager
 async def page_fault_trigger(gpu: str, simulator_dir: Path | None) -> AsyncIterator[Callable[[], None]]:
-    """Calling what it yields makes the GPU with this UUID report Xid 31. `simulator_dir`: the runtime folder of a
-    daemon whose GPUs are simulated; None: a process of its own fails on the real one. Raises ElasticError."""
+    """Yield a function that causes Xid 31 on the GPU with this UUID.
+
+    `simulator_dir` is the runtime directory of a daemon with simulated GPUs, or None for a real GPU.
+    """
     if simulator_dir is not None:
         with Simulator.open(simulator_dir) as simulator:
             yield lambda: simulator.xid(gpu, PAGE_FAULT_XID)
@@ -59,4 +61,4 @@ async def page_fault_trigger(gpu: str, simulator_dir: Path | None) -> AsyncItera
         yield lambda: stdin.write(b"now\n")
         async with asyncio.timeout(EXIT_TIMEOUT_S):
             if status := await process.wait():
-                raise ElasticError(f"{XID_SCRIPT.name}: exit status {status}: nothing broke on {gpu}")
+                raise ElasticError(f"{XID_SCRIPT.name} caused no fault on {gpu} (exit status {status})")

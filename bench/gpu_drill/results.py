@@ -1,4 +1,4 @@
-"""What parts have found: kept in one file each, merged into one table."""
+"""Stores the result of each drill part in a JSON file, and formats all of them as a table."""
 
 from __future__ import annotations
 
@@ -12,29 +12,29 @@ from bench.lib.report import Threshold, format_value
 from elastic_daemon.cli.drill.report import percentile
 
 PASSED, FAILED, REFUSED, INTERRUPTED = "passed", "FAILED", "refused", "cut off"
-"""Verdicts. A part that the daemon refuses at its start says why; one that is cut off has not come to its end."""
+"""The verdicts of a part. It is refused if its configuration cannot run, for example if the daemon rejects it."""
 
-COLUMNS = ("GPU", "driver", "versions", "date", "part", "variant", "trials", "figures", "bar", "verdict")
+COLUMNS = ("GPU", "driver", "versions", "date", "part", "variant", "trials", "figures", "targets", "verdict")
 TIMING_NAMES = (
     *("verdict", "detect", "fence", "regroup", "repair", "resume", "total", "first_token", "took"),
     *("loss_pause", "join_pause", "other_pause"),
 )
-"""Of a trial, each with `_s` behind it."""
+"""The timing keys of a trial, without their suffix `_s`."""
 
 
 @dataclass
 class PartResult:
-    """Of one part, as it goes on."""
+    """The result of one part, filled in while it runs. Field names and the keys of `figures` are JSON keys."""
 
     trials: list[dict[str, Any]] = field(default_factory=list)
     figures: dict[str, Any] = field(default_factory=dict)
     bars: list[Threshold] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
-    refused: str | None = None
-    cut: bool = False
+    refused: str | None = None  # the reason
+    cut: bool = False  # interrupted
 
     def summarize_timing(self, name: str) -> float | None:
-        """Take a time of all trials (`name_s`) into the figures, in milliseconds. Returns the worst, in seconds."""
+        """Apply `summarize_values` to key `NAME_s` of all trials."""
         values: list[float] = []
         for trial in self.trials:
             if (value := trial.get(f"{name}_s")) is not None:
@@ -42,18 +42,14 @@ class PartResult:
         return self.summarize_values(name, values)
 
     def summarize_values(self, name: str, values: Sequence[float]) -> float | None:
-        """The same for any seconds."""
+        """Add the median and maximum of these seconds to `figures`, in ms. Return the maximum in seconds."""
         if not values:
             return None
-        self.figures[f"{name} ms"] = {
-            "p50": to_ms(percentile(values, 0.5)),
-            "max": to_ms(max(values)),
-            "n": len(values),
-        }
+        median_ms, max_ms = to_ms(percentile(values, 0.5)), to_ms(max(values))
+        self.figures[f"{name} ms"] = {"p50": median_ms, "max": max_ms, "n": len(values)}
         return max(values)
 
     def summarize_timings(self) -> dict[str, float | None]:
-        """All times, as `spread`."""
         return {name: self.summarize_timing(name) for name in TIMING_NAMES}
 
     @property
@@ -62,11 +58,11 @@ class PartResult:
             return REFUSED
         if self.cut:
             return INTERRUPTED
-        return FAILED if self.problems or not all(bar.met for bar in self.bars) else PASSED
+        return FAILED if self.problems or not all(target.met for target in self.bars) else PASSED
 
     def to_json(self) -> dict[str, Any]:
-        bars = [{**asdict(bar), "met": bar.met, "text": str(bar)} for bar in self.bars]
-        return {**asdict(self), "bars": bars, "verdict": self.verdict}
+        targets = [{**asdict(target), "met": target.met, "text": str(target)} for target in self.bars]
+        return {**asdict(self), "bars": targets, "verdict": self.verdict}
 
 
 def to_ms(seconds: float) -> float:
@@ -78,36 +74,35 @@ def result_path(directory: Path, part: str, variant: str | None) -> Path:
 
 
 def write_result(directory: Path, part: str, variant: str | None, body: Mapping[str, Any]) -> Path:
-    """A part that was cut off is not there the next time, and its file makes way for one that was not."""
-    whole = result_path(directory, part, variant)
-    cut = whole.with_suffix(".cut.json")
-    path = cut if body["verdict"] == INTERRUPTED else whole
+    """Write a result. An interrupted part gets a separate file, so that it runs again."""
+    complete = result_path(directory, part, variant)
+    interrupted = complete.with_suffix(".cut.json")
+    path = interrupted if body["verdict"] == INTERRUPTED else complete
     path.write_text(json.dumps({"part": part, "variant": variant or "", **body}, indent=1, default=str) + "\n")
-    if path is whole:
-        cut.unlink(missing_ok=True)
+    if path is complete:
+        interrupted.unlink(missing_ok=True)
     return path
 
 
 def read_results(directory: Path) -> list[dict[str, Any]]:
-    """Raises ValueError for a file that is no result."""
-    found = []
+    """Return all results in `directory`, skipping other JSON files. Raise ValueError for invalid JSON."""
+    results = []
     for path in sorted(directory.glob("*.json")):
         try:
             body = json.loads(path.read_text())
         except ValueError as error:
             raise ValueError(f"{path}: {error}") from error
         if isinstance(body, dict) and {"part", "verdict"} <= body.keys():
-            found.append(body)
-    return found
+            results.append(body)
+    return results
 
 
 def format_results_table(results: Iterable[Mapping[str, Any]], order: Sequence[str]) -> str:
-    """Markdown, one line for each part and variant; `order` of the parts."""
-    rank = {name: number for number, name in enumerate(order)}
-    lines = [_format_row(COLUMNS), "|" + "---|" * len(COLUMNS)]
-    for one in sorted(results, key=lambda one: (one.get("variant", ""), rank.get(one["part"], len(rank)))):
-        lines.append(_format_row(_result_cells(one)))
-    return "\n".join(lines)
+    """Return a Markdown table, sorted by variant and then by the part's position in `order`."""
+    position = {name: index for index, name in enumerate(order)}
+    rows = sorted(results, key=lambda result: (result.get("variant", ""), position.get(result["part"], len(order))))
+    header = _format_row(COLUMNS), "|" + "---|" * len(COLUMNS)
+    return "\n".join([*header, *(_format_row(_result_cells(result)) for result in rows)])
 
 
 def _format_row(cells: Iterable[str]) -> str:
@@ -115,7 +110,7 @@ def _format_row(cells: Iterable[str]) -> str:
 
 
 def _result_cells(result: Mapping[str, Any]) -> list[str]:
-    variant, why = result.get("variant") or "-", result.get("refused") or "; ".join(result.get("problems", ())[:2])
+    variant, reason = result.get("variant") or "-", result.get("refused") or "; ".join(result.get("problems", ())[:2])
     figures = "; ".join(
         f"{name} {format_value(value)}" for name, value in result.get("figures", {}).items() if name != "changes"
     )
@@ -128,6 +123,6 @@ def _result_cells(result: Mapping[str, Any]) -> list[str]:
         f"{variant} ({result['cell']})" if result.get("cell") else variant,
         str(len(result.get("trials", ()))),
         figures or "-",
-        "; ".join(bar["text"] for bar in result.get("bars", ())) or "-",
-        f"{result['verdict']}: {why[:300]}" if why else result["verdict"],
+        "; ".join(target["text"] for target in result.get("bars", ())) or "-",
+        f"{result['verdict']}: {reason[:300]}" if reason else result["verdict"],
     ]

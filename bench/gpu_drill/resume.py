@@ -1,8 +1,7 @@
-"""Streams that go on from their middle where nothing has happened: how often that alone changes a token.
+"""Resumes streams from the middle without any fault, to measure how often a replay alone changes a token.
 
-A stream that a dead rank had goes on at another one. That computes keys and values of all its tokens at once, not one
-after the other as before: sums come out different in their last bits, and of two tokens that are about as likely the
-other one may come.
+A replay computes the keys and values of all earlier tokens in one prefill instead of one at a time. That changes the
+last bits of sums, and can flip a near-tie.
 """
 
 from __future__ import annotations
@@ -21,14 +20,13 @@ from elastic_daemon.cli.drill.report import StreamResult
 from elastic_daemon.cli.drill.sampling import Sampling
 
 RESUME_INTERVAL_TOKENS = 8
-"""Tokens from one point where a stream is taken up to the next."""
 
 
 def is_resumable(sampling: Sampling, device: str) -> bool:
-    """Whether a client can take a stream up as a rank does, with its tokens as the end of a prompt.
+    """Return whether a client can imitate a replay by appending the generated tokens to the prompt.
 
-    Not where tokens are counted or matched that a prompt does not have. What runner V2 draws follows from seed and
-    position; what V1 draws, from how often it has drawn for this request.
+    Penalties and grammars treat prompt tokens differently. Seeded sampling works only with model runner V2, whose noise
+    depends on the seed and position; V1's depends on how many tokens the request has sampled.
     """
     if sampling.kind == "greedy":
         return True
@@ -38,31 +36,32 @@ def is_resumable(sampling: Sampling, device: str) -> bool:
 async def resume_and_compare(
     session: DaemonSession, expected: StreamResult, *, midpoint_only: bool = False
 ) -> list[TokenChange | None]:
-    """How `expected` of `life` changes when it is taken up after every few tokens, all at once; nothing if it is not
-    resumable. Each has a salt of its own: else it would find the keys and values of the undisturbed stream.
+    """Resume `expected` at regular intervals, concurrently, and return the change of each resumed stream or None.
 
-    `once`: in its middle alone, and with what is kept of it."""
-    every = max(1, session.config.tokens // 2) if midpoint_only else RESUME_INTERVAL_TOKENS
-    points = range(every, session.config.tokens, every)
+    Each request gets its own cache salt, so that it cannot reuse the KV cache of the reference run. With
+    `midpoint_only`, the stream is resumed once, and may hit the cache.
+    """
+    interval = max(1, session.config.tokens // 2) if midpoint_only else RESUME_INTERVAL_TOKENS
+    points = range(interval, session.config.tokens, interval)
     if not points or not is_resumable(expected.sampling, session.config.device):
         return []
     body = {"prompt": expected.prompt, "max_tokens": 1, "return_token_ids": True}
-    async with http_client(session.daemon.url, 30.0) as asking:
-        answer = await asking.post("/v1/completions", json=body)
-    prompt = answer.raise_for_status().json()["choices"][0]["prompt_token_ids"]
+    async with http_client(session.daemon.url, 30.0) as client:
+        response = await client.post("/v1/completions", json=body)
+    prompt = response.raise_for_status().json()["choices"][0]["prompt_token_ids"]
     samplings = []
-    for after in points:
-        own: dict[str, Any] = {"prompt": [*prompt, *expected.token_ids[:after]]}
+    for point in points:
+        fields: dict[str, Any] = {**expected.sampling.fields, "prompt": [*prompt, *expected.token_ids[:point]]}
         if not midpoint_only:
-            own["cache_salt"] = uuid.uuid4().hex
-        samplings.append(replace(expected.sampling, fields={**expected.sampling.fields, **own}))
-    tokens = len(expected.token_ids) - every
+            fields["cache_salt"] = uuid.uuid4().hex
+        samplings.append(replace(expected.sampling, fields=fields))
+    tokens = len(expected.token_ids) - interval
     streams = await run_streams(session.daemon.url, [expected.prompt] * len(points), tokens, samplings=samplings)
-    ended = zip(points, streams, strict=True)
-    return [compare_resumed(expected, after, stream.token_ids) for after, stream in ended if stream.error is None]
+    resumed = zip(points, streams, strict=True)
+    return [compare_resumed(expected, point, stream.token_ids) for point, stream in resumed if stream.error is None]
 
 
 def compare_resumed(expected: StreamResult, resume_at: int, tokens: Sequence[int]) -> TokenChange | None:
-    """What changed of `expected`, taken up after so many tokens. `tokens`: those since then, and perhaps more."""
-    whole = (*expected.token_ids[:resume_at], *tokens)[: len(expected.token_ids)]
-    return find_token_change(expected, replace(expected, token_ids=whole, logprobs=()))
+    """Compare `expected` with its first `resume_at` tokens followed by `tokens`, ignoring any excess."""
+    combined = (*expected.token_ids[:resume_at], *tokens)[: len(expected.token_ids)]
+    return find_token_change(expected, replace(expected, token_ids=combined, logprobs=()))

@@ -1,4 +1,4 @@
-"""Runs parts life by life, within a budget, and writes what each has found as soon as it is over."""
+"""Runs drill parts within a time budget, and saves each result as soon as its part finishes."""
 
 from __future__ import annotations
 
@@ -29,124 +29,120 @@ from elastic_daemon.errors import ElasticError
 RECORDED_ENV_VARS = (V2_RUNNER_ENV, "VLLM_BATCH_INVARIANT", "NCCL_MULTI_RANK_GPU_ENABLE", "VLLM_NCCL_SO_PATH")
 PART_ERRORS = (*deployment.RUN_ERRORS, KeyError, OSError)
 SHUTDOWN_RESERVE_S = 20.0
-"""To stop the daemon and to write what was found."""
+"""The part of the budget that is kept for stopping the daemon and writing results."""
 
 
 @dataclass
 class DrillRunner:
-    """`budget_s`: from now on. `again`: also parts that have a result. `verdicts` of what was run, `skipped` what was
-    not, and why."""
-
     config: DrillConfig
     out_dir: Path
     variant: str | None = None
     budget_s: float = math.inf
-    rerun: bool = False
-    verdicts: dict[str, str] = field(default_factory=dict)
-    skipped: dict[str, str] = field(default_factory=dict)
+    rerun: bool = False  # also run parts that have a result
+    verdicts: dict[str, str] = field(default_factory=dict)  # by part
+    skipped: dict[str, str] = field(default_factory=dict)  # the reason, by part
     started_at: float = field(default_factory=time.monotonic)
 
     @property
     def succeeded(self) -> bool:
-        """A cell that is refused with a reason is as good as one that is proven."""
         return all(verdict in (PASSED, REFUSED) for verdict in self.verdicts.values())
 
     @property
     def remaining_s(self) -> float:
-        """What may be spent before the daemon has to be stopped."""
         return self.started_at + self.budget_s - time.monotonic() - SHUTDOWN_RESERVE_S
 
     async def run(self, names: Sequence[str]) -> None:
-        """Parts with the same flags share one life of the daemon."""
+        """Run these parts. Those with the same flags share one daemon."""
         self.out_dir.mkdir(parents=True, exist_ok=True)
-        lives: dict[tuple[str, ...], list[Part]] = {}
+        parts_by_flags: dict[tuple[str, ...], list[Part]] = {}
         for name in names:
             if result_path(self.out_dir, name, self.variant).exists() and not self.rerun:
-                self.skipped[name] = "there is a result"
+                self.skipped[name] = "already has a result"
             elif name == "fp8" and self.config.model is None:
                 self.skipped[name] = "needs --model"
             else:
-                lives.setdefault(merge_flags(PARTS[name].flags, self.config.serve_args), []).append(PARTS[name])
+                flags = merge_flags(PARTS[name].flags, self.config.serve_args)
+                parts_by_flags.setdefault(flags, []).append(PARTS[name])
         with ProgressDisplay(make_console(stderr=True)) as display:
-            for flags, rest in lives.items():
-                parts = rest
-                while parts:
-                    parts = await self._run_session(flags, parts, display)
-        spent = time.monotonic() - self.started_at
-        log_progress(f"done in {spent:.0f} s: {self.verdicts or 'nothing'}; left out: {self.skipped or 'nothing'}")
+            for flags, parts in parts_by_flags.items():
+                pending = parts
+                while pending:
+                    pending = await self._run_session(flags, pending, display)
+        elapsed_s = time.monotonic() - self.started_at
+        log_progress(f"done in {elapsed_s:.0f} s: {self.verdicts or 'nothing'}; skipped: {self.skipped or 'nothing'}")
 
     def _fits_budget(self, part: Part, start_s: float = 0.0) -> bool:
         if (seconds := part.estimate_s(self.config) + start_s) <= self.remaining_s:
             return True
-        self.skipped[part.name] = f"takes about {seconds:.0f} s, and {max(0.0, self.remaining_s):.0f} s are left"
+        self.skipped[part.name] = f"takes about {seconds:.0f} s, but only {max(0.0, self.remaining_s):.0f} s are left"
         return False
 
     async def _run_session(self, flags: tuple[str, ...], parts: list[Part], display: ProgressDisplay) -> list[Part]:
-        """Returns the parts that another life has to be begun for, since this one could not go on."""
+        """Run parts on one daemon. If it fails, return the remaining parts, which need a new daemon."""
         parts = [part for part in parts if self._fits_budget(part, STARTUP_ESTIMATE_S[self.config.device])]
         if not parts:
             return []
-        begun, log = False, self.out_dir / ("-".join(filter(None, (parts[0].name, self.variant))) + ".log")
+        any_started, log = False, self.out_dir / ("-".join(filter(None, (parts[0].name, self.variant))) + ".log")
         try:
-            # The limit holds for all of the life, so that nothing outlives the budget.
-            async with asyncio.timeout(_to_timeout(self.remaining_s)):
-                async with start_session(self.config, flags, log, display, self.remaining_s) as life:
-                    while parts:
-                        part = parts.pop(0)
-                        if self._fits_budget(part):
-                            begun = True
-                            if not await self._run_part(part, flags, life):
-                                break
+            async with (
+                asyncio.timeout(_to_timeout(self.remaining_s)),
+                start_session(self.config, flags, log, display, self.remaining_s) as session,
+            ):
+                while parts:
+                    if self._fits_budget(part := parts.pop(0)):
+                        any_started = True
+                        if not await self._run_part(part, flags, session):
+                            break
         except ConfigRejectedError as error:
-            unable = PartResult(refused=str(error))
+            result = PartResult(refused=str(error))
         except PART_ERRORS as error:
-            log_progress(f"the life of this daemon ended: {type(error).__name__}: {error}")
-            if begun:
+            log_progress(f"the daemon run failed: {type(error).__name__}: {error}")
+            if any_started:
                 return parts
-            log_progress(f"its log ends with:\n{tail_log(log)}")
-            unable = PartResult(problems=[f"no life: {type(error).__name__}: {error}"[:1000]])
+            log_progress(f"the daemon's log ends with:\n{tail_log(log)}")
+            result = PartResult(problems=[f"startup failed: {type(error).__name__}: {error}"[:1000]])
         else:
             return parts
         for part in parts:
-            self._save_result(part, flags, unable, None)
+            self._save_result(part, flags, result, None)
         return []
 
     async def _run_part(self, part: Part, flags: tuple[str, ...], session: DaemonSession) -> bool:
-        """Returns whether the daemon can serve another part."""
-        findings, seconds, times = PartResult(), part.estimate_s(self.config), psutil.cpu_times()
-        log_progress(f"{part.name}: {part.description} (about {seconds:.0f} s)")
+        """Run one part and save its result. Return False if the daemon should not be used for another part."""
+        result, estimate_s, cpu_times = PartResult(), part.estimate_s(self.config), psutil.cpu_times()
+        log_progress(f"{part.name}: {part.description} (about {estimate_s:.0f} s)")
         try:
-            async with asyncio.timeout(_to_timeout(min(self.remaining_s, 60 + 2 * seconds))):
-                await part.run(session, findings, part.num_trials(self.config))
+            async with asyncio.timeout(_to_timeout(min(self.remaining_s, 60 + 2 * estimate_s))):
+                await part.run(session, result, part.num_trials(self.config))
         except asyncio.CancelledError:
-            findings.cut = True
+            result.cut = True
             raise
         except PART_ERRORS as error:
-            findings.cut = isinstance(error, TimeoutError) and self.remaining_s <= 1
-            findings.problems.append(f"{type(error).__name__}: {error}")
+            result.cut = isinstance(error, TimeoutError) and self.remaining_s <= 1
+            result.problems.append(f"{type(error).__name__}: {error}")
             if not isinstance(error, ElasticError | TimeoutError):
                 log_progress(traceback.format_exc())
             return False
         finally:
-            findings.summarize_timings()  # of what there is, where the part has not come to its end
-            findings.figures["steal time"] = steal_fraction(times, psutil.cpu_times())
-            self._save_result(part, flags, findings, session)
-            if findings.verdict not in (PASSED, INTERRUPTED):
-                log_progress(f"the log of the daemon ends with:\n{tail_log(session.log)}")
+            result.summarize_timings()  # in case the part did not get that far
+            result.figures["steal time"] = steal_fraction(cpu_times, psutil.cpu_times())
+            self._save_result(part, flags, result, session)
+            if result.verdict not in (PASSED, INTERRUPTED):
+                log_progress(f"the daemon's log ends with:\n{tail_log(session.log)}")
         return True
 
     def _save_result(
-        self, part: Part, flags: tuple[str, ...], findings: PartResult, session: DaemonSession | None
+        self, part: Part, flags: tuple[str, ...], result: PartResult, session: DaemonSession | None
     ) -> None:
-        self.verdicts[part.name] = findings.verdict
-        seen = nvml.query_driver() if self.config.device == "cuda" else None
+        self.verdicts[part.name] = result.verdict
+        driver = nvml.query_driver() if self.config.device == "cuda" else None
         machine = Machine.detect()
         body = {
-            **findings.to_json(),
+            **result.to_json(),
             "date": datetime.now(UTC).isoformat(timespec="seconds"),
             "trial": self.config.device != "cuda",
-            "gpu": seen.name if seen else "",
-            "driver": seen.version if seen else "",
+            "gpu": driver.name if driver else "",
+            "driver": driver.version if driver else "",
             "versions": {**machine.versions, **nvml.nccl_versions()},
             "cell": describe_matrix_cell(flags, os.environ, self.config.sampling),
             "setting": asdict(self.config),
@@ -156,9 +152,9 @@ class DrillRunner:
             "life": {"start_s": session.start_s, "model": session.model, "calm": session.baseline} if session else None,
         }
         path = write_result(self.out_dir, part.name, self.variant, body)
-        lines = [f"{bar}: {'met' if bar.met else 'NOT MET'}" for bar in findings.bars]
-        lines += [*findings.problems, *filter(None, [findings.refused]), f"written to {path}"]
-        log_progress("\n    ".join([f"{part.name}: {findings.verdict}", *lines]))
+        lines = [f"{target}: {'met' if target.met else 'NOT MET'}" for target in result.bars]
+        lines += [*result.problems, *filter(None, [result.refused]), f"written to {path}"]
+        log_progress("\n    ".join([f"{part.name}: {result.verdict}", *lines]))
 
 
 def _to_timeout(seconds: float) -> float | None:
@@ -166,7 +162,7 @@ def _to_timeout(seconds: float) -> float | None:
 
 
 def describe_matrix_cell(flags: tuple[str, ...], environment: Mapping[str, str], sampling: str = "greedy") -> str:
-    """Where in the matrix flags and environment lie, as far as they say; how streams are sampled, if not greedily."""
+    """Describe the model runner, scheduling, CUDA graph, EPLB and sampling modes of a run."""
     runner = {"0": "V1", "1": "V2"}.get(environment.get(V2_RUNNER_ENV, ""), "default runner")
     scheduling = "default scheduling"
     for flag in flags:

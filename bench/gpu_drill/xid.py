@@ -1,7 +1,7 @@
-"""Makes the driver report an error of a program (Xid 31, a page fault): writes where nothing is.
+"""Causes Xid 31, a page fault, by writing to an unmapped address. Other processes on the GPU are not affected.
 
-Says "ready" when it has the first visible GPU, and does it when a line comes on its standard input. No other process on
-the GPU is harmed. Exit status 0 if CUDA then refused to go on, 1 if not.
+It prints "ready" once it has initialized the first visible GPU, and faults when it reads a line from stdin. The exit
+status is 0 if CUDA reported the error, and 1 otherwise.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Processes of a benchmark or a test that do as they are told, and may be killed."""
+"""Child processes that a benchmark or test controls through a pipe."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ FORKSERVER = multiprocessing.get_context("forkserver")
 
 @dataclass(frozen=True)
 class ChildProcess:
-    """`orders`: our end of a pipe; `void`: an event that says that its group, or what it does now, has ended."""
+    """A child process, our end of its pipe, and an event that asks it to stop its current work."""
 
     process: Any
     pipe: Connection
@@ -27,9 +27,9 @@ class ChildProcess:
         return int(self.process.pid)
 
     def receive(self, timeout_s: float) -> Any:
-        """What it sends next. Raises TimeoutError, and EOFError if it has ended."""
+        """Return the next message. Raise TimeoutError, or EOFError if the child has exited."""
         if not self.pipe.poll(timeout_s):
-            raise TimeoutError(f"process {self.pid} has said nothing for {timeout_s:g} s")
+            raise TimeoutError(f"process {self.pid} sent no message for {timeout_s:g} s")
         return self.pipe.recv()
 
     def kill(self) -> None:
@@ -37,22 +37,22 @@ class ChildProcess:
         self.process.join()
 
 
-def spawn_child(target: Callable[..., None], *arguments: Any) -> ChildProcess:
-    """A process that runs `body(orders, void, *arguments)`, with the environment of this one as it is now."""
-    return _start(SPAWN, target, arguments)
+def spawn_child(target: Callable[..., None], *args: Any) -> ChildProcess:
+    """Run `target(pipe, stop_event, *args)` in a new interpreter with the current environment."""
+    return _start(SPAWN, target, args)
 
 
-def fork_child(target: Callable[..., None], *arguments: Any) -> ChildProcess:
-    """The same without a second of imports, but with the environment of the first call."""
-    # Not the main module itself: each fork runs that again, and would warn that it is there already.
+def fork_child(target: Callable[..., None], *args: Any) -> ChildProcess:
+    """Like `spawn_child`, but skip a second of imports. All children get the environment of the first call."""
+    # Not the main module: every child runs it again, and would warn that it is already imported.
     FORKSERVER.set_forkserver_preload([name for name in sys.modules if name.startswith("bench.")])
-    return _start(FORKSERVER, target, arguments)
+    return _start(FORKSERVER, target, args)
 
 
-def _start(context: Any, target: Callable[..., None], arguments: tuple[Any, ...]) -> ChildProcess:
-    ours, theirs = context.Pipe()
-    void = context.Event()
-    process = context.Process(target=target, args=(theirs, void, *arguments), daemon=True)
+def _start(context: Any, target: Callable[..., None], args: tuple[Any, ...]) -> ChildProcess:
+    parent_end, child_end = context.Pipe()
+    stop_event = context.Event()
+    process = context.Process(target=target, args=(child_end, stop_event, *args), daemon=True)
     process.start()
-    theirs.close()
-    return ChildProcess(process, ours, void)
+    child_end.close()
+    return ChildProcess(process, parent_end, stop_event)

@@ -1,44 +1,66 @@
-"""What the command lines of all benchmarks have in common."""
+"""Command-line helpers that all benchmarks share."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
 import json
+import random
+import shlex
 import signal
 import sys
 from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any
 
-EXIT_STATUS_HELP = """exit status: 0 if nothing was wrong, 1 if anything was, 2 for a wrong argument.
-Bars are for a machine with nothing else to do: where one is not met, that is printed."""
+EXIT_STATUS_HELP = """exit status: 0 on success, 1 if the benchmark failed, 2 for an invalid argument.
+Targets assume an otherwise idle machine. The report marks every missed target."""
 
 EXIT_INTERRUPTED = 130
-"""Exit status of a program that was stopped before it had anything to say."""
 
 
 def make_base_parser(module: str, description: str | None, epilog: str = EXIT_STATUS_HELP) -> argparse.ArgumentParser:
-    """Of `python -m bench.MODULE`, with the option that all have."""
+    """Return the parser of `python -m bench.MODULE`, with the --json flag."""
     parser = argparse.ArgumentParser(
         prog=f"python -m bench.{module}",
         description=description,
         epilog=epilog,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--json", type=_writable_path, metavar="FILE", help="write all raw numbers to FILE")
+    parser.add_argument("--json", type=_writable_path, metavar="FILE", help="write the raw results to FILE")
     return parser
 
 
+def add_count(parser: argparse.ArgumentParser, flag: str, default: int, text: str, metavar: str = "N") -> None:
+    """Add a flag that takes a positive integer."""
+    parser.add_argument(flag, type=positive_int, default=default, metavar=metavar, help=f"{text} (default: {default})")
+
+
+def add_float(parser: argparse.ArgumentParser, flag: str, default: float, text: str, metavar: str = "S") -> None:
+    parser.add_argument(flag, type=float, default=default, metavar=metavar, help=f"{text} (default: {default:g})")
+
+
+def add_serve_args(parser: argparse.ArgumentParser, text: str = "extra flags for `elastic-daemon serve`") -> None:
+    parser.add_argument("--serve-args", type=shlex.split, default=[], metavar="FLAGS", help=text)
+
+
+def add_device(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu", help="default: %(default)s")
+
+
+def add_seed(parser: argparse.ArgumentParser) -> None:
+    seed = random.randrange(1 << 32)
+    parser.add_argument("--seed", type=int, default=seed, metavar="N", help="repeat an earlier run (default: random)")
+
+
 def positive_int(text: str) -> int:
-    """The type of an option that counts."""
     if (number := int(text)) < 1:
         raise argparse.ArgumentTypeError(f"expected at least 1, got {number}")
     return number
 
 
 def _writable_path(text: str) -> Path:
-    """Checked now, not after the measurement."""
+    """Reject a missing directory now instead of after the measurement."""
     path = Path(text)
     if not path.absolute().parent.is_dir():
         raise argparse.ArgumentTypeError(f"no such directory: {path.parent}")
@@ -46,16 +68,15 @@ def _writable_path(text: str) -> Path:
 
 
 def log_progress(text: str) -> None:
-    """Progress, beside the report."""
     print(text, file=sys.stderr, flush=True)
 
 
 def run_until_interrupted(work: Coroutine[Any, Any, None]) -> bool:
-    """Do it. Returns whether it came to its end: Ctrl-C and SIGTERM stop it, whatever it has started first."""
+    """Run `work` and return True if it completed. Ctrl-C and SIGTERM cancel it, so that its cleanup runs."""
     try:
         asyncio.run(_cancel_on_sigterm(work))
     except (KeyboardInterrupt, asyncio.CancelledError):
-        log_progress("stopped before the end")
+        log_progress("interrupted")
         return False
     return True
 

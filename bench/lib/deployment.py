@@ -1,13 +1,15 @@
-"""One daemon of a benchmark: its life, its load, and all that is done to its ranks and GPUs."""
+"""Runs a daemon for a benchmark, keeps it under load, and injects faults into its ranks and GPUs."""
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import contextlib
 import json
 import signal
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from typing import Any
 
 import httpx
@@ -26,6 +28,7 @@ from bench.lib.group_changes import (
 )
 from bench.lib.load_generator import LoadGenerator, StreamCounts
 from bench.lib.log_errors import find_logged_errors
+from bench.lib.process_stats import descendants, filter_by_role
 from bench.lib.report import Report
 from elastic_daemon.cli.client import REQUEST_TIMEOUT_S
 from elastic_daemon.cli.console import make_console
@@ -34,6 +37,7 @@ from elastic_daemon.cli.drill.load import make_sampling_prompts, run_streams, sc
 from elastic_daemon.cli.drill.report import StreamResult
 from elastic_daemon.cli.drill.sampling import make_samplings
 from elastic_daemon.errors import DaemonUnreachable, ElasticError
+from elastic_daemon.settings.schema import admin_key_header
 from watchdog.errors import NotRunning, WatchdogError
 from watchdog.simulator import Simulator, SimulatorError
 from watchdog.status import read_status
@@ -41,24 +45,30 @@ from watchdog.status import read_status
 RUN_TIMEOUT_S = 120.0
 CHANGE_TIMEOUT_S = 90.0
 WATCHDOG_TIMEOUT_S = 120.0
-"""An event of the driver counts for a minute."""
+"""Longer than the minute for which the watchdog counts a driver event."""
 SETTLE_S = 1.5
-"""After a change, in which experts are spread anew while the group serves."""
+"""The wait after a group change, during which experts are respread."""
 POLL_INTERVAL_S, EVENT_POLL_INTERVAL_S = 0.1, 0.002
-"""Between two questions to the daemon, and between two looks at what it has told."""
 
 RUN_ERRORS = (ElasticError, DaemonUnreachable, WatchdogError, SimulatorError, TimeoutError, ValueError, httpx.HTTPError)
-"""What ends the life of a daemon, and not the benchmark."""
+"""Errors that abort one daemon run but not the whole benchmark."""
 
 MANY_EXCLUSIONS_FLAGS = ("--watchdog-flags=--max-exclusions 100",)
-"""One rank after the other is lost within minutes: the watchdog's breaker would stop that, as it should."""
+"""Keeps the watchdog's circuit breaker from tripping when a benchmark loses many ranks within minutes."""
+FREQUENT_FAULTS_FLAGS = ("--watchdog-flags=--max-exclusions 100 --repeat-restarts 0",)
+"""Also keeps the watchdog from removing a GPU whose rank fails repeatedly."""
+
+
+def single_loss_flags(args: argparse.Namespace) -> list[str]:
+    """Return flags that serve `args.model` with the fewest slots that survive one loss, so a kill reloads experts."""
+    shared = ["--ranks-per-gpu", str(args.ranks_per_gpu)] if args.ranks_per_gpu > 1 else []
+    return [args.model, "--device", args.device, "--survive-losses", "1", "--restore", "off", *shared, *args.serve_args]
 
 
 async def run_with_daemon(
     report: Report, name: str, ranks: int, body: Callable[[DaemonHandle], Awaitable[None]], flags: Sequence[str] = ()
 ) -> None:
-    """One daemon, from its start to the end of `body`. What ends it early is a problem of `report`, and no error. Its
-    log stays where anything was wrong."""
+    """Start a daemon, run `body` and stop it. Errors go to `report.problems`, and the daemon's log is then kept."""
     log_progress(name)
     try:
         with ProgressDisplay(make_console(stderr=True)) as display:
@@ -76,33 +86,72 @@ async def run_with_daemon(
 async def run_reference(
     daemon: DaemonHandle, streams: int, tokens: int, sampling: str = "greedy", logprobs: int | None = None
 ) -> list[StreamResult]:
-    """What all clients are to get in the same life. The second run counts: the first one warms up. Raises ElasticError
-    where a stream fails."""
+    """Return the streams of a run without faults, after one warm-up run. Raise ElasticError if a stream fails."""
     samplings = make_samplings(sampling, streams, tokens)
+    prompts = make_sampling_prompts(samplings)
     for _ in range(2):
         async with asyncio.timeout(RUN_TIMEOUT_S):
-            found = await run_streams(
-                daemon.url, make_sampling_prompts(samplings), tokens, None, logprobs, None, samplings
-            )
-        if errors := [stream.error for stream in found if stream.error is not None]:
-            raise ElasticError(f"{len(errors)} streams failed in the undisturbed run already: {errors[0]}")
-    return found
+            results = await run_streams(daemon.url, prompts, tokens, logprobs=logprobs, samplings=samplings)
+        if errors := [stream.error for stream in results if stream.error is not None]:
+            raise ElasticError(f"{len(errors)} streams failed in the reference run: {errors[0]}")
+    return results
+
+
+async def kill_rank(daemon: DaemonHandle, rank: int, signum: signal.Signals = signal.SIGKILL) -> float:
+    """Send a signal to a rank and return the monotonic time at which it was sent."""
+    with open_rank_processes(await daemon.health(), [rank]) as (victim,):
+        sent_at = time.monotonic()
+        victim.send_signal(signum)
+    return sent_at
+
+
+async def request_scale(daemon: DaemonHandle, size: int, drain_timeout_s: float) -> httpx.Response:
+    body = {"new_data_parallel_size": size, "drain_timeout": drain_timeout_s}
+    return await daemon.post("/scale_elastic_ep", body, 2 * drain_timeout_s)
+
+
+async def control_get(daemon: DaemonHandle, path: str, timeout_s: float = REQUEST_TIMEOUT_S) -> httpx.Response:
+    """Send a GET request with the admin key to the supervisor."""
+    async with daemon.control.async_client() as client:
+        return await client.get(daemon.control.base_url + path, headers=admin_key_header(), timeout=timeout_s)
+
+
+async def cancel_tasks(*tasks: asyncio.Task[Any]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def get_rank_pids(daemon: DaemonHandle) -> dict[int, list[int]]:
+    return {row["rank"]: row["pids"] for row in (await daemon.health())["ranks"]}
+
+
+def get_master_pid(daemon: DaemonHandle) -> int:
+    assert daemon.process is not None
+    return daemon.process.pid
+
+
+def find_process(daemon: DaemonHandle, role: str) -> int:
+    """Return the pid of the daemon's process with this role. Raise ElasticError if there is none."""
+    for pid in filter_by_role(role, descendants(get_master_pid(daemon))):
+        return pid
+    raise ElasticError(f"the daemon has no {role} process")
 
 
 def clock_offset_s() -> float:
-    """Monotonic time minus time of day: what an event's time needs to be compared.
+    """Return monotonic time minus wall-clock time, which converts the timestamps of events.
 
-    The two cannot be read at once, and a process may lose its processor in between: the closest of some readings holds.
+    The process can be preempted between reading the two clocks, so the tightest of five readings is used.
     """
     readings = []
     for _ in range(5):
-        before, of_day, after = time.monotonic(), time.time(), time.monotonic()
-        readings.append((after - before, (before + after) / 2 - of_day))
+        before, wall, after = time.monotonic(), time.time(), time.monotonic()
+        readings.append((after - before, (before + after) / 2 - wall))
     return min(readings)[1]
 
 
 class EventFeed:
-    """The daemon's events as they happen, over one connection: to ask for them would take time from clients."""
+    """Receives the daemon's events over one streaming connection, because polling would slow down the clients."""
 
     def __init__(self, daemon: DaemonHandle) -> None:
         self._daemon = daemon
@@ -111,35 +160,34 @@ class EventFeed:
 
     @contextlib.asynccontextmanager
     async def subscribe(self) -> AsyncIterator[None]:
-        """From what happens now on."""
-        known = max((event["id"] for event in await self._daemon.events()), default=0)
-        self._task = asyncio.create_task(self._stream_loop(known))
+        """Collect the events that occur inside the context."""
+        last_id = max((event["id"] for event in await self._daemon.events()), default=0)
+        self._task = asyncio.create_task(self._stream_loop(last_id))
         try:
             yield
         finally:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
+            await cancel_tasks(self._task)
 
     def mark(self) -> int:
-        """To be handed to `since` later."""
+        """Return the current position in the feed, for `since` and `wait_for`."""
         return len(self._events)
 
     def since(self, mark: int) -> list[Event]:
         return self._events[mark:]
 
     async def wait_for(self, description: str, mark: int, predicate: Callable[[list[Event]], bool]) -> None:
-        """Wait until `true` of the events since `mark`. Raises ElasticError after `CHANGE_TIMEOUT_S`."""
+        """Wait until `predicate` accepts the events since `mark`. Raise ElasticError after `CHANGE_TIMEOUT_S`."""
         deadline = time.monotonic() + CHANGE_TIMEOUT_S
         while not predicate(self.since(mark)):
             if self._task.done():
-                raise ElasticError(f"{description}: no more events come: {self._task.exception()!r}")
+                raise ElasticError(f"{description}: the event stream closed: {self._task.exception()!r}")
             if time.monotonic() > deadline:
                 names = [event["event"] for event in self.since(mark)]
-                raise ElasticError(f"{description}: not within {CHANGE_TIMEOUT_S:g} s; events since: {names}")
+                raise ElasticError(f"{description}: timed out after {CHANGE_TIMEOUT_S:g} s; events so far: {names}")
             await asyncio.sleep(EVENT_POLL_INTERVAL_S)
 
     async def _stream_loop(self, since: int) -> None:
-        """Over the deaths of supervisors: each goes on with the events of the one before."""
+        """Reconnect after each supervisor failover. The new supervisor continues the sequence of event ids."""
         while self._daemon.process is None or self._daemon.process.poll() is None:
             with contextlib.suppress(httpx.TransportError):
                 await self._stream_once(self._events[-1]["id"] if self._events else since)
@@ -150,9 +198,9 @@ class EventFeed:
         url, timeout = f"{control.base_url}/events?since={since}", httpx.Timeout(REQUEST_TIMEOUT_S, read=None)
         async with (
             control.async_client() as client,
-            client.stream("GET", url, headers={"Accept": "text/event-stream"}, timeout=timeout) as answer,
+            client.stream("GET", url, headers={"Accept": "text/event-stream"}, timeout=timeout) as response,
         ):
-            async for line in answer.aiter_lines():
+            async for line in response.aiter_lines():
                 if line.startswith("data: "):
                     self._events.append(json.loads(line.removeprefix("data: ")))
 
@@ -165,14 +213,14 @@ async def under_load(
     outcome: StreamCounts | None = None,
     logprobs: int | None = None,
 ) -> AsyncIterator[DaemonUnderLoad]:
-    """Clients stream all the while; how that went is complete at the end."""
+    """Repeat the streams of `reference` inside the context. `outcome` is complete when it exits."""
     feed, load = EventFeed(daemon), LoadGenerator(daemon.url, reference, outcome, logprobs)
     async with feed.subscribe(), load:
         yield DaemonUnderLoad(daemon, feed, ranks, load)
 
 
 class DaemonUnderLoad:
-    """`ranks`: how many serve at rest."""
+    """Changes the group of a daemon under load and times each change. `ranks` is the size of the stable group."""
 
     def __init__(self, daemon: DaemonHandle, feed: EventFeed, ranks: int, load: LoadGenerator) -> None:
         self.daemon, self.feed, self.ranks, self.load = daemon, feed, ranks, load
@@ -181,20 +229,14 @@ class DaemonUnderLoad:
     async def signal_rank(
         self, rank: int, signum: signal.Signals = signal.SIGKILL, permanent: bool = False
     ) -> GroupChange:
-        """Send it to a rank, and wait until another process has taken its place; or, `permanent`, until it is out."""
-
-        async def act() -> float:
-            with open_rank_processes(await self.daemon.health(), [rank]) as victims:
-                at = time.monotonic()
-                victims[0].send_signal(signum)
-            return at
-
-        return await self.fail_rank(rank, act, f"{signum.name} of rank {rank}", permanent)
+        """Signal a rank and wait until it has rejoined or, if `permanent`, until it is excluded."""
+        inject = partial(kill_rank, self.daemon, rank, signum)
+        return await self.fail_rank(rank, inject, f"{signum.name} of rank {rank}", permanent)
 
     async def fail_rank(
         self, rank: int, inject: Callable[[], Awaitable[float]], description: str, permanent: bool = False
     ) -> GroupChange:
-        """`act` breaks the rank, and says when."""
+        """Like `signal_rank`, for any fault. `inject` causes the fault and returns its monotonic time."""
         if not permanent:
             return await self.measure_change(ChangeKind.REJOIN, inject, description, rank_rejoined(rank))
         change = await self.measure_change(
@@ -204,49 +246,43 @@ class DaemonUnderLoad:
         return change
 
     async def fail_over_to_spare(self, rank: int) -> GroupChange:
-        """The rank's GPU falls off the bus; wait until the rank serves on a spare one. Then replace the lost one."""
+        """Lose the rank's GPU, wait until the rank serves on a spare, and then replace the lost GPU."""
         gpu = await self.get_gpu(rank)
-        act = self.simulator_action(lambda simulator: simulator.lose(gpu))
-        change = await self.measure_change(ChangeKind.SPARE, act, f"rank {rank} on a spare GPU", rank_rejoined(rank))
-        await self.simulator_action(lambda simulator: simulator.replace(gpu))()
+        lose = partial(self.simulate, Simulator.lose, gpu)
+        change = await self.measure_change(ChangeKind.SPARE, lose, f"rank {rank} on a spare GPU", rank_rejoined(rank))
+        await self.simulate(Simulator.replace, gpu)
         return change
 
     async def replace_gpu(self, rank: int) -> GroupChange:
-        """The rank's GPU falls off the bus, there is no other, and after a while a new one appears."""
+        """Lose the rank's GPU while there is no spare, then measure the rejoin on a new GPU."""
         gpu, mark = await self.get_gpu(rank), self.feed.mark()
-        await self.simulator_action(lambda simulator: simulator.lose(gpu))()
-        await self.feed.wait_for(f"exclusion of rank {rank}, whose GPU is lost", mark, rank_excluded(rank))
-        act = self.simulator_action(lambda simulator: simulator.replace(gpu))
-        what = f"rank {rank} on a new GPU"
+        await self.simulate(Simulator.lose, gpu)
+        await self.feed.wait_for(f"exclusion of rank {rank} after the loss of its GPU", mark, rank_excluded(rank))
+        replace, description = partial(self.simulate, Simulator.replace, gpu), f"rank {rank} on a new GPU"
         return await self.measure_change(
-            ChangeKind.REPLACEMENT, act, what, rank_rejoined(rank), ranks_before=self.ranks - 1
+            ChangeKind.REPLACEMENT, replace, description, rank_rejoined(rank), ranks_before=self.ranks - 1
         )
 
-    def simulator_action(self, act: Callable[[Simulator], object]) -> Callable[[], Awaitable[float]]:
-        """Does it to the simulated GPUs, and says when."""
-
-        async def acting() -> float:
-            with Simulator.open(self.daemon.control.runtime_dir) as simulator:
-                at = time.monotonic()
-                act(simulator)
-            return at
-
-        return acting
+    async def simulate(self, action: Callable[[Simulator, str], object], gpu: str) -> float:
+        """Apply `action` to a simulated GPU and return the monotonic time at which it began."""
+        with Simulator.open(self.daemon.control.runtime_dir) as simulator:
+            started_at = time.monotonic()
+            action(simulator, gpu)
+        return started_at
 
     async def scale(self, kind: ChangeKind, *sizes: int) -> GroupChange:
-        """To each of `sizes` in turn, by order."""
+        """Scale to each of `sizes` in turn."""
 
-        async def act() -> float:
-            at = time.monotonic()
+        async def request() -> float:
+            started_at = time.monotonic()
             for size in sizes:
-                body = {"new_data_parallel_size": size, "drain_timeout": CHANGE_TIMEOUT_S}
-                answer = await self.daemon.post("/scale_elastic_ep", body, CHANGE_TIMEOUT_S + REQUEST_TIMEOUT_S)
-                if answer.status_code != 200:
-                    raise ElasticError(f"scale to {size}: {answer.status_code}: {answer.text}")
-            return at
+                response = await request_scale(self.daemon, size, CHANGE_TIMEOUT_S)
+                if response.status_code != 200:
+                    raise ElasticError(f"scaling to {size} returned {response.status_code}: {response.text}")
+            return started_at
 
         before, self.ranks = self.ranks, sizes[-1]
-        return await self.measure_change(kind, act, f"scale to {sizes}", lambda _: True, before)
+        return await self.measure_change(kind, request, f"scale to {sizes}", lambda _: True, before)
 
     async def measure_change(
         self,
@@ -257,66 +293,67 @@ class DaemonUnderLoad:
         ranks_before: int | None = None,
         ranks_after: int | None = None,
     ) -> GroupChange:
-        """`act` does it and says when it began; `over` of the events since tells the end of it. `before`, `after`: how
-        many ranks serve then, if not `ranks`."""
+        """Run `action`, which returns its start time, and wait until `is_done` accepts the events since then.
+
+        `ranks_before` and `ranks_after` are the expected group sizes, and default to `self.ranks`.
+        """
         await wait_until_serving(self.daemon, self.ranks if ranks_before is None else ranks_before)
         await asyncio.sleep(BASELINE_S)
-        self._mark, clock_s = self.feed.mark(), clock_offset_s()
+        self._mark, offset_s = self.feed.mark(), clock_offset_s()
         async with scheduling_probe() as delays:
-            at = await action()
+            started_at = await action()
             await self.feed.wait_for(description, self._mark, is_done)
             await wait_until_serving(self.daemon, self.ranks if ranks_after is None else ranks_after)
             await asyncio.sleep(SETTLE_S)
-        return parse_change(kind, at, self.events(), clock_s, delays)
+        return parse_change(kind, started_at, self.events(), offset_s, delays)
 
     def events(self) -> list[Event]:
-        """Since the last change began."""
+        """Return the events since the start of the last change."""
         return self.feed.since(self._mark)
 
     def summarize_trial(self, rank: int, change: GroupChange) -> dict[str, Any]:
-        """What became of a rank that was struck in the last change, and what clients saw, as a row of figures."""
-        traffic = self.load.timeline
-        return {
-            **vars(measure_impact(change, traffic)),
-            **fault_timings(rank, change, self.events(), clock_offset_s(), traffic),
-        }
+        """Return the client impact and the detection times of the last change, a fault of `rank`."""
+        timeline = self.load.timeline
+        timings = fault_timings(rank, change, self.events(), clock_offset_s(), timeline)
+        return vars(measure_impact(change, timeline)) | timings
 
     async def get_gpu(self, rank: int) -> str:
-        """Once the watchdog knows all ranks. Raises ElasticError."""
         rows = (await self.wait_for_watchdog())["ranks"]
         return next(str(row["gpu"]) for row in rows if row["rank"] == rank)
 
     async def wait_for_watchdog(self, all_healthy: bool = False) -> dict[str, Any]:
-        """Wait until the watchdog lives, knows all ranks, and waits for events of all their GPUs: the driver keeps none
-        for later. `all_healthy`: instead of the last, until it has no complaint of any rank or GPU. Returns `/health`;
-        raises ElasticError."""
-        deadline, why = time.monotonic() + WATCHDOG_TIMEOUT_S, "no status"
+        """Wait until the watchdog is alive and in the current epoch, and return `/health`.
+
+        By default, also wait until it listens for the events of every rank's GPU, because the driver does not buffer
+        them. With `all_healthy`, wait until all findings and verdicts are "ok" instead.
+        """
+        deadline, state = time.monotonic() + WATCHDOG_TIMEOUT_S, "no status"
         while time.monotonic() < deadline:
             with contextlib.suppress(NotRunning):
                 status, health = read_status(self.daemon.control.runtime_dir), await self.daemon.health()
                 findings = [rank["finding"] for rank in status["ranks"]]
-                doubts = [gpu["uuid"] for gpu in status["gpus"] if gpu["verdict"] != "ok"]
-                bound = {row["gpu"] for row in health["ranks"] if row["state"] in ("active", "suspect")}
-                deaf = bound - set(status["driver"]["listening"])
-                well = findings == ["ok"] * self.ranks and not doubts if all_healthy else not deaf
-                if health["watchdog"]["state"] == "alive" and status["epoch"] == health["epoch"] and well:
+                unhealthy = [gpu["uuid"] for gpu in status["gpus"] if gpu["verdict"] != "ok"]
+                in_use = {row["gpu"] for row in health["ranks"] if row["state"] in ("active", "suspect")}
+                unwatched = in_use - set(status["driver"]["listening"])
+                ready = findings == ["ok"] * self.ranks and not unhealthy if all_healthy else not unwatched
+                if health["watchdog"]["state"] == "alive" and status["epoch"] == health["epoch"] and ready:
                     return health
-                why = f"epoch {status['epoch']} of {health['epoch']}, findings {findings}, in doubt {doubts}, {deaf}"
+                state = f"epoch {status['epoch']} of {health['epoch']}, {findings=}, {unhealthy=}, {unwatched=}"
             await asyncio.sleep(POLL_INTERVAL_S)
-        raise ElasticError(f"the watchdog does not see all well after {WATCHDOG_TIMEOUT_S:g} s: {why}")
+        raise ElasticError(f"the watchdog is not ready after {WATCHDOG_TIMEOUT_S:g} s: {state}")
 
 
 async def wait_until_serving(daemon: DaemonHandle, ranks: int) -> None:
-    """Wait until exactly so many serve. Raises ElasticError."""
+    """Wait until exactly `ranks` ranks are active. Raise ElasticError after `CHANGE_TIMEOUT_S`."""
     deadline = time.monotonic() + CHANGE_TIMEOUT_S
     while True:
         try:
             health = await daemon.health()
-            why = f"{health['status']}, {health['reason']}, {health['doing']}"
+            state = f"{health['status']}, {health['reason']}, {health['doing']}"
             if health["status"] in ("ok", "degraded") and health["data_parallel_size"]["active"] == ranks:
                 return
         except DaemonUnreachable as error:
-            why = str(error)
+            state = str(error)
         if time.monotonic() > deadline:
-            raise ElasticError(f"{ranks} ranks do not serve after {CHANGE_TIMEOUT_S:g} s: {why}")
+            raise ElasticError(f"the group does not have {ranks} active ranks after {CHANGE_TIMEOUT_S:g} s: {state}")
         await asyncio.sleep(POLL_INTERVAL_S)

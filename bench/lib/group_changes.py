@@ -1,4 +1,4 @@
-"""What one change of the group took, and what its clients saw of it. Pure."""
+"""Computes the duration of a group change and its impact on clients from events and token arrivals."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from itertools import dropwhile
 from typing import Any
 
 from bench.lib.load_generator import TokenTimeline, Window
@@ -15,13 +16,12 @@ from elastic_daemon.settings.schema import Settings
 Event = Mapping[str, Any]
 
 MARGIN_BEFORE_S, MARGIN_AFTER_S = 0.05, 0.25
-"""Around a regroup: clients' longest waits begin a step before it and end a step after it."""
+"""Added around a regroup, because the longest token gaps begin one step before it and end one step after it."""
 
 PROBATION_S = float(Settings.model_fields["gpu_probation"].default)
-"""The daemons measured here have the default."""
 
 BASELINE_S = 2.0
-"""Undisturbed, before each change."""
+"""The time without faults before each change."""
 
 
 class ChangeKind(StrEnum):
@@ -31,109 +31,91 @@ class ChangeKind(StrEnum):
     SCALE_DOWN = "down by one"
     SCALE_UP = "up by one"
     SCALE_SEQUENCE = "4 -> 2 -> 6 -> 4"
-    LOSS = "loss"  # for good
+    LOSS = "loss"  # the rank does not come back
 
 
 @dataclass(frozen=True)
 class Regroup:
-    """`kind`: what the daemon calls it; `seconds`: its own account of them."""
-
     window: Window
-    kind: str
-    seconds: Mapping[str, float]
+    kind: str  # as in the recovery_done event
+    seconds: Mapping[str, float]  # the daemon's own timing of each phase
 
 
 @dataclass(frozen=True)
 class GroupChange:
-    """Monotonic seconds. `at`: the kill, the loss, the order, or when the new GPU appeared.
-
-    `starting`: from the first start of a rank's process until all are on standby, None where nobody was started.
-    `delay`: the worst scheduling delay of this process meanwhile.
-    """
+    """One completed change of the group. Times are monotonic."""
 
     kind: ChangeKind
-    started_at: float
+    started_at: float  # the fault, the scale request, or the appearance of the new GPU
     regroups: tuple[Regroup, ...]
-    startup_window: Window | None
-    scheduling_delay_s: float
+    startup_window: Window | None  # from the first process start until all new ranks are on standby
+    scheduling_delay_s: float  # the worst of the benchmark process during the change
 
     @property
     def completed_at(self) -> float:
-        """All wanted ranks serve."""
         return self.regroups[-1].window.until
 
     @property
     def window(self) -> Window:
-        """From the order on, until clients see that it is over."""
+        """The time during which clients can notice the change."""
         return Window(self.started_at, self.completed_at + MARGIN_AFTER_S)
 
 
 def parse_change(
-    kind: ChangeKind, at: float, events: Sequence[Event], clock_offset_s: float, delays: Iterable[SchedulingDelay]
+    kind: ChangeKind, started_at: float, events: Sequence[Event], offset_s: float, delays: Iterable[SchedulingDelay]
 ) -> GroupChange:
-    """The books of a change that is over.
+    """Build a completed change from its events. Raise ValueError if they contain no regroup.
 
-    `events`: of the daemon, since just before it. `clock_offset_s`: monotonic time minus time of day.
-    Raises ValueError where the group has not changed.
+    `offset_s` is monotonic time minus wall-clock time.
     """
-    regroups, began = [], at
+    regroups, since = [], started_at
     for event in events:
-        now = event["time"] + clock_offset_s
+        now = event["time"] + offset_s
         if event["event"] == "recovery_started":
-            began = now
+            since = now
         elif event["event"] == "recovery_done":
-            regroups.append(Regroup(Window(began, now), event["kind"], event["seconds"]))
+            regroups.append(Regroup(Window(since, now), event["kind"], event["seconds"]))
     if not regroups:
         raise ValueError(f"{kind}: the group has not changed")
-    starts = [event["time"] + clock_offset_s for event in events if event["event"] == "rank_starting"]
-    ready = [event["time"] + clock_offset_s for event in events if event["event"] == "rank_standby"]
-    starting = Window(min(starts), max(ready)) if starts and ready else None
+    starts = [event["time"] + offset_s for event in events if event["event"] == "rank_starting"]
+    ready = [event["time"] + offset_s for event in events if event["event"] == "rank_standby"]
+    startup = Window(min(starts), max(ready)) if starts and ready else None
     until = regroups[-1].window.until + MARGIN_AFTER_S
-    delay = max((one.seconds for one in delays if one.at > at and one.at - one.seconds < until), default=0.0)
-    return GroupChange(kind, at, tuple(regroups), starting, delay)
+    overlapping = (delay.seconds for delay in delays if delay.at > started_at and delay.at - delay.seconds < until)
+    return GroupChange(kind, started_at, tuple(regroups), startup, max(overlapping, default=0.0))
 
 
 @dataclass(frozen=True)
 class ClientImpact:
-    """What clients saw of a change, in seconds: the longest wait around each regroup that let ranks in, lost or
-    dismissed some, or did neither, and from the order on.
-
-    `share`: tokens per second while ranks started, relative to before. `phases`: of a change in which ranks started.
-    """
+    """The effect of one change on clients. A pause is the longest wait of any client for a token."""
 
     kind: ChangeKind
     took_s: float
-    join_pause_s: tuple[float, ...]
-    loss_pause_s: tuple[float, ...]
+    join_pause_s: tuple[float, ...]  # around each regroup that added ranks
+    loss_pause_s: tuple[float, ...]  # around each regroup that removed ranks
     other_pause_s: tuple[float, ...]
-    whole_pause_s: float
+    whole_pause_s: float  # during the whole change
     delay_s: float
-    share: float | None
+    share: float | None  # throughput while ranks started, relative to before the change
     phases: Mapping[str, float]
 
 
-def measure_impact(change: GroupChange, traffic: TokenTimeline) -> ClientImpact:
-    """Where many changes are measured, to be called when the load is over: it would delay the clients."""
+def measure_impact(change: GroupChange, timeline: TokenTimeline) -> ClientImpact:
+    """Compute the client impact. With many changes, call this after the load stops, because it delays the clients."""
 
     def pauses(kind: str) -> tuple[float, ...]:
-        windows = [one.window for one in change.regroups if one.kind == kind]
-        return tuple(
-            traffic.max_gap(Window(one.since - MARGIN_BEFORE_S, one.until + MARGIN_AFTER_S)) for one in windows
-        )
+        windows = [regroup.window for regroup in change.regroups if regroup.kind == kind]
+        return tuple(timeline.max_gap(Window(w.since - MARGIN_BEFORE_S, w.until + MARGIN_AFTER_S)) for w in windows)
 
-    share = None
-    if (
-        change.startup_window is not None
-        and (before := traffic.throughput(Window(change.started_at - BASELINE_S, change.started_at))) > 0
-    ):
-        share = traffic.throughput(change.startup_window) / before
+    baseline = timeline.throughput(Window(change.started_at - BASELINE_S, change.started_at))
+    share = timeline.throughput(change.startup_window) / baseline if change.startup_window and baseline else None
     return ClientImpact(
         kind=change.kind,
         took_s=change.completed_at - change.started_at,
         join_pause_s=pauses("grow"),
         loss_pause_s=pauses("shrink"),
         other_pause_s=pauses("regroup"),
-        whole_pause_s=traffic.max_gap(change.window),
+        whole_pause_s=timeline.max_gap(change.window),
         delay_s=change.scheduling_delay_s,
         share=share,
         phases=phase_durations(change),
@@ -141,7 +123,7 @@ def measure_impact(change: GroupChange, traffic: TokenTimeline) -> ClientImpact:
 
 
 def phase_durations(change: GroupChange) -> dict[str, float]:
-    """How long it took until the first process was started, until all were on standby, and until they served."""
+    """Split a change that started ranks into the wait for the first process, loading and joining."""
     if change.startup_window is None:
         return {}
     waited = change.startup_window.since - change.started_at
@@ -152,19 +134,19 @@ def phase_durations(change: GroupChange) -> dict[str, float]:
 
 
 def fault_timings(
-    rank: int, change: GroupChange, events: Sequence[Event], clock_offset_s: float, traffic: TokenTimeline
+    rank: int, change: GroupChange, events: Sequence[Event], offset_s: float, timeline: TokenTimeline
 ) -> dict[str, Any]:
-    """What the daemon did about a rank that was struck, in seconds since then. None: not seen.
+    """Return the seconds from a fault of `rank` to each reaction of the daemon, or None if it did not occur.
 
-    `first_token_s`: to the first token from a survivor; what arrives before the group resumes had been computed before.
+    `first_token_s` ignores tokens that arrive before the group resumes, which were computed before the fault.
     """
 
-    def first(name: str, **wanted: Any) -> float | None:
-        found = [one["time"] for one in events if one["event"] == name and wanted.items() <= one.items()]
-        return found[0] + clock_offset_s - change.started_at if found else None
+    def first(name: str, **fields: Any) -> float | None:
+        times = [event["time"] for event in events if event["event"] == name and fields.items() <= event.items()]
+        return times[0] + offset_s - change.started_at if times else None
 
     verdicts = [event for event in events if event["event"] == "verdict" and event.get("act")]
-    found: dict[str, Any] = {
+    timings: dict[str, Any] = {
         "rank": rank,
         "named": [event.get("rank") for event in verdicts],
         "named_gpus": [event.get("gpu") for event in verdicts],
@@ -173,34 +155,30 @@ def fault_timings(
         "first_token_s": None,
         "excluded": sorted({event["rank"] for event in events if event["event"] == "rank_excluded"}),
     }
-    losses = [one for one in change.regroups if one.kind == "shrink"]
-    if losses:
-        seconds = losses[0].seconds
-        after = bisect_right(traffic.ends, losses[0].window.until - seconds.get("resume", 0.0))
-        if after < len(traffic.ends):
-            found["first_token_s"] = traffic.ends[after] - change.started_at
-        found |= {f"{phase}_s": spent for phase, spent in seconds.items() if phase != "detect"}
-    return found
+    if shrink := next((regroup for regroup in change.regroups if regroup.kind == "shrink"), None):
+        index = bisect_right(timeline.ends, shrink.window.until - shrink.seconds.get("resume", 0.0))
+        if index < len(timeline.ends):
+            timings["first_token_s"] = timeline.ends[index] - change.started_at
+        timings |= {f"{phase}_s": seconds for phase, seconds in shrink.seconds.items() if phase != "detect"}
+    return timings
+
+
+def _events_from(events: Sequence[Event], name: str, rank: int) -> list[Event]:
+    return list(dropwhile(lambda event: event["event"] != name or event["rank"] != rank, events))
 
 
 def rank_excluded(rank: int) -> Callable[[Sequence[Event]], bool]:
-    """Whether the rank was lost, and the group has closed up around it."""
-
-    def true(events: Sequence[Event]) -> bool:
-        at = [n for n, event in enumerate(events) if event["event"] == "rank_excluded" and event["rank"] == rank]
-        return bool(at) and any(event["event"] == "recovery_done" for event in events[at[0] :])
-
-    return true
+    """Return a predicate that holds once the group has recovered from the exclusion of `rank`."""
+    return lambda events: any(e["event"] == "recovery_done" for e in _events_from(events, "rank_excluded", rank))
 
 
 def rank_rejoined(rank: int) -> Callable[[Sequence[Event]], bool]:
-    """Whether a new process of the rank has been let into the group."""
+    """Return a predicate that holds once a new incarnation of `rank` has joined the group."""
 
-    def true(events: Sequence[Event]) -> bool:
-        ready = [n for n, event in enumerate(events) if event["event"] == "rank_standby" and event["rank"] == rank]
-        later = events[ready[0] :] if ready else []
-        # The return of a rank that nobody could stand in for ends the recovery that its loss began.
+    def predicate(events: Sequence[Event]) -> bool:
+        later = _events_from(events, "rank_standby", rank)
+        # If it is the only rank, its return completes the recovery from its own loss, which is not a "grow".
         alone = any(event["event"] == "regrouping" and event.get("members") == [rank] for event in later)
         return any(event["event"] == "recovery_done" and (alone or event["kind"] == "grow") for event in later)
 
-    return true
+    return predicate

@@ -1,4 +1,4 @@
-"""Clients that keep asking for the same completions for as long as a benchmark changes the deployment beneath them."""
+"""Streaming clients that repeat the same completions while a benchmark changes the deployment."""
 
 from __future__ import annotations
 
@@ -9,14 +9,13 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from types import TracebackType
 from typing import Self
 
 from elastic_daemon.cli.drill.load import run_stream, stream_client
 from elastic_daemon.cli.drill.report import StreamResult, compare_runs
 
 STAGGER_S = 0.2
-"""Between the first requests of the clients, so that their streams do not all end and begin together."""
+"""The delay between the clients' first requests, so that their streams do not all finish together."""
 
 RETRY_DELAY_S = 0.2
 STOP_TIMEOUT_S = 60.0
@@ -24,7 +23,7 @@ STOP_TIMEOUT_S = 60.0
 
 @dataclass(frozen=True)
 class Window:
-    """A span of time. Monotonic seconds."""
+    """An interval of monotonic time."""
 
     since: float
     until: float
@@ -36,11 +35,10 @@ class Window:
 
 @dataclass
 class TokenTimeline:
-    """What clients have received. Arrays of floats: tens of thousands of objects would make the garbage collector pause
-    the process that measures pauses.
+    """The token arrivals of all clients, ordered by `ends`.
 
-    Wait `n` of a client lasted from `begins[n]` to `ends[n]`, for the first token from its request on; `counts[n]`
-    tokens came with its end. `ends` ascends.
+    Gap `n` lasts from `starts[n]`, the client's previous chunk or its request, to `ends[n]`, when `counts[n]` tokens
+    arrived. Arrays are used because with tens of thousands of objects, garbage collection would distort the gaps.
     """
 
     starts: array[float] = field(default_factory=lambda: array("d"))
@@ -53,37 +51,40 @@ class TokenTimeline:
         self.counts.append(count)
 
     def max_gap(self, window: Window) -> float:
-        """The longest of all waits that lie in the window, if only in part; 0 if there is none."""
+        """Return the longest gap that overlaps the window, or 0."""
         first = bisect_right(self.ends, window.since)
-        waits = zip(self.starts[first:], self.ends[first:], strict=True)
-        return max((end - begin for begin, end in waits if begin < window.until), default=0.0)
+        gaps = zip(self.starts[first:], self.ends[first:], strict=True)
+        return max((end - start for start, end in gaps if start < window.until), default=0.0)
 
     def throughput(self, window: Window) -> float:
-        """Tokens per second of all clients together. Raises ValueError for a window without length."""
+        """Return the tokens per second of all clients. Raise ValueError for an empty window."""
         if window.seconds <= 0:
-            raise ValueError(f"a window of {window.seconds:g} s has no rate")
+            raise ValueError(f"cannot compute the throughput in a window of {window.seconds:g} s")
         first, end = bisect_right(self.ends, window.since), bisect_right(self.ends, window.until)
         return sum(self.counts[first:end]) / window.seconds
 
     def max_gaps(self, window: Window, seconds: float) -> list[float]:
-        """The longest wait in each part of `window` that is `seconds` long."""
-        parts = int(window.seconds / seconds)
-        starts = [window.since + number * seconds for number in range(parts)]
+        """Split `window` into intervals of `seconds` and return the longest gap in each."""
+        starts = [window.since + index * seconds for index in range(int(window.seconds / seconds))]
         return [self.max_gap(Window(start, start + seconds)) for start in starts]
 
 
 @dataclass
 class StreamCounts:
-    """How streams ended. `refused`: an HTTP error in place of a stream; `lost`: an error or an end on the way."""
+    """Counts streams by their outcome."""
 
     streams: int = 0
-    lost: int = 0
-    refused: int = 0
+    lost: int = 0  # failed or cut off after it began
+    refused: int = 0  # got an HTTP error status
     changed: int = 0
     examples: list[str] = field(default_factory=list)
 
+    def record_all(self, reference: Sequence[StreamResult], streams: Sequence[StreamResult]) -> None:
+        for expected, actual in zip(reference, streams, strict=True):
+            self.record(expected, actual)
+
     def record(self, expected: StreamResult, actual: StreamResult) -> None:
-        """One more, beside the undisturbed stream of the same prompt."""
+        """Count a stream, comparing it with the reference stream of the same prompt."""
         self.streams += 1
         comparison = compare_runs([expected], [actual])
         if actual.error is not None:
@@ -99,17 +100,20 @@ class StreamCounts:
         return f"{self.streams} streams: {self.lost} lost, {self.refused} refused, {self.changed} changed"
 
     def failures(self) -> list[str]:
-        """What is not as it must be."""
-        return [f"{self}, such as {self.examples[:3]}"] if self.lost or self.refused or self.changed else []
+        return [f"{self}, for example {self.examples[:3]}"] if self.lost or self.refused or self.changed else []
+
+
+def tokens_per_s(streams: Sequence[StreamResult]) -> float:
+    seconds = max(stream.ended for stream in streams) - min(stream.started for stream in streams)
+    return sum(stream.tokens for stream in streams) / seconds
 
 
 class FaultTrigger:
-    """Does `act` once: when it is called, or when clients have got so many tokens. `at`, `wall`: when that was, by the
-    monotonic clock and by the time of day, which events have."""
+    """Runs `inject` when it is called, or once clients have received `after_tokens` tokens."""
 
     def __init__(self, inject: Callable[[], object], after_tokens: float = math.inf) -> None:
         self.done = asyncio.Event()
-        self.fired_at = self.fired_at_wall = 0.0
+        self.fired_at = self.fired_at_wall = 0.0  # events carry wall-clock time
         self._inject, self._tokens_left = inject, after_tokens
 
     def __call__(self) -> None:
@@ -118,16 +122,15 @@ class FaultTrigger:
         self.done.set()
 
     def on_tokens(self, _stream: int, count: int) -> None:
-        """To be called with what clients receive."""
         self._tokens_left -= count
         if self._tokens_left <= 0 and not self.done.is_set():
             self()
 
 
 class LoadGenerator:
-    """`async with Load(...)`: meanwhile each client streams its prompt again and again.
+    """An async context in which one client repeats each stream of `reference`, a run without faults.
 
-    The end waits for the streams that still run, so that each is compared in full.
+    On exit it waits for the running streams, so that each one is compared in full.
     """
 
     def __init__(
@@ -137,8 +140,6 @@ class LoadGenerator:
         outcome: StreamCounts | None = None,
         logprobs: int | None = None,
     ) -> None:
-        """`reference`: an undisturbed run, one stream for each client, who samples as it did. `outcome`: where streams
-        are counted."""
         self.timeline = TokenTimeline()
         self.outcome = outcome if outcome is not None else StreamCounts()
         self._reference, self._logprobs = reference, logprobs
@@ -148,24 +149,22 @@ class LoadGenerator:
         self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Self:
-        self._tasks = [asyncio.create_task(self._run_client(number)) for number in range(len(self._reference))]
+        self._tasks = [asyncio.create_task(self._run_client(index)) for index in range(len(self._reference))]
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, exc_type: type[BaseException] | None, *_: object) -> None:
         self._stopping = True
-        if kind is None and self._tasks:
+        if exc_type is None and self._tasks:
             await asyncio.wait(self._tasks, timeout=STOP_TIMEOUT_S)
         stuck = [task for task in self._tasks if not task.done()]
         for task in self._tasks:
             task.cancel()
-        ended = await asyncio.gather(*self._tasks, return_exceptions=True)
+        results = await asyncio.gather(*self._tasks, return_exceptions=True)
         await self._client.aclose()
-        if kind is None:
+        if exc_type is None:
             if stuck:
-                raise TimeoutError(f"{len(stuck)} streams did not end within {STOP_TIMEOUT_S:g} s")
-            for result in ended:
+                raise TimeoutError(f"{len(stuck)} streams did not finish within {STOP_TIMEOUT_S:g} s")
+            for result in results:
                 if isinstance(result, BaseException):
                     raise result
 

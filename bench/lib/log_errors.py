@@ -1,4 +1,4 @@
-"""Defects that a daemon has got over by itself. No client notices them, so that only its log tells."""
+"""Finds bugs that a daemon survived. Clients do not notice them, so they only show in its log."""
 
 from __future__ import annotations
 
@@ -17,7 +17,6 @@ MAX_LINE_CHARS = 600
 
 
 def find_logged_errors(log: str) -> list[str]:
-    """What is said of each in a log of JSON lines: the first words, and the end, where a traceback has its error."""
-    return [
-        f"{found[0]} … {line[-MAX_LINE_CHARS:]}" for line in log.splitlines() if (found := ERROR_PATTERN.search(line))
-    ]
+    """Return the matched text and the end of each error line, where a traceback names its exception."""
+    matches = filter(None, map(ERROR_PATTERN.search, log.splitlines()))
+    return [f"{match[0]} … {match.string[-MAX_LINE_CHARS:]}" for match in matches]

@@ -1,4 +1,4 @@
-"""What a daemon's /metrics says."""
+"""Parses the Prometheus text of /metrics."""
 
 from __future__ import annotations
 
@@ -7,6 +7,5 @@ from prometheus_client.samples import Sample
 
 
 def parse_samples(text: str, name: str) -> list[Sample]:
-    """All samples of this name, with their labels."""
     samples = (sample for family in text_string_to_metric_families(text) for sample in family.samples)
     return [sample for sample in samples if sample.name == name]

@@ -1,4 +1,4 @@
-"""Parts of a message that are no text. The same arguments give the same part."""
+"""Deterministic multimodal content parts for chat messages."""
 
 from __future__ import annotations
 
@@ -18,17 +18,15 @@ def _to_base64(file: io.BytesIO) -> str:
 
 
 def encode_image(seed: int, width: int, height: int, image_format: str) -> str:
-    colours = np.random.default_rng(seed).integers(0, 255, (4, 4, 3), dtype=np.uint8)
+    colors = np.random.default_rng(seed).integers(0, 255, (4, 4, 3), dtype=np.uint8)
     file = io.BytesIO()
-    Image.fromarray(colours).resize((width, height)).save(file, image_format)
+    Image.fromarray(colors).resize((width, height)).save(file, image_format)
     return _to_base64(file)
 
 
 def image_part(seed: int, width: int = 128, height: int = 96) -> dict[str, Any]:
-    return {
-        "type": "image_url",
-        "image_url": {"url": f"data:image/png;base64,{encode_image(seed, width, height, 'png')}"},
-    }
+    url = f"data:image/png;base64,{encode_image(seed, width, height, 'png')}"
+    return {"type": "image_url", "image_url": {"url": url}}
 
 
 def video_part(seed: int, frames: int = 6) -> dict[str, Any]:
@@ -37,18 +35,18 @@ def video_part(seed: int, frames: int = 6) -> dict[str, Any]:
 
 
 def audio_part(hertz: float, length_s: float) -> dict[str, Any]:
-    """A tone that rises."""
+    """Return a WAV file of a rising tone."""
     time_s = np.arange(int(length_s * SAMPLE_RATE_HZ)) / SAMPLE_RATE_HZ
     file = io.BytesIO()
-    with wave.open(file, "wb") as written:
-        written.setparams((1, 2, SAMPLE_RATE_HZ, 0, "NONE", ""))
-        written.writeframes((20000 * np.sin(2 * np.pi * hertz * time_s * (1 + time_s))).astype("<i2").tobytes())
+    with wave.open(file, "wb") as wav:
+        wav.setparams((1, 2, SAMPLE_RATE_HZ, 0, "NONE", ""))
+        wav.writeframes((20000 * np.sin(2 * np.pi * hertz * time_s * (1 + time_s))).astype("<i2").tobytes())
     return {"type": "input_audio", "input_audio": {"data": _to_base64(file), "format": "wav"}}
 
 
 def encode_tensor(values: np.ndarray) -> str:
-    """As `prompt_embeds` take one."""
-    import torch  # takes seconds, and only these need it
+    """Encode an array in the format of `prompt_embeds`."""
+    import torch  # takes seconds
 
     file = io.BytesIO()
     torch.save(torch.from_numpy(values), file)
@@ -63,5 +61,5 @@ def embeds_part(data: str) -> dict[str, Any]:
     return {"type": "prompt_embeds", "data": data}
 
 
-def text_part(words: str) -> dict[str, Any]:
-    return {"type": "text", "text": words}
+def text_part(text: str) -> dict[str, Any]:
+    return {"type": "text", "text": text}

@@ -1,4 +1,4 @@
-"""What happens to healthy machines all the time, done to a live daemon: none of it is a reason to give anything up."""
+"""Injects harmless disturbances that healthy machines have all the time. None of them may cause an exclusion."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from watchdog.system import linux
 from watchdog.system.linux import die_with_parent
 
 APPLICATION_XIDS = (13, 31, 32, 43, 45, 69)
-"""What a program does wrong on a GPU that works (NVIDIA's Xid catalog), or what follows when it is killed."""
+"""Caused by an application on a healthy GPU, or by killing one, according to NVIDIA's Xid catalog."""
 IGNORED_XIDS = (43,)
-"""That the watchdog's table ignores."""
+"""The watchdog does not record these."""
 THROTTLE_REASONS = (Throttle.THERMAL, Throttle.POWER_BRAKE, Throttle.SW_THERMAL, Throttle.POWER_CAP)
 THROTTLE_RANGE_S = (0.5, 4.0)
 STALL_S = 0.5
-"""A machine that stalls for so long is no fault of a rank: docs/heartbeat.md."""
+"""Short enough that the watchdog must tolerate it. See docs/heartbeat.md."""
 CPU_HOG_RANGE_S = (4.0, 8.0)
 
 
@@ -45,26 +45,24 @@ INTERVAL_RANGES_S = {
     Noise.STALL: (1.5, 5.0),
     Noise.CPU_HOG: (3.0, 8.0),
 }
-"""Between two of a kind, drawn evenly."""
+"""The pause between two disturbances of one kind is sampled uniformly from its range."""
 
 
 @dataclass
 class NoiseStats:
-    """What was done so far. `expected`: signals that the watchdog must have on record for it."""
-
     counts: dict[str, int] = field(default_factory=dict)
-    expected: set[str] = field(default_factory=set)
+    expected: set[str] = field(default_factory=set)  # signals that the watchdog must have recorded
     longest_stall_s: float = 0.0
 
 
 async def inject_noise(daemon: DaemonHandle, stats: NoiseStats) -> None:
-    """Of all kinds, until it is cancelled; then all is as it was."""
-    drawn = random.Random(0)
+    """Inject all kinds of noise until canceled, then heal the GPUs."""
+    rng = random.Random(0)
     with Simulator.open(daemon.control.runtime_dir) as simulator:
         try:
             async with asyncio.TaskGroup() as tasks:
                 for kind in Noise:
-                    tasks.create_task(_noise_loop(kind, daemon, simulator, drawn, stats))
+                    tasks.create_task(_noise_loop(kind, daemon, simulator, rng, stats))
         finally:
             for gpu in simulator.list():
                 simulator.heal(gpu.uuid)
@@ -103,19 +101,19 @@ async def _inject(
 
 
 async def stall_process(pid: int) -> float:
-    """Stop it for a moment. Returns for how long."""
+    """Stop a process for `STALL_S` and return the actual duration."""
     started = time.monotonic()
     with contextlib.suppress(ProcessLookupError), contextlib.ExitStack() as stack:
-        process = linux.pidfd_open(pid)  # so that no other can be hit by mistake
-        stack.callback(os.close, process)
-        stack.callback(linux.pidfd_send_signal, process, signal.SIGCONT)
-        linux.pidfd_send_signal(process, signal.SIGSTOP)
+        pidfd = linux.pidfd_open(pid)  # safe against pid reuse
+        stack.callback(os.close, pidfd)
+        stack.callback(linux.pidfd_send_signal, pidfd, signal.SIGCONT)
+        linux.pidfd_send_signal(pidfd, signal.SIGSTOP)
         await asyncio.sleep(STALL_S)
     return time.monotonic() - started
 
 
 async def hog_cpu(seconds: float) -> None:
-    """Compete for a processor."""
+    """Run a busy loop in another process."""
     parent = os.getpid()
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", "while True: pass", preexec_fn=lambda: die_with_parent(parent)

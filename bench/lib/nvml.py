@@ -1,4 +1,4 @@
-"""What the driver says of GPUs, their memory and the processes on them. Everything is empty where there is none."""
+"""Queries the real NVIDIA driver for GPUs, their memory use and their processes."""
 
 from __future__ import annotations
 
@@ -18,8 +18,6 @@ QUERY_TIMEOUT_S = 20.0
 
 @dataclass(frozen=True)
 class Gpu:
-    """`used`: MiB. `pids`: of the processes on it."""
-
     uuid: str
     name: str
     used_mib: float
@@ -38,12 +36,12 @@ class DriverInfo:
 
 
 def query_driver() -> DriverInfo | None:
-    """Of the real driver; None without one, or where it does not answer in time: a call to it might never return."""
-    answer: list[DriverInfo | None] = []
-    thread = threading.Thread(target=lambda: answer.append(_query_nvml()), daemon=True)
+    """Return None if there is no driver or it times out. NVML calls can hang forever, so they run in a thread."""
+    results: list[DriverInfo | None] = []
+    thread = threading.Thread(target=lambda: results.append(_query_nvml()), daemon=True)
     thread.start()
     thread.join(QUERY_TIMEOUT_S)
-    return answer[0] if answer else None
+    return results[0] if results else None
 
 
 def _query_nvml() -> DriverInfo | None:
@@ -54,10 +52,8 @@ def _query_nvml() -> DriverInfo | None:
     except pynvml.NVMLError:
         return None
     try:
-        count = pynvml.nvmlDeviceGetCount()
-        return DriverInfo(
-            to_str(pynvml.nvmlSystemGetDriverVersion()), tuple(_query_gpu(pynvml, index) for index in range(count))
-        )
+        gpus = tuple(_query_gpu(pynvml, index) for index in range(pynvml.nvmlDeviceGetCount()))
+        return DriverInfo(to_str(pynvml.nvmlSystemGetDriverVersion()), gpus)
     finally:
         with contextlib.suppress(pynvml.NVMLError):
             pynvml.nvmlShutdown()
@@ -66,32 +62,31 @@ def _query_nvml() -> DriverInfo | None:
 def _query_gpu(nvml: Any, index: int) -> Gpu:
     handle, pids = nvml.nvmlDeviceGetHandleByIndex(index), frozenset[int]()
     with contextlib.suppress(nvml.NVMLError):
-        pids = frozenset(one.pid for one in nvml.nvmlDeviceGetComputeRunningProcesses(handle))
+        pids = frozenset(process.pid for process in nvml.nvmlDeviceGetComputeRunningProcesses(handle))
     uuid, name = to_str(nvml.nvmlDeviceGetUUID(handle)), to_str(nvml.nvmlDeviceGetName(handle))
     return Gpu(uuid, name, nvml.nvmlDeviceGetMemoryInfo(handle).used / MIB, pids)
 
 
 def used_memory_mib(gpus: Collection[str], pid: int) -> float:
-    """In use on the GPUs with these UUIDs, whoever uses it; without a driver, what the daemon with this pid and all
-    below it hold of the host's."""
+    """Return the memory that all processes use on these GPUs or, without a driver, the PSS of process tree `pid`."""
     if (driver := query_driver()) is not None:
         return sum(gpu.used_mib for gpu in driver.gpus if gpu.uuid in gpus)
     return process_stats.total_pss_mib(pid)
 
 
 def compare_pids(rank_pids: Collection[int], driver_pids: Collection[int]) -> str:
-    """Whether the processes that the driver sees are our ranks; begins with DISAGREES if they cannot be."""
-    own, theirs = set(rank_pids), set(driver_pids)
-    if not theirs:
+    """Describe how the driver's process list relates to the ranks. The result starts with DISAGREES on a conflict."""
+    ranks, listed = set(rank_pids), set(driver_pids)
+    if not listed:
         return "the driver lists no processes"
-    if own <= theirs:
-        return f"agrees; {len(theirs - own)} processes of others"
-    if not own & theirs and len(own) == len(theirs):
-        return "as many processes as ranks, with pids of another namespace"
-    return f"DISAGREES: ranks {sorted(own)}, the driver sees {sorted(theirs)}"
+    if ranks <= listed:
+        return f"agrees; {len(listed - ranks)} other processes"
+    if not ranks & listed and len(ranks) == len(listed):
+        return "as many processes as ranks, in another pid namespace"
+    return f"DISAGREES: the ranks are {sorted(ranks)}, the driver lists {sorted(listed)}"
 
 
 def nccl_versions() -> dict[str, str]:
-    """Packages that bring NCCL, each as it is imported: the first of its name on the path."""
+    """Return the version of each NCCL package. As with imports, the first one on the path wins."""
     names = {package.metadata["Name"] or "" for package in metadata.distributions()}
     return {name: metadata.version(name) for name in sorted(names) if name.startswith("nvidia-nccl")}

@@ -1,4 +1,4 @@
-"""Ports for servers that bind them only later."""
+"""Finds free ports for servers that bind them later."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import secrets
 import socket
 
 PORT_RANGE = range(20_000, 32_000)
-"""Below those that the kernel hands out: a client or a rank could get one of these while the server starts."""
+"""Below the ephemeral range, from which a client or a rank could take the port while the server starts."""
 
 
 def find_free_ports(count: int = 1) -> int:
-    """The first of so many in a row."""
+    """Return the first of `count` consecutive free ports."""
     while True:
         first = secrets.choice(PORT_RANGE)
         with contextlib.ExitStack() as stack, contextlib.suppress(OSError):

@@ -1,151 +1,151 @@
-"""What the processes of a daemon hold: whether changes of the group leave anything behind."""
+"""Reads the resource use of a daemon's processes from /proc, to find leaks."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+
+import psutil
 
 PROC = Path("/proc")
 TCP_LISTEN_STATE = "0A"
 
-RANK_ROLE = "ranks"
-LONG_LIVED_ROLES = ("keeper", "supervisor", "front end", "zygote", "watchdog")
-"""Processes that live as long as the daemon. Ranks come and go."""
+RANK_ROLE, MASTER_ROLE = "ranks", "keeper"
+LONG_LIVED_ROLES = (MASTER_ROLE, "supervisor", "front end", "zygote", "watchdog")
+"""The processes that live as long as the daemon. The names are keys in JSON results."""
 
 RESOURCE_NAMES = ("processes", "descriptors", "sockets", "ports", "threads")
 
 
 def process_title(pid: int) -> str:
-    """Its command line. Raises OSError once it has ended."""
+    """Return the command line. Raise OSError if the process has exited."""
     return (PROC / str(pid) / "cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace").strip()
 
 
 @dataclass(frozen=True)
 class ProcessStats:
-    """Sizes in KiB: `rss` is resident, `pss` the proportional share of it. `sockets` holds inodes."""
-
     pid: int
     role: str
-    rss: int
-    pss: int
+    rss: int  # KiB
+    pss: int  # KiB
     descriptors: int
     threads: int
-    sockets: frozenset[int]
+    sockets: frozenset[int]  # inodes
 
     @classmethod
     def read(cls, pid: int) -> ProcessStats:
-        """Raises OSError once it has ended."""
-        home = PROC / str(pid)
-        sizes = dict(re.findall(r"^(\w+):\s+(\d+) kB", (home / "smaps_rollup").read_text(), re.MULTILINE))
-        targets = list(_link_targets(home / "fd"))
-        sockets = {int(found[1]) for target in targets if (found := re.fullmatch(r"socket:\[(\d+)\]", target))}
+        """Raise OSError if the process has exited."""
+        directory = PROC / str(pid)
+        sizes = dict(re.findall(r"^(\w+):\s+(\d+) kB", (directory / "smaps_rollup").read_text(), re.MULTILINE))
+        targets = list(_link_targets(directory / "fd"))
+        sockets = {int(match[1]) for target in targets if (match := re.fullmatch(r"socket:\[(\d+)\]", target))}
         rss, pss = (int(sizes.get(name, 0)) for name in ("Rss", "Pss"))
-        threads = len(os.listdir(home / "task"))
+        threads = len(os.listdir(directory / "task"))
         return cls(pid, parse_role(process_title(pid)), rss, pss, len(targets), threads, frozenset(sockets))
 
 
 def parse_role(title: str) -> str:
-    """What a process of the daemon is, from its command line. Empty for none of those that are known."""
-    if found := re.match(r"elastic-daemon: (keeper|supervisor|front end|zygote)\b", title):
-        return found[1]
+    """Return the role of the daemon process with this command line, or "" if it is unknown."""
+    if match := re.match(rf"elastic-daemon: ({MASTER_ROLE}|supervisor|front end|zygote)\b", title):
+        return match[1]
     if title.startswith("elastic-daemon: rank "):
         return RANK_ROLE
     if "elastic_daemon.cli serve" in title or "elastic-daemon serve" in title:
-        return "keeper"
+        return MASTER_ROLE
     return "watchdog" if "watchdog" in title else ""
 
 
-def filter_by_role(role: str, pids: Iterable[int]) -> Iterator[int]:
-    """Those of them that have it. Any may end while they are looked at."""
+def process_titles(pids: Iterable[int]) -> dict[int, str]:
+    """Return the command lines by pid, skipping processes that have exited."""
+    titles = {}
     for pid in pids:
-        try:
-            found = parse_role(process_title(pid))
-        except OSError:
-            continue
-        if found == role:
-            yield pid
-
-
-def _link_targets(folder: Path) -> Iterator[str]:
-    """Of the links in it, such as /proc/PID/fd."""
-    for name in os.listdir(folder):
         with contextlib.suppress(OSError):
-            yield os.readlink(folder / name)
+            titles[pid] = process_title(pid)
+    return titles
+
+
+def filter_by_role(role: str, pids: Iterable[int]) -> list[int]:
+    return [pid for pid, title in process_titles(pids).items() if parse_role(title) == role]
+
+
+def _link_targets(directory: Path) -> Iterator[str]:
+    for name in os.listdir(directory):
+        with contextlib.suppress(OSError):
+            yield os.readlink(directory / name)
 
 
 def children(pid: int) -> list[int]:
-    """Zombies too. None of a process that has ended."""
-    found: list[int] = []
-    tasks: list[str] = []
+    """Return the child pids, including zombies. A process that has exited has none."""
+    pids: list[int] = []
     with contextlib.suppress(OSError):
-        tasks = os.listdir(PROC / str(pid) / "task")
-    for task in tasks:
-        with contextlib.suppress(OSError):  # a thread that has ended meanwhile
-            found += [int(child) for child in (PROC / str(pid) / "task" / task / "children").read_text().split()]
-    return found
+        for task in (PROC / str(pid) / "task").iterdir():
+            with contextlib.suppress(OSError):  # the thread has exited
+                pids += map(int, (task / "children").read_text().split())
+    return pids
 
 
 def descendants(pid: int) -> list[int]:
-    """The process and all below it."""
-    return [pid, *(one for child in children(pid) for one in descendants(child))]
+    """Return `pid` followed by all its descendants."""
+    return [pid, *(descendant for child in children(pid) for descendant in descendants(child))]
 
 
-def read_process_tree(pid: int) -> list[ProcessStats]:
-    """The process and all below it, but for those that end just now."""
-    found = []
-    for one in descendants(pid):
+def read_process_tree(root_pid: int) -> list[ProcessStats]:
+    processes = []
+    for pid in descendants(root_pid):
         with contextlib.suppress(OSError):
-            found.append(ProcessStats.read(one))
-    return found
+            processes.append(ProcessStats.read(pid))
+    return processes
 
 
-def total_pss_mib(pid: int) -> float:
-    """The proportional share of the process and all below it."""
-    return sum(one.pss for one in read_process_tree(pid)) / 1024
+def total_pss_mib(root_pid: int) -> float:
+    return sum(process.pss for process in read_process_tree(root_pid)) / 1024
+
+
+def cpu_times_by_title(root_pid: int) -> dict[str, float]:
+    """Return the CPU seconds of the processes in a tree, summed by the first 60 characters of their titles."""
+    times: dict[str, float] = {}
+    for pid, title in process_titles(descendants(root_pid)).items():
+        with contextlib.suppress(psutil.Error):
+            name = title[:60] or "?"
+            times[name] = times.get(name, 0.0) + sum(psutil.Process(pid).cpu_times()[:2])
+    return times
 
 
 @dataclass(frozen=True)
 class Footprint:
-    """Of a daemon at rest: what is counted in its lasting processes and in all others, and the resident memory of the
-    lasting ones, in KiB."""
+    """The resources that an idle daemon holds."""
 
-    lasting: Mapping[str, int]
+    lasting: Mapping[str, int]  # counts by resource, in the long-lived processes
     others: Mapping[str, int]
-    rss: Mapping[str, int]
+    rss: Mapping[str, int]  # KiB, by long-lived role
 
     @classmethod
-    def from_processes(cls, processes: Iterable[ProcessStats], listeners: frozenset[int]) -> Footprint:
-        """`listeners`: see there."""
-        processes = list(processes)
-        lasting = [one for one in processes if one.role in LONG_LIVED_ROLES]
-        return cls(
-            lasting=_count_resources(lasting, listeners),
-            others=_count_resources([one for one in processes if one.role not in LONG_LIVED_ROLES], listeners),
-            rss={role: sum(one.rss for one in lasting if one.role == role) for role in LONG_LIVED_ROLES},
-        )
+    def from_processes(cls, processes: Sequence[ProcessStats], listeners: frozenset[int]) -> Footprint:
+        """Sum up `processes`. `listeners` is the result of `listening_inodes`."""
+        long_lived = [process for process in processes if process.role in LONG_LIVED_ROLES]
+        others = [process for process in processes if process.role not in LONG_LIVED_ROLES]
+        rss = {role: sum(process.rss for process in long_lived if process.role == role) for role in LONG_LIVED_ROLES}
+        return cls(_count_resources(long_lived, listeners), _count_resources(others, listeners), rss)
 
     def growth(self, before: Footprint) -> dict[str, int]:
-        """Since `before`: the most that either kind of processes has grown by, of each count; and the most of a lasting
-        process's memory, in KiB."""
-        kinds = ((self.lasting, before.lasting), (self.others, before.others))
-        grown = {name: max(now[name] - then[name] for now, then in kinds) for name in RESOURCE_NAMES}
-        return grown | {"memory": max(self.rss[role] - before.rss[role] for role in LONG_LIVED_ROLES)}
+        """Return the largest growth of each resource count, and of a long-lived process's RSS in KiB."""
+        pairs = ((self.lasting, before.lasting), (self.others, before.others))
+        counts = {name: max(now[name] - then[name] for now, then in pairs) for name in RESOURCE_NAMES}
+        return counts | {"memory": max(self.rss[role] - before.rss[role] for role in LONG_LIVED_ROLES)}
 
 
 def _count_resources(processes: list[ProcessStats], listeners: frozenset[int]) -> dict[str, int]:
-    """A socket that several of them hold counts once."""
-    sockets = frozenset[int]().union(*(one.sockets for one in processes))
-    descriptors, threads = sum(one.descriptors for one in processes), sum(one.threads for one in processes)
-    return dict(
-        zip(RESOURCE_NAMES, (len(processes), descriptors, len(sockets), len(sockets & listeners), threads), strict=True)
-    )
+    sockets = frozenset[int]().union(*(process.sockets for process in processes))  # a shared socket counts once
+    descriptors, threads = sum(p.descriptors for p in processes), sum(p.threads for p in processes)
+    counts = len(processes), descriptors, len(sockets), len(sockets & listeners), threads
+    return dict(zip(RESOURCE_NAMES, counts, strict=True))
 
 
 def listening_inodes() -> frozenset[int]:
-    """Inodes of all TCP sockets that listen."""
+    """Return the inodes of all listening TCP sockets."""
     lines = [line.split() for name in ("tcp", "tcp6") for line in (PROC / "net" / name).read_text().splitlines()[1:]]
     return frozenset(int(fields[9]) for fields in lines if fields[3] == TCP_LISTEN_STATE)

@@ -1,7 +1,6 @@
-"""A reasoning parser for the bundled model, which does not reason: all to the first 8 is reasoning, and the call
-of a tool is none.
+"""A vLLM reasoning parser plugin for the bundled model, which has no reasoning tokens.
 
-`bench.chaos` hands it to its daemon, as a plugin of vLLM.
+The output up to the first "8" counts as reasoning, unless it is a tool call.
 """
 
 from __future__ import annotations

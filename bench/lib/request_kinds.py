@@ -1,4 +1,4 @@
-"""Two dozen kinds of requests, as the clients of OpenAI and Anthropic make them, and what their callers get."""
+"""About two dozen kinds of requests for the OpenAI and Anthropic SDKs, and the comparison of their responses."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import math
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
+from functools import reduce
 from pathlib import Path
 from typing import Any, Self
 
@@ -43,32 +44,30 @@ SERVE_FLAGS = (
     *("--reasoning-parser", "to_the_first_eight", "--reasoning-parser-plugin", str(REASONING_PLUGIN)),
     *("--structured-outputs-config", json.dumps({"enable_in_reasoning": True})),
 )
-"""What these requests need of the daemon."""
+"""The daemon flags that these requests need."""
 
 CHAT_PROMPT = "count"
-"""To which the bundled model says a lot."""
+"""The bundled model gives a long response to this prompt."""
 CHAT_MESSAGES = [{"role": "user", "content": CHAT_PROMPT}]
 NO_WHITESPACE_BIAS = {"3": -100, "72": -100}
-"""Of which lists may have as many as a model likes."""
+"""Bans the whitespace tokens, of which a JSON grammar allows any number."""
 DELTA_FIELDS = ("text", "content", "delta", "arguments", "partial_json", "reasoning", "thinking")
-"""Fields that come in parts."""
+"""String fields that are concatenated across chunks."""
 VOLATILE_FIELDS = (
     *("id", "signature", "created", "created_at", "completed_at", "request_id", "item_id", "system_fingerprint"),
     *("sequence_number", "call_id"),
 )
-"""What differs between two answers to the same request. Parts are numbered, and a busy server joins some."""
+"""Fields that differ between responses to the same request. Sequence numbers do because a busy server merges chunks."""
 LOGPROB_TOLERANCE = 1e-3
 MAX_DIFF_CHARS = 300
 
 
 @dataclass(frozen=True, eq=False)
 class RequestKind:
-    """`route`: of the client's methods. `fields`: of the request; what OpenAI does not know is in `more`."""
-
     name: str
-    route: str
+    route: str  # a key of the table in `SdkClients.iter_chunks`
     fields: Mapping[str, Any]
-    extra_body: Mapping[str, Any]
+    extra_body: Mapping[str, Any]  # vLLM's extensions, which the SDK does not know
     streamed: bool = False
 
     def __str__(self) -> str:
@@ -76,16 +75,16 @@ class RequestKind:
 
     @property
     def supports_spec_decode(self) -> bool:
-        """vLLM takes it with speculative decoding, and nothing is drawn at random for it: drafts would change that."""
+        """False for requests that vLLM rejects with speculative decoding, or whose seeded output it would change."""
         return not {"seed", "logit_bias"} & {*self.fields, *self.extra_body}
 
     def with_max_tokens(self, tokens: int) -> RequestKind:
-        """The same with so many tokens in place of TOKENS."""
-        fields, more = (
-            {name: value * tokens // TOKENS if name in LENGTH_FIELDS else value for name, value in some.items()}
-            for some in (self.fields, self.extra_body)
-        )
-        return replace(self, fields=fields, extra_body=more)
+        """Return a copy whose length limits are scaled by `tokens / TOKENS`."""
+
+        def scale(fields: Mapping[str, Any]) -> dict[str, Any]:
+            return {name: n * tokens // TOKENS if name in LENGTH_FIELDS else n for name, n in fields.items()}
+
+        return replace(self, fields=scale(self.fields), extra_body=scale(self.extra_body))
 
 
 def _completion(
@@ -140,37 +139,28 @@ NON_STREAMED_KINDS = (
 )
 
 
-def _streamed(kind: RequestKind) -> RequestKind:
+def _variants(kind: RequestKind) -> tuple[RequestKind, ...]:
+    """Return the request without and with streaming."""
+    if kind.name == "prompt_logprobs":  # vLLM does not stream them
+        return (kind,)
     usage = {"stream_options": {"include_usage": True}} if kind.route in ("completions", "chat") else {}
-    return RequestKind(kind.name, kind.route, {**kind.fields, **usage}, kind.extra_body, True)
+    return kind, replace(kind, fields={**kind.fields, **usage}, streamed=True)
 
 
-NEVER_STREAMED = ("prompt_logprobs",)
-"""vLLM has no scores of a prompt in a stream."""
 CONTINUOUS_USAGE = {"stream_options": {"include_usage": True, "continuous_usage_stats": True}}
+CONTINUOUS_USAGE_FIELDS = {"prompt": COUNTING_PROMPT, "max_tokens": TOKENS, **CONTINUOUS_USAGE}
 REQUEST_KINDS = (
-    *(
-        one
-        for kind in NON_STREAMED_KINDS
-        for one in (kind, _streamed(kind))
-        if not (one.streamed and kind.name in NEVER_STREAMED)
-    ),
-    RequestKind(
-        "usage with each token",
-        "completions",
-        {"prompt": COUNTING_PROMPT, "max_tokens": TOKENS, **CONTINUOUS_USAGE},
-        {"seed": 3},
-        True,
-    ),
+    *(variant for kind in NON_STREAMED_KINDS for variant in _variants(kind)),
+    RequestKind("usage with each token", "completions", CONTINUOUS_USAGE_FIELDS, {"seed": 3}, streamed=True),
 )
 
 
 class RequestRejectedError(Exception):
-    """The daemon has said why it does not serve a request, before it began."""
+    """The daemon rejected a request with status 429 or 503."""
 
 
 class SdkClients:
-    """`async with Clients(url)`: of both kinds, which never ask twice."""
+    """An async context with an OpenAI and an Anthropic client, both without retries."""
 
     def __init__(self, url: str) -> None:
         key = "none"
@@ -187,7 +177,7 @@ class SdkClients:
         await self._exit_stack.aclose()
 
     async def iter_chunks(self, kind: RequestKind) -> AsyncIterator[dict[str, Any]]:
-        """What its caller gets, as it comes. Raises Refused, or the client's errors."""
+        """Yield the chunks of the response. Raise RequestRejectedError or one of the SDK's errors."""
         route: Any = {
             "completions": self._openai.completions,
             "chat": self._openai.chat.completions,
@@ -195,7 +185,7 @@ class SdkClients:
             "messages": self._anthropic.messages,
         }[kind.route]
         try:
-            answer = await route.create(
+            response = await route.create(
                 model=BUNDLED_NAME, stream=kind.streamed, extra_body=dict(kind.extra_body), **kind.fields
             )
         except (openai.APIStatusError, anthropic.APIStatusError) as error:
@@ -203,67 +193,64 @@ class SdkClients:
                 raise RequestRejectedError(str(error)) from error
             raise
         if not kind.streamed:
-            yield answer.model_dump(mode="json")
+            yield response.model_dump(mode="json")
             return
         try:
-            async for part in answer:
-                yield part.model_dump(mode="json")
-        except httpx2.TimeoutException as error:  # Anthropic's client hands them on as they are
-            raise anthropic.APITimeoutError(answer.response.request) from error
+            async for chunk in response:
+                yield chunk.model_dump(mode="json")
+        except httpx2.TimeoutException as error:  # the Anthropic SDK does not wrap errors during a stream
+            raise anthropic.APITimeoutError(response.response.request) from error
         except httpx2.TransportError as error:
-            raise anthropic.APIConnectionError(request=answer.response.request) from error
+            raise anthropic.APIConnectionError(request=response.response.request) from error
 
 
 def merge_chunks(chunks: list[dict[str, Any]]) -> Any:
-    """The same for each way in which an answer may be cut into parts: texts and lists of a place follow each other."""
-    whole: Any = {}
-    for part in chunks:
-        whole = _merge(whole, _normalize(part))
-    return whole
+    """Merge chunks into one value that does not depend on how the server split the response."""
+    return reduce(_merge, map(_normalize, chunks), dict[str, Any]())
 
 
 def _normalize(value: Any) -> Any:
-    """Without marks. Lists of numbered things are told by their numbers."""
+    """Drop volatile and null fields, and turn lists of objects with an `index` into dicts keyed by it."""
     if isinstance(value, dict):
-        return {name: _normalize(one) for name, one in value.items() if name not in VOLATILE_FIELDS and one is not None}
+        return {key: _normalize(item) for key, item in value.items() if key not in VOLATILE_FIELDS and item is not None}
     if isinstance(value, list):
-        if value and all(isinstance(one, dict) and "index" in one for one in value):
-            return {f"#{one['index']}": _normalize({**one, "index": None}) for one in value}
-        return [_normalize(one) for one in value]
+        if value and all(isinstance(item, dict) and "index" in item for item in value):
+            return {f"#{item['index']}": _normalize({**item, "index": None}) for item in value}
+        return [_normalize(item) for item in value]
     return value
 
 
-def _merge(before: Any, now: Any, place: str = "") -> Any:
-    if isinstance(before, dict) and isinstance(now, dict):
-        return before | {name: _merge(before[name], one, name) if name in before else one for name, one in now.items()}
-    if now == []:
-        return before
-    if isinstance(before, list) and isinstance(now, list):
-        return before + now
-    if place in DELTA_FIELDS and isinstance(before, str) and isinstance(now, str):
-        return before + now
-    return now
+def _merge(old: Any, new: Any, field: str = "") -> Any:
+    if isinstance(old, dict) and isinstance(new, dict):
+        return old | {key: _merge(old[key], item, key) if key in old else item for key, item in new.items()}
+    if new == []:
+        return old
+    if isinstance(old, list) and isinstance(new, list):
+        return old + new
+    if field in DELTA_FIELDS and isinstance(old, str) and isinstance(new, str):
+        return old + new
+    return new
 
 
-def responses_match(one: Any, other: Any) -> bool:
-    """Of two answers. The last digits of their scores depend on who else was in a batch."""
-    if isinstance(one, float) and isinstance(other, float):
-        return math.isclose(one, other, abs_tol=LOGPROB_TOLERANCE)
-    if isinstance(one, dict) and isinstance(other, dict):
-        return one.keys() == other.keys() and all(responses_match(value, other[name]) for name, value in one.items())
-    if isinstance(one, list) and isinstance(other, list):
-        return len(one) == len(other) and all(map(responses_match, one, other))
-    return bool(one == other)
+def responses_match(left: Any, right: Any) -> bool:
+    """Compare two responses, with a tolerance for logprobs, whose last digits depend on the batch."""
+    if isinstance(left, float) and isinstance(right, float):
+        return math.isclose(left, right, abs_tol=LOGPROB_TOLERANCE)
+    if isinstance(left, dict) and isinstance(right, dict):
+        return left.keys() == right.keys() and all(responses_match(item, right[key]) for key, item in left.items())
+    if isinstance(left, list) and isinstance(right, list):
+        return len(left) == len(right) and all(map(responses_match, left, right))
+    return bool(left == right)
 
 
 def describe_difference(expected: Any, actual: Any, path: str = "") -> str:
-    """The first one of two answers that are not the same."""
+    """Describe the first difference between two responses that do not match."""
     if isinstance(expected, list) and isinstance(actual, list) and len(expected) == len(actual):
         expected, actual = dict(enumerate(expected)), dict(enumerate(actual))
     if isinstance(expected, dict) and isinstance(actual, dict) and expected.keys() == actual.keys():
-        name = next(name for name in expected if not responses_match(expected[name], actual[name]))
-        return describe_difference(expected[name], actual[name], f"{path}/{name}")
+        key = next(key for key in expected if not responses_match(expected[key], actual[key]))
+        return describe_difference(expected[key], actual[key], f"{path}/{key}")
     texts = json.dumps(expected), json.dumps(actual)
-    at = next((at for at, (one, other) in enumerate(zip(*texts, strict=False)) if one != other), 0)
-    cut = slice(max(0, at - MAX_DIFF_CHARS // 2), at + MAX_DIFF_CHARS)
-    return f"at {path or '/'} expected … {texts[0][cut]} …, got … {texts[1][cut]} …"
+    offset = next((index for index, (a, b) in enumerate(zip(*texts, strict=False)) if a != b), 0)
+    excerpt = slice(max(0, offset - MAX_DIFF_CHARS // 2), offset + MAX_DIFF_CHARS)
+    return f"at {path or '/'} expected … {texts[0][excerpt]} …, got … {texts[1][excerpt]} …"

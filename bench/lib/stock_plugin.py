@@ -1,14 +1,12 @@
-"""What stock vLLM 0.32 lacks to run expert parallelism on CPU at all, or with ranks that share a GPU, as a vLLM general
-plugin, and nothing more.
+"""A vLLM general plugin that lets stock vLLM 0.32 run expert parallelism on CPU or with ranks that share a GPU.
 
-It refuses to name a GPU twice. On CPU, `CpuCommunicator` has no `all_gatherv` and no `reduce_scatterv`, and
-`CPUUnquantizedExperts.apply` ignores `expert_map`. vLLM loads general plugins in each of its processes, so that
-`python -m vllm.entrypoints.openai.api_server` itself stays as it is; `write_plugin_dist_info` makes one for PYTHONPATH.
+Stock vLLM rejects duplicate GPU ids. On CPU, `CpuCommunicator` lacks `all_gatherv` and `reduce_scatterv`, and
+`CPUUnquantizedExperts.apply` ignores `expert_map`. vLLM loads general plugins in every process, so its server command
+stays unchanged.
 
-`python -m bench.lib.stock_plugin ARGUMENTS` is that server in a process that imports all it needs, prints `ready` and
-goes on when it reads a line: a restart at its best. Its engines and workers are forked, and so have imported everything
-too. (It is never killed here: forked processes hold each other's pipes open, so that the death of an engine goes
-unnoticed.)
+`python -m bench.lib.stock_plugin FLAGS` is the best case for a restart: it imports everything, prints `ready`, starts
+the server when it reads a line, and forks its engines and workers. Benchmarks never inject faults into that server:
+forked processes hold each other's pipes open, so the death of an engine would go unnoticed.
 """
 
 from __future__ import annotations
@@ -26,7 +24,6 @@ READY_LINE = "ready"
 PLUGIN_NAME = "stock_cpu_expert_parallelism"
 
 RANKS_PER_GPU_ENV = "BENCH_RANKS_PER_GPU"
-"""Environment variable for the plugin: how many ranks share a GPU."""
 
 PREIMPORTED_MODULES = (
     "vllm.entrypoints.launchers.api_server.entry",
@@ -41,13 +38,12 @@ PREIMPORTED_MODULES = (
 )
 
 
-def write_plugin_dist_info(parent: Path) -> Path:
-    """A directory that, on PYTHONPATH, offers `register` to vLLM as an installed distribution would."""
-    info = parent / f"{PLUGIN_NAME}-0.dist-info"
+def write_plugin_dist_info(directory: Path) -> None:
+    """Write package metadata that offers `register` to vLLM when `directory` is on PYTHONPATH."""
+    info = directory / f"{PLUGIN_NAME}-0.dist-info"
     info.mkdir(parents=True, exist_ok=True)
     (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {PLUGIN_NAME}\nVersion: 0\n")
     (info / "entry_points.txt").write_text(f"[vllm.general_plugins]\n{PLUGIN_NAME} = bench.lib.stock_plugin:register\n")
-    return parent
 
 
 def register() -> None:
@@ -76,13 +72,13 @@ def enable_expert_parallelism_on_cpu() -> None:
 
     CpuCommunicator.all_gatherv = all_gatherv
     CpuCommunicator.reduce_scatterv = reduce_scatterv
-    patches.wrap("cpu.local_experts", CPUUnquantizedExperts, apply=local_experts)  # so that both sides compute as much
+    patches.wrap("cpu.local_experts", CPUUnquantizedExperts, apply=local_experts)  # the same work as the daemon
 
 
 def all_gatherv(
     self: Any, input_: torch.Tensor | list[torch.Tensor], dim: int = 0, sizes: list[int] | None = None
 ) -> torch.Tensor | list[torch.Tensor]:
-    """Concatenate every rank's rows; `sizes` are the rows of each rank, None where all have as many."""
+    """Concatenate the rows of all ranks. `sizes` has each rank's row count, or is None if they are equal."""
     assert dim == 0
     if isinstance(input_, list):
         return [_all_gatherv(self, tensor, sizes) for tensor in input_]
@@ -105,7 +101,7 @@ def _all_gatherv(self: Any, tensor: torch.Tensor, sizes: list[int] | None) -> to
 
 
 def reduce_scatterv(self: Any, input_: torch.Tensor, dim: int = -1, sizes: list[int] | None = None) -> torch.Tensor:
-    """Sum over ranks; returns this rank's rows. gloo has no reduce_scatter: reduce everywhere and cut."""
+    """Sum over ranks and return this rank's rows. gloo has no reduce_scatter, so all-reduce and slice."""
     import torch
 
     assert dim == 0
@@ -118,13 +114,13 @@ def reduce_scatterv(self: Any, input_: torch.Tensor, dim: int = -1, sizes: list[
 
 
 def fork_all_children() -> None:
-    """vLLM's CPU platform asks for fresh interpreters, which would import everything again: fork instead."""
+    """Make vLLM fork its workers. Its CPU platform selects spawn, which would import everything again."""
     from vllm.platforms.cpu import CpuPlatform
 
-    stock = CpuPlatform.check_and_update_config.__func__
+    original = CpuPlatform.check_and_update_config.__func__
 
     def check_and_update_config(cls: Any, vllm_config: Any) -> None:
-        stock(cls, vllm_config)
+        original(cls, vllm_config)
         os.environ["VLLM_WORKER_MULTIPROC_METHOD"] = "fork"
 
     CpuPlatform.check_and_update_config = classmethod(check_and_update_config)
@@ -137,7 +133,7 @@ def main() -> None:
     fork_all_children()
     print(READY_LINE, flush=True)
     if not sys.stdin.readline():
-        return  # who started this has ended
+        return  # the parent has exited
     from vllm.entrypoints.launchers.api_server.entry import main as serve
 
     serve()

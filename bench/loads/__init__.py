@@ -1,1 +1,1 @@
-"""Recorded loads of experts, and the programs that record them."""
+"""Recorded expert loads, and the programs that record them."""

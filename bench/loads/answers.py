@@ -1,12 +1,12 @@
-"""Where a trained model routes its answers: `python -m bench.loads.answers` records it anew, in 22 min on two cores.
+"""Expert loads of a trained model's responses. `python -m bench.loads.answers` records them, in 22 min on two cores.
 
-The model is IBM's Granite 3.1 1B-A400M (Apache-2.0). It goes on from the beginnings of `bench.accuracy`, which are
-prose, code and mathematics.
+The model is IBM's Granite 3.1 1B-A400M (Apache-2.0). It continues the prompts of `bench.accuracy`, which cover prose,
+code and mathematics.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +20,7 @@ REPEATS, TOKENS = 12, 250
 
 
 def load_recorded() -> IntArray:
-    """The tokens that the router sent to each expert, [answers, layers, E]."""
+    """Return the number of tokens routed to each expert, as [responses, layers, experts]."""
     return np.load(PATH)["tokens"].astype(np.int64)
 
 
@@ -31,21 +31,17 @@ def main() -> None:
     from bench.accuracy import PROMPTS
 
     model = AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
-    prompts = AutoTokenizer.from_pretrained(MODEL, padding_side="left")(
-        list(PROMPTS) * REPEATS, padding=True, return_tensors="pt"
-    )
-    answers = len(prompts.input_ids)
-    tokens = np.zeros((answers, len(model.model.layers), model.config.num_local_experts), dtype=np.uint8)
+    tokenizer = AutoTokenizer.from_pretrained(MODEL, padding_side="left")
+    prompts = tokenizer(list(PROMPTS) * REPEATS, padding=True, return_tensors="pt")
+    batch_size = len(prompts.input_ids)
+    tokens = np.zeros((batch_size, len(model.model.layers), model.config.num_local_experts), dtype=np.uint8)
 
-    def counter(layer: int) -> Callable[..., None]:
-        def count(_router: Any, _given: Any, routed: Any) -> None:
-            if len(chosen := routed[0].numpy()) == answers:  # not the prompts
-                tokens[np.arange(answers)[:, None], layer, chosen] += 1
+    def count(layer_index: int, _router: Any, _inputs: Any, outputs: Any) -> None:
+        if len(expert_ids := outputs[0].numpy()) == batch_size:  # skip the prefill
+            tokens[np.arange(batch_size)[:, None], layer_index, expert_ids] += 1
 
-        return count
-
-    for number, layer in enumerate(model.model.layers):
-        layer.block_sparse_moe.router.register_forward_hook(counter(number))
+    for index, layer in enumerate(model.model.layers):
+        layer.block_sparse_moe.router.register_forward_hook(partial(count, index))
     torch.manual_seed(0)
     model.generate(**prompts, do_sample=True, min_new_tokens=TOKENS + 1, max_new_tokens=TOKENS + 1)
     np.savez_compressed(PATH, tokens=tokens)

@@ -1,9 +1,9 @@
-"""Loads of experts, from even to very uneven: `python -m bench.loads.experts` records them anew.
+"""Expert loads, from uniform to very skewed. `python -m bench.loads.experts` records them.
 
-Each array is [layers, E]: tokens that the router sent to each expert. `tiny_moe_*`: counted in the bundled model on
-examples of its own tasks, prompts and answers. The others are draws (seeded) of ten million routed tokens per layer:
-`zipf_*` with the popularity of the k-th expert proportional to k ** -s, `hot_*` with a few experts twenty times as
-popular as the gamma-distributed rest, `lognormal_*` with sigma 1. In each layer other experts are the popular ones.
+Each array is [layers, experts] and counts routed tokens. `tiny_moe_*` are measured in the bundled model on examples of
+its tasks. The others are seeded samples of ten million tokens per layer, with different popular experts in each layer.
+In `zipf_*`, the k-th expert's popularity is proportional to k ** -s. In `hot_*`, a few experts are twenty times as
+popular as the gamma-distributed rest. `lognormal*` have sigma 1.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ def load_recorded() -> dict[str, npt.NDArray[np.int32]]:
 
 
 def sample_load(popularity: npt.NDArray[np.float64], rng: np.random.Generator) -> npt.NDArray[np.int32]:
-    """Tokens per expert, [layers, E], by popularity [layers, E]."""
+    """Sample `TOKENS` tokens per layer in proportion to `popularity` [layers, experts]."""
     shares = popularity / popularity.sum(axis=1, keepdims=True)
     return np.stack([rng.multinomial(TOKENS, row) for row in shares]).astype(np.int32)
 
@@ -41,7 +41,7 @@ def hot_expert_load(layers: int, experts: int, num_hot: int, rng: np.random.Gene
 
 
 def measure_bundled_load(tasks: tuple[str, ...], examples: int) -> npt.NDArray[np.int32]:
-    """Tokens per expert of the bundled model over that many held-out examples of each task."""
+    """Count the bundled model's tokens per expert over `examples` held-out examples of each task."""
     import torch
     from transformers import AutoModelForCausalLM, AutoTokenizer
 
@@ -55,24 +55,24 @@ def measure_bundled_load(tasks: tuple[str, ...], examples: int) -> npt.NDArray[n
             with torch.no_grad():
                 routers = model(ids, output_router_logits=True).router_logits
             for layer, logits in enumerate(routers):
-                chosen = logits.topk(model.config.num_experts_per_tok, dim=-1).indices
-                load[layer] += np.bincount(chosen.flatten().numpy(), minlength=load.shape[1])
+                expert_ids = logits.topk(model.config.num_experts_per_tok, dim=-1).indices
+                load[layer] += np.bincount(expert_ids.flatten().numpy(), minlength=load.shape[1])
     return load
 
 
 def main() -> None:
-    random = np.random.default_rng(20261124)
     from training.data import TASKS
 
+    rng = np.random.default_rng(20261124)
     np.savez_compressed(
         PATH,
-        zipf_mild=zipf_load(58, 256, 0.5, random),
-        zipf_strong=zipf_load(58, 256, 1.0, random),
-        hot_few=hot_expert_load(58, 256, 5, random),
-        lognormal=sample_load(random.lognormal(0, 1, (58, 256)), random),
-        zipf_64=zipf_load(26, 64, 0.8, random),
-        hot_64=hot_expert_load(26, 64, 2, random),
-        lognormal_128=sample_load(random.lognormal(0, 1, (48, 128)), random),
+        zipf_mild=zipf_load(58, 256, 0.5, rng),
+        zipf_strong=zipf_load(58, 256, 1.0, rng),
+        hot_few=hot_expert_load(58, 256, 5, rng),
+        lognormal=sample_load(rng.lognormal(0, 1, (58, 256)), rng),
+        zipf_64=zipf_load(26, 64, 0.8, rng),
+        hot_64=hot_expert_load(26, 64, 2, rng),
+        lognormal_128=sample_load(rng.lognormal(0, 1, (48, 128)), rng),
         tiny_moe_all_tasks=measure_bundled_load(TASKS, 20),
         tiny_moe_add=measure_bundled_load(("add",), 100),
         tiny_moe_count=measure_bundled_load(("count",), 50),

@@ -1,0 +1,1 @@
+"""Fuzzing of request parameters across rank kills."""

@@ -1,7 +1,4 @@
-"""Requests that nobody has thought of: a few parameters each, drawn from values at their edges.
-
-What drawn requests ask: for each route, the fields that hold a prompt.
-"""
+"""Generates random requests, each with a prompt and a few parameters at edge-case values."""
 
 from __future__ import annotations
 
@@ -21,14 +18,15 @@ from bench.lib.request_kinds import (
 )
 
 PromptsByRoute = Mapping[str, Sequence[Mapping[str, Any]]]
+"""For each route, alternative sets of the body fields that hold a prompt."""
 
 BLOCK_SIZE = 32
-"""Tokens of a block of the cache on CPU, or a part of one."""
-PROMPT_LENGTHS = tuple(blocks * BLOCK_SIZE + more for blocks in (1, 2, 4) for more in (-1, 0, 1))
+"""The KV cache block size on CPU, or a divisor of it."""
+PROMPT_LENGTHS = tuple(blocks * BLOCK_SIZE + offset for blocks in (1, 2, 4) for offset in (-1, 0, 1))
 
 PROMPTS = (
     *(HIGH_ENTROPY_PROMPT, COUNTING_PROMPT, [40], [1], [40, 41] * 16, [[40], [41, 42]]),
-    *([40 + place % 50 for place in range(length)] for length in PROMPT_LENGTHS),
+    *([40 + index % 50 for index in range(length)] for length in PROMPT_LENGTHS),
 )
 CONVERSATIONS = (
     CHAT_MESSAGES,
@@ -37,48 +35,46 @@ CONVERSATIONS = (
 )
 TEXT_PROMPTS: PromptsByRoute = {
     "/v1/completions": [{"prompt": prompt} for prompt in PROMPTS],
-    "/v1/chat/completions": [{"messages": talk} for talk in CONVERSATIONS],
-    "/v1/responses": [{"input": talk} for talk in CONVERSATIONS],
-    "/v1/messages": [{"messages": talk} for talk in CONVERSATIONS],
+    "/v1/chat/completions": [{"messages": messages} for messages in CONVERSATIONS],
+    "/v1/responses": [{"input": messages} for messages in CONVERSATIONS],
+    "/v1/messages": [{"messages": messages} for messages in CONVERSATIONS],
 }
 
 
-def _user_message(*parts: Mapping[str, Any], field: str = "messages", **more: Any) -> Mapping[str, Any]:
-    return {field: [{"role": "user", "content": list(parts)}], **more}
+def _user_message(*parts: Mapping[str, Any], field: str = "messages", **fields: Any) -> Mapping[str, Any]:
+    return {field: [{"role": "user", "content": list(parts)}], **fields}
 
 
 def embedding_prompts(hidden_size: int) -> PromptsByRoute:
-    """Those of one seed begin alike, so that the prefix cache has something to offer."""
-    one, short, long, other = (
-        random_embeddings(seed, tokens, hidden_size) for seed, tokens in ((0, 1), (0, 5), (0, 70), (1, 70))
-    )
+    """Return prompts with embeddings. Those with the same seed share a prefix, to exercise the prefix cache."""
+    single, short, long = (random_embeddings(0, tokens, hidden_size) for tokens in (1, 5, 70))
+    other = random_embeddings(1, 70, hidden_size)
+    mixed = text_part(HIGH_ENTROPY_PROMPT), embeds_part(short), text_part(COUNTING_PROMPT), embeds_part(long)
     return {
         "/v1/completions": [
             *({"prompt_embeds": random_embeddings(0, length, hidden_size)} for length in PROMPT_LENGTHS),
-            *({"prompt_embeds": some} for some in (one, short, other, [one, other])),
+            *({"prompt_embeds": embeds} for embeds in (single, short, other, [single, other])),
             {"prompt_embeds": short, "prompt": COUNTING_PROMPT},
         ],
         "/v1/chat/completions": [
-            *(_user_message(embeds_part(some)) for some in (one, long, other)),
-            _user_message(
-                text_part(HIGH_ENTROPY_PROMPT), embeds_part(short), text_part(COUNTING_PROMPT), embeds_part(long)
-            ),
+            *(_user_message(embeds_part(embeds)) for embeds in (single, long, other)),
+            _user_message(*mixed),
         ],
     }
 
 
 def multimodal_prompts() -> PromptsByRoute:
     sizes = ((128, 96), (224, 192), (1, 1), (16, 400))
-    pictures = [image_part(seed, *size) for seed, size in enumerate(sizes)]
+    images = [image_part(seed, *size) for seed, size in enumerate(sizes)]
     source = {"type": "base64", "media_type": "image/png", "data": encode_image(0, *sizes[0], "png")}
-    link = {"type": "input_image", "image_url": pictures[1]["image_url"]["url"], "detail": "auto"}
+    link = {"type": "input_image", "image_url": images[1]["image_url"]["url"], "detail": "auto"}
     return {
         "/v1/chat/completions": [
-            *(_user_message(one, text_part("what is it")) for one in pictures),
-            _user_message(text_part(HIGH_ENTROPY_PROMPT), pictures[0], text_part("with"), pictures[1]),
-            _user_message(pictures[0], pictures[0]),
+            *(_user_message(image, text_part("what is it")) for image in images),
+            _user_message(text_part(HIGH_ENTROPY_PROMPT), images[0], text_part("with"), images[1]),
+            _user_message(images[0], images[0]),
             _user_message(image_part(9) | {"uuid": "the ninth"}),
-            _user_message(pictures[1], mm_processor_kwargs={"max_pixels": 96 * 96}),
+            _user_message(images[1], mm_processor_kwargs={"max_pixels": 96 * 96}),
             *(_user_message(video_part(1, frames), text_part("what happens")) for frames in (1, 2, 6)),
         ],
         "/v1/responses": [_user_message(link, field="input")],
@@ -102,7 +98,7 @@ COMMON_VALUES: ParamValues = {
     "top_k": (0, 1, 5, LAST_TOKEN_ID, VOCAB_SIZE, 2**31, 2**40),
     "cache_salt": ("s" * 43, "t" * 43),
     "kv_transfer_params": ({"do_remote_decode": True},),
-    "vllm_xargs": [{name: one} for name in ("kv_transfer_params", "ec_transfer_params") for one in ("x", 0, [1])],
+    "vllm_xargs": [{name: value} for name in ("kv_transfer_params", "ec_transfer_params") for value in ("x", 0, [1])],
 }
 OPENAI_VALUES: ParamValues = {
     **COMMON_VALUES,
@@ -117,7 +113,7 @@ OPENAI_VALUES: ParamValues = {
     "include_stop_str_in_output": (True,),
     "skip_special_tokens": (False,),
     "structured_outputs": (
-        *({"regex": one} for one in ("[0-9]{3}", "a?", "([0-9a-f]{3};){9}")),
+        *({"regex": pattern} for pattern in ("[0-9]{3}", "a?", "([0-9a-f]{3};){9}")),
         *({"choice": ["a", "ab"]}, {"json": {"type": "integer"}}, {"json_object": True}),
     ),
     "priority": (0, -1),
@@ -167,8 +163,7 @@ VALUES_BY_ROUTE: Mapping[str, ParamValues] = {
         "system": (COUNTING_PROMPT,),
     },
 }
-ROUTE_WEIGHTS = (4, 3, 1, 1)
-"""Of these routes."""
+ROUTE_WEIGHTS = (4, 3, 1, 1)  # in the order of VALUES_BY_ROUTE
 
 REQUIRED_FIELDS: Mapping[tuple[str, str], Mapping[str, Any]] = {
     ("/v1/completions", "logprob_token_ids"): {"logprobs": 1},
@@ -179,7 +174,7 @@ REQUIRED_FIELDS: Mapping[tuple[str, str], Mapping[str, Any]] = {
     ("/v1/responses", "tool_choice"): {"tools": [{"type": "function", "name": "note", "parameters": TOOL_PARAMETERS}]},
     ("/v1/messages", "tool_choice"): {"tools": [{"name": "note", "input_schema": TOOL_PARAMETERS}]},
 }
-"""Without which a parameter is refused, or does nothing."""
+"""Fields without which a parameter is rejected or has no effect."""
 
 
 @dataclass(frozen=True)
@@ -191,7 +186,7 @@ class RandomRequest:
 def sample_request(
     rng: random.Random, models: Sequence[str], tokens: int, greedy: bool, prompts: PromptsByRoute = TEXT_PROMPTS
 ) -> RandomRequest:
-    """One that is to get the same answer each time: it has a seed, or else no temperature."""
+    """Return a request with a reproducible response: it has either a seed or temperature 0."""
     (route,) = rng.choices(tuple(VALUES_BY_ROUTE), ROUTE_WEIGHTS)
     body: dict[str, Any] = {"model": rng.choice(models), "stream": rng.random() < 0.3, "temperature": 0}
     body |= {**rng.choice(prompts[route]), "max_output_tokens" if route == "/v1/responses" else "max_tokens": tokens}
@@ -200,6 +195,6 @@ def sample_request(
         body["temperature"] = 0 if greedy else rng.choice((0, 0, 1e-7, 1e-4, 0.7, 0.7, 2))
     for name in rng.sample(tuple(VALUES_BY_ROUTE[route]), rng.randint(1, MAX_PARAMETERS)):
         body = {**REQUIRED_FIELDS.get((route, name), {}), **body, name: rng.choice(VALUES_BY_ROUTE[route][name])}
-    if body.get("use_beam_search"):  # it passes no seed on, and shows the token that was drawn among the likeliest
+    if body.get("use_beam_search"):  # beam search drops the seed, and its top logprobs include the sampled token
         body["temperature"] = 0
     return RandomRequest(route, body)

@@ -1,0 +1,1 @@
+"""The benchmark of client pauses when a rank is killed."""

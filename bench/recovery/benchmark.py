@@ -1,10 +1,9 @@
-"""How long a lost rank interrupts clients, beside stock vLLM that has to be restarted.
+"""Measure how long a killed rank interrupts clients, compared with restarting stock vLLM.
 
-Our daemon serves the bundled model on four CPU ranks. Ranks are killed with SIGKILL: early and late in decoding, in
-prefill, idle just before requests arrive, two at once, and one more during the recovery of the first. Each run is
-compared token for token with an undisturbed run of the same daemon. Stock vLLM (data-parallel 2, expert parallelism,
-same model and streams) then loses a process too, and an ideal supervisor restarts it at once: from nothing, and in a
-process that had imported vLLM beforehand.
+The daemon serves the bundled model on four CPU ranks. Ranks get SIGKILL early and late in decoding, in prefill, while
+idle just before requests arrive, two at once, and during another recovery. Every run is compared token for token with
+a run without faults. Stock vLLM (data parallel size 2, expert parallelism, the same model and streams) then loses a
+process too, and is restarted immediately: once from scratch, and once in a process that has already imported vLLM.
 """
 
 from __future__ import annotations
@@ -35,26 +34,25 @@ KILL_AT_FRACTION = {
     KillPhase.TWO_AT_ONCE: 0.4,
     KillPhase.DURING_RECOVERY: 0.4,
 }
-"""Of all tokens, when the first signal is sent."""
+"""The fraction of all tokens after which the first signal is sent."""
 
 SERVE_FLAGS = ("--restore", "off")
-"""What comes back would be there for the next kill of the same life, and its return would fall into it."""
+"""A restored rank would rejoin during the next measurement."""
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = make_base_parser("recovery", __doc__)
-    parser.add_argument(
-        "--kills", type=positive_int, metavar="N", help=f"SIGKILLs in all ({KILLS}, quick {QUICK_KILLS})"
-    )
-    parser.add_argument("--no-stock", action="store_true", help="leave out the comparison with stock vLLM")
-    parser.add_argument("--quick", action="store_true", help="few kills, short streams, no stock vLLM")
+    kills = f"total number of kills (default: {KILLS}, with --quick {QUICK_KILLS})"
+    parser.add_argument("--kills", type=positive_int, metavar="N", help=kills)
+    parser.add_argument("--no-stock", action="store_true", help="skip the comparison with stock vLLM")
+    parser.add_argument("--quick", action="store_true", help="use fewer kills and shorter streams, and skip stock vLLM")
     return parser
 
 
 async def measure(report: RecoveryReport, tokens: int, with_stock: bool) -> None:
-    lives = plan_kills(report.kills)
-    for number, faults in enumerate(lives, 1):
-        name = f"life {number} of {len(lives)}: {', '.join(fault.phase for fault in faults)}"
+    runs = plan_kills(report.kills)
+    for run, faults in enumerate(runs, 1):
+        name = f"run {run} of {len(runs)}: {', '.join(fault.phase for fault in faults)}"
         await run_with_daemon(report, name, RANKS, partial(_run_faults, report, faults, tokens), SERVE_FLAGS)
     if with_stock:
         report.stock = StockResults()
@@ -66,70 +64,65 @@ async def _run_faults(report: RecoveryReport, faults: Sequence[PlannedKill], tok
     async with under_load(daemon, (), RANKS) as deployment:
         for fault in faults:
             await run_fault(report, fault, reference, deployment)
-            one = report.faults[-1]
-            log_progress(
-                f"  {fault.phase}, {fault.ranks}: longest wait {one.gap_s:.3f} s, detected after {one.detections_s} s"
-            )
+            gap_s, detections_s = report.faults[-1].gap_s, report.faults[-1].detections_s
+            log_progress(f"  {fault.phase}, {fault.ranks}: longest wait {gap_s:.3f} s, detected after {detections_s} s")
 
 
 async def run_fault(
     report: RecoveryReport, fault: PlannedKill, reference: Sequence[StreamResult], deployment: DaemonUnderLoad
 ) -> None:
-    """One run of all streams, with the signals of one fault."""
-    prompts, tokens, feed = [one.prompt for one in reference], reference[0].tokens, deployment.feed
+    """Run all streams once, and kill the ranks of `fault` in its phase."""
+    prompts, tokens, feed = [stream.prompt for stream in reference], reference[0].tokens, deployment.feed
     streams: list[StreamResult] = []
+    due = KILL_AT_FRACTION.get(fault.phase, math.inf) * len(prompts) * tokens
+    timed_by_tokens = fault.ranks if fault.phase is KillPhase.TWO_AT_ONCE else fault.ranks[:1]
     with open_rank_processes(await deployment.daemon.health(), fault.ranks) as victims:
-        by_rank = {victim.rank: victim for victim in victims}
-        due = KILL_AT_FRACTION[fault.phase] * len(prompts) * tokens if fault.phase in KILL_AT_FRACTION else math.inf
-        strikes = {
-            rank: FaultTrigger(
-                by_rank[rank].kill, due if rank == fault.ranks[0] or fault.phase is KillPhase.TWO_AT_ONCE else math.inf
-            )
-            for rank in fault.ranks
+        kills = {victim.rank: victim.kill for victim in victims}
+        triggers = {
+            rank: FaultTrigger(kills[rank], due if rank in timed_by_tokens else math.inf) for rank in fault.ranks
         }
-        first, last = strikes[fault.ranks[0]], strikes[fault.ranks[-1]]
+        first, last = triggers[fault.ranks[0]], triggers[fault.ranks[-1]]
 
-        def token(stream: int, count: int) -> None:
-            for strike in strikes.values():
-                strike.on_tokens(stream, count)
+        def on_tokens(stream: int, count: int) -> None:
+            for trigger in triggers.values():
+                trigger.on_tokens(stream, count)
 
-        async def strike_beside() -> None:
-            if fault.phase is KillPhase.PREFILL:  # requests have reached the engines, and none has its first token
+        async def kill_on_timer() -> None:
+            if fault.phase is KillPhase.PREFILL:  # the requests have reached the engines, but have no token yet
                 await asyncio.sleep(min(stream.arrivals[0] - stream.started for stream in reference) / 2)
                 first()
             elif fault.phase is KillPhase.DURING_RECOVERY:
-                await feed.wait_for("the first recovery", mark, started)
+                await feed.wait_for("the first recovery", mark, recovery_started)
                 await asyncio.sleep(fault.delay_s)
                 last()
 
-        async def act() -> float:
+        async def stream_and_kill() -> float:
             if fault.phase is KillPhase.IDLE:
                 first()
                 await asyncio.sleep(fault.delay_s)
             async with asyncio.timeout(RUN_TIMEOUT_S):
-                found, _ = await asyncio.gather(
-                    run_streams(deployment.daemon.url, prompts, tokens, token), strike_beside()
-                )
-            streams.extend(found)
+                streaming = run_streams(deployment.daemon.url, prompts, tokens, on_tokens)
+                results, _ = await asyncio.gather(streaming, kill_on_timer())
+            streams.extend(results)
             return first.fired_at
 
-        def started(events: Sequence[Event]) -> bool:
+        def recovery_started(events: Sequence[Event]) -> bool:
             return any(event["event"] == "recovery_started" for event in events)
 
-        def over(events: Sequence[Event]) -> bool:
+        def all_excluded(events: Sequence[Event]) -> bool:
             return all(rank_excluded(rank)(events) for rank in fault.ranks)
 
-        mark, left = feed.mark(), deployment.ranks - len(fault.ranks)
-        change = await deployment.measure_change(ChangeKind.LOSS, act, str(fault), over, ranks_after=left)
-        deployment.ranks = left
-    for expected, actual in zip(reference, streams, strict=True):
-        report.outcome.record(expected, actual)
-    report.faults.append(evaluate_kill(fault, strikes, reference, streams, deployment.events(), change))
+        mark, survivors = feed.mark(), deployment.ranks - len(fault.ranks)
+        change = await deployment.measure_change(
+            ChangeKind.LOSS, stream_and_kill, str(fault), all_excluded, ranks_after=survivors
+        )
+        deployment.ranks = survivors
+    report.outcome.record_all(reference, streams)
+    report.faults.append(evaluate_kill(fault, triggers, reference, streams, deployment.events(), change))
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    options = make_parser().parse_args(arguments)
-    report = RecoveryReport(kills=options.kills or (QUICK_KILLS if options.quick else KILLS))
-    tokens = QUICK_TOKENS if options.quick else TOKENS
-    with_stock = not (options.no_stock or options.quick)
-    return run_benchmark(report, measure(report, tokens, with_stock), options.json)
+def main(argv: Sequence[str] | None = None) -> int:
+    args = make_parser().parse_args(argv)
+    report = RecoveryReport(kills=args.kills or (QUICK_KILLS if args.quick else KILLS))
+    work = measure(report, QUICK_TOKENS if args.quick else TOKENS, with_stock=not (args.no_stock or args.quick))
+    return run_benchmark(report, work, args.json)

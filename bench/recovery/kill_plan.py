@@ -1,4 +1,4 @@
-"""Whom to kill, and when. Pure."""
+"""Plans which ranks `bench.recovery` kills, and when."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from enum import StrEnum
 
 RANKS = 4
 LOSSES_PER_RUN = 2
-"""The bundled model on four ranks can lose two, and lost capacity does not come back: then a fresh daemon."""
+"""The bundled model on four ranks survives two losses. After those, a new daemon is started."""
 
 
 class KillPhase(StrEnum):
@@ -23,15 +23,11 @@ class KillPhase(StrEnum):
 
 @dataclass(frozen=True)
 class PlannedKill:
-    """One or two SIGKILLs in one run of all streams.
-
-    `delay_s`: with IDLE from the signal to the first request, with DURING from the start of the first recovery to the
-    second signal.
-    """
+    """One or two SIGKILLs during one run of all streams."""
 
     phase: KillPhase
     ranks: tuple[int, ...]
-    delay_s: float = 0.0
+    delay_s: float = 0.0  # IDLE: from the kill to the requests. DURING_RECOVERY: from its start to the second kill
 
 
 PHASES_BY_RUN: tuple[tuple[KillPhase, ...], ...] = (
@@ -41,27 +37,26 @@ PHASES_BY_RUN: tuple[tuple[KillPhase, ...], ...] = (
     (KillPhase.TWO_AT_ONCE,),
     (KillPhase.IDLE, KillPhase.LATE_DECODE),
 )
-"""What the lives of the daemon go through, in turn: five kinds and four ranks, so that in time each meets each."""
+"""Daemon runs cycle through these. With five entries and four ranks, every combination eventually occurs."""
 
 DELAYS_S = {KillPhase.IDLE: (0.0, 0.02, 0.01, 0.04), KillPhase.DURING_RECOVERY: (0.0, 0.005, 0.002, 0.01)}
-"""In turn. A whole recovery takes about 30 ms on a quiet machine."""
+"""Daemon runs cycle through these too. A recovery takes about 30 ms on an idle machine."""
 
 
 def plan_kills(kills: int) -> list[list[PlannedKill]]:
-    """The faults of each life of the daemon, `kills` signals in all."""
-    lives: list[list[PlannedKill]] = []
-    while kills > 0:
-        number = len(lives)
-        first = number % RANKS
-        second = (first + 1 + number // RANKS % (RANKS - 1)) % RANKS
-        victims = (first, second)[:kills]
-        phases = PHASES_BY_RUN[number % len(PHASES_BY_RUN)]
-        if len(phases) == 1 and len(victims) == 1:  # one signal left, where two would be due
+    """Return the faults of each daemon run, with `kills` signals in total."""
+    runs: list[list[PlannedKill]] = []
+    for run, remaining in enumerate(range(kills, 0, -LOSSES_PER_RUN)):
+        first = run % RANKS
+        second = (first + 1 + run // RANKS % (RANKS - 1)) % RANKS
+        victims = (first, second)[:remaining]
+        phases = PHASES_BY_RUN[run % len(PHASES_BY_RUN)]
+        if len(phases) == 1 and len(victims) == 1:  # this phase needs two kills, but only one remains
             phases = (KillPhase.EARLY_DECODE,)
         groups = [victims] if len(phases) == 1 else [(victim,) for victim in victims]
-        lives.append([PlannedKill(*fault, _delay_s(fault[0], number)) for fault in zip(phases, groups, strict=False)])
-        kills -= LOSSES_PER_RUN
-    return lives
+        faults = zip(phases, groups, strict=False)
+        runs.append([PlannedKill(phase, ranks, _delay_s(phase, run)) for phase, ranks in faults])
+    return runs
 
 
 def _delay_s(phase: KillPhase, run: int) -> float:

@@ -1,4 +1,4 @@
-"""Stock vLLM, data-parallel 2 with expert parallelism on CPU: what one SIGKILL costs, and how long a restart takes."""
+"""Measures the requests that stock vLLM loses to one SIGKILL, and its restart time."""
 
 from __future__ import annotations
 
@@ -24,22 +24,19 @@ from watchdog.system import linux
 SERVER_CONFIG = servers.ServerConfig("cpu", ranks=2, start_timeout_s=420.0)
 SERVER_SPEC = servers.ServerSpec("stock", servers.ServerKind.STOCK)
 EXIT_TIMEOUT_S = 60.0
-"""How long stock vLLM may take to end by itself, after its requests have ended."""
+"""How long to wait for stock vLLM to exit by itself after the kill."""
 KILL_AT_FRACTION = 0.2
-"""Early: on a busy machine clients lag behind what has been computed, which the kill does not undo."""
+"""Early, because on a busy machine clients lag behind the engine, and computed tokens survive the kill."""
 
 COLD_RESTART, PREIMPORTED_RESTART = "restart of stock vLLM", "restart in a process that had imported vLLM"
 
 
 @dataclass(frozen=True)
 class StockFailure:
-    """One SIGKILL. `running`: streams then; `lost`: those without their whole answer; `ended`: whether the server has
-    ended by itself."""
-
     victim: str
-    running: int
-    lost: int
-    ended: bool
+    running: int  # streams at the time of the kill
+    lost: int  # streams without their complete response
+    ended: bool  # the server exited by itself
 
     @classmethod
     def from_streams(
@@ -50,37 +47,34 @@ class StockFailure:
         streams: Sequence[StreamResult],
         ended: bool,
     ) -> StockFailure:
-        lost = sum(one.token_ids != other.token_ids for one, other in zip(reference, streams, strict=True))
+        lost = sum(expected.token_ids != actual.token_ids for expected, actual in zip(reference, streams, strict=True))
         return cls(victim, sum(stream.ended > killed_at for stream in streams), lost, ended)
 
     def __str__(self) -> str:
-        server = "ended" if self.ended else "still there"
+        server = "exited" if self.ended else "still running"
         return f"SIGKILL of a {self.victim}: {self.lost} of {self.running} running requests lost, server {server}"
 
 
 @dataclass
 class StockResults:
-    """`starts`: of each kind, seconds until each of the streams, sent again at once, has its first token."""
-
     failures: list[StockFailure] = field(default_factory=list)
-    starts: dict[str, float] = field(default_factory=dict)
+    starts: dict[str, float] = field(default_factory=dict)  # seconds until all resent streams have a token, by kind
     problems: list[str] = field(default_factory=list)
 
     def format_lines(self) -> list[str]:
-        """A line for each."""
         starts = [f"{kind}: serves after {seconds:.1f} s" for kind, seconds in self.starts.items()]
         return [*map(str, self.failures), *starts, *self.problems]
 
 
 async def measure_stock_restarts(stock: StockResults, streams: int, tokens: int) -> None:
-    """Two failures, each with its kind of restart. What goes wrong on the way is recorded as a problem."""
+    """Kill stock vLLM twice, and time a cold and a preimported restart. Errors go to `stock.problems`."""
     logs = Path(tempfile.mkdtemp(prefix="elastic-bench-stock-"))
-    some: list[servers.StockServer] = []
+    started: list[servers.StockServer] = []
 
     def start(name: str, module: str = servers.STOCK_MODULE) -> servers.StockServer:
         log_progress(f"stock vLLM: {name}")
-        some.append(servers.StockServer(SERVER_SPEC, SERVER_CONFIG, logs / f"{len(some)}.log", module))
-        return some[-1]
+        started.append(servers.StockServer(SERVER_SPEC, SERVER_CONFIG, logs / f"{len(started)}.log", module))
+        return started[-1]
 
     try:
         server = start("first start")
@@ -99,12 +93,12 @@ async def measure_stock_restarts(stock: StockResults, streams: int, tokens: int)
     else:
         shutil.rmtree(logs, ignore_errors=True)
     finally:
-        for server in some:
+        for server in started:
             server.stop()
 
 
 async def _measure_startup_s(server: servers.StockServer, streams: int) -> float:
-    """Once it is healthy, all streams are sent at once. Raises StartError."""
+    """Return the time from the server's start until all streams have their first token. Raise StartError."""
     await server.wait_until_healthy()
     results = await run_streams(server.url, make_prompts(streams), 1)
     if failed := [result.error for result in results if result.error is not None]:
@@ -115,17 +109,16 @@ async def _measure_startup_s(server: servers.StockServer, streams: int) -> float
 async def _kill_under_load(
     stock: StockResults, server: servers.StockServer, name: str, streams: int, tokens: int
 ) -> None:
-    """SIGKILL one of its processes under load, look at what it does by itself then, and end it."""
+    """Kill the process whose title contains `name` under load, record the effect, and stop the server."""
     reference = await run_streams(server.url, make_prompts(streams), tokens)
     victim = linux.pidfd_open(server.find_pid(name))
-    strike = FaultTrigger(partial(linux.pidfd_send_signal, victim, signal.SIGKILL), KILL_AT_FRACTION * streams * tokens)
-    results = await run_streams(server.url, make_prompts(streams), tokens, strike.on_tokens)
+    kill = FaultTrigger(partial(linux.pidfd_send_signal, victim, signal.SIGKILL), KILL_AT_FRACTION * streams * tokens)
+    results = await run_streams(server.url, make_prompts(streams), tokens, kill.on_tokens)
     os.close(victim)
     deadline = time.monotonic() + EXIT_TIMEOUT_S
     while server.process.poll() is None and time.monotonic() < deadline:
         await asyncio.sleep(servers.POLL_INTERVAL_S)
-    stock.failures.append(
-        StockFailure.from_streams(name, strike.fired_at, reference, results, server.process.poll() is not None)
-    )
+    exited = server.process.poll() is not None
+    stock.failures.append(StockFailure.from_streams(name, kill.fired_at, reference, results, exited))
     log_progress(f"  {stock.failures[-1]}")
     server.stop()

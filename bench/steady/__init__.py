@@ -1,0 +1,1 @@
+"""The comparison of fault-free performance with stock vLLM."""

@@ -1,8 +1,7 @@
-"""What the daemon costs while nothing happens: its speed beside stock vLLM's, with the same model and flags.
+"""Compare the daemon's performance without faults with stock vLLM's, using the same model and flags.
 
-Both are started in turn and asked by clients that take one completion after the other. Tokens per second, the time to
-the first token and between tokens are measured once every client has its first token, and for so many seconds. How long
-a start takes, until a first completion is answered, and what memory is in use stand beside them.
+The servers run in turn, with clients that send completions back to back. Throughput, TTFT and ITL are measured for a
+fixed time, starting once every client has its first token. Startup time and memory use are reported too.
 """
 
 from __future__ import annotations
@@ -13,20 +12,29 @@ import contextlib
 import json
 import os
 import random
-import shlex
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 
 import httpx
 
 from bench.lib import child_process, nvml
-from bench.lib.cli import log_progress, make_base_parser, positive_int, write_json
+from bench.lib.cli import (
+    add_count,
+    add_device,
+    add_float,
+    add_serve_args,
+    log_progress,
+    make_base_parser,
+    positive_int,
+    write_json,
+)
 from bench.lib.load_generator import Window
 from bench.lib.metrics import parse_samples
-from bench.lib.process_stats import PROC, descendants, process_title, total_pss_mib
+from bench.lib.process_stats import cpu_times_by_title, total_pss_mib
 from bench.lib.report import run_benchmark
 from bench.lib.servers import (
     FIRST_RESPONSE_TIMEOUT_S,
@@ -37,9 +45,8 @@ from bench.lib.servers import (
     parse_server_specs,
     start_server,
 )
-from bench.steady import clients as steady_clients
 from bench.steady import gpu_trace
-from bench.steady.clients import ClientConfig
+from bench.steady.clients import FIRST_TOKEN_ID, ClientConfig, run_clients
 from bench.steady.report import LoadLevel, LoadResult, ServerRound, SteadyReport
 from elastic_daemon.cli.console import make_console
 from elastic_daemon.cli.drill.daemon import ProgressDisplay
@@ -49,55 +56,44 @@ from elastic_daemon.settings.schema import BUNDLED_MODEL
 
 CLIENTS, PROMPT_LENGTHS = "1,16,64,256", "64,2000"
 CLIENTS_PER_PROCESS = 64
-"""Clients of one process of ours."""
 FIRST_TOKEN_TIMEOUT_S = 120.0
 STOP_TIMEOUT_S = 30.0
 
 
 def make_parser() -> argparse.ArgumentParser:
     parser = make_base_parser("steady", __doc__)
-    parser.add_argument("--device", choices=("cpu", "cuda"), default="cpu", help="default: %(default)s")
-    parser.add_argument("--model", metavar="DIR", help="instead of the bundled model")
-    parser.add_argument("--ranks", type=positive_int, default=1, metavar="N", help="default: %(default)s")
-    parser.add_argument("--ranks-per-gpu", type=positive_int, default=1, metavar="N", help="default: %(default)s")
-    parser.add_argument(
-        "--clients",
-        type=_parse_int_list,
-        default=_parse_int_list(CLIENTS),
-        metavar="N[,N]",
-        help=f"at once ({CLIENTS})",
-    )
-    parser.add_argument(
-        "--prompts",
-        type=_parse_int_list,
-        default=_parse_int_list(PROMPT_LENGTHS),
-        metavar="N[,N]",
-        help=f"their tokens ({PROMPT_LENGTHS})",
-    )
-    parser.add_argument("--tokens", type=positive_int, default=128, metavar="N", help="of a completion (%(default)s)")
-    parser.add_argument("--vary", type=int, default=0, metavar="N", help="tokens fewer or more, at most (%(default)s)")
-    parser.add_argument("--seconds", type=float, default=10.0, metavar="S", help="for each load (%(default)g)")
-    parser.add_argument("--warm-up", type=float, default=0.0, metavar="S", help="under each load, before (%(default)g)")
-    parser.add_argument(
-        "--rounds", type=positive_int, default=1, metavar="N", help="lives of each server (%(default)s)"
-    )
-    parser.add_argument("--together", action="store_true", help="all live at once, and each load is for one of them")
-    parser.add_argument("--serve-args", type=shlex.split, default=[], metavar="FLAGS", help="vLLM's, for all servers")
-    parser.add_argument(
-        "--beside", action="append", default=[], metavar="NAME=KIND FLAGS", help="one more server; KIND: stock or ours"
-    )
-    parser.add_argument("--logs", type=Path, metavar="DIR", help="where the servers' logs are to stay")
-    parser.add_argument("--traces", type=Path, metavar="DIR", help="of a GPU under each load, once all are measured")
-    parser.add_argument("--start-timeout", type=float, default=600.0, metavar="S", help="default: %(default)g")
+    add_device(parser)
+    parser.add_argument("--model", metavar="DIR", help="default: the bundled model")
+    add_count(parser, "--ranks", 1, "data parallel size")
+    add_count(parser, "--ranks-per-gpu", 1, "ranks that share a GPU")
+    for flag, default, text in (
+        ("--clients", CLIENTS, "concurrent clients"),
+        ("--prompts", PROMPT_LENGTHS, "prompt tokens"),
+    ):
+        parser.add_argument(
+            flag, type=_parse_ints, default=default, metavar="N[,N]", help=f"{text} (default: {default})"
+        )
+    add_count(parser, "--tokens", 128, "tokens per completion")
+    parser.add_argument("--vary", type=int, default=0, metavar="N", help="vary --tokens by up to N (default: 0)")
+    add_float(parser, "--seconds", 10.0, "measurement time per load")
+    add_float(parser, "--warm-up", 0.0, "unmeasured time under each load")
+    add_count(parser, "--rounds", 1, "repetitions, each with a restart unless --together is given")
+    parser.add_argument("--together", action="store_true", help="keep all servers running, and load them in turn")
+    add_serve_args(parser, "vLLM flags for all servers")
+    beside = "add a server to the comparison; KIND is stock or ours"
+    parser.add_argument("--beside", action="append", default=[], metavar="NAME=KIND FLAGS", help=beside)
+    parser.add_argument("--logs", type=Path, metavar="DIR", help="keep the server logs in DIR")
+    parser.add_argument("--traces", type=Path, metavar="DIR", help="also write a GPU trace of each load to DIR")
+    add_float(parser, "--start-timeout", 600.0, "startup timeout")
     return parser
 
 
-def _parse_int_list(text: str) -> tuple[int, ...]:
-    return tuple(positive_int(one) for one in text.split(","))
+def _parse_ints(text: str) -> tuple[int, ...]:
+    return tuple(map(positive_int, text.split(",")))
 
 
 def read_vocab_size(model: str | None) -> int:
-    """Of a model in a directory; of one that is not here, less than any has."""
+    """Return the vocabulary size of a local model, or a safe lower bound for any other."""
     config = Path(model or BUNDLED_MODEL) / "config.json"
     try:
         return int(json.loads(config.read_text())["vocab_size"])
@@ -106,22 +102,20 @@ def read_vocab_size(model: str | None) -> int:
 
 
 async def warm_kernels(server: RunningServer, vocab_size: int) -> None:
-    """One prompt of each length for which Triton compiles. A server would else stand still for a second in whichever
-    round first has such a step. Raises ElasticError."""
-    if server.max_model_len <= KERNEL_TOKEN_BUCKETS[-1] + TRITON_ALIGNMENT:
+    """Send a prompt of each length that triggers a Triton compilation, which would stall a round for a second."""
+    if server.max_model_len <= (largest := KERNEL_TOKEN_BUCKETS[-1]) + TRITON_ALIGNMENT:
         log_progress(
-            f"no prompt is long enough to compile the kernels for steps of more than {KERNEL_TOKEN_BUCKETS[-1]} "
-            "tokens: where loads "
-            f"have such steps, give both servers --max-model-len {2 * KERNEL_TOKEN_BUCKETS[-1]}"
+            f"the model length is too short to warm up the kernels for steps of more than {largest} tokens. If the "
+            f"loads have such steps, give both servers --max-model-len {2 * largest}"
         )
-    async with http_client(server.url, FIRST_RESPONSE_TIMEOUT_S) as asking:
+    async with http_client(server.url, FIRST_RESPONSE_TIMEOUT_S) as client:
         for length in get_local_token_counts(server.max_model_len - 1):
-            prompt = random.Random(length).choices(range(steady_clients.FIRST_TOKEN_ID, vocab_size), k=length)
+            prompt = random.Random(length).choices(range(FIRST_TOKEN_ID, vocab_size), k=length)
             body = {"model": server.model, "prompt": prompt, "max_tokens": 1}
             try:
-                (await asking.post("/v1/completions", json=body)).raise_for_status()
+                (await client.post("/v1/completions", json=body)).raise_for_status()
             except httpx.HTTPError as error:
-                raise ElasticError(f"a prompt of {length} tokens, to warm it up, has failed: {error!r}") from error
+                raise ElasticError(f"a warm-up prompt of {length} tokens failed: {error!r}") from error
 
 
 async def measure_load(
@@ -135,21 +129,20 @@ async def measure_load(
     round_index: int = 0,
     vary: int = 0,
 ) -> LoadResult:
-    """Measure one server under one load. `trace`: the name of one that is taken meanwhile. `warm_up_s`: what comes
-    before does not count. `turn`: each has prompts of its own, as each load has, or a prefix cache would know them.
-    `vary`: as in `ClientConfig`. Raises ElasticError where a client failed."""
-    prompt = min(load.prompt, server.max_model_len - tokens - vary)
-    wanted = ClientConfig(
-        server.url, server.model, prompt, tokens, vocab_size, f"{load} {round_index} {bool(trace)}", vary
-    )
-    numbers = [
-        range(load.clients)[first : first + CLIENTS_PER_PROCESS]
+    """Measure one server under one load. Raise ElasticError if a client fails or the group changes.
+
+    With `trace`, also capture a GPU trace of that name. Every load and round has its own prompts, to avoid prefix
+    cache hits.
+    """
+    prompt_tokens, seed = min(load.prompt, server.max_model_len - tokens - vary), f"{load} {round_index} {bool(trace)}"
+    config = ClientConfig(server.url, server.model, prompt_tokens, tokens, vocab_size, seed, vary)
+    children = [
+        child_process.fork_child(run_clients, config, range(load.clients)[first : first + CLIENTS_PER_PROCESS])
         for first in range(0, load.clients, CLIENTS_PER_PROCESS)
     ]
-    clients = [child_process.fork_child(steady_clients.run_clients, wanted, own) for own in numbers]
     try:
-        for one in clients:
-            await asyncio.to_thread(one.receive, FIRST_TOKEN_TIMEOUT_S)
+        for child in children:
+            await asyncio.to_thread(child.receive, FIRST_TOKEN_TIMEOUT_S)
         await asyncio.sleep(warm_up_s)
         before, since = cpu_times_by_title(server.pid), time.monotonic()
         await asyncio.sleep(seconds)
@@ -157,124 +150,96 @@ async def measure_load(
             for line in gpu_trace.read_trace(await gpu_trace.capture_trace(server.pid, trace)).format_lines():
                 log_progress(f"  {line}")
         window, after = Window(since, time.monotonic()), cpu_times_by_title(server.pid)
-        for one in clients:
-            one.stop_event.set()
-        said = [await asyncio.to_thread(one.receive, STOP_TIMEOUT_S) for one in clients]
+        for child in children:
+            child.stop_event.set()
+        results = [await asyncio.to_thread(child.receive, STOP_TIMEOUT_S) for child in children]
     except EOFError as error:
-        raise ElasticError("a process of clients has ended") from error
+        raise ElasticError("a client process exited unexpectedly") from error
     finally:
-        for one in clients:
-            one.kill()
-    if errors := [error for _, some in said for error in some]:
+        for child in children:
+            child.kill()
+    if errors := [error for _, child_errors in results for error in child_errors]:
         raise ElasticError(f"{len(errors)} of {load.clients} clients failed: {errors[0]}")
     if server.get_recovery_causes is not None and (causes := await server.get_recovery_causes()):
-        raise ElasticError(f"its group has changed, so that the figures of {load} do not count: {causes[0]}")
-    came = [one for some, _ in said for one in some]
-    return LoadResult.from_arrivals(came, window, {name: after[name] - before.get(name, 0.0) for name in after})
-
-
-def cpu_times_by_title(server_pid: int) -> dict[str, float]:
-    """Seconds that each process of the server with this pid has computed, by the beginning of its title."""
-    found: dict[str, float] = {}
-    for pid in descendants(server_pid):
-        with contextlib.suppress(OSError):
-            name = process_title(pid)[:60] or "?"
-            fields = (PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()
-            found[name] = found.get(name, 0.0) + (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-    return found
+        raise ElasticError(f"the group changed, which invalidates the results for {load}: {causes[0]}")
+    arrivals = [arrival for child_arrivals, _ in results for arrival in child_arrivals]
+    return LoadResult.from_arrivals(arrivals, window, {name: after[name] - before.get(name, 0.0) for name in after})
 
 
 async def measure_memory(server: RunningServer) -> dict[str, float | None]:
-    """In MiB: the proportional share of all processes, and what is in use on all GPUs, None without one; and how many
-    tokens the KV cache of all ranks has room for, None where the server does not say."""
-    seen = await asyncio.to_thread(nvml.query_driver)
-    async with http_client(server.url) as asking:
-        text = (await asking.get("/metrics")).text
+    """Return the server's PSS and the memory in use on all GPUs, in MiB, and the KV cache capacity in tokens."""
+    driver = await asyncio.to_thread(nvml.query_driver)
+    async with http_client(server.url) as client:
+        text = (await client.get("/metrics")).text
     caches = [sample.labels for sample in parse_samples(text, "vllm:cache_config_info")]
     tokens: int | None = None
-    with contextlib.suppress(LookupError, ValueError):  # the series of each rank has the blocks of all
+    with contextlib.suppress(LookupError, ValueError):  # each rank's series has the total blocks of all ranks
         tokens = int(caches[0]["num_gpu_blocks"]) * int(caches[0]["block_size"]) or None
-    gpu = sum(gpu.used_mib for gpu in seen.gpus) if seen is not None and seen.gpus else None
+    gpu = sum(gpu.used_mib for gpu in driver.gpus) if driver is not None and driver.gpus else None
     return {"host": total_pss_mib(server.pid), "gpu": gpu, "cache_tokens": tokens}
 
 
 async def measure(
-    report: SteadyReport, specs: Sequence[ServerSpec], options: argparse.Namespace, config: ServerConfig
+    report: SteadyReport, specs: Sequence[ServerSpec], args: argparse.Namespace, config: ServerConfig
 ) -> None:
-    """Into `report`, which is written as soon as there is something new."""
-    logs = options.logs or Path(tempfile.mkdtemp(prefix="elastic-steady-"))
+    """Run all rounds. The JSON file is rewritten after every measurement."""
+    logs = args.logs or Path(tempfile.mkdtemp(prefix="elastic-steady-"))
     logs.mkdir(parents=True, exist_ok=True)
-    lives = (
-        [(tuple(specs), options.rounds)] if options.together else [((side,), 1) for side in [*specs] * options.rounds]
-    )
+    vocab_size = read_vocab_size(config.model)
+
+    async def start(spec: ServerSpec, stack: contextlib.AsyncExitStack) -> RunningServer | None:
+        with _record_errors(failure := ServerRound(spec.name)):
+            server = await stack.enter_async_context(start_server(spec, config, logs, display))
+            log_progress(f"{spec.name}: first response after {server.start_s:.1f} s")
+            if config.device == "cuda":
+                await warm_kernels(server, vocab_size)
+        if failure.problem is None:
+            return server
+        report.rounds.append(failure)
+        return None
+
+    groups = [specs] if args.together else [[spec] for spec in specs] * args.rounds
     with ProgressDisplay(make_console(stderr=True)) as display:
-        for group, times in lives:
+        for group in groups:
             async with contextlib.AsyncExitStack() as stack:
-
-                async def start(
-                    side: ServerSpec, stack: contextlib.AsyncExitStack = stack
-                ) -> tuple[str, RunningServer | None]:
-                    server, failed = None, ServerRound(side.name)
-                    with _record_errors(failed):
-                        server = await stack.enter_async_context(start_server(side, config, logs, display))
-                        log_progress(f"{side.name}: the first completion is answered after {server.start_s:.1f} s")
-                        if config.device == "cuda":
-                            await warm_kernels(server, read_vocab_size(config.model))
-                    if failed.problem is not None:
-                        report.rounds.append(failed)
-                        return side.name, None
-                    return side.name, server
-
-                started = await asyncio.gather(*map(start, group))
-                servers = [(name, server) for name, server in started if server is not None]
-                for turn in range(times):
-                    await _measure_round(report, servers, options, read_vocab_size(config.model), turn)
+                started = await asyncio.gather(*(start(spec, stack) for spec in group))
+                servers = [(spec.name, server) for spec, server in zip(group, started, strict=True) if server]
+                for round_index in range(args.rounds if args.together else 1):
+                    await _measure_round(report, servers, args, vocab_size, round_index)
 
 
 async def _measure_round(
     report: SteadyReport,
     servers: Sequence[tuple[str, RunningServer]],
-    options: argparse.Namespace,
+    args: argparse.Namespace,
     vocab_size: int,
     round_index: int,
 ) -> None:
-    """Each load, of one server after the other. Traces come last, for they slow a server down."""
+    """Measure each load on one server after the other. Traces come last, because they slow a server down."""
     rounds = [(ServerRound(name, server.start_s), server) for name, server in servers]
-    report.rounds += [here for here, _ in rounds]
-    for load in (LoadLevel(prompt, clients) for prompt in options.prompts for clients in options.clients):
-        for here, server in (
-            reversed(rounds) if round_index % 2 else rounds
-        ):  # a host that gets slower is against neither
-            if here.problem is None:
-                with _record_errors(here):
-                    here.figures[load] = await measure_load(
-                        load,
-                        server,
-                        options.tokens,
-                        options.seconds,
-                        vocab_size,
-                        "",
-                        options.warm_up,
-                        round_index,
-                        options.vary,
-                    )
-                    log_progress(f"{here.side}, {load}: {here.figures[load]}")
-                    write_json(options.json, report.to_json())
-    for here, server in rounds:
-        with _record_errors(here):
-            here.memory = await measure_memory(server)
-    for here, server in rounds if options.traces else ():
-        for load in here.figures:
-            with _record_errors(here):
-                log_progress(f"{here.side}, {load}: a trace")
-                await measure_load(
-                    load, server, options.tokens, 0.5, vocab_size, f"{here.side}-{load.clients}-{load.prompt}"
-                )
+    report.rounds += [result for result, _ in rounds]
+    run = partial(measure_load, tokens=args.tokens, vocab_size=vocab_size)
+    run_timed = partial(run, seconds=args.seconds, warm_up_s=args.warm_up, round_index=round_index, vary=args.vary)
+    for load in (LoadLevel(prompt, clients) for prompt in args.prompts for clients in args.clients):
+        for result, server in reversed(rounds) if round_index % 2 else rounds:  # so that drift favors no server
+            if result.problem is None:
+                with _record_errors(result):
+                    result.figures[load] = await run_timed(load, server)
+                    log_progress(f"{result.side}, {load}: {result.figures[load]}")
+                    write_json(args.json, report.to_json())
+    for result, server in rounds:
+        with _record_errors(result):
+            result.memory = await measure_memory(server)
+    for result, server in rounds if args.traces else ():
+        for load in result.figures:
+            with _record_errors(result):
+                log_progress(f"{result.side}, {load}: tracing")
+                await run(load, server, seconds=0.5, trace=f"{result.side}-{load.clients}-{load.prompt}")
 
 
 @contextlib.contextmanager
 def _record_errors(result: ServerRound) -> Iterator[None]:
-    """What goes wrong with one server does not end the comparison of the others."""
+    """Record an error of one server, so that the comparison of the others continues."""
     try:
         yield
     except (ElasticError, TimeoutError) as error:
@@ -282,19 +247,20 @@ def _record_errors(result: ServerRound) -> Iterator[None]:
         log_progress(f"{result.side}: {result.problem}")
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    own = make_parser()
-    chosen = own.parse_args(arguments)
-    if not 0 <= chosen.vary < chosen.tokens:
-        own.error("--vary: expected 0 or more, and less than --tokens")
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = make_parser()
+    args = parser.parse_args(argv)
+    if not 0 <= args.vary < args.tokens:
+        parser.error("--vary must be at least 0 and less than --tokens")
     try:
-        some = parse_server_specs(chosen.beside)
+        specs = parse_server_specs(args.beside)
     except ValueError as error:
-        own.error(f"--beside: {error}")
-    model = os.path.abspath(chosen.model) if os.path.isdir(chosen.model or "") else chosen.model
-    shared = chosen.ranks_per_gpu
-    setting = ServerConfig(chosen.device, model, chosen.ranks, shared, tuple(chosen.serve_args), chosen.start_timeout)
-    if chosen.traces is not None:
-        gpu_trace.enable_tracing(chosen.traces)
-    report = SteadyReport(setting=asdict(setting), tokens=chosen.tokens, vary=chosen.vary, seconds=chosen.seconds)
-    return run_benchmark(report, measure(report, some, chosen, setting), chosen.json)
+        parser.error(f"--beside: {error}")
+    model = os.path.abspath(args.model) if os.path.isdir(args.model or "") else args.model
+    config = ServerConfig(
+        args.device, model, args.ranks, args.ranks_per_gpu, tuple(args.serve_args), args.start_timeout
+    )
+    if args.traces is not None:
+        gpu_trace.enable_tracing(args.traces)
+    report = SteadyReport(setting=asdict(config), tokens=args.tokens, vary=args.vary, seconds=args.seconds)
+    return run_benchmark(report, measure(report, specs, args, config), args.json)

@@ -1,8 +1,7 @@
-"""Clients that ask one server for one completion after the other, for as long as it is measured.
+"""Lightweight clients that send streamed completions back to back.
 
-In processes of their own, so that neither server is measured with the processor of who reports, and cheap: a chunk
-costs a search or two, since hundreds of clients get tens of thousands of them a second. Prompts are random token ids,
-so that no prefix is cached.
+They run in their own processes and parse a chunk with one or two byte searches, because hundreds of clients receive
+tens of thousands of chunks per second. Prompts are random token ids, to avoid prefix cache hits.
 """
 
 from __future__ import annotations
@@ -11,8 +10,10 @@ import asyncio
 import gc
 import json
 import random
+import re
 import time
 from dataclasses import dataclass
+from functools import partial
 from multiprocessing.connection import Connection
 from typing import Any
 from urllib.parse import urlsplit
@@ -20,29 +21,29 @@ from urllib.parse import urlsplit
 from elastic_daemon.settings.schema import api_key_header
 
 FIRST_TOKEN_ID = 3
-"""Below are ids of special tokens, at least in the models that we make."""
+"""Lower ids are special tokens, at least in this project's test models."""
 
 GOLDEN_SECTION = (5**0.5 - 1) / 2
-"""Any row of its multiples lies evenly between whole numbers. A server that has room for some clients takes such rows.
-If these ended together, prompts would come in waves, and tokens per second would depend on when they are counted."""
+"""Spreads the first completion lengths evenly over any run of consecutive clients, such as those that a server admits
+first. If they finished together, prompts would arrive in waves and the throughput would depend on the window."""
 
 HTTP_OK = b"HTTP/1.1 200"
 TOKEN_COUNT_KEY = b'"completion_tokens":'
+COMPLETE_NUMBER = re.compile(rb"\s*(\d+)\D")
 SSE_DONE = b"data: [DONE]"
 LAST_CHUNK = b"0\r\n\r\n"
 
 TokenArrival = tuple[float, float, int, bool]
-"""Some tokens: when, in monotonic seconds; after how long a wait, for the first ones from the request on; how many; and
-whether they were the first of a completion."""
+"""One chunk: its monotonic arrival time, the ITL or TTFT, its number of tokens, and whether it is the first."""
 
 
 @dataclass(frozen=True)
 class ClientConfig:
-    """What is asked of the server at `url`. `prompt`, `tokens`: of each completion. `vocabulary`: prompts have ids
-    below this. `seed`: another one gives other prompts. `vary`: completions have up to so many tokens fewer or more.
+    """The requests that the clients send.
 
-    Where requests queue, one begins when another ends. If all are equally long, those that began in one step do so
-    again and again, and the chance of the first seconds decides the figures of a window of any length."""
+    `vary` randomizes the completion length by up to that many tokens. When requests queue, equally long ones that
+    start in the same step keep doing so, and then the first seconds decide the results of a window of any length.
+    """
 
     url: str
     model: str
@@ -54,16 +55,14 @@ class ClientConfig:
 
 
 class StreamingClient(asyncio.Protocol):
-    """One connection, and one completion after the other on it."""
+    """Sends completions back to back over one connection. `ready` is set at the first token or on failure."""
 
     def __init__(self, index: int, config: ClientConfig, arrivals: list[TokenArrival]) -> None:
         self._config, self._arrivals = config, arrivals
         self.ready = asyncio.Event()
         self.error: str | None = None
         self._random = random.Random(f"{config.seed} {index}")
-        # So that they do not all end, and begin, at once: the first completions are of different lengths.
-        share = (index + 1) * GOLDEN_SECTION % 1
-        self._next_max_tokens = max(1, round(config.tokens * share))
+        self._next_max_tokens = max(1, round(config.tokens * ((index + 1) * GOLDEN_SECTION % 1)))
         self._transport: asyncio.Transport
         self._sent_at = self._last_token_at = 0.0
         self._num_tokens = 0
@@ -76,10 +75,10 @@ class StreamingClient(asyncio.Protocol):
         self._send_request()
 
     def _send_request(self) -> None:
-        asks = self._config
-        prompt = self._random.choices(range(FIRST_TOKEN_ID, asks.vocab_size), k=asks.prompt_tokens)
+        config = self._config
+        prompt = self._random.choices(range(FIRST_TOKEN_ID, config.vocab_size), k=config.prompt_tokens)
         body = {
-            "model": asks.model,
+            "model": config.model,
             "prompt": prompt,
             "max_tokens": self._next_max_tokens,
             "temperature": 0,
@@ -88,15 +87,14 @@ class StreamingClient(asyncio.Protocol):
             "stream_options": {"include_usage": True, "continuous_usage_stats": True},
         }
         content = json.dumps(body).encode()
-        where = urlsplit(asks.url)
         headers = {
-            "Host": where.netloc,
+            "Host": urlsplit(config.url).netloc,
             "Content-Type": "application/json",
             "Content-Length": str(len(content)),
             **api_key_header(),
         }
         lines = ["POST /v1/completions HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items()), "", ""]
-        self._next_max_tokens = asks.tokens + (self._random.randint(-asks.vary, asks.vary) if asks.vary else 0)
+        self._next_max_tokens = config.tokens + (self._random.randint(-config.vary, config.vary) if config.vary else 0)
         self._num_tokens, self._accepted, self._tail = 0, False, b""
         self._sent_at = time.monotonic()
         self._transport.write("\r\n".join(lines).encode() + content)
@@ -111,9 +109,9 @@ class StreamingClient(asyncio.Protocol):
                 if len(data) >= len(HTTP_OK):
                     self._fail(data[:300].decode(errors="replace"))
                 return
-        if (found := _last_token_count(data)) is not None and found > self._num_tokens:
-            self._record_arrival(now, found - self._num_tokens)
-            self._num_tokens = found
+        if (count := _last_token_count(data)) is not None and count > self._num_tokens:
+            self._record_arrival(now, count - self._num_tokens)
+            self._num_tokens = count
         if SSE_DONE in data and data.endswith(LAST_CHUNK):
             if self._num_tokens == 0:
                 self._fail(f"no token: {data[-300:].decode(errors='replace')}")
@@ -136,40 +134,39 @@ class StreamingClient(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self.error is None and not self._transport.is_closing():
-            self.error = f"the connection ended: {exc}"
+            self.error = f"the connection was lost: {exc}"
         self.ready.set()
 
 
 def _last_token_count(data: bytes) -> int | None:
-    """Of the last chunk in `data` that is whole: what comes after the number is there too."""
+    """Return the last complete token count in `data`. A number at the very end may be cut off, and is skipped."""
     end = len(data)
-    while (at := data.rfind(TOKEN_COUNT_KEY, 0, end)) >= 0:
-        digits = data[at + len(TOKEN_COUNT_KEY) : at + len(TOKEN_COUNT_KEY) + 12].lstrip()
-        number = digits[: next((n for n, digit in enumerate(digits) if not 48 <= digit <= 57), len(digits) + 1)]
-        if len(number) < len(digits) and number:
-            return int(number)
-        end = at
+    while (start := data.rfind(TOKEN_COUNT_KEY, 0, end)) >= 0:
+        if match := COMPLETE_NUMBER.match(data, start + len(TOKEN_COUNT_KEY)):
+            return int(match[1])
+        end = start
     return None
 
 
 def run_clients(pipe: Connection, stop_event: Any, config: ClientConfig, indices: range) -> None:
-    """The clients with these numbers. Says "begun" when all have their first token; when it is over, what came, and the
-    errors."""
-    gc.disable()  # it would stop at each of many thousand tuples
+    """Run the clients `indices`. Send "ready" once all have a token, and (arrivals, errors) after `stop_event`."""
+    gc.disable()  # collections over many thousands of tuples would distort the times
     pipe.send(asyncio.run(_run_clients(pipe, stop_event, config, indices)))
 
 
 async def _run_clients(
     pipe: Connection, stop_event: Any, config: ClientConfig, indices: range
 ) -> tuple[list[TokenArrival], list[str]]:
-    came: list[TokenArrival] = []
-    clients = [StreamingClient(number, config, came) for number in indices]
-    where, loop = urlsplit(config.url), asyncio.get_running_loop()
-    assert where.hostname is not None and where.port is not None
-    for client in clients:
-        await loop.create_connection(lambda it=client: it, where.hostname, where.port)  # type: ignore[misc]
+    arrivals: list[TokenArrival] = []
+    clients: list[StreamingClient] = []
+    url, loop = urlsplit(config.url), asyncio.get_running_loop()
+    assert url.hostname is not None and url.port is not None
+    for index in indices:
+        factory = partial(StreamingClient, index, config, arrivals)
+        _, client = await loop.create_connection(factory, url.hostname, url.port)
+        clients.append(client)
     for client in clients:
         await client.ready.wait()
-    pipe.send("begun")
+    pipe.send("ready")
     await asyncio.to_thread(stop_event.wait)
-    return came, [client.error for client in clients if client.error is not None]
+    return arrivals, [client.error for client in clients if client.error is not None]

@@ -1,9 +1,9 @@
-"""What clients of steady servers got, as figures, and one server's beside another's. Pure."""
+"""Computes the statistics of `bench.steady` and compares the servers."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from statistics import fmean, median
 from typing import Any
@@ -11,27 +11,25 @@ from typing import Any
 from rich.table import Table
 
 from bench.lib.load_generator import Window
-from bench.lib.report import Report, Threshold, make_table
+from bench.lib.report import Report, Threshold, at_least, at_most, make_table
 from bench.steady.clients import TokenArrival
 from elastic_daemon.cli.drill.report import percentile
 from elastic_daemon.errors import ElasticError
 
 TABLE_FIELDS = ("tokens_per_s", "first_s", "first_p99_s", "between_s", "between_p99_s", "max_process_cpu")
 MIN_TTFTS_PER_WINDOW = 3
-"""For a first token, that a load should be measured for."""
+"""A measurement should last at least this many times the median TTFT."""
 BIMODAL_ITL_RATIO = 1.5
-"""Where times between tokens differ by this factor around their median, that is mostly chance."""
+"""If the p60 and p40 of the ITL differ by this factor, the median is unreliable."""
 STALL_RATIO = 5
-"""Times the 99th percentile: a wait that no step explains."""
+"""An ITL of this many times the p99 is a stall that no step explains."""
 MIN_STALL_S = 0.5
-"""Less than Triton takes for a kernel of experts, which was 0.8 s on the host of an H200."""
+"""Below the time that Triton takes to compile an expert kernel, which was 0.8 s on an H200 node."""
 
 
 @dataclass(frozen=True, order=True)
 class LoadLevel:
-    """`prompt`: tokens of each."""
-
-    prompt: int
+    prompt: int  # tokens
     clients: int
 
     def __str__(self) -> str:
@@ -40,30 +38,23 @@ class LoadLevel:
 
 @dataclass(frozen=True)
 class LoadResult:
-    """Under one load. `first`: from the request to its first token; `between`: from one chunk of tokens to the next.
-
-    `completions`: those that began within the window. Times in seconds, at the median and the 99th percentile.
-    `processors`: how many each of the server's processes kept busy; where that is 1, Python holds it up.
-    `between_around_s`: the 40th and the 60th percentile.
-    """
+    """One server's results under one load. `first` is the TTFT, and `between` the ITL between chunks."""
 
     tokens_per_s: float
-    first_s: float
+    first_s: float  # median
     first_p99_s: float
-    between_s: float
+    between_s: float  # median
     between_p99_s: float
-    completions: int
-    processors: Mapping[str, float] = field(default_factory=dict)
+    completions: int  # that got their first token within the window
+    processors: Mapping[str, float] = field(default_factory=dict)  # cores by process; at 1, Python is the bottleneck
     between_mean_s: float = 0.0
-    between_around_s: tuple[float, float] = (0.0, 0.0)
-    between_most_s: float = 0.0
+    between_around_s: tuple[float, float] = (0.0, 0.0)  # p40 and p60
+    between_most_s: float = 0.0  # maximum
 
     def __str__(self) -> str:
         return (
-            f"{self.tokens_per_s:.0f} tokens/s, first token {self.first_s * 1000:.1f} ms, between tokens "
-            f"{self.between_s * 1000:.2f} ms, p99 {self.between_p99_s * 1000:.1f} ms; "
-            f"{self.max_process_cpu:.2f} processors "
-            "for its busiest process"
+            f"{self.tokens_per_s:.0f} tokens/s, TTFT {self.first_s * 1000:.1f} ms, ITL {self.between_s * 1000:.2f} ms, "
+            f"p99 {self.between_p99_s * 1000:.1f} ms; busiest process {self.max_process_cpu:.2f} cores"
         )
 
     @property
@@ -78,149 +69,134 @@ class LoadResult:
     def from_arrivals(
         cls, arrivals: Sequence[TokenArrival], window: Window, cpu_seconds: Mapping[str, float]
     ) -> LoadResult:
-        """Of what came within the window. `computed`: seconds of each process. Raises ElasticError if nothing came."""
-        inside = [one for one in arrivals if window.since < one[0] <= window.until]
-        if not inside:
-            raise ElasticError("no token came while it was measured")
-        begun = [wait for _, wait, _, first in inside if first]
-        # One client whose completions are longer than the window: its first token is all there is.
-        firsts = begun or [wait for _, wait, _, first in arrivals if first]
-        gaps = [wait for _, wait, _, first in inside if not first]
+        """Evaluate the arrivals within `window`. Raise ElasticError if there are none."""
+        in_window = [arrival for arrival in arrivals if window.since < arrival[0] <= window.until]
+        if not in_window:
+            raise ElasticError("no token arrived during the measurement")
+        new_ttfts = [wait for _, wait, _, first in in_window if first]
+        # If a single client's completion outlasts the window, use the TTFT from before it.
+        ttfts = new_ttfts or [wait for _, wait, _, first in arrivals if first]
+        itls = [wait for _, wait, _, first in in_window if not first]
         return cls(
-            tokens_per_s=sum(tokens for _, _, tokens, _ in inside) / window.seconds,
-            first_s=percentile(firsts, 0.5),
-            first_p99_s=percentile(firsts, 0.99),
-            between_s=percentile(gaps, 0.5),
-            between_p99_s=percentile(gaps, 0.99),
-            completions=len(begun),
+            tokens_per_s=sum(tokens for _, _, tokens, _ in in_window) / window.seconds,
+            first_s=percentile(ttfts, 0.5),
+            first_p99_s=percentile(ttfts, 0.99),
+            between_s=percentile(itls, 0.5),
+            between_p99_s=percentile(itls, 0.99),
+            completions=len(new_ttfts),
             processors={name: seconds / window.seconds for name, seconds in cpu_seconds.items()},
-            between_mean_s=fmean(gaps) if gaps else 0.0,
-            between_around_s=(percentile(gaps, 0.4), percentile(gaps, 0.6)),
-            between_most_s=max(gaps, default=0.0),
+            between_mean_s=fmean(itls) if itls else 0.0,
+            between_around_s=(percentile(itls, 0.4), percentile(itls, 0.6)),
+            between_most_s=max(itls, default=0.0),
         )
 
 
 @dataclass
 class ServerRound:
-    """One life of one server. `memory`: in MiB, and tokens of the KV cache. `problem`: why it ended early."""
+    """One server's results in one round."""
 
-    side: str
+    side: str  # the server's name
     start_s: float = 0.0
-    memory: dict[str, float | None] = field(default_factory=dict)
+    memory: dict[str, float | None] = field(default_factory=dict)  # from `measure_memory`
     figures: dict[LoadLevel, LoadResult] = field(default_factory=dict)
-    problem: str | None = None
+    problem: str | None = None  # why the round was cut short
 
     def to_json(self) -> dict[str, Any]:
-        figures = [{**asdict(load), **asdict(one)} for load, one in self.figures.items()]
-        return {**vars(self), "figures": figures}
+        return {**vars(self), "figures": [asdict(load) | asdict(result) for load, result in self.figures.items()]}
 
 
 @dataclass
 class SteadyReport(Report):
-    """`setting`: of all servers. `tokens`: of each completion, give or take `vary`. `seconds`: for each load."""
-
-    setting: Mapping[str, Any] = field(default_factory=dict)
+    setting: Mapping[str, Any] = field(default_factory=dict)  # the ServerConfig
     tokens: int = 0
     vary: int = 0
-    seconds: float = 0.0
+    seconds: float = 0.0  # per load
     rounds: list[ServerRound] = field(default_factory=list)
 
+    def _results(self, side: str, load: LoadLevel) -> list[LoadResult | None]:
+        return [run.figures.get(load) for run in self.rounds if run.side == side]
+
     def median_results(self, side: str, load: LoadLevel) -> list[float]:
-        """Of one server, the median of each over all rounds, in the order of `TABLE_FIELDS`; nothing where there are
-        none."""
-        some = [one.figures[load] for one in self.rounds if one.side == side and load in one.figures]
-        return [median(getattr(one, name) for one in some) for name in TABLE_FIELDS] if some else []
+        """Return the median of each of the `TABLE_FIELDS` over all rounds, or [] without results."""
+        results = list(filter(None, self._results(side, load)))
+        return [median(getattr(result, name) for result in results) for name in TABLE_FIELDS] if results else []
 
     def paired_with_stock(self, side: str, load: LoadLevel) -> list[tuple[LoadResult, LoadResult]]:
-        """Its figures in each round, with stock vLLM's of the same one. A machine changes its speed from round to round
-        by more than servers differ."""
-        own, stock = ([one.figures.get(load) for one in self.rounds if one.side == it] for it in (side, "stock"))
-        return [(one, other) for one, other in zip(own, stock, strict=False) if one and other]
+        """Pair each result with stock vLLM's of the same round. Rounds differ by more than the servers do."""
+        pairs = zip(self._results(side, load), self._results("stock", load), strict=False)
+        return [(result, stock) for result, stock in pairs if result and stock]
 
     def throughput_ratios(self, side: str, load: LoadLevel) -> list[float]:
-        """Of stock vLLM's tokens per second, in each round."""
-        return [own.tokens_per_s / stock.tokens_per_s for own, stock in self.paired_with_stock(side, load)]
+        return [result.tokens_per_s / stock.tokens_per_s for result, stock in self.paired_with_stock(side, load)]
 
     def _loads(self) -> list[LoadLevel]:
-        return sorted({load for one in self.rounds for load in one.figures})
+        return sorted({load for run in self.rounds for load in run.figures})
 
     def failures(self) -> list[str]:
-        missed = [str(bar) for bar in self.thresholds() if not bar.met]
-        return [*super().failures(), *(f"{one.side}: {one.problem}" for one in self.rounds if one.problem), *missed]
+        missed = [str(target) for target in self.thresholds() if not target.met]
+        return [*super().failures(), *(f"{run.side}: {run.problem}" for run in self.rounds if run.problem), *missed]
 
     def thresholds(self) -> list[Threshold]:
-        """For one rank on a GPU: medians of what the rounds say."""
+        """Return targets for the medians over all rounds. They apply only to one rank on a GPU."""
         if (self.setting.get("device"), self.setting.get("ranks")) != ("cuda", 1):
             return []
-        found: list[Threshold] = []
+        targets = []
         for load in self._loads():
             if pairs := self.paired_with_stock("ours", load):
-                later_s = median(ours.first_s - stock.first_s for ours, stock in pairs)
-                between = [ours.between_s / stock.between_s for ours, stock in pairs if stock.between_s]
-                found += [
-                    Threshold(
-                        f"{load}: tokens per second / stock's", ">=", 0.99, median(self.throughput_ratios("ours", load))
-                    ),
-                    Threshold(f"{load}: more than stock's to the first token, s", "<=", 0.001, later_s),
-                    *(
-                        [Threshold(f"{load}: time between tokens / stock's", "<=", 1.01, median(between))]
-                        if between
-                        else []
-                    ),
-                ]
-        return found
+                extra_ttft_s = median(ours.first_s - stock.first_s for ours, stock in pairs)
+                targets.append(
+                    at_least(f"{load}: tokens/s / stock", 0.99, median(self.throughput_ratios("ours", load)))
+                )
+                targets.append(at_most(f"{load}: TTFT - stock, s", 0.001, extra_ttft_s))
+                if itl_ratios := [ours.between_s / stock.between_s for ours, stock in pairs if stock.between_s]:
+                    targets.append(at_most(f"{load}: ITL / stock", 1.01, median(itl_ratios)))
+        return targets
 
     def tables(self) -> list[Table | str]:
-        sides = dict.fromkeys(one.side for one in self.rounds)
-        columns = ("tokens/s", "of stock's", "in rounds", "first token, ms", "p99", "between tokens, ms", "p99")
-        speed = make_table("server and load", *columns, "busiest process")
+        columns = ("tokens/s", "/ stock", "range", "TTFT, ms", "p99", "ITL, ms", "p99", "busiest process")
+        speed = make_table("server and load", *columns)
         for load in self._loads():
-            for side in sides:
-                if figures := self.median_results(side, load):
-                    shares = self.throughput_ratios(side, load) if side != "stock" else []
-                    share = f"{median(shares):.3f}" if shares else "-"
-                    spread = f"{min(shares):.2f}-{max(shares):.2f}" if len(shares) > 1 else "-"
-                    times = (f"{one * 1000:.2f}" for one in figures[1:5])
-                    speed.add_row(f"{side}, {load}", f"{figures[0]:.0f}", share, spread, *times, f"{figures[5]:.2f}")
-        rest = make_table("server", "start, s", "host, MiB", "GPU, MiB", "KV cache, tokens")
-        for one in {(one.side, one.start_s): one for one in self.rounds}.values():  # rounds may share a life
-            memory = (one.memory.get(name) for name in ("host", "gpu", "cache_tokens"))
-            rest.add_row(one.side, f"{one.start_s:.1f}", *("-" if it is None else f"{it:.0f}" for it in memory))
-        return [speed, rest, *self._short_window_notes(), *self._bimodal_itl_notes(), *self._stall_notes()]
+            for side in dict.fromkeys(run.side for run in self.rounds):
+                if medians := self.median_results(side, load):
+                    rate, *times, cores = medians
+                    ratios = self.throughput_ratios(side, load) if side != "stock" else []
+                    ratio = f"{median(ratios):.3f}" if ratios else "-"
+                    spread = f"{min(ratios):.2f}-{max(ratios):.2f}" if len(ratios) > 1 else "-"
+                    cells = (f"{seconds * 1000:.2f}" for seconds in times)
+                    speed.add_row(f"{side}, {load}", f"{rate:.0f}", ratio, spread, *cells, f"{cores:.2f}")
+        resources = make_table("server", "start, s", "host, MiB", "GPU, MiB", "KV cache, tokens")
+        for run in {(run.side, run.start_s): run for run in self.rounds}.values():  # one row per server start
+            sizes = (run.memory.get(name) for name in ("host", "gpu", "cache_tokens"))
+            resources.add_row(run.side, f"{run.start_s:.1f}", *("-" if n is None else f"{n:.0f}" for n in sizes))
+        return [speed, resources, *self._short_window_notes(), *self._bimodal_itl_notes(), *self._stall_notes()]
 
-    def _short_window_notes(self) -> list[str]:
-        """Requests that queue come and go in waves, and a window that holds few of these is mostly chance."""
-        notes = []
+    def _short_window_notes(self) -> Iterator[str]:
+        """Queued requests come in waves, so a window with few waves gives noisy results."""
         for load in self._loads():
-            wait_s = max(one.figures[load].first_s for one in self.rounds if load in one.figures)
-            if self.seconds < MIN_TTFTS_PER_WINDOW * wait_s:
-                wanted = f"--seconds {math.ceil(MIN_TTFTS_PER_WINDOW * wait_s)}"
-                notes.append(f"{load}: a first token takes {wait_s:.1f} s, so that figures are rough without {wanted}")
-        return notes
+            ttft_s = max(run.figures[load].first_s for run in self.rounds if load in run.figures)
+            if self.seconds < (needed_s := MIN_TTFTS_PER_WINDOW * ttft_s):
+                yield f"{load}: TTFT is {ttft_s:.1f} s, so results are noisy without --seconds {math.ceil(needed_s)}"
 
-    def _bimodal_itl_notes(self) -> list[str]:
-        """Steps with a prompt take several times as long as others. Where about half of all have one, a few more or
-        fewer move the median from one kind to the other."""
-        notes = []
+    def _bimodal_itl_notes(self) -> Iterator[str]:
+        """Steps with a prefill take several times as long. If about half have one, the median jumps between modes."""
         for load in self._loads():
             pairs = [(ours, stock) for ours, stock in self.paired_with_stock("ours", load) if stock.between_mean_s]
-            around = (one.between_around_s for pair in pairs for one in pair)
-            if steep := next(((low, high) for low, high in around if high > BIMODAL_ITL_RATIO * low), None):
-                share = median(ours.between_mean_s / stock.between_mean_s for ours, stock in pairs)
-                notes.append(
-                    f"{load}: the median between tokens is rough, for the middle fifth takes {steep[0] * 1000:.1f} to "
-                    f"{steep[1] * 1000:.1f} ms; the mean is {share:.3f} of stock's"
+            ranges = (result.between_around_s for pair in pairs for result in pair)
+            if wide := next(((low, high) for low, high in ranges if high > BIMODAL_ITL_RATIO * low), None):
+                ratio = median(ours.between_mean_s / stock.between_mean_s for ours, stock in pairs)
+                yield (
+                    f"{load}: the median ITL is unreliable, because p40 to p60 spans {wide[0] * 1000:.1f} to "
+                    f"{wide[1] * 1000:.1f} ms; the mean is {ratio:.3f} of stock's"
                 )
-        return notes
 
     def _stall_notes(self) -> list[str]:
-        """One of these takes more from a round than the bar allows."""
+        """A single stall costs a round more throughput than the target allows."""
         return [
-            f"{one.side}, {load}: a round stood still for {it.between_most_s:.1f} s; see in its log whether it compiled"
-            for one in self.rounds
-            for load, it in one.figures.items()
-            if it.between_most_s > max(MIN_STALL_S, STALL_RATIO * it.between_p99_s)
+            f"{run.side}, {load}: a round stalled for {result.between_most_s:.1f} s; check its log for a compilation"
+            for run in self.rounds
+            for load, result in run.figures.items()
+            if result.between_most_s > max(MIN_STALL_S, STALL_RATIO * result.between_p99_s)
         ]
 
     def to_json(self) -> dict[str, Any]:
-        return {**vars(self), "outcome": None, "rounds": [one.to_json() for one in self.rounds]}
+        return {**vars(self), "outcome": None, "rounds": [run.to_json() for run in self.rounds]}

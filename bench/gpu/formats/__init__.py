@@ -1,0 +1,1 @@
+"""The check of expert reloading in every weight format."""

@@ -1,6 +1,6 @@
-"""What a model says in stock vLLM, and in a rank that has lost experts and loaded them again.
+"""Generates tokens with stock vLLM, and with a rank that has lost and reloaded experts.
 
-Each for a process of its own: vLLM sets up the device and its groups once.
+Each call needs its own process, because vLLM initializes the device and its process groups only once.
 """
 
 from __future__ import annotations
@@ -37,46 +37,44 @@ PROMPTS = [[(7 * i + j) % 50 + 3 for j in range(40)] for i in range(3)]
 TOKENS = 12
 DEVICE = current_platform.device_type
 GPU_MEMORY_UTILIZATION = 0.05
-"""Of a GPU, on which ranks of several models may run at once."""
+"""Small, because ranks of several models may share a GPU."""
 MAX_MODEL_LEN, MAX_NUM_SEQS = 128, 4
 KV_CACHE_BYTES = 32 << 20
 CPU_MLA_BACKEND = "CPU_MLA"
-"""The latent attention that each processor has, in each dtype. Other models take no notice."""
+"""The MLA backend that works on every CPU and in every dtype. Models without MLA ignore it."""
 
 TokenLogprobs = list[list[list[float]]]
-"""For each prompt, the tokens with their log-probabilities."""
+"""For each prompt, its (token, logprob) pairs."""
 
 
 def patch_stock_for_cpu() -> None:
-    """Without it stock vLLM is nothing to compare with."""
+    """Work around the CPU bugs that would make stock vLLM useless as a reference."""
     # Otherwise GLM-4.7-Flash and other models produce wrong output.
     patches.wrap("cpu.rotary", RotaryEmbedding, forward_cpu=rotary_per_head)
-    torch.cpu._init_amx()  # or a small model in bfloat16 would end with SIGILL, where the processor has AMX
+    torch.cpu._init_amx()  # otherwise a small bfloat16 model dies with SIGILL on CPUs with AMX
 
 
 def generate_stock(model: str, dtype: str, moe_backend: str = "auto") -> dict[str, Any]:
-    """`kernel`: that of the experts, as --moe-backend has it."""
-    own: dict[str, Any] = {
+    """Return the name of stock vLLM's expert kernel, and its TokenLogprobs under the key "said"."""
+    kwargs: dict[str, Any] = {
         "max_model_len": MAX_MODEL_LEN,
         "max_num_seqs": MAX_NUM_SEQS,
         "kv_cache_memory_bytes": KV_CACHE_BYTES,
     }
     if DEVICE != "cpu":
-        own["gpu_memory_utilization"] = GPU_MEMORY_UTILIZATION
+        kwargs["gpu_memory_utilization"] = GPU_MEMORY_UTILIZATION
     else:
         patch_stock_for_cpu()
-        own["attention_backend"] = CPU_MLA_BACKEND
-    config = EngineArgs(
-        model=model, dtype=dtype, moe_backend=moe_backend, enforce_eager=True, **own
-    ).create_engine_config()
-    core = EngineCore(config, UniProcExecutor, False)
+        kwargs["attention_backend"] = CPU_MLA_BACKEND
+    engine_args = EngineArgs(model=model, dtype=dtype, moe_backend=moe_backend, enforce_eager=True, **kwargs)
+    core = EngineCore(engine_args.create_engine_config(), UniProcExecutor, False)
     return {"kernel": _moe_kernel_name(core), "said": _generate(core)}
 
 
 def generate_after_recovery(
     model: str, dtype: str, moe_backend: str = "auto", *, experimental: bool = False
 ) -> dict[str, Any]:
-    """Of a rank that was made for a group of two, and serves alone after it has lost half of its experts."""
+    """Like `generate_stock`, for a rank of a group of two that reloads half of its experts and then serves alone."""
     flags = ["--dtype", dtype, "--kv-cache-memory-bytes", str(KV_CACHE_BYTES), "--moe-backend", moe_backend]
     flags += ["--max-model-len", str(MAX_MODEL_LEN), "--max-num-seqs", str(MAX_NUM_SEQS)]
     if DEVICE != "cpu":
@@ -97,50 +95,52 @@ def generate_after_recovery(
             verify_experts(config, LocalExperts(layers, slots, worker.get_expert_map(), deployment.slots))
             assert slots.hash_slots() == before
         worker.prepare_expert_loads()
-        placed = initial(deployment.experts, len(layers), [1], deployment.slots)
+        placement = initial(deployment.experts, len(layers), [1], deployment.slots)
         lost = []
-        for layer, row in enumerate(placed.columns[1]):
+        for layer, row in enumerate(placement.columns[1]):
             for slot, expert in enumerate(row):
-                content = SlotAssignment(layer, slot, int(expert))
                 if expert % 2 or worker.get_expert_map()[layer][slot] != expert:
-                    slots.clear(content)
-                    lost.append(content)
+                    lost.append(SlotAssignment(layer, slot, int(expert)))
+                    slots.clear(lost[-1])
         with set_current_vllm_config(config):
-            plain = worker.direct_loader.load_from_checkpoint(lost)
-            slots.load(content for content in lost if content not in plain)
-            wrong = slots.find_wrong_slots(placed.columns[1])
+            direct = worker.direct_loader.load_from_checkpoint(lost)
+            slots.load(assignment for assignment in lost if assignment not in direct)
+            wrong = slots.find_wrong_slots(placement.columns[1])
         with worker.groups.warmup_mode(0, 1):
-            worker.apply_placement(placed)
-            ways = Counter(type(worker.direct_loader.plans[content.layer]) for content in plain)
-            counts = {"lost": len(lost), "without_loaders": ways[PermutationLoadPlan], "by_calls": ways[ReplayLoadPlan]}
+            worker.apply_placement(placement)
+            plans = Counter(type(worker.direct_loader.plans[assignment.layer]) for assignment in direct)
+            counts = {
+                "lost": len(lost),
+                "without_loaders": plans[PermutationLoadPlan],
+                "by_calls": plans[ReplayLoadPlan],
+            }
             return {"kernel": _moe_kernel_name(core), **counts, "wrong": len(wrong), "said": _generate(core)}
 
 
 def _moe_kernel_name(core: EngineCore) -> str:
-    """Which code computes the experts of the first layer."""
+    """Return the name of the class that computes the experts of the first MoE layer."""
     worker: Any = core.model_executor.driver_worker.worker
     method = find_moe_layers(worker.get_model())[0].routed_experts.quant_method
     return type(method.moe_kernel.fused_experts if method.moe_kernel is not None else method).__name__
 
 
 def _generate(core: EngineCore) -> TokenLogprobs:
-    said: dict[str, list[list[float]]] = {}
+    generated: TokenLogprobs = [[] for _ in PROMPTS]
     sampling = SamplingParams(temperature=0, max_tokens=TOKENS, ignore_eos=True, logprobs=1)
-    for number, prompt in enumerate(PROMPTS):
-        said[str(number)] = []
-        request = EngineCoreRequest(str(number), prompt, None, sampling, None, 0.0, None, None, None)
+    for index, prompt in enumerate(PROMPTS):
+        request = EngineCoreRequest(str(index), prompt, None, sampling, None, 0.0, None, None, None)
         core.add_request(*core.preprocess_add_request(request))
     while core.scheduler.has_requests() or core.batch_queue:
         for outputs in (core.step_fn()[0] or {}).values():
             for request_id, tokens in tokens_with_logprobs(outputs):
-                said[request_id] += tokens
-    return list(said.values())
+                generated[int(request_id)] += tokens
+    return generated
 
 
 def tokens_with_logprobs(step: EngineCoreOutputs) -> Iterator[tuple[str, list[list[float]]]]:
-    """Of each request of a step. All have asked for logprobs."""
-    together = getattr(step, "packed_logprobs", None)  # since vLLM 0.36
-    for place, output in enumerate(step.outputs):
-        own = output.new_logprobs if together is None else together.slice_request(place)
-        chosen = own.logprobs[:, 0].tolist()
-        yield output.request_id, [list(pair) for pair in zip(output.new_token_ids, chosen, strict=True)]
+    """Yield each request id of a step with its new (token, logprob) pairs. All requests must have logprobs enabled."""
+    packed = getattr(step, "packed_logprobs", None)  # since vLLM 0.36
+    for index, output in enumerate(step.outputs):
+        logprobs = output.new_logprobs if packed is None else packed.slice_request(index)
+        sampled = logprobs.logprobs[:, 0].tolist()
+        yield output.request_id, [list(pair) for pair in zip(output.new_token_ids, sampled, strict=True)]

@@ -1,4 +1,4 @@
-"""Weights in the formats that published checkpoints have: from a matrix [out, in] to the tensors that stand for it."""
+"""Quantizes a weight matrix [out, in] into the formats of published checkpoints."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ if TYPE_CHECKING:
     from torch import Tensor
 
 GROUP_SIZE = 128
-"""Weights of a row that share a scale, in integer formats."""
+"""The number of weights in a row that share a scale, in integer formats."""
 
 FP8_MAX, FP4_MAX = 448.0, 6.0
 E2M1 = (0.0, 0.5, 1.0, 1.5, 2.0, 3.0, 4.0, 6.0)
-"""What three bits stand for in FP4; a fourth is the sign."""
+"""The magnitudes of FP4, indexed by its three low bits. The fourth bit is the sign."""
 
 AWQ_ORDER = (0, 2, 4, 6, 1, 3, 5, 7)
-"""Which of eight columns lies where in a word, from its lowest bits on."""
+"""The order of eight columns in a packed word, starting from its lowest bits."""
 
 
 def quantize_fp8(weights: Tensor, scale: Tensor) -> Tensor:
@@ -25,39 +25,45 @@ def quantize_fp8(weights: Tensor, scale: Tensor) -> Tensor:
     return (weights.float() / scale).clamp(-FP8_MAX, FP8_MAX).to(torch.float8_e4m3fn)
 
 
+def quantize_fp8_blocks(weights: Tensor, size: int) -> tuple[Tensor, Tensor]:
+    """Return FP8 weights and a scale for each block of `size` x `size`."""
+    scale = (block_amax(weights, size) / FP8_MAX).clamp(min=1e-12)
+    return quantize_fp8(weights, scale.repeat_interleave(size, 0).repeat_interleave(size, 1)), scale
+
+
 def row_scales(weights: Tensor, max_value: float) -> Tensor:
-    """A scale [out, 1] for each row."""
+    """Return the scales [out, 1] that map each row's largest magnitude to `max_value`."""
     return (weights.float().abs().amax(dim=1, keepdim=True) / max_value).clamp(min=1e-12)
 
 
 def block_amax(weights: Tensor, size: int) -> Tensor:
-    """The largest number of each block of `size` x `size`."""
+    """Return the largest magnitude in each block of `size` x `size`."""
     height, width = weights.shape
     return weights.float().view(height // size, size, width // size, size).abs().amax(dim=(1, 3))
 
 
 def quantize_int4(weights: Tensor) -> tuple[Tensor, Tensor]:
-    """Numbers from 0 to 15, of which 8 is zero, and their scales [out, in / GROUP]."""
+    """Return values from 0 to 15 with zero point 8, and their scales [out, in / GROUP_SIZE]."""
     import torch
 
     height, width = weights.shape
     groups = weights.float().view(height, width // GROUP_SIZE, GROUP_SIZE)
     scale = (groups.abs().amax(dim=2) / 7).clamp(min=1e-12).to(torch.bfloat16)
-    numbers = (groups / scale.float()[:, :, None]).round().clamp(-8, 7) + 8
-    return numbers.view(height, width).to(torch.int64), scale
+    values = (groups / scale.float()[:, :, None]).round().clamp(-8, 7) + 8
+    return values.view(height, width).to(torch.int64), scale
 
 
-def pack_int32(numbers: Tensor, order: Sequence[int] = tuple(range(8))) -> Tensor:
-    """Eight numbers of four bits that stand beside each other in a row, in one of 32."""
+def pack_int32(values: Tensor, order: Sequence[int] = tuple(range(8))) -> Tensor:
+    """Pack each run of eight 4-bit values in a row into one int32."""
     import torch
 
-    eights = numbers.view(numbers.shape[0], -1, 8)[:, :, list(order)]
-    packed = (eights << (torch.arange(8) * 4)).sum(dim=2)
+    nibbles = values.view(values.shape[0], -1, 8)[:, :, list(order)]
+    packed = (nibbles << (torch.arange(8) * 4)).sum(dim=2)
     return torch.where(packed >= 2**31, packed - 2**32, packed).to(torch.int32).contiguous()
 
 
 def quantize_fp4(weights: Tensor, scale: Tensor) -> Tensor:
-    """Two numbers in a byte, the first in its lower half. `scale`: [out, in / weights that share one]."""
+    """Return two FP4 values per byte, the first in the low nibble. `scale` is [out, in / group size]."""
     import torch
 
     height, width = weights.shape
@@ -68,17 +74,17 @@ def quantize_fp4(weights: Tensor, scale: Tensor) -> Tensor:
 
 
 def quantize_nvfp4(weights: Tensor, amax: float) -> tuple[Tensor, Tensor, Tensor]:
-    """Packed weights, a scale in FP8 for each 16, and one for all of them, with room for `largest`."""
+    """Return packed weights, an FP8 scale per 16 weights, and a global scale that covers magnitudes up to `amax`."""
     import torch
 
-    whole = torch.tensor(amax / (FP8_MAX * FP4_MAX))
+    global_scale = torch.tensor(amax / (FP8_MAX * FP4_MAX))
     groups = weights.float().view(weights.shape[0], -1, 16).abs().amax(dim=2)
-    scale = (groups / FP4_MAX / whole).clamp(min=2**-6, max=FP8_MAX).to(torch.float8_e4m3fn)
-    return quantize_fp4(weights, scale.float() * whole), scale, whole
+    scale = (groups / FP4_MAX / global_scale).clamp(min=2**-6, max=FP8_MAX).to(torch.float8_e4m3fn)
+    return quantize_fp4(weights, scale.float() * global_scale), scale, global_scale
 
 
 def quantize_mxfp4(weights: Tensor) -> tuple[Tensor, Tensor]:
-    """Packed weights, and a power of two for each 32 of them, as its exponent plus 127."""
+    """Return packed weights, and a power-of-two scale per 32 weights, stored as its exponent plus 127."""
     import torch
 
     groups = weights.float().view(weights.shape[0], -1, 32).abs().amax(dim=2).clamp(min=2**-100)

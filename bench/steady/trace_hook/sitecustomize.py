@@ -1,7 +1,6 @@
-"""With this directory on PYTHONPATH, a process traces its GPU when SIGUSR2 asks for it: see
-`bench/steady/gpu_trace.py`.
+"""Makes a process trace its GPU on SIGUSR2, for `bench/steady/gpu_trace.py`.
 
-Python reads it when it starts, in all processes of a server, whoever forks them.
+With this directory on PYTHONPATH, Python imports this file at startup, so it reaches every process of a server.
 """
 
 from __future__ import annotations
@@ -12,18 +11,17 @@ import threading
 import time
 
 TRACE_DIR = os.environ.get("BENCH_TRACES")
-"""The directory for them."""
 TRACE_DURATION_S = 0.35
 
 
 def trace(directory: str) -> None:
     from torch.profiler import ProfilerActivity, profile
 
-    with profile(activities=[ProfilerActivity.CPU, ProfilerActivity.CUDA]) as found:
+    with profile(activities=[ProfilerActivity.CPU, ProfilerActivity.CUDA]) as profiler:
         time.sleep(TRACE_DURATION_S)
-    written = os.path.join(directory, f"{os.getpid()}.part")
-    found.export_chrome_trace(written)
-    os.replace(written, os.path.join(directory, f"{os.getpid()}.json"))
+    partial_path = os.path.join(directory, f"{os.getpid()}.part")
+    profiler.export_chrome_trace(partial_path)
+    os.replace(partial_path, os.path.join(directory, f"{os.getpid()}.json"))
 
 
 if TRACE_DIR is not None:

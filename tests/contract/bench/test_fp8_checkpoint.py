@@ -1,4 +1,4 @@
-"""The FP8 checkpoint of the bundled model is what vLLM's loader reads: names, types, shapes, what is left out."""
+"""The generated FP8 checkpoint has the names, dtypes, shapes and ignored layers that vLLM's loader expects."""
 
 from __future__ import annotations
 
@@ -44,8 +44,8 @@ def test_scheme(checkpoint: Path) -> None:
     assert (config.activation_scheme, config.weight_block_size) == ("dynamic", [fp8.BLOCK_SIZE, fp8.BLOCK_SIZE])
 
 
-def test_layers_are_quantized_where_vllm_takes_them_to_be(checkpoint: Path) -> None:
-    """vLLM makes FP8 layers of all linear layers that are not left out: each must have scales, and no other."""
+def test_quantized_layers_match_what_vllm_expects(checkpoint: Path) -> None:
+    """vLLM treats every linear layer that is not ignored as FP8, so exactly those must have scales."""
     config, tensors = quantization(checkpoint), load_file(checkpoint / fp8.WEIGHTS_FILE)
     for layer in range(LAYERS):
         prefix = f"model.layers.{layer}"
@@ -61,21 +61,21 @@ def test_layers_are_quantized_where_vllm_takes_them_to_be(checkpoint: Path) -> N
     assert sum(name.endswith("scale_inv") for name in tensors) == LAYERS * 3 * EXPERTS
 
 
-def test_every_tensor_of_an_expert_has_a_parameter(checkpoint: Path) -> None:
-    """`RoutedExperts.load_weights` puts `weight_name` -> `param_name`; Fp8MoEMethod has these four."""
+def test_every_expert_tensor_maps_to_a_parameter(checkpoint: Path) -> None:
+    """`RoutedExperts.load_weights` replaces `weight_name` with `param_name`. Fp8MoEMethod has these four parameters."""
     mapping = RoutedExperts.build_expert_params_mapping("gate_proj", "down_proj", "up_proj", EXPERTS)
-    found: dict[tuple[int, str], set[str]] = {}
+    parameters: dict[tuple[int, str], set[str]] = {}
     names = [name for name in load_file(checkpoint / fp8.WEIGHTS_FILE) if ".layers.0.mlp.experts." in name]
     for name in names:
         ((parameter, weight, expert, shard),) = [entry for entry in mapping if entry[1] in name]
         target = name.replace(weight, parameter).rpartition(".")[2]
-        found.setdefault((expert, shard), set()).add(target)
+        parameters.setdefault((expert, shard), set()).add(target)
     w13, w2 = ({f"{name}_{part}" for part in ("weight", "weight_scale_inv")} for name in ("w13", "w2"))
     shards = {"w1": w13, "w3": w13, "w2": w2}
-    assert found == {(expert, shard): shards[shard] for expert in range(EXPERTS) for shard in shards}
+    assert parameters == {(expert, shard): shards[shard] for expert in range(EXPERTS) for shard in shards}
 
 
-def test_weights_times_scale_are_the_old_weights(checkpoint: Path) -> None:
+def test_dequantized_weights_match_the_originals(checkpoint: Path) -> None:
     new, old = load_file(checkpoint / fp8.WEIGHTS_FILE), load_file(BUNDLED_MODEL / fp8.WEIGHTS_FILE)
     for name, tensor in old.items():
         if f"{name}_scale_inv" not in new:
@@ -84,13 +84,12 @@ def test_weights_times_scale_are_the_old_weights(checkpoint: Path) -> None:
         scale = new[f"{name}_scale_inv"]
         weights = torch.zeros_like(new[name], dtype=torch.float32)
         weights[: tensor.shape[0], : tensor.shape[1]] = tensor
-        # e4m3 has three bits after the point, so that the error is 2^-4 at most; below 2^-6 steps no longer shrink.
+        # e4m3 has three mantissa bits, so the relative error is at most 2^-4. Below 2^-6, the spacing is constant.
         error = (new[name].float() * scale - weights).abs()
         assert bool((error <= weights.abs() / 16 + scale * 2**-10).all()), name
         assert not new[name].float()[weights == 0].any()
 
 
-def test_digest_of_an_expert_counts_its_scales() -> None:
-    """Scales of FP8 experts are single numbers."""
+def test_expert_checksum_includes_scalar_scales() -> None:
     weights = {"w": torch.ones(3, 4, 2).to(torch.float8_e4m3fn), "scale": torch.tensor([1.0, 2.0, 1.0])}
     assert _hash_row(weights, 0) == _hash_row(weights, 2) != _hash_row(weights, 1)

@@ -1,4 +1,4 @@
-"""Errors of logprobs are held against those of stock vLLM."""
+"""The targets of bench.accuracy."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ def test_errors_of_both_signs_count() -> None:
     report.record(STOCK_LABEL, [-1.25, -1.75], EXACT)
     report.record("as good", [-0.75, -2.25], EXACT)
     report.record("worse", [-0.5, -2.5], EXACT)
-    assert [(bar.value, bar.met) for bar in report.thresholds()] == [(1.0, True), (2.0, False)]
+    assert [(target.value, target.met) for target in report.thresholds()] == [(1.0, True), (2.0, False)]
 
 
-def test_there_is_no_bar_where_stock_vllm_is_exact() -> None:
+def test_no_target_if_stock_vllm_is_exact() -> None:
     report = AccuracyReport()
     report.record(STOCK_LABEL, EXACT, EXACT)
     report.record("ours", [-1.00001, -2.0], EXACT)

@@ -1,7 +1,8 @@
-"""What the benchmark of detection makes of its trials."""
+"""The trial plan and the report of bench.detection."""
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from typing import Any
 
@@ -9,37 +10,37 @@ import pytest
 
 from bench.detection import MEASUREMENTS, SURVIVE_LOSSES, DetectionReport, Fault, batch_faults
 from bench.lib.load_generator import StreamCounts
-from tests.unit.bench.reports import shown
+from tests.unit.bench.reports import render
 
 GOOD = {"fault": Fault.XID, "rank": 3, "verdict_s": 0.02, "detect_s": 0.021, "first_token_s": 0.3, "excluded": [3]}
-CALM = [0.1]
+BASELINE = [0.1]
 
 
-def test_every_fault_is_tried_as_often_and_no_life_has_too_many() -> None:
-    planned = list(batch_faults(20))
-    assert Counter(fault for life in planned for fault in life) == dict.fromkeys(Fault, 20)
-    assert max(map(len, planned)) <= SURVIVE_LOSSES
-    assert len(planned) == 7 * 20 / SURVIVE_LOSSES
-    assert {fault for fault, *_ in MEASUREMENTS} == set(Fault)
+def test_batches_cover_all_faults_equally_and_are_survivable() -> None:
+    batches = list(batch_faults(20))
+    assert Counter(fault for batch in batches for fault in batch) == dict.fromkeys(Fault, 20)
+    assert max(map(len, batches)) <= SURVIVE_LOSSES
+    assert len(batches) == 7 * 20 / SURVIVE_LOSSES
+    assert {measurement.fault for measurement in MEASUREMENTS} == set(Fault)
 
 
 @pytest.mark.parametrize(
-    ("changes", "said"),
+    ("changes", "values"),
     [
-        ({"verdict_s": 0.2}, "Xid 79 until the verdict: p99 / undisturbed wait <= 1 (is 2)"),
-        ({"first_token_s": 1.6}, "first token from survivors: p99 / undisturbed wait <= 10 (is 16)"),
-        ({"verdict_s": None}, "(is None)"),
-        ({"excluded": [2]}, "rank 3: excluded [2]"),
-        ({"excluded": []}, "rank 3: excluded []"),
+        ({"verdict_s": 0.2}, r"Xid 79 .* <= 1 \(is 2\)"),
+        ({"first_token_s": 1.6}, r"Xid 79 .* <= 10 \(is 16\)"),
+        ({"verdict_s": None}, r"\(is None\)"),
+        ({"excluded": [2]}, r"rank 3\b.*\[2\]"),
+        ({"excluded": []}, r"rank 3\b.*\[\]"),
     ],
 )
-def test_one_bad_trial_in_twenty_shows(changes: dict[str, Any], said: str) -> None:
-    assert DetectionReport(trials=[GOOD] * 20, calm=CALM).failures() == []
-    (wrong,) = DetectionReport(trials=[GOOD] * 19 + [{**GOOD, **changes}], calm=CALM).failures()
-    assert said in wrong
+def test_one_bad_trial_in_twenty_fails(changes: dict[str, Any], values: str) -> None:
+    assert DetectionReport(trials=[GOOD] * 20, calm=BASELINE).failures() == []
+    (failure,) = DetectionReport(trials=[GOOD] * 19 + [{**GOOD, **changes}], calm=BASELINE).failures()
+    assert re.search(values, failure)
 
 
-def test_a_slower_machine_may_take_longer_but_its_timers_do_not():
+def test_targets_scale_with_the_machine_except_for_timers():
     slow = {**GOOD, "verdict_s": 0.2, "first_token_s": 1.6}
     assert DetectionReport(trials=[slow], calm=[0.3]).failures() == []
     wedged = {**GOOD, "fault": Fault.WEDGED, "verdict_s": 1.6}
@@ -47,7 +48,8 @@ def test_a_slower_machine_may_take_longer_but_its_timers_do_not():
     assert DetectionReport(trials=[{**wedged, "verdict_s": 1.7}], calm=[0.01]).failures() != []
 
 
-def test_the_report_has_all_that_is_wrong() -> None:
-    text = shown(DetectionReport(["life 2: no port"], StreamCounts(2, lost=1), [GOOD] * 2, CALM))
-    assert "first token from survivors" in text and "<= 10 met" in text
-    assert "not as it must be: life 2: no port" in text and "2 streams: 1 lost" in text
+def test_rendered_report_has_targets_problems_and_stream_counts() -> None:
+    report = DetectionReport(["run 2: no port"], StreamCounts(2, lost=1), [GOOD] * 2, BASELINE)
+    text = render(report)
+    assert all(target.what in text for target in report.thresholds()) and "<= 10 met" in text
+    assert "run 2: no port" in text and str(report.outcome) in text

@@ -1,8 +1,9 @@
-"""What the benchmark of elasticity makes of events, traffic and processes. It measures nothing here."""
+"""The evaluation of events, token arrivals and process statistics in bench.elasticity."""
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -10,7 +11,13 @@ from typing import Any
 import pytest
 
 from bench.elasticity import benchmark
-from bench.elasticity.report import ElasticityReport
+from bench.elasticity.report import (
+    MAX_GAP_RATIO,
+    MAX_GROWTH_MIB,
+    MAX_REPLACEMENT_RATIO,
+    MIN_THROUGHPUT_WHILE_LOADING,
+    ElasticityReport,
+)
 from bench.lib.group_changes import (
     ChangeKind,
     ClientImpact,
@@ -23,17 +30,17 @@ from bench.lib.group_changes import (
     rank_rejoined,
 )
 from bench.lib.load_generator import StreamCounts, TokenTimeline, Window
-from bench.lib.process_stats import RANK_ROLE, RESOURCE_NAMES, Footprint, ProcessStats, descendants, parse_role
+from bench.lib.process_stats import MASTER_ROLE, RANK_ROLE, Footprint, ProcessStats, descendants, parse_role
 from elastic_daemon.cli.drill.report import SchedulingDelay
-from tests.unit.bench.reports import shown
+from tests.unit.bench.reports import missed_targets, render
 from tests.unit.cli.drill_stream import stream_of as stream
 
 
-def traffic(*waits: tuple[float, float, int]) -> TokenTimeline:
-    found = TokenTimeline()
-    for begin, end, count in waits:
-        found.add(begin, end, count)
-    return found
+def make_timeline(*gaps: tuple[float, float, int]) -> TokenTimeline:
+    timeline = TokenTimeline()
+    for gap in gaps:
+        timeline.add(*gap)
+    return timeline
 
 
 def event(name: str, time: float, **fields: Any) -> dict[str, Any]:
@@ -51,126 +58,117 @@ REJOIN: list[Mapping[str, Any]] = [
 ]
 
 
-def test_longest_wait_counts_waits_that_lie_in_the_window_in_part() -> None:
-    found = traffic((0.0, 1.0, 1), (0.5, 2.5, 1), (2.5, 2.9, 1), (4.0, 9.0, 1))
-    assert found.max_gap(Window(1.5, 2.0)) == 2.0  # it began before and ended after
-    assert found.max_gap(Window(2.6, 3.5)) == pytest.approx(0.4)
-    assert found.max_gap(Window(3.0, 3.9)) == 0.0
-    assert found.max_gap(Window(3.0, 4.1)) == 5.0
+def test_max_gap_counts_gaps_that_overlap_the_window() -> None:
+    timeline = make_timeline((0.0, 1.0, 1), (0.5, 2.5, 1), (2.5, 2.9, 1), (4.0, 9.0, 1))
+    assert timeline.max_gap(Window(1.5, 2.0)) == 2.0  # spans the whole window
+    assert timeline.max_gap(Window(2.6, 3.5)) == pytest.approx(0.4)
+    assert timeline.max_gap(Window(3.0, 3.9)) == 0.0
+    assert timeline.max_gap(Window(3.0, 4.1)) == 5.0
 
 
-def test_rate_counts_tokens_by_their_arrival() -> None:
-    found = traffic((0.0, 1.0, 1), (0.0, 1.5, 2), (1.0, 3.0, 4))
-    assert found.throughput(Window(1.0, 3.0)) == 3.0  # what came at 1.0 is of the window before
-    with pytest.raises(ValueError, match="no rate"):
-        found.throughput(Window(1.0, 1.0))
+def test_throughput_counts_tokens_by_arrival_time() -> None:
+    timeline = make_timeline((0.0, 1.0, 1), (0.0, 1.5, 2), (1.0, 3.0, 4))
+    assert timeline.throughput(Window(1.0, 3.0)) == 3.0  # the token at 1.0 belongs to the previous window
+    with pytest.raises(ValueError, match="0 s"):
+        timeline.throughput(Window(1.0, 1.0))
 
 
-def test_calm_windows_leave_out_the_rest() -> None:
-    assert traffic((0.0, 0.4, 1), (0.4, 1.2, 1), (1.2, 2.2, 1)).max_gaps(Window(0.0, 2.2), 1.0) == pytest.approx(
-        [0.8, 1.0]
-    )
+def test_max_gaps_omits_an_incomplete_last_interval() -> None:
+    timeline = make_timeline((0.0, 0.4, 1), (0.4, 1.2, 1), (1.2, 2.2, 1))
+    assert timeline.max_gaps(Window(0.0, 2.2), 1.0) == pytest.approx([0.8, 1.0])
 
 
-def test_outcome_tells_lost_refused_and_changed_apart() -> None:
+def test_stream_counts_distinguish_lost_refused_and_changed() -> None:
     outcome = StreamCounts()
     outcome.record(stream(1, 2), stream(1, 2))
     assert outcome.failures() == []
-    outcome.record(stream(1, 2), stream(1, error="ReadError: "))
-    outcome.record(stream(1, 2), stream(error="503: try later"))
-    outcome.record(stream(1, 2), stream(1, error="503 in the middle"))
-    outcome.record(stream(1, 2), stream(1, 3))
+    errors = [stream(1, error="ReadError: "), stream(error="503: try later"), stream(1, error="503 in the middle")]
+    outcome.record_all([stream(1, 2)] * 4, [*errors, stream(1, 3)])
     assert (outcome.streams, outcome.lost, outcome.refused, outcome.changed) == (5, 2, 1, 1)
-    assert "5 streams: 2 lost, 1 refused, 1 changed, such as ['ReadError: '" in outcome.failures()[0]
+    (failure,) = outcome.failures()
+    assert re.findall(r"\d+", failure)[:4] == ["5", "2", "1", "1"] and "ReadError" in failure
 
 
-def rejoin(**changes: Any) -> GroupChange:
-    given = {"kind": ChangeKind.REJOIN, "at": 50.0, "events": REJOIN, "clock_offset_s": -50.0, "delays": []}
-    return parse_change(**{**given, **changes})
+def rejoin(**overrides: Any) -> GroupChange:
+    defaults = {"kind": ChangeKind.REJOIN, "started_at": 50.0, "events": REJOIN, "offset_s": -50.0, "delays": []}
+    return parse_change(**{**defaults, **overrides})
 
 
-def test_change_from_the_daemons_events() -> None:
-    change = rejoin(
-        delays=[
-            SchedulingDelay(49.9, 9.0),
-            SchedulingDelay(50.05, 0.004),
-            SchedulingDelay(52.0, 0.4),
-            SchedulingDelay(60.0, 1.0),
-        ]
-    )
-    assert [one.kind for one in change.regroups] == ["shrink", "grow"]
+def test_change_is_parsed_from_events() -> None:
+    delays = (49.9, 9.0), (50.05, 0.004), (52.0, 0.4), (60.0, 1.0)
+    change = rejoin(delays=[SchedulingDelay(*delay) for delay in delays])
+    assert [regroup.kind for regroup in change.regroups] == ["shrink", "grow"]
     assert change.completed_at == pytest.approx(53.2)
     assert change.scheduling_delay_s == 0.4
     assert phase_durations(change) == pytest.approx({"until a start": 0.6, "loading": 2.5, "join": 0.1})
-    replaced = phase_durations(rejoin(kind=ChangeKind.REPLACEMENT, at=48.0))
+    replaced = phase_durations(rejoin(kind=ChangeKind.REPLACEMENT, started_at=48.0))
     assert replaced == pytest.approx({"until the GPU is known": 0.6, "probation": 2.0, "loading": 2.5, "join": 0.1})
-    with pytest.raises(ValueError, match="has not changed"):
+    with pytest.raises(ValueError, match=ChangeKind.REJOIN):
         rejoin(events=REJOIN[:2])
 
 
-def test_seen_by_clients() -> None:
+def test_client_impact() -> None:
     """10 tokens/s before the kill, 8 while the rank loads, a pause at the kill and a longer one at the join."""
-    found = TokenTimeline()
-    for n in range(20):
-        found.add(48 + (n - 0.5) / 10, 48 + (n + 0.5) / 10, 1)
-    found.add(49.95, 50.17, 1)
-    for n in range(20):
-        found.add(50.6 + (n - 0.5) / 8, 50.6 + (n + 0.5) / 8, 1)
-    found.add(53.1, 53.4, 1)
-    one = measure_impact(rejoin(), found)
-    assert (*one.loss_pause_s, *one.join_pause_s) == pytest.approx((0.22, 0.3))
-    assert (one.share, one.whole_pause_s, one.took_s) == pytest.approx((0.8, 0.3, 3.2))
-    assert measure_impact(rejoin(kind=ChangeKind.SCALE_DOWN, events=REJOIN[1:3]), found).share is None
+    timeline = make_timeline(
+        *((48 + (n - 0.5) / 10, 48 + (n + 0.5) / 10, 1) for n in range(20)),
+        (49.95, 50.17, 1),
+        *((50.6 + (n - 0.5) / 8, 50.6 + (n + 0.5) / 8, 1) for n in range(20)),
+        (53.1, 53.4, 1),
+    )
+    impact = measure_impact(rejoin(), timeline)
+    assert (*impact.loss_pause_s, *impact.join_pause_s) == pytest.approx((0.22, 0.3))
+    assert (impact.share, impact.whole_pause_s, impact.took_s) == pytest.approx((0.8, 0.3, 3.2))
+    assert measure_impact(rejoin(kind=ChangeKind.SCALE_DOWN, events=REJOIN[1:3]), timeline).share is None
 
 
-def test_what_became_of_a_rank_that_was_struck() -> None:
+def test_fault_timings() -> None:
     verdict = event("verdict", 100.02, act=True, rank=2, gpu="GPU-a")
-    got = traffic((49.9, 50.05, 1), (50.0, 50.07, 1), (50.0, 50.3, 1))
-    found = fault_timings(2, rejoin(), [verdict, *REJOIN], -50.0, got)
-    assert (found["verdict_s"], found["detect_s"]) == pytest.approx((0.02, 0.04))
-    assert found["first_token_s"] == pytest.approx(0.3)  # what came at 50.07 had been computed before
-    assert (found["named"], found["named_gpus"], found["excluded"]) == ([2], ["GPU-a"], [2])
-    assert (found["fence_s"], found["total_s"]) == (0.01, 0.06)
-    unseen = fault_timings(2, rejoin(events=REJOIN[3:]), REJOIN[3:], -50.0, got)
-    assert (unseen["verdict_s"], unseen["detect_s"], unseen["first_token_s"]) == (None, None, None)
+    timeline = make_timeline((49.9, 50.05, 1), (50.0, 50.07, 1), (50.0, 50.3, 1))
+    timings = fault_timings(2, rejoin(), [verdict, *REJOIN], -50.0, timeline)
+    assert (timings["verdict_s"], timings["detect_s"]) == pytest.approx((0.02, 0.04))
+    assert timings["first_token_s"] == pytest.approx(0.3)  # the token at 50.07 was computed before the fault
+    assert (timings["named"], timings["named_gpus"], timings["excluded"]) == ([2], ["GPU-a"], [2])
+    assert (timings["fence_s"], timings["total_s"]) == (0.01, 0.06)
+    undetected = fault_timings(2, rejoin(events=REJOIN[3:]), REJOIN[3:], -50.0, timeline)
+    assert (undetected["verdict_s"], undetected["detect_s"], undetected["first_token_s"]) == (None, None, None)
 
 
-def test_ends_of_changes_in_the_events() -> None:
+def test_exclusion_and_rejoin_predicates() -> None:
     assert not rank_excluded(2)(REJOIN[:2])
     assert rank_excluded(2)(REJOIN[:3])
     assert not rank_excluded(1)(REJOIN)
     assert not rank_rejoined(2)(REJOIN[:6])
     assert rank_rejoined(2)(REJOIN)
     assert not rank_rejoined(1)(REJOIN)
-    assert not rank_rejoined(2)([REJOIN[-1], REJOIN[4]])  # it grew before the rank was there
+    assert not rank_rejoined(2)([REJOIN[-1], REJOIN[4]])  # the group grew before the rank was on standby
 
 
 def process(role: str, rss: int, sockets: frozenset[int] = frozenset(), **fields: Any) -> ProcessStats:
     return replace(ProcessStats(1, role, rss, rss // 2, 10, 3, sockets), **fields)
 
 
+def footprint_of(*processes: ProcessStats, listeners: frozenset[int] = frozenset()) -> Footprint:
+    return Footprint.from_processes(processes, listeners)
+
+
 def test_footprint_counts_a_shared_socket_once() -> None:
-    ranks = [process(RANK_ROLE, 900, frozenset({2, 3})), process(RANK_ROLE, 800, frozenset({3, 4}))]
-    one = Footprint.from_processes(
-        [process("supervisor", 100, frozenset({1, 2})), *ranks], listeners=frozenset({2, 4, 7})
-    )
-    assert one.others == {"processes": 2, "descriptors": 20, "sockets": 3, "ports": 2, "threads": 6}
-    assert (one.lasting["processes"], one.rss["supervisor"]) == (1, 100)
+    ranks = process(RANK_ROLE, 900, frozenset({2, 3})), process(RANK_ROLE, 800, frozenset({3, 4}))
+    footprint = footprint_of(process("supervisor", 100, frozenset({1, 2})), *ranks, listeners=frozenset({2, 4, 7}))
+    assert footprint.others == {"processes": 2, "descriptors": 20, "sockets": 3, "ports": 2, "threads": 6}
+    assert (footprint.lasting["processes"], footprint.rss["supervisor"]) == (1, 100)
 
 
-def test_growth_is_of_whatever_grew_most() -> None:
-    before = Footprint.from_processes([process("zygote", 100), process(RANK_ROLE, 1)], frozenset())
-    after = Footprint.from_processes(
-        [process("zygote", 350, threads=4), process(RANK_ROLE, 9), process("", 1)], frozenset()
-    )
-    grown = {"processes": 1, "descriptors": 10, "sockets": 0, "ports": 0, "threads": 3, "memory": 250}
-    assert after.growth(before) == grown
+def test_growth_is_the_maximum_over_process_kinds() -> None:
+    before = footprint_of(process("zygote", 100), process(RANK_ROLE, 1))
+    after = footprint_of(process("zygote", 350, threads=4), process(RANK_ROLE, 9), process("", 1))
+    expected = {"processes": 1, "descriptors": 10, "sockets": 0, "ports": 0, "threads": 3, "memory": 250}
+    assert after.growth(before) == expected
 
 
 @pytest.mark.parametrize(
     ("title", "role"),
     [
-        ("python -m elastic_daemon.cli serve --port 0", "keeper"),
+        ("python -m elastic_daemon.cli serve --port 0", MASTER_ROLE),
         ("elastic-daemon: supervisor", "supervisor"),
         ("elastic-daemon: front end ", "front end"),
         ("elastic-daemon: zygote", "zygote"),
@@ -183,83 +181,74 @@ def test_role_from_the_command_line(title: str, role: str) -> None:
     assert parse_role(title) == role
 
 
-def test_footprint_of_this_process() -> None:
-    one = ProcessStats.read(os.getpid())
-    assert one.rss >= one.pss > 0
-    assert one.descriptors > 2
+def test_stats_of_this_process() -> None:
+    stats = ProcessStats.read(os.getpid())
+    assert stats.rss >= stats.pss > 0
+    assert stats.descriptors > 2
     assert os.getpid() in descendants(os.getpid())
 
 
-def change(kind: ChangeKind, **fields: Any) -> ClientImpact:
-    given = {"took_s": 4.0, "join_pause_s": (0.1,), "loss_pause_s": (0.1,), "other_pause_s": (), "whole_pause_s": 0.15}
-    return ClientImpact(**{"kind": kind, **given, "delay_s": 0.0, "share": 0.8, "phases": {"join": 0.1}, **fields})
+def make_impact(kind: ChangeKind, **fields: Any) -> ClientImpact:
+    return replace(ClientImpact(kind, 4.0, (0.1,), (0.1,), (), 0.15, 0.0, 0.8, {"join": 0.1}), **fields)
 
 
-def report(*changes: ClientImpact, **fields: Any) -> ElasticityReport:
-    footprint = Footprint.from_processes([process("zygote", 100)], frozenset())
+def make_report(*changes: ClientImpact, **fields: Any) -> ElasticityReport:
+    footprints = dict.fromkeys(("at the start", "after"), footprint_of(process("zygote", 100)))
     rates = [(100.0, 100.0), (98.0, 100.0)]
-    given = {"footprints": {"at the start": footprint, "after": footprint}, "before": rates, "after": rates}
-    return ElasticityReport(
-        changes=list(changes) or [change(kind) for kind in ChangeKind], **{"calm": [0.1], **given, **fields}
-    )
+    report = ElasticityReport(calm=[0.1], footprints=footprints, before=rates, after=rates)
+    return replace(report, changes=list(changes or map(make_impact, ChangeKind)), **fields)
 
 
-def missed(found: ElasticityReport) -> list[str]:
-    return [bar.what for bar in found.thresholds() if bar.value is not None and not bar.met]
-
-
-def test_all_bars_are_met_by_a_good_run() -> None:
-    assert all(bar.met for bar in report().thresholds())
-    text = shown(report(outcome=StreamCounts(9)))
-    assert "9 streams: 0 lost" in text and "a new GPU appears: join 2 %" in text and "before: 1.000" in text
+def test_good_run_meets_all_targets() -> None:
+    assert all(target.met for target in make_report().thresholds())
+    text = render(make_report(outcome=StreamCounts(9)))
+    assert str(StreamCounts(9)) in text and "join 2 %" in text and " 1.000" in text
 
 
 @pytest.mark.parametrize(
-    ("bad", "name"),
+    ("impact", "missed"),
     [
-        (change(ChangeKind.REJOIN, join_pause_s=(0.3,)), "rejoin: longest wait around the join / undisturbed, p50"),
-        (
-            change(ChangeKind.SCALE_DOWN, whole_pause_s=0.21),
-            "one rank less: longest wait, order to end / undisturbed, worst",
-        ),
-        (change(ChangeKind.SCALE_UP, share=0.5), "tokens/s while a rank loads / before, median"),
+        (make_impact(ChangeKind.REJOIN, join_pause_s=(0.3,)), (MAX_GAP_RATIO, 3)),
+        (make_impact(ChangeKind.SCALE_DOWN, whole_pause_s=0.21), (MAX_GAP_RATIO, 2.1)),
+        (make_impact(ChangeKind.SCALE_UP, share=0.5), (MIN_THROUGHPUT_WHILE_LOADING, 0.5)),
     ],
 )
-def test_bar_that_is_not_met(bad: ClientImpact, name: str) -> None:
-    assert missed(report(bad)) == [name]
+def test_bad_change_misses_one_target(impact: ClientImpact, missed: tuple[float, float]) -> None:
+    assert missed_targets(make_report(impact)) == [missed]
 
 
-def test_a_new_gpu_is_held_against_an_order():
-    new = change(ChangeKind.REPLACEMENT, took_s=5.1)
-    assert missed(report(new, change(ChangeKind.SCALE_UP, took_s=1.3))) == []
-    (name,) = missed(report(new, change(ChangeKind.SCALE_UP, took_s=1.2)))
-    assert name.startswith("new GPU")
+def test_gpu_replacement_is_compared_with_scaling_up():
+    replacement = make_impact(ChangeKind.REPLACEMENT, took_s=5.1)
+    assert missed_targets(make_report(replacement, make_impact(ChangeKind.SCALE_UP, took_s=1.3))) == []
+    (missed,) = missed_targets(make_report(replacement, make_impact(ChangeKind.SCALE_UP, took_s=1.2)))
+    assert missed == pytest.approx((MAX_REPLACEMENT_RATIO, 3.1 / 1.2))
 
 
-def test_a_slower_machine_may_take_longer():
-    assert missed(report(change(ChangeKind.REJOIN, join_pause_s=(0.3,)), calm=[0.2])) == []
+def test_targets_scale_with_the_baseline():
+    assert missed_targets(make_report(make_impact(ChangeKind.REJOIN, join_pause_s=(0.3,)), calm=[0.2])) == []
 
 
-def test_what_was_not_measured_is_not_met() -> None:
-    assert not any(bar.met for bar in ElasticityReport().thresholds())
+def test_unmeasured_targets_are_missed() -> None:
+    assert not any(target.met for target in ElasticityReport().thresholds())
 
 
-def test_growth_is_a_bar() -> None:
-    small, large = (Footprint.from_processes([process("zygote", rss)], frozenset()) for rss in (100, 100 + 17 * 1024))
-    assert missed(report(footprints={"a": small, "b": large})) == ["growth of a lasting process's memory, MiB"]
-    more = Footprint.from_processes([process("zygote", 100, threads=4)], frozenset())
-    assert missed(report(footprints={"a": small, "b": more})) == [f"growth in {RESOURCE_NAMES[-1]}"]
+def test_memory_and_thread_growth_miss_their_targets() -> None:
+    small, large = (footprint_of(process("zygote", rss)) for rss in (100, 100 + 17 * 1024))
+    assert missed_targets(make_report(footprints={"a": small, "b": large})) == [(MAX_GROWTH_MIB, 17)]
+    report = make_report(footprints={"a": small, "b": footprint_of(process("zygote", 100, threads=4))})
+    (target,) = (target for target in report.thresholds() if not target.met)
+    assert "threads" in target.what and (target.limit, target.value) == (0, 1)
 
 
-def test_a_daemon_that_was_slower_from_the_start_is_not_worn() -> None:
+def test_throughput_ratio_is_normalized_by_the_control_daemon() -> None:
     before = [(90.0, 100.0), (90.0, 100.0)]
-    assert report(before=before, after=[(45.0, 50.0)] * 2).throughput_ratio()[0] == pytest.approx(1.0)
-    assert report(before=before, after=[(81.0, 100.0)] * 2).throughput_ratio()[0] == pytest.approx(0.9)
+    assert make_report(before=before, after=[(45.0, 50.0)] * 2).throughput_ratio()[0] == pytest.approx(1.0)
+    assert make_report(before=before, after=[(81.0, 100.0)] * 2).throughput_ratio()[0] == pytest.approx(0.9)
 
 
-@pytest.mark.parametrize("arguments", [["--cycles", "0"], ["--json", "/nowhere/at/all.json"]])
-def test_wrong_arguments(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as stopped:
-        benchmark.main(arguments)
-    assert stopped.value.code == 2
-    assert arguments[0] in capsys.readouterr().err
+@pytest.mark.parametrize("argv", [["--cycles", "0"], ["--json", "/nowhere/at/all.json"]])
+def test_invalid_arguments(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as exit_info:
+        benchmark.main(argv)
+    assert exit_info.value.code == 2
+    assert argv[0] in capsys.readouterr().err

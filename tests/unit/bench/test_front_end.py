@@ -1,31 +1,31 @@
-"""The arithmetic of the benchmark of front ends. It measures nothing here."""
+"""The report of bench.front_end."""
 
 from __future__ import annotations
 
 import pytest
 
 from bench.front_end.benchmark import CpuCost, FrontendReport
-from tests.unit.bench.reports import shown
+from tests.unit.bench.reports import render
 
 pytestmark = pytest.mark.long
 
 
 def costs(side: str, token: float, request: float) -> list[CpuCost]:
-    """Of completions of 100 and of 10 tokens, with one measurement that was disturbed."""
+    """Return the costs for completions of 100 and 10 tokens, with one outlier."""
     exact = [CpuCost(side, tokens, token + request / tokens, 1000.0) for tokens in (100, 10)]
     return [*exact, *exact, CpuCost(side, 100, 9999.0, 10.0)]
 
 
-def test_a_request_is_told_from_its_tokens() -> None:
+def test_token_cost_is_separated_from_request_cost() -> None:
     report = FrontendReport(costs=[*costs("stock", 50.0, 2000.0), *costs("ours", 40.0, 3000.0)])
     assert report.token_and_request_cost("stock") == pytest.approx((50.0, 2000.0))
     assert report.token_and_request_cost("ours") == pytest.approx((40.0, 3000.0))
-    assert [bar.met for bar in report.thresholds()] == [True, False], "a short completion is mostly a request"
-    assert "3000.0" in shown(report)
+    assert [target.met for target in report.thresholds()] == [True, False], "request cost dominates short completions"
+    assert "3000.0" in render(report)
 
 
-def test_one_length_does_not_tell_them_apart() -> None:
+def test_one_length_cannot_separate_the_costs() -> None:
     report = FrontendReport(costs=[CpuCost("ours", 8, 100.0, 1000.0)])
     assert report.token_and_request_cost("ours") is None
     assert list(report.thresholds()) == []
-    assert "100.0" in shown(report)
+    assert "100.0" in render(report)

@@ -1,7 +1,8 @@
-"""How the comparison of formats judges what two processes said."""
+"""How bench.gpu.formats runs its child processes and compares their outputs."""
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -10,58 +11,57 @@ import pytest
 
 from bench.gpu.formats import benchmark
 
-SAID = [[[5, -0.5], [6, -0.25]], [[7, -1.0], [8, -0.5]]]
+OUTPUT = [[[5, -0.5], [6, -0.25]], [[7, -1.0], [8, -0.5]]]
+TOLERANCE = str(benchmark.FORMATS["awq"].logprob_tolerance)
 
 
-def recovered(**changes: Any) -> dict[str, Any]:
-    return {"kernel": "K", "lost": 8, "wrong": 0, "said": SAID, **changes}
+def evaluate(**changes: Any) -> dict[str, Any]:
+    stock = {"kernel": "K", "said": OUTPUT}
+    return benchmark.evaluate_format("awq", stock, {**stock, "lost": 8, "wrong": 0, **changes})
 
 
-def test_the_same_is_fine() -> None:
-    line = benchmark.evaluate_format("awq", {"kernel": "K", "said": SAID}, recovered())
-    assert line["ok"] and "reason" not in line
-    assert (line["tokens"], line["of"], line["apart"]) == (4, 4, 0.0)
+def test_identical_outputs_pass() -> None:
+    result = evaluate()
+    assert result["ok"] and "reason" not in result
+    assert (result["tokens"], result["of"], result["apart"]) == (4, 4, 0.0)
 
 
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"lost": 0}, "no expert was lost"),
+        ({"lost": 0}, "lost"),
         ({"wrong": 3}, "3 slots"),
-        ({"said": [[[5, -0.5], [6, -0.75]], SAID[1]]}, "log-probabilities differ"),
-        ({"said": [[[9, -2.0], [6, -0.25]], SAID[1]]}, "log-probabilities differ"),
+        ({"said": [[[5, -0.5], [6, -0.75]], OUTPUT[1]]}, TOLERANCE),
+        ({"said": [[[9, -2.0], [6, -0.25]], OUTPUT[1]]}, TOLERANCE),
         ({"error": "ConfigError: no"}, "rank: ConfigError: no"),
     ],
 )
-def test_what_is_wrong_is_named(changes: dict[str, Any], reason: str) -> None:
-    line = benchmark.evaluate_format("awq", {"kernel": "K", "said": SAID}, recovered(**changes))
-    assert not line["ok"] and reason in line["reason"]
+def test_failure_has_a_reason(changes: dict[str, Any], reason: str) -> None:
+    result = evaluate(**changes)
+    assert not result["ok"] and reason in result["reason"]
 
 
-def test_what_follows_another_token_is_not_compared() -> None:
-    near_tie = [[[9, -0.51], [1, -9.0]], SAID[1]]
-    assert benchmark.compare_outputs(SAID, near_tie) == (2, pytest.approx(0.01))
+def test_comparison_stops_at_the_first_different_token() -> None:
+    near_tie = [[[9, -0.51], [1, -9.0]], OUTPUT[1]]
+    assert benchmark.compare_outputs(OUTPUT, near_tie) == (2, pytest.approx(0.01))
 
 
 @pytest.mark.parametrize(
-    ("program", "limit_s", "error"),
-    [
-        ("echo last words; exit 3", 30, "ended with status 3: last words"),
-        ("echo waits; exec sleep 60", 1, "took longer than 1 s: waits"),
-    ],
+    ("program", "timeout_s", "pattern"),
+    [("echo last line; exit 3", 30, r"status 3: last line$"), ("echo waiting; exec sleep 60", 1, r" 1 s: waiting$")],
 )
-def test_a_process_that_says_nothing_is_an_error(
-    program: str, limit_s: float, error: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_child_without_a_result_is_an_error(
+    program: str, timeout_s: float, pattern: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     python = tmp_path / "python"
     python.write_text(f"#!/bin/sh\n{program}\n")
     python.chmod(0o700)
     monkeypatch.setattr(sys, "executable", str(python))
-    found = benchmark.run_child("stock", "awq", tmp_path, tmp_path / "awq-stock.log", limit_s)
-    assert found["error"] == error
+    output = benchmark.run_child("stock", "awq", tmp_path, tmp_path / "awq-stock.log", timeout_s)
+    assert re.search(pattern, output["error"])
 
 
-def test_unknown_formats_are_named(capsys: pytest.CaptureFixture[str]) -> None:
+def test_unknown_format_is_rejected(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
-        benchmark.main(["out", "--formats", "awq,none"])
-    assert "no such format: none" in capsys.readouterr().err
+        benchmark.main(["out", "--formats", "awq,int3"])
+    assert re.search(r"--formats: .*\bint3\b", capsys.readouterr().err)

@@ -1,4 +1,4 @@
-"""Tokens of the GPU drill: which changed, which were near-ties, and what a request that is asked for again tells."""
+"""How the GPU drill finds changed tokens, classifies near-ties and resumes streams."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from elastic_daemon.cli.drill.sampling import GREEDY, PENALISED, Sampling, const
 from tests.unit.cli.drill_stream import stream_of as stream
 
 
-def test_same_tokens_are_no_change() -> None:
+def test_identical_tokens_are_no_change() -> None:
     assert find_token_change(stream(1, 2), stream(1, 2)) is None
 
 
@@ -26,7 +26,7 @@ def test_near_tie_in_both_runs() -> None:
     assert "near-tie" in str(change)
 
 
-def test_error_is_no_near_tie() -> None:
+def test_large_logprob_gap_is_not_a_near_tie() -> None:
     expected = stream(1, 2, logprobs=({1: 0.0, 9: -8.0}, {2: -0.001, 5: -7.0}))
     actual = stream(1, 5, logprobs=({1: 0.0, 9: -8.0}, {5: -0.1, 2: -2.0}))
     change = find_token_change(expected, actual)
@@ -38,11 +38,11 @@ def test_error_is_no_near_tie() -> None:
     "actual",
     [
         stream(1, 5),  # no logprobs
-        stream(1, 5, logprobs=({1: 0.0}, {5: -0.1, 7: -2.0})),  # the expected one is not among the likeliest
-        stream(1, logprobs=({1: 0.0},)),  # ended too early
+        stream(1, 5, logprobs=({1: 0.0}, {5: -0.1, 7: -2.0})),  # the expected token is not in the top logprobs
+        stream(1, logprobs=({1: 0.0},)),  # ended early
     ],
 )
-def test_gap_that_is_not_known(actual: StreamResult) -> None:
+def test_unknown_logprob_gap(actual: StreamResult) -> None:
     change = find_token_change(stream(1, 2, logprobs=({1: 0.0}, {2: -0.001, 5: -7.0})), actual)
     assert change is not None and change.near_tie is None
 
@@ -50,16 +50,16 @@ def test_gap_that_is_not_known(actual: StreamResult) -> None:
 @pytest.mark.parametrize(
     ("sampling", "near_tie"), [(seeded_sampling(1), None), (PENALISED, None), (constrained_sampling(2), True)]
 )
-def test_logprobs_do_not_judge_what_they_do_not_decide(sampling: Sampling, near_tie: bool | None) -> None:
+def test_gap_is_unknown_unless_sampling_follows_logprobs(sampling: Sampling, near_tie: bool | None) -> None:
     tie = ({1: -0.1}, {2: -0.7, 5: -0.7})
     change = find_token_change(
         stream(1, 2, logprobs=tie, sampling=sampling), stream(1, 5, logprobs=tie, sampling=sampling)
     )
     assert change is not None and change.near_tie is near_tie
-    assert ("gap not known" in str(change)) is (near_tie is None)
+    assert ("near-tie" not in str(change)) is (near_tie is None)
 
 
-def test_a_stream_taken_up_tells_its_first_other_token() -> None:
+def test_resumed_stream_reports_its_first_changed_token() -> None:
     expected = stream(1, 2, 3, 4)
     assert compare_resumed(expected, 2, [3, 4, 9, 9]) is None
     for tokens, actual in (([2, 7, 4], 7), ([2], None)):
@@ -69,31 +69,32 @@ def test_a_stream_taken_up_tells_its_first_other_token() -> None:
 
 
 @pytest.mark.parametrize(
-    ("sampling", "device", "runner", "can"),
+    ("sampling", "device", "runner", "expected"),
     [
         (GREEDY, "cpu", "0", True),
         (seeded_sampling(1), "cuda", None, True),
         (seeded_sampling(1), "cuda", "1", True),
-        (seeded_sampling(1), "cuda", "0", False),  # V1 draws by how often it has drawn
-        (seeded_sampling(1), "cpu", None, False),  # a CPU has V1 alone
+        (seeded_sampling(1), "cuda", "0", False),  # V1's noise depends on the number of sampled tokens
+        (seeded_sampling(1), "cpu", None, False),  # CPU has only V1
         (PENALISED, "cuda", None, False),
         (constrained_sampling(2), "cuda", None, False),
     ],
 )
-def test_what_a_client_can_take_up(
-    sampling: Sampling, device: str, runner: str | None, can: bool, monkeypatch: pytest.MonkeyPatch
+def test_is_resumable(
+    sampling: Sampling, device: str, runner: str | None, expected: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv(V2_RUNNER_ENV, raising=False)
     if runner is not None:
         monkeypatch.setenv(V2_RUNNER_ENV, runner)
-    assert is_resumable(sampling, device) is can
+    assert is_resumable(sampling, device) is expected
 
 
 def test_changes_are_counted_with_the_streams() -> None:
-    judged = TokenDiffCounts()
-    judged.record(stream(1, 2), stream(1, 2))
-    judged.record(stream(1, 2), stream(1, error="ReadError"))
+    outcome = TokenDiffCounts()
+    outcome.record(stream(1, 2), stream(1, 2))
+    outcome.record(stream(1, 2), stream(1, error="ReadError"))
     tie = ({1: -0.1}, {2: -0.7, 5: -0.7})
-    judged.record(stream(1, 2, logprobs=tie), stream(1, 5, logprobs=tie))
-    assert judged.counts() == {"streams": 3, "lost": 1, "refused": 0, "changed": 1, "near_ties": 1}
-    assert [(change["position"], change["near_tie"]) for change in judged.changes_to_json()] == [(1, True)]
+    outcome.record(stream(1, 2, logprobs=tie), stream(1, 5, logprobs=tie))
+    assert outcome.counts() == {"streams": 3, "lost": 1, "refused": 0, "changed": 1, "near_ties": 1}
+    assert outcome.failed == 2
+    assert [(change["position"], change["near_tie"]) for change in outcome.changes_to_json()] == [(1, True)]

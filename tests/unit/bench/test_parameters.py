@@ -1,7 +1,8 @@
-"""What `bench.parameters` takes for the same answer, and for a wrong one."""
+"""How bench.parameters generates requests and compares responses."""
 
 import json
 import random
+import re
 
 import pytest
 
@@ -14,67 +15,69 @@ from bench.parameters.benchmark import (
 )
 from bench.parameters.random_requests import VALUES_BY_ROUTE, RandomRequest, sample_request
 
-ASKED = RandomRequest("/v1/completions", {"prompt": "a"})
+REQUEST = RandomRequest("/v1/completions", {"prompt": "a"})
 
 
-def streamed(*parts):
-    return parse_response(200, "".join(f"data: {json.dumps(part)}\n\n" for part in parts) + "data: [DONE]\n\n", True)
+def streamed(*chunks):
+    body = "".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks)
+    return parse_response(200, body + "data: [DONE]\n\n", True)
 
 
-def text(words):
-    return {"id": words, "choices": [{"index": 0, "text": words}]}
+def text_chunk(text):
+    return {"id": text, "choices": [{"index": 0, "text": text}]}
 
 
-def judged(*answers):
-    findings = ParametersReport()
-    findings.compare(ASKED, *answers)
-    return findings
+def compare(reference, actual):
+    report = ParametersReport()
+    report.compare(REQUEST, reference, actual)
+    return report
 
 
-def test_a_stream_may_be_cut_into_other_parts():
-    assert not judged(streamed(text("ab"), text("c")), streamed(text("a"), text("bc"))).failures()
+def test_chunk_boundaries_are_ignored():
+    assert not compare(streamed(*map(text_chunk, ("ab", "c"))), streamed(*map(text_chunk, ("a", "bc")))).failures()
 
 
 @pytest.mark.parametrize(
-    ("disturbed", "said"),
+    ("actual", "pattern"),
     [
-        (streamed(text("abd")), 'at /choices/#0/text expected … "abc" …, got … "abd"'),
-        (streamed(text("a"), {"error": {"message": "no rank", "code": 503}}), "not served: no rank"),
-        (ParsedResponse(NO_RESPONSE, error="cut"), "not served: cut"),
+        (streamed(text_chunk("abd")), '/choices/#0/text .*"abc".*"abd"'),
+        (streamed(text_chunk("a"), {"error": {"message": "no rank", "code": 503}}), ": no rank$"),
+        (ParsedResponse(NO_RESPONSE, error="dropped"), ": dropped$"),
         (parse_response(500, "Internal Server Error", False), "status=500"),
     ],
 )
-def test_another_answer_is_a_problem(disturbed, said):
-    assert said in judged(streamed(text("abc")), disturbed).failures()[0]
+def test_different_response_is_a_failure(actual, pattern):
+    assert re.search(pattern, compare(streamed(text_chunk("abc")), actual).failures()[0])
 
 
-def test_tokens_that_cannot_come_may_differ():
-    def likeliest(other):
-        return parse_response(200, json.dumps({"top": [{"a": -0.1, other: -9999.0}]}), False)
+def test_zero_probability_tokens_may_differ():
+    def top_logprobs(padding_token):
+        return parse_response(200, json.dumps({"top": [{"a": -0.1, padding_token: -9999.0}]}), False)
 
-    assert not judged(likeliest("b"), likeliest("c")).failures()
+    assert not compare(top_logprobs("b"), top_logprobs("c")).failures()
 
 
-def test_what_fails_both_times_is_listed():
+def test_request_that_fails_twice_is_only_listed():
     failed = parse_response(500, json.dumps({"error": {"message": "no token", "code": 500}}), False)
-    findings = judged(failed, failed)
-    assert (list(findings.failing), findings.problems) == (["no token"], [])
-    assert findings.failures()[0].startswith("too little was tried")
+    report = compare(failed, failed)
+    assert (list(report.failing), report.problems) == (["no token"], [])
+    assert re.findall(r"\d+", report.failures()[0]) == ["0", "1"], "a run with no completed request still fails"
 
 
-def test_a_request_that_fails_explains_two_tracebacks_at_most():
+def test_failing_request_explains_at_most_two_tracebacks():
     failed = parse_response(500, "Internal Server Error", False)
-    findings = judged(failed, failed)
-    findings.statuses[200] = 9
-    findings.problems += [UNHANDLED_ERROR_MESSAGE] * 2
-    assert not findings.failures()
-    findings.problems.append(UNHANDLED_ERROR_MESSAGE)
-    assert findings.failures()[0] == UNHANDLED_ERROR_MESSAGE
+    report = compare(failed, failed)
+    report.statuses[200] = 9
+    report.problems += [UNHANDLED_ERROR_MESSAGE] * 2
+    assert not report.failures()
+    report.problems.append(UNHANDLED_ERROR_MESSAGE)
+    assert report.failures()[0] == UNHANDLED_ERROR_MESSAGE
 
 
-def test_every_parameter_is_drawn_and_no_request_is_left_to_chance():
-    chance = random.Random(0)
-    requests = [sample_request(chance, ["model"], 8, greedy=False) for _ in range(3000)]
+def test_requests_cover_all_parameters_and_are_reproducible():
+    rng = random.Random(0)
+    requests = [sample_request(rng, ["model"], 8, greedy=False) for _ in range(3000)]
     for route, values in VALUES_BY_ROUTE.items():
-        assert {name for one in requests if one.route == route for name in one.body} >= values.keys()
-    assert all(one.body["temperature"] == 0 or one.body["seed"] != -1 for one in requests)  # vLLM takes -1 for none
+        assert {name for request in requests if request.route == route for name in request.body} >= values.keys()
+    # To vLLM, seed -1 means no seed.
+    assert all(request.body["temperature"] == 0 or request.body["seed"] != -1 for request in requests)

@@ -1,7 +1,8 @@
-"""What the soak makes of what it counted."""
+"""The report of bench.soak."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -10,64 +11,61 @@ import pytest
 from bench.lib.load_generator import StreamCounts
 from bench.lib.noise import APPLICATION_XIDS, IGNORED_XIDS, Noise, NoiseStats
 from bench.soak import SoakReport, make_parser
-from tests.unit.bench.reports import shown
+from tests.unit.bench.reports import render
 from watchdog.policy.signals import SignalClass, load_signal_table
 
-QUIET_VERDICT = {"event": "verdict", "verdict": "suspect", "signal": "xid:13", "act": False,
-                 "evidence": [{"signal": "xid:13"}, {"signal": "ecc_single_bit"}]}  # fmt: skip
+SUSPECT_VERDICT = {"event": "verdict", "verdict": "suspect", "signal": "xid:13", "act": False,
+                   "evidence": [{"signal": "xid:13"}, {"signal": "ecc_single_bit"}]}  # fmt: skip
 
 
-def good(minutes: float = 10.0) -> SoakReport:
-    made = NoiseStats(dict.fromkeys(Noise, 5), {"xid:13", "ecc_single_bit"}, 0.55)
-    soak = SoakReport(minutes=minutes, made=made, outcome=StreamCounts(1))
-    soak.on_event(QUIET_VERDICT)
-    return soak
+def passing_report(minutes: float = 10.0) -> SoakReport:
+    noise = NoiseStats(dict.fromkeys(Noise, 5), {"xid:13", "ecc_single_bit"}, 0.55)
+    report = SoakReport(minutes=minutes, made=noise, outcome=StreamCounts(1))
+    report.on_event(SUSPECT_VERDICT)
+    return report
 
 
-def event(name: str, **fields: Any) -> Callable[[SoakReport], None]:
-    return lambda soak: soak.on_event({"id": 1, "time": 0.0, "event": name, **fields})
+def add_event(name: str, **fields: Any) -> Callable[[SoakReport], None]:
+    return lambda report: report.on_event({"id": 1, "time": 0.0, "event": name, **fields})
 
 
-def test_what_is_seen_and_not_acted_on_is_fine() -> None:
-    soak = good()
-    event("verdict", verdict="ok", signal=None, act=False)(soak)
-    event("verdict", verdict="suspect", signal="straggler", act=False, reason="slow")(soak)
-    assert soak.failures() == []
-    assert soak.verdicts["suspect xid:13"] == 1
+def test_ok_and_suspect_verdicts_pass() -> None:
+    report = passing_report()
+    add_event("verdict", verdict="ok", signal=None, act=False)(report)
+    add_event("verdict", verdict="suspect", signal="straggler", act=False, reason="slow")(report)
+    assert report.failures() == []
+    assert report.verdicts["suspect xid:13"] == 1
 
 
 @pytest.mark.parametrize(
-    ("spoil", "said"),
+    ("mutate", "pattern"),
     [
-        (event("rank_excluded", rank=2, reason="hung"), "'event': 'rank_excluded', 'rank': 2, 'reason': 'hung'"),
-        (event("watchdog_down", reason="killed"), "watchdog_down"),
-        (event("recovery_started", cause="a fault"), "recovery_started"),
-        (
-            event("verdict", verdict="restart-rank", signal="hung", act=True, reason="behind"),
-            "restart-rank hung: behind",
-        ),
-        (event("verdict", verdict="drain", signal="xid:74", act=False, reason="x"), "drain xid:74: x (held back)"),
-        (lambda soak: setattr(soak, "outcome", StreamCounts(3, changed=1)), "1 changed"),
-        (lambda soak: soak.made.expected.add("xid:31"), "not seen: xid:31"),
-        (lambda soak: soak.made.counts.pop(Noise.STALL), "not made: stalled rank"),
-        (lambda soak: setattr(soak, "outcome", StreamCounts()), "no load"),
-        (lambda soak: soak.problems.append("TimeoutError"), "TimeoutError"),
+        (add_event("rank_excluded", rank=2, reason="hung"), "'event': 'rank_excluded', 'rank': 2, 'reason': 'hung'"),
+        (add_event("watchdog_down", reason="killed"), "watchdog_down"),
+        (add_event("recovery_started", cause="a fault"), "recovery_started"),
+        (add_event("verdict", verdict="restart-rank", signal="hung", act=True, reason="x"), "restart-rank hung: x$"),
+        (add_event("verdict", verdict="drain", signal="xid:74", act=False, reason="x"), r"drain xid:74: x \(.+\)$"),
+        (lambda report: setattr(report, "outcome", StreamCounts(3, changed=1)), "1 changed"),
+        (lambda report: report.made.expected.add("xid:31"), ": xid:31$"),
+        (lambda report: report.made.counts.pop(Noise.STALL), f": {Noise.STALL}$"),
+        (lambda report: setattr(report, "outcome", StreamCounts()), "stream"),
+        (lambda report: report.problems.append("TimeoutError"), "TimeoutError"),
     ],
 )
-def test_what_is_not_as_it_must_be(spoil: Callable[[SoakReport], None], said: str) -> None:
-    soak = good()
-    spoil(soak)
-    (found,) = soak.failures()
-    assert said in found and found in shown(soak)
+def test_each_failure_is_reported(mutate: Callable[[SoakReport], None], pattern: str) -> None:
+    report = passing_report()
+    mutate(report)
+    (failure,) = report.failures()
+    assert re.search(pattern, failure) and failure in render(report)
 
 
-def test_short_runs_need_not_make_all_noise() -> None:
-    soak = good(minutes=1.0)
-    soak.made.counts.pop(Noise.CPU_HOG)
-    assert soak.failures() == []
+def test_short_run_may_omit_a_kind_of_noise() -> None:
+    report = passing_report(minutes=1.0)
+    report.made.counts.pop(Noise.CPU_HOG)
+    assert report.failures() == []
 
 
-def test_the_xids_are_of_programs_and_quiet_ones_are_ignored() -> None:
+def test_injected_xids_match_the_signal_table() -> None:
     table = load_signal_table()
     for code in APPLICATION_XIDS:
         cls = table.rule(f"xid:{code}").cls
@@ -75,7 +73,7 @@ def test_the_xids_are_of_programs_and_quiet_ones_are_ignored() -> None:
         assert cls in expected
 
 
-def test_minutes() -> None:
+def test_minutes_flag() -> None:
     assert make_parser().parse_args([]).minutes == 10.0
     assert make_parser().parse_args(["--minutes", "0.5"]).minutes == 0.5
     for text in ("0", "-1", "2000", "x"):

@@ -1,4 +1,4 @@
-"""The arithmetic of the benchmark of steady servers, and how its clients read a stream. It measures nothing here."""
+"""The clients and the report of bench.steady."""
 
 from __future__ import annotations
 
@@ -7,23 +7,23 @@ import contextlib
 import itertools
 import json
 import os
-from argparse import Namespace
+import re
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from bench.lib.load_generator import Window
-from bench.lib.servers import ServerConfig, ServerKind, ServerSpec, parse_server_specs, stock_arguments
-from bench.steady import benchmark as steady
+from bench.lib.servers import RunningServer, ServerConfig, ServerKind, ServerSpec, parse_server_specs, stock_arguments
+from bench.steady import benchmark
 from bench.steady.clients import ClientConfig, StreamingClient, TokenArrival
 from bench.steady.report import LoadLevel, LoadResult, ServerRound, SteadyReport
 from elastic_daemon.errors import ElasticError
-from tests.unit.bench.reports import shown
+from tests.unit.bench.reports import missed_targets, render
 
 pytestmark = pytest.mark.long
 
-FIGURES = LoadResult(1000.0, 0.010, 0.020, 0.005, 0.006, 12, {"rank": 0.9})
+RESULT = LoadResult(1000.0, 0.010, 0.020, 0.005, 0.006, 12, {"rank": 0.9})
 
 
 def chunk(count: int, text: str = "a") -> bytes:
@@ -36,8 +36,8 @@ HEAD = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
 TAIL = b"e\r\ndata: [DONE]\n\n\r\n0\r\n\r\n"
 
 
-class Wire(asyncio.Transport):
-    """Keeps what is sent."""
+class FakeTransport(asyncio.Transport):
+    """Records the request bodies."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -51,258 +51,251 @@ class Wire(asyncio.Transport):
         self.aborted = True
 
 
-def connected(number: int = 0, **changed: Any) -> tuple[StreamingClient, list[TokenArrival], Wire]:
-    wanted = {"url": "http://127.0.0.1:1", "model": "m", "prompt_tokens": 3, "tokens": 4, "vocab_size": 100}
-    came: list[TokenArrival] = []
-    wire = Wire()
-    client = StreamingClient(number, ClientConfig(**{**wanted, **changed}), came)
-    client.connection_made(wire)
-    return client, came, wire
+def connect(index: int = 0, **overrides: Any) -> tuple[StreamingClient, list[TokenArrival], FakeTransport]:
+    config = ClientConfig("http://127.0.0.1:1", "m", prompt_tokens=3, tokens=4, vocab_size=100)
+    arrivals: list[TokenArrival] = []
+    client, transport = StreamingClient(index, replace(config, **overrides), arrivals), FakeTransport()
+    client.connection_made(transport)
+    return client, arrivals, transport
 
 
-def test_prompts_are_the_same_for_all_servers_and_new_for_each_load():
-    one, again, other = (vars(connected(seed=seed, prompt_tokens=20)[2]) for seed in "aab")
-    assert one == again != other
+def test_seed_determines_the_prompts():
+    first, same, other = (connect(seed=seed, prompt_tokens=20)[2].bodies for seed in "aab")
+    assert first == same != other
 
 
-def test_client_counts_tokens_wherever_a_stream_is_cut() -> None:
+def test_client_counts_tokens_wherever_the_stream_is_split() -> None:
     stream = HEAD + chunk(1) + chunk(2) + chunk(12) + TAIL
     for size in (1, 2, 7, 50, 200, len(stream)):
-        client, came, wire = connected()
+        client, arrivals, transport = connect()
         for start in range(0, len(stream), size):
             client.data_received(stream[start : start + size])
-        assert sum(tokens for _, _, tokens, _ in came) == 12, size
-        assert [first for *_, first in came] == [True] + [False] * (len(came) - 1) and client.error is None, size
-        assert len(wire.bodies) == 2, "the next completion is asked for, on the same connection"
+        assert sum(tokens for _, _, tokens, _ in arrivals) == 12, size
+        assert [first for *_, first in arrivals] == [True] + [False] * (len(arrivals) - 1), size
+        assert client.error is None, size
+        assert len(transport.bodies) == 2, "the next request uses the same connection"
 
 
 @pytest.mark.parametrize("admitted", [range(4), range(16), range(64, 100), range(150, 256), range(256)])
-def test_clients_do_not_end_together_whichever_have_room(admitted) -> None:
-    ends = sorted(connected(number, tokens=1000)[2].bodies[0]["max_tokens"] for number in admitted)
-    assert max(later - end for end, later in itertools.pairwise([0, *ends, 1000])) < 2 * 1000 / len(admitted)
+def test_first_lengths_are_spread_for_any_range_of_clients(admitted) -> None:
+    lengths = sorted(connect(index, tokens=1000)[2].bodies[0]["max_tokens"] for index in admitted)
+    assert max(b - a for a, b in itertools.pairwise([0, *lengths, 1000])) < 2 * 1000 / len(admitted)
 
 
 @pytest.mark.parametrize(("vary", "expected"), [(0, {4}), (2, {2, 3, 4, 5, 6})])
-def test_lengths_vary_as_asked_and_alike_for_all_servers(vary, expected) -> None:
+def test_lengths_vary_reproducibly(vary, expected) -> None:
     def lengths() -> list[int]:
-        client, _, wire = connected(vary=vary)
+        client, _, transport = connect(vary=vary)
         for _ in range(50):
             client.data_received(HEAD + chunk(1) + TAIL)
-        return [body["max_tokens"] for body in wire.bodies[1:]]
+        return [body["max_tokens"] for body in transport.bodies[1:]]
 
     assert lengths() == lengths() and set(lengths()) == expected
 
 
-def test_client_reports_a_refusal() -> None:
-    client, _, wire = connected()
+def test_client_reports_an_error_status() -> None:
+    client, _, transport = connect()
     client.data_received(b'HTTP/1.1 503 Service Unavailable\r\n\r\n{"error": "no"}')
-    assert wire.aborted and client.ready.is_set()
+    assert transport.aborted and client.ready.is_set()
     assert "503" in str(client.error)
 
 
-CAME: list[TokenArrival] = [
+ARRIVALS: list[TokenArrival] = [
     *((1.5, 0.5, 1, True), (2.0, 0.5, 1, False), (3.0, 1.0, 1, False)),
     *((4.25, 0.25, 1, True), (4.5, 0.25, 2, False), (5.5, 1.0, 1, False)),
 ]
-"""Two completions, the second one asked for at 4 s."""
+"""Two completions, of which the second is sent at 4 s."""
 
 
-def test_figures_are_of_what_came_within_the_window() -> None:
-    figures = LoadResult.from_arrivals(CAME, Window(2.0, 5.0), {"front end": 1.5, "rank": 0.3})
-    assert figures.tokens_per_s == pytest.approx(4 / 3)
-    assert (figures.first_s, figures.completions) == (0.25, 1)
-    assert (figures.between_s, figures.between_p99_s, figures.max_process_cpu) == (0.25, 1.0, 0.5)
+def test_result_covers_only_the_window() -> None:
+    result = LoadResult.from_arrivals(ARRIVALS, Window(2.0, 5.0), {"front end": 1.5, "rank": 0.3})
+    assert result.tokens_per_s == pytest.approx(4 / 3)
+    assert (result.first_s, result.completions) == (0.25, 1)
+    assert (result.between_s, result.between_p99_s, result.max_process_cpu) == (0.25, 1.0, 0.5)
 
 
-def test_a_window_without_a_first_token_takes_the_others() -> None:
-    figures = LoadResult.from_arrivals(CAME, Window(1.6, 3.1), {})
-    assert (figures.first_s, figures.completions) == (0.25, 0)
-    with pytest.raises(ElasticError, match="no token"):
-        LoadResult.from_arrivals(CAME, Window(6.0, 7.0), {})
+def test_window_without_a_first_token_uses_all_ttfts() -> None:
+    result = LoadResult.from_arrivals(ARRIVALS, Window(1.6, 3.1), {})
+    assert (result.first_s, result.completions) == (0.25, 0)
 
 
-def steady_of(*rounds: ServerRound) -> SteadyReport:
+def test_window_without_tokens_is_an_error() -> None:
+    with pytest.raises(ElasticError):
+        LoadResult.from_arrivals(ARRIVALS, Window(6.0, 7.0), {})
+
+
+def make_report(*rounds: ServerRound) -> SteadyReport:
     return SteadyReport(setting={"device": "cuda", "ranks": 1}, rounds=list(rounds))
 
 
-def test_bars_are_for_one_rank_on_a_gpu() -> None:
+def notes(report: SteadyReport) -> list[str]:
+    return [part for part in report.tables() if isinstance(part, str)]
+
+
+def test_targets_apply_only_to_one_rank_on_a_gpu() -> None:
     load = LoadLevel(64, 16)
     slower = LoadResult(980.0, 0.0115, 0.02, 0.0051, 0.006, 12)
-    same = steady_of(ServerRound("stock", figures={load: FIGURES}), ServerRound("ours", figures={load: FIGURES}))
+    same = make_report(ServerRound("stock", figures={load: RESULT}), ServerRound("ours", figures={load: RESULT}))
     assert same.failures() == [] and len(same.thresholds()) == 3
-    worse = steady_of(ServerRound("stock", figures={load: FIGURES}), ServerRound("ours", figures={load: slower}))
-    assert [line.rpartition("(is ")[2] for line in worse.failures()] == ["0.98)", "0.0015)", "1.02)"]
+    worse = make_report(ServerRound("stock", figures={load: RESULT}), ServerRound("ours", figures={load: slower}))
+    assert missed_targets(worse) == [(0.99, 0.98), (0.001, 0.0015), (1.01, 1.02)] and len(worse.failures()) == 3
     worse.setting = {"device": "cpu", "ranks": 1}
     assert worse.failures() == []
 
 
-def test_medians_of_rounds_are_shown_beside_the_first() -> None:
-    stock = ServerRound("stock", 60.0, {"host": 4000.0, "gpu": None, "cache_tokens": 9000}, {LoadLevel(64, 1): FIGURES})
-    faster = LoadResult(1200.0, 0.009, 0.018, 0.004, 0.005, 14, {"rank": 0.8})
-    ours = [ServerRound("ours", 70.0, {"host": 5000.0}, {LoadLevel(64, 1): one}) for one in (FIGURES, faster, faster)]
-    steady = steady_of(stock, stock, stock, *ours, ServerRound("ours", problem="it fell over"))
-    assert json.loads(json.dumps(steady.to_json()))["rounds"][0]["figures"][0]["clients"] == 1
-    text = shown(steady)
-    assert "ours, 1 client, prompts of 64" in text and "1200 1.200 1.00-1.20" in " ".join(text.split())
-    assert ">= 0.99 met" in text and "ours: it fell over" in text
-
-
-def test_a_round_is_compared_with_that_of_stock_beside_it():
+def test_table_shows_medians_and_ratios_to_stock() -> None:
     load = LoadLevel(64, 1)
-    speeds = {"stock": (100, 200, None, 400), "ours": (110, 220, 50, 120)}
+    stock = ServerRound("stock", 60.0, {"host": 4000.0, "gpu": None, "cache_tokens": 9000}, {load: RESULT})
+    faster = LoadResult(1200.0, 0.009, 0.018, 0.004, 0.005, 14, {"rank": 0.8})
+    ours = [ServerRound("ours", 70.0, {"host": 5000.0}, {load: result}) for result in (RESULT, faster, faster)]
+    report = make_report(stock, stock, stock, *ours, ServerRound("ours", problem="crashed"))
+    assert json.loads(json.dumps(report.to_json()))["rounds"][0]["figures"][0]["clients"] == 1
+    text = " ".join(render(report).split())
+    assert f"ours, {load} 1200 1.200 1.00-1.20" in text
+    assert ">= 0.99 met" in text and "ours: crashed" in text
+
+
+def test_rounds_are_paired_with_stock():
+    load = LoadLevel(64, 1)
+    speeds_by_side = {"stock": (100, 200, None, 400), "ours": (110, 220, 50, 120)}
     rounds = [
-        ServerRound(side, figures={load: replace(FIGURES, tokens_per_s=speed)} if speed else {})
-        for side, own in speeds.items()
-        for speed in own
+        ServerRound(side, figures={load: replace(RESULT, tokens_per_s=speed)} if speed else {})
+        for side, speeds in speeds_by_side.items()
+        for speed in speeds
     ]
-    assert steady_of(*rounds).throughput_ratios("ours", load) == [1.1, 1.1, 0.3]
-    assert steady_of(*rounds).failures() == []
+    assert make_report(*rounds).throughput_ratios("ours", load) == [1.1, 1.1, 0.3]
+    assert make_report(*rounds).failures() == []
 
 
-def test_a_window_that_is_short_beside_the_queue_is_pointed_out():
-    steady = steady_of(
-        ServerRound("ours", figures={LoadLevel(2000, 256): replace(FIGURES, first_s=6.1), LoadLevel(64, 1): FIGURES})
-    )
-    steady.seconds = 8
-    (note,) = steady.tables()[2:]
-    assert note.startswith("256 clients") and note.endswith("--seconds 19")
-    steady.seconds = 19
-    assert not steady.tables()[2:]
+def test_note_on_a_window_that_is_short_for_the_ttft():
+    queued = LoadLevel(2000, 256)
+    report = make_report(ServerRound("ours", figures={queued: replace(RESULT, first_s=6.1), LoadLevel(64, 1): RESULT}))
+    report.seconds = 8
+    (note,) = notes(report)
+    assert note.startswith(str(queued)) and note.endswith("--seconds 19")
+    report.seconds = 19
+    assert not notes(report)
 
 
-def test_a_median_between_two_kinds_of_steps_is_pointed_out():
-    def beside(**slow: int) -> SteadyReport:
-        def figures(count: int) -> LoadResult:
-            came = [(1.0, 0.050 if number < count else 0.014, 1, False) for number in range(100)]
-            return LoadResult.from_arrivals(came, Window(0.0, 2.0), {})
+def test_note_on_a_bimodal_itl():
+    def notes_for(**slow_steps: int) -> list[str]:
+        rounds = []
+        for side, count in slow_steps.items():
+            arrivals = [(1.0, 0.050 if step < count else 0.014, 1, False) for step in range(100)]
+            result = LoadResult.from_arrivals(arrivals, Window(0.0, 2.0), {})
+            rounds.append(ServerRound(side, figures={LoadLevel(2000, 256): result}))
+        return notes(make_report(*rounds))
 
-        return steady_of(
-            *(ServerRound(side, figures={LoadLevel(2000, 256): figures(count)}) for side, count in slow.items())
-        )
-
-    (note,) = beside(stock=50, ours=51).tables()[2:]
-    assert note.endswith("14.0 to 50.0 ms; the mean is 1.011 of stock's")
-    assert not beside(stock=20, ours=21).tables()[2:]
-
-
-@pytest.mark.parametrize(
-    ("usual_s", "longest_s", "noted"), [(0.05, 1.6, True), (0.002, 0.04, False), (0.8, 1.6, False)]
-)
-def test_a_standstill_is_pointed_out(usual_s, longest_s, noted):
-    came = [(1.0, wait_s, 1, False) for wait_s in [usual_s] * 200 + [longest_s]]
-    rounds = ServerRound("stock", figures={LoadLevel(64, 1): FIGURES}), ServerRound("ours", figures={})
-    rounds[1].figures[LoadLevel(64, 1)] = LoadResult.from_arrivals(came, Window(0.0, 2.0), {})
-    notes = [note for note in steady_of(*rounds).tables()[2:] if "stood still" in note]
-    assert [note.startswith("ours") and "1.6 s" in note for note in notes] == [True] * noted
+    (note,) = notes_for(stock=50, ours=51)
+    assert re.findall(r"\d+\.\d+", note) == ["14.0", "50.0", "1.011"]
+    assert not notes_for(stock=20, ours=21)
 
 
-def test_servers_get_the_same_flags() -> None:
-    setting = ServerConfig("cuda", "/models/some", ranks=2, flags=("--max-model-len", "4096"))
-    command = stock_arguments(ServerSpec("stock", ServerKind.STOCK, ("--seed", "1")), setting, 8000)
+@pytest.mark.parametrize(("itl_s", "max_itl_s", "noted"), [(0.05, 1.6, True), (0.002, 0.04, False), (0.8, 1.6, False)])
+def test_note_on_a_stall(itl_s, max_itl_s, noted):
+    load, arrivals = LoadLevel(64, 1), [(1.0, wait_s, 1, False) for wait_s in [itl_s] * 200 + [max_itl_s]]
+    result = LoadResult.from_arrivals(arrivals, Window(0.0, 2.0), {})
+    report = make_report(ServerRound("stock", figures={load: RESULT}), ServerRound("ours", figures={load: result}))
+    report.seconds = 2
+    assert [note.startswith("ours") and "1.6 s" in note for note in notes(report)] == [True] * noted
+
+
+def test_stock_arguments() -> None:
+    config = ServerConfig("cuda", "/models/some", ranks=2, flags=("--max-model-len", "4096"))
+    command = stock_arguments(ServerSpec("stock", ServerKind.STOCK, ("--seed", "1")), config, 8000)
     assert command[:2] == ["--model", "/models/some"]
     assert command[-4:] == ["--max-model-len", "4096", "--seed", "1"]
     assert "--enable-expert-parallel" in command and "--enforce-eager" not in command
 
 
-def test_one_more_server() -> None:
-    *_, more = parse_server_specs(["piecewise=stock --compilation-config '{\"a\": 1}'"])
-    assert more == ServerSpec("piecewise", ServerKind.STOCK, ("--compilation-config", '{"a": 1}'))
-    with pytest.raises(ValueError, match="expected NAME=stock"):
+def test_beside_adds_a_server() -> None:
+    *_, extra = parse_server_specs(["piecewise=stock --compilation-config '{\"a\": 1}'"])
+    assert extra == ServerSpec("piecewise", ServerKind.STOCK, ("--compilation-config", '{"a": 1}'))
+    with pytest.raises(ValueError, match=r"NAME=stock.*'piecewise'"):
         parse_server_specs(["piecewise"])
 
 
 @pytest.mark.parametrize(
-    "arguments", [["--clients", "0"], ["--vary", "128"], ["--beside", "x"], ["--json", "/nowhere/at/all.json"]]
+    "argv", [["--clients", "0"], ["--vary", "128"], ["--beside", "x"], ["--json", "/nowhere/at/all.json"]]
 )
-def test_wrong_arguments_are_refused(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
-        steady.main(arguments)
-    assert ended.value.code == 2
-    assert arguments[0] in capsys.readouterr().err
+def test_invalid_arguments(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as exit_info:
+        benchmark.main(argv)
+    assert exit_info.value.code == 2
+    assert argv[0] in capsys.readouterr().err
 
 
-ANSWER = HEAD + b"".join(chunk(count) for count in range(1, 5)) + TAIL
-
-
-async def _served(seconds: float, answer: bytes, recoveries=None) -> LoadResult:
-    """Real client processes."""
-    async with answering_server(answer, [], recoveries) as running:
-        return await steady.measure_load(LoadLevel(64, 2), running, 4, seconds, 100)
+RESPONSE = HEAD + b"".join(chunk(count) for count in range(1, 5)) + TAIL
 
 
 @contextlib.asynccontextmanager
-async def answering_server(answer, asked, recoveries=None):
-    """It knows one answer, and puts each body into `asked`."""
-    answering: set[asyncio.Task[Any] | None] = set()
+async def fake_server(response, bodies, get_recovery_causes=None):
+    """Send `response` to every request, and append the request bodies to `bodies`."""
+    handlers: set[asyncio.Task[Any] | None] = set()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        answering.add(asyncio.current_task())
+        handlers.add(asyncio.current_task())
         try:
             while True:
                 head = await reader.readuntil(b"\r\n\r\n")
                 length = int(head.lower().partition(b"content-length: ")[2].partition(b"\r\n")[0])
-                asked.append(await reader.readexactly(length))
-                writer.write(answer)
+                bodies.append(await reader.readexactly(length))
+                writer.write(response)
         except (asyncio.IncompleteReadError, ConnectionError):
             writer.close()
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
-        port = server.sockets[0].getsockname()[1]
-        running: Any = Namespace(
-            get_recovery_causes=recoveries,
-            url=f"http://127.0.0.1:{port}",
-            model="m",
-            max_model_len=100,
-            pid=os.getpid(),
-        )
+        url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         try:
-            yield running
+            yield RunningServer(url, "m", os.getpid(), max_model_len=100, get_recovery_causes=get_recovery_causes)
         finally:
-            async with asyncio.timeout(10):  # until the server knows that its clients are gone
-                await asyncio.gather(*filter(None, answering))
+            async with asyncio.timeout(10):  # until the handlers notice that their clients have disconnected
+                await asyncio.gather(*filter(None, handlers))
 
 
-def test_client_processes_begin_and_stop_when_told() -> None:
-    figures = asyncio.run(_served(0.2, ANSWER))
-    assert figures.tokens_per_s > 0 and figures.completions > 0
+async def measure_fake_server(seconds: float, response: bytes, get_recovery_causes=None) -> LoadResult:
+    async with fake_server(response, [], get_recovery_causes) as server:
+        return await benchmark.measure_load(LoadLevel(64, 2), server, 4, seconds, 100)
 
 
-def test_a_client_that_is_refused_is_an_error() -> None:
-    with pytest.raises(ElasticError, match="clients failed: HTTP/1"):
-        asyncio.run(_served(0.1, b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n"))
+def test_client_processes_start_and_stop() -> None:
+    result = asyncio.run(measure_fake_server(0.2, RESPONSE))
+    assert result.tokens_per_s > 0 and result.completions > 0
 
 
-def warmed(status, longest=100):
-    async def prompts():
-        asked = []
-        async with answering_server(b"HTTP/1.1 %d X\r\ncontent-length: 0\r\n\r\n" % status, asked) as running:
-            running.max_model_len = longest
-            await steady.warm_kernels(running, 100)
-        return [json.loads(body)["prompt"] for body in asked]
-
-    return asyncio.run(prompts())
+def test_failed_client_is_an_error() -> None:
+    with pytest.raises(ElasticError, match=r"HTTP/1\.1 500"):
+        asyncio.run(measure_fake_server(0.1, b"HTTP/1.1 500 Internal Server Error\r\ncontent-length: 0\r\n\r\n"))
 
 
-def test_kernels_are_warmed_by_prompts_that_fit_and_that_no_cache_knows():
-    prompts = warmed(200)
+def test_recovery_during_a_measurement_is_an_error():
+    async def get_recovery_causes():
+        return ["rank 1: hung"]
+
+    with pytest.raises(ElasticError, match="rank 1: hung"):
+        asyncio.run(measure_fake_server(0.1, RESPONSE, get_recovery_causes))
+
+
+async def warmup_prompts(status, max_model_len=100):
+    bodies = []
+    async with fake_server(b"HTTP/1.1 %d X\r\ncontent-length: 0\r\n\r\n" % status, bodies) as server:
+        server.max_model_len = max_model_len
+        await benchmark.warm_kernels(server, 100)
+    return [json.loads(body)["prompt"] for body in bodies]
+
+
+async def test_warmup_prompts_fit_the_model_and_share_no_prefix():
+    prompts = await warmup_prompts(200)
     assert {1, 63, 64, 96, 99} <= set(map(len, prompts)) and max(map(len, prompts)) == 99
     assert len({tuple(prompt[:16]) for prompt in prompts}) == len(prompts)
 
 
-@pytest.mark.parametrize(("longest", "large"), [(4096, set()), (8192, {8176, 8191})])
-def test_kernels_that_no_prompt_reaches_are_pointed_out(capsys, longest, large):
-    assert {len(prompt) for prompt in warmed(200, longest) if len(prompt) > 4096} == large
-    assert ("--max-model-len 8192" in "".join(capsys.readouterr())) is not bool(large)
+@pytest.mark.parametrize(("max_model_len", "long_prompts"), [(4096, set()), (8192, {8176, 8191})])
+async def test_warmup_warns_if_the_model_length_is_too_short(capsys, max_model_len, long_prompts):
+    assert {len(prompt) for prompt in await warmup_prompts(200, max_model_len) if len(prompt) > 4096} == long_prompts
+    assert ("--max-model-len 8192" in "".join(capsys.readouterr())) is not bool(long_prompts)
 
 
-def test_a_server_that_refuses_to_be_warmed_is_an_error():
-    with pytest.raises(ElasticError, match="a prompt of 1 tokens"):
-        warmed(400)
-
-
-def test_figures_of_a_daemon_that_has_recovered_do_not_count():
-    async def recoveries():
-        return ["rank 1: hung"]
-
-    with pytest.raises(ElasticError, match="do not count: rank 1: hung"):
-        asyncio.run(_served(0.1, ANSWER, recoveries))
+async def test_failed_warmup_is_an_error():
+    with pytest.raises(ElasticError, match=r"\b1 tokens.*400"):
+        await warmup_prompts(400)

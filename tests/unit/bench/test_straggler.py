@@ -1,15 +1,18 @@
-"""What the benchmarks of stragglers, on CPU ranks and on GPUs, make of what the watchdog says."""
+"""The straggler benchmark and the straggler part of the GPU drill."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
+import re
 import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from bench.gpu_drill import scenarios
@@ -27,52 +30,49 @@ GOOD = Trial(2, (2,), 6.5, 3.0, 3.1)
 
 
 @pytest.mark.parametrize(
-    ("run", "said"),
+    ("report", "pattern"),
     [
         (StragglerReport(trials=[GOOD]), None),
-        (StragglerReport(trials=[GOOD, Trial(1, (), None, None, None)]), "rank 1 was slow, and () were named"),
-        (StragglerReport(trials=[Trial(1, (1, 3), 5.0, 1.0, 3.0)]), "rank 1 was slow, and (1, 3) were named"),
-        (StragglerReport(trials=[GOOD], excluded=[2]), "rank 2 was excluded"),
+        (StragglerReport(trials=[GOOD, Trial(1, (), None, None, None)]), r"rank 1 .*\(\)"),
+        (StragglerReport(trials=[Trial(1, (1, 3), 5.0, 1.0, 3.0)]), r"rank 1 .*\(1, 3\)"),
+        (StragglerReport(trials=[GOOD], excluded=[2]), "rank 2 .*excluded"),
         (StragglerReport(outcome=StreamCounts(5, changed=1), trials=[GOOD]), "1 changed"),
         (StragglerReport(["TimeoutError"], trials=[GOOD]), "TimeoutError"),
     ],
 )
-def test_what_is_wrong(run: StragglerReport, said: str | None) -> None:
-    wrong = run.failures()
-    assert (wrong == []) if said is None else (len(wrong) == 1 and said in wrong[0])
+def test_failures(report: StragglerReport, pattern: str | None) -> None:
+    failures = report.failures()
+    assert (failures == []) if pattern is None else (len(failures) == 1 and re.search(pattern, failures[0]))
 
 
-def test_a_slowed_process_gets_its_share_of_the_time_and_runs_on_afterwards() -> None:
+def test_throttled_process_is_slowed_and_then_continues() -> None:
     child = subprocess.Popen([sys.executable, "-c", "while True: pass"])
     try:
         time.sleep(0.1)
-        before, started = used_s(child.pid), time.monotonic()
-        asyncio.run(slow_for_a_second(child.pid))
-        share = (used_s(child.pid) - before) / (time.monotonic() - started)
-        assert share < 2 / SLOWDOWN
-        again = used_s(child.pid)
+        before, started = cpu_time_s(child.pid), time.monotonic()
+        asyncio.run(throttle_for_a_second(child.pid))
+        after = cpu_time_s(child.pid)
+        assert (after - before) / (time.monotonic() - started) < 2 / SLOWDOWN
         deadline = time.monotonic() + 10
-        while used_s(child.pid) == again:
-            assert time.monotonic() < deadline, "it stands still"
+        while cpu_time_s(child.pid) == after:
+            assert time.monotonic() < deadline, "the process is still stopped"
             time.sleep(0.01)
     finally:
         child.kill()
         child.wait()
 
 
-async def slow_for_a_second(pid: int) -> None:
+async def throttle_for_a_second(pid: int) -> None:
     async with throttle_process(pid):
         await asyncio.sleep(1.0)
 
 
-def used_s(pid: int) -> float:
-    with open(f"/proc/{pid}/stat", encoding="ascii") as stat:
-        fields = stat.read().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / 100
+def cpu_time_s(pid: int) -> float:
+    return sum(psutil.Process(pid).cpu_times()[:2])
 
 
-class On:
-    """A life whose ranks are on these GPUs."""
+class FakeSession:
+    """A session whose ranks are on these GPUs."""
 
     def __init__(self, device: str, *gpus: str | None) -> None:
         self._gpus = gpus
@@ -84,28 +84,28 @@ class On:
 
 
 @pytest.mark.parametrize(
-    "life",
+    "session",
     [
-        On("cuda", None, None),
-        On("cuda", "GPU-a", "GPU-b", "GPU-a"),
-        On("cpu", "GPU-a", "GPU-b"),  # simulated ones
+        FakeSession("cuda", None, None),
+        FakeSession("cuda", "GPU-a", "GPU-b", "GPU-a"),
+        FakeSession("cpu", "GPU-a", "GPU-b"),  # simulated GPUs
     ],
 )
-async def test_it_is_refused_where_ranks_have_no_gpu_of_their_own(life: On) -> None:
-    findings = PartResult()
-    await scenarios.run_straggler(life, findings, 1)  # type: ignore[arg-type]
-    assert findings.verdict == REFUSED
+async def test_part_is_refused_without_a_gpu_per_rank(session: Any) -> None:
+    result = PartResult()
+    await scenarios.run_straggler(session, result, 1)
+    assert result.verdict == REFUSED
 
 
-async def test_it_is_refused_with_cuda_graphs():
-    life, findings = On("cuda", "GPU-a", "GPU-b"), PartResult()
-    life.config = DrillConfig("cuda", serve_args=("--no-enforce-eager",))
-    await scenarios.run_straggler(life, findings, 1)
-    assert "CUDA graphs" in findings.refused
+async def test_part_is_refused_with_cuda_graphs():
+    session, result = FakeSession("cuda", "GPU-a", "GPU-b"), PartResult()
+    session.config = DrillConfig("cuda", serve_args=("--no-enforce-eager",))
+    await scenarios.run_straggler(session, result, 1)
+    assert "--no-enforce-eager" in result.refused
 
 
-def burner(directory: Path, code: str) -> Path:
-    """One that leaves its pid and its GPU behind."""
+def write_burner(directory: Path, code: str) -> Path:
+    """Write a script that records its GPU in a file named after its pid, and then runs `code`."""
     path = directory / "burner.py"
     path.write_text(
         "import os, pathlib, time\n"
@@ -114,37 +114,36 @@ def burner(directory: Path, code: str) -> Path:
     return path
 
 
-async def test_burners_are_on_that_gpu_and_end(tmp_path: Path) -> None:
-    script = burner(tmp_path, "print('burning', flush=True); time.sleep(60)")
+async def test_burners_run_on_the_given_gpu_and_are_killed(tmp_path: Path) -> None:
+    script = write_burner(tmp_path, "print('burning', flush=True); time.sleep(60)")
     with pytest.raises(ZeroDivisionError):
         async with run_on_gpu("GPU-a", script, ready_line="burning", count=3):
-            pids = {int(path.name): path.read_text() for path in tmp_path.iterdir() if path.name.isdigit()}
-            assert list(pids.values()) == ["GPU-a"] * 3
+            gpus = {int(path.name): path.read_text() for path in tmp_path.iterdir() if path.name.isdigit()}
+            assert list(gpus.values()) == ["GPU-a"] * 3
             raise ZeroDivisionError
-    for pid in pids:
+    for pid in gpus:
         with pytest.raises(ProcessLookupError):
             os.kill(pid, 0)
 
 
-async def test_a_burner_that_does_not_burn_is_an_error(tmp_path: Path) -> None:
-    with pytest.raises(ElasticError, match="GPU-a ended with status 3"):
-        async with run_on_gpu("GPU-a", burner(tmp_path, "raise SystemExit(3)"), ready_line="burning"):
+async def test_burner_that_exits_early_is_an_error(tmp_path: Path) -> None:
+    with pytest.raises(ElasticError, match=r"GPU-a .*status 3"):
+        async with run_on_gpu("GPU-a", write_burner(tmp_path, "raise SystemExit(3)"), ready_line="burning"):
             pass
 
 
-async def test_a_trial_waits_for_a_name_and_for_its_end(tmp_path: Path) -> None:
+async def test_trial_waits_until_the_straggler_is_reported_and_cleared(tmp_path: Path) -> None:
     evidence = [{"signal": "straggler", "detail": {"slowdown": 3.5}}]
     slow = {"rank": 1, "finding": "straggler", "evidence": evidence}
-    assert read_stragglers(tmp_path) == {}  # no status yet
+    assert read_stragglers(tmp_path) == {}  # there is no status yet
 
-    class Slowing:
-        async def __aenter__(self) -> None:
-            write_status(tmp_path, {"ranks": [slow, {"rank": 0, "finding": "ok", "evidence": []}]})
+    @contextlib.asynccontextmanager
+    async def slow_down_rank_1():
+        write_status(tmp_path, {"ranks": [slow, {"rank": 0, "finding": "ok", "evidence": []}]})
+        yield
+        write_status(tmp_path, {"ranks": []})
 
-        async def __aexit__(self, *_: object) -> None:
-            write_status(tmp_path, {"ranks": []})
-
-    found = await run_straggler_trial(tmp_path, 1, Slowing(), 0.05)  # type: ignore[arg-type]
-    assert (found.named, found.slowdown) == ((1,), 3.5) and found.named_s is not None and found.cleared_s is not None
-    other = await run_straggler_trial(tmp_path, 0, Slowing(), 0.05)  # type: ignore[arg-type]
+    trial = await run_straggler_trial(tmp_path, 1, slow_down_rank_1(), 0.05)
+    assert (trial.named, trial.slowdown) == ((1,), 3.5) and trial.named_s is not None and trial.cleared_s is not None
+    other = await run_straggler_trial(tmp_path, 0, slow_down_rank_1(), 0.05)
     assert (other.named, other.named_s, other.slowdown) == ((1,), None, None)
