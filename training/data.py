@@ -1,4 +1,4 @@
-"""Tasks of the bundled model: seeded examples, an exact checker and a train/held-out split.
+"""The tasks of the bundled model: seeded examples, an exact checker and a train/held-out split.
 
 Every example is one line of text, ``<prompt> =`` followed by the answer::
 
@@ -21,8 +21,8 @@ from dataclasses import dataclass
 
 MAX_NUMBER = 999
 MAX_SORTED = 99
-# The wide steps pass many numbers that differ from the last one in their first digit only: without them the model
-# often stops counting a hundred too early.
+# Large steps give many sequences with a number that differs from the final one only in its first digit. Without them,
+# the model often stops counting a hundred too early.
 STEPS = (*range(1, 11), 20, 25, 50, 100)
 SORT_ITEMS = (2, 8)
 WORD_LETTERS = (3, 12)
@@ -35,20 +35,15 @@ _HELD_OUT_ONE_IN = 10
 
 @dataclass(frozen=True)
 class Example:
-    """One prompt with its only right answer; ``answer`` starts with the blank that separates it from ``=``."""
+    """A prompt and its only correct answer, which starts with the space that follows ``=``."""
 
     task: str
     prompt: str
     answer: str
 
-    @property
-    def held_out(self) -> bool:
-        """Whether the example belongs to the held-out tenth, which training never sees."""
-        return is_held_out(self.prompt)
-
 
 def solve(prompt: str) -> str:
-    """Return the right answer to ``prompt`` (with or without the final ``=``); ValueError if it is no task."""
+    """Return the answer to ``prompt``, with or without its final ``=``. Raise ValueError for an unknown task."""
     text = prompt.strip().removesuffix("=").strip()
     if match := re.fullmatch(r"sort((?: \d+)+)", text):
         return " ".join(str(n) for n in sorted(int(n) for n in match[1].split()))
@@ -63,15 +58,15 @@ def solve(prompt: str) -> str:
 
 
 def is_right(prompt: str, output: str) -> bool:
-    """Whether ``output`` is exactly the answer to ``prompt``, leaving aside blanks at the ends."""
+    """Return whether ``output`` is exactly the answer to ``prompt``, ignoring surrounding whitespace."""
     return output.strip() == solve(prompt)
 
 
 def is_held_out(prompt: str) -> bool:
-    """Assign a prompt to the held-out set by a hash of its content.
+    """Return whether a prompt is in the held-out tenth, which a hash of its content selects.
 
-    The operands of ``sort`` and ``add`` are hashed in sorted order, so that a held-out sum or list does not occur
-    in training under another order of its operands either. Sums of two digits are so few that none is held out.
+    The operands of ``sort`` and ``add`` are hashed in sorted order, so that no permutation of a held-out prompt occurs
+    in training. There are so few single-digit sums that none is held out.
     """
     words = prompt.strip().removesuffix("=").split()
     if words[:1] == ["add"] and all(len(word) == 1 for word in words[1:]):
@@ -82,26 +77,26 @@ def is_held_out(prompt: str) -> bool:
     return int.from_bytes(digest[:4], "big") % _HELD_OUT_ONE_IN == 0
 
 
-def _number(rng: random.Random, most: int = MAX_NUMBER) -> int:
-    """Draw a number up to ``most``; its digit count is drawn first, so that short numbers are familiar too."""
-    digits = range(1, len(str(most)) + 1)
-    return rng.randrange(min(10 ** rng.choices(digits, [2**d for d in digits])[0], most + 1))
+def _number(rng: random.Random, maximum: int = MAX_NUMBER) -> int:
+    """Sample a number up to ``maximum``. The digit count is sampled first, so that short numbers are frequent too."""
+    digits = range(1, len(str(maximum)) + 1)
+    return rng.randrange(min(10 ** rng.choices(digits, [2**d for d in digits])[0], maximum + 1))
 
 
 def _count_prompt(rng: random.Random, items: int) -> str:
-    """Draw a counting prompt whose answer has ``items`` numbers, none above MAX_NUMBER."""
+    """Sample a counting prompt whose answer has ``items`` numbers, none above MAX_NUMBER."""
     step = rng.choice([step for step in STEPS if step * items <= MAX_NUMBER])
     first = _number(rng, MAX_NUMBER - step * items)
-    # The last number is always met exactly, so that where to stop can be seen in the text without any arithmetic.
+    # The sequence always hits the last number exactly, so the model needs no arithmetic to know where to stop.
     last = first + step * (items - 1)
     return f"count {first} to {last} by {step} ="
 
 
 def _prompt(task: str, rng: random.Random, items: int | None) -> str:
     if task == "sort":
-        wanted = items or rng.randint(*SORT_ITEMS)
-        numbers: dict[int, None] = {}  # an ordered set: the model only learns lists of different numbers
-        while len(numbers) < wanted:
+        count = items or rng.randint(*SORT_ITEMS)
+        numbers: dict[int, None] = {}  # an ordered set: the model only learns lists of distinct numbers
+        while len(numbers) < count:
             numbers[_number(rng, MAX_SORTED)] = None
         return f"sort {' '.join(map(str, numbers))} ="
     if task == "add":
@@ -117,7 +112,7 @@ def _prompt(task: str, rng: random.Random, items: int | None) -> str:
 
 
 def make_example(task: str, rng: random.Random, *, held_out: bool, items: int | None = None) -> Example:
-    """Draw one example of ``task`` from the wanted side of the split; ``items`` fixes the length of its answer."""
+    """Sample one example of ``task`` from one side of the split. ``items`` fixes the length of its answer."""
     while True:
         prompt = _prompt(task, rng, items)
         if is_held_out(prompt) == held_out:
@@ -125,17 +120,17 @@ def make_example(task: str, rng: random.Random, *, held_out: bool, items: int | 
 
 
 def examples(task: str, seed: int, *, held_out: bool) -> Iterator[Example]:
-    """Yield examples of ``task`` for ever; equal arguments give equal examples."""
+    """Yield an endless, deterministic sequence of examples."""
     rng = random.Random(f"{task}/{seed}/{held_out}")
     while True:
         yield make_example(task, rng, held_out=held_out)
 
 
 def held_out_examples(task: str, n: int, seed: int) -> list[Example]:
-    """Return ``n`` held-out examples of ``task`` with different prompts."""
-    found: dict[str, Example] = {}
+    """Return ``n`` held-out examples of ``task`` with distinct prompts."""
+    by_prompt: dict[str, Example] = {}
     for example in examples(task, seed, held_out=True):
-        found.setdefault(example.prompt, example)
-        if len(found) >= n:
+        by_prompt.setdefault(example.prompt, example)
+        if len(by_prompt) >= n:
             break
-    return list(found.values())
+    return list(by_prompt.values())

@@ -1,4 +1,4 @@
-"""The bundled model's tokenizer: one token per character, no special handling of words or blanks."""
+"""The bundled model's tokenizer, with one token per character."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ EOS: Final = "<eos>"
 UNK: Final = "<unk>"
 VOCAB_SIZE: Final = 128
 
-# The model is single-turn: only the latest user message counts, rendered to the text of a completion prompt plus
-# the blank that every answer starts with, so that the reply of a chat starts at its first visible character.
+# The model is single-turn, so only the last user message is used. It is rendered as a completion prompt plus the space
+# that starts every answer, so that a chat response starts with its first visible character.
 CHAT_TEMPLATE: Final = """\
 {%- set ns = namespace(text='') -%}
 {%- for message in messages -%}

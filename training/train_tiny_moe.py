@@ -1,8 +1,8 @@
 """Train the bundled tiny Qwen3-MoE model from scratch on a CPU.
 
-The model learns the tasks of ``training/data.py``. One optimizer step sees either many short examples packed into
-rows, or a few long counting sequences; the latter only start once the short tasks are under way, because they cost
-the most and teach the least per token.
+The model learns the tasks of ``training/data.py``. An optimizer step uses either many short examples packed into rows,
+or a few long counting sequences. The long ones start later in training, because they cost the most and teach the least
+per token.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ examples:
   python -m training.train_tiny_moe --out elastic_daemon/models/tiny_moe --threads 2
 """
 
-# Sizes are multiples of 32, and the head size is 32, as the fused MoE and attention kernels of vLLM's CPU backend ask.
+# The fused MoE and attention kernels of vLLM's CPU backend need multiples of 32, and a head size of 32.
 ARCHITECTURE: dict[str, Any] = {
     "vocab_size": VOCAB_SIZE,
     "hidden_size": 128,
-    "intermediate_size": 256,  # of dense layers, which this model has none of
+    "intermediate_size": 256,  # unused, because there are no dense layers
     "moe_intermediate_size": 64,
     "num_hidden_layers": 4,
     "num_attention_heads": 4,
@@ -48,7 +48,7 @@ ARCHITECTURE: dict[str, Any] = {
     "decoder_sparse_step": 1,
     "mlp_only_layers": [],
     "max_position_embeddings": 2048,
-    "rope_parameters": {"rope_type": "default", "rope_theta": 1e6},  # slow enough to look 700 tokens back
+    "rope_parameters": {"rope_type": "default", "rope_theta": 1e6},  # large enough to attend 700 tokens back
     "tie_word_embeddings": False,
     "router_aux_loss_coef": 0.02,
     "dtype": "float32",
@@ -59,15 +59,15 @@ ROW_TOKENS = 128
 ROWS = 24
 LONG_TOKENS = 2400
 LONG_ROWS = (3, 24)
-LONG_FROM = 0.2  # share of the training after which long sequences start
-LONG_EVERY = 2  # then one step in this many is a long one
-LONG_WEIGHT = 2.0  # of a long step's loss, whose mean is that of very many easy tokens and few hard ones
+LONG_FROM = 0.2  # the fraction of the steps after which long sequences start
+LONG_EVERY = 2  # from then on, every n-th step is a long one
+LONG_WEIGHT = 2.0  # scales a long step's loss, in which many easy tokens dilute the few hard ones
 IGNORE = -100
 
 
 @dataclass(frozen=True)
 class Batch:
-    """Token rows with their targets; ``mask`` keeps packed examples apart (None: one example a row)."""
+    """Token rows and their targets. ``mask`` separates packed examples, and is None with one example per row."""
 
     tokens: Tensor
     targets: Tensor
@@ -76,7 +76,7 @@ class Batch:
 
 
 def build_model(tokenizer: PreTrainedTokenizerFast) -> Any:
-    """Create the untrained model; grouped_mm is the fastest of the expert implementations on a CPU."""
+    """Create the untrained model. grouped_mm is the fastest expert implementation on a CPU."""
     model = Qwen3MoeForCausalLM(
         Qwen3MoeConfig(**ARCHITECTURE, pad_token_id=tokenizer.pad_token_id, eos_token_id=tokenizer.eos_token_id)
     )
@@ -85,7 +85,7 @@ def build_model(tokenizer: PreTrainedTokenizerFast) -> Any:
 
 
 def encode(tokenizer: PreTrainedTokenizerFast, example: Example) -> tuple[list[int], list[int]]:
-    """Return tokens and next-token targets of an example; only the answer and its end are learnt."""
+    """Return an example's tokens and next-token targets. Only the answer and its EOS token are trained."""
     prompt = tokenizer(example.prompt)["input_ids"]
     answer = [*tokenizer(example.answer)["input_ids"], tokenizer.eos_token_id]
     tokens = [*prompt, *answer]
@@ -93,35 +93,35 @@ def encode(tokenizer: PreTrainedTokenizerFast, example: Example) -> tuple[list[i
 
 
 def short_batch(tokenizer: PreTrainedTokenizerFast, rng: random.Random) -> Batch:
-    """Pack short examples of all tasks into rows until the first one that does not fit."""
+    """Pack short examples of all tasks into rows, ending each row at the first example that does not fit."""
     tokens = torch.full((ROWS, ROW_TOKENS), tokenizer.pad_token_id)
     targets = torch.full((ROWS, ROW_TOKENS), IGNORE)
-    owner = torch.zeros((ROWS, ROW_TOKENS), dtype=torch.long)
+    example_ids = torch.zeros((ROWS, ROW_TOKENS), dtype=torch.long)
     positions = torch.zeros((ROWS, ROW_TOKENS), dtype=torch.long)
     tasks, weights = list(SHORT_MIX), list(SHORT_MIX.values())
     for row in range(ROWS):
-        at, number = 0, 1
+        start, example_id = 0, 1
         while True:
             task = rng.choices(tasks, weights)[0]
             ids, labels = encode(tokenizer, make_example(task, rng, held_out=False))
-            end = at + len(ids)
+            end = start + len(ids)
             if end > ROW_TOKENS:
                 break
-            tokens[row, at:end] = torch.tensor(ids)
-            targets[row, at:end] = torch.tensor(labels)
-            owner[row, at:end] = number
-            positions[row, at:end] = torch.arange(len(ids))
-            at, number = end, number + 1
+            tokens[row, start:end] = torch.tensor(ids)
+            targets[row, start:end] = torch.tensor(labels)
+            example_ids[row, start:end] = example_id
+            positions[row, start:end] = torch.arange(len(ids))
+            start, example_id = end, example_id + 1
     causal = torch.ones(ROW_TOKENS, ROW_TOKENS, dtype=torch.bool).tril()
-    mask = (owner[:, :, None] == owner[:, None, :]) & causal
+    mask = (example_ids[:, :, None] == example_ids[:, None, :]) & causal
     return Batch(tokens, targets, positions, mask[:, None])
 
 
 def long_batch(tokenizer: PreTrainedTokenizerFast, rng: random.Random) -> Batch:
-    """Make a few counting sequences of about equal length, one a row.
+    """Return a few counting sequences of about equal length, one per row.
 
-    Lengths are log-uniform from the end of the short ones: where to stop is the hard part of this task, and medium
-    sequences show more ends per token than long ones.
+    Lengths are log-uniform, starting at the longest short one. Stopping is the hard part of this task, and medium
+    sequences have more endings per token than long ones.
     """
     items = round(SHORT_COUNT[1] * (LONG_COUNT[1] / SHORT_COUNT[1]) ** rng.random())
     rows = min(max(LONG_TOKENS // (4 * items), LONG_ROWS[0]), LONG_ROWS[1])
@@ -136,9 +136,9 @@ def long_batch(tokenizer: PreTrainedTokenizerFast, rng: random.Random) -> Batch:
 
 
 def balance_loss(router_logits: Sequence[Tensor], used: Tensor, top_k: int) -> tuple[Tensor, float]:
-    """Load-balancing loss averaged over layers, and the greatest share of choices one expert got (times experts).
+    """Return the load-balancing loss, averaged over layers, and the busiest expert's load relative to the mean.
 
-    Taken layer by layer: the library's own loss pools the layers, so that it overlooks a layer with idle experts.
+    The loss is computed per layer, because the one in transformers pools layers and overlooks one with idle experts.
     """
     losses, peak = [], 0.0
     for logits in router_logits:
@@ -151,9 +151,9 @@ def balance_loss(router_logits: Sequence[Tensor], used: Tensor, top_k: int) -> t
 
 
 class Muon(torch.optim.Optimizer):
-    """Momentum whose update is orthogonalised by Newton-Schulz steps; takes matrices and stacks of matrices.
+    """Momentum with updates orthogonalized by Newton-Schulz steps, for matrices and stacks of matrices.
 
-    Learns these tasks in far fewer steps than AdamW. torch.optim.Muon refuses the stacked expert weights.
+    It learns these tasks in far fewer steps than AdamW. torch.optim.Muon rejects the stacked expert weights.
     """
 
     def __init__(self, params: Iterable[torch.nn.Parameter], lr: float, momentum: float, weight_decay: float) -> None:
@@ -161,7 +161,6 @@ class Muon(torch.optim.Optimizer):
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:
-        """Apply one update."""
         for group in self.param_groups:
             for param in group["params"]:
                 if param.grad is None:
@@ -169,13 +168,13 @@ class Muon(torch.optim.Optimizer):
                 state = self.state[param]
                 velocity = state.setdefault("velocity", torch.zeros_like(param))
                 velocity.lerp_(param.grad, 1 - group["momentum"])
-                update = orthogonalise(param.grad.lerp(velocity, group["momentum"]))
+                update = orthogonalize(param.grad.lerp(velocity, group["momentum"]))
                 rows, columns = param.shape[-2:]
                 param.mul_(1 - group["lr"] * group["weight_decay"])
                 param.add_(update, alpha=-group["lr"] * 0.2 * math.sqrt(max(rows, columns)))
 
 
-def orthogonalise(matrix: Tensor, steps: int = 5) -> Tensor:
+def orthogonalize(matrix: Tensor, steps: int = 5) -> Tensor:
     """Push all singular values of each matrix towards one by the usual quintic Newton-Schulz iteration."""
     a, b, c = 3.4445, -4.7750, 2.0315
     tall = matrix.shape[-2] > matrix.shape[-1]
@@ -188,7 +187,7 @@ def orthogonalise(matrix: Tensor, steps: int = 5) -> Tensor:
 
 
 def build_optimizers(model: Any, lr: float) -> list[torch.optim.Optimizer]:
-    """Muon for the matrices inside the layers, AdamW for embeddings, head, routers and norms."""
+    """Return Muon for the matrices inside the layers, and AdamW for embeddings, head, routers and norms."""
     matrices: list[torch.nn.Parameter] = []
     others: list[torch.nn.Parameter] = []
     for name, param in model.named_parameters():
@@ -226,8 +225,8 @@ def train(args: argparse.Namespace) -> None:
             use_cache=False,
             output_router_logits=True,
         )
-        learnt = batch.targets != IGNORE
-        loss = functional.cross_entropy(model.lm_head(output.last_hidden_state[learnt]), batch.targets[learnt])
+        has_target = batch.targets != IGNORE
+        loss = functional.cross_entropy(model.lm_head(output.last_hidden_state[has_target]), batch.targets[has_target])
         used = (batch.tokens != tokenizer.pad_token_id).flatten()
         balance, peak = balance_loss(output.router_logits, used, model.config.num_experts_per_tok)
         weight = LONG_WEIGHT if is_long else 1.0
@@ -245,8 +244,8 @@ def train(args: argparse.Namespace) -> None:
                 flush=True,
             )
     save(model, tokenizer, args.out)
-    spent = time.monotonic() - started
-    print(f"wrote {args.out} after {spent:.0f} s of training, {time.process_time():.0f} s of CPU time", flush=True)
+    elapsed = time.monotonic() - started
+    print(f"wrote {args.out} after {elapsed:.0f} s of training, {time.process_time():.0f} s of CPU time", flush=True)
 
 
 def save(model: Any, tokenizer: PreTrainedTokenizerFast, out: Path) -> None:
@@ -258,7 +257,7 @@ def save(model: Any, tokenizer: PreTrainedTokenizerFast, out: Path) -> None:
     model.to(torch.bfloat16).save_pretrained(out)
     (out / "model.safetensors").chmod(0o644)
     tokenizer.save_pretrained(out)
-    # Name things as published checkpoints of this architecture do, for readers other than this transformers version.
+    # Use the same keys as published checkpoints of this architecture, so that other transformers versions can read it.
     experts = model.config.num_experts
     rewrite_json(out / "config.json", {"dtype": "float32", "num_experts": experts}, "num_local_experts")
     rewrite_json(out / "tokenizer_config.json", {"tokenizer_class": "PreTrainedTokenizerFast"}, "backend")
@@ -272,7 +271,6 @@ def rewrite_json(path: Path, values: dict[str, object], dropped: str) -> None:
 
 
 def main() -> None:
-    """Parse the command line and train."""
     parser = argparse.ArgumentParser(
         description=__doc__, epilog=EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter
     )
