@@ -1,1 +1,1 @@
-"""Settings, where they come from, and what a reload makes of them."""
+"""The daemon's settings, their sources, and its handling of vLLM's flags and environment variables."""

@@ -1,7 +1,7 @@
-"""The few flags of vLLM that are needed before it has parsed them, which takes many seconds, or where it never runs.
+"""Reads the few vLLM flags that are needed without vLLM's parser, which takes many seconds to import.
 
-All else is decided from vLLM's configuration. tests/contract/vllm_compat/config/test_vllm_arity.py compares the two
-ways to read.
+Everything else is decided from vLLM's parsed configuration. tests/contract/vllm_compat/config/test_vllm_arity.py checks
+that both parsers agree.
 """
 
 from __future__ import annotations
@@ -16,19 +16,17 @@ from elastic_daemon.settings.resolve import CONFIG_FLAG, table_to_flags
 from elastic_daemon.settings.vllm_flags import flag_arity
 
 NOT_ABBREVIATIONS = ("--", "--data-parallel-size")
-"""No abbreviations, though flags that are read here begin like them."""
+"""Prefixes of flags that are read here, but not abbreviations of them."""
 
 
 def preparse_flags(parser: argparse.ArgumentParser, argv: Sequence[str]) -> tuple[argparse.Namespace, list[str]]:
-    """As `parse_known_args`, with all of vLLM's spellings, and its file. `parser` has whole names, with dashes."""
-    names = parser._option_string_actions
-    return parser.parse_known_args(
-        [_expand_abbreviation(word, names) for word in (*_flags_from_config_file(argv), *argv)]
-    )
+    """Parse like `parse_known_args`, but accept vLLM's abbreviations, underscores and `--config` file."""
+    words = (*_flags_from_config_file(argv), *argv)
+    return parser.parse_known_args([_expand_abbreviation(word, parser._option_string_actions) for word in words])
 
 
 def peek_flag(argv: Sequence[str], *names: str) -> str | None:
-    """Of one flag. None: it is not given, or so that vLLM refuses it."""
+    """Return the value of one flag, or None if it is absent or malformed."""
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
     parser.add_argument(*names, dest="value")
     try:
@@ -39,32 +37,30 @@ def peek_flag(argv: Sequence[str], *names: str) -> str | None:
 
 
 def partition_flags(argv: Sequence[str], names: Collection[str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """The flags of these names with their values, and all other words. A file that they name is not read."""
-    taken: list[str] = []
+    """Split `argv` into the flags in `names`, with their values, and the rest. A `--config` file is not read."""
+    selected: list[str] = []
     rest: list[str] = []
-    values = 0
+    expects_value = False
     for word in argv:
         flag, equals, _ = _expand_abbreviation(word, names).partition("=")
-        (taken if flag in names or (values and not word.startswith("--")) else rest).append(word)
-        values = flag_arity(flag)[0] if flag in names and not equals else 0
-    return tuple(taken), tuple(rest)
+        (selected if flag in names or (expects_value and not word.startswith("--")) else rest).append(word)
+        expects_value = flag in names and not equals and flag_arity(flag)[0] > 0
+    return tuple(selected), tuple(rest)
 
 
 def _expand_abbreviation(word: str, names: Collection[str]) -> str:
-    given, equals, value = word.partition("=")
-    begin = given.replace("_", "-")
-    meant = [name for name in names if name.startswith(begin)]
-    return (
-        meant[0] + equals + value
-        if len(meant) == 1 and given.startswith("--") and begin not in NOT_ABBREVIATIONS
-        else word
-    )
+    flag, equals, value = word.partition("=")
+    prefix = flag.replace("_", "-")
+    matches = [name for name in names if name.startswith(prefix)]
+    if len(matches) == 1 and flag.startswith("--") and prefix not in NOT_ABBREVIATIONS:
+        return matches[0] + equals + value
+    return word
 
 
 def _flags_from_config_file(argv: Sequence[str]) -> tuple[str, ...]:
     for flag, path in pairwise(argv):
         if flag == CONFIG_FLAG:
-            with contextlib.suppress(Exception):  # whatever is wrong with it, vLLM says
+            with contextlib.suppress(Exception):  # vLLM reports an invalid file
                 import yaml
 
                 return table_to_flags(yaml.safe_load(Path(path).read_bytes()))

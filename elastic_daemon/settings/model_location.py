@@ -1,4 +1,4 @@
-"""Where a model may be: in a directory, or on the hub, which may want a token for it."""
+"""Checks of the MODEL argument, and access to gated models on the Hugging Face Hub."""
 
 from __future__ import annotations
 
@@ -13,22 +13,21 @@ ACCESS_DENIED_PATTERN = re.compile(r"gated repo|not a valid model identifier|\b4
 
 
 def check_model_location(model: str) -> None:
-    """Raises ConfigError where `model` is the path of no directory, and cannot be the id of a hub either."""
+    """Raise ConfigError if `model` is neither a directory nor a possible Hugging Face id."""
     if "://" in model:
-        raise ConfigError(f"{model}: a recovery reads lost experts from files: copy the model to a directory")
+        raise ConfigError(f"{model}: recovery reads lost experts from local files, so copy the model to a directory")
     if not Path(model).is_dir() and (model.startswith((".", "/", "~")) or model.count("/") > 1):
         raise ConfigError(f"no such model directory: {model}")
 
 
-def hf_token_env(arguments: Sequence[str]) -> dict[str, str]:
-    """For the hub's library, by `--hf-token` among vLLM's flags. vLLM shows that token when it asks for a model's
-    configuration, but not for its weights, its tokenizer or the list of its files."""
-    token = peek_flag(arguments, "--hf-token")
+def hf_token_env(vllm_flags: Sequence[str]) -> dict[str, str]:
+    """Return `--hf-token` as HF_TOKEN. vLLM uses the flag for the config, but not for weights, tokenizer or listing."""
+    token = peek_flag(vllm_flags, "--hf-token")
     return {"HF_TOKEN": token} if token else {}
 
 
 def with_access_hint(message: str) -> str:
-    """`said`: why a model cannot be had. Of the hub's refusal only the first line is left, such as a bare status."""
+    """Add a hint to an access error from the Hub, whose first line may be no more than an HTTP status."""
     if not ACCESS_DENIED_PATTERN.search(message):
         return message
-    return f"{message.removesuffix('.')}; if the name is right, set HF_TOKEN to a token of the hub that may read it"
+    return f"{message.removesuffix('.')}; if the name is correct, set HF_TOKEN to a token with access to the model"

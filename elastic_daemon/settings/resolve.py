@@ -1,4 +1,4 @@
-"""Which value of a setting counts, and where it was given: flags over environment over one file. Pure."""
+"""Parses flags, environment variables and TOML into layers of values that remember their source, and merges them."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ from typing import Any
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.environment import THIRD_PARTY_ENV_VARS
 from elastic_daemon.settings.vllm_flags import NON_NEGATABLE_FLAGS, OPTIONAL_VALUE_FLAGS
+from watchdog.system.text_files import TextFileError, parse_toml
 
 VLLM_TABLE = "vllm"
-"""The table of the file whose entries are flags of vLLM."""
+"""The TOML table that holds vLLM's flags."""
 
 CONFIG_FLAG = "--config"
-"""Among the flags for vLLM it names a YAML file with more of them. With `=` vLLM takes it, and reads nothing."""
+"""vLLM's flag for a YAML file of further flags. vLLM silently ignores the form `--config=FILE`."""
 
 ENV_PREFIX = "ELASTIC_"
 
 TYPO_SIMILARITY = 0.75
-"""Variables of others begin with `ELASTIC_` too: only what looks like a setting of ours counts as a slip."""
+"""Other software uses the prefix `ELASTIC_` too, so only names this similar to a setting count as typos."""
 
 FLAG_NAME = re.compile(r"[a-z0-9]\w*")
 
@@ -32,7 +33,7 @@ SECRET_FLAGS = ("api_key", "admin_key", "hf_token")
 
 @dataclass(frozen=True)
 class SourcedValue:
-    """A value as the operator gave it. `origin` is where; `label` begins a message about it."""
+    """An unvalidated value. `origin` is where it was given, and `label` is the prefix for messages about it."""
 
     value: Any
     origin: str
@@ -43,8 +44,8 @@ Layer = Mapping[str, SourcedValue]
 
 
 def merge_layers(layers: Sequence[Layer]) -> dict[str, SourcedValue]:
-    """The value that counts for each name. Earlier layers win."""
-    return {name: given for layer in reversed(layers) for name, given in layer.items()}
+    """Merge the layers. Earlier ones take precedence."""
+    return {name: entry for layer in reversed(layers) for name, entry in layer.items()}
 
 
 def to_flag(name: str) -> str:
@@ -56,15 +57,14 @@ def to_env_var(name: str) -> str:
 
 
 def from_flags(flags: Mapping[str, Any], known: Collection[str]) -> dict[str, SourcedValue]:
-    """Raises ConfigError for a name that is not `known`."""
-    for name in flags:
+    """Return the command line's layer. Raises ConfigError for a name that is not in `known`."""
+    layer = {}
+    for name, value in flags.items():
         if name not in known:
             raise ConfigError(f"{to_flag(name)}: no such setting{_typo_hint(name, known, to_flag)}")
-    return {name: SourcedValue(value, place, place) for name, value in flags.items() for place in (_flag_origin(name),)}
-
-
-def _flag_origin(name: str) -> str:
-    return {"model": "MODEL", "engine_flags": "flags of vLLM"}.get(name, to_flag(name))
+        origin = {"model": "MODEL", "engine_flags": "flags of vLLM"}.get(name, to_flag(name))
+        layer[name] = SourcedValue(value, origin, origin)
+    return layer
 
 
 def from_environment(
@@ -73,11 +73,11 @@ def from_environment(
     ignored: Collection[str],
     security_settings: Collection[str] = (),
 ) -> dict[str, SourcedValue]:
-    """Settings by name. An empty variable is not set, but for `guards`: whoever sets one wants something closed.
+    """Return the environment's layer. Raises ConfigError for a likely typo that is not in `ignored`.
 
-    `others`: variables of ours that are no settings. Raises ConfigError for what looks like a mistyped setting.
+    An empty variable counts as unset, except for `security_settings`, where it is kept so that it can be rejected.
     """
-    found = {}
+    layer = {}
     for variable, text in environ.items():
         if not variable.startswith(ENV_PREFIX) or variable in ignored:
             continue
@@ -85,15 +85,15 @@ def from_environment(
         value = text.strip() if name in security_settings else strip_quotes(text)
         if name in known and variable == to_env_var(name):
             if value or name in security_settings:
-                found[name] = SourcedValue(value, variable, variable)
-        elif value and not THIRD_PARTY_ENV_VARS.fullmatch(variable) and (close := _typo_hint(name, known, to_env_var)):
-            hidden = f"if it belongs to other software, hide it from the daemon: env -u {variable} elastic-daemon ..."
-            raise ConfigError(f"{variable}: no such setting{close} ({hidden})")
-    return found
+                layer[name] = SourcedValue(value, variable, variable)
+        elif value and not THIRD_PARTY_ENV_VARS.fullmatch(variable) and (hint := _typo_hint(name, known, to_env_var)):
+            workaround = f"if it belongs to other software, hide it: env -u {variable} elastic-daemon ..."
+            raise ConfigError(f"{variable}: no such setting{hint} ({workaround})")
+    return layer
 
 
 def strip_quotes(value: str) -> str:
-    """Without the quotes that `docker run --env-file` keeps, and without spaces and carriage returns around it."""
+    """Remove surrounding whitespace, and the quotes that `docker run --env-file` keeps."""
     value = value.strip()
     quote = value[:1]
     if quote in ('"', "'") and len(value) > 1 and value.find(quote, 1) == len(value) - 1:
@@ -102,45 +102,40 @@ def strip_quotes(value: str) -> str:
 
 
 def from_toml(text: str, path: str, known: Collection[str]) -> dict[str, SourcedValue]:
-    """Settings by name, and vLLM's by `vllm.NAME`. A name may have dashes or underscores, and capitals.
+    """Return the file's layer, with vLLM's flags as `vllm.NAME`. Raises ConfigError with the path and line.
 
-    Raises:
-        ConfigError: with path and line.
+    Keys are case-insensitive and may use dashes or underscores.
     """
-    from watchdog.system.text_files import (
-        TextFileError,
-        parse_toml,  # not at the top: `serve` says it where another one is
-    )
-
     try:
         content = parse_toml(text)
-    except TextFileError as error:  # its message has line and column
+    except TextFileError as error:  # its message has the line and column
         raise ConfigError(f"{path}: {error}") from error
     lines = toml_key_lines(text)
-    found: dict[str, SourcedValue] = {}
+    layer: dict[str, SourcedValue] = {}
     for parts, value in _toml_entries(content, path, lines):
         *table, key = parts
-        at = f"{path}:{lines[parts]}"
+        origin = f"{path}:{lines[parts]}"
         name = key.replace("-", "_").lower()
-        label = f"{at}: {'.'.join(parts)}"
+        label = f"{origin}: {'.'.join(parts)}"
         if table and name in known:
-            raise ConfigError(f"{label}: the daemon reads this one itself: give it above [{VLLM_TABLE}]")
+            raise ConfigError(f"{label}: this is a daemon setting; move it above [{VLLM_TABLE}]")
         if not table and name not in known:
-            raise ConfigError(f"{label}: no such setting{_typo_hint(name, known, str) or _vllm_table_hint(name)}")
-        full = to_vllm_key(name, at) if table else name
-        if full in found:
-            raise ConfigError(f"{label}: given twice, first at {found[full].origin}")
-        found[full] = SourcedValue(value, at, label)
-    return found
+            hint = _typo_hint(name, known, str) or f"; if {to_flag(name)} is a vLLM flag, move it under [{VLLM_TABLE}]"
+            raise ConfigError(f"{label}: no such setting{hint}")
+        full_name = to_vllm_key(name, origin) if table else name
+        if full_name in layer:
+            raise ConfigError(f"{label}: given twice, first at {layer[full_name].origin}")
+        layer[full_name] = SourcedValue(value, origin, label)
+    return layer
 
 
 def to_vllm_key(name: str, origin: str) -> str:
-    """`vllm.NAME`. Raises ConfigError for what vLLM would refuse, with a value that may be a secret in its message."""
+    """Return `vllm.NAME`. Raises ConfigError for a bad name if vLLM's own error message could leak a secret."""
     flag = name.partition(".")[0]
-    if not FLAG_NAME.fullmatch(flag):  # not shown: the value may have slipped into it
-        raise ConfigError(f"{origin}: expected the name of a flag, without dashes before it, such as max-model-len")
-    if not any(it.startswith(flag) for it in SECRET_FLAGS) and (close := _typo_hint(flag, SECRET_FLAGS, str)):
-        raise ConfigError(f"{origin}: no such setting{close}")
+    if not FLAG_NAME.fullmatch(flag):  # the message omits the name, which may include the value
+        raise ConfigError(f"{origin}: expected a flag name without leading dashes, such as max-model-len")
+    if not any(secret.startswith(flag) for secret in SECRET_FLAGS) and (hint := _typo_hint(flag, SECRET_FLAGS, str)):
+        raise ConfigError(f"{origin}: no such setting{hint}")
     return f"{VLLM_TABLE}.{name}"
 
 
@@ -151,52 +146,48 @@ def _toml_entries(
         if key.lower() != VLLM_TABLE:
             yield (key,), value
         elif isinstance(value, dict):
-            yield from (((key, inner), it) for inner, it in value.items())
+            yield from (((key, flag), flag_value) for flag, flag_value in value.items())
         else:
             raise ConfigError(f"{path}:{lines[key,]}: {key}: expected a table, [{key}], of vLLM's flags")
 
 
 def toml_key_lines(text: str) -> dict[tuple[str, ...], int]:
-    """The line, from 1, where each top-level key and each key one table below first appears. `text` is valid TOML."""
-    found: dict[tuple[str, ...], int] = {}
+    """Return the first line (from 1) of each top-level and second-level key in the valid TOML `text`."""
+    lines: dict[tuple[str, ...], int] = {}
     header, pending, start = "", "", 1
     for number, line in enumerate(text.split("\n"), 1):
         if not pending:
             start = number
         pending += line + "\n"
         try:
-            # A statement by itself: what is incomplete, as a string over several lines, does not parse.
+            # Parse one statement at a time. An incomplete one, such as part of a multi-line string, fails.
             content = tomllib.loads(header + pending)
         except ValueError:
             continue
         if pending.lstrip().startswith("["):
             header = pending
         for key, value in content.items():
-            found.setdefault((key,), start)
-            inner = value[-1] if isinstance(value, list) and value else value
-            for below in inner if isinstance(inner, dict) else ():
-                found.setdefault((key, below), start)
+            lines.setdefault((key,), start)
+            table = value[-1] if isinstance(value, list) and value else value
+            for subkey in table if isinstance(table, dict) else ():
+                lines.setdefault((key, subkey), start)
         pending = ""
-    return found
+    return lines
 
 
-def _typo_hint(name: str, known: Collection[str], spell: Callable[[str], str]) -> str:
-    close = get_close_matches(name, sorted(known), 1, TYPO_SIMILARITY)
-    return f"; did you mean {spell(close[0])}?" if close else ""
-
-
-def _vllm_table_hint(name: str) -> str:
-    return f"; if {to_flag(name)} is a flag of vLLM, give it under [{VLLM_TABLE}]"
+def _typo_hint(name: str, known: Collection[str], format_name: Callable[[str], str]) -> str:
+    matches = get_close_matches(name, sorted(known), 1, TYPO_SIMILARITY)
+    return f"; did you mean {format_name(matches[0])}?" if matches else ""
 
 
 def extract_vllm_table(given: Mapping[str, SourcedValue]) -> dict[str, Any]:
-    """vLLM's flags of the file, by name with underscores."""
+    """Return the values of the file's vLLM flags, by name with underscores."""
     prefix = VLLM_TABLE + "."
-    return {name.removeprefix(prefix): it.value for name, it in given.items() if name.startswith(prefix)}
+    return {name.removeprefix(prefix): entry.value for name, entry in given.items() if name.startswith(prefix)}
 
 
 def table_to_flags(table: Mapping[str, Any]) -> tuple[str, ...]:
-    """A command line that says to vLLM what the table says: `true` is `--x`, `false` is `--no-x`, a table is JSON."""
+    """Convert a table to vLLM's command line: `true` becomes `--x`, `false` `--no-x`, and a nested table JSON."""
     flags: list[str] = []
     for name, value in table.items():
         head, dot, field = name.partition(".")
@@ -219,20 +210,19 @@ def table_to_flags(table: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def to_flag_value(value: Any) -> str:
-    """As vLLM is given it."""
     return json.dumps(value, default=str) if isinstance(value, dict | list | bool) else str(value)
 
 
 def add_config_locations(message: str, given: Mapping[str, SourcedValue]) -> str:
-    """What vLLM says of a flag, with the line of the file that gave it."""
-    places = [
-        it.origin
-        for name, it in given.items()
-        if name.startswith(VLLM_TABLE + ".") and _mentions_flag(message, to_flag(name.removeprefix(VLLM_TABLE + ".")))
+    """Append to an error message the file locations of the vLLM flags that it mentions."""
+    origins = [
+        given[f"{VLLM_TABLE}.{name}"].origin
+        for name in extract_vllm_table(given)
+        if _mentions_flag(message, to_flag(name))
     ]
-    return f"{message} ({', '.join(places)})" if places else message
+    return f"{message} ({', '.join(origins)})" if origins else message
 
 
 def _mentions_flag(message: str, flag: str) -> bool:
-    words = message.replace("=", " ").replace(",", " ").replace(":", " ").replace("/", " ").split()
+    words = re.split(r"[\s=,:/]+", message)
     return flag in words or flag.replace("-", "_").replace("__", "--", 1) in words

@@ -1,4 +1,4 @@
-"""Settings of the daemon. `sources` reads them."""
+"""The daemon's settings, with their defaults and validation. `sources.py` loads them."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ BUNDLED_SURVIVE_LOSSES = 2
 MAX_RANKS = 1024
 
 FOREVER_S = 1e9
-"""Stands for a duration of `inf`, which neither JSON nor a timer can hold: 31 years."""
+"""Replaces a duration of `inf`, which neither JSON nor timers can represent. It is 31 years."""
 
 SECRET_SETTINGS = ("api_key", "admin_key")
-"""Settings whose values no message shows."""
+"""Settings whose values never appear in messages."""
 
 SECURITY_SETTINGS = frozenset({"api_key", "admin_key", "api_key_file", "admin_key_file", "ssl_certfile", "ssl_keyfile",
-                    "ssl_ca_certs", "ssl_cert_reqs"})  # fmt: skip
-"""Settings that keep others out. An empty variable for one is an error: to ignore it would let everybody in."""
+                               "ssl_ca_certs", "ssl_cert_reqs"})  # fmt: skip
+"""Access control settings. An empty variable for one is an error, since ignoring it would leave the server open."""
 
 FLAG_SETTINGS = ("engine_flags", "watchdog_flags", "vllm")
-"""Settings that carry flags of others. A value that cannot be read cannot be masked: no message shows it either."""
+"""Settings that hold other programs' flags. Messages omit an unparsable value, whose secrets cannot be masked."""
 
 
 class Device(StrEnum):
@@ -45,7 +45,7 @@ class Device(StrEnum):
 
 
 def default_device() -> Device:
-    """What the installed vLLM computes on. Its build for CPUs is a package of another name, or a local version."""
+    """Return the device of the installed vLLM. Its CPU build has a `+cpu` version or another distribution name."""
     try:
         build = version("vllm")
     except PackageNotFoundError:
@@ -69,7 +69,7 @@ class RespreadMode(StrEnum):
 
 
 class WatchdogMode(StrEnum):
-    """Who starts the watchdog."""
+    """Who starts the watchdog: the daemon, something else, or nothing."""
 
     SPAWN = "spawn"
     EXTERNAL = "external"
@@ -77,7 +77,7 @@ class WatchdogMode(StrEnum):
 
 
 class AgentLauncher(StrEnum):
-    """Who starts the agents of further hosts, if that is not somebody else's business."""
+    """The cluster manager through which the daemon starts the agents of worker nodes."""
 
     RAY = "ray"
 
@@ -89,140 +89,85 @@ class LogFormat(StrEnum):
 
 
 LOG_LEVELS = frozenset({"debug", "info", "warning", "error", "critical", "warn", "fatal", "notset"})
-"""Python's own, with its aliases. Libraries add theirs (uvicorn `trace`), which other processes of ours do not know."""
+"""Python's levels and their aliases. Levels that libraries add (uvicorn's `trace`) do not exist in every process."""
+
+
+def is_port(value: str | int) -> bool:
+    return str(value).isdecimal() and 0 < int(value) < 1 << 16
 
 
 def _is_header_safe(key: str) -> bool:
-    """In a header, as it is."""
     return bool(key) and all("!" <= character <= "~" for character in key)
 
 
-RELOADABLE: dict[str, Any] = {"reloadable": True}
-"""Marks a setting that a reload applies; all others wait for a restart."""
+def _reloadable(default: Any, **kwargs: Any) -> Any:
+    """Declare a setting that a reload applies. All others need a restart."""
+    return Field(default, json_schema_extra={"reloadable": True}, **kwargs)
 
 
 class Settings(BaseModel):
-    """Everything the supervisor needs to know. `engine_flags` go to vLLM after those of `vllm`."""
+    """The validated settings. Field order is the order in `--help`, and validators only see earlier fields."""
 
     model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
 
     _consumed_flags: frozenset[str] = frozenset()
 
-    model: str | None = Field(None, description="a directory or hub id; without one the bundled tiny-moe")
+    model: str | None = Field(None, description="a directory or Hugging Face id; default: the bundled tiny-moe")
     data_parallel_size: int = Field(
-        4, ge=1, le=MAX_RANKS, description="ranks to serve with; fewer by default where GPUs have no room for 4"
+        4, ge=1, le=MAX_RANKS, description="number of ranks; the default shrinks to fit the GPUs"
     )
     max_ranks: int | None = Field(
-        None, ge=1, le=MAX_RANKS, description="most ranks that can be scaled up to; without it those to serve with"
+        None, ge=1, le=MAX_RANKS, description="upper limit for scaling; default: the data-parallel size"
     )
-    reset_target: bool = Field(False, description="forget the number of ranks that was scaled to before this start")
-    device: Device = Field(default_factory=default_device, description="what the ranks compute on")
-    ranks_per_gpu: int = Field(1, ge=1, le=8, description="ranks that share a GPU, to test without many")
+    reset_target: bool = Field(False, description="discard the size saved by an earlier scale operation")
+    device: Device = Field(default_factory=default_device, description="device type of the ranks")
+    ranks_per_gpu: int = Field(1, ge=1, le=8, description="ranks that share a GPU, for testing")
     survive_losses: int | None = Field(
-        None, ge=0, description="size slots so that any N-K ranks hold every expert; without it 1 (tiny-moe: 2)"
+        None, ge=0, description="size slots so that any N-K ranks hold every expert; default: 1 (tiny-moe: 2)"
     )
-    restore: RestoreMode = Field(
-        RestoreMode.AUTO, description="start lost ranks again and let them rejoin", json_schema_extra=RELOADABLE
-    )
-    respread: RespreadMode = Field(
-        RespreadMode.AUTO,
-        description="spread copies of experts anew after each change of the group",
-        json_schema_extra=RELOADABLE,
-    )
+    restore: RestoreMode = _reloadable(RestoreMode.AUTO, description="restart lost ranks and let them rejoin")
+    respread: RespreadMode = _reloadable(RespreadMode.AUTO, description="redistribute replicas after each group change")
     host_expert_copies: HostExpertCopies = Field(
-        HostExpertCopies.AUTO,
-        description="keep experts that a single rank holds in host memory, or else the checkpoint",
+        HostExpertCopies.AUTO, description="keep unreplicated experts, or else the checkpoint, in host memory"
     )
-    hold_timeout: float = Field(
-        60.0, ge=0, description="hold requests this many seconds while nothing is served", json_schema_extra=RELOADABLE
-    )
-    start_timeout: float = Field(
-        300.0,
-        gt=0,
-        description="give up a rank that gets no further in its start for this many seconds",
-        json_schema_extra=RELOADABLE,
-    )
-    shutdown_timeout: float = Field(
-        5.0, ge=0, description="let requests finish for this many seconds", json_schema_extra=RELOADABLE
-    )
-    watchdog: WatchdogMode = Field(
-        WatchdogMode.SPAWN, description="start and tend a watchdog, expect one that others start, or do without"
-    )
-    watchdog_flags: tuple[str, ...] = Field((), description="flags for the `elastic-watchdog run` that it starts")
-    spare_gpus: int = Field(0, ge=0, le=71, description="idle simulated GPUs on --device cpu")
-    gpu_probation: float = Field(
-        2.0,
-        ge=0,
-        description="a GPU must be healthy this many seconds before a rank starts on it",
-        json_schema_extra=RELOADABLE,
-    )
-    state_dir: Path | None = Field(None, description="where what is remembered over restarts is kept")
+    hold_timeout: float = _reloadable(60.0, ge=0, description="seconds to hold requests while nothing is served")
+    start_timeout: float = _reloadable(300.0, gt=0, description="seconds that a starting rank may make no progress")
+    shutdown_timeout: float = _reloadable(5.0, ge=0, description="seconds for requests to finish at shutdown")
+    watchdog: WatchdogMode = Field(WatchdogMode.SPAWN, description="run a watchdog, use an external one, or use none")
+    watchdog_flags: tuple[str, ...] = Field((), description="flags for the spawned `elastic-watchdog run`")
+    spare_gpus: int = Field(0, ge=0, le=71, description="idle simulated GPUs with --device cpu")
+    gpu_probation: float = _reloadable(2.0, ge=0, description="seconds a GPU must be healthy before a rank uses it")
+    state_dir: Path | None = Field(None, description="directory for state that persists across restarts")
     host: str = Field("127.0.0.1", description="address to listen on")
-    port: int = Field(8000, ge=0, le=65535, description="port to listen on; 0: any free one")
-    more_ports: tuple[int, ...] = Field((), description="further ports to answer on, separated by commas")
-    ignore_rank_header: bool = Field(
-        False,
-        description="choose a rank by load alone, whatever X-data-parallel-rank says",
-        json_schema_extra=RELOADABLE,
-    )
+    port: int = Field(8000, ge=0, le=65535, description="port to listen on; 0 picks a free one")
+    more_ports: tuple[int, ...] = Field((), description="additional ports to listen on, comma-separated")
+    ignore_rank_header: bool = _reloadable(False, description="route by load only and ignore X-data-parallel-rank")
     runtime_dir: Path = Field(
         default_factory=default_runtime_dir, description="directory for sockets and scratch files"
     )
-    api_key: tuple[str, ...] = Field(
-        (), repr=False, description="keys, one of which every request must have", json_schema_extra=RELOADABLE
-    )
-    admin_key: SecretStr | None = Field(
-        None, description="key for orders: scaling, draining and such", json_schema_extra=RELOADABLE
-    )
-    api_key_file: Path | None = Field(
-        None, description="a file with more such keys, one a line", json_schema_extra=RELOADABLE
-    )
-    admin_key_file: Path | None = Field(None, description="a file with the admin key", json_schema_extra=RELOADABLE)
-    max_waiting: int = Field(
-        4096,
-        ge=1,
-        description="refuse requests (503) while this many wait for their answer to begin",
-        json_schema_extra=RELOADABLE,
-    )
-    queue_timeout: float = Field(
-        600.0,
-        gt=0,
-        description="refuse a request (503) that would wait longer than this many seconds",
-        json_schema_extra=RELOADABLE,
-    )
-    max_body_size: int = Field(
-        64 << 20, ge=1024, description="refuse larger bodies (413), in bytes", json_schema_extra=RELOADABLE
-    )
-    experimental: bool = Field(False, description="take what has not been proven on GPUs yet, instead of refusing it")
-    hosts_listen: str | None = Field(
-        None, description="ADDRESS:PORT where agents of other hosts join; without it ranks are on this host only"
-    )
-    hosts_key: Path | None = Field(
-        None, validate_default=True, description="file by which the hosts of a daemon know each other"
-    )
-    local_ranks: int | None = Field(
-        None, ge=1, le=MAX_RANKS, description="how many ranks this host has room for, where there are further ones"
-    )
-    survive_hosts: int | None = Field(
-        None, ge=1, description="size slots so that the others hold every expert when K hosts are lost"
-    )
-    agents: AgentLauncher | None = Field(
-        None, description="start the agents of further hosts too, on nodes of a Ray cluster; without it others do"
-    )
-    ssl_certfile: Path | None = Field(None, description="serve with TLS: file with the certificate, and its chain")
-    ssl_keyfile: Path | None = Field(None, description="serve with TLS: file with the private key")
-    ssl_ca_certs: Path | None = Field(None, description="file with the authorities of clients' certificates")
-    ssl_cert_reqs: int = Field(
-        0, ge=0, le=2, description="clients' certificates: 0 not asked for, 1 checked, 2 required"
-    )
-    ssl_ciphers: str | None = Field(None, description="TLS ciphers, as OpenSSL names them")
-    enable_ssl_refresh: bool = Field(False, description="read certificate, key and authorities anew when they change")
-    log_level: str = Field("info", description="debug, info, warning, error or critical", json_schema_extra=RELOADABLE)
-    log_format: LogFormat | None = Field(None, description="without it: text on a terminal, else JSON lines")
-    engine_flags: tuple[str, ...] = Field((), description="further flags for vLLM, as on a command line")
-    vllm: dict[str, Any] = Field(
-        default_factory=dict, repr=False, description="flags for vLLM by name: a table of the file"
-    )
+    api_key: tuple[str, ...] = _reloadable((), repr=False, description="API keys; every request must have one")
+    admin_key: SecretStr | None = _reloadable(None, description="key for operations such as scale and drain")
+    api_key_file: Path | None = _reloadable(None, description="file with additional API keys, one per line")
+    admin_key_file: Path | None = _reloadable(None, description="file with the admin key")
+    max_waiting: int = _reloadable(4096, ge=1, description="return 503 while this many requests await a first token")
+    queue_timeout: float = _reloadable(600.0, gt=0, description="return 503 if a request would queue more seconds")
+    max_body_size: int = _reloadable(64 << 20, ge=1024, description="return 413 for larger request bodies, in bytes")
+    experimental: bool = Field(False, description="allow configurations that are not yet tested on GPUs")
+    hosts_listen: str | None = Field(None, description="ADDRESS:PORT on which worker nodes join; enables multi-node")
+    hosts_key: Path | None = Field(None, validate_default=True, description="key file that authenticates the nodes")
+    local_ranks: int | None = Field(None, ge=1, le=MAX_RANKS, description="multi-node: rank capacity of this node")
+    survive_hosts: int | None = Field(None, ge=1, description="size slots to survive the loss of K nodes")
+    agents: AgentLauncher | None = Field(None, description="start the worker nodes' agents on a Ray cluster")
+    ssl_certfile: Path | None = Field(None, description="TLS certificate file, with its chain")
+    ssl_keyfile: Path | None = Field(None, description="TLS private key file")
+    ssl_ca_certs: Path | None = Field(None, description="CA file for verifying client certificates")
+    ssl_cert_reqs: int = Field(0, ge=0, le=2, description="client certificates: 0 none, 1 optional, 2 required")
+    ssl_ciphers: str | None = Field(None, description="TLS ciphers, in OpenSSL's format")
+    enable_ssl_refresh: bool = Field(False, description="reload the certificate, key and CA files when they change")
+    log_level: str = _reloadable("info", description="debug, info, warning, error or critical")
+    log_format: LogFormat | None = Field(None, description="default: text on a terminal, else JSON lines")
+    engine_flags: tuple[str, ...] = Field((), description="additional vLLM flags, as on a command line")
+    vllm: dict[str, Any] = Field(default_factory=dict, repr=False, description="vLLM flags by name, in the file only")
 
     @field_validator(
         "device", "restore", "respread", "host_expert_copies", "watchdog", "agents", "log_format", mode="before"
@@ -236,7 +181,7 @@ class Settings(BaseModel):
     )
     @classmethod
     def _clamp_duration(cls, value: Any) -> Any:
-        with contextlib.suppress(TypeError, ValueError, OverflowError):  # the field says what is wrong with it
+        with contextlib.suppress(TypeError, ValueError, OverflowError):  # left to the field's own validation
             if float(value) > FOREVER_S:
                 return FOREVER_S
         return value
@@ -244,10 +189,10 @@ class Settings(BaseModel):
     @field_validator("host")
     @classmethod
     def _check_host(cls, value: str) -> str:
-        """Without the brackets of a URL."""
+        """Strip the brackets of an IPv6 literal, and reject URLs and ports."""
         address = value[1:-1] if value.startswith("[") and value.endswith("]") else value
         if re.search(r"[]/[]", address) or address.count(":") == 1:
-            raise ValueError("expected the address of an interface, or a name, and nothing else; --port has the port")
+            raise ValueError("expected the address of an interface or a host name only; set the port with --port")
         return address
 
     @field_validator("more_ports", mode="before")
@@ -258,10 +203,10 @@ class Settings(BaseModel):
     @field_validator("more_ports")
     @classmethod
     def _check_more_ports(cls, value: tuple[int, ...], info: ValidationInfo) -> tuple[int, ...]:
-        if not all(0 < port < 1 << 16 for port in value):
-            raise ValueError("expected ports, 1 to 65535")
+        if not all(map(is_port, value)):
+            raise ValueError("expected ports from 1 to 65535")
         if len({*value, info.data.get("port")}) <= len(value):
-            raise ValueError("each port once, and not that of --port")
+            raise ValueError("the ports must differ from each other and from --port")
         return value
 
     @field_validator("hosts_listen")
@@ -270,17 +215,17 @@ class Settings(BaseModel):
         if value is None:
             return None
         address, _, port = value.rpartition(":")
-        if not re.fullmatch(r"[0-9.]+", address) or not port.isdecimal() or not 0 < int(port) < 1 << 16:
+        if not re.fullmatch(r"[0-9.]+", address) or not is_port(port):
             raise ValueError("expected the IPv4 address of an interface and a port, such as 10.0.0.1:7700")
         if info.data.get("watchdog") is WatchdogMode.OFF:
-            raise ValueError("it takes the watchdog, which knows what ranks can run on")
+            raise ValueError("cannot be combined with --watchdog off: the watchdog determines the usable GPUs")
         return value
 
     @field_validator("hosts_key")
     @classmethod
     def _check_hosts_key(cls, value: Path | None, info: ValidationInfo) -> Path | None:
         if value is None and info.data.get("hosts_listen") is not None:
-            raise ValueError("who may join? Make a key for the hosts: docs/hosts.md")
+            raise ValueError("--hosts-listen requires this key, which authenticates joining nodes. See docs/hosts.md.")
         return value
 
     @field_validator("survive_hosts")
@@ -289,29 +234,26 @@ class Settings(BaseModel):
         if value is None:
             return None
         if info.data.get("hosts_listen") is None or info.data.get("local_ranks") is None:
-            raise ValueError("it counts hosts with as many ranks as this one: give --hosts-listen and --local-ranks")
+            raise ValueError("requires --hosts-listen and --local-ranks, which gives the size of a node")
         if info.data.get("survive_losses") is not None:
-            raise ValueError("--survive-losses says the same, in ranks: leave one of them out")
-        most = (info.data.get("data_parallel_size", MAX_RANKS) - 1) // info.data["local_ranks"]
-        if value > most:
-            raise ValueError(f"with so many ranks in all, no more than {most} can be lost")
+            raise ValueError("cannot be combined with --survive-losses, which sets the same redundancy in ranks")
+        limit = (info.data.get("data_parallel_size", MAX_RANKS) - 1) // info.data["local_ranks"]
+        if value > limit:
+            raise ValueError(f"at most {limit} nodes can be lost with this --data-parallel-size")
         return value
 
     @field_validator("agents")
     @classmethod
     def _check_agents(cls, value: AgentLauncher | None, info: ValidationInfo) -> AgentLauncher | None:
         if value is not None and (info.data.get("hosts_listen") is None or info.data.get("local_ranks") is None):
-            raise ValueError(
-                "agents need to know where to join, and get as many ranks as this host: give --hosts-listen and "
-                "--local-ranks"
-            )
+            raise ValueError("requires --hosts-listen and --local-ranks, which gives each agent's number of ranks")
         return value
 
     @field_validator("ssl_keyfile", "ssl_ca_certs", "ssl_cert_reqs")
     @classmethod
     def _require_certfile(cls, value: Path | int | None, info: ValidationInfo) -> Path | int | None:
         if value and info.data.get("ssl_certfile") is None:
-            raise ValueError("without the daemon's certificate nothing is encrypted or checked: give --ssl-certfile")
+            raise ValueError("requires --ssl-certfile, without which TLS is disabled")
         return value
 
     @field_validator("log_level")
@@ -324,18 +266,18 @@ class Settings(BaseModel):
     @field_validator("api_key", mode="before")
     @classmethod
     def _split_keys(cls, value: Any) -> Any:
-        """The environment gives several keys separated by commas."""
+        """Split the comma-separated form that the environment variable uses."""
         if not isinstance(value, str):
             return value
         if not (keys := tuple(filter(None, value.split(",")))):
-            raise ValueError("there is no key in it")
+            raise ValueError("contains no key")
         return keys
 
     @field_validator("api_key")
     @classmethod
     def _check_api_keys(cls, value: tuple[str, ...]) -> tuple[str, ...]:
         if not all(map(_is_header_safe, value)):
-            raise ValueError("expected printable ASCII characters without spaces, one at least, in each key")
+            raise ValueError("each key must consist of one or more printable ASCII characters, without spaces")
         return value
 
     @field_validator("max_ranks")
@@ -343,34 +285,32 @@ class Settings(BaseModel):
     def _check_max_ranks(cls, value: int | None, info: ValidationInfo) -> int | None:
         ranks = info.data.get("data_parallel_size", 1)
         if value is not None and value < ranks:
-            raise ValueError(f"fewer than the {ranks} ranks of --data-parallel-size")
+            raise ValueError(f"must be at least --data-parallel-size ({ranks})")
         return value
 
     @field_validator("admin_key")
     @classmethod
     def _check_admin_key(cls, value: SecretStr | None, info: ValidationInfo) -> SecretStr | None:
-        """An empty key is an error: whoever sets one wants to close the control routes."""
+        """Reject an empty key too: whoever sets one intends to protect the control routes."""
         key = value.get_secret_value() if value is not None else None
         if key is not None and not _is_header_safe(key):
-            raise ValueError("expected printable ASCII characters without spaces, one at least")
+            raise ValueError("the key must consist of one or more printable ASCII characters, without spaces")
         if key in info.data.get("api_key", ()):
-            raise ValueError("it must not be an API key too: those who have that one would be admins")
+            raise ValueError("must differ from the API keys, whose holders would otherwise be admins")
         return value
 
     @field_validator("engine_flags", "watchdog_flags", mode="before")
     @classmethod
     def _split_flags(cls, value: Any) -> Any:
-        """One text is taken as a command line."""
         return tuple(shlex.split(value)) if isinstance(value, str) else value
 
     @field_validator("watchdog_flags")
     @classmethod
     def _check_watchdog_flags(cls, value: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
-        """Who starts another one gives it its flags: here they would be lost without a word."""
         if value and info.data.get("watchdog") is WatchdogMode.EXTERNAL:
             raise ValueError(
-                "of no use with --watchdog external: give them where that one is started, as WATCHDOG_FLAGS in "
-                "watchdog.env under systemd"
+                "has no effect with --watchdog external: pass the flags to that watchdog (under systemd, as "
+                "WATCHDOG_FLAGS in watchdog.env)"
             )
         return value
 
@@ -378,19 +318,18 @@ class Settings(BaseModel):
     def tls(self) -> TlsConfig | None:
         if self.ssl_certfile is None:
             return None
-        key, authorities = (str(path) if path else None for path in (self.ssl_keyfile, self.ssl_ca_certs))
-        return TlsConfig(str(self.ssl_certfile), key, authorities, self.ssl_cert_reqs, self.ssl_ciphers)
+        keyfile, ca_certs = (str(path) if path else None for path in (self.ssl_keyfile, self.ssl_ca_certs))
+        return TlsConfig(str(self.ssl_certfile), keyfile, ca_certs, self.ssl_cert_reqs, self.ssl_ciphers)
 
     @property
     def simulated_state_dir(self) -> Path:
-        """Simulated GPUs belong to the runtime directory, and so does what is remembered of them."""
+        """The state directory with simulated GPUs, which belong to the runtime directory."""
         return self.runtime_dir / "state"
 
     @property
     def effective_state_dir(self) -> Path:
-        """Where what must outlive a restart of the daemon is kept."""
-        # Not at the top: where another package `watchdog` is in the way, `serve` says so.
-        from watchdog.policy.state import default_state_dir
+        """The directory for state that persists across restarts."""
+        from watchdog.policy.state import default_state_dir  # most commands do not need the policy package
 
         if self.state_dir is not None:
             return self.state_dir
@@ -398,31 +337,31 @@ class Settings(BaseModel):
 
     @property
     def watchdog_options(self) -> tuple[str, ...]:
-        """Arguments of `elastic-watchdog run`; the user's come last and win."""
+        """The arguments of `elastic-watchdog run`. The user's come last and take precedence."""
         simulated = self.device is Device.CPU
         state_dir = self.state_dir or (self.simulated_state_dir if simulated else None)
-        remembered = ("--state-dir", str(state_dir)) if state_dir is not None else ()  # else the watchdog's own default
-        return (*remembered, *(("--simulated",) if simulated else ()), *self.watchdog_flags)
+        state_flags = ("--state-dir", str(state_dir)) if state_dir is not None else ()
+        return (*state_flags, *(("--simulated",) if simulated else ()), *self.watchdog_flags)
 
     @property
     def effective_max_ranks(self) -> int:
-        """What the deployment may be scaled to: without a word about it, what there are simulated GPUs for."""
+        """The scaling limit. By default it is the initial size plus the capacity of spare simulated GPUs."""
         spare = self.spare_gpus * self.ranks_per_gpu if self.device is Device.CPU else 0
         return self.max_ranks or self.data_parallel_size + spare
 
     @property
     def host_copies_enabled(self) -> bool:
-        """In host memory. Ranks on several hosts do not find each other's."""
+        """True if experts may be copied to host memory. Ranks on different nodes could not read each other's copies."""
         return self.host_expert_copies is HostExpertCopies.AUTO and self.hosts_listen is None
 
     @property
     def host_copies_for_peers(self) -> bool:
-        """To host memory, for peers."""
+        """True if ranks copy experts to host memory for their peers to load."""
         return self.host_copies_enabled and self.effective_max_ranks > 1
 
     @property
     def caches_checkpoint(self) -> bool:
-        """In host memory, for experts that have no copy there."""
+        """True if the checkpoint is kept in the page cache, for experts without a copy in host memory."""
         return self.host_expert_copies is HostExpertCopies.AUTO
 
     @property
@@ -434,34 +373,33 @@ class Settings(BaseModel):
         if self.survive_losses is not None:
             return self.survive_losses
         if self.survive_hosts is not None:
-            assert self.local_ranks is not None, "the validator sees to that"
+            assert self.local_ranks is not None, "checked by _check_survive_hosts"
             return self.survive_hosts * self.local_ranks
-        wanted = BUNDLED_SURVIVE_LOSSES if self.uses_bundled_model else 1
-        return min(wanted, self.data_parallel_size - 1)
+        return min(BUNDLED_SURVIVE_LOSSES if self.uses_bundled_model else 1, self.data_parallel_size - 1)
 
     @property
     def vllm_flags(self) -> tuple[str, ...]:
-        """The flags of vLLM's own server for this deployment; the user's come last and win."""
-        _, own = partition_flags((*table_to_flags(self.vllm), *self.engine_flags), {"--model", *self._consumed_flags})
+        """The command line for vLLM's parser. Later flags take precedence: defaults, `[vllm]`, `engine_flags`."""
+        _, flags = partition_flags((*table_to_flags(self.vllm), *self.engine_flags), {"--model", *self._consumed_flags})
         if self.uses_bundled_model:
-            return ("--model", str(BUNDLED_MODEL), "--served-model-name", BUNDLED_NAME, *BUNDLED_FLAGS, *own)
-        return ("--model", str(self.model), *own)
+            return ("--model", str(BUNDLED_MODEL), "--served-model-name", BUNDLED_NAME, *BUNDLED_FLAGS, *flags)
+        return ("--model", str(self.model), *flags)
 
     def with_consumed_flags(self, flags: frozenset[str]) -> Settings:
-        """These flags of vLLM are not handed on. They stay where they were given, so that a reload sees them change."""
+        """Return a copy that withholds `flags` from vLLM. They stay in their fields, so a reload detects changes."""
         settings = self.model_copy()
         settings._consumed_flags = flags
         return settings
 
 
 def api_key_header() -> dict[str, str]:
-    """What a client of ours sends to a daemon with keys: the first of `$ELASTIC_API_KEY`, else `$VLLM_API_KEY`."""
+    """Return a client's auth header: the first key in `$ELASTIC_API_KEY`, else `$VLLM_API_KEY`."""
     keys = [key for key in os.environ.get("ELASTIC_API_KEY", "").split(",") if key]
     key = keys[0] if keys else os.environ.get("VLLM_API_KEY")
     return {"Authorization": f"Bearer {key}"} if key else {}
 
 
 def admin_key_header() -> dict[str, str]:
-    """What a client of ours sends with an operator's order: `$ELASTIC_ADMIN_KEY`, else what it always sends."""
+    """Return the auth header for operations: `$ELASTIC_ADMIN_KEY`, else the API key."""
     key = os.environ.get("ELASTIC_ADMIN_KEY")
     return {"Authorization": f"Bearer {key}"} if key else api_key_header()

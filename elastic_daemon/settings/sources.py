@@ -1,7 +1,4 @@
-"""Where settings come from: flags over environment (`ELASTIC_*`) over one file.
-
-How many ranks this host's GPUs have room for, without a call to their driver, which might never return.
-"""
+"""Loads the settings from flags, environment variables (`ELASTIC_*`) and one file, in that order of precedence."""
 
 from __future__ import annotations
 
@@ -36,63 +33,33 @@ from elastic_daemon.settings.resolve import (
 from elastic_daemon.settings.schema import FLAG_SETTINGS, SECRET_SETTINGS, SECURITY_SETTINGS, Device, Settings
 from elastic_daemon.settings.tls import TlsError
 from elastic_daemon.settings.vllm_flags import extract_security_flags
+from watchdog.system.text_files import expand_user_path, read_text
 
-VISIBLE_DEVICES_ENV: Final = "CUDA_VISIBLE_DEVICES"
 GPU_DEVICE_FILE: Final = re.compile(r"nvidia\d+")
-"""Containers have the nodes of their own GPUs alone."""
 GPU_ID_PATTERN: Final = re.compile(r"GPU-|MIG-|\d+$")
-
-
-def max_local_ranks(
-    flags: Sequence[str], ranks_per_gpu: int, environ: Mapping[str, str], dev_dir: Path = Path("/dev")
-) -> int | None:
-    """At least one. None: there is no telling. `flags`: vLLM's, which say over how many GPUs a rank is split."""
-    names = (node.name for node in dev_dir.iterdir()) if dev_dir.is_dir() else ()
-    gpus = count_visible_gpus(names, environ.get(VISIBLE_DEVICES_ENV))
-    return max(gpus * ranks_per_gpu // _tensor_parallel_size(flags), 1) if gpus else None
-
-
-def count_visible_gpus(device_files: Iterable[str], visible: str | None) -> int:
-    """`nodes`: names of devices. `visible`: as CUDA reads it, up to the first entry that makes no sense."""
-    found = sum(GPU_DEVICE_FILE.fullmatch(name) is not None for name in device_files)
-    if visible is None:
-        return found
-    named = takewhile(GPU_ID_PATTERN.match, map(str.strip, visible.split(",")))
-    return sum(not name.isdecimal() or int(name) < found for name in named)
-
-
-def _tensor_parallel_size(flags: Sequence[str]) -> int:
-    """1 for what is no number of GPUs: vLLM says so itself."""
-    size = peek_flag(flags, "--tensor-parallel-size", "-tp") or "1"
-    return max(int(size), 1) if size.isdecimal() else 1
-
 
 CONFIG_ENV_VAR = "ELASTIC_CONFIG"
 
-NON_SETTING_ENV_VARS = frozenset(
-    {
-        CONFIG_ENV_VAR,
-        *CLIENT_TLS_ENV_VARS.values(),
-        "ELASTIC_NVML_SIMULATOR",
-        "ELASTIC_FAULT_TRANSFER",
-        "ELASTIC_FAULT_LINKS",
-        "ELASTIC_FAULT_HANG",
-    }
-)
-"""Variables of ours that are no settings of `serve`."""
+NON_SETTING_ENV_VARS = frozenset({
+    CONFIG_ENV_VAR, *CLIENT_TLS_ENV_VARS.values(), "ELASTIC_NVML_SIMULATOR", "ELASTIC_FAULT_TRANSFER",
+    "ELASTIC_FAULT_LINKS", "ELASTIC_FAULT_HANG",
+})  # fmt: skip
+"""The project's `ELASTIC_*` variables that are not settings of `serve`."""
 
 SETTING_NAMES = Settings.model_fields.keys() - {VLLM_TABLE}
 
-PATH_SETTINGS = frozenset(
-    name for name, it in Settings.model_fields.items() if it.annotation in (Path, Path | None)
-) | {"model"}
+PATH_SETTINGS = {
+    "model",
+    *(name for name, info in Settings.model_fields.items() if info.annotation in (Path, Path | None)),
+}
 
 
 @dataclass(frozen=True)
 class LoadedSettings:
-    """Settings, and where each that is no default was given.
+    """The settings, and in `explicit` the source of each one that was given.
 
-    `doubts`: keys that others can read. `quoted`: where a key was given with quotes around it, which are part of it.
+    `exposed_key_warnings` describes keys that other users can read. `quoted_keys` has the sources of keys that are
+    enclosed in quotes, which count as part of the key.
     """
 
     settings: Settings
@@ -104,9 +71,9 @@ class LoadedSettings:
 
 @dataclass(frozen=True)
 class SettingsSources:
-    """Flags as the command line had them, and the environment: what a start and each reload read anew from the file.
+    """The command line and environment of the start. Every load, and so every reload, reads the file again.
 
-    `followed`: flags of vLLM that have been turned into `flags`.
+    `consumed_flags` are the vLLM flags that have already been translated into `flags`.
     """
 
     flags: Mapping[str, Any] = field(repr=False)
@@ -116,10 +83,10 @@ class SettingsSources:
     @property
     def file(self) -> Path | None:
         name = self.flags.get("config") or self.environ.get(CONFIG_ENV_VAR)
-        return user_path(str(name)) if name else None
+        return expand_user_path(str(name)) if name else None
 
     def load_partial(self, *names: str) -> LoadedSettings:
-        """With only these settings judged: others may need what is still to be concluded. Raises ConfigError."""
+        """Validate only `names`, for use while other settings are still being derived. Raises ConfigError."""
         given = _resolve_layers(self._layers())
         _reject_empty_values(given)
         return LoadedSettings(
@@ -127,27 +94,26 @@ class SettingsSources:
         )
 
     def find_vllm_flags(self, names: Collection[str]) -> tuple[str, ...]:
-        """These flags of vLLM, wherever they were given. The last wins. Raises ConfigError."""
+        """Return all uses of the vLLM flags in `names`, with the highest precedence last. Raises ConfigError."""
         return partition_flags(_all_vllm_flags(self._layers()), names)[0]
 
     def load(self) -> LoadedSettings:
-        """Raises ConfigError: its message names the flag, the variable, or the file with the line."""
+        """Load and validate all settings. A ConfigError names the flag, the variable, or the file and line."""
         given = _resolve_layers(self._layers())
         for name, (variable, value) in settings_from_vllm_env(self.environ).items():
             if name not in given and f"{name}_file" not in given:
-                given[name] = SourcedValue((value,) if value else "", variable, variable)  # one key, commas and all
+                given[name] = SourcedValue((value,) if value else "", variable, variable)  # not split at commas
         _reject_empty_values(given)
-        given = {name: _expand_home(it) if name in PATH_SETTINGS else it for name, it in given.items()}
-        values: dict[str, Any] = {name: it.value for name, it in given.items() if name in SETTING_NAMES}
+        given = {name: _expand_home(entry) if name in PATH_SETTINGS else entry for name, entry in given.items()}
+        values: dict[str, Any] = {name: entry.value for name, entry in given.items() if name in SETTING_NAMES}
         if table := extract_vllm_table(given):
             values[VLLM_TABLE] = table
-        in_ps = self.flags.keys() & SECRET_SETTINGS
-        doubts = [f"{given[name].label}: others on this machine can read it in `ps`" for name in in_ps]
-        for file in filter(
-            None, (self.file if given.keys() & SECRET_SETTINGS else None, *_read_key_files(values, given))
-        ):
-            if remedy := _permission_hint(file):
-                doubts.append(f"{file}: others on this machine can read the keys in it: {remedy}")
+        secret_flags = self.flags.keys() & SECRET_SETTINGS
+        warnings = [f"{given[name].label}: other users can see the key in `ps`" for name in secret_flags]
+        config_with_keys = [self.file] if self.file and given.keys() & SECRET_SETTINGS else []
+        for file in config_with_keys + _read_key_files(values, given):
+            if hint := _permission_hint(file):
+                warnings.append(f"{file}: other users can read the keys in this file; use {hint}")
         settings = _validate_settings(values, given)
         if (ranks := self._gpu_limited_ranks(settings, given)) is not None:
             settings = _validate_settings({**values, "data_parallel_size": ranks}, given)
@@ -160,7 +126,7 @@ class SettingsSources:
         keys = {"api_key": settings.api_key, "admin_key": admin_key}
         quoted = tuple(given[name].label for name in keys if any(strip_quotes(key) != key for key in keys[name]))
         return LoadedSettings(
-            settings.with_consumed_flags(self.consumed_flags), given, self.file, tuple(sorted(doubts)), quoted
+            settings.with_consumed_flags(self.consumed_flags), given, self.file, tuple(sorted(warnings)), quoted
         )
 
     def _layers(self) -> list[Layer]:
@@ -172,137 +138,142 @@ class SettingsSources:
         return layers if self.file is None else [*layers, self._file_layer(self.file)]
 
     def _gpu_limited_ranks(self, settings: Settings, given: Mapping[str, SourcedValue]) -> int | None:
-        """For how many ranks there are GPUs, where that is fewer than the default and nobody gave a number."""
+        """Return the number of ranks that fit the GPUs, if the size is not given and the default does not fit."""
         if "data_parallel_size" in given or settings.device is not Device.CUDA or settings.hosts_listen is not None:
             return None
         ranks = max_local_ranks(settings.vllm_flags, settings.ranks_per_gpu, self.environ)
         return ranks if ranks is not None and ranks < settings.data_parallel_size else None
 
     def _file_layer(self, path: Path) -> dict[str, SourcedValue]:
-        """TOML counts as that under any name."""
-        text = self._read_config_file(path)
+        """Parse the file as TOML whatever its name, and fall back to YAML if it has that suffix."""
+        try:
+            text = read_text(path)
+        except OSError as error:
+            source = "--config" if self.flags.get("config") else CONFIG_ENV_VAR
+            raise ConfigError(f"{path}: {error.strerror} (set by {source})") from error
+        except ValueError as error:
+            raise ConfigError(f"{path}: {error}") from error
         try:
             return from_toml(text, str(path), SETTING_NAMES)
         except ConfigError:
             if path.suffix not in (".yaml", ".yml"):
                 raise
-        from elastic_daemon.settings.yaml_file import from_yaml  # few commands need the time that its import takes
+        from elastic_daemon.settings.yaml_file import from_yaml  # PyYAML is slow to import
 
         return from_yaml(text, str(path), SETTING_NAMES)
 
-    def _read_config_file(self, path: Path) -> str:
-        named = "--config" if self.flags.get("config") else CONFIG_ENV_VAR
-        try:
-            return read_text(path)
-        except OSError as error:
-            raise ConfigError(f"{path}: {error.strerror} ({named} names it)") from error
-        except ValueError as error:
-            raise ConfigError(f"{path}: {error}") from error
+
+def max_local_ranks(
+    flags: Sequence[str], ranks_per_gpu: int, environ: Mapping[str, str], dev_dir: Path = Path("/dev")
+) -> int | None:
+    """Return how many ranks (at least 1) fit this node's GPUs with vLLM's `flags`, or None if no GPU is visible.
+
+    This counts device files, because a driver call might never return. A container has only those of its own GPUs.
+    """
+    device_files = (path.name for path in dev_dir.iterdir()) if dev_dir.is_dir() else ()
+    gpus = count_visible_gpus(device_files, environ.get("CUDA_VISIBLE_DEVICES"))
+    tp_flag = peek_flag(flags, "--tensor-parallel-size", "-tp") or ""
+    tp_size = max(int(tp_flag), 1) if tp_flag.isdecimal() else 1  # vLLM reports an invalid value
+    return max(gpus * ranks_per_gpu // tp_size, 1) if gpus else None
 
 
-def user_path(text: str) -> Path:
-    from watchdog.system.text_files import expand_user_path as expand  # as below
-
-    return expand(text)
-
-
-def read_text(path: Path) -> str:
-    """Raises OSError, and ValueError for an unknown encoding."""
-    from watchdog.system.text_files import (
-        read_text as read,  # not at the top: `serve` says it where another `watchdog` is
-    )
-
-    return read(path)
+def count_visible_gpus(device_files: Iterable[str], visible: str | None) -> int:
+    """Count the GPUs. Like CUDA, read the CUDA_VISIBLE_DEVICES value `visible` up to its first malformed entry."""
+    present = sum(GPU_DEVICE_FILE.fullmatch(name) is not None for name in device_files)
+    if visible is None:
+        return present
+    gpu_ids = takewhile(GPU_ID_PATTERN.match, map(str.strip, visible.split(",")))
+    return sum(not gpu_id.isdecimal() or int(gpu_id) < present for gpu_id in gpu_ids)
 
 
 def _resolve_layers(layers: Sequence[Layer]) -> dict[str, SourcedValue]:
-    """With keys and TLS of `engine_flags` as the daemon's settings, where these are not given: vLLM has no server here.
+    """Merge the layers, and turn the key, TLS and model flags in `engine_flags` into settings. Raises ConfigError.
 
-    Those of each layer count: else any flag for vLLM on the command line would take away the key of the file.
-    Raises ConfigError.
+    vLLM runs no server here, so it would ignore them. They count in every layer: otherwise any vLLM flag on the command
+    line, which replaces the file's `engine_flags`, would drop the file's key.
     """
     given = merge_layers(layers)
-    for line in (layer["engine_flags"] for layer in layers if "engine_flags" in layer):
+    for entry in (layer["engine_flags"] for layer in layers if "engine_flags" in layer):
         try:
-            rest, taken = extract_security_flags(Settings(engine_flags=line.value).engine_flags)
+            rest, security_flags = extract_security_flags(Settings(engine_flags=entry.value).engine_flags)
         except ValidationError:
-            continue  # told with all other settings, if it is the one that counts
-        if line is given["engine_flags"]:
-            given["engine_flags"] = replace(line, value=rest)
-        for name, values in taken.items():
-            label = f"{line.label}: {to_flag(name)}"
+            continue  # reported by the final validation, if this layer is the effective one
+        if entry is given["engine_flags"]:
+            given["engine_flags"] = replace(entry, value=rest)
+        for name, values in security_flags.items():
+            label = f"{entry.label}: {to_flag(name)}"
             if not values or (len(values) > 1 and name != "api_key"):
                 raise ConfigError(f"{label}: expected one value")
             if name not in given and f"{name}_file" not in given:
-                given[name] = SourcedValue(tuple(values) if name == "api_key" else values[0], line.origin, label)
-    # Else it would be served with the name and the sizes of the bundled model, or that one in its place.
-    words, label = _all_vllm_flags(layers), "flags of vLLM: --model"
-    named, _ = partition_flags(words, ("--model",))
-    if named and peek_flag(named, "--model") is None:  # it is not handed on, so that vLLM cannot refuse it
+                given[name] = SourcedValue(tuple(values) if name == "api_key" else values[0], entry.origin, label)
+    # If `--model` did not become a setting, the bundled model or its name and flags would be used.
+    vllm_flags, label = _all_vllm_flags(layers), "flags of vLLM: --model"
+    model_flags, _ = partition_flags(vllm_flags, ("--model",))
+    if model_flags and peek_flag(model_flags, "--model") is None:  # not forwarded, so vLLM cannot report it
         raise ConfigError(f"{label}: expected one value")
-    if "model" not in given and (model := peek_flag(words, "--model")) is not None:
+    if "model" not in given and (model := peek_flag(vllm_flags, "--model")) is not None:
         given["model"] = SourcedValue(model, "flags of vLLM", label)
     return given
 
 
 def _all_vllm_flags(layers: Sequence[Layer]) -> list[str]:
-    """For vLLM, also in `engine_flags` that others replace: no flag on the command line takes away model or hosts."""
-    words = list(table_to_flags(extract_vllm_table(merge_layers(layers))))
-    for line in (layer["engine_flags"] for layer in reversed(layers) if "engine_flags" in layer):
-        with contextlib.suppress(ValidationError):  # told with all other settings, if it is the one that counts
-            words += Settings(engine_flags=line.value).engine_flags
-    return words
+    """Return vLLM's flags from all layers, even overridden ones, so that no unrelated flag drops the model or nodes."""
+    flags = list(table_to_flags(extract_vllm_table(merge_layers(layers))))
+    for entry in (layer["engine_flags"] for layer in reversed(layers) if "engine_flags" in layer):
+        with contextlib.suppress(ValidationError):  # as in `_resolve_layers`
+            flags += Settings(engine_flags=entry.value).engine_flags
+    return flags
 
 
 def _reject_empty_values(given: Mapping[str, SourcedValue]) -> None:
-    """An empty text is no value: it would mean every interface, the working directory, or a key that everybody has."""
-    for name, it in given.items():
-        if it.value == "" and name not in FLAG_SETTINGS and not name.startswith(VLLM_TABLE + "."):
+    """Reject empty strings, which would silently mean all interfaces, the working directory, or no authentication."""
+    for name, entry in given.items():
+        if entry.value == "" and name not in FLAG_SETTINGS and not name.startswith(VLLM_TABLE + "."):
             if name == "host":
-                raise ConfigError(f"{it.label}: it is empty: for every interface give 0.0.0.0 or ::")
-            kept_out = ", and would keep nobody out" if name in SECURITY_SETTINGS else ""
-            raise ConfigError(f"{it.label}: it is empty{kept_out}: give a value, or leave it out")
+                raise ConfigError(f"{entry.label}: the value is empty; for all interfaces use 0.0.0.0 or ::")
+            risk = " and would leave the server unprotected" if name in SECURITY_SETTINGS else ""
+            raise ConfigError(f"{entry.label}: the value is empty{risk}; set a value or remove the setting")
 
 
-def _expand_home(given: SourcedValue) -> SourcedValue:
-    """With the home that `~` stands for. Raises ConfigError for a variable, which only a shell would expand."""
-    text = str(given.value)
+def _expand_home(entry: SourcedValue) -> SourcedValue:
+    """Expand a leading `~`. Raises ConfigError for a leading variable, which only a shell would expand."""
+    text = str(entry.value)
     if text.startswith("$"):
-        raise ConfigError(f"{given.label}: variables are not expanded here: write {text} out")
-    return replace(given, value=str(user_path(text))) if text.startswith("~") else given
+        raise ConfigError(f"{entry.label}: variables are not expanded; replace {text} with the full path")
+    return replace(entry, value=str(expand_user_path(text))) if text.startswith("~") else entry
 
 
 def _permission_hint(file: Path) -> str | None:
-    """What to do where others can read a file with keys.
+    """Return the fix if other users can read a key file, else None.
 
-    One that belongs to another user, to root say, is read through its group: whoever set that up chose who is in it.
+    Group access is fine if another user, such as root, owns the file: that is how the daemon reads it.
     """
-    found = file.stat()
-    if found.st_uid == os.geteuid():
-        return "chmod 600" if found.st_mode & 0o044 else None
-    return "chmod 640, with a group that the daemon is in" if found.st_mode & 0o004 else None
+    stat = file.stat()
+    if stat.st_uid == os.geteuid():
+        return "chmod 600" if stat.st_mode & 0o044 else None
+    return "chmod 640, with a group that the daemon is in" if stat.st_mode & 0o004 else None
 
 
 def _read_key_files(values: dict[str, Any], given: dict[str, SourcedValue]) -> list[Path]:
-    """Put the keys of key files among `values`. Returns these files. Raises ConfigError."""
+    """Add the keys from key files to `values`, and return the files. Raises ConfigError."""
     files = []
-    for setting in ("api_key", "admin_key"):
-        if (named := given.get(f"{setting}_file")) is None:
+    for setting in SECRET_SETTINGS:
+        if (entry := given.get(f"{setting}_file")) is None:
             continue
-        files.append(path := Path(str(named.value)))
+        files.append(path := Path(str(entry.value)))
         try:
             lines = [line.strip() for line in read_text(path).splitlines()]
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else error
-            raise ConfigError(f"{named.label}: {path} cannot be read: {reason}") from None
+            raise ConfigError(f"{entry.label}: {path} cannot be read: {reason}") from None
         keys = [line for line in lines if line and not line.startswith("#")]
         if not keys:
-            raise ConfigError(f"{named.label}: {path} has no key in it")
+            raise ConfigError(f"{entry.label}: {path} contains no key")
         if setting == "admin_key" and (len(keys) > 1 or setting in values):
-            raise ConfigError(f"{named.label}: there is one admin key, given once")
-        before = values.get(setting, ())
-        before = [key for key in before.split(",") if key] if isinstance(before, str) else before
-        values[setting] = (*before, *keys) if setting == "api_key" else keys[0]
+            raise ConfigError(f"{entry.label}: only one admin key may be given")
+        existing = values.get(setting, ())
+        existing = [key for key in existing.split(",") if key] if isinstance(existing, str) else existing
+        values[setting] = (*existing, *keys) if setting == "api_key" else keys[0]
         if setting not in given or setting == "admin_key":
             given[setting] = SourcedValue(None, str(path), str(path))
     return files
@@ -317,11 +288,11 @@ def _validate_settings(values: dict[str, Any], given: Mapping[str, SourcedValue]
         label = given[name].label if name in given else to_flag(name)
         reason = first["msg"].removeprefix("Value error, ")
         if name in SECRET_SETTINGS or name in FLAG_SETTINGS:
-            raise ConfigError(f"{label}: {reason}") from None  # the cause shows the value
+            raise ConfigError(f"{label}: {reason}") from None  # the cause would show the value
         hint = env_conflict_hint(label, str(first["input"])) if label == to_env_var(name) else ""
         raise ConfigError(f"{label}: {reason} (got {first['input']!r}){hint}") from error
 
 
 def load_settings(flags: Mapping[str, Any]) -> Settings:
-    """Settings from given flags (only those that were set), environment and file. Raises ConfigError."""
+    """Load the settings from the explicitly set `flags`, the environment and the file. Raises ConfigError."""
     return SettingsSources(flags).load().settings

@@ -1,4 +1,4 @@
-"""TLS of the public socket, by vLLM's flags. `client_tls` has that of who connects to it."""
+"""The server's TLS configuration, from vLLM's `--ssl-*` flags. The client side is in `cli/client.py`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from elastic_daemon.settings.resolve import to_flag
 
 
 class TlsError(ConfigError):
-    """`setting` is its name, `detail` its value and what is wrong with it. Who knows where it was given says that."""
+    """An invalid TLS setting. A caller that knows the setting's source can combine that with `detail`."""
 
     def __init__(self, setting: str, value: object, reason: str) -> None:
         self.setting, self.detail = setting, f"{value}: {reason}"
@@ -21,7 +21,7 @@ class TlsError(ConfigError):
 
 @dataclass(frozen=True)
 class TlsConfig:
-    """Paths of certificate and key, and whether clients must have certificates too."""
+    """The `--ssl-*` settings, under uvicorn's names."""
 
     certfile: str
     keyfile: str | None = None
@@ -38,9 +38,9 @@ class TlsConfig:
         return tuple(path for path in (self.certfile, self.keyfile, self.ca_certs) if path is not None)
 
     def load_into(self, context: ssl.SSLContext) -> None:
-        """Serve new connections with what the files have now. Raises TlsError.
+        """Load the current files into `context`, for new connections. Raises TlsError.
 
-        An authority that its file does not have any more stays trusted: OpenSSL forgets none.
+        A CA that was removed from its file stays trusted, because OpenSSL cannot unload one.
         """
         try:
             context.load_cert_chain(self.certfile, self.keyfile, password=self._reject_passphrase)
@@ -53,11 +53,11 @@ class TlsConfig:
             raise TlsError("ssl_ca_certs", self.ca_certs, describe_os_error(error)) from error
 
     def check(self) -> None:
-        """Raises TlsError when a server could not be made of it."""
+        """Raise TlsError if a server cannot use this configuration."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         self.load_into(context)
         if self.cert_reqs != ssl.CERT_NONE and self.ca_certs is None:
-            raise TlsError("ssl_cert_reqs", self.cert_reqs, "clients are checked against --ssl-ca-certs: give it")
+            raise TlsError("ssl_cert_reqs", self.cert_reqs, "verifying client certificates requires --ssl-ca-certs")
         try:
             if self.ciphers is not None:
                 context.set_ciphers(self.ciphers)
@@ -65,18 +65,18 @@ class TlsConfig:
             raise TlsError("ssl_ciphers", self.ciphers, describe_os_error(error)) from error
 
     def _cert_chain_error(self, error: OSError) -> TlsError:
-        """OpenSSL says what is wrong with certificate and key, but not with which."""
+        """Find out which file is at fault, which OpenSSL does not report."""
         if self.keyfile is not None:
             if isinstance(error, ssl.SSLError) and error.reason == "KEY_VALUES_MISMATCH":
-                return TlsError("ssl_keyfile", self.keyfile, f"not the key of the certificate in {self.certfile}")
-            if _read_error(self.certfile) is None and (unread := _read_error(self.keyfile)) is not None:
-                return TlsError("ssl_keyfile", self.keyfile, describe_os_error(unread))
+                return TlsError("ssl_keyfile", self.keyfile, f"does not match the certificate in {self.certfile}")
+            if _read_error(self.certfile) is None and (key_error := _read_error(self.keyfile)) is not None:
+                return TlsError("ssl_keyfile", self.keyfile, describe_os_error(key_error))
         return TlsError("ssl_certfile", self.certfile, describe_os_error(error))
 
     def _reject_passphrase(self) -> str:
-        # Without this OpenSSL would ask on the terminal, and a daemon would wait there for ever.
+        # OpenSSL would otherwise prompt on the terminal and block the daemon forever.
         setting, file = ("ssl_keyfile", self.keyfile) if self.keyfile else ("ssl_certfile", self.certfile)
-        raise TlsError(setting, file, "a key with a passphrase cannot be used")
+        raise TlsError(setting, file, "keys with a passphrase are not supported")
 
 
 def _read_error(file: str) -> OSError | None:
@@ -88,5 +88,4 @@ def _read_error(file: str) -> OSError | None:
 
 
 def describe_os_error(error: OSError) -> str:
-    """In OpenSSL's words, or the system's."""
     return (error.strerror or str(error)).strip()

@@ -1,4 +1,4 @@
-"""Settings from the YAML file that `vllm serve --config` takes: flags by name, the daemon's among those of vLLM."""
+"""Parses the YAML file of `vllm serve --config`, in which the daemon's settings and vLLM's flags are mixed."""
 
 from __future__ import annotations
 
@@ -13,55 +13,52 @@ from elastic_daemon.settings.resolve import VLLM_TABLE, SourcedValue, to_vllm_ke
 from elastic_daemon.settings.schema import SECRET_SETTINGS
 
 YAML_NAME_IN_ERROR = re.compile(r"\b(alias|tag|handle) ['\"].*")
-"""What YAML takes for such a name is often a key that begins with its mark."""
+"""Matches a name that a YAML error quotes. It may be a secret key that happens to start with `*` or `!`."""
 
 
 class _Loader(yaml.SafeLoader):
-    """No flag takes a date: what looks like one is a key, a name or a revision."""
+    """Loads timestamps as strings: no flag takes a date, so such a value is a key, a name or a revision."""
 
 
 _Loader.add_constructor("tag:yaml.org,2002:timestamp", _Loader.construct_yaml_str)
 
 
 def from_yaml(text: str, path: str, known: Collection[str]) -> dict[str, SourcedValue]:
-    """Settings by name, and all else by `vllm.NAME`. An entry without a value is not given, unless it is a setting.
-
-    Raises ConfigError, with path and line.
-    """
+    """Return the file's layer, with vLLM's flags as `vllm.NAME`, omitting empty ones. Raises ConfigError."""
     try:
         loader = _Loader(text)
         root = loader.get_single_node()
-        content = None if root is None else loader.construct_document(root)  # it puts what `<<` names into `root`
-    except Exception as error:  # tags raise what they like. Its whole message shows the line, which may have a key
+        content = None if root is None else loader.construct_document(root)  # also merges `<<` keys into `root`
+    except Exception as error:  # tags can raise any type. The full message quotes the line, which may contain a key
         mark, problem = getattr(error, "problem_mark", None), getattr(error, "problem", None)
         problem = problem and YAML_NAME_IN_ERROR.sub(r"\1: put quotes around a value that begins with * or !", problem)
-        raise ConfigError(f"{path}{f':{mark.line + 1}' if mark else ''}: {problem or 'this is no YAML'}") from None
+        raise ConfigError(f"{path}{f':{mark.line + 1}' if mark else ''}: {problem or 'invalid YAML'}") from None
     if root is None or content is None:
         return {}
     if not isinstance(content, dict) or not all(isinstance(key, str) for key in content):
-        raise ConfigError(f"{path}: expected names of flags with their values, such as `max-model-len: 8192`")
-    written = {key.value: (key.start_mark.line + 1, node) for key, node in root.value}
-    found = {}
+        raise ConfigError(f"{path}: expected a mapping of flag names to values, such as `max-model-len: 8192`")
+    nodes = {key.value: (key.start_mark.line + 1, node) for key, node in root.value}
+    layer = {}
     for key, value in content.items():
-        line, node = written[key]
-        at = f"{path}:{line}"
+        line, node = nodes[key]
+        origin = f"{path}:{line}"
         flag, dot, field = key.partition(".")
         name = flag.replace("-", "_").lower() + dot + field
         if name == VLLM_TABLE:
-            raise ConfigError(f"{at}: {key}: in YAML the flags of vLLM stand beside the settings, in no table")
+            raise ConfigError(f"{origin}: {key}: in YAML, vLLM's flags go at the top level, next to the settings")
         if name in known:
-            found[name] = SourcedValue(_to_setting_value(name, value, node), at, f"{at}: {key}")
+            layer[name] = SourcedValue(_to_setting_value(name, value, node), origin, f"{origin}: {key}")
         elif value not in (None, []):
-            found[to_vllm_key(name, at)] = SourcedValue(value, at, f"{at}: {key}")
-    return found
+            layer[to_vllm_key(name, origin)] = SourcedValue(value, origin, f"{origin}: {key}")
+    return layer
 
 
 def _to_setting_value(name: str, value: Any, node: yaml.Node) -> Any:
-    """As a command line would give it: YAML makes `false` of `off`, and 83 of the key 0123. One with commas is one."""
+    """Return the value as written, since YAML turns `off` into false and the key 0123 into 83. Commas split no key."""
     if value in (None, "", []):
         return ""
     if isinstance(value, list):
-        return [_scalar_text(name, *one) for one in zip(value, node.value, strict=True)]
+        return [_scalar_text(name, *item) for item in zip(value, node.value, strict=True)]
     return [_scalar_text(name, value, node)] if name == "api_key" else _scalar_text(name, value, node)
 
 

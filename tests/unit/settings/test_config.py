@@ -1,4 +1,4 @@
-"""Settings: flags over environment over file, and errors that name the setting."""
+"""Tests the settings' defaults, precedence and validation errors."""
 
 from __future__ import annotations
 
@@ -34,32 +34,32 @@ def test_defaults_serve_the_bundled_model() -> None:
     assert flags[flags.index("--dtype") + 1] == "float32"
 
 
-def test_a_model_of_ones_own_gets_none_of_the_bundled_flags() -> None:
+def test_custom_model_gets_no_bundled_flags() -> None:
     settings = load_settings({"model": "org/model", "engine_flags": ("--max-model-len", "64")})
     assert not settings.uses_bundled_model
     assert settings.vllm_flags == ("--model", "org/model", "--max-model-len", "64")
     assert settings.losses_to_survive == 1
 
 
-def test_flags_of_the_user_come_last_and_win() -> None:
+def test_user_flags_come_last() -> None:
     flags = load_settings({"engine_flags": ("--dtype", "bfloat16")}).vllm_flags
     assert flags[-2:] == ("--dtype", "bfloat16")
     assert flags.count("--dtype") == 2
 
 
 @pytest.mark.parametrize(("build", "device"), [("0.32.0", "cuda"), ("0.32.0+cu130", "cuda"), ("0.32.0+cpu", "cpu")])
-def test_ranks_compute_on_what_vllm_is_built_for(monkeypatch: pytest.MonkeyPatch, build: str, device: str) -> None:
+def test_default_device_follows_the_vllm_build(monkeypatch: pytest.MonkeyPatch, build: str, device: str) -> None:
     monkeypatch.setattr("elastic_daemon.settings.schema.version", {"vllm": build}.__getitem__)
     assert load_settings({}).device == device
     assert load_settings({"device": "CPU"}).device is Device.CPU
 
 
 @pytest.mark.parametrize(("ranks", "survive"), [(1, 0), (2, 1), (3, 2), (8, 2)])
-def test_no_more_losses_survived_than_ranks_can_be_lost(ranks: int, survive: int) -> None:
+def test_default_survive_losses_is_limited_by_rank_count(ranks: int, survive: int) -> None:
     assert load_settings({"data_parallel_size": ranks}).losses_to_survive == survive
 
 
-def test_given_losses_are_kept_as_given() -> None:
+def test_explicit_survive_losses_is_kept() -> None:
     assert load_settings({"data_parallel_size": 2, "survive_losses": 0}).losses_to_survive == 0
 
 
@@ -83,7 +83,7 @@ def test_precedence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ("survive_losses", -1),
     ],
 )
-def test_a_bad_flag_is_named_with_its_value(setting: str, value: object) -> None:
+def test_invalid_flag_is_reported_with_its_value(setting: str, value: object) -> None:
     with pytest.raises(ConfigError) as error:
         load_settings({setting: value})
     text = str(error.value)
@@ -92,25 +92,25 @@ def test_a_bad_flag_is_named_with_its_value(setting: str, value: object) -> None
     assert "\n" not in text
 
 
-def test_a_bad_variable_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_variable_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ELASTIC_PORT", "http")
     with pytest.raises(ConfigError, match=r"^ELASTIC_PORT: .*'http'"):
         load_settings({})
 
 
-def test_a_bad_value_in_the_file_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_file_value_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config_file(tmp_path, monkeypatch, "hold_timeout = 'long'\n")
     with pytest.raises(ConfigError, match=r"elastic\.toml:1: hold_timeout: .*'long'"):
         load_settings({})
 
 
-def test_an_unknown_setting_in_the_file_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_file_setting_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     config_file(tmp_path, monkeypatch, "holdtimeout = 3\n")
     with pytest.raises(ConfigError, match="holdtimeout"):
         load_settings({})
 
 
-def test_a_file_that_is_not_toml_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_toml_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = config_file(tmp_path, monkeypatch, "port = = 3\n")
     with pytest.raises(ConfigError) as error:
         load_settings({})
@@ -118,31 +118,31 @@ def test_a_file_that_is_not_toml_is_named(tmp_path: Path, monkeypatch: pytest.Mo
     assert "line 1" in str(error.value)
 
 
-def test_a_file_that_is_missing_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_file_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(CONFIG_ENV_VAR, str(tmp_path / "nowhere.toml"))
     with pytest.raises(ConfigError, match=r"nowhere\.toml"):
         load_settings({})
 
 
-def test_a_directory_in_place_of_the_file_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_directory_as_config_file_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(CONFIG_ENV_VAR, str(tmp_path))
     with pytest.raises(ConfigError, match=rf"^{tmp_path}: Is a directory"):
         load_settings({})
 
 
-def test_no_file_is_read_where_the_variable_is_empty(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_config_variable_reads_no_file(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(CONFIG_ENV_VAR, "")
     assert load_settings({}).port == 8000
 
 
-def test_settings_do_not_change(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_settings_are_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
     settings = load_settings({})
     with pytest.raises(ValueError, match="frozen"):
         settings.port = 1
 
 
 def test_runtime_directory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    assert default_runtime_dir().name.startswith("elastic-daemon-"), "one of this user's under the temporary one"
+    assert default_runtime_dir().name.startswith("elastic-daemon-"), "a per-user temporary directory"
     monkeypatch.setenv("XDG_RUNTIME_DIR", "/dev/null/of/another/host")
     assert default_runtime_dir().name.startswith("elastic-daemon-")
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
@@ -160,35 +160,33 @@ def test_keys_and_engine_flags_from_the_environment(monkeypatch: pytest.MonkeyPa
     assert load_settings({"api_key": ["three"]}).api_key == ("three",)
 
 
-def test_flags_of_a_watchdog_that_others_start_are_refused_and_not_lost(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_watchdog_flags_with_external_watchdog_are_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = config_file(tmp_path, monkeypatch, 'port = 1\nwatchdog_flags = "--mode observe"\n')
     with pytest.raises(ConfigError) as error:
         load_settings({"watchdog": "external"})
-    assert str(error.value).startswith(f"{path}:2: watchdog_flags: of no use with --watchdog external: ")
-    assert "WATCHDOG_FLAGS in watchdog.env" in str(error.value)
+    assert str(error.value).startswith(f"{path}:2: watchdog_flags: ")
+    assert "--watchdog external" in str(error.value) and "WATCHDOG_FLAGS in watchdog.env" in str(error.value)
     for mode in ("spawn", "off"):
         assert load_settings({"watchdog": mode}).watchdog_flags == ("--mode", "observe")
     path.write_text("watchdog = 'external'\n")
     assert load_settings({}).watchdog_flags == ()
 
 
-def test_levels_that_a_library_has_added_are_none_of_ours() -> None:
-    """Other processes of the daemon, which get the level, need not have loaded that library."""
+def test_log_levels_added_by_libraries_are_rejected() -> None:
+    """The daemon's other processes inherit the level, but may not have loaded that library."""
     logging.addLevelName(5, "TRACE")  # as uvicorn does
     with pytest.raises(ConfigError, match="--log-level: expected debug, info, warning"):
         load_settings({"log_level": "trace"})
     assert load_settings({"log_level": "WARN"}).log_level == "warn"
 
 
-def test_most_ranks_are_no_fewer_than_those_to_start_with() -> None:
+def test_max_ranks_below_data_parallel_size_is_rejected() -> None:
     assert load_settings({"max_ranks": 4}).max_ranks == 4
-    with pytest.raises(ConfigError, match=r"^--max-ranks: .*fewer than the 5 ranks"):
+    with pytest.raises(ConfigError, match=r"^--max-ranks: .*--data-parallel-size \(5\)"):
         load_settings({"data_parallel_size": 5, "max_ranks": 4})
 
 
-def test_the_admin_key_reaches_the_rules_and_no_text(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_admin_key_is_enforced_but_never_printed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ELASTIC_ADMIN_KEY", "top-secret")
     monkeypatch.setenv("ELASTIC_API_KEY", "less-secret")
     settings = load_settings({})
@@ -199,25 +197,25 @@ def test_the_admin_key_reaches_the_rules_and_no_text(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("key", ["", "two words", "ключ", "tab\t", 17])
-def test_a_bad_admin_key_is_not_shown(key: object) -> None:
+def test_invalid_admin_key_is_not_shown(key: object) -> None:
     with pytest.raises(ConfigError, match="--admin-key: ") as error:
         load_settings({"admin_key": key})
     assert not str(key) or str(key) not in str(error.value)
 
 
-def test_an_empty_admin_key_does_not_open_what_it_should_close(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_empty_admin_key_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("ELASTIC_ADMIN_KEY", "")
     with pytest.raises(ConfigError, match="ELASTIC_ADMIN_KEY: "):
         load_settings({})
 
 
-def test_an_api_key_cannot_be_the_admin_key_too() -> None:
-    with pytest.raises(ConfigError, match="must not be an API key") as error:
+def test_admin_key_must_differ_from_api_keys() -> None:
+    with pytest.raises(ConfigError, match=r"^--admin-key: .*API key") as error:
         load_settings({"admin_key": "the-same", "api_key": ["the-same"]})
     assert "the-same" not in str(error.value)
 
 
-def test_what_our_commands_send(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_admin_key_header(monkeypatch: pytest.MonkeyPatch) -> None:
     assert admin_key_header() == {}
     monkeypatch.setenv("ELASTIC_API_KEY", "one,two")
     assert admin_key_header() == {"Authorization": "Bearer one"}

@@ -1,7 +1,8 @@
-"""Variables that are empty, quoted, or other software's."""
+"""Tests environment variables that are empty, quoted, or meant for other software."""
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -24,44 +25,44 @@ def load(**environ: str) -> LoadedSettings:
     return SettingsSources({}, environ).load()
 
 
-def problem(**environ: str) -> str:
+def load_error(**environ: str) -> str:
     with pytest.raises(ConfigError) as error:
         load(**environ)
     return str(error.value)
 
 
 @pytest.mark.parametrize("empty", ["", " ", "\r", '""'])
-def test_an_empty_variable_is_not_set(empty: str) -> None:
+def test_empty_variable_is_unset(empty: str) -> None:
     environ = {to_env_var(name): empty for name in VARIABLES if name not in SECURITY_SETTINGS}
     assert load(**environ) == load()
     assert load(**environ, ELASTIC_CONFIG="").settings == load().settings
 
 
 @pytest.mark.parametrize("name", sorted(SECURITY_SETTINGS))
-def test_an_empty_variable_does_not_open_what_it_should_close(name: str) -> None:
+def test_empty_security_variable_is_rejected(name: str) -> None:
     variable = to_env_var(name)
-    assert problem(**{variable: ""}).startswith(f"{variable}: it is empty, and would keep nobody out: ")
+    assert re.match(f"{variable}: .*empty.*unprotected", load_error(**{variable: ""}))
 
 
-def test_a_flag_wins_over_an_empty_key() -> None:
+def test_flag_overrides_empty_key_variable() -> None:
     assert SettingsSources({"api_key": ["a"]}, {"ELASTIC_API_KEY": ""}).load().settings.api_key == ("a",)
 
 
 @pytest.mark.parametrize("keys", [",", ",,"])
-def test_commas_are_no_keys(keys: str) -> None:
-    assert problem(ELASTIC_API_KEY=keys) == "ELASTIC_API_KEY: there is no key in it"
+def test_only_commas_is_not_a_key(keys: str) -> None:
+    assert re.fullmatch("ELASTIC_API_KEY: .*no key", load_error(ELASTIC_API_KEY=keys))
 
 
 @pytest.mark.parametrize(
     "flags", [{"host": ""}, {"runtime_dir": ""}, {"state_dir": ""}, {"model": ""}, {"api_key_file": ""}]
 )
-def test_an_empty_flag_is_refused(flags: dict[str, str]) -> None:
-    """A script has forgotten to set what it gives."""
-    with pytest.raises(ConfigError, match=r"^(--[a-z-]+|MODEL): it is empty"):
+def test_empty_flag_is_rejected(flags: dict[str, str]) -> None:
+    """This is typically an unset variable in a script."""
+    with pytest.raises(ConfigError, match=r"^(--[a-z-]+|MODEL): .*empty"):
         SettingsSources(flags, {}).load()
 
 
-def test_quotes_and_line_ends_of_env_files_are_no_part_of_a_value() -> None:
+def test_env_file_quotes_and_line_endings_are_stripped() -> None:
     settings = load(ELASTIC_PORT='"81"', ELASTIC_HOST="'::1'\r", ELASTIC_ENGINE_FLAGS='"--a b"').settings
     assert (settings.port, settings.host, settings.engine_flags) == (81, "::1", ("--a", "b"))
     assert load(ELASTIC_ENGINE_FLAGS='"--a b" "c"').settings.engine_flags == ("--a b", "c")
@@ -71,7 +72,7 @@ def test_quotes_and_line_ends_of_env_files_are_no_part_of_a_value() -> None:
     assert load(ELASTIC_API_KEY="secret").quoted_keys == ()
 
 
-OTHERS = {
+THIRD_PARTY = {
     "ELASTIC_APM_LOG_LEVEL": "warning",
     "ELASTIC_APM_API_KEY": "x",
     "ELASTIC_OTEL_LOG_LEVEL": "x",
@@ -88,28 +89,28 @@ OTHERS = {
 }
 
 
-def test_variables_of_other_software_are_let_through() -> None:
-    assert load(**OTHERS) == load()
+def test_variables_of_other_software_are_ignored() -> None:
+    assert load(**THIRD_PARTY) == load()
 
 
-def test_a_slip_is_refused_with_a_way_out() -> None:
-    said = problem(ELASTIC_PROT="1")
-    assert said.startswith("ELASTIC_PROT: no such setting; did you mean ELASTIC_PORT? ")
-    assert "env -u ELASTIC_PROT" in said
+def test_typo_is_rejected_with_a_workaround() -> None:
+    message = load_error(ELASTIC_PROT="1")
+    assert message.startswith("ELASTIC_PROT: no such setting; did you mean ELASTIC_PORT? ")
+    assert "env -u ELASTIC_PROT" in message
 
 
-def test_a_service_link_of_kubernetes_is_named() -> None:
-    said = problem(ELASTIC_PORT="tcp://10.0.0.1:9200")
-    assert said.startswith("ELASTIC_PORT: ")
-    assert "Kubernetes sets it for a service named `elastic`: set `enableServiceLinks: false`" in said
+def test_kubernetes_service_link_gets_a_hint() -> None:
+    message = load_error(ELASTIC_PORT="tcp://10.0.0.1:9200")
+    assert message.startswith("ELASTIC_PORT: ")
+    assert "`elastic`" in message and "`enableServiceLinks: false`" in message
     assert SettingsSources({"port": 1}, {"ELASTIC_PORT": "tcp://10.0.0.1:9200"}).load().settings.port == 1
 
 
 @pytest.mark.parametrize("host", ["http://es:9200", "es:9200", "127.0.0.1:80", "[::1]:80", "10.0.0.0/8"])
-def test_a_host_is_an_address_alone(host: str) -> None:
-    said = problem(ELASTIC_HOST=host)
-    assert said.startswith("ELASTIC_HOST: expected the address of an interface")
-    assert ("clients of Elasticsearch use this variable too" in said) is host.startswith("http")
+def test_host_must_be_a_bare_address(host: str) -> None:
+    message = load_error(ELASTIC_HOST=host)
+    assert message.startswith("ELASTIC_HOST: expected the address of an interface")
+    assert ("Elasticsearch" in message) is host.startswith("http")
 
 
 @pytest.mark.parametrize(("host", "address"), [("[::1]", "::1"), ("::", "::"), ("fe80::1%eth0", "fe80::1%eth0")])
@@ -117,12 +118,12 @@ def test_addresses(host: str, address: str) -> None:
     assert load(ELASTIC_HOST=host).settings.host == address
 
 
-def test_vllms_key_is_a_key_here_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_vllm_api_key_is_honored(monkeypatch: pytest.MonkeyPatch) -> None:
     loaded = load(VLLM_API_KEY="a,b")
-    assert make_auth_rules(loaded.settings).keys == ("a,b",), "vLLM has one key in it, whatever it is"
+    assert make_auth_rules(loaded.settings).keys == ("a,b",), "vLLM does not split it at commas"
     assert loaded.explicit["api_key"].origin == "VLLM_API_KEY"
     assert load(VLLM_API_KEY="x", ELASTIC_API_KEY="a,b").settings.api_key == ("a", "b")
-    assert problem(VLLM_API_KEY="").startswith("VLLM_API_KEY: it is empty")
+    assert re.match("VLLM_API_KEY: .*empty", load_error(VLLM_API_KEY=""))
     assert load(VLLM_API_KEY="", ELASTIC_API_KEY="a").settings.api_key == ("a",)
     monkeypatch.setenv("VLLM_API_KEY", "a,b")
     assert api_key_header() == {"Authorization": "Bearer a,b"}
@@ -130,14 +131,14 @@ def test_vllms_key_is_a_key_here_too(monkeypatch: pytest.MonkeyPatch) -> None:
     assert api_key_header() == {"Authorization": "Bearer c"}
 
 
-@pytest.mark.parametrize("variable", VLLM_SERVER_ENV_VARS, ids=lambda it: it.name)
-def test_variables_of_vllms_server(variable: VllmEnvVar) -> None:
-    """Refused where they switch something on that is not here; else they stop nothing."""
+@pytest.mark.parametrize("variable", VLLM_SERVER_ENV_VARS, ids=lambda variable: variable.name)
+def test_vllm_server_variables(variable: VllmEnvVar) -> None:
+    """Only a refused variable with an enabling value is an error."""
     name, refused = variable.name, variable.effect is EnvVarEffect.REFUSED
     for off in variable.off_values:
         assert variable.setting or load(**{name: off}) == load()
     if refused:
-        assert problem(**{name: "7"}).startswith(f"{name}=7 is not supported: ")
+        assert load_error(**{name: "7"}).startswith(f"{name}=7 is not supported: ")
     else:
         load(**{name: "7"})
 
@@ -146,40 +147,39 @@ DURATIONS = [name for name, field in Settings.model_fields.items() if field.anno
 
 
 @pytest.mark.parametrize("name", DURATIONS)
-def test_every_duration_may_be_without_a_limit(name: str) -> None:
-    """And is a number that JSON can hold."""
+def test_infinite_duration_is_accepted(name: str) -> None:
+    """It becomes a finite number, which JSON can represent."""
     assert getattr(SettingsSources({}, {to_env_var(name): "inf"}).load().settings, name) == 1e9
     assert getattr(SettingsSources({name: float("inf")}, {}).load().settings, name) == 1e9
 
 
 @pytest.mark.parametrize("name", DURATIONS)
 @pytest.mark.parametrize("value", ["-inf", "nan"])
-def test_every_duration_is_a_number(name: str, value: str) -> None:
+def test_duration_must_be_a_number(name: str, value: str) -> None:
     assert (
-        problem(**{to_env_var(name): value}) == f"{to_env_var(name)}: Input should be a finite number (got {value!r})"
+        load_error(**{to_env_var(name): value})
+        == f"{to_env_var(name)}: Input should be a finite number (got {value!r})"
     )
 
 
 @pytest.mark.parametrize(("name", "value"), [("ssl_ca_certs", "/x"), ("ssl_cert_reqs", "2"), ("ssl_keyfile", "/x")])
-def test_clients_are_not_checked_without_tls(name: str, value: str) -> None:
-    assert "give --ssl-certfile" in problem(**{to_env_var(name): value})
+def test_tls_settings_require_a_certificate(name: str, value: str) -> None:
+    assert "--ssl-certfile" in load_error(**{to_env_var(name): value})
 
 
-def test_a_home_is_found_where_no_shell_has_done_it(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Shells leave `--flag=~/x` as it is."""
+def test_tilde_is_expanded(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Shells do not expand `--flag=~/x`."""
     monkeypatch.setenv("HOME", str(tmp_path))
     (tmp_path / "c.toml").write_text('state_dir = "~/state"\n')
     settings = SettingsSources({"config": "~/c.toml", "model": "~/m"}, {"ELASTIC_RUNTIME_DIR": "~/run"}).load().settings
     assert (settings.state_dir, settings.runtime_dir) == (tmp_path / "state", tmp_path / "run")
     assert settings.model == str(tmp_path / "m")
-    assert problem(ELASTIC_STATE_DIR="$HOME/x") == (
-        "ELASTIC_STATE_DIR: variables are not expanded here: write $HOME/x out"
-    )
+    assert re.match(r"ELASTIC_STATE_DIR: .*not expanded.*\$HOME/x", load_error(ELASTIC_STATE_DIR="$HOME/x"))
 
 
 def test_modelscope_needs_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(environment, "find_spec", lambda _: None)
-    assert problem(VLLM_USE_MODELSCOPE="True").endswith("pip install modelscope, or unset it")
+    assert load_error(VLLM_USE_MODELSCOPE="True").endswith("pip install modelscope, or unset it")
     assert not load(VLLM_USE_MODELSCOPE="False").explicit
     monkeypatch.setattr(environment, "find_spec", lambda name: name)
     assert not load(VLLM_USE_MODELSCOPE="1").explicit

@@ -1,4 +1,4 @@
-"""The table of refused flags. That vLLM knows them, and that its defaults pass, is checked in tests/contract."""
+"""Tests the table of unsupported flags. tests/contract checks that vLLM has them and that its defaults pass."""
 
 from __future__ import annotations
 
@@ -25,38 +25,38 @@ class Anything:
         return "<anything>"
 
 
-def ids(refusal: UnsupportedFlag) -> str:
-    return refusal.flag
+def ids(rule: UnsupportedFlag) -> str:
+    return rule.flag
 
 
 def test_each_flag_is_listed_once_and_with_a_reason() -> None:
-    flags = [refusal.flag for refusal in TABLE]
+    flags = [rule.flag for rule in TABLE]
     assert len(flags) == len(set(flags))
     assert not DAEMON_FLAGS & set(flags), "a flag is either read by the daemon or refused"
-    for refusal in TABLE:
-        assert refusal.reason and not refusal.reason.endswith("."), refusal.flag
-        assert refusal.option == "--" + refusal.flag.replace("_", "-")
+    for rule in TABLE:
+        assert rule.reason and not rule.reason.endswith("."), rule.flag
+        assert rule.option == "--" + rule.flag.replace("_", "-")
 
 
-@pytest.mark.parametrize("refusal", TABLE, ids=ids)
-def test_a_refusal_names_option_value_and_reason(refusal: UnsupportedFlag) -> None:
-    assert find_unsupported_flags({refusal.flag: Anything()}, "cpu") == [
-        f"{refusal.option} <anything> is not supported: {refusal.reason}"
+@pytest.mark.parametrize("rule", TABLE, ids=ids)
+def test_error_has_option_value_and_reason(rule: UnsupportedFlag) -> None:
+    assert find_unsupported_flags({rule.flag: Anything()}, "cpu") == [
+        f"{rule.option} <anything> is not supported: {rule.reason}"
     ]
 
 
-@pytest.mark.parametrize("refusal", TABLE, ids=ids)
-def test_allowed_values_pass(refusal: UnsupportedFlag) -> None:
-    assert refusal.allowed
-    for value in refusal.allowed:
-        assert find_unsupported_flags({refusal.flag: value}, "cpu") == []
+@pytest.mark.parametrize("rule", TABLE, ids=ids)
+def test_allowed_values_pass(rule: UnsupportedFlag) -> None:
+    assert rule.allowed
+    for value in rule.allowed:
+        assert find_unsupported_flags({rule.flag: value}, "cpu") == []
 
 
 @pytest.mark.parametrize("device", UNSUPPORTED_BY_DEVICE)
-def test_each_device_has_limits_and_reasons_of_its_own(device: str) -> None:
-    for refusal in UNSUPPORTED_BY_DEVICE[device]:
-        (text,) = find_unsupported_flags({refusal.flag: Anything()}, device)
-        assert text.endswith(refusal.reason)
+def test_device_specific_flags(device: str) -> None:
+    for rule in UNSUPPORTED_BY_DEVICE[device]:
+        (text,) = find_unsupported_flags({rule.flag: Anything()}, device)
+        assert text.endswith(rule.reason)
 
 
 @pytest.mark.parametrize("name", UNSUPPORTED_LOAD_FORMATS)
@@ -66,7 +66,7 @@ def test_load_formats(name: str) -> None:
     assert find_unsupported_flags({"load_format": "auto"}, "cuda") == []
 
 
-def test_all_problems_are_told_at_once_and_others_pass() -> None:
+def test_all_unsupported_flags_are_reported_together() -> None:
     values: dict[str, Any] = {
         "pipeline_parallel_size": 2,
         "tensor_parallel_size": 2,
@@ -74,11 +74,11 @@ def test_all_problems_are_told_at_once_and_others_pass() -> None:
         "max_model_len": 1024,
         "dtype": "float32",
     }
-    found = find_unsupported_flags(values, "cuda")
-    assert [text.split()[0] for text in found] == ["--pipeline-parallel-size", "--headless"]
+    errors = find_unsupported_flags(values, "cuda")
+    assert [text.split()[0] for text in errors] == ["--pipeline-parallel-size", "--headless"]
 
 
-def test_a_flag_that_was_not_parsed_is_not_refused() -> None:
+def test_absent_flags_pass() -> None:
     assert find_unsupported_flags({}, "cpu") == []
 
 
@@ -86,19 +86,19 @@ def test_a_flag_that_was_not_parsed_is_not_refused() -> None:
     ("flag", "value"),
     [("tensor_parallel_size", True), ("data_parallel_rank", 1), ("enable_sleep_mode", True), ("middleware", ["x.y"])],
 )
-def test_values_a_person_would_give(flag: str, value: Any) -> None:
+def test_typical_values(flag: str, value: Any) -> None:
     if value is True and flag == "tensor_parallel_size":
-        assert find_unsupported_flags({flag: value}, "cuda") == []  # True == 1, and both mean one
+        assert find_unsupported_flags({flag: value}, "cuda") == []  # this flag is not in the table
     else:
         assert len(find_unsupported_flags({flag: value}, "cpu")) == 1
 
 
-def test_gpus_are_not_chosen_by_device_ids():
+def test_device_ids_are_rejected():
     assert (
         find_unsupported_flags({"device_ids": [0]}, "cuda")
         == find_unsupported_flags({"device_ids": None}, "cuda")
         == []
     )
-    (refusal,) = find_unsupported_flags({"device_ids": [2, 3]}, "cuda")
-    assert refusal.startswith("--device-ids [2, 3] is not supported")
-    assert "CUDA_VISIBLE_DEVICES" in refusal
+    (error,) = find_unsupported_flags({"device_ids": [2, 3]}, "cuda")
+    assert error.startswith("--device-ids [2, 3] is not supported")
+    assert "CUDA_VISIBLE_DEVICES" in error

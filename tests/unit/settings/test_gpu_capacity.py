@@ -1,4 +1,4 @@
-"""How many ranks a daemon has on GPUs if nobody gives a number."""
+"""Tests the default number of ranks on GPUs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from elastic_daemon.settings import sources
 from elastic_daemon.settings.sources import SettingsSources, count_visible_gpus, max_local_ranks
 
-EIGHT = [*(f"nvidia{number}" for number in range(8)), "nvidiactl", "nvidia-uvm", "null"]
+DEVICE_FILES = [*(f"nvidia{number}" for number in range(8)), "nvidiactl", "nvidia-uvm", "null"]
 
 
 @pytest.mark.parametrize(
@@ -25,8 +25,8 @@ EIGHT = [*(f"nvidia{number}" for number in range(8)), "nvidiactl", "nvidia-uvm",
         ("0,-1,1", 1),
     ],
 )
-def test_gpus_are_counted_by_their_devices(visible: str | None, gpus: int) -> None:
-    assert count_visible_gpus(EIGHT, visible) == gpus
+def test_gpus_are_counted_from_device_files(visible: str | None, gpus: int) -> None:
+    assert count_visible_gpus(DEVICE_FILES, visible) == gpus
 
 
 @pytest.mark.parametrize(
@@ -37,20 +37,20 @@ def test_gpus_are_counted_by_their_devices(visible: str | None, gpus: int) -> No
         (("--tensor-parallel-size", "8"), 1, 1),
         (("--tensor_parallel_size=4",), 1, 2),
         (("-tp", "8", "--tensor-parallel", "4"), 1, 2),
-        (("-tp", "16"), 1, 1),  # vLLM says that there are too few
+        (("-tp", "16"), 1, 1),  # vLLM reports the lack of GPUs
         (("-tp", "many"), 1, 8),
         (("-tp",), 1, 8),
     ],
 )
-def test_ranks_of_several_gpus_are_fewer(
+def test_tensor_parallelism_reduces_capacity(
     flags: tuple[str, ...], ranks_per_gpu: int, ranks: int, tmp_path: Path
 ) -> None:
-    for name in EIGHT:
+    for name in DEVICE_FILES:
         (tmp_path / name).touch()
     assert max_local_ranks(flags, ranks_per_gpu, {}, tmp_path) == ranks
 
 
-def test_without_devices_there_is_no_telling(tmp_path: Path) -> None:
+def test_capacity_is_unknown_without_device_files(tmp_path: Path) -> None:
     assert max_local_ranks((), 1, {}, tmp_path) is None
     assert max_local_ranks((), 1, {}, tmp_path / "nowhere") is None
 
@@ -64,10 +64,10 @@ def test_without_devices_there_is_no_telling(tmp_path: Path) -> None:
         ({"device": "cpu", "engine_flags": ("-tp", "8")}, 4),
     ],
 )
-def test_the_default_is_no_more_than_there_is_room_for(
+def test_default_size_is_limited_by_capacity(
     flags: dict[str, object], ranks: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sources, "count_visible_gpus", lambda nodes, visible: 8)
+    monkeypatch.setattr(sources, "count_visible_gpus", lambda device_files, visible: 8)
     settings = SettingsSources({"model": "org/model", **flags}, {}).load().settings
     assert settings.data_parallel_size == ranks
     assert settings.losses_to_survive == min(1, ranks - 1)

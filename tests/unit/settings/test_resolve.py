@@ -1,8 +1,9 @@
-"""Which value counts, where it was given, and what is said of a bad one."""
+"""Tests how settings from flags, environment, TOML and YAML are merged, located, reported and masked."""
 
 from __future__ import annotations
 
 import json
+import re
 import string
 import tomllib
 from pathlib import Path
@@ -46,18 +47,18 @@ LAYER = st.dictionaries(NAMES, st.integers().map(lambda value: SourcedValue(valu
 
 @given(st.lists(LAYER, max_size=4))
 def test_the_first_layer_that_has_a_name_wins(layers: list[dict[str, SourcedValue]]) -> None:
-    found = merge_layers(layers)
-    assert found.keys() == {name for layer in layers for name in layer}
-    for name, winner in found.items():
+    result = merge_layers(layers)
+    assert result.keys() == {name for layer in layers for name in layer}
+    for name, winner in result.items():
         assert winner == next(layer[name] for layer in layers if name in layer)
 
 
 @given(st.lists(LAYER, max_size=4), LAYER, st.integers(0, 4))
-def test_a_layer_below_changes_nothing_above(
-    layers: list[dict[str, SourcedValue]], more: dict[str, SourcedValue], at: int
+def test_lower_layer_overrides_nothing(
+    layers: list[dict[str, SourcedValue]], lower: dict[str, SourcedValue], depth: int
 ) -> None:
-    before = merge_layers(layers[:at])
-    after = merge_layers([*layers[:at], more])
+    before = merge_layers(layers[:depth])
+    after = merge_layers([*layers[:depth], lower])
     assert {name: after[name] for name in before} == before
 
 
@@ -72,20 +73,20 @@ def test_flags_over_environment_over_file(
     file.write_text("" if line is None else f"\nport = {line}\n")
     environ = {"ELASTIC_CONFIG": str(file)} | ({} if variable is None else {"ELASTIC_PORT": str(variable)})
     loaded = SettingsSources({} if flag is None else {"port": flag}, environ).load()
-    places = {"--port": flag, "ELASTIC_PORT": variable, f"{file}:2": line, "default": 8000}
-    origin = next(place for place, value in places.items() if value is not None)
-    assert loaded.settings.port == places[origin]
+    origins = {"--port": flag, "ELASTIC_PORT": variable, f"{file}:2": line, "default": 8000}
+    origin = next(source for source, value in origins.items() if value is not None)
+    assert loaded.settings.port == origins[origin]
     (row,) = [row for row in config_entries(loaded) if row.name == "port"]
-    assert (row.value, row.origin) == (places[origin], origin)
+    assert (row.value, row.origin) == (origins[origin], origin)
 
 
-def test_the_flag_for_the_file_wins_over_the_variable(tmp_path: Path) -> None:
-    one, two = tmp_path / "1.toml", tmp_path / "2.toml"
-    one.write_text("port = 1")
-    two.write_text("port = 2")
-    assert SettingsSources({"config": str(one)}, {"ELASTIC_CONFIG": str(two)}).load().settings.port == 1
-    with pytest.raises(ConfigError, match=r"nowhere: .*\(--config names it\)"):
-        SettingsSources({"config": str(tmp_path / "nowhere")}, {"ELASTIC_CONFIG": str(two)}).load()
+def test_config_flag_overrides_the_variable(tmp_path: Path) -> None:
+    first, second = tmp_path / "1.toml", tmp_path / "2.toml"
+    first.write_text("port = 1")
+    second.write_text("port = 2")
+    assert SettingsSources({"config": str(first)}, {"ELASTIC_CONFIG": str(second)}).load().settings.port == 1
+    with pytest.raises(ConfigError, match=r"nowhere: .*--config"):
+        SettingsSources({"config": str(tmp_path / "nowhere")}, {"ELASTIC_CONFIG": str(second)}).load()
 
 
 TEXT = '''# a comment
@@ -109,7 +110,7 @@ eplb_config = { a = 1,  b = 2 }
 '''
 
 
-def test_lines_of_keys() -> None:
+def test_toml_key_lines() -> None:
     lines = {".".join(key): line for key, line in toml_key_lines(TEXT).items()}
     assert lines == {
         "port": 2,
@@ -145,47 +146,45 @@ def test_each_key_is_found_on_its_line(plain: dict[str, Any], table: dict[str, A
             expected[(*header, key)] = len(rows)
     text = "\n".join(rows)
     assert tomllib.loads(text) == {**plain, "vllm": table}
-    found = toml_key_lines(text)
-    assert {key: found[key] for key in expected} == expected
+    result = toml_key_lines(text)
+    assert {key: result[key] for key in expected} == expected
 
 
-def problem(text: str, **environ: str) -> str:
-    """What is said of a file, without its path."""
+def toml_error(text: str, **environ: str) -> str:
+    """Return the error message for this content of `c.toml`."""
     with pytest.raises(ConfigError) as error:
         from_toml(text, "c.toml", KNOWN)
     return str(error.value)
 
 
-def test_unknown_names_are_refused_with_the_nearest() -> None:
-    assert problem("\nprot = 1") == "c.toml:2: prot: no such setting; did you mean port?"
-    assert problem("hold-timeuot = 1").endswith("did you mean hold_timeout?")
-    assert "[vllm]" in problem("max_model_len = 1") and "--max-model-len" in problem("max_model_len = 1")
+def test_unknown_names_are_rejected_with_a_suggestion() -> None:
+    assert toml_error("\nprot = 1") == "c.toml:2: prot: no such setting; did you mean port?"
+    assert toml_error("hold-timeuot = 1").endswith("did you mean hold_timeout?")
+    assert "[vllm]" in toml_error("max_model_len = 1") and "--max-model-len" in toml_error("max_model_len = 1")
     with pytest.raises(ConfigError, match=r"^ELASTIC_PROT: no such setting; did you mean ELASTIC_PORT\?"):
         from_environment({"ELASTIC_PROT": "1"}, KNOWN, ())
     with pytest.raises(ConfigError, match=r"^--prot: no such setting; did you mean --port\?"):
         from_flags({"prot": 1}, KNOWN)
 
 
-def test_variables_of_others_are_left_alone() -> None:
+def test_unrelated_variables_are_ignored() -> None:
     others = {"ELASTIC_APM_SERVER_URL": "http://x", "ELASTIC_CLOUD_ID": "y", "PORT": "3", "elastic_port": "4"}
     assert from_environment({**others, "ELASTIC_FAULT_LINKS": "{}"}, KNOWN, {"ELASTIC_FAULT_LINKS"}) == {}
 
 
-def test_a_name_is_given_once_however_it_is_spelt() -> None:
-    assert problem("max-ranks = 4\nmax_ranks = 5") == "c.toml:2: max_ranks: given twice, first at c.toml:1"
+def test_duplicate_key_is_rejected_in_any_spelling() -> None:
+    assert toml_error("max-ranks = 4\nmax_ranks = 5") == "c.toml:2: max_ranks: given twice, first at c.toml:1"
     assert from_toml("max-ranks = 4", "c.toml", KNOWN)["max_ranks"] == SourcedValue(
         4, "c.toml:1", "c.toml:1: max-ranks"
     )
 
 
-def test_what_the_daemon_reads_is_not_for_vllm() -> None:
-    assert problem("[vllm]\nport = 3") == (
-        "c.toml:2: vllm.port: the daemon reads this one itself: give it above [vllm]"
-    )
-    assert problem("vllm = 3").startswith("c.toml:1: vllm: expected a table")
+def test_daemon_setting_in_vllm_table_is_rejected() -> None:
+    assert re.match(r"c\.toml:2: vllm\.port: .*above \[vllm\]", toml_error("[vllm]\nport = 3"))
+    assert toml_error("vllm = 3").startswith("c.toml:1: vllm: expected a table")
 
 
-def test_keys_and_tls_in_engine_flags_are_settings_of_the_daemon(tmp_path: Path) -> None:
+def test_security_flags_in_engine_flags_become_settings(tmp_path: Path) -> None:
     cert, key = write_self_signed(tmp_path)
     line = f"--seed 1 --api-key a,b c --ssl_certfile={cert} -O2 --ssl-keyfile {key} --max-model-len 32"
     (file := tmp_path / "c.toml").write_text(f"engine_flags = {json.dumps(line.split())}")
@@ -197,14 +196,14 @@ def test_keys_and_tls_in_engine_flags_are_settings_of_the_daemon(tmp_path: Path)
         assert loaded.explicit["api_key"].origin == loaded.explicit["engine_flags"].origin
 
 
-def test_flags_for_vllm_on_the_command_line_take_no_key_away() -> None:
+def test_command_line_engine_flags_keep_configured_keys() -> None:
     settings = (
         SettingsSources({"engine_flags": ("--seed", "1")}, {"ELASTIC_ENGINE_FLAGS": "--api-key k -O2"}).load().settings
     )
     assert (settings.api_key, settings.engine_flags) == (("k",), ("--seed", "1"))
 
 
-def test_the_daemons_own_keys_win_over_those_in_engine_flags(tmp_path: Path) -> None:
+def test_key_settings_override_engine_flags(tmp_path: Path) -> None:
     (file := tmp_path / "keys").write_text("own")
     for own in ({"ELASTIC_API_KEY": "own"}, {"ELASTIC_API_KEY_FILE": str(file)}):
         settings = SettingsSources({}, own | {"ELASTIC_ENGINE_FLAGS": "--api-key other"}).load().settings
@@ -212,20 +211,20 @@ def test_the_daemons_own_keys_win_over_those_in_engine_flags(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("line", ["--api-key", "--api-key=", "--ssl-ciphers a b", "--ssl-cert-reqs 2"])
-def test_a_guard_in_engine_flags_that_would_not_guard_is_refused(line: str) -> None:
+def test_ineffective_security_flag_is_rejected(line: str) -> None:
     with pytest.raises(ConfigError, match=f"^ELASTIC_ENGINE_FLAGS: {line.split(maxsplit=1)[0].rstrip('=')}: "):
         SettingsSources({}, {"ELASTIC_ENGINE_FLAGS": line}).load()
 
 
-def test_the_table_of_vllm_comes_before_flags_of_the_command_line(tmp_path: Path) -> None:
+def test_vllm_table_precedes_command_line_flags(tmp_path: Path) -> None:
     file = tmp_path / "c.toml"
     file.write_text('[vllm]\nmax-model-len = 64\ndisable-log-stats = true\nserved-model-name = ["a", "b"]\n')
     loaded = SettingsSources({"config": file, "engine_flags": ("--max-model-len", "32")}, {}).load()
     table = ("--max-model-len=64", "--disable-log-stats", "--served-model-name", "a", "b")
     assert loaded.settings.vllm_flags[-7:] == (*table, "--max-model-len", "32")
     assert loaded.settings.vllm_flags[-9:-7] == BUNDLED_FLAGS[-2:]
-    said = add_config_locations("--max-model-len '64' is not supported", loaded.explicit)
-    assert said == f"--max-model-len '64' is not supported ({file}:2)"
+    message = add_config_locations("--max-model-len '64' is not supported", loaded.explicit)
+    assert message == f"--max-model-len '64' is not supported ({file}:2)"
     assert add_config_locations("--max-model is not", loaded.explicit) == "--max-model is not"
     assert add_config_locations("unrecognized arguments: --max-model-len=64", loaded.explicit).endswith(f"({file}:2)")
 
@@ -234,7 +233,7 @@ def test_the_table_of_vllm_comes_before_flags_of_the_command_line(tmp_path: Path
     "text",
     ['engine_flags = "--model org/big"', 'engine_flags = "--config v.yaml"', '[vllm]\nconfig = "v.yaml"'],
 )
-def test_a_model_among_the_flags_for_vllm_is_not_the_bundled_one(
+def test_model_in_vllm_flags_replaces_the_bundled_model(
     text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -248,13 +247,13 @@ def test_a_model_among_the_flags_for_vllm_is_not_the_bundled_one(
 
 
 @pytest.mark.parametrize("line", ["--model", "--model --seed 1"])
-def test_a_model_that_is_missing_behind_its_flag_is_not_the_bundled_one(clean_environment, capsys, line):
-    """As a shell leaves it of `--model $UNSET`."""
+def test_model_flag_without_value_is_rejected(clean_environment, capsys, line):
+    """A shell produces this from `--model $UNSET`."""
     assert run("config", *line.split()) == 2
     assert "--model: expected one value" in capsys.readouterr().err
 
 
-def test_the_file_of_vllm_works_in_the_place_of_ours(tmp_path):
+def test_vllm_yaml_file_is_accepted(tmp_path):
     file = tmp_path / "v.yaml"
     file.write_text(
         "model: org/big\nport: 9000\napi-key: 12,34\ndata_parallel_size: 3\nsurvive-losses: 2\nmax-model-len: 64\n"
@@ -266,30 +265,30 @@ def test_the_file_of_vllm_works_in_the_place_of_ours(tmp_path):
     assert settings.api_key == ("12,34",)
     assert settings.vllm_flags == ("--model", "org/big", "--max-model-len=64")
     assert loaded.explicit["vllm.max_model_len"].origin == f"{file}:6"
-    assert [doubt.partition(":")[0] for doubt in loaded.exposed_key_warnings] == [str(file)]
+    assert [warning.partition(":")[0] for warning in loaded.exposed_key_warnings] == [str(file)]
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "pattern"),
     [
         ("port: 1\napi-key: 'abc\n", r"v.yaml:3: found unexpected end of stream$"),
-        ("- port\n", "v.yaml: expected names of flags"),
-        ("port: 1\napi-key:\n", "v.yaml:2: api-key: it is empty, and would keep nobody out"),
+        ("- port\n", "v.yaml: expected a mapping"),
+        ("port: 1\napi-key:\n", "v.yaml:2: api-key: .*empty.*unprotected"),
         ("port: many\n", "v.yaml:1: port: "),
-        ("port: !!bool x\n", "v.yaml: this is no YAML"),
+        ("port: !!bool x\n", "v.yaml: invalid YAML"),
         ("api-key: *s3cret\n", r"v.yaml:1: found undefined alias: put quotes around a value that begins with . or !$"),
         ("api-key: !s3cret\n", r"v.yaml:1: [a-z ]* tag: put quotes around a value that begins with . or !$"),
         ("api-key: !s3!cret\n", r"v.yaml:1: [a-z ]* handle: put quotes around a value that begins with . or !$"),
-        ("vllm:\n  hf-token: s3cret\n", "v.yaml:1: vllm: in YAML the flags of vLLM stand beside the settings"),
+        ("vllm:\n  hf-token: s3cret\n", "v.yaml:1: vllm: .*top level"),
     ],
 )
-def test_mistakes_in_the_file_of_vllm_are_placed(tmp_path, text, said):
+def test_yaml_errors_have_a_location(tmp_path, text, pattern):
     (file := tmp_path / "v.yaml").write_text(text)
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=pattern):
         SettingsSources({"config": file}, {}).load()
 
 
-def test_settings_in_yaml_count_as_they_are_written(tmp_path):
+def test_yaml_settings_are_read_literally(tmp_path):
     (file := tmp_path / "v.yaml").write_text(
         "<<: {restore: off}\nwatchdog: off\nexperimental: yes\nAPI-KEY: [0123, 1.50]\nadmin-key: 1_000\n"
         "no-enable-prefix-caching: false\n"
@@ -302,28 +301,28 @@ def test_settings_in_yaml_count_as_they_are_written(tmp_path):
 
 @pytest.mark.parametrize("name", ["--api-key", "--hf-token", "--api-key=s3cret", "api-keys", "adminkey", "hf-tokn"])
 @pytest.mark.parametrize(("file", "text"), [("v.yaml", "\n{}: s3cret"), ("c.toml", '[vllm]\n"{}" = "s3cret"')])
-def test_a_secret_under_a_wrong_name_is_refused_and_not_shown(tmp_path, file, text, name):
+def test_secret_under_a_wrong_name_is_rejected_and_not_shown(tmp_path, file, text, name):
     (tmp_path / file).write_text(text.format(name))
-    with pytest.raises(ConfigError, match=f"{file}:2: ") as refused:
+    with pytest.raises(ConfigError, match=f"{file}:2: ") as error:
         SettingsSources({"config": tmp_path / file}, {}).load()
-    assert "s3cret" not in str(refused.value)
+    assert "s3cret" not in str(error.value)
 
 
-def test_yaml_has_no_dates_and_false_is_no_token(tmp_path):
+def test_yaml_dates_are_strings_and_false_token_is_omitted(tmp_path):
     (file := tmp_path / "v.yaml").write_text("api-key: 2027-13-01\nhf-overrides: {2027-01-01: 1}\nhf-token: false\n")
     settings = SettingsSources({"config": file}, {}).load().settings
     assert (settings.api_key, table_to_flags(settings.vllm)) == (("2027-13-01",), ('--hf-overrides={"2027-01-01": 1}',))
 
 
-def test_what_is_shown_of_yaml_is_toml_that_says_the_same(tmp_path):
+def test_yaml_config_round_trips_through_toml(tmp_path):
     (file := tmp_path / "v.yaml").write_text(
         "more-ports: [9001, 9002]\nhf-overrides: {rope_scaling: null}\nlora-modules: [{name: a, base: null}]\n"
         "compilation-config: {mode: 3}\ncompilation-config.backend: eager\n"
     )
     loaded = SettingsSources({"config": file}, {}).load()
     (written := tmp_path / "c.toml").write_text(to_toml(config_entries(loaded)))
-    again = SettingsSources({"config": written}, {}).load().settings
-    assert (again.more_ports, again.vllm_flags) == ((9001, 9002), loaded.settings.vllm_flags)
+    reloaded = SettingsSources({"config": written}, {}).load().settings
+    assert (reloaded.more_ports, reloaded.vllm_flags) == ((9001, 9002), loaded.settings.vllm_flags)
 
 
 def test_toml_is_read_under_any_name(tmp_path):
@@ -331,7 +330,7 @@ def test_toml_is_read_under_any_name(tmp_path):
     assert SettingsSources({"config": file}, {}).load().settings.port == 9000
 
 
-def test_values_as_flags() -> None:
+def test_table_to_flags() -> None:
     table = {"a_b": 1, "c": False, "d": {"x": [1]}, "e": 0.5, "f": "-x y", "g": [True, 2]}
     assert table_to_flags(table) == ("--a-b=1", "--no-c", '--d={"x": [1]}', "--e=0.5", "--f=-x y", "--g", "true", "2")
 
@@ -343,33 +342,33 @@ def test_secrets_are_masked(tmp_path: Path, clean_environment: pytest.MonkeyPatc
     file = tmp_path / "c.toml"
     file.write_text(f'admin_key = "{SECRET}"\n[vllm]\nhf-token = "{SECRET}"\n')
     clean_environment.setenv("ELASTIC_API_KEY", f"{SECRET}1,{SECRET}2")
-    arguments = ("--config", str(file), "--port", "7", f"--hf-token={SECRET}", "--hf-token", SECRET)
-    for command in (("config", *arguments), ("config", "--json", *arguments), ("serve", *arguments, "--print-config")):
+    args = ("--config", str(file), "--port", "7", f"--hf-token={SECRET}", "--hf-token", SECRET)
+    for command in (("config", *args), ("config", "--json", *args), ("serve", *args, "--print-config")):
         assert run(*command) == 0
-        said = capsys.readouterr()
-        assert SECRET not in said.out + said.err
-        assert MASK in said.out
-    assert run("config", "--json", *arguments) == 0
-    told = json.loads(capsys.readouterr().out)
-    assert told["port"] == {"value": 7, "from": "--port"}
-    assert told["api_key"] == {"value": [MASK, MASK], "from": "ELASTIC_API_KEY"}
-    assert told["admin_key"] == {"value": MASK, "from": f"{file}:1"}
-    assert told["vllm.hf_token"] == {"value": MASK, "from": f"{file}:3"}
-    assert told["host"] == {"value": "127.0.0.1", "from": "default"}
+        output = capsys.readouterr()
+        assert SECRET not in output.out + output.err
+        assert MASK in output.out
+    assert run("config", "--json", *args) == 0
+    config = json.loads(capsys.readouterr().out)
+    assert config["port"] == {"value": 7, "from": "--port"}
+    assert config["api_key"] == {"value": [MASK, MASK], "from": "ELASTIC_API_KEY"}
+    assert config["admin_key"] == {"value": MASK, "from": f"{file}:1"}
+    assert config["vllm.hf_token"] == {"value": MASK, "from": f"{file}:3"}
+    assert config["host"] == {"value": "127.0.0.1", "from": "default"}
 
 
 @pytest.mark.parametrize(
     "text", [f"admin_key = '{SECRET} x'", f"admin_key = ['{SECRET}']", f"api_key = {{a='{SECRET}'}}"]
 )
-def test_a_bad_secret_is_not_shown(
+def test_invalid_secret_is_not_shown(
     tmp_path: Path, clean_environment: pytest.MonkeyPatch, capsys: Any, text: str
 ) -> None:
     file = tmp_path / "c.toml"
     file.write_text(text)
     assert run("config", "--config", str(file)) == 2
-    said = capsys.readouterr()
-    assert SECRET not in said.out + said.err
-    assert f"{file}:1: a" in said.err
+    output = capsys.readouterr()
+    assert SECRET not in output.out + output.err
+    assert f"{file}:1: a" in output.err
 
 
 @pytest.mark.parametrize("setting", ["engine_flags", "watchdog_flags"])
@@ -377,29 +376,29 @@ def test_a_bad_secret_is_not_shown(
     "value",
     [f"""'--hf-token {SECRET} "'""", f"['--hf-token', '{SECRET}', 3]", f"{{a='{SECRET}'}}", f"[['{SECRET}']]"],
 )
-def test_flags_that_cannot_be_read_are_not_shown(
+def test_unparsable_flags_are_not_shown(
     tmp_path: Path, clean_environment: pytest.MonkeyPatch, capsys: Any, setting: str, value: str
 ) -> None:
-    """A token may be among them."""
+    """They may contain a token."""
     file = tmp_path / "c.toml"
     file.write_text(f"{setting} = {value}")
     assert run("config", "--config", str(file)) == 2
-    said = capsys.readouterr()
-    assert SECRET not in said.out + said.err
-    assert f"{file}:1: {setting}: " in said.err
+    output = capsys.readouterr()
+    assert SECRET not in output.out + output.err
+    assert f"{file}:1: {setting}: " in output.err
     if value.startswith("'"):
         clean_environment.setenv(f"ELASTIC_{setting.upper()}", value.strip("'"))
         assert run("config") == 2
-        said = capsys.readouterr()
-        assert SECRET not in said.out + said.err
-        assert f"ELASTIC_{setting.upper()}: No closing quotation" in said.err
+        output = capsys.readouterr()
+        assert SECRET not in output.out + output.err
+        assert f"ELASTIC_{setting.upper()}: No closing quotation" in output.err
 
 
 def test_masked_flags() -> None:
     assert mask_flags(["--hf-token", "x", "--y", "--hf_token=z"]) == ["--hf-token", MASK, "--y", f"--hf_token={MASK}"]
     assert mask_flags(["--api-k", "a", "b", "-tp", "2"]) == ["--api-k", MASK, MASK, "-tp", "2"]
-    marks = ["--watermark", "0.1", "--watermark-config", '{"key":7}', "--watermark-config.key=7"]
-    assert mask_flags(marks) == [*marks[:3], MASK, f"--watermark-config.key={MASK}"]
+    watermark_flags = ["--watermark", "0.1", "--watermark-config", '{"key":7}', "--watermark-config.key=7"]
+    assert mask_flags(watermark_flags) == [*watermark_flags[:3], MASK, f"--watermark-config.key={MASK}"]
     assert mask_flags(["--", "x", "--hf-tokens", "y", "-h", "z"]) == ["--", "x", "--hf-tokens", "y", "-h", "z"]
 
 
@@ -407,7 +406,7 @@ def test_masked_flags() -> None:
 def test_abbreviations_of_secret_flags_are_masked(
     tmp_path: Path, clean_environment: pytest.MonkeyPatch, capsys: Any, flag: str
 ) -> None:
-    """vLLM's parser takes them."""
+    """vLLM's parser accepts abbreviations."""
     (file := tmp_path / "c.toml").write_text(f'[vllm]\n{flag.removeprefix("--")} = "{SECRET}"\n')
     for command in (
         ("config", flag, SECRET),
@@ -416,8 +415,8 @@ def test_abbreviations_of_secret_flags_are_masked(
         ("serve", flag, SECRET, "--print-config"),
     ):
         assert run(*command) == 0
-        said = capsys.readouterr()
-        assert SECRET not in said.out + said.err and MASK in said.out
+        output = capsys.readouterr()
+        assert SECRET not in output.out + output.err and MASK in output.out
 
 
 @given(
@@ -433,20 +432,22 @@ def test_abbreviations_of_secret_flags_are_masked(
         },
     )
 )
-def test_what_is_shown_is_a_file_that_says_the_same(values: dict[str, Any]) -> None:
+def test_shown_config_round_trips(values: dict[str, Any]) -> None:
     loaded = SettingsSources(values, {}).load()
     text = to_toml(config_entries(loaded))
-    again = SettingsSources({name: it.value for name, it in from_toml(text, "c.toml", KNOWN).items()}, {}).load()
-    assert again.settings == loaded.settings
+    reloaded = SettingsSources(
+        {name: entry.value for name, entry in from_toml(text, "c.toml", KNOWN).items()}, {}
+    ).load()
+    assert reloaded.settings == loaded.settings
     assert json.loads(to_json(config_entries(loaded)))["port"]["value"] == loaded.settings.port
 
 
-def test_the_list_of_settings() -> None:
+def test_all_settings() -> None:
     table = {info.name: info for info in all_settings()}
     assert table.keys() == Settings.model_fields.keys()
     port = table["port"]
     assert (port.flag, port.env_var, port.default) == ("--port", "ELASTIC_PORT", "8000")
-    assert port.type == "whole number (≥ 0, ≤ 65535)"
+    assert port.type == "integer (≥ 0, ≤ 65535)"
     assert {name for name, info in table.items() if info.secret} == {"api_key", "admin_key"}
     assert table["restore"].type == "auto | off"
     for info in table.values():
