@@ -1,4 +1,4 @@
-"""How large a model is, from its directory: for `elastic-daemon plan`, and to tell what does not fit a GPU."""
+"""Model sizes and checkpoint file metadata, read without importing vLLM, for `elastic-daemon plan` and fit checks."""
 
 from elastic_daemon.model_size.config_fields import moe_layers
 from elastic_daemon.model_size.estimate import ModelSize, read_model_size

@@ -1,4 +1,4 @@
-"""Each family has words of its own for its sizes in config.json. Pure."""
+"""Normalizes the size fields of config.json, which each model family names differently."""
 
 from __future__ import annotations
 
@@ -6,10 +6,13 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 THINKER: Final = "thinker"
-"""The part that writes, of a model that also speaks. vLLM serves nothing else of it."""
+"""The text-generating part of a model that also generates speech. vLLM serves only this part."""
 
 NESTED_CONFIG_KEYS: Final = (f"{THINKER}_config", "text_config", "llm_config", "language_config")
-"""Where models that also see or hear keep the sizes of the one for text."""
+"""The keys under which multimodal models nest the text model's configuration."""
+
+NUM_EXPERTS_KEYS: Final = ("num_experts", "n_routed_experts", "num_local_experts")
+"""Names for the number of routed experts in Qwen; in DeepSeek, GLM and Kimi; and in Mixtral, Llama 4 and gpt-oss."""
 
 KEY_ALIASES: Final = {
     "moe_num_experts": "num_experts",  # ERNIE, Step
@@ -26,28 +29,27 @@ KEY_ALIASES: Final = {
 }
 
 MOE_LAYER_MARKERS: Final = {"mlp_layer_types": "sparse", "layers_block_type": "moe", "hybrid_override_pattern": "E"}
-"""Lists of the kinds of all layers, and what each calls the kind with experts."""
+"""Fields that list the type of every layer, and the value that marks an MoE layer."""
 
 
 def normalize_config(hf_config: Mapping[str, Any]) -> dict[str, Any]:
-    """Of the model for text, as most families say it. Their own words stay."""
+    """Return the text model's configuration with the common field names added. The original names are kept."""
     config = dict(hf_config)
     for part in NESTED_CONFIG_KEYS:
         config |= {name: value for name, value in (config.get(part) or {}).items() if value is not None}
-    if isinstance(config.get("moe_num_experts"), list):  # a set for text and one for pictures: a slot has one of each
-        of_sets = {name: sizes for name, sizes in config.items() if name.startswith("moe_") and isinstance(sizes, list)}
-        config |= {name: sum(sizes) if name.endswith("_size") else sizes[0] for name, sizes in of_sets.items()}
-    for own, common in KEY_ALIASES.items():
-        if config.get(common) is None and own in config:
-            config[common] = config[own]
+    if isinstance(config.get("moe_num_experts"), list):  # separate text and image experts; a slot holds one of each
+        per_set = {name: sizes for name, sizes in config.items() if name.startswith("moe_") and isinstance(sizes, list)}
+        config |= {name: sum(sizes) if name.endswith("_size") else sizes[0] for name, sizes in per_set.items()}
+    for alias, common in KEY_ALIASES.items():
+        if config.get(common) is None and alias in config:
+            config[common] = config[alias]
     if "num_hidden_layers" not in config and (kinds := config.get("layers_block_type")):
         config["num_hidden_layers"] = len(kinds)
     return config
 
 
 def moe_layers(config: Mapping[str, Any]) -> list[int]:
-    """Layers with experts: those that are listed so. Or those after the first dense ones, each so-many-th, less those
-    that are listed as dense."""
+    """Return the indices of the MoE layers, from an explicit list or else from the interval and the dense layers."""
     config = normalize_config(config)
     count = config.get("num_hidden_layers", 0)
     if (listed := _listed_moe_layers(config)) is not None:
@@ -60,20 +62,20 @@ def moe_layers(config: Mapping[str, Any]) -> list[int]:
 
 
 def _listed_moe_layers(config: Mapping[str, Any]) -> list[int] | None:
-    if isinstance(marks := config.get("moe_layer_freq"), list):  # MiMo: 1 for each that has experts
-        return [n for n, has_experts in enumerate(marks) if has_experts]
+    if isinstance(flags := config.get("moe_layer_freq"), list):  # MiMo: 1 for each MoE layer
+        return [n for n, has_experts in enumerate(flags) if has_experts]
     if numbers := config.get("moe_layers_enum"):  # Step
         return [int(n) for n in numbers.split(",")]
     if period := config.get("expert_layer_period"):  # Jamba
         return list(range(config.get("expert_layer_offset", 0), config.get("num_hidden_layers", 0), period))
-    for name, kind in MOE_LAYER_MARKERS.items():
-        if kind in (kinds := config.get(name) or ()):
-            return [n for n, its in enumerate(kinds) if its == kind]
+    for name, marker in MOE_LAYER_MARKERS.items():
+        if marker in (kinds := config.get(name) or ()):
+            return [n for n, kind in enumerate(kinds) if kind == marker]
     return None
 
 
 def expert_size_keys(config: Mapping[str, Any]) -> tuple[str, str]:
-    """The keys for what an expert takes in, and for its inner width."""
+    """Return the keys of an expert's input size and intermediate size."""
     return (
         "moe_latent_size" if config.get("moe_latent_size") else "hidden_size",
         "moe_intermediate_size" if config.get("moe_intermediate_size") else "intermediate_size",
@@ -81,5 +83,5 @@ def expert_size_keys(config: Mapping[str, Any]) -> tuple[str, str]:
 
 
 def matrices_per_expert(config: Mapping[str, Any]) -> int:
-    """Nemotron's have no gate."""
+    """Return 3 for gated experts, and 2 for Nemotron's, which have no gate projection."""
     return 2 if config.get("mlp_hidden_act") == "relu2" else 3

@@ -1,8 +1,7 @@
-"""The disk is asked for all weights of a recovery at once, before vLLM's loaders come to the first.
+"""Parses safetensors headers, and prefetches tensors into the page cache.
 
-They touch one page of a mapped file after the other, and would wait for each small read, a round trip on a network.
-
-Where the tensors of a safetensors file lie, by its header.
+vLLM's loaders touch a mapped file page by page and would wait for each small read, which is a round trip on network
+storage. A recovery therefore requests all the weights that it needs at once.
 """
 
 from __future__ import annotations
@@ -19,12 +18,15 @@ from typing import Final
 from watchdog.system import linux
 
 MAX_HEADER_BYTES: Final = 100_000_000
-"""What the format allows for."""
+"""The limit of the safetensors format."""
+
+READ_AHEAD_BYTES = 128 << 10
+"""Linux truncates a prefetch request to the device's read-ahead size, and this is the default."""
 
 
 @dataclass(frozen=True, slots=True)
 class Extent:
-    """Bytes of a file."""
+    """A byte range of a file."""
 
     path: str
     offset: int
@@ -36,7 +38,7 @@ class Extent:
 
 @dataclass(frozen=True, slots=True)
 class StoredTensor:
-    """`dtype`: as the format calls it."""
+    """A tensor in a safetensors file. `dtype` is the format's name for it, such as `BF16`."""
 
     extent: Extent
     dtype: str
@@ -44,56 +46,53 @@ class StoredTensor:
 
 
 def read_safetensors_header(path: str) -> dict[str, StoredTensor]:
-    """By their names. Raises OSError, and ValueError for a file of another format."""
+    """Return the file's tensors by name. Raises OSError, or ValueError if it is not a safetensors file."""
     with open(path, "rb") as file:
         if (length := int.from_bytes(file.read(8), "little")) > MAX_HEADER_BYTES:
-            raise ValueError(f"its header would have {length} bytes")
-        header, start = json.loads(file.read(length)), file.tell()
+            raise ValueError(f"its header length of {length} bytes exceeds the limit")
+        header, data_start = json.loads(file.read(length)), file.tell()
+    tensors = {}
     try:
-        offsets = {name: tensor["data_offsets"] for name, tensor in header.items() if name != "__metadata__"}
-        places = {name: Extent(path, start + first, end - first) for name, (first, end) in offsets.items()}
-        return {
-            name: StoredTensor(places[name], header[name]["dtype"], tuple(header[name]["shape"])) for name in places
-        }
+        for name, entry in header.items():
+            if name != "__metadata__":
+                begin, end = entry["data_offsets"]
+                extent = Extent(path, data_start + begin, end - begin)
+                tensors[name] = StoredTensor(extent, entry["dtype"], tuple(entry["shape"]))
     except (KeyError, TypeError, AttributeError) as error:
-        raise ValueError(f"its header does not say where tensors are: {error!r}") from error
-
-
-READ_AHEAD_BYTES = 128 << 10
-"""Linux cuts a request off at the read-ahead of the device, which is so much by default."""
+        raise ValueError(f"its header is malformed: {error!r}") from error
+    return tensors
 
 
 def read_ahead(extents: Iterable[Extent]) -> None:
-    """Into the page cache. Whoever reads them finds what is wrong with a file."""
-    for path, of_file in groupby(extents, lambda extent: extent.path):
+    """Start reading `extents` into the page cache. Errors are left for the actual read to report."""
+    for path, file_extents in groupby(extents, lambda extent: extent.path):
         with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:
-            for extent in of_file:
+            for extent in file_extents:
                 for done in range(0, extent.size, READ_AHEAD_BYTES):
                     size = min(READ_AHEAD_BYTES, extent.size - done)
                     os.posix_fadvise(file.fileno(), extent.offset + done, size, os.POSIX_FADV_WILLNEED)
 
 
 def read_into_cache(extents: Sequence[Extent]) -> None:
-    """The same, and wait until they are there."""
+    """Like `read_ahead`, but wait until the data is cached."""
     read_ahead(uncached_extents(extents))
-    for path, of_file in groupby(extents, lambda extent: extent.path):
+    for path, file_extents in groupby(extents, lambda extent: extent.path):
         with contextlib.suppress(OSError):
-            require_readable(path, of_file)
+            require_readable(path, file_extents)
 
 
 def require_readable(path: str, extents: Iterable[Extent]) -> None:
-    """The header of a safetensors file and these parts of it, before it is mapped: there an error of the storage is
-    SIGBUS. Raises OSError."""
-    with open(path, "rb", buffering=0) as file, open(os.devnull, "wb", buffering=0) as nowhere:
+    """Read a file's header and `extents`, so that a storage error raises OSError now and not SIGBUS once mapped."""
+    with open(path, "rb", buffering=0) as file, open(os.devnull, "wb", buffering=0) as null:
         header = Extent(path, 0, 8 + min(int.from_bytes(file.read(8), "little"), MAX_HEADER_BYTES))
         for extent in (header, *extents):
-            at, end = extent.offset, extent.offset + extent.size
-            while at < end and (more := _read_and_discard(file.fileno(), at, end - at, nowhere.fileno())):
-                at += more
+            offset, end = extent.offset, extent.offset + extent.size
+            while offset < end and (count := _read_and_discard(file.fileno(), offset, end - offset, null.fileno())):
+                offset += count
 
 
 def _read_and_discard(fd: int, offset: int, size: int, null_fd: int) -> int:
-    """Reads some of these bytes into the page cache, and returns how many. They are not copied, where that can be."""
+    """Read up to `size` bytes into the page cache, without copying if possible, and return the count."""
     try:
         return os.sendfile(null_fd, fd, offset, size)
     except OSError as error:
@@ -103,18 +102,18 @@ def _read_and_discard(fd: int, offset: int, size: int, null_fd: int) -> int:
 
 
 def uncached_extents(extents: Iterable[Extent]) -> Iterator[Extent]:
-    """Those that the page cache may lack: to ask the disk for a gigabyte that is there takes tens of milliseconds.
+    """Yield the extents that may not be cached. Prefetching a cached gigabyte would waste tens of milliseconds.
 
-    The first one that it lacks stands for the rest of its file, since each such look has the disk read a little.
+    After the first miss in a file, the rest of it counts as uncached, since each failed probe causes a small read.
     """
-    for _, of_file in groupby(extents, lambda extent: extent.path):
-        yield from dropwhile(_is_cached, of_file)
+    for _, file_extents in groupby(extents, lambda extent: extent.path):
+        yield from dropwhile(_is_cached, file_extents)
 
 
 def _is_cached(extent: Extent) -> bool:
-    """By the byte in the middle: Linux reads the ends together with the neighbours."""
+    """Probe the middle byte, because the ends may have been cached along with neighboring tensors."""
     try:
         with open(extent.path, "rb", buffering=0) as file:
             return linux.probe_cached_byte(file.fileno(), extent.offset + extent.size // 2)
-    except OSError:  # the read would wait, or this file system does not say
+    except OSError:  # the read would block, or the file system does not support the probe
         return False

@@ -1,4 +1,4 @@
-"""Over how many GPUs tensor parallelism can split a model, by its configuration. Pure."""
+"""Determines the tensor-parallel sizes that a model's configuration allows."""
 
 from __future__ import annotations
 
@@ -7,23 +7,25 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from elastic_daemon.model_size.estimate import NUM_EXPERTS_KEYS
+from elastic_daemon.model_size.config_fields import NUM_EXPERTS_KEYS
 
 TextConfig = Mapping[str, Any]
-"""What config.json says of the model for text."""
+"""The text model's part of config.json."""
 EMPTY_CONFIG: Final[TextConfig] = {}
 
 HEAD_COUNT_PATTERN: Final = re.compile(r"(^|_)(num|n)_(\w+_)?heads$")
 KV_HEADS_KEY: Final = "num_key_value_heads"
-"""Where there are fewer of these than GPUs, several GPUs have the same one."""
+"""KV heads are replicated if there are fewer of them than GPUs."""
 VOCAB_PADDING: Final = 64
-"""vLLM pads the vocabulary to a multiple of them."""
+"""vLLM pads the vocabulary to a multiple of this."""
 
 
 def valid_tp_sizes(config: TextConfig, shards: int) -> tuple[int, ...]:
-    """Up to `shards`, which is known to work, the largest first: its divisors, and all numbers that divide the heads,
-    the experts, the vocabulary and the dense layers."""
-    return tuple(width for width in range(shards, 0, -1) if shards % width == 0 or _is_valid_tp_size(config, width))
+    """Return the valid TP sizes up to `shards`, which is known to work, in descending order.
+
+    These are its divisors, and every size that divides the heads, experts, vocabulary and dense layers.
+    """
+    return tuple(size for size in range(shards, 0, -1) if shards % size == 0 or _is_valid_tp_size(config, size))
 
 
 def _is_valid_tp_size(config: TextConfig, tp_size: int) -> bool:

@@ -1,4 +1,4 @@
-"""Over how many GPUs a model can be split."""
+"""Tests which tensor-parallel sizes a model allows."""
 
 import pytest
 
@@ -10,7 +10,7 @@ MODEL = {"num_attention_heads": 48, "num_key_value_heads": 24, "num_experts": 96
 
 
 @pytest.mark.parametrize(
-    ("other", "expected"),
+    ("overrides", "expected"),
     [
         ({}, (8, 6, 4, 3, 2, 1)),
         ({"num_key_value_heads": 2}, (8, 6, 4, 2, 1)),
@@ -22,10 +22,10 @@ MODEL = {"num_attention_heads": 48, "num_key_value_heads": 24, "num_experts": 96
         ({"num_attention_heads": None}, (8, 4, 2, 1)),
     ],
 )
-def test_each_size_that_is_split_has_to_allow_it(other, expected):
-    assert valid_tp_sizes(MODEL | other, 8) == expected
+def test_tp_size_must_divide_every_sharded_dimension(overrides, expected):
+    assert valid_tp_sizes(MODEL | overrides, 8) == expected
 
 
-def test_the_plan_counts_on_as_many():
+def test_restart_estimate_uses_valid_tp_sizes():
     size = ModelSize(96, 1, 1.0, 0.0)
     assert (estimate_restart(size, 1000.0, 8, MODEL).gpus, estimate_restart(size, 1000.0, 8).gpus) == (6, 4)
