@@ -5,7 +5,8 @@ import sys
 from elastic_daemon.errors import watchdog_conflict_error
 
 try:
-    from elastic_daemon.cli.entrypoint import main, make_parser
+    from elastic_daemon.cli.arguments import make_parser
+    from elastic_daemon.cli.entrypoint import main
 except ImportError as error:
     if (error.name or "").partition(".")[0] != "watchdog":
         raise

@@ -1,4 +1,4 @@
-"""`python -m elastic_daemon.cli` is `elastic-daemon`."""
+"""Runs the command line as `python -m elastic_daemon.cli`."""
 
 from elastic_daemon.cli import main
 

@@ -1,12 +1,6 @@
-"""The settings as arguments of `elastic-daemon serve`.
+"""The argument parser and help texts of all `elastic-daemon` commands.
 
-Arguments of `elastic-daemon plan`.
-
-Arguments of `elastic-daemon agent`.
-
-Arguments of the commands that give orders, and what the arguments of all commands have in common.
-
-How often GPUs fail and how soon they are back, where nobody says it. Apart, so that no command waits for numpy.
+Every command builds the whole parser, so this module must not import numpy, torch or the commands themselves.
 """
 
 from __future__ import annotations
@@ -19,259 +13,131 @@ from enum import Enum
 from pathlib import Path
 from typing import Any, Final, get_args
 
+from elastic_daemon import __version__
 from elastic_daemon.settings.environment import CLIENT_TLS_ENV_VARS
-from elastic_daemon.settings.reference import SETTINGS_WITHOUT_FLAG, SettingInfo, all_settings
-from elastic_daemon.settings.resolve import to_env_var, to_flag
-from elastic_daemon.settings.schema import Device, Settings, default_device
+from elastic_daemon.settings.reference import SettingInfo, all_settings
+from elastic_daemon.settings.schema import Device, Settings, default_device, is_port
+from watchdog.system.completion import add_completion_command
 from watchdog.system.runtime_dir import default_runtime_dir
+from watchdog.system.text_files import expand_user_path
 
 DEFAULT_MTBF_HOURS: Final = 50_000.0
-"""Of one GPU with its share of host and network: 419 unexpected interruptions in 54 days of 16,384 H100 ("The Llama 3
-Herd of Models", arXiv 2407.21783, section 3.3.4) are one in 50,700 hours of a GPU. Faults of the GPUs themselves were
-six in ten of them."""
+"""MTBF of one GPU with its share of node and network. "The Llama 3 Herd of Models" (arXiv 2407.21783, section 3.3.4)
+had 419 unexpected interruptions in 54 days on 16,384 H100s, or one per 50,700 GPU hours. GPU faults caused 60 %."""
 
 DEFAULT_REPAIR_HOURS: Final = 24.0
-"""Until a lost GPU, or another in its place, serves again. An assumption: a reset takes minutes, a new part days."""
+"""Assumed time until a lost GPU or its replacement serves again. A reset takes minutes, a new part days."""
 
 DEFAULT_RECOVERY_S: Final = 1.0
-"""Pause of a shrink or a rejoin. An assumption on the safe side: `elastic-daemon drill` measures yours."""
+"""Conservative assumption for the pause of a shrink or rejoin. `elastic-daemon drill` measures the real one."""
 
-WEIGHT_LOAD_BYTES_PER_S: Final = 1.8e9
-"""Weights that a GPU gets in each second of a start, with the checkpoint in the page cache: a rank with 31 GB served
-again 17 s after its SIGKILL (docs/performance.md)."""
+Subparsers = argparse._SubParsersAction  # argparse has no public name for this type
 
-
-Subparsers = argparse._SubParsersAction  # argparse has no public name for it
-
-OPERATION_EXIT_HELP = """\
-exit status: 0 done; 1 refused, failed or undone; 2 bad arguments; 3 when no daemon answers
+SERVE_EXAMPLES = """\
+examples:
+  elastic-daemon serve                                   the bundled tiny MoE on four CPU ranks
+  elastic-daemon serve --data-parallel-size 5 --survive-losses 3
+  elastic-daemon serve ./model --data-parallel-size 6 --survive-losses 2 --max-model-len 8192
+  elastic-daemon serve --config elastic-daemon.toml      precedence: flags, $ELASTIC_*, file
+All other flags go to vLLM. docs/flags.md lists the unsupported ones.
+exit status: 0 stopped on request; 1 unexpected error; 2 invalid flag, variable, file or model; 3 startup failed;
+4 the front end keeps crashing
 """
+
+CONFIG_EXAMPLES = """\
+examples:
+  elastic-daemon config                                  the settings that `serve` would use
+  elastic-daemon config --config /etc/elastic-daemon.toml
+  elastic-daemon config --json | jq .port
+exit status: 0 success; 2 invalid setting
+"""
+
+STATUS_EXAMPLES = """\
+examples:
+  elastic-daemon status                                  the daemon in the default runtime directory
+  elastic-daemon status --url http://127.0.0.1:8000
+  elastic-daemon status --url https://gpu-host:8000 --cacert ca.pem
+  elastic-daemon status --url https://gpu-host:8000 --cert operator.pem --cert-key operator-key.pem
+  elastic-daemon status --json | jq .last_recovery.seconds
+  elastic-daemon status --watch                          refresh until Ctrl-C
+  elastic-daemon status --watch 5 --json >> status.jsonl
+exit status: 0 serving (ok, degraded, recovering); 1 not serving; 2 invalid arguments; 3 daemon unreachable
+"""
+
+EVENTS_EXAMPLES = """\
+examples:
+  elastic-daemon events
+  elastic-daemon events --follow | grep rank_excluded
+  elastic-daemon events --url http://127.0.0.1:8000
+exit status: 0 success; 2 invalid arguments; 3 daemon unreachable (with --follow: for a minute)
+"""
+
+DRILL_EXAMPLES = """\
+examples:
+  elastic-daemon drill                                   the running daemon, or a temporary one
+  elastic-daemon drill --kill 0,2 --at 40%               two ranks at once, after 40% of all tokens
+  elastic-daemon drill --streams 32 --tokens 500 --at 2s --seed 7
+  elastic-daemon drill --url http://127.0.0.1:8000 --json > drill.json
+  elastic-daemon drill --url https://gpu-host:8000 --cacert ca.pem
+The drill kills real processes, so run it on the daemon's node as the daemon's user. A temporary daemon has its own
+state directory. With TLS, the host name in --url must match the daemon's certificate.
+exit status: 0 no stream was lost or changed; 1 otherwise; 2 invalid arguments; 3 daemon unreachable or failed to start
+"""
+
+OPERATION_EXIT_HELP = (
+    "exit status: 0 done; 1 rejected, failed or rolled back; 2 invalid arguments; 3 daemon unreachable"
+)
 
 SCALE_EXAMPLES = f"""\
 examples:
-  elastic-daemon scale 3                                 one of four leaves: a degraded one, else the highest
-  elastic-daemon scale 3 --retire 1                      rank 1 leaves
+  elastic-daemon scale 3                                 remove a degraded rank, else the highest
+  elastic-daemon scale 3 --retire 1                      remove rank 1
   elastic-daemon scale 6 --timeout 600 --no-wait
   ELASTIC_ADMIN_KEY=… elastic-daemon scale 4 --url http://10.0.0.5:8000
-Requests move, none is aborted. What fails is undone. The daemon remembers the number over a restart.
+Requests are moved, not aborted. A failed operation is rolled back. The new size persists across restarts.
 {OPERATION_EXIT_HELP}"""
 
 DRAIN_EXAMPLES = f"""\
 examples:
-  elastic-daemon drain 2                                 move its requests and experts away, then let it go
+  elastic-daemon drain 2                                 move its requests and experts, then stop it
   elastic-daemon drain 2 --timeout 30
-It stays out until `elastic-daemon release 2`.
+The rank stays out of service until `elastic-daemon release 2`.
 {OPERATION_EXIT_HELP}"""
 
 EXCLUDE_EXAMPLES = f"""\
 examples:
-  elastic-daemon exclude 2                               give it up at once, as if it had died
-It stays out until `elastic-daemon release 2`.
+  elastic-daemon exclude 2                               treat rank 2 as crashed
+The rank stays out of service until `elastic-daemon release 2`.
 {OPERATION_EXIT_HELP}"""
 
 RELEASE_EXAMPLES = f"""\
 examples:
-  elastic-daemon release 2                               rank 2, drained or excluded before, may come back
+  elastic-daemon release 2                               let a drained or excluded rank rejoin
   elastic-daemon release GPU-5d0a1f6c-0000-0000-0000-000000000002
-                                                         this GPU may leave quarantine
+                                                         end this GPU's quarantine
 {OPERATION_EXIT_HELP}"""
 
 AUTOMATION_EXAMPLES = f"""\
 examples:
-  elastic-daemon automation                              is it on?
-  elastic-daemon automation off                          maintenance: restore nothing, act on no verdict
+  elastic-daemon automation                              show the current state
+  elastic-daemon automation off                          for maintenance: restore no rank, act on no verdict
   elastic-daemon automation on
-While it is off, the death of a process is still recovered from. It is on again after a restart.
+The daemon still recovers from process exits while automation is off. A restart turns it back on.
 {OPERATION_EXIT_HELP}"""
-
 
 UPGRADE_EXAMPLES = f"""\
 examples:
-  elastic-daemon upgrade                                 after another version was installed
-Ranks and their weights stay, and no request is lost. Ranks and front end keep the code that they have until the service
-is restarted. It is refused where both versions cannot talk to each other.
+  elastic-daemon upgrade                                 after installing another version
+Ranks keep their weights, and no request is lost. Ranks and front end run the old code until the service restarts.
+The upgrade is rejected if the protocols of the two versions differ.
 {OPERATION_EXIT_HELP}"""
-
-
-def add_operation_commands(commands: Subparsers[argparse.ArgumentParser]) -> None:
-    scale = add_command(commands, "scale", "serve with another number of ranks", SCALE_EXAMPLES)
-    scale.add_argument("ranks", type=_parse_rank_count, metavar="N", help="ranks to serve with")
-    scale.add_argument(
-        "--retire", type=_parse_ranks, metavar="RANK[,RANK]", help="who leaves (default: the daemon chooses)"
-    )
-    _add_operation_arguments(scale)
-
-    drain = add_command(commands, "drain", "take a rank out in order", DRAIN_EXAMPLES)
-    exclude = add_command(commands, "exclude", "take a rank out at once", EXCLUDE_EXAMPLES)
-    for parser in (drain, exclude):
-        parser.add_argument("rank", type=_parse_rank, metavar="RANK")
-        _add_operation_arguments(parser)
-
-    release = add_command(commands, "release", "let a rank, or a GPU in quarantine, come back", RELEASE_EXAMPLES)
-    release.add_argument("what", type=_parse_rank_or_gpu, metavar="RANK|GPU", help="a rank, or the UUID of a GPU")
-    _add_operation_arguments(release)
-
-    automation = add_command(commands, "automation", "switch what the daemon does by itself", AUTOMATION_EXAMPLES)
-    automation.add_argument("switch", nargs="?", choices=("on", "off"), help="default: show whether it is on")
-    add_connection_arguments(automation)
-    automation.add_argument("--json", action="store_true", help="print the answer as it is")
-
-    upgrade = add_command(commands, "upgrade", "supervise with the version that is installed now", UPGRADE_EXAMPLES)
-    add_connection_arguments(upgrade)
-    upgrade.add_argument("--json", action="store_true", help="print the answer as it is")
-
-
-def add_command(
-    commands: Subparsers[argparse.ArgumentParser], name: str, summary: str, examples: str
-) -> argparse.ArgumentParser:
-    return commands.add_parser(
-        name,
-        help=summary,
-        description=f"{summary[0].upper()}{summary[1:]}.",
-        epilog=examples,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,
-    )
-
-
-def add_connection_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--runtime-dir",
-        type=_parse_path,
-        metavar="DIR",
-        help="runtime directory of the daemon (default: that of your own, else of the system's service)",
-    )
-    parser.add_argument("--url", help="ask a daemon over HTTP instead, e.g. http://127.0.0.1:8000")
-    for flag, meaning in (
-        ("--cacert", "trust the authorities in this file (PEM), and no others"),
-        ("--cert", "file with the certificate (PEM) for a daemon that asks its clients for one"),
-        ("--cert-key", "file with the private key of --cert; without it, it is in the same file"),
-    ):
-        default = f"(default: ${CLIENT_TLS_ENV_VARS[flag]})"
-        parser.add_argument(flag, type=_parse_path, metavar="FILE", help=f"https: {meaning} {default}")
-
-
-def add_watch_argument(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--watch",
-        nargs="?",
-        type=_parse_seconds,
-        const=1.0,
-        metavar="S",
-        help="show it again each S seconds (default: 1)",
-    )
-
-
-def _add_operation_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument(
-        "--timeout",
-        type=_parse_seconds,
-        metavar="S",
-        help="undo what takes longer (default: 120, and more while ranks start)",
-    )
-    parser.add_argument("--no-wait", action="store_true", help="return when the daemon has taken the order")
-    add_connection_arguments(parser)
-    parser.add_argument("--json", action="store_true", help="print one JSON object: what the operation has come to")
-
-
-def _parse_path(text: str) -> Path:
-    from watchdog.system.text_files import (
-        expand_user_path,  # not at the top: `serve` says it where another `watchdog` is
-    )
-
-    return expand_user_path(text)
-
-
-def _parse_rank(text: str) -> int:
-    if not re.fullmatch(r"[0-9]{1,6}", text):
-        raise argparse.ArgumentTypeError(f"expected the number of a rank, got {text!r}")
-    return int(text)
-
-
-def _parse_rank_count(text: str) -> int:
-    if (number := _parse_rank(text)) < 1:
-        raise argparse.ArgumentTypeError("expected one rank at least")
-    return number
-
-
-def _parse_ranks(text: str) -> list[int]:
-    return [_parse_rank(part.strip()) for part in text.split(",")]
-
-
-def _parse_rank_or_gpu(text: str) -> int | str:
-    if re.fullmatch(r"(?:GPU|MIG)-[\w-]+", text):
-        return text
-    if not text.isdecimal():
-        raise argparse.ArgumentTypeError(f"expected the number of a rank or the UUID of a GPU (GPU-…), got {text!r}")
-    return _parse_rank(text)
-
-
-def _parse_seconds(text: str) -> float:
-    try:
-        seconds = float(text)
-    except ValueError:
-        seconds = -1.0
-    if not 0 < seconds <= 86_400:
-        raise argparse.ArgumentTypeError(f"expected seconds, above 0 and at most 86400, got {text!r}")
-    return seconds
-
 
 AGENT_EXAMPLES = """\
 examples:
   elastic-daemon agent 10.0.0.1:7700 --hosts-key hosts.pem --ranks 2
-The first host runs `elastic-daemon serve --hosts-listen 10.0.0.1:7700 --hosts-key hosts.pem`: see docs/hosts.md.
-exit status: 0 stopped on request; 1 unexpected error; 2 it cannot take part as it is; 3 the start cannot succeed
+The head node runs `elastic-daemon serve --hosts-listen 10.0.0.1:7700 --hosts-key hosts.pem`. See docs/hosts.md.
+exit status: 0 stopped on request; 1 unexpected error; 2 invalid arguments or join rejected; 3 startup failed
 """
-
-
-def is_port(text: str) -> bool:
-    return text.isdecimal() and 0 < int(text) < 1 << 16
-
-
-def _parse_ports(text: str) -> tuple[int, ...]:
-    if not all(map(is_port, text.split(","))):
-        raise argparse.ArgumentTypeError(f"expected ports, 1 to 65535, separated by commas, got {text!r}")
-    return tuple(map(int, text.split(",")))
-
-
-def add_agent_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
-    agent = add_command(commands, "agent", "give a daemon on another host the ranks of this one", AGENT_EXAMPLES)
-    agent.add_argument("first", metavar="ADDRESS:PORT", help="the first host's --hosts-listen")
-    agent.add_argument("--hosts-key", type=Path, required=True, metavar="FILE", help="the same as on the first host")
-    agent.add_argument(
-        "--device",
-        type=str.lower,
-        default=default_device(),
-        choices=[device.value for device in Device],
-        help="what ranks compute on, as on the first host (default: what the installed vLLM is built for)",
-    )
-    agent.add_argument(
-        "--ranks", type=int, metavar="N", help="that this host has room for (default: 1, with GPUs one on each)"
-    )
-    agent.add_argument("--name", default=socket.gethostname(), help="of this host (default: its host name)")
-    agent.add_argument(
-        "--ports",
-        type=_parse_ports,
-        default=(),
-        metavar="PORT[,PORT]",
-        help="answer clients here too: the first host does, which needs a --host that others can reach",
-    )
-    agent.add_argument(
-        "--host", default=Settings.model_fields["host"].default, help="address of these ports (default: %(default)s)"
-    )
-    agent.add_argument(
-        "--shutdown-timeout",
-        type=float,
-        default=Settings.model_fields["shutdown_timeout"].default,
-        metavar="S",
-        help="let their requests finish for this many seconds (default: %(default)s)",
-    )
-    agent.add_argument(
-        "--watchdog-flags", default=(), metavar="FLAGS", help="for the `elastic-watchdog run` that it starts"
-    )
-    agent.add_argument("--once", action="store_true", help="end with the daemon instead of waiting for the next one")
-    agent.add_argument("--runtime-dir", default=default_runtime_dir(), metavar="DIR", help="for sockets")
-
 
 PLAN_EXAMPLES = """\
 examples:
@@ -281,63 +147,10 @@ examples:
   elastic-daemon plan --experts 256 --layers 58 --expert-bytes 44e6 --other-bytes 17e9 \\
                       --data-parallel-size 16 --gpu-memory 80 --json
   elastic-daemon plan ./model --data-parallel-size 1 --tensor-parallel-size 8 --gpu-memory 80
-exit status: 0 if something can be recommended, 1 if nothing fits, 2 for bad arguments
+exit status: 0 an option is recommended; 1 nothing fits; 2 invalid arguments
 """
 
-
-def add_plan_command(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    """Add `plan` to the commands of `elastic-daemon`."""
-    summary = "show which redundancy buys which safety and availability"
-    plan = add_command(commands, "plan", summary, PLAN_EXAMPLES)
-    plan.add_argument(
-        "model", nargs="?", metavar="MODEL", help="a directory with config.json, best with the weights, or a hub id"
-    )
-    plan.add_argument("--data-parallel-size", type=int, required=True, metavar="N", help="ranks")
-    plan.add_argument(
-        "--tensor-parallel-size", type=int, default=1, metavar="T", help="GPUs of each rank (default: %(default)s)"
-    )
-    plan.add_argument("--local-ranks", type=int, metavar="L", help="ranks of a host: also show what its loss takes")
-    plan.add_argument("--gpu-memory", type=_parse_non_negative, required=True, metavar="GIB", help="memory of one GPU")
-    plan.add_argument("--experts", type=int, metavar="E", help="without MODEL: routed experts per layer")
-    plan.add_argument("--layers", type=int, metavar="L", help="without MODEL: layers with experts")
-    plan.add_argument("--expert-bytes", type=_parse_non_negative, metavar="BYTES", help="of one expert in one layer")
-    plan.add_argument("--other-bytes", type=_parse_non_negative, metavar="BYTES", help="of all other weights")
-    plan.add_argument(
-        "--mtbf-hours",
-        type=_parse_non_negative,
-        default=DEFAULT_MTBF_HOURS,
-        metavar="H",
-        help="mean time between failures of one GPU (default: %(default)s, from the training of Llama 3)",
-    )
-    plan.add_argument(
-        "--repair-hours",
-        type=_parse_non_negative,
-        default=DEFAULT_REPAIR_HOURS,
-        metavar="H",
-        help="until it, or another, serves again (default: %(default)s)",
-    )
-    plan.add_argument(
-        "--recovery-seconds",
-        type=_parse_non_negative,
-        metavar="S",
-        help=f"pause of a recovery; drill measures it (default: {DEFAULT_RECOVERY_S}; with one rank, an "
-        "estimate of its start)",
-    )
-    plan.add_argument("--json", action="store_true", help="print one JSON object with all numbers")
-
-
-def _parse_non_negative(text: str) -> float:
-    try:
-        amount = float(text)
-    except ValueError:
-        amount = math.nan
-    if not 0 <= amount < math.inf:
-        raise argparse.ArgumentTypeError(f"expected a finite number, not negative, got {text!r}")
-    return amount
-
-
 METAVARS = {
-    "data_parallel_size": "N",
     "max_ranks": "M",
     "ranks_per_gpu": "R",
     "survive_losses": "K",
@@ -348,56 +161,268 @@ METAVARS = {
     "host": "HOST",
     "port": "PORT",
     "more_ports": "PORT[,PORT]",
-    "api_key": "KEY",
     "admin_key": "KEY",
     "log_level": "LEVEL",
 }
-"""Of those whose type does not say it."""
-
-REPEATABLE_SETTINGS = frozenset({"api_key"})
-"""Given again for one more."""
+"""Metavars of the settings for which the type's default (N, S, TEXT) is not clear enough."""
 
 
-def add_serve_arguments(parser: argparse.ArgumentParser) -> None:
-    """`parser` has `argument_default=SUPPRESS`: what is not given is left to environment, file and default."""
-    parser.add_argument(
-        "--config",
-        metavar="FILE",
-        help="a TOML file of settings, or vLLM's in YAML (default: $ELASTIC_CONFIG, or none)",
+def make_parser() -> argparse.ArgumentParser:
+    """Build the parser of `elastic-daemon`."""
+    parser = argparse.ArgumentParser(
+        prog="elastic-daemon", description="Keeps large Mixture-of-Experts models serving when GPUs fail."
     )
+    parser.add_argument("--version", action="version", version=__version__)
+    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+
+    serve = _add_settings_command(commands, "serve", "serve a model", SERVE_EXAMPLES)
+    serve.usage = "elastic-daemon serve [MODEL] [options] [any vLLM engine flag]"
+    serve.description = "Serve MODEL (a directory or Hugging Face id; default: the bundled tiny-moe)."
+    serve.add_argument("--print-config", action="store_true", help="show each setting and its source, then exit")
+
+    config = _add_settings_command(commands, "config", "show each setting and its source", CONFIG_EXAMPLES)
+    config.usage = "elastic-daemon config [--json] [MODEL] [options of serve]"
+    config.description = "Show the settings that `serve` would use, and their sources. Keys are masked."
+    config.add_argument("--json", action="store_true", help="print one JSON object")
+
+    status = _add_command(commands, "status", "show the state of a running daemon and its ranks", STATUS_EXAMPLES)
+    _add_connection_arguments(status)
+    status.add_argument("--json", action="store_true", help="print the raw /health response")
+    status.add_argument(
+        "--watch", nargs="?", type=_parse_seconds, const=1.0, metavar="S", help="refresh every S seconds (default: 1)"
+    )
+
+    _add_operation_commands(commands)
+
+    events = _add_command(commands, "events", "print the event log, oldest first", EVENTS_EXAMPLES)
+    _add_connection_arguments(events)
+    events.add_argument("--follow", "-f", action="store_true", help="stream new events, also across a restart")
+
+    _add_drill_command(commands)
+    _add_agent_command(commands)
+    _add_plan_command(commands)
+    add_completion_command(commands, parser.prog)
+    return parser
+
+
+def _add_command(
+    commands: Subparsers[argparse.ArgumentParser], name: str, summary: str, examples: str, **kwargs: Any
+) -> argparse.ArgumentParser:
+    return commands.add_parser(
+        name,
+        help=summary,
+        description=f"{summary[0].upper()}{summary[1:]}.",
+        epilog=examples,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+        **kwargs,
+    )
+
+
+def _add_settings_command(
+    commands: Subparsers[argparse.ArgumentParser], name: str, summary: str, examples: str
+) -> argparse.ArgumentParser:
+    """Add a command with one flag per setting. Absent flags stay unset, so that the environment and file apply."""
+    parser = _add_command(commands, name, summary, examples, argument_default=argparse.SUPPRESS)
+    parser.add_argument("--config", metavar="FILE", help="TOML or vLLM YAML settings file (default: $ELASTIC_CONFIG)")
     for info in all_settings():
-        if info.name not in SETTINGS_WITHOUT_FLAG:
-            parser.add_argument(to_flag(info.name), help=_setting_help(info), **_argparse_options(info.name))
+        if info.flag is not None:
+            parser.add_argument(info.flag, help=_setting_help(info), **_argparse_options(info.name))
+    return parser
 
 
 def _setting_help(info: SettingInfo) -> str:
     notes = [f"default: {info.default}"] if info.default not in (None, "false") else []
     if info.secret:
-        notes.append(f"seen in `ps`; better: ${to_env_var(info.name)}")
+        notes.append(f"visible in `ps`; prefer ${info.env_var}")
     text = info.help + (f" ({'; '.join(notes)})" if notes else "")
     return text.replace("%", "%%")
 
 
 def _argparse_options(name: str) -> dict[str, Any]:
-    """How argparse takes it. What a value may be is checked later, in one way for all sources."""
-    kinds = _annotation_types(Settings.model_fields[name].annotation)
+    """Return the `add_argument` options of a setting. `Settings` validates the value later, for all sources alike."""
+    annotation = Settings.model_fields[name].annotation
+    kinds = get_args(annotation) or (annotation,)
     if bool in kinds:
         return {"action": "store_true"}
     for kind in kinds:
         if isinstance(kind, type) and issubclass(kind, Enum):
             return {"type": str.lower, "choices": [member.value for member in kind]}
-    if name in REPEATABLE_SETTINGS:
-        return {"action": "append", "metavar": METAVARS[name]}
-    if Ellipsis in kinds:
-        return {"metavar": METAVARS.get(name, "TEXT")}
+    if name == "api_key":
+        return {"action": "append", "metavar": "KEY"}
     if Path in kinds:
         return {"metavar": "DIR" if name.endswith("_dir") else "FILE"}
     if float in kinds:
-        return {"type": float, "metavar": METAVARS.get(name, "S")}
-    if int in kinds:
+        return {"type": float, "metavar": "S"}
+    if int in kinds and Ellipsis not in kinds:
         return {"type": int, "metavar": METAVARS.get(name, "N")}
     return {"metavar": METAVARS.get(name, "TEXT")}
 
 
-def _annotation_types(annotation: Any) -> tuple[Any, ...]:
-    return get_args(annotation) or (annotation,)
+def _add_connection_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--runtime-dir",
+        type=expand_user_path,
+        metavar="DIR",
+        help="the daemon's runtime directory (default: your own daemon's, else the system service's)",
+    )
+    parser.add_argument("--url", help="connect over HTTP instead, e.g. http://127.0.0.1:8000")
+    for flag, meaning in (
+        ("--cacert", "trust only the CAs in this PEM file"),
+        ("--cert", "client certificate (PEM)"),
+        ("--cert-key", "private key, if not in the --cert file"),
+    ):
+        text = f"https: {meaning} (default: ${CLIENT_TLS_ENV_VARS[flag]})"
+        parser.add_argument(flag, type=expand_user_path, metavar="FILE", help=text)
+
+
+def _add_operation_commands(commands: Subparsers[argparse.ArgumentParser]) -> None:
+    scale = _add_command(commands, "scale", "change the number of ranks", SCALE_EXAMPLES)
+    scale.add_argument("ranks", type=_parse_rank_count, metavar="N", help="new number of ranks")
+    scale.add_argument(
+        "--retire", type=_parse_ranks, metavar="RANK[,RANK]", help="ranks to remove (default: automatic)"
+    )
+    drain = _add_command(commands, "drain", "remove a rank gracefully", DRAIN_EXAMPLES)
+    exclude = _add_command(commands, "exclude", "remove a rank immediately", EXCLUDE_EXAMPLES)
+    for parser in (drain, exclude):
+        parser.add_argument("rank", type=_parse_rank, metavar="RANK")
+    release = _add_command(commands, "release", "return a rank or a quarantined GPU to service", RELEASE_EXAMPLES)
+    release.add_argument("target", type=_parse_rank_or_gpu, metavar="RANK|GPU", help="a rank number or GPU UUID")
+    for parser in (scale, drain, exclude, release):
+        add = parser.add_argument
+        timeout_help = "roll back after S seconds (default: 120, longer while ranks start)"
+        add("--timeout", type=_parse_seconds, metavar="S", help=timeout_help)
+        add("--no-wait", action="store_true", help="return once the daemon has accepted the operation")
+        _add_connection_arguments(parser)
+        add("--json", action="store_true", help="print the operation's report as JSON")
+
+    automation = _add_command(commands, "automation", "turn automatic actions on or off", AUTOMATION_EXAMPLES)
+    automation.add_argument("switch", nargs="?", choices=("on", "off"), help="default: show the current state")
+    upgrade = _add_command(commands, "upgrade", "switch the supervisor to the installed version", UPGRADE_EXAMPLES)
+    for parser in (automation, upgrade):
+        _add_connection_arguments(parser)
+        parser.add_argument("--json", action="store_true", help="print the raw response")
+
+
+def _add_drill_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
+    drill = _add_command(commands, "drill", "kill a rank under load and compare the output", DRILL_EXAMPLES)
+    drill.description = (
+        "Stream completions twice, kill a rank during the second run, and compare the runs token by token.\n"
+        "Uses the daemon at --url or in --runtime-dir, or else starts a temporary one."
+    )
+    _add_connection_arguments(drill)
+    add = drill.add_argument
+    add("--streams", type=int, default=16, metavar="N", help="concurrent clients (default: %(default)s)")
+    add("--tokens", type=int, default=200, metavar="N", help="tokens per stream (default: %(default)s)")
+    add("--kill", metavar="RANK[,RANK]", help="ranks to kill (default: a random active rank)")
+    at_help = "seconds into the run (2s), or fraction of all tokens (0.4, 40%%; default: %(default)s)"
+    add("--at", default="0.5", metavar="WHEN", help=at_help)
+    add("--ranks", type=int, metavar="N", help="ranks of a temporary daemon (default: 4)")
+    add("--seed", type=int, metavar="N", help="seed for choosing the rank (default: random, printed)")
+    add("--json", action="store_true", help="print all results as JSON")
+
+
+def _add_agent_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
+    add = _add_command(commands, "agent", "join a daemon as a worker node", AGENT_EXAMPLES).add_argument
+    add("head_address", metavar="ADDRESS:PORT", help="the head node's --hosts-listen")
+    add("--hosts-key", type=Path, required=True, metavar="FILE", help="the same key file as on the head node")
+    add(
+        "--device",
+        type=str.lower,
+        default=default_device(),
+        choices=[device.value for device in Device],
+        help="device type, as on the head node (default: that of the installed vLLM)",
+    )
+    add("--ranks", type=int, metavar="N", help="rank capacity of this node (default: one per GPU; 1 on CPU)")
+    add("--name", default=socket.gethostname(), help="name of this node (default: its host name)")
+    ports_help = "proxy clients on these ports to the head node, whose --host must be reachable"
+    add("--ports", type=_parse_ports, default=(), metavar="PORT[,PORT]", help=ports_help)
+    add("--host", default=Settings.model_fields["host"].default, help="address for --ports (default: %(default)s)")
+    add(
+        "--shutdown-timeout",
+        type=float,
+        default=Settings.model_fields["shutdown_timeout"].default,
+        metavar="S",
+        help="seconds for proxied requests to finish at shutdown (default: %(default)s)",
+    )
+    add("--watchdog-flags", default=(), metavar="FLAGS", help="flags for the spawned `elastic-watchdog run`")
+    add("--once", action="store_true", help="exit with the daemon instead of waiting for the next one")
+    add("--runtime-dir", default=default_runtime_dir(), metavar="DIR", help="directory for sockets")
+
+
+def _add_plan_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
+    add = _add_command(
+        commands, "plan", "compare redundancy levels by memory and availability", PLAN_EXAMPLES
+    ).add_argument
+    add(
+        "model",
+        nargs="?",
+        metavar="MODEL",
+        help="a directory with config.json and ideally weights, or a Hugging Face id",
+    )
+    add("--data-parallel-size", type=int, required=True, metavar="N", help="number of ranks")
+    add("--tensor-parallel-size", type=int, default=1, metavar="T", help="GPUs per rank (default: %(default)s)")
+    add("--local-ranks", type=int, metavar="L", help="ranks per node: also plan for the loss of a node")
+    add("--gpu-memory", type=_parse_non_negative, required=True, metavar="GIB", help="memory of one GPU")
+    add("--experts", type=int, metavar="E", help="without MODEL: routed experts per layer")
+    add("--layers", type=int, metavar="L", help="without MODEL: number of MoE layers")
+    add("--expert-bytes", type=_parse_non_negative, metavar="BYTES", help="size of one expert in one layer")
+    add("--other-bytes", type=_parse_non_negative, metavar="BYTES", help="size of all other weights")
+    mtbf_help = "mean time between failures of one GPU (default: %(default)s, from Llama 3 training)"
+    add("--mtbf-hours", type=_parse_non_negative, default=DEFAULT_MTBF_HOURS, metavar="H", help=mtbf_help)
+    repair_help = "mean time to repair or replace a GPU (default: %(default)s)"
+    add("--repair-hours", type=_parse_non_negative, default=DEFAULT_REPAIR_HOURS, metavar="H", help=repair_help)
+    recovery_help = (
+        f"recovery pause; see drill (default: {DEFAULT_RECOVERY_S}; with one rank, its estimated start time)"
+    )
+    add("--recovery-seconds", type=_parse_non_negative, metavar="S", help=recovery_help)
+    add("--json", action="store_true", help="print all results as JSON")
+
+
+def _parse_rank(text: str) -> int:
+    if not re.fullmatch(r"[0-9]{1,6}", text):
+        raise argparse.ArgumentTypeError(f"expected a rank number, got {text!r}")
+    return int(text)
+
+
+def _parse_rank_count(text: str) -> int:
+    if (count := _parse_rank(text)) < 1:
+        raise argparse.ArgumentTypeError("expected at least 1 rank")
+    return count
+
+
+def _parse_ranks(text: str) -> list[int]:
+    return [_parse_rank(part.strip()) for part in text.split(",")]
+
+
+def _parse_rank_or_gpu(text: str) -> int | str:
+    if re.fullmatch(r"(?:GPU|MIG)-[\w-]+", text):
+        return text
+    if not text.isdecimal():
+        raise argparse.ArgumentTypeError(f"expected a rank number or a GPU UUID (GPU-…), got {text!r}")
+    return _parse_rank(text)
+
+
+def _parse_ports(text: str) -> tuple[int, ...]:
+    if not all(map(is_port, text.split(","))):
+        raise argparse.ArgumentTypeError(f"expected comma-separated ports from 1 to 65535, got {text!r}")
+    return tuple(map(int, text.split(",")))
+
+
+def _float_or_nan(text: str) -> float:
+    try:
+        return float(text)
+    except ValueError:
+        return math.nan
+
+
+def _parse_seconds(text: str) -> float:
+    if not 0 < (seconds := _float_or_nan(text)) <= 86_400:
+        raise argparse.ArgumentTypeError(f"expected seconds, above 0 and at most 86400, got {text!r}")
+    return seconds
+
+
+def _parse_non_negative(text: str) -> float:
+    if not 0 <= (number := _float_or_nan(text)) < math.inf:
+        raise argparse.ArgumentTypeError(f"expected a finite, non-negative number, got {text!r}")
+    return number

@@ -1,4 +1,4 @@
-"""What the commands and the benchmarks print with: a console, durations, and recoveries in one line."""
+"""Console output shared by the commands and the benchmarks."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 from rich.console import Console
 
 PIPE_WIDTH = 250
-"""Columns of the output where it goes to no terminal."""
+"""Output width when the output is not a terminal."""
 
 
 def make_console(*, stderr: bool = False) -> Console:
@@ -19,22 +19,22 @@ def make_console(*, stderr: bool = False) -> Console:
 
 
 def format_duration(seconds: float) -> str:
-    """A duration in its two largest units: `7 s`, `3 m 12 s`, `2 h 5 m`, `4 d 1 h`."""
-    left = max(0, int(seconds))
+    """Format a duration in its two largest units: `7 s`, `3 m 12 s`, `2 h 5 m`, `4 d 1 h`."""
+    remainder = max(0, int(seconds))
     parts: list[str] = []
     for unit, size in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
-        count, left = divmod(left, size)
+        count, remainder = divmod(remainder, size)
         if count or parts or unit == "s":
             parts.append(f"{count} {unit}")
     return " ".join(parts[:2])
 
 
 def format_recovery(report: Mapping[str, Any]) -> str:
-    """One recovery of `/health` in one line."""
-    how = "with" if report["kind"] == "grow" else "lost"
-    ranks = f", {how} rank {', '.join(map(str, report['ranks']))}" if report["ranks"] else ""
+    """Format a recovery report from `/health` as one line."""
+    verb = "with" if report["kind"] == "grow" else "lost"
+    ranks = f", {verb} rank {', '.join(map(str, report['ranks']))}" if report["ranks"] else ""
     phases = ", ".join(f"{phase} {seconds * 1000:.1f}" for phase, seconds in report["seconds"].items())
     line = f"{report['kind']} to epoch {report['epoch']}{ranks} ({report['cause']}): {phases} ms"
     if counts := report.get("requests"):
-        line += "; requests: " + ", ".join(f"{number} {how}" for how, number in counts.items())
+        line += "; requests: " + ", ".join(f"{count} {outcome}" for outcome, count in counts.items())
     return line

@@ -1,5 +1,4 @@
-"""The module that a version 0.1.0 master process starts for a live upgrade. It declines, because the protocol
-changed."""
+"""Rejects a live upgrade from version 0.1.0, whose master process starts this module and uses an older protocol."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""What `serve` makes of the process that it starts in: shells, containers and service managers leave it odd things."""
+"""Normalizes the process state that `serve` and `agent` inherit from a shell, container or service manager."""
 
 from __future__ import annotations
 
@@ -11,75 +11,78 @@ from pathlib import Path
 
 import structlog
 
-from elastic_daemon.errors import StartError, watchdog_conflict_error
+from elastic_daemon.errors import StartError
 from elastic_daemon.process.runtime_files import FALLBACK_HOME
 from elastic_daemon.settings import environment
 from elastic_daemon.settings.schema import Settings
+from watchdog.system.linux import pidfd_open
 
 log = structlog.get_logger(__name__)
 
 CONTAINER_FILES = ("/.dockerenv", "/run/.containerenv")
-"""Docker and Podman leave them. Kubernetes leaves a variable."""
+"""Marker files of Docker and Podman. Kubernetes sets an environment variable instead."""
+
+
+def export_log_settings(settings: Settings) -> None:
+    """Put the log settings in the environment, where all daemon and watchdog processes read them."""
+    os.environ["ELASTIC_LOG_LEVEL"] = settings.log_level
+    if settings.log_format is not None:
+        os.environ["ELASTIC_LOG_FORMAT"] = settings.log_format.value
 
 
 def prepare_process(runtime_dir: Path) -> None:
-    """For this process and all its children. Raises StartError."""
-    try:
-        require_pidfd()
-        ensure_home(runtime_dir)
-    except ImportError as error:
-        raise watchdog_conflict_error(error) from error
+    """Set up this process, and thereby its children. Raises StartError."""
+    require_pidfd()
+    ensure_home(runtime_dir)
     environment.set_private_umask()
     reset_signals()
     raise_file_limit()
 
 
 def require_pidfd() -> None:
-    from watchdog.system.linux import pidfd_open
-
     try:
         os.close(pidfd_open(os.getpid()))
     except OSError as error:
         if error.errno in (errno.ENOSYS, errno.EPERM):
             raise StartError(
-                f"the daemon follows its processes by pidfd_open, which fails here ({error.strerror}): it needs "
-                "Linux 5.3 or newer, and no sandbox or seccomp filter that lacks this call"
+                f"pidfd_open failed ({error.strerror}). The daemon needs it to monitor its processes: use Linux 5.3 "
+                "or newer, and allow the call in any sandbox or seccomp filter"
             ) from error
 
 
 def reset_signals() -> None:
-    """Both are inherited. Nobody could wait for a child where SIGCHLD is ignored, nor have a deadline by SIGALRM."""
+    """Reset inherited signal state: an ignored SIGCHLD breaks waitpid, and a blocked SIGALRM breaks deadlines."""
     if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    waiting = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP}  # for the handlers of an heir
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, signal.valid_signals() - waiting)
+    deferred = {signal.SIGTERM, signal.SIGINT, signal.SIGHUP}  # a successor keeps these blocked until it has handlers
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, signal.valid_signals() - deferred)
 
 
 def raise_file_limit() -> None:
-    """Each client takes a descriptor. The soft limit, 1024 in most shells, protects programs that use select()."""
+    """Raise the soft file descriptor limit (often 1024, for the sake of select()), since each client needs one."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft != hard:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 def ensure_home(runtime_dir: Path) -> None:
-    """Containers may run as a user that no file knows. Libraries would then write to a folder of the name `~`."""
+    """Set HOME for a container user without a passwd entry. Libraries would otherwise create a directory named `~`."""
     try:
         Path.home()
     except RuntimeError:
         from watchdog.policy.state import fallback_state_home
 
         runtime_dir = runtime_dir.absolute()
-        os.environ["HOME"] = str(runtime_dir / "scratch" / FALLBACK_HOME)  # goes with the daemon
+        os.environ["HOME"] = str(runtime_dir / "scratch" / FALLBACK_HOME)  # removed when the daemon exits
         os.environ.setdefault("XDG_STATE_HOME", str(fallback_state_home(runtime_dir)))
 
 
 def warn_if_loopback_in_container(settings: Settings, environ: Mapping[str, str]) -> None:
-    """vLLM's guides for containers give no `--host`. Their ports and probes would find nobody, and nobody say why."""
-    contained = "KUBERNETES_SERVICE_HOST" in environ or any(map(os.path.exists, CONTAINER_FILES))
-    if contained and "host" not in settings.model_fields_set:
+    """Warn about the default `--host`: vLLM's container guides omit the flag, and probes would fail unexplained."""
+    in_container = "KUBERNETES_SERVICE_HOST" in environ or any(map(os.path.exists, CONTAINER_FILES))
+    if in_container and "host" not in settings.model_fields_set:
         log.warning(
             "loopback_in_container",
-            reason=f"the daemon listens on {settings.host} alone, which published ports and probes do not reach",
-            hint=f"give --host 0.0.0.0, which is the default of `vllm serve`, or --host {settings.host} to keep it so",
+            reason=f"the daemon listens only on {settings.host}, which published ports and probes cannot reach",
+            hint=f"use --host 0.0.0.0, the default of `vllm serve`, or --host {settings.host} to silence this warning",
         )

@@ -1,5 +1,7 @@
-"""The program of a supervisor that is no fork of the keeper: `python -m elastic_daemon.cli.successor ESTATE serve
-...`."""
+"""The new supervisor of a live upgrade: `python -m elastic_daemon.cli.successor HANDOFF_STATE serve ...`.
+
+It is a new program, not a fork of the master process, so that it runs the code that is installed now.
+"""
 
 from __future__ import annotations
 
@@ -26,31 +28,30 @@ from elastic_daemon.wire.master_messages import (
     SuccessorReady,
     UpgradeRejected,
 )
-from watchdog.system import linux
-from watchdog.system.linux import die_with_parent
+from watchdog.system.linux import die_with_parent, pidfd_open
 from watchdog.system.sd_notify import NotifyConfig
 
 
 def take_over(handoff: HandoffState, *_: object) -> SupervisorResources:
-    """In the place of `keep`: once the supervisor before this one has ended. Raises StartError."""
-    import torch.distributed  # noqa: F401  # takes a second and a half, while the other one still supervises
+    """Report readiness to the master process and wait until the old supervisor has exited. Raises StartError."""
+    import torch.distributed  # noqa: F401  # takes 1.5 s, so do it while the old supervisor still runs
 
     from elastic_daemon.supervisor.fingerprint import protocol_fingerprint
 
-    line = socket.socket(fileno=handoff.link_fd)
+    link = socket.socket(fileno=handoff.link_fd)
     if handoff.fingerprint != protocol_fingerprint():
-        reason = f"version {__version__} cannot talk to ranks that older code has started: restart the daemon"
-        line.send(encode(UpgradeRejected(reason)))
+        reason = f"version {__version__} uses a different protocol than the running ranks: restart the daemon"
+        link.send(encode(UpgradeRejected(reason)))
         raise StartError(reason)
     runtime = InheritedRuntimeDir(
         Path(handoff.runtime_path), Path(handoff.runtime_stable_path), handoff.runtime_dir_error
     )
-    kept = SupervisorResources(
+    resources = SupervisorResources(
         runtime,
         FenceWord(runtime.fence_word, writer=True, inherited=True),
         tuple(socket.socket(fileno=listener) for listener in (handoff.listener_fd, *handoff.extra_listener_fds)),
-        ZygoteHandle(handoff.zygote_pid, linux.pidfd_open(handoff.zygote_pid), socket.socket(fileno=handoff.zygote_fd)),
-        line,
+        ZygoteHandle(handoff.zygote_pid, pidfd_open(handoff.zygote_pid), socket.socket(fileno=handoff.zygote_fd)),
+        link,
         NotifyConfig(handoff.notify_address, handoff.watchdog_s),
         SharedRecord(handoff.snapshot_fd),
         SharedLog(handoff.events_fd),
@@ -58,11 +59,11 @@ def take_over(handoff: HandoffState, *_: object) -> SupervisorResources:
         handoff.generation,
         handoff.ready_notified,
     )
-    line.send(encode(SuccessorReady(__version__)))
-    while not isinstance(FROM_MASTER.decode(line.recv(MAX_PACKET_BYTES)), ActivateSuccessor):
-        pass  # what is said to all supervisors; this process ends with the keeper
+    link.send(encode(SuccessorReady(__version__)))
+    while not isinstance(FROM_MASTER.decode(link.recv(MAX_PACKET_BYTES)), ActivateSuccessor):
+        pass  # skip broadcasts; if the master process exits, so does this one
     set_process_title("supervisor")
-    return kept
+    return resources
 
 
 if __name__ == "__main__":

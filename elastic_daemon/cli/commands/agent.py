@@ -1,9 +1,10 @@
-"""`elastic-daemon agent`: ranks of a daemon whose first host is another one."""
+"""`elastic-daemon agent`: runs ranks on a worker node for the daemon on the head node."""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import os
 import re
 import signal
@@ -11,18 +12,14 @@ import socket
 import ssl
 import sys
 import time
-from dataclasses import dataclass, field, fields
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 import structlog
 
 from elastic_daemon import __version__
 from elastic_daemon.api.listeners import bind_listener
-from elastic_daemon.cli.arguments import is_port
-from elastic_daemon.cli.entrypoint import export_log_settings
-from elastic_daemon.cli.process_setup import prepare_process
+from elastic_daemon.cli.process_setup import export_log_settings, prepare_process
 from elastic_daemon.errors import NETWORK_DOWN_ERRNOS, ConfigError
 from elastic_daemon.master.upgrade import EXPORTED_ENV_VARS
 from elastic_daemon.multinode.agent import Agent, AgentConfig
@@ -35,7 +32,7 @@ from elastic_daemon.process.resources import warn_if_oom_kills_cgroup
 from elastic_daemon.process.runtime_dir import RuntimeDir
 from elastic_daemon.process.startup import reserve_title_space
 from elastic_daemon.settings.environment import require_modelscope
-from elastic_daemon.settings.schema import MAX_RANKS, Device, Settings
+from elastic_daemon.settings.schema import MAX_RANKS, Settings, is_port
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.supervisor.reload import HANGUP_WINDOW_S, TerminalMonitor
 from elastic_daemon.telemetry.logs import configure_logging
@@ -44,144 +41,116 @@ from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
 
 log = structlog.get_logger(__name__)
 
-DEFAULT_HOST: Final[str] = Settings.model_fields["host"].default
-
-DEFAULT_SHUTDOWN_TIMEOUT_S: Final[float] = Settings.model_fields["shutdown_timeout"].default
-
 SHARED_SETTINGS: Final = ("hosts_key", "device", "runtime_dir", "host", "shutdown_timeout", "watchdog_flags")
-"""Flags that are settings of `serve` too, and are read and checked by its rules."""
+"""Flags that are also settings of `serve`, and are validated in the same way."""
 
 RESOLVE_RETRY_S: Final = 1.0
-"""Between two looks whether a name is known by now, or a route there."""
+"""Interval between attempts to resolve the head node's name and find a route to it."""
 
 
-@dataclass(frozen=True)
-class AgentOptions:
-    """`first`: address and port of the first host. `ranks`: that this one has room for, None: as its GPUs are.
-    `once`: for one daemon, and not for the next. `host`, `ports`: where clients are answered here too, and
-    `shutdown_timeout`: for how many seconds their requests may go on at the end."""
-
-    first: str
-    hosts_key: Path
-    device: Device
-    ranks: int | None
-    runtime_dir: Path
-    name: str = field(default_factory=socket.gethostname)
-    once: bool = False
-    host: str = DEFAULT_HOST
-    ports: tuple[int, ...] = ()
-    shutdown_timeout: float = DEFAULT_SHUTDOWN_TIMEOUT_S
-    watchdog_flags: tuple[str, ...] = ()
-
-
-def run_agent(arguments: argparse.Namespace) -> int:
-    """`elastic-daemon agent`. Raises ElasticError."""
+def run_agent(args: argparse.Namespace) -> int:
     reserve_title_space()
-    # Other variables are a daemon's, and a machine may have both.
+    # Ignore other variables: they may configure a daemon on the same machine.
     environ = {name: os.environ[name] for name in EXPORTED_ENV_VARS if name in os.environ}
-    settings = SettingsSources({name: getattr(arguments, name) for name in SHARED_SETTINGS}, environ).load().settings
+    settings = SettingsSources({name: getattr(args, name) for name in SHARED_SETTINGS}, environ).load().settings
+    return join_head_node(settings, args.head_address, args.ranks, args.name, args.ports, once=args.once)
+
+
+def join_head_node(
+    settings: Settings, head_address: str, ranks: int | None, name: str, ports: tuple[int, ...], *, once: bool = False
+) -> int:
+    """Run an agent until SIGTERM or SIGINT, or with `once` until the daemon stops. Raises ElasticError.
+
+    `ranks` is the node's capacity (None: derived from its GPUs). Clients on `ports` are proxied to the head node.
+    """
     export_log_settings(settings)
-    given = vars(arguments) | {name: getattr(settings, name) for name in SHARED_SETTINGS}
-    return join_head_node(AgentOptions(**{one.name: given[one.name] for one in fields(AgentOptions)}))
-
-
-def join_head_node(options: AgentOptions) -> int:
-    """Until SIGTERM or SIGINT. Raises ElasticError."""
-    notifier = SystemdNotifier(NotifyConfig.pop_from_env())  # before there are children
-    first = _parse_head_address(options.first)
-    if options.ranks is not None and not 0 < options.ranks <= MAX_RANKS:
-        raise ConfigError(f"--ranks {options.ranks}: expected 1 to {MAX_RANKS}")
-    if not options.name.isprintable() or not options.name or "@" in options.name:
-        raise ConfigError(f"--name {options.name}: expected a name without @")
-    if not all(is_port(str(port)) for port in options.ports) or len({*options.ports}) < len(options.ports):
-        raise ConfigError(f"{', '.join(map(str, options.ports))}: expected ports for clients, 1 to 65535, each once")
+    notifier = SystemdNotifier(NotifyConfig.pop_from_env())  # before any child can inherit the variables
+    head = _parse_head_address(head_address)
+    if ranks is not None and not 0 < ranks <= MAX_RANKS:
+        raise ConfigError(f"--ranks {ranks}: expected 1 to {MAX_RANKS}")
+    if not name.isprintable() or not name or "@" in name:
+        raise ConfigError(f"--name {name}: expected a name without @")
+    if not all(map(is_port, ports)) or len({*ports}) < len(ports):
+        raise ConfigError(f"{', '.join(map(str, ports))}: expected distinct client ports from 1 to 65535")
     require_modelscope(os.environ)
-    context = load_client_context(options.hosts_key)
-    bound = tuple(bind_listener(options.host, port, listen=False) for port in options.ports)
-    prepare_process(options.runtime_dir)
+    assert settings.hosts_key is not None
+    context = load_client_context(settings.hosts_key)
+    listeners = tuple(bind_listener(settings.host, port, listen=False) for port in ports)
+    prepare_process(settings.runtime_dir)
     configure_logging()
     warn_if_oom_kills_cgroup()
     warn_if_no_home()
-    interface = find_interface(_wait_for_local_address(first, notifier))
-    place = AgentConfig(
-        options.name,
-        __version__,
-        options.device,
-        options.ranks,
-        interface,
-        options.once,
-        options.watchdog_flags,
-    )
-    let_finish_s = options.shutdown_timeout if bound else 0.0
-    clients = ClientPorts(bound, partial(connect_to_head, first, context, "clients"), let_finish_s)
-    runtime = RuntimeDir(options.runtime_dir)
-    try:
-        return asyncio.run(_run_agent_loop(place, runtime, first, context, notifier, clients))
-    finally:
-        runtime.close()
+    interface = find_interface(_wait_for_local_address(head, notifier))
+    config = AgentConfig(name, __version__, settings.device, ranks, interface, once, settings.watchdog_flags)
+    drain_timeout_s = settings.shutdown_timeout if listeners else 0.0
+    clients = ClientPorts(listeners, partial(connect_to_head, head, context, "clients"), drain_timeout_s)
+    with contextlib.closing(RuntimeDir(settings.runtime_dir)) as runtime:
+        return asyncio.run(_run_agent_loop(config, runtime, head, context, notifier, clients))
 
 
 async def _run_agent_loop(
-    place: AgentConfig,
+    config: AgentConfig,
     runtime: RuntimeDir,
     head: HeadAddress,
     context: ssl.SSLContext,
     notifier: SystemdNotifier,
     clients: ClientPorts,
 ) -> int:
-    agent = Agent(place, runtime, lambda on_break: RankProxy(head, context, on_break), notifier, clients)
-    for number in (signal.SIGTERM, signal.SIGINT):
-        asyncio.get_running_loop().add_signal_handler(number, agent.stop)
+    agent = Agent(config, runtime, lambda on_break: RankProxy(head, context, on_break), notifier, clients)
+    loop = asyncio.get_running_loop()
+    for signum in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signum, agent.stop)
     terminal = TerminalMonitor(
         has_controlling_terminal, sighup_ignored=signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     )
 
-    def hung_up() -> None:
-        """Else it is the order to reload, for a daemon on this machine: an agent has nothing to read anew."""
+    def on_sighup() -> None:
+        # Any other SIGHUP is a reload request for a daemon on this machine. An agent has nothing to reload.
         if terminal.has_closed(time.monotonic()):
             agent.stop()
 
-    asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, hung_up)
-
-    async def look() -> None:
+    async def poll_terminal() -> None:
         while True:
             terminal.poll(time.monotonic())
             await asyncio.sleep(HANGUP_WINDOW_S / 2)
 
-    looking = asyncio.create_task(look())
+    loop.add_signal_handler(signal.SIGHUP, on_sighup)
+    poller = asyncio.create_task(poll_terminal())
     try:
         return await agent.run()
     finally:
-        looking.cancel()
+        poller.cancel()
 
 
 def _parse_head_address(text: str) -> HeadAddress:
     address, _, port = text.rpartition(":")
     if not address or not is_port(port):
-        raise ConfigError(
-            f"{text or 'no first host'}: expected the address and port of the first host's --hosts-listen"
-        )
+        raise ConfigError(f"{text or 'no head node'}: expected the ADDRESS:PORT of the head node's --hosts-listen")
     return HeadAddress(address, int(port))
 
 
 def _wait_for_local_address(head: HeadAddress, notifier: SystemdNotifier) -> str:
-    """Of this host. Waits for a name that nobody knows yet: in Kubernetes it comes with the first host. And for
-    a route: InfiniBand or a bond may come up after the network counts as online."""
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))  # or the first process of a container would not hear it
-    if not has_controlling_terminal():  # it is the order to reload, then
+    """Return the local address from which the head node is reached, waiting for DNS and routing if necessary.
+
+    In Kubernetes the name resolves only once the head pod exists. InfiniBand or a bond may come up after the network
+    counts as online.
+    """
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))  # pid 1 in a container ignores signals without a handler
+    if not has_controlling_terminal():  # then SIGHUP can only be a reload request
         signal.signal(signal.SIGHUP, lambda *_: None)
-    said = ""
+    logged = ""
     while True:
         try:
             return get_source_address(*head)
         except (OSError, UnicodeError) as error:
-            why = (error.strerror if isinstance(error, OSError) else None) or str(error)
+            reason = (error.strerror if isinstance(error, OSError) else None) or str(error)
             unknown = isinstance(error, socket.gaierror) and not re.fullmatch(r"[0-9.]+", head.address)
             if not unknown and not (isinstance(error, OSError) and error.errno in NETWORK_DOWN_ERRNOS):
-                raise ConfigError(f"no way leads to {head}: {why}") from error
-        if why != said:
-            said = why
-            log.warning("first_host_unknown" if unknown else "first_host_without_route", name=head.address, reason=why)
-        sentence = f"waiting for the first host ({head.address}: {why})"
-        notifier.tick(partial(str, sentence), serving=False)
+                raise ConfigError(f"cannot reach the head node at {head}: {reason}") from error
+        if reason != logged:
+            logged = reason
+            log.warning(
+                "first_host_unknown" if unknown else "first_host_without_route", name=head.address, reason=reason
+            )
+        notifier.tick(partial(str, f"waiting for the head node ({head.address}: {reason})"), serving=False)
         time.sleep(RESOLVE_RETRY_S)

@@ -1,8 +1,7 @@
-"""What redundancy buys: slots, memory, safety and expected availability for each number of losses to survive. Pure.
+"""The model behind `plan`: slots, memory, expert safety and expected availability for each redundancy level.
 
-GPUs fail and come back independently of each other, at constant rates, whatever the others do: the number of failed
-ones is a birth-death Markov chain. Service is down while fewer ranks are left than hold every expert, and for the
-pause of each shrink and each rejoin in between.
+GPUs fail and are repaired independently at constant rates, so the number of failed GPUs is a birth-death Markov chain.
+The service is down while the remaining ranks cannot hold every expert, and during each shrink and rejoin.
 """
 
 from __future__ import annotations
@@ -10,15 +9,9 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import pairwise
 from typing import Final
 
-from elastic_daemon.cli.arguments import (
-    DEFAULT_MTBF_HOURS,
-    DEFAULT_RECOVERY_S,
-    DEFAULT_REPAIR_HOURS,
-    WEIGHT_LOAD_BYTES_PER_S,
-)
+from elastic_daemon.cli.arguments import DEFAULT_MTBF_HOURS, DEFAULT_RECOVERY_S, DEFAULT_REPAIR_HOURS
 from elastic_daemon.model_size import ModelSize
 from elastic_daemon.model_size.tp_sizes import EMPTY_CONFIG, TextConfig, valid_tp_sizes
 from elastic_daemon.placement import PlacementError, evenly_shared, minimum_ranks, slots_per_rank, survivable_losses
@@ -27,20 +20,21 @@ GIB: Final = 2**30
 HOURS_PER_YEAR: Final = 8766.0
 
 MEMORY_UTILIZATION: Final = 0.92
-"""Share of a GPU's memory that vLLM uses unless told otherwise (`--gpu-memory-utilization`)."""
+"""vLLM's default `--gpu-memory-utilization`."""
 
 MIN_KV_FRACTION: Final = 0.1
-"""A recommended plan leaves at least this share of a GPU's memory for KV cache and activations."""
+"""Fraction of GPU memory that a recommended plan leaves at least for KV cache and activations."""
+
+WEIGHT_LOAD_BYTES_PER_S: Final = 1.8e9
+"""Weight bytes per GPU and second of startup, with the checkpoint in the page cache. A rank with 31 GB of weights
+served again 17 s after SIGKILL (docs/performance.md)."""
 
 MAX_OPTIONS: Final = 16
 
 
 @dataclass(frozen=True)
 class FailureModel:
-    """Means of exponential times, in hours, of one GPU; and the pause of one shrink or rejoin.
-
-    Raises PlacementError unless the first is positive, and none negative.
-    """
+    """Mean times to failure and repair of one GPU (exponentially distributed), and the pause of a shrink or rejoin."""
 
     mtbf_hours: float = DEFAULT_MTBF_HOURS
     repair_hours: float = DEFAULT_REPAIR_HOURS
@@ -48,15 +42,14 @@ class FailureModel:
 
     def __post_init__(self) -> None:
         if not self.mtbf_hours > 0 or not self.repair_hours >= 0 or not self.recovery_s >= 0:
-            raise PlacementError(f"failure rates need positive hours and seconds, got {self}")
+            raise PlacementError(f"the MTBF must be positive, and repair and recovery times non-negative, got {self}")
 
 
 @dataclass(frozen=True)
 class RedundancyOption:
-    """One amount of redundancy. `survive_losses`: the largest K that has these slots, so also `survivable_losses`.
+    """One redundancy level. `survive_losses` is the largest K with this slot count, so it equals `survivable_losses`.
 
-    Bytes are per GPU. `no_capacity` and `pauses`: expected share of time in which too few ranks are left, and in which
-    the ranks recover.
+    Bytes are per GPU. `no_capacity` and `pauses` are the expected fractions of time with too few ranks and in recovery.
     """
 
     survive_losses: int
@@ -75,7 +68,7 @@ class RedundancyOption:
 
     @property
     def unavailability(self) -> float:
-        """To be kept as it is: 1 minus it rounds to 1."""
+        """The fraction of time down. Prefer it to `availability`, which can round to 1."""
         return self.no_capacity + self.pauses
 
     @property
@@ -89,8 +82,7 @@ class RedundancyOption:
 
 @dataclass(frozen=True)
 class RestartEstimate:
-    """What becomes of a rank without peers that loses a GPU. `gpus`: on so many of the others it starts again, None:
-    it needs a spare one. `seconds`: an estimate of that start."""
+    """The restart of a single rank after a GPU failure. `gpus` is its reduced TP size, or None if it needs a spare."""
 
     gpus: int | None
     seconds: float
@@ -112,34 +104,30 @@ def list_options(
     shards: int = 1,
     config: TextConfig = EMPTY_CONFIG,
 ) -> list[RedundancyOption]:
-    """One option for each number of slots, from no redundancy on to the first that no longer fits a GPU.
+    """Return one option per slot count, from no redundancy up to the first option that does not fit.
 
-    `shards`: GPUs of each rank. Raises PlacementError for a number or an amount of memory that is not positive.
+    `shards` is the TP size. Raises PlacementError if a count or the memory size is not positive.
     """
     if min(ranks, shards) < 1 or not gpu_bytes > 0:
-        raise PlacementError(f"{ranks * shards} GPUs with {gpu_bytes / GIB:g} GiB each can serve nothing")
-    found: list[RedundancyOption] = []
-    for losses in range(ranks):
-        slots = _required_slots(model, ranks, losses, shards)
-        if found and found[-1].slots_per_rank == slots:
-            continue
-        found.append(_build_option(model, ranks, slots, gpu_bytes, failures, shards, config))
-        if not found[-1].fits or len(found) == MAX_OPTIONS:
+        raise PlacementError(f"cannot serve on {ranks * shards} GPUs with {gpu_bytes / GIB:g} GiB each")
+    options: list[RedundancyOption] = []
+    for slots in dict.fromkeys(_required_slots(model, ranks, losses, shards) for losses in range(ranks)):
+        options.append(_build_option(model, ranks, slots, gpu_bytes, failures, shards, config))
+        if not options[-1].fits or len(options) == MAX_OPTIONS:
             break
-    return found
+    return options
 
 
 def node_loss_option(
     model: ModelSize, ranks: int, local_ranks: int, gpu_bytes: float, failures: FailureModel, shards: int = 1
 ) -> RedundancyOption | None:
-    """What `--survive-hosts 1` takes with `local_ranks` on a host; None if that has all. Raises PlacementError."""
+    """Return the option for `--survive-hosts 1`, or None if one node has all ranks. Raises PlacementError."""
     if local_ranks < 1:
-        raise PlacementError(f"a host has one rank at least, not {local_ranks}")
+        raise PlacementError(f"a node needs at least 1 rank, got {local_ranks}")
     if local_ranks >= ranks:
         return None
-    return _build_option(
-        model, ranks, _required_slots(model, ranks, local_ranks, shards), gpu_bytes, failures, shards, EMPTY_CONFIG
-    )
+    slots = _required_slots(model, ranks, local_ranks, shards)
+    return _build_option(model, ranks, slots, gpu_bytes, failures, shards, EMPTY_CONFIG)
 
 
 def _required_slots(model: ModelSize, ranks: int, losses: int, shards: int) -> int:
@@ -147,13 +135,14 @@ def _required_slots(model: ModelSize, ranks: int, losses: int, shards: int) -> i
 
 
 def recommend_option(options: Sequence[RedundancyOption], gpu_bytes: float) -> RedundancyOption | None:
-    """The least redundancy with which running out of ranks costs less time than the recoveries do, as it then hardly
-    gets better with more; the most that leaves `MIN_KV_FRACTION` of the memory if none does. None if nothing leaves
-    that.
+    """Recommend one of the options that leave `MIN_KV_FRACTION` of the memory, or None if there are none.
+
+    This is the least redundant option whose downtime is dominated by recoveries, as more redundancy then hardly helps.
+    Failing that, it is the most redundant one.
     """
-    roomy = [option for option in options if option.kv_bytes >= MIN_KV_FRACTION * gpu_bytes]
-    enough = [option for option in roomy if option.no_capacity <= option.pauses]
-    return next(iter(enough or roomy[-1:]), None)
+    feasible = [option for option in options if option.kv_bytes >= MIN_KV_FRACTION * gpu_bytes]
+    sufficient = [option for option in feasible if option.no_capacity <= option.pauses]
+    return next(iter(sufficient or feasible[-1:]), None)
 
 
 def _build_option(
@@ -161,7 +150,7 @@ def _build_option(
 ) -> RedundancyOption:
     weights = model.bytes_with(slots) / shards
     losses = survivable_losses(model.experts, ranks, slots)
-    needed = minimum_ranks(model.experts, slots) * shards  # GPUs of lost ranks make up new ones
+    needed = minimum_ranks(model.experts, slots) * shards  # the healthy GPUs of lost ranks form new ranks
     if ranks == 1:
         needed = min(_smaller_tp_sizes(weights * shards, shards, gpu_bytes, config), default=shards)
     no_capacity, pauses = expected_downtime(ranks * shards, needed, failures)
@@ -179,30 +168,29 @@ def _build_option(
 
 
 def _smaller_tp_sizes(rank_bytes: float, shards: int, gpu_bytes: float, config: TextConfig) -> list[int]:
-    """Over how many GPUs a rank that is alone can be split instead."""
-    room = (MEMORY_UTILIZATION - MIN_KV_FRACTION) * gpu_bytes
-    return [count for count in valid_tp_sizes(config, shards)[1:] if rank_bytes / count < room]
+    """Return the TP sizes below `shards` at which a single rank still fits."""
+    budget = (MEMORY_UTILIZATION - MIN_KV_FRACTION) * gpu_bytes
+    return [size for size in valid_tp_sizes(config, shards)[1:] if rank_bytes / size < budget]
 
 
 def expected_downtime(gpus: int, needed: int, failures: FailureModel) -> tuple[float, float]:
-    """Expected shares of time with fewer than `needed` of `gpus` up, and in pauses between states that serve."""
+    """Return the expected fractions of time with fewer than `needed` healthy GPUs, and in recovery pauses."""
     states = failed_gpu_distribution(gpus, failures)
     spare = gpus - needed
-    # The chain goes up from k to k + 1 failed as often as it comes back; a state that serves no more has no pause.
+    # Transitions from k to k + 1 failures are as frequent as the reverse. Entering an outage adds no pause.
     crossings_per_hour = [probability * (gpus - k) / failures.mtbf_hours for k, probability in enumerate(states)]
     shrinks, rejoins = sum(crossings_per_hour[:spare]), sum(crossings_per_hour[: spare + 1])
     return sum(states[spare + 1 :]), (shrinks + rejoins) * failures.recovery_s / 3600
 
 
 def failed_gpu_distribution(gpus: int, failures: FailureModel) -> list[float]:
-    """Long-run probability of 0, 1, .. `gpus` failed ones.
+    """Return the stationary probabilities of 0 to `gpus` failed GPUs.
 
-    Each of the others fails at 1 / MTBF, each failed one comes back at 1 / repair time: neighbouring states hold
-    each other in balance.
+    Healthy GPUs fail at rate 1 / MTBF and failed ones return at rate 1 / repair time; detailed balance gives the rest.
     """
     ratio = failures.repair_hours / failures.mtbf_hours
     weights = [1.0]
-    for failed, more in pairwise(range(gpus + 1)):
-        weights.append(weights[-1] * (gpus - failed) * ratio / more)
+    for failed in range(gpus):
+        weights.append(weights[-1] * (gpus - failed) * ratio / (failed + 1))
     total = sum(weights)
     return [weight / total for weight in weights]

@@ -1,7 +1,7 @@
-"""The commands that give orders to a running daemon: `scale`, `drain`, `exclude`, `release` and `automation`.
+"""The commands that change a running daemon: `scale`, `drain`, `exclude`, `release`, `automation` and `upgrade`.
 
-Orders are given without waiting and then followed: a connection that breaks meanwhile costs nothing, and there is
-something to see. Progress goes to standard error, the outcome to standard output.
+An operation is submitted without waiting and then polled, which shows progress and tolerates a broken connection.
+Progress goes to standard error and the result to standard output.
 """
 
 from __future__ import annotations
@@ -13,14 +13,12 @@ import math
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
-import httpx
 from rich.status import Status
 from rich.text import Text
 
-from elastic_daemon.cli.client import REQUEST_TIMEOUT_S, DaemonEndpoint
+from elastic_daemon.cli.client import REQUEST_TIMEOUT_S, DaemonEndpoint, error_message
 from elastic_daemon.cli.console import make_console
 from elastic_daemon.errors import DaemonUnreachable, OperationUnavailable
 from elastic_daemon.settings.schema import admin_key_header
@@ -28,145 +26,108 @@ from elastic_daemon.settings.schema import admin_key_header
 POLL_INTERVAL_S = 0.2
 
 ROLLBACK_GRACE_S = 60.0
-"""How much longer than the order's deadline to follow it: undoing takes time too."""
+"""How long to keep polling past the operation's deadline, since a rollback takes time too."""
 
 UNREACHABLE_TIMEOUT_S = 30.0
-"""A daemon that has not answered for so long while an operation is followed is gone."""
+"""How long the daemon may be unreachable during polling."""
 
 UPGRADE_TIMEOUT_S = 90.0
-"""The new version imports all it needs before it says that it is ready."""
+"""Includes the new supervisor's imports."""
 
 EXIT_FAILED = 1
 EXIT_BAD_ARGUMENTS = 2
 
 
-@dataclass(frozen=True)
-class AdminResponse:
+class AdminResponse(NamedTuple):
     status: int
     body: dict[str, Any]
 
-    @property
-    def error(self) -> str:
-        told = self.body.get("error")
-        return str(told.get("message", told)) if isinstance(told, dict) else str(told or f"HTTP status {self.status}")
+
+def admin_request(
+    endpoint: DaemonEndpoint, path: str, body: Mapping[str, Any] | None = None, timeout_s: float = REQUEST_TIMEOUT_S
+) -> AdminResponse:
+    """POST `body` with the admin key, or GET if there is no body. Raises DaemonUnreachable."""
+    method = "GET" if body is None else "POST"
+    response, content = endpoint.request(method, path, timeout_s, json=body, headers=admin_key_header())
+    if not isinstance(content, dict):
+        raise endpoint.unreachable_error(f"the response to {path} is not from elastic-daemon")
+    return AdminResponse(response.status_code, content)
 
 
-class AdminClient:
-    """A daemon that takes orders at `target`."""
-
-    def __init__(self, target: DaemonEndpoint, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
-        self._target = target
-        self._timeout_s = timeout_s
-
-    def post(self, path: str, body: Mapping[str, Any]) -> AdminResponse:
-        """Raises DaemonUnreachable."""
-        return self._request("POST", path, body)
-
-    def get(self, path: str) -> AdminResponse:
-        """Raises DaemonUnreachable."""
-        return self._request("GET", path, None)
-
-    def _request(self, method: str, path: str, body: Mapping[str, Any] | None) -> AdminResponse:
-        target = self._target
-        try:
-            with target.client(headers=admin_key_header(), timeout=self._timeout_s) as client:
-                answer = client.request(method, target.base_url + path, json=body)
-                told = answer.json()
-        except (httpx.TransportError, httpx.InvalidURL) as error:
-            raise target.unreachable_error(error, mutating=method == "POST") from error
-        except ValueError as error:
-            raise target.unreachable_error(f"the answer to {path} is not JSON") from error
-        if not isinstance(told, dict):
-            raise target.unreachable_error(f"the answer to {path} is none of this daemon's")
-        return AdminResponse(answer.status_code, told)
+def run_scale(args: argparse.Namespace) -> int:
+    retire = {} if args.retire is None else {"retire_ranks": args.retire}
+    return _run_operation(args, "/scale_elastic_ep", new_data_parallel_size=args.ranks, **retire)
 
 
-def run_scale(arguments: argparse.Namespace) -> int:
-    body = {"new_data_parallel_size": arguments.ranks}
-    if arguments.retire is not None:
-        body["retire_ranks"] = arguments.retire
-    return _run_operation(arguments, "/scale_elastic_ep", body)
+def run_drain_or_exclude(args: argparse.Namespace) -> int:
+    return _run_operation(args, f"/ranks/{args.rank}/{args.command}")
 
 
-def run_drain(arguments: argparse.Namespace) -> int:
-    return _run_operation(arguments, f"/ranks/{arguments.rank}/drain", {})
+def run_release(args: argparse.Namespace) -> int:
+    if isinstance(args.target, int):
+        return _run_operation(args, f"/ranks/{args.target}/release")
+    response = admin_request(DaemonEndpoint.from_arguments(args), f"/gpus/{args.target}/release", {})
+    return _print_response(response, args.json, lambda body: body["message"])
 
 
-def run_exclude(arguments: argparse.Namespace) -> int:
-    return _run_operation(arguments, f"/ranks/{arguments.rank}/exclude", {})
+def run_automation(args: argparse.Namespace) -> int:
+    change = None if args.switch is None else {"enabled": args.switch == "on"}
+    response = admin_request(DaemonEndpoint.from_arguments(args), "/automation", change)
+    return _print_response(response, args.json, lambda body: f"automation is {'on' if body['enabled'] else 'off'}")
 
 
-def run_release(arguments: argparse.Namespace) -> int:
-    if isinstance(arguments.what, int):
-        return _run_operation(arguments, f"/ranks/{arguments.what}/release", {})
-    answer = AdminClient(DaemonEndpoint.from_arguments(arguments)).post(f"/gpus/{arguments.what}/release", {})
-    return _print_response(answer, arguments.json, lambda body: body["message"])
-
-
-def run_automation(arguments: argparse.Namespace) -> int:
-    orders = AdminClient(DaemonEndpoint.from_arguments(arguments))
-    if arguments.switch is None:
-        answer = orders.get("/automation")
-    else:
-        answer = orders.post("/automation", {"enabled": arguments.switch == "on"})
-    return _print_response(answer, arguments.json, lambda body: f"automation is {'on' if body['enabled'] else 'off'}")
-
-
-def run_upgrade(arguments: argparse.Namespace) -> int:
-    answer = AdminClient(DaemonEndpoint.from_arguments(arguments), UPGRADE_TIMEOUT_S).post("/upgrade", {})
-    return _print_response(answer, arguments.json, lambda body: body["message"])
+def run_upgrade(args: argparse.Namespace) -> int:
+    response = admin_request(DaemonEndpoint.from_arguments(args), "/upgrade", {}, UPGRADE_TIMEOUT_S)
+    return _print_response(response, args.json, lambda body: body["message"])
 
 
 OPERATION_COMMANDS: dict[str, Callable[[argparse.Namespace], int]] = {
     "scale": run_scale,
-    "drain": run_drain,
-    "exclude": run_exclude,
+    "drain": run_drain_or_exclude,
+    "exclude": run_drain_or_exclude,
     "release": run_release,
     "automation": run_automation,
     "upgrade": run_upgrade,
 }
 
 
-def _run_operation(arguments: argparse.Namespace, path: str, body: Mapping[str, Any]) -> int:
-    orders = AdminClient(DaemonEndpoint.from_arguments(arguments))
-    limit = {} if arguments.timeout is None else {"drain_timeout": arguments.timeout}
-    answer = orders.post(path, {**body, **limit, "wait": False})
-    if answer.status != 200:
-        return _print_error(answer, arguments.json)
-    id_, timeout_s = answer.body["operation_id"], limit.get("drain_timeout", math.inf)
+def _run_operation(args: argparse.Namespace, path: str, **body: Any) -> int:
+    endpoint = DaemonEndpoint.from_arguments(args)
+    if args.timeout is not None:
+        body["drain_timeout"] = args.timeout
+    response = admin_request(endpoint, path, {**body, "wait": False})
+    if response.status != 200:
+        return _print_error(response, args.json)
+    operation_id = response.body["operation_id"]
     try:
-        report = (
-            _fetch_report(orders, id_)
-            if arguments.no_wait
-            else follow_operation(orders, id_, timeout_s + ROLLBACK_GRACE_S)
-        )
+        if args.no_wait:
+            report = _fetch_report(endpoint, operation_id)
+        else:
+            report = follow_operation(endpoint, operation_id, (args.timeout or math.inf) + ROLLBACK_GRACE_S)
     except KeyboardInterrupt:
-        print(f"elastic-daemon: operation {id_} goes on without you", file=sys.stderr)
+        print(f"elastic-daemon: operation {operation_id} continues in the background", file=sys.stderr)
         raise
-    if arguments.json:
-        print(json.dumps(report, indent=2))
-    else:
-        print(format_operation(report))
-    return 0 if report["state"] in ("done", "running") and (arguments.no_wait or report["ended"]) else EXIT_FAILED
+    print(json.dumps(report, indent=2) if args.json else format_operation(report))
+    return 0 if report["state"] in ("done", "running") and (args.no_wait or report["ended"]) else EXIT_FAILED
 
 
-def follow_operation(client: AdminClient, operation_id: str, timeout_s: float) -> dict[str, Any]:
-    """Show how an operation gets on until it ends. The last report, be it of a running one, after `timeout_s`.
+def follow_operation(endpoint: DaemonEndpoint, operation_id: str, timeout_s: float) -> dict[str, Any]:
+    """Show an operation's progress until it ends or `timeout_s` has passed, and return its last report.
 
     Raises:
-        DaemonUnreachable: the daemon has not answered for `UNREACHABLE_TIMEOUT_S`.
-        OrderUnanswered: it does not know the operation any more.
+        DaemonUnreachable: the daemon has not responded for `UNREACHABLE_TIMEOUT_S`.
+        OperationUnavailable: the daemon no longer knows the operation.
     """
-    deadline = time.monotonic() + timeout_s
-    answered = time.monotonic()
+    last_response_at = time.monotonic()
+    deadline = last_response_at + timeout_s
     report: dict[str, Any] | None = None
     with _progress_display() as show:
         while True:
             try:
-                report = _fetch_report(client, operation_id)
-                answered = time.monotonic()
+                report = _fetch_report(endpoint, operation_id)
+                last_response_at = time.monotonic()
             except DaemonUnreachable:
-                if time.monotonic() - answered > UNREACHABLE_TIMEOUT_S:
+                if time.monotonic() - last_response_at > UNREACHABLE_TIMEOUT_S:
                     raise
             if report is not None:
                 if report["ended"] or time.monotonic() > deadline:
@@ -175,22 +136,22 @@ def follow_operation(client: AdminClient, operation_id: str, timeout_s: float) -
             time.sleep(POLL_INTERVAL_S)
 
 
-def _fetch_report(client: AdminClient, operation_id: str) -> dict[str, Any]:
-    """Raises DaemonUnreachable where to ask again may help, else OrderUnanswered."""
-    answer = client.get(f"/operations/{operation_id}")
-    if answer.status >= 500:
-        raise DaemonUnreachable(f"operation {operation_id}: {answer.error}")
-    if answer.status != 200:
-        forgotten = "Another supervisor undoes what was not done: look at `elastic-daemon status`"
-        raise OperationUnavailable(
-            f"operation {operation_id}: {answer.error}; has the daemon been restarted? {forgotten}"
-        )
-    return answer.body
+def _fetch_report(endpoint: DaemonEndpoint, operation_id: str) -> dict[str, Any]:
+    """Return an operation's report. Raises DaemonUnreachable if a retry may help, else OperationUnavailable."""
+    status, body = admin_request(endpoint, f"/operations/{operation_id}")
+    if status == 200:
+        return body
+    message = f"operation {operation_id}: {error_message(body, status)}"
+    if status >= 500:
+        raise DaemonUnreachable(message)
+    raise OperationUnavailable(
+        f"{message}. A daemon restart rolls back unfinished operations: check `elastic-daemon status`"
+    )
 
 
 @contextlib.contextmanager
 def _progress_display() -> Iterator[Callable[[str], None]]:
-    """Shows lines as they change: in place on a terminal, one below the other elsewhere."""
+    """Yield a function that shows a progress line: in place on a terminal, otherwise once per change."""
     console = make_console(stderr=True)
     shown = ""
     if console.is_terminal:
@@ -208,15 +169,14 @@ def _progress_display() -> Iterator[Callable[[str], None]]:
 
 
 def _format_progress(report: Mapping[str, Any]) -> str:
-    progress = report["progress"]
     ranks = f", ranks {', '.join(map(str, report['ranks']))}" if report["ranks"] else ""
-    return f"{_format_subject(report)}: {report['phase']}{ranks} ({progress['active']} serve)"
+    return f"{_format_subject(report)}: {report['phase']}{ranks} ({report['progress']['active']} active)"
 
 
 def format_operation(report: Mapping[str, Any]) -> str:
-    """How it ended, or where it is: one line."""
+    """Format an operation's result, or its current phase, as one line."""
     if not report["ended"]:
-        return f"{_format_subject(report)}: under way, at: {report['phase']} (operation {report['id']})"
+        return f"{_format_subject(report)}: running, phase: {report['phase']} (operation {report['id']})"
     return f"{_format_subject(report)}: {report['state']} after {report['seconds']:.1f} s: {report['message']}"
 
 
@@ -236,11 +196,6 @@ def _print_response(response: AdminResponse, as_json: bool, describe_body: Calla
 def _print_error(response: AdminResponse, as_json: bool) -> int:
     if as_json:
         print(json.dumps(response.body, indent=2))
-    print(f"elastic-daemon: {response.error}{_auth_hint(response.status)}", file=sys.stderr)
+    hint = "; set $ELASTIC_ADMIN_KEY, or run this on the head node without --url" if response.status == 401 else ""
+    print(f"elastic-daemon: {error_message(response.body, response.status)}{hint}", file=sys.stderr)
     return EXIT_BAD_ARGUMENTS if response.status == 400 else EXIT_FAILED
-
-
-def _auth_hint(status: int) -> str:
-    if status == 401:
-        return "; set $ELASTIC_ADMIN_KEY, or run this on the daemon's machine without --url"
-    return ""

@@ -1,4 +1,4 @@
-"""`elastic-daemon plan`: which redundancy buys what, before anything is bought or started."""
+"""`elastic-daemon plan`: prints the memory cost and expected availability of each redundancy level."""
 
 from __future__ import annotations
 
@@ -34,77 +34,60 @@ from elastic_daemon.placement import PlacementError
 MIB: Final = 2**20
 
 
-def run_plan(arguments: argparse.Namespace) -> int:
-    """Print the options for a model and a number of GPUs. Returns 0 if one of them can be recommended, else 1.
-
-    Raises:
-        ConfigError: the model cannot be read, or a number makes no sense.
-    """
-    gpu_bytes = arguments.gpu_memory * GIB
+def run_plan(args: argparse.Namespace) -> int:
+    """Print the options. Return 0 if one can be recommended, else 1. Raises ConfigError for a bad model or number."""
+    gpu_bytes = args.gpu_memory * GIB
+    ranks, shards, local_ranks = args.data_parallel_size, args.tensor_parallel_size, args.local_ranks
     try:
-        directory = None if arguments.model is None else fetch_model_metadata(arguments.model)
-        model = resolve_model_size(arguments, directory)
+        directory = None if args.model is None else fetch_model_metadata(args.model)
+        model = resolve_model_size(args, directory)
         config = {} if directory is None else load_text_config(directory)
-        ranks, shards = arguments.data_parallel_size, arguments.tensor_parallel_size
-        alone = estimate_restart(model, gpu_bytes, shards, config) if ranks == 1 and shards > 0 else None
-        if (recovery_s := arguments.recovery_seconds) is None:
-            recovery_s = alone.seconds if alone else DEFAULT_RECOVERY_S
-        failures = FailureModel(arguments.mtbf_hours, arguments.repair_hours, recovery_s)
-        found = list_options(model, ranks, gpu_bytes, failures, shards, config)
-        local = arguments.local_ranks
-        host = None if local is None else node_loss_option(model, ranks, local, gpu_bytes, failures, shards)
+        restart = estimate_restart(model, gpu_bytes, shards, config) if ranks == 1 and shards > 0 else None
+        if (recovery_s := args.recovery_seconds) is None:
+            recovery_s = restart.seconds if restart else DEFAULT_RECOVERY_S
+        failures = FailureModel(args.mtbf_hours, args.repair_hours, recovery_s)
+        options = list_options(model, ranks, gpu_bytes, failures, shards, config)
+        node_loss = (
+            None if local_ranks is None else node_loss_option(model, ranks, local_ranks, gpu_bytes, failures, shards)
+        )
     except PlacementError as error:
         raise ConfigError(str(error)) from error
-    best = recommend_option(found, gpu_bytes)
-    scratch = MoeWorkspace.from_config(config, ranks)
-    tokens = (
-        scratch.reduce_tokens_to_fit(DEFAULT_BATCHED_TOKENS, MAX_WORKSPACE_FRACTION * best.kv_bytes)
-        if scratch and best
-        else None
-    )
-    if arguments.json:
-        body = plan_to_json(model, failures, found, best)
-        body |= {"recommended_max_num_batched_tokens": tokens, "survive_host": _option_to_json(host) if host else None}
-        print(json.dumps(body | ({"restart": asdict(alone)} if alone else {}), indent=2))
+    best = recommend_option(options, gpu_bytes)
+    workspace, tokens = MoeWorkspace.from_config(config, ranks), None
+    if workspace and best:
+        tokens = workspace.reduce_tokens_to_fit(DEFAULT_BATCHED_TOKENS, MAX_WORKSPACE_FRACTION * best.kv_bytes)
+    if args.json:
+        body = {
+            "model": asdict(model),
+            "failures": asdict(failures),
+            "options": [_option_to_json(option) for option in options],
+            "recommended_survive_losses": best.survive_losses if best else None,
+            "recommended_max_num_batched_tokens": tokens,
+            "survive_host": _option_to_json(node_loss) if node_loss else None,
+        }
+        print(json.dumps(body | ({"restart": asdict(restart)} if restart else {}), indent=2))
     else:
-        advice = [_batch_size_advice(scratch, tokens)] if scratch and tokens else []
-        advice += [] if local is None else [_node_loss_advice(host)]
-        make_console().print(Group(render_plan(model, ranks, failures, found, best, shards, alone), *advice))
+        advice = [_batch_size_advice(workspace, tokens)] if workspace and tokens else []
+        advice += [] if local_ranks is None else [_node_loss_advice(node_loss)]
+        make_console().print(Group(render_plan(model, ranks, failures, options, best, shards, restart), *advice))
     return 0 if best else 1
 
 
-def resolve_model_size(arguments: argparse.Namespace, directory: Path | None) -> ModelSize:
-    """From the `directory` of MODEL, or from the four sizes. Raises ConfigError if neither is complete."""
-    sizes = {name: getattr(arguments, name) for name in ("experts", "layers", "expert_bytes", "other_bytes")}
+def resolve_model_size(args: argparse.Namespace, directory: Path | None) -> ModelSize:
+    """Read the sizes from MODEL's `directory`, or else from the four size flags. Raises ConfigError."""
+    sizes = {name: getattr(args, name) for name in ("experts", "layers", "expert_bytes", "other_bytes")}
     if directory is not None:
-        if arguments.experts is not None or arguments.layers is not None:
-            raise ConfigError("--experts and --layers describe a model by hand: leave them out with MODEL")
-        return read_model_size(directory, arguments.expert_bytes, arguments.other_bytes)
-    if lacking := [f"--{name.replace('_', '-')}" for name, size in sizes.items() if size is None]:
-        raise ConfigError(f"give MODEL, a directory with config.json, or else {', '.join(lacking)}")
+        if args.experts is not None or args.layers is not None:
+            raise ConfigError("--experts and --layers cannot be combined with MODEL")
+        return read_model_size(directory, args.expert_bytes, args.other_bytes)
+    if missing := [f"--{name.replace('_', '-')}" for name, size in sizes.items() if size is None]:
+        raise ConfigError(f"pass either MODEL (a directory with config.json) or {', '.join(missing)}")
     return ModelSize(**sizes)
 
 
 def _option_to_json(option: RedundancyOption) -> dict[str, object]:
-    return {
-        **asdict(option),
-        "fits": option.fits,
-        "availability": option.availability,
-        "unavailability": option.unavailability,
-        "downtime_s_per_year": option.downtime_s_per_year,
-    }
-
-
-def plan_to_json(
-    model: ModelSize, failures: FailureModel, options: Sequence[RedundancyOption], best: RedundancyOption | None
-) -> dict[str, object]:
-    recommended_losses = best.survive_losses if best else None
-    return {
-        "model": asdict(model),
-        "failures": asdict(failures),
-        "options": [_option_to_json(option) for option in options],
-        "recommended_survive_losses": recommended_losses,
-    }
+    properties = ("fits", "availability", "unavailability", "downtime_s_per_year")
+    return asdict(option) | {name: getattr(option, name) for name in properties}
 
 
 def render_plan(
@@ -113,35 +96,31 @@ def render_plan(
     failures: FailureModel,
     options: Sequence[RedundancyOption],
     best: RedundancyOption | None,
-    shards: int = 1,
-    restart: RestartEstimate | None = None,
+    shards: int,
+    restart: RestartEstimate | None,
 ) -> Group:
     size = (
         f"{model.experts} experts in {model.layers} layers, {model.expert_bytes / MIB:,.3g} MiB each, "
-        f"{model.other_bytes / GIB:,.3g} GiB besides; {ranks * shards} GPUs"
+        f"{model.other_bytes / GIB:,.3g} GiB of other weights; {ranks * shards} GPUs"
     )
     rates = (
-        f"a GPU fails every {failures.mtbf_hours:,.0f} h, is back after {failures.repair_hours:,.0f} h; "
+        f"a GPU fails every {failures.mtbf_hours:,.0f} h and is repaired in {failures.repair_hours:,.0f} h; "
         f"a recovery takes {failures.recovery_s:g} s"
     )
     lines = [Text(size), Text(rates)]
     if restart is not None:
-        return Group(
-            *lines, _options_table(options, best), *map(Text, _describe_restart(restart, shards, failures.recovery_s))
-        )
+        return Group(*lines, _options_table(options, best), _restart_advice(restart, shards, failures.recovery_s))
     if shards > 1:
-        lines.append(Text(f"a GPU that fails takes its rank of {shards} GPUs along: losses are those of ranks"))
+        lines.append(Text(f"a failed GPU takes down its whole rank of {shards} GPUs, so losses count ranks"))
     return Group(*lines, _options_table(options, best), _recommendation(best))
 
 
-def _describe_restart(restart: RestartEstimate, shards: int, recovery_s: float) -> list[str]:
-    where = (
-        f"or else on {restart.gpus} of its {shards}" if restart.gpus else "and without one it is down until the repair"
+def _restart_advice(restart: RestartEstimate, shards: int, recovery_s: float) -> Text:
+    fallback = f"restarts on {restart.gpus} of its {shards} GPUs" if restart.gpus else "is down until the repair"
+    return Text(
+        f"after a GPU failure, a single rank restarts with a spare GPU; without a spare it {fallback}\n"
+        f"a restart takes about {recovery_s:g} s; requests resume afterwards if --hold-timeout is longer"
     )
-    return [
-        f"one rank has no peers: when a GPU fails it starts again with a spare one, {where}",
-        f"that takes about {recovery_s:g} s; requests go on afterwards if --hold-timeout is longer",
-    ]
 
 
 def _options_table(options: Sequence[RedundancyOption], best: RedundancyOption | None) -> Table:
@@ -172,40 +151,41 @@ def format_gib(size: float) -> str:
 
 
 def format_availability(unavailability: float) -> str:
-    """Availability in per cent with two digits beyond its nines."""
-    down = 100 * unavailability
+    """Format the availability as a percentage with two digits after its nines."""
+    percent_down = 100 * unavailability
     digits = 2
-    while digits < 12 and down < 10 ** (1 - digits):
+    while digits < 12 and percent_down < 10 ** (1 - digits):
         digits += 1
-    return f"{100 - down:.{digits}f}%"
+    return f"{100 - percent_down:.{digits}f}%"
 
 
 def _batch_size_advice(workspace: MoeWorkspace, tokens: int) -> Text:
+    reduced, default = (format_gib(workspace.bytes_for(count)) for count in (tokens, DEFAULT_BATCHED_TOKENS))
     return Text(
-        f"recommended: --max-num-batched-tokens {tokens}; expert kernels then take "
-        f"{format_gib(workspace.bytes_for(tokens))} "
-        f"GiB of what is left, and {format_gib(workspace.bytes_for(DEFAULT_BATCHED_TOKENS))} with "
-        f"{DEFAULT_BATCHED_TOKENS}",
+        f"recommended: --max-num-batched-tokens {tokens}; the MoE workspace then uses {reduced} GiB of the remaining "
+        f"memory, instead of {default} GiB with {DEFAULT_BATCHED_TOKENS}",
         style="bold",
     )
 
 
 def _node_loss_advice(option: RedundancyOption | None) -> Text:
     if option is None:
-        return Text("one host has all ranks: nobody serves on when it fails, as it may when a GPU falls off the bus")
-    left = f"{format_gib(option.kv_bytes)} GiB are left" if option.fits else "that does not fit: it takes more hosts"
+        return Text(
+            "all ranks are on one node: a node failure, which a GPU falling off the bus can cause, stops serving"
+        )
+    remaining = f"{format_gib(option.kv_bytes)} GiB remain" if option.fits else "that does not fit, so add nodes"
     return Text(
-        f"to serve through the loss of a host: --survive-hosts 1, with {option.slots_per_rank} slots per rank and "
-        f"{format_gib(option.weight_bytes)} GiB of weights; {left}"
+        f"to survive the loss of a node: --survive-hosts 1, with {option.slots_per_rank} slots per rank and "
+        f"{format_gib(option.weight_bytes)} GiB of weights; {remaining}"
     )
 
 
 def _recommendation(best: RedundancyOption | None) -> Text:
     if best is None:
-        return Text("recommended: nothing fits; more GPUs, or more memory each", style="bold red")
+        return Text("recommended: nothing fits; use more or larger GPUs", style="bold red")
     text = f"recommended: --survive-losses {best.survive_losses}"
     if best.no_capacity > best.pauses:
-        text += " (the most that leaves room for KV cache; more GPUs would buy more)"
+        text += " (limited by KV cache memory; more GPUs would improve availability)"
     if best.expert_safety == 0:
-        text += "; some experts have one copy: a loss reads theirs from host memory or disk"
+        text += "; some experts have no replica, so a recovery loads them from host memory or disk"
     return Text(text, style="bold")

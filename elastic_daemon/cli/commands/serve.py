@@ -1,4 +1,4 @@
-"""What `serve` keeps for all supervisors: the port, the runtime directory, the zygote."""
+"""Creates the master process of `serve`, with the resources that outlive a supervisor: ports and runtime directory."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from elastic_daemon.settings.schema import Settings
 
 
 def _bind_agent_listener(settings: Settings) -> NodeListener | None:
-    """Where agents of other hosts come in. Raises StartError, ConfigError."""
+    """Bind the port on which worker nodes join. Raises StartError or ConfigError."""
     if settings.hosts_listen is None:
         return None
-    assert settings.hosts_key is not None, "the settings see to that"
+    assert settings.hosts_key is not None, "validated by Settings"
     address, _, port = settings.hosts_listen.rpartition(":")
     return NodeListener(
         bind_listener(address, int(port)), load_server_context(settings.hosts_key), find_interface(address)
@@ -32,44 +32,42 @@ def _bind_agent_listener(settings: Settings) -> NodeListener | None:
 
 
 def _make_ray_sidecar(settings: Settings) -> Sidecar | None:
-    """Who starts agents of other hosts. Raises ConfigError."""
+    """Return the sidecar that starts agents on Ray, if one is configured. Raises ConfigError."""
     if settings.agents is None:
         return None
-    assert settings.hosts_listen and settings.hosts_key and settings.local_ranks, "the settings see to that"
+    assert settings.hosts_listen and settings.hosts_key and settings.local_ranks, "validated by Settings"
     try:
-        distribution("ray")  # to import it would take a second
+        distribution("ray")  # importing it would take a second
     except PackageNotFoundError as error:
-        raise ConfigError("--agents ray: Ray is not installed here: pip install 'elastic-ep-daemon[ray]'") from error
+        raise ConfigError("--agents ray requires Ray: pip install 'elastic-ep-daemon[ray]'") from error
     from elastic_daemon.on_ray.certificates import CertificateAuthority
 
-    CertificateAuthority(settings.hosts_key)  # it can sign
-    hosts = math.ceil((settings.effective_max_ranks - settings.local_ranks) / settings.local_ranks)
-    numbers = str(settings.local_ranks), str(hosts)
-    where = settings.hosts_listen, str(settings.hosts_key.absolute())
-    return Sidecar("elastic_daemon.on_ray", (*where, settings.device, *numbers, *settings.watchdog_flags))
+    CertificateAuthority(settings.hosts_key)  # fails early if the key cannot sign certificates
+    worker_nodes = math.ceil((settings.effective_max_ranks - settings.local_ranks) / settings.local_ranks)
+    args = (settings.hosts_listen, settings.hosts_key.absolute(), settings.device, settings.local_ranks, worker_nodes)
+    return Sidecar("elastic_daemon.on_ray", (*map(str, args), *settings.watchdog_flags))
 
 
 def run_master(
-    settings: Settings, environ: Mapping[str, str], service: ShimLink | None = None
+    settings: Settings, environ: Mapping[str, str], shim_link: ShimLink | None = None
 ) -> SupervisorResources | int:
-    """`environ`: as it was when this process started. `service`: to the main process, if systemd has another one.
+    """Become the master process. Raises StartError or ConfigError.
 
-    Returns in a process that is to supervise, again when that has died, and in the end here: see `Keeper.keep`.
-
-    Raises StartError, ConfigError.
+    Like `Master.run`, this returns resources in each forked supervisor, and finally the exit status in the master.
+    `environ` is the environment at process start.
     """
     if settings.model is not None:
-        check_model_location(settings.model)  # vLLM would say it too, but takes long to import
+        check_model_location(settings.model)  # vLLM checks this too, but is slow to import
     runtime = RuntimeDir(settings.runtime_dir)
     try:
-        attendant = _make_ray_sidecar(settings)
+        sidecar = _make_ray_sidecar(settings)
         listeners = tuple(bind_listener(settings.host, port) for port in (settings.port, *settings.more_ports))
-        keeper = Master(runtime, listeners, _bind_agent_listener(settings), environ, attendant, service)
+        master = Master(runtime, listeners, _bind_agent_listener(settings), environ, sidecar, shim_link)
     except BaseException:
         runtime.close()
         raise
     warn_if_loopback_in_container(settings, environ)
-    # It takes a second and a half, in which the zygote starts, and which no later supervisor has to spend.
-    with contextlib.suppress(ImportError):  # told later, in a sentence
+    # This takes 1.5 s. Here it overlaps with the zygote's start, and every forked supervisor inherits it.
+    with contextlib.suppress(ImportError):  # the supervisor reports it
         import torch.distributed  # noqa: F401
-    return keeper.run()
+    return master.run()

@@ -1,8 +1,6 @@
-"""`serve --help=WORD`, by which vLLM's manual has users look flags up: the daemon's own, and then those of vLLM.
+"""Splits the command line of `serve` into MODEL and flags, and implements vLLM's `--help=WORD` search.
 
-MODEL and flags on the command line of `serve`: MODEL may stand anywhere, and flags be written as vLLM takes them.
-
-By hand, since argparse would take the value of an unknown vLLM flag for the model.
+As in vLLM, MODEL may appear anywhere. argparse cannot do this: it would mistake an unknown flag's value for MODEL.
 """
 
 from __future__ import annotations
@@ -19,20 +17,27 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.vllm_flags import flag_arity
 
 SHORT_FLAGS = {"-dp": "--data-parallel-size"}
-"""vLLM's short names of flags that the daemon reads."""
+"""vLLM's short forms of flags that the daemon reads."""
 
 FLAG_PATTERN = re.compile(r"-(?!\d+$|\d*\.\d+$)[^\s=]+(=|$)")
-"""As argparse has it: a number below zero is none, and neither is a text with spaces."""
+"""Matches flags as argparse does: negative numbers and strings with spaces are values."""
 
 MODEL_PATH_PATTERN = re.compile(r"[\w.~-]*(/[\w.~-]*)+")
-"""Of a directory, or the id of a hub."""
+"""Matches a directory path or a Hugging Face id."""
+
+HELP_SEARCH_PREFIX = "--help="
+
+VLLM_HELP_INTRO = """\
+vLLM's own help follows. Where a flag is also listed above, that description applies. docs/flags.md lists the flags
+that are unsupported or ignored.
+"""
 
 
 @dataclass(frozen=True)
 class ServeArgv:
-    """`flags`: all but MODEL, the daemon's own as it spells them.
+    """A split command line. `flags` has everything but MODEL, with the daemon's flags in their canonical spelling.
 
-    `perhaps`: where there is no MODEL, the place of a word that looks like one, last of the values of one flag.
+    If MODEL is absent, `model_candidate` is the index of a flag's last optional value that looks like a model.
     """
 
     model: str | None
@@ -41,92 +46,76 @@ class ServeArgv:
 
 
 def daemon_flags(parser: argparse.ArgumentParser, command: str) -> Mapping[str, argparse.Action]:
-    """The daemon's own flags of one command."""
+    """Return the daemon's own flags of a command."""
     (commands,) = (action for action in parser._actions if isinstance(action, argparse._SubParsersAction))
     flags: Mapping[str, argparse.Action] = commands.choices[command]._option_string_actions
     return flags
 
 
-def parse_serve_argv(argv: Sequence[str], own: Mapping[str, argparse.Action]) -> ServeArgv:
-    """`words`: all after the command. `own`: flags that the daemon reads. Raises ConfigError for two MODELs."""
+def parse_serve_argv(argv: Sequence[str], own_flags: Mapping[str, argparse.Action]) -> ServeArgv:
+    """Split the arguments that follow the command. Raises ConfigError if there is more than one MODEL."""
     models: list[str] = []
     flags: list[str] = []
-    spare: list[int] = []
-    at = 0
-    while at < len(argv):
-        word, at = argv[at], at + 1
+    optional_values: list[int] = []
+    index = 0
+    while index < len(argv):
+        word, index = argv[index], index + 1
         if word == "--":
-            models += argv[at:]
+            models += argv[index:]
             break
         if not FLAG_PATTERN.match(word):
             models.append(word)
             continue
         name, equals, value = word.partition("=")
-        name = _normalize_flag(name, own)
-        fewest, most = (0, 0) if equals else _value_count(name, own)
-        end = at
-        while end < min(len(argv), at + most) and not FLAG_PATTERN.match(argv[end]):
+        # Other spellings of the daemon's flags would reach vLLM's parser, which accepts them without effect.
+        if (canonical := SHORT_FLAGS.get(name, name.replace("_", "-"))) in own_flags:
+            name = canonical
+        action = own_flags.get(name)
+        min_values, max_values = (0, 0) if equals else _arity(name, action)
+        end = index
+        while end < min(len(argv), index + max_values) and not FLAG_PATTERN.match(argv[end]):
             end += 1
-        if end - at > fewest:
-            spare.append(end - 1)
-        if name == "--model" and (equals or end > at):
-            models.append(value if equals else argv[at])
-        elif end > at and _is_repeatable(name, own):
-            flags += chain.from_iterable((name, word) for word in argv[at:end])
+        if end - index > min_values:
+            optional_values.append(end - 1)
+        if name == "--model" and (equals or end > index):
+            models.append(value if equals else argv[index])
+        elif end > index and isinstance(action, argparse._AppendAction):  # vLLM's `--x a b` is our `--x a --x b`
+            flags += chain.from_iterable((name, word) for word in argv[index:end])
         else:
-            flags += [name + equals + value, *argv[at:end]]
-        at = end
+            flags += [name + equals + value, *argv[index:end]]
+        index = end
     if len(models) > 1:
         raise ConfigError(f"MODEL is given twice: {models[0]!r} and {models[1]!r}")
     if models:
         return ServeArgv(models[0], tuple(flags))
-    return ServeArgv(None, tuple(flags), next((place for place in spare if _looks_like_model(argv[place])), None))
+    return ServeArgv(None, tuple(flags), next((i for i in optional_values if _looks_like_model(argv[i])), None))
 
 
-def _normalize_flag(flag: str, own: Mapping[str, argparse.Action]) -> str:
-    """Else it would reach vLLM's parser, which takes underscores and short names too, and change nothing."""
-    spelt = SHORT_FLAGS.get(flag, flag.replace("_", "-"))
-    return spelt if spelt in own else flag
-
-
-def _is_repeatable(flag: str, own: Mapping[str, argparse.Action]) -> bool:
-    """Whether the daemon takes it once for each value, where vLLM takes it once for all."""
-    return flag in own and isinstance(own[flag], argparse._AppendAction)
-
-
-def _value_count(flag: str, own: Mapping[str, argparse.Action]) -> tuple[int, int]:
-    if flag not in own:
+def _arity(flag: str, own_action: argparse.Action | None) -> tuple[int, int]:
+    if own_action is None:
         return flag_arity(flag)
-    if own[flag].nargs == 0:
+    if own_action.nargs == 0:
         return 0, 0
-    return 1, sys.maxsize if _is_repeatable(flag, own) else 1
+    return 1, sys.maxsize if isinstance(own_action, argparse._AppendAction) else 1
 
 
 def _looks_like_model(word: str) -> bool:
     return MODEL_PATH_PATTERN.fullmatch(word) is not None or os.path.isfile(os.path.join(word, "config.json"))
 
 
-HELP_SEARCH_PREFIX = "--help="
-
-VLLM_HELP_INTRO = """\
-What follows is vLLM's own help. For a flag that is also above, that counts. docs/flags.md says which others cannot
-work here, or change nothing.
-"""
-
-
 def find_help_query(argv: Sequence[str]) -> str | None:
-    """`words`: all after the command."""
+    """Return the WORD of `--help=WORD`, if present."""
     flags = takewhile("--".__ne__, argv)
     return next((word.removeprefix(HELP_SEARCH_PREFIX) for word in flags if word.startswith(HELP_SEARCH_PREFIX)), None)
 
 
-def show_help(query: str, own: Iterable[argparse.Action]) -> int:
-    """`word`: `all`, a part of a flag, or a group of vLLM's. Raises ConfigError where vLLM cannot be asked."""
+def show_help(query: str, own_flags: Iterable[argparse.Action]) -> int:
+    """Print the daemon's and vLLM's help for `query`: `all`, part of a flag, or a vLLM group. Raises ConfigError."""
     part = query.lower().replace("_", "-")
-    found = [flag for flag in own if part == "all" or any(part in name for name in flag.option_strings)]
+    matches = [flag for flag in own_flags if part == "all" or any(part in name for name in flag.option_strings)]
     formatter = argparse.HelpFormatter("elastic-daemon serve")
-    formatter.start_section("flags of the daemon")
-    formatter.add_arguments(dict.fromkeys(found))
+    formatter.start_section("daemon flags")
+    formatter.add_arguments(dict.fromkeys(matches))
     formatter.end_section()
     print(formatter.format_help(), VLLM_HELP_INTRO, sep="\n", flush=True)  # vLLM takes seconds to import
     _show_vllm_help(query)
@@ -142,5 +131,5 @@ def _show_vllm_help(query: str) -> None:
         from elastic_daemon.frontend.vllm_help import print_vllm_help
 
         print_vllm_help(HELP_SEARCH_PREFIX + query)
-    except Exception as error:  # of any kind, as from a build for GPUs on a machine without one
-        raise ConfigError(f"vLLM cannot list its flags here: {error}") from error
+    except Exception as error:  # any type is possible, for example from a CUDA build on a machine without a GPU
+        raise ConfigError(f"vLLM failed to list its flags: {error}") from error

@@ -1,18 +1,17 @@
-"""vLLM's own flags for several hosts, as a `vllm serve` line has them: the first host listens, the others join it.
+"""Parses vLLM's multi-node flags, so that `vllm serve` command lines start a head node or a worker node.
 
     vllm serve M -dp 16 --data-parallel-size-local 8 --data-parallel-address A --data-parallel-rpc-port P
     vllm serve M -dp 16 --data-parallel-size-local 8 --data-parallel-start-rank 8 --headless ...
 
-With a balancer outside, vLLM has a server on each host, or for each rank, and no line is `--headless`:
+With an external load balancer, vLLM runs a server per node or per rank, and no node is `--headless`:
 
     vllm serve M -dp 16 --data-parallel-size-local 8 --data-parallel-start-rank 8 --data-parallel-hybrid-lb ...
     vllm serve M -dp 16 --data-parallel-rank 8 --data-parallel-external-lb ...
     vllm serve M -dp 16 --data-parallel-size-local 8 --data-parallel-start-rank 8 \
         --data-parallel-multi-port-external-lb ...
 
-Here each of these places answers too, and what it is asked goes to the one front end.
-
-Where all ranks are on one host nothing is changed, but for the ports of the last kind.
+Here each of those ports proxies to the single front end. If all ranks are on one node the flags have no effect, except
+that the multi-port mode still opens its ports.
 """
 
 from __future__ import annotations
@@ -39,10 +38,10 @@ HYBRID_LB_FLAG, EXTERNAL_LB_FLAG, MULTI_PORT_LB_FLAG = (
 
 @dataclass(frozen=True)
 class ExternalLb:
-    """A balancer outside sends requests to each host.
+    """The ports that an external load balancer expects on this node.
 
-    `rank`: of vLLM's server, where each rank has one: several may be on a machine. `ports`: on which this host answers,
-    counted from `--port`. `probed`: one more, for probes.
+    `rank` is set if each rank has its own server, in which case several may share a machine. The node listens on
+    `num_ports` consecutive ports from `--port`, and on `probe_port` for health checks.
     """
 
     rank: int | None = None
@@ -50,23 +49,24 @@ class ExternalLb:
     probe_port: int | None = None
 
     def more_ports(self, port: int) -> tuple[int, ...]:
-        """All but `port`, which is the first. Raises ConfigError."""
+        """Return the ports in addition to `port`. Raises ConfigError."""
         if self.num_ports == 1:
             return ()
         ports = range(port, port + self.num_ports)
         if not port or ports[-1] >= 1 << 16:
-            raise ConfigError(f"{MULTI_PORT_LB_FLAG}: it takes {self.num_ports} ports in a row from --port {port} on")
+            raise ConfigError(
+                f"{MULTI_PORT_LB_FLAG} needs {self.num_ports} consecutive ports, starting at --port {port}"
+            )
         if self.probe_port in ports:
             raise ConfigError(
-                f"--data-parallel-supervisor-port {self.probe_port}: ranks have the ports {port} to {ports[-1]}"
+                f"--data-parallel-supervisor-port {self.probe_port} overlaps the ranks' ports {port} to {ports[-1]}"
             )
         return (*ports[1:], *(() if self.probe_port is None else (self.probe_port,)))
 
 
 @dataclass(frozen=True)
 class MultiNodeArgs:
-    """`head_address`: address and port of the first host, None: there is one host. `ranks`: that this one has room for,
-    None: as its GPUs are. `joins`: this is a further host. `others`: the flags that are no business of hosts."""
+    """This node's role. `head_address` is None for a single node, and `local_ranks` None if the GPUs determine it."""
 
     head_address: str | None
     local_ranks: int | None
@@ -78,75 +78,72 @@ class MultiNodeArgs:
 def parse_multinode_flags(
     flags: Sequence[str], ranks: int | None, *, has_key: bool = False, from_config: bool = False
 ) -> MultiNodeArgs | None:
-    """What these flags of vLLM say of hosts, None: nothing. `ranks`: of all hosts, None: not given. `has_key`: there is
-    a key for hosts. `stored`: all are from a file or a variable, where rank 0 with an address starts one host.
+    """Return this node's role according to vLLM's `flags`, or None for a plain single node. Raises ConfigError.
 
-    Raises ConfigError.
+    `ranks` is the total over all nodes, if given, and `has_key` whether --hosts-key is set. `from_config` means that
+    none of the flags is on the command line; rank 0 with an address then still starts a single node.
     """
     try:
-        found, others = preparse_flags(_make_multinode_parser(), flags)
+        args, other_flags = preparse_flags(_make_multinode_parser(), flags)
     except argparse.ArgumentError as error:
         raise ConfigError(str(error)) from error
-    balanced = _parse_external_lb(found, ranks)
-    if found.rank is not None and not (found.rank or found.external or has_key or (found.address and not from_config)):
-        return None  # the first rank, and no word of others
-    local = 1 if found.rank is not None else found.local
-    if ranks is None and found.address is None and not found.start:
+    lb = _parse_external_lb(args, ranks)
+    if args.rank == 0 and not (args.external or has_key or (args.address and not from_config)):
+        return None  # nothing indicates other nodes
+    local_ranks = 1 if args.rank is not None else args.local
+    if ranks is None and args.address is None and not args.start:
         ranks = Settings.model_fields["data_parallel_size"].default
-    if not found.headless and (local is None or local == ranks):
-        return None if balanced is None else MultiNodeArgs(None, None, False, tuple(others), _single_node_lb(balanced))
-    start = found.start if found.rank is None else found.rank
-    joins = found.headless or start > 0
-    if joins and not found.headless and balanced is None:
-        balanced = ExternalLb()  # vLLM concludes the same
-    if found.address is None and found.rank is None:
-        whose = "the first host's" if joins else "this host's"
-        flag = "--headless" if found.headless else f"--data-parallel-size-local {found.local}"
-        raise ConfigError(f"{flag}: where do hosts meet? Give {whose} address with --data-parallel-address")
+    if not args.headless and (local_ranks is None or local_ranks == ranks):
+        return (
+            None
+            if lb is None
+            else MultiNodeArgs(None, None, False, tuple(other_flags), lb if lb.num_ports > 1 else None)
+        )
+    is_worker = args.headless or (args.start if args.rank is None else args.rank) > 0
+    if is_worker and not args.headless and lb is None:
+        lb = ExternalLb()  # vLLM infers hybrid load balancing too
+    if args.address is None and args.rank is None:
+        flag = "--headless" if args.headless else f"--data-parallel-size-local {args.local}"
+        node = "the head node" if is_worker else "this node"
+        raise ConfigError(f"{flag} requires --data-parallel-address, the address of {node}")
     try:
-        address = socket.gethostbyname(found.address or "127.0.0.1")
+        address = socket.gethostbyname(args.address or "127.0.0.1")
     except (OSError, UnicodeError) as error:
-        why = error.strerror if isinstance(error, OSError) else "no name of a host"
-        raise ConfigError(f"--data-parallel-address {found.address}: {why}") from error
-    return MultiNodeArgs(f"{address}:{found.port}", local, joins, tuple(others), balanced)
+        reason = error.strerror if isinstance(error, OSError) else "invalid host name"
+        raise ConfigError(f"--data-parallel-address {args.address}: {reason}") from error
+    return MultiNodeArgs(f"{address}:{args.port}", local_ranks, is_worker, tuple(other_flags), lb)
 
 
 def _parse_external_lb(args: argparse.Namespace, ranks: int | None) -> ExternalLb | None:
-    """None: clients come to the first host. Raises ConfigError for what vLLM refuses too."""
+    """Return None if clients connect to the head node. Raises ConfigError for combinations that vLLM also rejects."""
     external = args.external or args.rank is not None
-    given = [name for name, is_given in ((HYBRID_LB_FLAG, args.hybrid), (EXTERNAL_LB_FLAG, external),
-    (MULTI_PORT_LB_FLAG, args.multi))
-             if is_given]  # fmt: skip
-    if len(given) > 1:
-        raise ConfigError(f"{given[0]} and {given[1]}: there is one way to balance")
-    if given and args.headless:
-        raise ConfigError(f"{given[0]}: with --headless this host has no server")
+    enabled = {HYBRID_LB_FLAG: args.hybrid, EXTERNAL_LB_FLAG: external, MULTI_PORT_LB_FLAG: args.multi}
+    modes = [flag for flag in enabled if enabled[flag]]
+    if len(modes) > 1:
+        raise ConfigError(f"{modes[0]} and {modes[1]} are mutually exclusive")
+    if modes and args.headless:
+        raise ConfigError(f"{modes[0]} conflicts with --headless, which runs no server on this node")
     if args.hybrid and args.local is None:
-        raise ConfigError(f"{HYBRID_LB_FLAG}: how many ranks are on this host? Give --data-parallel-size-local")
+        raise ConfigError(f"{HYBRID_LB_FLAG} requires --data-parallel-size-local")
     if external:
         if args.rank is None:
-            raise ConfigError(f"{EXTERNAL_LB_FLAG}: which rank is this? Give --data-parallel-rank")
+            raise ConfigError(f"{EXTERNAL_LB_FLAG} requires --data-parallel-rank")
         if args.local not in (None, 1):
-            raise ConfigError(f"--data-parallel-size-local {args.local}: a server for each rank has one")
+            raise ConfigError(
+                f"--data-parallel-size-local {args.local}: expected 1, since each rank has its own server"
+            )
         if ranks is not None and not 0 <= args.rank < ranks:
             raise ConfigError(f"--data-parallel-rank {args.rank}: expected 0 to {ranks - 1}")
         return ExternalLb(args.rank)
     if args.multi:
         if args.local is None or args.local < 2:
-            raise ConfigError(
-                f"{MULTI_PORT_LB_FLAG}: how many ranks are on this host? Give --data-parallel-size-local, 2 or more"
-            )
-        return ExternalLb(num_ports=args.local, probe_port=args.probed)
+            raise ConfigError(f"{MULTI_PORT_LB_FLAG} requires --data-parallel-size-local of 2 or more")
+        return ExternalLb(num_ports=args.local, probe_port=args.probe_port)
     return ExternalLb() if args.hybrid else None
 
 
-def _single_node_lb(lb: ExternalLb) -> ExternalLb | None:
-    """With one server there is nothing to balance."""
-    return lb if lb.num_ports > 1 else None
-
-
 def multinode_flags() -> frozenset[str]:
-    """All that `parse_multinode_flags` reads."""
+    """Return the flags that `parse_multinode_flags` consumes."""
     return frozenset(_make_multinode_parser()._option_string_actions)
 
 
@@ -161,6 +158,6 @@ def _make_multinode_parser() -> argparse.ArgumentParser:
     add(HYBRID_LB_FLAG, "-dph", dest="hybrid", action=argparse.BooleanOptionalAction)
     add(EXTERNAL_LB_FLAG, "-dpe", dest="external", action=argparse.BooleanOptionalAction)
     add(MULTI_PORT_LB_FLAG, "-dpm", dest="multi", action="store_true")
-    add("--data-parallel-supervisor-port", dest="probed", type=int, default=DEFAULT_SUPERVISOR_PORT)
+    add("--data-parallel-supervisor-port", dest="probe_port", type=int, default=DEFAULT_SUPERVISOR_PORT)
     add("--headless", action="store_true")
     return parser

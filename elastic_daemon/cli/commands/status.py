@@ -1,4 +1,4 @@
-"""The commands that talk to a running daemon: `status`, `events` and `drill`; and two that need none."""
+"""The read-only commands `status` and `events`."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ from elastic_daemon.cli.console import format_duration, format_recovery, make_co
 from elastic_daemon.errors import DaemonUnreachable
 
 SERVING_STATUSES = ("ok", "degraded", "recovering")
-"""Statuses in which clients are served, if need be after a short wait."""
+"""Statuses in which clients are served, possibly after a short wait. Not imported from the controller (numpy)."""
 
 RECONNECT_TIMEOUT_S = 60.0
-"""`events --follow` gives up on a daemon that has not answered for this long."""
+"""How long `events --follow` waits for an unreachable daemon."""
 
 RECONNECT_DELAY_S = 0.2
 
@@ -37,28 +37,23 @@ BAD_STYLE = "bold red"
 T = TypeVar("T")
 
 
-def run_status(arguments: argparse.Namespace) -> int:
-    """Show what `/health` says. Returns 0 while clients are served, else 1."""
-    if arguments.watch is not None:
-        watch_status(DaemonEndpoint.from_arguments(arguments), arguments.watch, as_json=arguments.json)
-    body = DaemonEndpoint.from_arguments(arguments).health()
-    if arguments.json:
+def run_status(args: argparse.Namespace) -> int:
+    """Print the daemon's health. Return 0 if it serves clients, else 1."""
+    endpoint = DaemonEndpoint.from_arguments(args)
+    if args.watch is not None:
+        watch_status(endpoint, args.watch, as_json=args.json)
+    body = endpoint.health()
+    if args.json:
         print(json.dumps(body, indent=2))
     else:
         make_console().print(render_status(body, datetime.now(UTC)))
     return 0 if body["status"] in SERVING_STATUSES else 1
 
 
-def watch_status(target: DaemonEndpoint, interval_s: float, *, as_json: bool) -> NoReturn:
-    """Show it again and again: in place on a terminal, one below the other elsewhere; with `as_json` a line each.
-
-    A daemon that answers no more is waited for, as long as it takes.
-
-    Raises:
-        DaemonUnreachable: it does not answer at the start.
-    """
+def watch_status(endpoint: DaemonEndpoint, interval_s: float, *, as_json: bool) -> NoReturn:
+    """Print the status repeatedly, in place on a terminal. Only the first request can raise DaemonUnreachable."""
     console = make_console()
-    body = target.health()
+    body = endpoint.health()
     with contextlib.ExitStack() as stack:
         live = stack.enter_context(Live(console=console, auto_refresh=False)) if console.is_terminal else None
         while True:
@@ -72,17 +67,15 @@ def watch_status(target: DaemonEndpoint, interval_s: float, *, as_json: bool) ->
                 sys.stdout.flush()
             time.sleep(interval_s)
             try:
-                body = target.health()
+                body = endpoint.health()
             except DaemonUnreachable as error:
                 body = {"status": "unreachable", "reason": str(error)}
 
 
 def render_status(body: Mapping[str, Any], now: datetime) -> Group:
-    """What `status` prints. `body` may lack everything but the status while the daemon starts."""
+    """Render a `/health` response. During startup, any field but the status may be missing."""
     if body.keys() == {"status"}:
-        return Group(
-            _render_header(body), Text("the daemon tells more to those who give one of its keys in ELASTIC_API_KEY")
-        )
+        return Group(_render_header(body), Text("for details, set ELASTIC_API_KEY to one of the daemon's keys"))
     parts: list[Text | Table] = [_render_header(body), _render_summary(body)]
     if ranks := body.get("ranks"):
         parts.append(_rank_table(ranks, now))
@@ -128,20 +121,18 @@ def _or_dash(value: object) -> str:
     return "-" if value is None else str(value)
 
 
-def run_events(arguments: argparse.Namespace) -> int:
-    """Print what happened, one line per event; with `--follow` for as long as the daemon lives."""
-    target = DaemonEndpoint.from_arguments(arguments)
-    happened = follow_events(target) if arguments.follow else iter(target.events())
-    for event in happened:
-        print(format_event(event), flush=arguments.follow)
+def run_events(args: argparse.Namespace) -> int:
+    endpoint = DaemonEndpoint.from_arguments(args)
+    for event in follow_events(endpoint) if args.follow else endpoint.events():
+        print(format_event(event), flush=args.follow)
     return 0
 
 
 def format_event(event: Mapping[str, Any]) -> str:
-    """`time event field=value ...`; values that are no plain words are written as JSON."""
-    at = datetime.fromtimestamp(event["time"], UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    """Format an event as `time event field=value ...`. Values other than single words are written as JSON."""
+    timestamp = datetime.fromtimestamp(event["time"], UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     fields = (f"{name}={_format_value(value)}" for name, value in event.items() if name not in ("id", "time", "event"))
-    return " ".join((at, event["event"], *fields))
+    return " ".join((timestamp, event["event"], *fields))
 
 
 def _format_value(value: object) -> str:
@@ -150,101 +141,61 @@ def _format_value(value: object) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-def follow_events(target: DaemonEndpoint) -> Iterator[dict[str, Any]]:
-    """All events from the first that the daemon still has. Reconnects when the stream breaks, and repeats none.
+def follow_events(endpoint: DaemonEndpoint) -> Iterator[dict[str, Any]]:
+    """Yield all retained and future events once each, reconnecting when the stream breaks.
 
     Raises:
-        AnswerRefused: it wants a key, or takes no more readers.
-        DaemonUnreachable: it does not answer at the start, or for `RECONNECT_TIMEOUT_S` later on.
+        DaemonRefused: the daemon requires a key, or has too many readers.
+        DaemonUnreachable: the first request fails, or later ones fail for `RECONNECT_TIMEOUT_S`.
     """
     last: dict[str, Any] | None = None
-    target.health()
+    endpoint.health()
     while True:
-        for event in _stream_events(target, last["id"] if last else 0):
+        for event in _stream_events(endpoint, last["id"] if last else 0):
             last = event
             yield event
         time.sleep(RECONNECT_DELAY_S)
         if last is None:
-            _retry_until_reachable(target.health)
-        elif _retry_until_reachable(partial(_is_restarted, target, last)):
+            _retry_until_reachable(endpoint.health)
+        elif _retry_until_reachable(partial(_is_restarted, endpoint, last)):
             last = None
 
 
 def _retry_until_reachable(request: Callable[[], T]) -> T:
-    def say(state: RetryCallState) -> None:
+    def warn_once(state: RetryCallState) -> None:
         if state.attempt_number == 1:
-            print("elastic-daemon: the daemon does not answer any more, waiting for it", file=sys.stderr)
+            print("elastic-daemon: lost the connection to the daemon, retrying", file=sys.stderr)
 
     return Retrying(
         retry=retry_if_exception_type(DaemonUnreachable),
         wait=wait_exponential(multiplier=0.1, max=5),
         stop=stop_after_delay(RECONNECT_TIMEOUT_S),
-        before_sleep=say,
+        before_sleep=warn_once,
         reraise=True,
     )(request)
 
 
-def _is_restarted(target: DaemonEndpoint, last: Mapping[str, Any]) -> bool:
-    """Whether another daemon answers by now, which numbers its events anew."""
-    same = [event for event in target.events(last["id"] - 1) if event["id"] == last["id"]]
-    return not same or bool(same[0]["time"] != last["time"])
+def _is_restarted(endpoint: DaemonEndpoint, last: Mapping[str, Any]) -> bool:
+    """Return whether the daemon has restarted since event `last`, which resets the event ids."""
+    return not any(
+        (event["id"], event["time"]) == (last["id"], last["time"]) for event in endpoint.events(last["id"] - 1)
+    )
 
 
-def _stream_events(target: DaemonEndpoint, since: int) -> Iterator[dict[str, Any]]:
-    """Events after `since` until the connection ends, for whatever reason.
+def _stream_events(endpoint: DaemonEndpoint, since: int) -> Iterator[dict[str, Any]]:
+    """Yield the events after `since` until the connection ends.
 
-    Raises AnswerRefused; on the way (`since` > 0) only where asking again would not help.
+    Raises DaemonRefused for an error response, except for a 5xx while reconnecting (`since` > 0), which is retried.
     """
     headers = {"Accept": "text/event-stream", "Last-Event-ID": str(since)}
-    try:
-        with (
-            target.client(httpx.Timeout(REQUEST_TIMEOUT_S, read=None)) as client,
-            client.stream("GET", f"{target.base_url}/events", headers=headers) as answer,
-        ):
-            if answer.is_client_error or (answer.is_error and since == 0):
-                answer.read()
-                raise target.refused_error("/events", answer)
-            for line in answer.iter_lines():
-                if line.startswith("data:"):
-                    yield json.loads(line.removeprefix("data:"))
-    except httpx.TransportError:
-        return
-
-
-def run_drill(arguments: argparse.Namespace) -> int:
-    """Break a rank under load and say what clients saw of it. Returns 0 if nothing was lost or changed, else 1."""
-    from elastic_daemon.cli.drill.command import run_drill_command as run
-
-    return run(arguments)
-
-
-def run_plan(arguments: argparse.Namespace) -> int:
-    """Say which redundancy buys what. Asks no daemon. Returns 0 if something can be recommended, else 1."""
-    from elastic_daemon.cli.commands.plan import run_plan as run
-
-    return run(arguments)
-
-
-def run_completion(arguments: argparse.Namespace) -> int:
-    """Print what completes commands and flags in a shell."""
-    from elastic_daemon.cli import make_parser
-    from watchdog.system.completion import generate_completion as script
-
-    sys.stdout.write(script(make_parser(), arguments.shell))
-    return 0
-
-
-def run_agent_command(arguments: argparse.Namespace) -> int:
-    from elastic_daemon.cli.commands.agent import run_agent  # half of the daemon: no other command waits for it
-
-    return run_agent(arguments)
-
-
-COMMANDS: dict[str, Callable[[argparse.Namespace], int]] = {
-    "status": run_status,
-    "events": run_events,
-    "drill": run_drill,
-    "plan": run_plan,
-    "completion": run_completion,
-    "agent": run_agent_command,
-}
+    with (
+        contextlib.suppress(httpx.TransportError),
+        endpoint.client(httpx.Timeout(REQUEST_TIMEOUT_S, read=None)) as client,
+        client.stream("GET", f"{endpoint.base_url}/events", headers=headers) as response,
+    ):
+        if response.is_client_error or (response.is_error and since == 0):
+            response.read()
+            raise endpoint.refused_error("/events", response)
+        for line in response.iter_lines():
+            if line.startswith("data:"):
+                yield json.loads(line.removeprefix("data:"))

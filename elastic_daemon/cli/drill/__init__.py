@@ -1,1 +1,1 @@
-"""`elastic-daemon drill`: a rank is killed under load, and what clients saw is compared."""
+"""`elastic-daemon drill`: kills a rank under load and compares the output with a run without faults."""

@@ -1,4 +1,4 @@
-"""`elastic-daemon drill`: kill a rank under load and compare what clients saw with an undisturbed run."""
+"""The sequence of a drill: warm-up, reference run, run with a kill, and comparison."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from urllib.parse import urlsplit
 
 from elastic_daemon.cli.client import DaemonEndpoint
 from elastic_daemon.cli.console import make_console
-from elastic_daemon.cli.drill import logprob_checks
 from elastic_daemon.cli.drill.daemon import (
     POLL_INTERVAL_S,
     DaemonHandle,
@@ -27,7 +26,7 @@ from elastic_daemon.cli.drill.daemon import (
     open_rank_processes,
 )
 from elastic_daemon.cli.drill.load import make_prompts, run_streams, scheduling_probe
-from elastic_daemon.cli.drill.logprob_checks import measure_token_flips
+from elastic_daemon.cli.drill.logprob_checks import measure_logprob_drift, measure_token_flips, record_baseline
 from elastic_daemon.cli.drill.report import (
     STATUS_GONE,
     DrillResult,
@@ -41,79 +40,80 @@ from elastic_daemon.errors import ConfigError, DaemonUnreachable, ElasticError
 
 SETTLE_TIMEOUT_S = 30.0
 WARM_UP_TOKENS = 16
-HALFWAY = KillTrigger(fraction=0.5)
 
-API_KEY_REQUIRED = "the daemon wants a key for requests: give one of its API keys in ELASTIC_API_KEY"
+API_KEY_REQUIRED = "the daemon requires an API key: set ELASTIC_API_KEY"
 
 
 @dataclass(frozen=True)
 class DrillOptions:
-    """`kill`: the ranks, or empty for a random one. `ranks`: of a daemon that the drill starts itself."""
+    """The command's arguments. An empty `kill` selects a random rank. `ranks` only applies to a temporary daemon."""
 
-    target: DaemonEndpoint
-    streams: int = 16
-    tokens: int = 200
-    kill: tuple[int, ...] = ()
-    at: KillTrigger = HALFWAY
-    ranks: int | None = None
-    seed: int = 0
+    endpoint: DaemonEndpoint
+    streams: int
+    tokens: int
+    kill: tuple[int, ...]
+    at: KillTrigger
+    ranks: int | None
+    seed: int
 
     @classmethod
-    def parse(cls, arguments: argparse.Namespace) -> DrillOptions:
-        """From the command line. Raises ConfigError."""
+    def parse(cls, args: argparse.Namespace) -> DrillOptions:
+        """Validate the arguments. Raises ConfigError."""
         for name in ("streams", "tokens", "ranks"):
-            if (number := getattr(arguments, name)) is not None and number < 1:
-                raise ConfigError(f"--{name}: expected at least 1, got {number}")
-        if arguments.ranks is not None and arguments.url is not None:
-            raise ConfigError("--ranks: is for a daemon that the drill starts, but --url names one that runs")
+            if (count := getattr(args, name)) is not None and count < 1:
+                raise ConfigError(f"--{name}: expected at least 1, got {count}")
+        if args.ranks is not None and args.url is not None:
+            raise ConfigError("--ranks: only applies to a temporary daemon, but --url selects a running one")
+        if args.url is not None and not urlsplit(args.url).scheme.startswith("http"):
+            raise ConfigError(f"--url: expected a URL such as http://127.0.0.1:8000, got {args.url}")
         return cls(
-            target=DaemonEndpoint.from_arguments(arguments),
-            streams=arguments.streams,
-            tokens=arguments.tokens,
-            kill=parse_ranks(arguments.kill) if arguments.kill is not None else (),
-            at=KillTrigger.parse(arguments.at),
-            ranks=arguments.ranks,
-            seed=arguments.seed if arguments.seed is not None else random.randrange(10**6),
+            endpoint=DaemonEndpoint.from_arguments(args),
+            streams=args.streams,
+            tokens=args.tokens,
+            kill=parse_ranks(args.kill) if args.kill is not None else (),
+            at=KillTrigger.parse(args.at),
+            ranks=args.ranks,
+            seed=args.seed if args.seed is not None else random.randrange(10**6),
         )
 
 
 def parse_ranks(text: str) -> tuple[int, ...]:
-    """`2` or `0,3`. Raises ConfigError."""
+    """Parse the value of `--kill`. Raises ConfigError."""
     try:
         ranks = tuple(int(part) for part in text.split(","))
     except ValueError as error:
         raise ConfigError(f"--kill: expected ranks such as 2 or 0,3, got {text}") from error
     if len(set(ranks)) < len(ranks):
-        raise ConfigError(f"--kill: names a rank twice: {text}")
+        raise ConfigError(f"--kill: a rank is listed twice: {text}")
     return ranks
 
 
-def choose_ranks(health: dict[str, Any], wanted: tuple[int, ...], seed: int) -> tuple[int, ...]:
-    """Who is to die. Raises ConfigError where that is nobody who serves, or more than the daemon can lose."""
+def choose_ranks(health: dict[str, Any], requested: tuple[int, ...], seed: int) -> tuple[int, ...]:
+    """Return the ranks to kill. Raises ConfigError if one is not active, or if the daemon cannot survive the loss."""
     active = [row["rank"] for row in health["ranks"] if row["state"] == "active"]
-    if missing := [rank for rank in wanted if rank not in active]:
-        raise ConfigError(f"--kill: rank {missing[0]} is not active; active are {', '.join(map(str, active))}")
-    chosen = wanted or (random.Random(seed).choice(active),)
-    if len(chosen) > (most := health["survivable_losses"]):
+    if missing := [rank for rank in requested if rank not in active]:
+        raise ConfigError(f"--kill: rank {missing[0]} is not active; active ranks: {', '.join(map(str, active))}")
+    chosen = requested or (random.Random(seed).choice(active),)
+    if len(chosen) > (survivable := health["survivable_losses"]):
         raise ConfigError(
-            f"--kill: the daemon can lose {max(0, most)} more ranks and go on serving, not {len(chosen)}; "
-            "serve with more ranks, or a larger --survive-losses"
+            f"--kill: the daemon can survive the loss of {max(0, survivable)} more ranks, not {len(chosen)}; "
+            "serve with more ranks or a larger --survive-losses"
         )
     return chosen
 
 
 def check_warmup(warm_up: Sequence[StreamResult]) -> None:
-    """Raises ElasticError where no stream ended well: nobody need die to find out why."""
+    """Raise ElasticError if every warm-up stream failed, so that no rank is killed for nothing."""
     errors = [stream.error for stream in warm_up if stream.error is not None]
     if len(errors) < len(warm_up):
         return
     if errors[0].startswith("401"):
         raise ConfigError(API_KEY_REQUIRED)
-    raise ElasticError(f"the daemon answers no request, before any rank is killed: {errors[0]}")
+    raise ElasticError(f"all warm-up requests failed, so no rank was killed: {errors[0]}")
 
 
 class RunMonitor:
-    """Follows one run: what the clients have so far, and what the daemon says meanwhile."""
+    """Runs all streams once, shows their progress, and collects the daemon's recovery reports by epoch."""
 
     def __init__(
         self,
@@ -130,7 +130,20 @@ class RunMonitor:
         self._longest_gap = 0.0
         self.reports: dict[int, dict[str, Any]] = {}
 
-    def on_tokens(self, stream: int, count: int) -> None:
+    async def run(self, prompts: Sequence[str]) -> tuple[list[StreamResult], list[SchedulingDelay]]:
+        poller = asyncio.create_task(self._poll_health())
+        try:
+            async with scheduling_probe() as delays:
+                if self._fault is not None:
+                    self._fault.on_run_start()
+                url, tls = self._daemon.url, self._daemon.control.tls
+                return await run_streams(url, prompts, self._tokens_per_stream, self._on_tokens, tls=tls), delays
+        finally:
+            poller.cancel()
+            if self._fault is not None:
+                self._fault.on_run_end()
+
+    def _on_tokens(self, stream: int, count: int) -> None:
         now = time.monotonic()
         if self._tokens[stream]:
             self._longest_gap = max(self._longest_gap, now - self._last_token_at[stream])
@@ -139,9 +152,9 @@ class RunMonitor:
         if self._fault is not None:
             self._fault.on_tokens(count)
 
-    async def poll_health(self) -> None:
+    async def _poll_health(self) -> None:
         while True:
-            status = "does not answer"
+            status = "unreachable"
             with contextlib.suppress(DaemonUnreachable):
                 status = self.record_recoveries(await self._daemon.health())["status"]
             self._display.show(self._format_progress(status))
@@ -155,18 +168,18 @@ class RunMonitor:
 
     def _format_progress(self, status: str) -> str:
         now = time.monotonic()
-        running = [n for n, tokens in enumerate(self._tokens) if tokens < self._tokens_per_stream]
-        silence = max((now - self._last_token_at[n] for n in running if self._tokens[n]), default=0.0)
+        running = [stream for stream, tokens in enumerate(self._tokens) if tokens < self._tokens_per_stream]
+        gap = max((now - self._last_token_at[stream] for stream in running if self._tokens[stream]), default=0.0)
         return (
             f"{self._name}: {len(self._tokens) - len(running)}/{len(self._tokens)} streams, "
             f"{sum(self._tokens)}/{self._tokens_per_stream * len(self._tokens)} tokens, "
-            f"gap {silence:.2f} s, longest {self._longest_gap:.2f} s, {status}"
+            f"gap {gap:.2f} s, longest {self._longest_gap:.2f} s, {status}"
         )
 
 
 async def run_drill(options: DrillOptions, display: ProgressDisplay) -> DrillResult:
-    """The whole drill. Raises ElasticError where it cannot be held at all."""
-    async with attach_or_start(options.target, options.ranks, display) as daemon:
+    """Run the drill. Raises ElasticError if it cannot be carried out."""
+    async with attach_or_start(options.endpoint, options.ranks, display) as daemon:
         before = await daemon.wait_until_ready(display, SETTLE_TIMEOUT_S)
         if "ranks" not in before:
             raise ConfigError(API_KEY_REQUIRED)
@@ -175,22 +188,21 @@ async def run_drill(options: DrillOptions, display: ProgressDisplay) -> DrillRes
         with open_rank_processes(before, ranks) as victims:
             tokens, tls = min(WARM_UP_TOKENS, options.tokens), daemon.control.tls
             check_warmup(await run_streams(daemon.url, prompts, tokens, tls=tls))
-            display.show("decoding some tokens after a long prompt")
-            decoded = await logprob_checks.record_baseline(daemon.url, prompts[0], tls)
+            display.show("recording logprobs after a long prompt")
+            baseline = await record_baseline(daemon.url, prompts[0], tls)
             display.phase(f"undisturbed run: {options.streams} streams of {options.tokens} tokens")
-            reference, reference_delays, _ = await _run_monitored(
-                daemon, display, "undisturbed", options, prompts, None
-            )
-            display.phase(f"disturbed run: SIGKILL of rank {', '.join(map(str, ranks))} on the way")
+            reference, reference_delays = await RunMonitor(daemon, display, "undisturbed", options, None).run(prompts)
+            display.phase(f"disturbed run: SIGKILL of rank {', '.join(map(str, ranks))}")
             fault = FaultInjector(victims, options.at, options.streams * options.tokens)
-            seen = max((event["id"] for event in await daemon.events()), default=0)
-            streams, delays, watch = await _run_monitored(daemon, display, "disturbed", options, prompts, fault)
-        after = await _wait_for_recovery(daemon, display, watch, before["epoch"], fault)
+            last_event_id = max((event["id"] for event in await daemon.events()), default=0)
+            monitor = RunMonitor(daemon, display, "disturbed", options, fault)
+            streams, delays = await monitor.run(prompts)
+        after = await _wait_for_recovery(daemon, display, monitor, before["epoch"], fault)
         events: list[dict[str, Any]] = []
         with contextlib.suppress(DaemonUnreachable):
-            events = await daemon.events(seen)
+            events = await daemon.events(last_event_id)
         comparison = compare_runs(reference, streams)
-        display.show("computing some tokens again")
+        display.show("recomputing logprobs")
         result = DrillResult(
             daemon=daemon.url,
             model=before["model"],
@@ -202,43 +214,19 @@ async def run_drill(options: DrillOptions, display: ProgressDisplay) -> DrillRes
             reference=RunStats.from_streams(reference, reference_delays),
             disturbed=RunStats.from_streams(streams, delays),
             strike=fault.report(streams, delays, events),
-            recoveries=tuple(watch.reports[epoch] for epoch in sorted(watch.reports) if epoch > before["epoch"]),
-            stream_errors={n: stream.error for n, stream in enumerate(streams) if stream.error is not None},
+            recoveries=tuple(monitor.reports[epoch] for epoch in sorted(monitor.reports) if epoch > before["epoch"]),
+            stream_errors={index: stream.error for index, stream in enumerate(streams) if stream.error is not None},
             draws=await measure_token_flips(daemon.url, reference, streams, comparison, tls),
-            rounding_nats=None
-            if decoded is None
-            else await logprob_checks.measure_logprob_drift(daemon.url, decoded, tls),
+            rounding_nats=await measure_logprob_drift(daemon.url, baseline, tls) if baseline else None,
         )
         daemon.keep_log = not result.passed
         return result
 
 
-async def _run_monitored(
-    daemon: DaemonHandle,
-    display: ProgressDisplay,
-    name: str,
-    options: DrillOptions,
-    prompts: Sequence[str],
-    fault: FaultInjector | None,
-) -> tuple[list[StreamResult], list[SchedulingDelay], RunMonitor]:
-    watch = RunMonitor(daemon, display, name, options, fault)
-    follower = asyncio.create_task(watch.poll_health())
-    try:
-        async with scheduling_probe() as delays:
-            if fault is not None:
-                fault.on_run_start()
-            streams = await run_streams(daemon.url, prompts, options.tokens, watch.on_tokens, tls=daemon.control.tls)
-    finally:
-        follower.cancel()
-        if fault is not None:
-            fault.on_run_end()
-    return streams, delays, watch
-
-
 async def _wait_for_recovery(
     daemon: DaemonHandle, display: ProgressDisplay, monitor: RunMonitor, epoch: int, fault: FaultInjector
 ) -> dict[str, Any]:
-    """Wait for the end of the recovery, for a limited time. Returns the last `/health`, or that there is none."""
+    """Wait up to `SETTLE_TIMEOUT_S` for the recovery. Return the last `/health`, or the status `gone`."""
     deadline = time.monotonic() + SETTLE_TIMEOUT_S
     while True:
         try:
@@ -250,7 +238,7 @@ async def _wait_for_recovery(
         recovered = fault.killed_at is None or any(reported > epoch for reported in monitor.reports)
         if (recovered and health["status"] in ("ok", "degraded")) or time.monotonic() > deadline:
             return health
-        display.show(f"waiting for the end of the recovery: {health['status']}")
+        display.show(f"waiting for the recovery to finish: {health['status']}")
         await asyncio.sleep(POLL_INTERVAL_S)
 
 
@@ -259,16 +247,14 @@ def _summarize_health(health: dict[str, Any]) -> dict[str, Any]:
     return {name: health.get(name) for name in names}
 
 
-def run_drill_command(arguments: argparse.Namespace) -> int:
-    """The command. Returns 0 if nothing was lost or changed, else 1."""
-    options = DrillOptions.parse(arguments)
-    if options.target.url is not None and not urlsplit(options.target.url).scheme.startswith("http"):
-        raise ConfigError(f"--url: expected one such as http://127.0.0.1:8000, got {options.target.url}")
+def run_drill_command(args: argparse.Namespace) -> int:
+    """Run the drill and print its result. Return 0 if nothing was lost or changed, else 1."""
+    options = DrillOptions.parse(args)
     try:
         result = asyncio.run(_run_cancellable(options))
     except asyncio.CancelledError:
-        raise ElasticError("stopped before the end") from None
-    if arguments.json:
+        raise ElasticError("the drill was interrupted") from None
+    if args.json:
         print(json.dumps(result.to_json(), indent=2))
     else:
         make_console().print(render_result(result))
@@ -276,7 +262,7 @@ def run_drill_command(arguments: argparse.Namespace) -> int:
 
 
 async def _run_cancellable(options: DrillOptions) -> DrillResult:
-    """SIGTERM ends the drill as Ctrl-C does: its daemon is stopped first."""
+    """Cancel the drill on SIGTERM, as on Ctrl-C, so that a temporary daemon is stopped."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)

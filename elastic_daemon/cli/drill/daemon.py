@@ -1,4 +1,4 @@
-"""The daemon of a drill: finding or starting it, and the fault that it has to survive."""
+"""Finds or starts the daemon under test, and kills its ranks."""
 
 from __future__ import annotations
 
@@ -28,7 +28,6 @@ from elastic_daemon.cli.drill.load import stream_client
 from elastic_daemon.cli.drill.report import KillReport, Percentiles, SchedulingDelay, StreamResult
 from elastic_daemon.errors import ConfigError, DaemonUnreachable, StartError
 from watchdog.system import linux
-from watchdog.system.linux import die_with_parent
 
 READY_TIMEOUT_S = 300.0
 STOP_TIMEOUT_S = 20.0
@@ -62,33 +61,33 @@ class ProgressDisplay:
 
 @dataclass(frozen=True)
 class KillTrigger:
-    """When to strike: so many seconds into the run, or once so large a share of all tokens has arrived."""
+    """The time of the kill: `seconds` into the run, or once `fraction` of all tokens has arrived."""
 
     seconds: float | None = None
     fraction: float | None = None
 
     @classmethod
     def parse(cls, text: str) -> KillTrigger:
-        """`2.5` or `2.5s` are seconds, `0.4` (below 1) and `40%` a share. Raises ConfigError."""
+        """Parse seconds (`2.5`, `2.5s`) or a fraction (`40%`, or a bare number below 1). Raises ConfigError."""
         try:
             if text.endswith("s"):
-                moment = cls(seconds=float(text.removesuffix("s")))
+                trigger = cls(seconds=float(text.removesuffix("s")))
             elif text.endswith("%"):
-                moment = cls(fraction=float(text.removesuffix("%")) / 100)
+                trigger = cls(fraction=float(text.removesuffix("%")) / 100)
             else:
-                moment = cls(fraction=float(text)) if float(text) < 1 else cls(seconds=float(text))
+                trigger = cls(fraction=float(text)) if float(text) < 1 else cls(seconds=float(text))
         except ValueError as error:
-            raise ConfigError(f"--at: expected seconds or a share of the run (2s, 0.4, 40%), got {text}") from error
-        if not (0 <= (moment.seconds or 0) < float("inf") and 0 <= (moment.fraction or 0) < 1):
-            raise ConfigError(f"--at: {text} does not lie in the run")
-        return moment
+            raise ConfigError(f"--at: expected seconds or a fraction of the run (2s, 0.4, 40%), got {text}") from error
+        if not (0 <= (trigger.seconds or 0) < float("inf") and 0 <= (trigger.fraction or 0) < 1):
+            raise ConfigError(f"--at: {text} is outside the run")
+        return trigger
 
 
 class RankProcesses:
-    """The processes of one rank, held by pidfd so that no other process can be hit by mistake."""
+    """The processes of one rank, held by pidfd so that a reused pid is never signaled."""
 
     def __init__(self, rank: int, pids: Sequence[int]) -> None:
-        """Raises ConfigError unless all `pids` are processes of that rank, on this machine, and may be killed."""
+        """Raise ConfigError unless all `pids` are local processes of that rank that this user may kill."""
         self.rank, self.pids = rank, tuple(pids)
         self._fds: list[int] = []
         try:
@@ -96,11 +95,11 @@ class RankProcesses:
                 self._fds.append(linux.pidfd_open(pid))
                 title = Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ").decode(errors="replace")
                 if not re.match(rf"elastic-daemon: rank {rank}\b", title):
-                    raise ConfigError(f"pid {pid} is not rank {rank} on this machine; run the drill beside the daemon")
+                    raise ConfigError(f"pid {pid} is not rank {rank} on this machine; run the drill on the rank's node")
                 linux.pidfd_send_signal(self._fds[-1], 0)
         except OSError as error:
             self.close()
-            raise ConfigError(f"rank {rank}: its process {pid} cannot be killed from here: {error.strerror}") from error
+            raise ConfigError(f"rank {rank}: cannot kill its process {pid}: {error.strerror}") from error
         except ConfigError:
             self.close()
             raise
@@ -123,16 +122,15 @@ class RankProcesses:
 @contextlib.contextmanager
 def open_rank_processes(health: dict[str, Any], ranks: Sequence[int]) -> Iterator[list[RankProcesses]]:
     with contextlib.ExitStack() as stack:
-        victims = []
-        for row in health["ranks"]:
-            if row["rank"] in ranks:
-                victims.append(RankProcesses(row["rank"], row["pids"]))
-                stack.callback(victims[-1].close)
-        yield victims
+        yield [
+            stack.enter_context(contextlib.closing(RankProcesses(row["rank"], row["pids"])))
+            for row in health["ranks"]
+            if row["rank"] in ranks
+        ]
 
 
 class FaultInjector:
-    """Kills once, when its moment in the run has come."""
+    """Kills the victims once, when the trigger fires."""
 
     def __init__(self, victims: Sequence[RankProcesses], trigger: KillTrigger, total_tokens: int) -> None:
         self.victims = victims
@@ -165,28 +163,29 @@ class FaultInjector:
     def report(
         self, streams: Sequence[StreamResult], delays: Sequence[SchedulingDelay], events: Sequence[dict[str, Any]]
     ) -> KillReport | None:
-        """What came of it. `events`: those of the daemon since before the run."""
-        if self.killed_at is None:
+        """Return the kill's effects, or None if it never happened. `events` are those since the start of the run."""
+        if (killed_at := self.killed_at) is None:
             return None
-        at = self.killed_at
-        hit = [stream for stream in streams if stream.ended > at]
-        since = [event for event in events if event["event"] == "rank_excluded" and event["time"] >= self.wall_time]
-        excluded = {event["rank"]: event["time"] for event in reversed(since)}  # the first time of each
-        noticed = [excluded[victim.rank] for victim in self.victims if victim.rank in excluded]
+        running = [stream for stream in streams if stream.ended > killed_at]
+        exclusions = [
+            event for event in events if event["event"] == "rank_excluded" and event["time"] >= self.wall_time
+        ]
+        first_excluded_at = {event["rank"]: event["time"] for event in reversed(exclusions)}
+        detected = [first_excluded_at[victim.rank] for victim in self.victims if victim.rank in first_excluded_at]
         return KillReport(
             ranks=tuple(victim.rank for victim in self.victims),
             pids=tuple(victim.pids[0] for victim in self.victims),
-            at_s=at - min(stream.started for stream in streams),
+            at_s=killed_at - min(stream.started for stream in streams),
             tokens=self.tokens_seen,
-            streams=len(hit),
-            detection_s=max(noticed) - self.wall_time if len(noticed) == len(self.victims) else None,
-            gaps=Percentiles.from_values([stream.longest_gap(at) for stream in hit]),
-            delays=Percentiles.from_values([delay.seconds for delay in delays if delay.at > at]),
+            streams=len(running),
+            detection_s=max(detected) - self.wall_time if len(detected) == len(self.victims) else None,
+            gaps=Percentiles.from_values([stream.longest_gap(killed_at) for stream in running]),
+            delays=Percentiles.from_values([delay.seconds for delay in delays if delay.at > killed_at]),
         )
 
 
 class DaemonHandle:
-    """The daemon under test: `control` is where it is asked, `url` where it serves, `log` its log if it is ours."""
+    """The daemon under test, with its control endpoint and serving URL. `process` is set for a temporary one."""
 
     def __init__(self, control: DaemonEndpoint, url: str, process: subprocess.Popen[bytes] | None = None) -> None:
         self.control, self.url, self.process = control, url, process
@@ -198,14 +197,14 @@ class DaemonHandle:
         await self._client.aclose()
 
     async def get(self, path: str) -> Any:
-        """The body of a control route. Raises DaemonUnreachable."""
+        """Return the body of a control route. Raises DaemonUnreachable."""
         try:
             return (await self._client.get(self.control.base_url + path)).json()
         except (httpx.HTTPError, httpx.InvalidURL, ValueError) as error:
             raise self.control.unreachable_error(error) from error
 
     async def post(self, path: str, body: dict[str, Any], timeout_s: float) -> httpx.Response:
-        """The answer to an order. Raises DaemonUnreachable."""
+        """POST to a control route. Raises DaemonUnreachable."""
         try:
             return await self._client.post(self.control.base_url + path, json=body, timeout=timeout_s)
         except (httpx.HTTPError, httpx.InvalidURL) as error:
@@ -219,12 +218,12 @@ class DaemonHandle:
         return events
 
     async def wait_until_ready(self, display: ProgressDisplay, timeout: float) -> dict[str, Any]:
-        """Wait until it serves. Raises StartError when it does not in time, or ends."""
+        """Wait until the daemon serves, and return its health. Raises StartError on timeout or exit."""
         deadline = time.monotonic() + timeout
         health: dict[str, Any] = {"status": "starting", "reason": ""}
         while True:
             if self.process is not None and (code := self.process.poll()) is not None:
-                raise StartError(f"the daemon ended with exit status {code} before it was ready")
+                raise StartError(f"the daemon exited with status {code} before it was ready")
             try:
                 health = await self.health()
             except DaemonUnreachable:
@@ -233,53 +232,46 @@ class DaemonHandle:
             if health["status"] in ("ok", "degraded"):
                 return health
             if time.monotonic() > deadline:
-                why = health.get("reason") or "no reason given"
-                raise StartError(f"the daemon is not ready within {timeout:g} s: {health['status']}, {why}")
+                reason = health.get("reason") or "no reason given"
+                raise StartError(f"the daemon is not ready after {timeout:g} s: {health['status']}, {reason}")
             display.show(f"{health['status']}: {health.get('doing') or health.get('reason') or 'starting'}")
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def find_url(self) -> str:
-        """Where it serves, from its own account: an address of this machine, which a certificate need not be for.
-
-        Raises:
-            ConfigError: it does not tell, or cannot be asked there.
-        """
+        """Return the URL that the daemon reports. Raises ConfigError if there is none, or if TLS to it fails."""
         url: str | None = (await self.health()).get("url")
         if url is None:
-            raise ConfigError(f"the daemon at {self.control.address} does not tell where it serves; name it with --url")
+            raise ConfigError(f"the daemon at {self.control.address} does not report its URL; pass it with --url")
         if url.startswith("https:"):
             try:
                 async with stream_client(url, self.control.tls) as client:
                     await client.get("/livez")
             except httpx.HTTPError as error:
                 raise ConfigError(
-                    f"the daemon serves at {url}, and cannot be asked there: {error}; give a --url with a name that is "
-                    "in its certificate, its authority with --cacert, and yours with --cert if it asks for one"
+                    f"cannot connect to the daemon at {url}: {error}; use a host name from its certificate in --url, "
+                    "and pass its CA with --cacert and, if required, a client certificate with --cert"
                 ) from error
         return url
 
 
 @contextlib.asynccontextmanager
 async def attach_or_start(
-    target: DaemonEndpoint, ranks: int | None, display: ProgressDisplay
+    endpoint: DaemonEndpoint, ranks: int | None, display: ProgressDisplay
 ) -> AsyncIterator[DaemonHandle]:
-    """The daemon named by --url, the one that lives in the runtime directory, or else one of our own for this drill.
-
-    `ranks`: of one of our own; another must be left to its own number.
-    """
-    daemon = DaemonHandle(target, target.base_url)
+    """Yield the daemon at `endpoint`. If there is no --url and none is running, start a temporary one with `ranks`."""
+    daemon = DaemonHandle(endpoint, endpoint.base_url)
     try:
-        if target.url is None:
+        if endpoint.url is None:
             try:
                 await daemon.health()
             except DaemonUnreachable:
-                async with start_daemon(ranks, display, tls=target.tls) as started:
+                async with start_daemon(ranks, display, tls=endpoint.tls) as started:
                     yield started
                 return
             daemon.url = await daemon.find_url()
         if ranks is not None:
-            raise ConfigError(f"--ranks: is for a daemon that the drill starts, but one runs at {target.address}")
-        display.phase(f"drilling the daemon at {target.address}")
+            raise ConfigError(f"--ranks: only applies to a temporary daemon, but one is running at {endpoint.address}")
+        display.phase(f"drilling the daemon at {endpoint.address}")
         yield daemon
     finally:
         await daemon.close()
@@ -294,14 +286,12 @@ async def start_daemon(
     ready_timeout: float = READY_TIMEOUT_S,
     tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[DaemonHandle]:
-    """Start a daemon with the settings of the environment, and stop it whatever happens. Raises StartError.
+    """Start a temporary daemon with the environment's settings, and stop it on exit. Raises StartError.
 
-    `options`: further arguments of `elastic-daemon serve`. `log`: where its log is to stay. `tls`: how it is
-    connected to, where those settings have a certificate.
+    `options` are additional arguments of `serve`. `log` is a path at which to keep the daemon's log.
     """
-    # The paths of sockets are limited to 107 bytes, so the directory lies in the temporary one.
-    home = Path(tempfile.mkdtemp(prefix="elastic-drill-"))
-    runtime_dir, log = home / "run", log or home / "daemon.log"
+    scratch_dir = Path(tempfile.mkdtemp(prefix="elastic-drill-"))  # socket paths are limited to 107 bytes
+    runtime_dir, log = scratch_dir / "run", log or scratch_dir / "daemon.log"
     display.phase("starting a daemon for the drill")
     process = _spawn(runtime_dir, log, ranks, options)
     daemon = DaemonHandle(DaemonEndpoint(runtime_dir, tls=tls), "", process)
@@ -312,19 +302,19 @@ async def start_daemon(
         yield daemon
     except (StartError, DaemonUnreachable) as error:
         tail = log.read_text(errors="replace")[-LOG_TAIL_CHARS:]
-        raise StartError(f"{error}; the end of its log:\n{tail}") from error
+        raise StartError(f"{error}; its log ends with:\n{tail}") from error
     finally:
         _terminate(process)
         await daemon.close()
         if daemon.keep_log:
-            display.phase(f"the log of the daemon is {log}")
+            display.phase(f"the daemon's log is {log}")
         else:
-            shutil.rmtree(home, ignore_errors=True)
+            shutil.rmtree(scratch_dir, ignore_errors=True)
 
 
 def _spawn(runtime_dir: Path, log: Path, ranks: int | None, options: Sequence[str]) -> subprocess.Popen[bytes]:
     command = [sys.executable, "-m", "elastic_daemon.cli", "serve", "--host", "127.0.0.1", "--port", "0"]
-    # It does not go on with what the host's own daemon remembers, nor is that one to remember a drill.
+    # A separate state directory keeps the drill and this node's real daemon from affecting each other.
     command += ["--runtime-dir", str(runtime_dir), "--state-dir", str(runtime_dir / "state")]
     if ranks is not None:
         command += ["--data-parallel-size", str(ranks)]
@@ -336,8 +326,8 @@ def _spawn(runtime_dir: Path, log: Path, ranks: int | None, options: Sequence[st
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=subprocess.STDOUT,
-            start_new_session=True,  # Ctrl-C is for the drill, which then stops the daemon
-            preexec_fn=lambda: die_with_parent(parent),  # noqa: PLW1509 (one thread so far)
+            start_new_session=True,  # Ctrl-C goes to the drill, which then stops the daemon
+            preexec_fn=lambda: linux.die_with_parent(parent),  # noqa: PLW1509 (no other threads yet)
         )
 
 

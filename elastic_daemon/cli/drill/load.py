@@ -1,4 +1,4 @@
-"""The clients of a drill: streams of completions, and how late their own timers are."""
+"""The load generator of a drill: streaming completion clients, and a probe for its own scheduling delay."""
 
 from __future__ import annotations
 
@@ -20,39 +20,34 @@ from elastic_daemon.cli.drill.sampling import GREEDY, Sampling
 from elastic_daemon.settings.schema import api_key_header
 
 OnToken = Callable[[int, int], None]
-"""Called with the number of a stream and how many tokens it has just received."""
+"""Called with a stream's index and the number of tokens that it just received."""
 
 STREAM_IDLE_TIMEOUT_S = 120.0
-"""A stream that has been silent for this long counts as lost."""
+"""A stream without data for this long counts as lost."""
 
 PROBE_INTERVAL_S = 0.002
 
 REVERSE_PROMPT_LETTERS = 48
-"""Several times as many as in the words that the bundled model has learnt to reverse."""
+"""Several times the length of the words that the bundled model was trained to reverse."""
 
 
 def make_prompts(streams: int) -> list[str]:
-    """Tasks of the bundled model with long answers; to any other model they are just prompts."""
-    return [_count_prompt(number) for number in range(streams)]
+    """Return prompts for which the bundled model has long answers. They work with any other model too."""
+    return [_count_prompt(index) for index in range(streams)]
 
 
 def make_sampling_prompts(samplings: Sequence[Sampling]) -> list[str]:
-    """As `make_prompts`, but where tokens are drawn, tasks that the bundled model is at a loss with.
-
-    It is so sure of the others that it draws the same whatever the seed.
-    """
-    return [
-        (_reverse_prompt if sampling.is_random else _count_prompt)(number) for number, sampling in enumerate(samplings)
-    ]
+    """Like `make_prompts`, but give random samplings a task on which the bundled model is unsure, so seeds matter."""
+    return [(_reverse_prompt if sampling.is_random else _count_prompt)(i) for i, sampling in enumerate(samplings)]
 
 
-def _count_prompt(number: int) -> str:
-    step, first = number % 5 + 1, 2 + 7 * number % 90
+def _count_prompt(index: int) -> str:
+    step, first = index % 5 + 1, 2 + 7 * index % 90
     return f"count {first} to {min(999, first + step * 174)} by {step} ="
 
 
-def _reverse_prompt(number: int) -> str:
-    return f"reverse {''.join(random.Random(number).choices(string.ascii_lowercase, k=REVERSE_PROMPT_LETTERS))} ="
+def _reverse_prompt(index: int) -> str:
+    return f"reverse {''.join(random.Random(index).choices(string.ascii_lowercase, k=REVERSE_PROMPT_LETTERS))} ="
 
 
 async def run_streams(
@@ -64,25 +59,21 @@ async def run_streams(
     tls: ssl.SSLContext | None = None,
     samplings: Sequence[Sampling] | None = None,
 ) -> list[StreamResult]:
-    """Stream a completion of exactly `tokens` tokens for each prompt, all at once, from the daemon at `url`.
+    """Concurrently stream a completion of exactly `tokens` tokens for each prompt.
 
-    Never raises for a stream that fails: its result has the error. `tls`: see `stream_client`. `samplings`: one of each
-    prompt; None: all are greedy.
+    A failed stream raises nothing; its result has the error. `samplings` has one entry per prompt (default: greedy).
     """
-    chosen = samplings if samplings is not None else [GREEDY] * len(prompts)
+    samplings = samplings if samplings is not None else [GREEDY] * len(prompts)
     async with stream_client(url, tls) as client:
         streams = [
-            run_stream(client, prompt, tokens, number, on_token, logprobs, sampling)
-            for number, (prompt, sampling) in enumerate(zip(prompts, chosen, strict=True))
+            run_stream(client, prompt, tokens, index, on_token, logprobs, sampling)
+            for index, (prompt, sampling) in enumerate(zip(prompts, samplings, strict=True))
         ]
         return await asyncio.gather(*streams)
 
 
 def stream_client(url: str, tls: ssl.SSLContext | None = None) -> httpx.AsyncClient:
-    """For any number of streams at once from the daemon at `url`, each on a connection of its own.
-
-    `tls`: what its certificate is checked with; None: with the usual authorities.
-    """
+    """Return a client for any number of concurrent streams, each with its own connection."""
     transport = _UnpooledTransport(httpx.create_ssl_context(httpx_verify(url, tls), trust_env=False))
     timeout = httpx.Timeout(STREAM_IDLE_TIMEOUT_S, connect=10)
     return httpx.AsyncClient(
@@ -91,15 +82,14 @@ def stream_client(url: str, tls: ssl.SSLContext | None = None) -> httpx.AsyncCli
 
 
 class _UnpooledTransport(httpx.AsyncBaseTransport):
-    """A pool of httpx goes through all its connections whenever a request begins or ends: with thousands of streams
-    the clients would measure themselves."""
+    """Avoids httpx's pool, which scans all connections per request and would skew results with thousands of streams."""
 
     def __init__(self, tls: ssl.SSLContext) -> None:
         self._tls = tls
 
     async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        own = httpx.AsyncHTTPTransport(self._tls, limits=httpx.Limits(max_keepalive_connections=0))
-        return await own.handle_async_request(request)
+        transport = httpx.AsyncHTTPTransport(self._tls, limits=httpx.Limits(max_keepalive_connections=0))
+        return await transport.handle_async_request(request)
 
 
 async def run_stream(
@@ -111,89 +101,84 @@ async def run_stream(
     logprobs: int | None = None,
     sampling: Sampling = GREEDY,
 ) -> StreamResult:
-    """One of `run_streams`; `number` is what `on_token` hears. `logprobs`: how many to ask for at each position."""
-    return await _Stream(number, prompt, on_token, sampling).run(client, tokens, logprobs)
+    """Stream one completion. `number` is passed to `on_token`, and `logprobs` is the number of top logprobs."""
+    body = {"prompt": prompt, "max_tokens": tokens, "temperature": 0, "ignore_eos": True, "stream": True}
+    body |= {"stream_options": {"include_usage": True}, "return_token_ids": True}
+    if logprobs is not None:
+        body |= {"logprobs": logprobs, "return_tokens_as_token_ids": True}
+    body |= sampling.fields
+    reader = _StreamReader(number, on_token)
+    started = time.monotonic()
+    try:
+        async with client.stream("POST", "/v1/completions", json=body) as response:
+            await reader.read(response)
+    except httpx.HTTPError as error:
+        reader.error = f"{type(error).__name__}: {error}"
+    except ValueError as error:
+        reader.error = f"not a completion stream: {error}"
+    return StreamResult(
+        prompt=prompt,
+        token_ids=tuple(reader.token_ids),
+        text="".join(reader.texts),
+        finish_reason=reader.finish_reason,
+        completion_tokens=reader.completion_tokens,
+        error=reader.error,
+        started=started,
+        ended=time.monotonic(),
+        arrivals=tuple(reader.arrivals),
+        logprobs=tuple(reader.logprobs),
+        sampling=sampling,
+    )
 
 
-class _Stream:
-    """One client, while its completion arrives."""
+class _StreamReader:
+    """Accumulates the server-sent events of one completion."""
 
-    def __init__(self, number: int, prompt: str, on_token: OnToken | None, sampling: Sampling) -> None:
-        self._number, self._prompt, self._on_token = number, prompt, on_token
-        self._sampling = sampling
-        self._token_ids: list[int] = []
-        self._texts: list[str] = []
-        self._logprobs: list[Mapping[int, float]] = []
-        self._arrivals: list[float] = []
-        self._usage: int | None = None
-        self._finish_reason: str | None = None
-        self._error: str | None = None
+    def __init__(self, number: int, on_token: OnToken | None) -> None:
+        self._number, self._on_token = number, on_token
+        self.token_ids: list[int] = []
+        self.texts: list[str] = []
+        self.logprobs: list[Mapping[int, float]] = []
+        self.arrivals: list[float] = []
+        self.completion_tokens: int | None = None
+        self.finish_reason: str | None = None
+        self.error: str | None = None
 
-    async def run(self, client: httpx.AsyncClient, tokens: int, logprobs: int | None = None) -> StreamResult:
-        body = {"prompt": self._prompt, "max_tokens": tokens, "temperature": 0, "ignore_eos": True, "stream": True}
-        body |= {"stream_options": {"include_usage": True}, "return_token_ids": True}
-        if logprobs is not None:
-            body |= {"logprobs": logprobs, "return_tokens_as_token_ids": True}
-        body |= self._sampling.fields
-        started = time.monotonic()
-        try:
-            async with client.stream("POST", "/v1/completions", json=body) as answer:
-                if answer.status_code == 200:
-                    await self._read(answer)
-                else:
-                    self._error = f"{answer.status_code}: {(await answer.aread()).decode(errors='replace')[:500]}"
-        except httpx.HTTPError as error:
-            self._error = f"{type(error).__name__}: {error}"
-        except ValueError as error:
-            self._error = f"not a completion stream: {error}"
-        return StreamResult(
-            prompt=self._prompt,
-            token_ids=tuple(self._token_ids),
-            text="".join(self._texts),
-            finish_reason=self._finish_reason,
-            completion_tokens=self._usage,
-            error=self._error,
-            started=started,
-            ended=time.monotonic(),
-            arrivals=tuple(self._arrivals),
-            logprobs=tuple(self._logprobs),
-            sampling=self._sampling,
-        )
-
-    async def _read(self, response: httpx.Response) -> None:
+    async def read(self, response: httpx.Response) -> None:
+        if response.status_code != 200:
+            self.error = f"{response.status_code}: {(await response.aread()).decode(errors='replace')[:500]}"
+            return
         done = False
         async for line in response.aiter_lines():
             if line == "data: [DONE]":
                 done = True
             elif line.startswith("data: "):
                 self._on_chunk(json.loads(line.removeprefix("data: ")))
-        if not done and self._error is None:
-            self._error = "the stream ended without [DONE]"
+        if not done and self.error is None:
+            self.error = "the stream ended without [DONE]"
 
     def _on_chunk(self, chunk: dict[str, Any]) -> None:
         if "error" in chunk:
-            self._error = json.dumps(chunk["error"])
+            self.error = json.dumps(chunk["error"])
             return
         if chunk.get("usage"):
-            self._usage = chunk["usage"]["completion_tokens"]
+            self.completion_tokens = chunk["usage"]["completion_tokens"]
         for choice in chunk["choices"]:
             token_ids = choice.get("token_ids") or []
-            self._finish_reason = choice["finish_reason"] or self._finish_reason
+            self.finish_reason = choice["finish_reason"] or self.finish_reason
             if token_ids or choice["text"]:
-                self._arrivals.append(time.monotonic())
-                self._token_ids += token_ids
-                self._texts.append(choice["text"])
-                for position in (choice.get("logprobs") or {}).get("top_logprobs") or []:
-                    self._logprobs.append(
-                        {int(key.removeprefix("token_id:")): value for key, value in position.items()}
-                    )
+                self.arrivals.append(time.monotonic())
+                self.token_ids += token_ids
+                self.texts.append(choice["text"])
+                for top in (choice.get("logprobs") or {}).get("top_logprobs") or []:
+                    self.logprobs.append({int(key.removeprefix("token_id:")): value for key, value in top.items()})
                 if self._on_token is not None:
                     self._on_token(self._number, len(token_ids) or 1)
 
 
 @contextlib.asynccontextmanager
 async def scheduling_probe() -> AsyncIterator[list[SchedulingDelay]]:
-    """Meanwhile, collect how late this event loop wakes from short sleeps: what the machine, not the daemon, delays."""
+    """Record how late this event loop wakes from short sleeps, to separate the machine's delays from the daemon's."""
     delays: list[SchedulingDelay] = []
 
     async def measure() -> None:

@@ -1,9 +1,7 @@
-"""Whether a fault keeps each bit of what a model computes. Equal tokens cannot tell: a drill has few close draws.
+"""Logprob measurements that distinguish rounding from corrupted weights after a fault.
 
-Some tokens are decoded before the fault. After it the daemon gets the first half of them in the prompt, as a rank does
-that takes a request over, and decodes the others again.
-
-How close the draws were in which tokens changed: that tells rounding from a model that has become another one.
+Identical tokens do not prove identical logits, since a drill has few near-ties. So some tokens are decoded before the
+fault. Afterwards their first half is sent in the prompt, as in a replay, and the second half is decoded again.
 """
 
 from __future__ import annotations
@@ -22,7 +20,12 @@ from elastic_daemon.cli.drill.load import stream_client
 from elastic_daemon.cli.drill.report import Comparison, StreamResult, TokenFlip, first_difference
 
 TOP_LOGPROBS = 5
-"""A token that is not among so many was in no close draw."""
+"""A token outside the top logprobs was not in a near-tie."""
+
+PROBE_SEQ_LEN = 600
+"""Prompt plus output. Some kernels treat prompts of up to 512 tokens like decode steps, so this must be longer."""
+
+RECOMPUTED_TOKENS = 8
 
 
 async def measure_token_flips(
@@ -32,21 +35,17 @@ async def measure_token_flips(
     comparison: Comparison,
     tls: ssl.SSLContext | None = None,
 ) -> tuple[TokenFlip, ...]:
-    """Of each stream the first token that changed; those are left out of which the daemon says nothing.
+    """Measure the logprob margin of each stream's first changed token, omitting those for which a request fails.
 
-    It asks only now: logprobs in the streams themselves would slow down what the drill measures.
+    This uses separate requests, because logprobs in the streams would slow down what the drill measures.
     """
     async with stream_client(url, tls) as client:
-        draws = await asyncio.gather(
-            *(
-                _measure_token_flip(
-                    client, found.stream, found.position, reference[found.stream], disturbed[found.stream]
-                )
-                for found in comparison.differences
-                if found.position is not None
-            )
+        measurements = (
+            _measure_token_flip(client, diff.stream, diff.position, reference[diff.stream], disturbed[diff.stream])
+            for diff in comparison.differences
+            if diff.position is not None
         )
-    return tuple(draw for draw in draws if draw is not None)
+        return tuple(flip for flip in await asyncio.gather(*measurements) if flip is not None)
 
 
 async def _measure_token_flip(
@@ -59,28 +58,22 @@ async def _measure_token_flip(
         choice = await request_completion(client, [*prompt, *expected.token_ids[:position]])
     except httpx.HTTPError:
         return None
-    (likeliest,) = choice["logprobs"]["top_logprobs"]
-    one, other = (likeliest.get(f"token_id:{result.token_ids[position]}") for result in (expected, actual))
-    return TokenFlip(stream, position, None if one is None or other is None else abs(one - other))
+    (top,) = choice["logprobs"]["top_logprobs"]
+    first, second = (top.get(f"token_id:{result.token_ids[position]}") for result in (expected, actual))
+    return TokenFlip(stream, position, None if first is None or second is None else abs(first - second))
 
 
 async def request_completion(client: httpx.AsyncClient, prompt: str | list[int], **fields: Any) -> Any:
-    """The choice of one greedy token with the likeliest, unless `fields` say otherwise. Raises httpx.HTTPError."""
+    """Return the choice of a completion, by default one greedy token with top logprobs. Raises httpx.HTTPError."""
     body = {"prompt": prompt, "max_tokens": 1, "temperature": 0, "ignore_eos": True, "logprobs": TOP_LOGPROBS}
     body |= {"return_token_ids": True, "return_tokens_as_token_ids": True}
-    answer = await client.post("/v1/completions", json=body | fields)
-    return answer.raise_for_status().json()["choices"][0]
-
-
-PROBE_SEQ_LEN = 600
-"""Of prompt and output. Some kernels take up to 512 tokens of a prompt as they take those that they decode."""
-RECOMPUTED_TOKENS = 8
-"""Tokens that are decoded twice."""
+    response = await client.post("/v1/completions", json=body | fields)
+    return response.raise_for_status().json()["choices"][0]
 
 
 @dataclass(frozen=True)
 class LogprobBaseline:
-    """`logprobs`: of the likeliest in place of each of `tokens`, which came after `before`."""
+    """The `tokens` that followed `prefix` before the fault, with the top logprobs at each position."""
 
     prefix: list[int]
     tokens: Sequence[int]
@@ -88,12 +81,12 @@ class LogprobBaseline:
 
 
 async def record_baseline(url: str, text: str, tls: ssl.SSLContext | None = None) -> LogprobBaseline | None:
-    """After a prompt of the tokens of `words`. None where the daemon gives no logprobs."""
+    """Decode after a long prompt drawn from the tokens of `text`. Return None if a request fails."""
     async with stream_client(url, tls) as client:
         try:
-            longest = (await client.get("/v1/models")).raise_for_status().json()["data"][0]["max_model_len"]
-            known = (await request_completion(client, text))["prompt_token_ids"]
-            prompt = random.Random(0).choices(known, k=min(PROBE_SEQ_LEN, longest) - 2 * RECOMPUTED_TOKENS)
+            max_len = (await client.get("/v1/models")).raise_for_status().json()["data"][0]["max_model_len"]
+            vocabulary = (await request_completion(client, text))["prompt_token_ids"]
+            prompt = random.Random(0).choices(vocabulary, k=min(PROBE_SEQ_LEN, max_len) - 2 * RECOMPUTED_TOKENS)
             choice = await request_completion(
                 client, prompt, max_tokens=2 * RECOMPUTED_TOKENS, cache_salt=uuid.uuid4().hex
             )
@@ -108,7 +101,7 @@ async def record_baseline(url: str, text: str, tls: ssl.SSLContext | None = None
 
 
 async def measure_logprob_drift(url: str, baseline: LogprobBaseline, tls: ssl.SSLContext | None = None) -> float | None:
-    """In nats, at most, of a logprob that is computed again. None where the daemon does not answer."""
+    """Recompute the baseline and return the largest logprob change in nats, or None if the request fails."""
     async with stream_client(url, tls) as client:
         try:
             choice = await request_completion(
@@ -120,7 +113,7 @@ async def measure_logprob_drift(url: str, baseline: LogprobBaseline, tls: ssl.SS
     return max(map(max_logprob_difference, baseline.logprobs[:comparable], choice["logprobs"]["top_logprobs"]))
 
 
-def max_logprob_difference(one: Mapping[str, float], other: Mapping[str, float]) -> float:
-    """A token that is not among the likeliest of one side counts as the last of these."""
-    last, others_last = min(one.values()), min(other.values())
-    return max(abs(one.get(token, last) - other.get(token, others_last)) for token in {*one, *other})
+def max_logprob_difference(left: Mapping[str, float], right: Mapping[str, float]) -> float:
+    """Compare two sets of top logprobs. A token missing from one side counts as that side's lowest logprob."""
+    left_min, right_min = min(left.values()), min(right.values())
+    return max(abs(left.get(token, left_min) - right.get(token, right_min)) for token in {*left, *right})

@@ -1,10 +1,11 @@
-"""What a drill has measured, and what it makes of it. Pure."""
+"""The measurements of a drill, their comparison, and the report. Field names are the keys of `drill --json`."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass
+from itertools import pairwise
 from typing import Any
 
 from rich.console import Group
@@ -15,18 +16,18 @@ from elastic_daemon.cli.console import format_recovery
 from elastic_daemon.cli.drill.sampling import GREEDY, Sampling
 
 STATUS_GONE = "gone"
-"""In place of a status of `/health`: the daemon does not answer."""
+"""Replaces the `/health` status if the daemon is unreachable."""
 
 NEAR_TIE_NATS = 1.0
-"""In bfloat16 the logprob of each of two tokens may be off by half of this, in stock vLLM too: `bench.accuracy`."""
+"""In bfloat16, each of two tokens' logprobs can be off by half of this, also in stock vLLM (see `bench.accuracy`)."""
 
 
 @dataclass(frozen=True)
 class StreamResult:
-    """What one streaming client saw. Times are monotonic seconds; `arrivals` has one for each chunk with output.
+    """The result of one streaming request. Times are monotonic, with one of `arrivals` per chunk with output.
 
-    `token_ids` is empty where the server sends none. `error`: why the stream ended early, None if it did not.
-    `logprobs`: where they were asked for, of the likeliest tokens at each position, by token id.
+    `token_ids` is empty if the server sends none. `error` is set if the stream failed. `logprobs` has the top logprobs
+    of each position by token id, if requested.
     """
 
     prompt: str
@@ -46,14 +47,13 @@ class StreamResult:
         return len(self.token_ids) or len(self.arrivals)
 
     def longest_gap(self, since: float = -math.inf) -> float:
-        """The longest silence between two chunks that ended after `since`; 0 if there was none."""
-        pairs = zip(self.arrivals, self.arrivals[1:], strict=False)
-        return max((later - earlier for earlier, later in pairs if later > since), default=0.0)
+        """Return the longest interval between chunks that ended after `since`, or 0."""
+        return max((later - earlier for earlier, later in pairwise(self.arrivals) if later > since), default=0.0)
 
 
 @dataclass(frozen=True)
 class Difference:
-    """Something of stream `stream` that is not as in the reference run. `position`: of the first token that differs."""
+    """A mismatch in property `what` between a stream and its reference. `position` is the first differing token."""
 
     stream: int
     what: str
@@ -62,13 +62,13 @@ class Difference:
     position: int | None = None
 
     def __str__(self) -> str:
-        at = "" if self.position is None else f" from token {self.position} on"
-        return f"stream {self.stream}: {self.what} differ{at}: expected {self.expected!r}, got {self.actual!r}"
+        where = "" if self.position is None else f" at token {self.position}"
+        return f"stream {self.stream}: {self.what} differ{where}: expected {self.expected!r}, got {self.actual!r}"
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """A disturbed run beside the undisturbed one. `lost`: streams with an error; `differences`: of all others."""
+    """The disturbed run against the reference. `lost` lists the failed streams, and `differences` covers the rest."""
 
     streams: int
     tokens_equal: int
@@ -83,8 +83,7 @@ class Comparison:
 
 @dataclass(frozen=True)
 class TokenFlip:
-    """Between the token that came and the one that was expected. `nats`: how far their logprobs are apart when the
-    daemon is asked again; None: one of them is not among the likeliest."""
+    """A changed token. `nats` is its logprob distance from the expected one, or None if either is not a top token."""
 
     stream: int
     position: int
@@ -92,70 +91,66 @@ class TokenFlip:
 
 
 def explain_token_flips(flips: Sequence[TokenFlip]) -> str:
-    """What tokens that changed are a sign of, and what to do; empty without any."""
+    """Return a diagnosis of the changed tokens and a next step, or an empty string if there are none."""
     if not flips:
         return ""
-    close = [draw.nats for draw in flips if draw.nats is not None and draw.nats <= NEAR_TIE_NATS]
-    if len(close) < len(flips):
+    near_ties = [flip.nats for flip in flips if flip.nats is not None and flip.nats <= NEAR_TIE_NATS]
+    if len(near_ties) < len(flips):
         return (
-            f"in {len(flips) - len(close)} of {len(flips)} streams the token changed in no close draw: keep this "
-            "output and the daemon's log, and see what /experts/verify says"
+            f"in {len(flips) - len(near_ties)} of {len(flips)} streams the changed token was not a near-tie: keep "
+            "this output and the daemon's log, and check /experts/verify"
         )
     return (
-        f"the tokens changed in close draws, at most {max(close):.2f} nats apart, which rounding may decide: to be "
-        "sure, drill a daemon with VLLM_BATCH_INVARIANT=1"
+        f"all changed tokens were near-ties, at most {max(near_ties):.2f} nats apart, which rounding can flip: to "
+        "confirm, drill a daemon with VLLM_BATCH_INVARIANT=1"
     )
 
 
 def compare_runs(reference: Sequence[StreamResult], disturbed: Sequence[StreamResult]) -> Comparison:
-    """Compare two runs of the same prompts. Raises ValueError where the prompts are not the same."""
+    """Compare two runs of the same prompts. Raises ValueError if the prompts differ."""
     if [stream.prompt for stream in reference] != [stream.prompt for stream in disturbed]:
-        raise ValueError("the two runs are not of the same prompts")
+        raise ValueError("the two runs have different prompts")
     lost: list[int] = []
     differences: list[Difference] = []
     tokens_equal = usage_right = 0
-    for number, (expected, actual) in enumerate(zip(reference, disturbed, strict=True)):
+    for index, (expected, actual) in enumerate(zip(reference, disturbed, strict=True)):
         tokens_equal += (expected.token_ids, expected.text) == (actual.token_ids, actual.text)
         usage_right += _is_usage_correct(expected, actual)
         if actual.error is not None:
-            lost.append(number)
+            lost.append(index)
         else:
-            differences += _differences(number, expected, actual)
+            differences += _differences(index, expected, actual)
     return Comparison(len(reference), tokens_equal, usage_right, tuple(lost), tuple(differences))
 
 
 def _is_usage_correct(expected: StreamResult, actual: StreamResult) -> bool:
-    """As in the reference, and as many tokens as really came."""
+    """Return whether the usage count matches both the reference and the tokens received."""
     counted = not actual.token_ids or actual.completion_tokens == len(actual.token_ids)
     return counted and actual.completion_tokens is not None and actual.completion_tokens == expected.completion_tokens
 
 
-def _differences(number: int, expected: StreamResult, actual: StreamResult) -> list[Difference]:
-    found: list[Difference] = []
+def _differences(stream: int, expected: StreamResult, actual: StreamResult) -> Iterator[Difference]:
     if expected.token_ids != actual.token_ids:
-        at = first_difference(expected.token_ids, actual.token_ids)
-        some = slice(at, at + 5)
-        found.append(Difference(number, "token ids", expected.token_ids[some], actual.token_ids[some], at))
+        position = first_difference(expected.token_ids, actual.token_ids)
+        excerpt = slice(position, position + 5)
+        yield Difference(stream, "token ids", expected.token_ids[excerpt], actual.token_ids[excerpt], position)
     elif expected.text != actual.text:
-        at = first_difference(expected.text, actual.text)
-        found.append(Difference(number, "texts", expected.text[at : at + 20], actual.text[at : at + 20]))
+        position = first_difference(expected.text, actual.text)
+        excerpt = slice(position, position + 20)
+        yield Difference(stream, "texts", expected.text[excerpt], actual.text[excerpt])
     if not _is_usage_correct(expected, actual):
-        found.append(Difference(number, "usage counts", expected.completion_tokens, actual.completion_tokens))
+        yield Difference(stream, "usage counts", expected.completion_tokens, actual.completion_tokens)
     if expected.finish_reason != actual.finish_reason:
-        found.append(Difference(number, "finish reasons", expected.finish_reason, actual.finish_reason))
-    return found
+        yield Difference(stream, "finish reasons", expected.finish_reason, actual.finish_reason)
 
 
-def first_difference(one: Sequence[object], other: Sequence[object]) -> int:
-    """The first index at which two sequences differ: their common length where one continues the other."""
-    for index, (left, right) in enumerate(zip(one, other, strict=False)):
-        if left != right:
-            return index
-    return min(len(one), len(other))
+def first_difference(left: Sequence[object], right: Sequence[object]) -> int:
+    """Return the length of the common prefix."""
+    return next((i for i, (a, b) in enumerate(zip(left, right, strict=False)) if a != b), min(len(left), len(right)))
 
 
 def percentile(values: Sequence[float], share: float) -> float:
-    """The value that `share` of `values` do not exceed (nearest rank); 0 of none."""
+    """Return the nearest-rank percentile for `share` (0 to 1), or 0 without values."""
     if not values:
         return 0.0
     return sorted(values)[max(0, math.ceil(share * len(values)) - 1)]
@@ -163,7 +158,7 @@ def percentile(values: Sequence[float], share: float) -> float:
 
 @dataclass(frozen=True)
 class SchedulingDelay:
-    """A timer that was `seconds` late, at the monotonic time `at`."""
+    """A timer that fired `seconds` late, at monotonic time `at`."""
 
     at: float
     seconds: float
@@ -183,7 +178,7 @@ class Percentiles:
 
 @dataclass(frozen=True)
 class RunStats:
-    """One run of all streams. `gaps`: each stream's longest silence; `delays`: how late the client's timers were."""
+    """Statistics of one run. `gaps` is over each stream's longest gap, and `delays` over the client's timer delays."""
 
     seconds: float
     tokens: int
@@ -193,9 +188,9 @@ class RunStats:
 
     @classmethod
     def from_streams(cls, streams: Sequence[StreamResult], delays: Sequence[SchedulingDelay]) -> RunStats:
-        began = min((stream.started for stream in streams), default=0.0)
+        started = min((stream.started for stream in streams), default=0.0)
         return cls(
-            seconds=max((stream.ended for stream in streams), default=0.0) - began,
+            seconds=max((stream.ended for stream in streams), default=0.0) - started,
             tokens=sum(stream.tokens for stream in streams),
             errors=sum(stream.error is not None for stream in streams),
             gaps=Percentiles.from_values([stream.longest_gap() for stream in streams]),
@@ -208,10 +203,10 @@ class RunStats:
 
 @dataclass(frozen=True)
 class KillReport:
-    """The fault. `at_s`, `tokens`: how far the run was; `streams`: how many were running.
+    """The kill, which happened after `at_s` seconds and `tokens` tokens, with `streams` streams running.
 
-    `detection_s`: from the signal to the daemon's exclusion of the last victim, None if it excluded not all of them.
-    `gaps`: of the streams that were running, the longest silence that ended after the signal. `delays`: from then on.
+    `detection_s` is the time from the signal to the exclusion of the last victim, or None if one was not excluded.
+    `gaps` and `delays` cover the time after the signal.
     """
 
     ranks: tuple[int, ...]
@@ -226,9 +221,10 @@ class KillReport:
 
 @dataclass(frozen=True)
 class DrillResult:
-    """`strike` is None if the streams ended before it was due. `recoveries`: as in `/health`, of the disturbed run.
+    """The result of a drill. `strike` is None if the streams finished before the kill was due.
 
-    `rounding_nats`: how far logprobs moved when tokens were computed again after the fault; None: it is not known.
+    `recoveries` are the daemon's reports from the disturbed run. `draws` are the changed tokens. `rounding_nats` is the
+    largest change of a logprob that was recomputed after the fault, if it could be measured.
     """
 
     daemon: str
@@ -248,27 +244,27 @@ class DrillResult:
 
     @property
     def problems(self) -> tuple[str, ...]:
-        """Why the drill has failed; empty if nothing was lost or changed."""
-        found: list[str] = []
+        """The reasons why the drill failed."""
+        problems: list[str] = []
         if self.reference.errors:
-            found.append(f"{self.reference.errors} streams failed in the undisturbed run already")
+            problems.append(f"{self.reference.errors} streams already failed in the undisturbed run")
         lost = self.comparison.lost
         if self.after["status"] == STATUS_GONE:
-            found.append("the daemon does not answer any more")
+            problems.append("the daemon is no longer reachable")
         elif self.strike is None and not lost:
-            found.append("the streams ended before a rank was to be killed: ask for more --tokens, or an earlier --at")
+            problems.append("the streams finished before the kill: use more --tokens or an earlier --at")
         elif self.strike is not None and not self.strike.streams:
-            found.append("no stream was running any more when the rank was killed")
+            problems.append("no stream was running when the rank was killed")
         elif self.strike is not None and not self.recoveries:
-            found.append("the daemon reported no recovery")
+            problems.append("the daemon reported no recovery")
         if lost:
-            found.append(f"{len(lost)} streams lost: {self.stream_errors.get(lost[0], 'no error given')}")
+            problems.append(f"{len(lost)} streams lost: {self.stream_errors.get(lost[0], 'no error given')}")
         elif lost_by_daemon := sum((report.get("requests") or {}).get("lost", 0) for report in self.recoveries):
-            found.append(f"the daemon reports {lost_by_daemon} requests lost")
+            problems.append(f"the daemon reports {lost_by_daemon} requests lost")
         if differences := self.comparison.differences:
             more = f" (and {len(differences) - 1} more)" if len(differences) > 1 else ""
-            found.append(f"{differences[0]}{more}")
-        return tuple(found)
+            problems.append(f"{differences[0]}{more}")
+        return tuple(problems)
 
     @property
     def passed(self) -> bool:
@@ -291,14 +287,13 @@ class DrillResult:
             "disturbed": self.disturbed.to_json(),
             "strike": asdict(self.strike) if self.strike else None,
             "recoveries": [dict(report) for report in self.recoveries],
-            "stream_errors": {str(number): error for number, error in self.stream_errors.items()},
-            "draws": [asdict(draw) for draw in self.draws],
+            "stream_errors": {str(index): error for index, error in self.stream_errors.items()},
+            "draws": [asdict(flip) for flip in self.draws],
             "rounding_nats": self.rounding_nats,
         }
 
 
 def render_result(result: DrillResult) -> Group:
-    """The summary that `drill` prints."""
     comparison, streams = result.comparison, result.comparison.streams
     verdict = Text("passed", "bold green") if result.passed else Text("failed", "bold red")
     lines = [Text("drill ").append_text(verdict).append(f": {_format_kill(result.strike)}")]
@@ -308,7 +303,7 @@ def render_result(result: DrillResult) -> Group:
     lines.append(
         Text(
             f"clients: {streams - len(comparison.lost)} of {streams} streams complete, {len(comparison.lost)} lost; "
-            f"tokens equal in {comparison.tokens_equal}, usage right in {comparison.usage_right}"
+            f"tokens equal in {comparison.tokens_equal}, usage correct in {comparison.usage_right}"
         )
     )
     if result.rounding_nats is not None:
@@ -322,11 +317,11 @@ def render_result(result: DrillResult) -> Group:
 
 def _format_rounding(nats: float) -> str:
     if nats == 0:
-        return "tokens that were computed again kept each bit of their logprobs"
-    moved = f"tokens that were computed again moved by up to {nats:.2g} nats"
+        return "recomputed logprobs are bit-identical"
+    drift = f"recomputed logprobs differ by up to {nats:.2g} nats"
     if nats > NEAR_TIE_NATS:
-        return f"{moved}, which is much for rounding: keep this output and the daemon's log"
-    return f"{moved}, so a fault may change draws as close"
+        return f"{drift}, which is large for rounding: keep this output and the daemon's log"
+    return f"{drift}, so a fault can flip near-ties within that margin"
 
 
 def _format_health(health: Mapping[str, Any]) -> str:
@@ -351,13 +346,12 @@ def _run_table(result: DrillResult) -> Table:
     table.add_column("")
     for column in ("reference", "disturbed", "after the kill"):
         table.add_column(column, justify="right")
-    reference, disturbed, strike = result.reference, result.disturbed, result.strike
-    gaps = [reference.gaps, disturbed.gaps, *([strike.gaps] if strike else [])]
-    delays = [reference.delays, disturbed.delays, *([strike.delays] if strike else [])]
-    table.add_row("longest gap any client saw, ms", *(_format_ms(spread.max) for spread in gaps))
-    table.add_row("median of the clients' longest gaps, ms", *(_format_ms(spread.p50) for spread in gaps))
-    table.add_row("scheduling delay here, worst, ms", *(_format_ms(spread.max) for spread in delays))
-    table.add_row("scheduling delay here, p99, ms", *(_format_ms(spread.p99) for spread in delays))
+    reference, disturbed = result.reference, result.disturbed
+    columns: list[RunStats | KillReport] = [reference, disturbed, *([result.strike] if result.strike else [])]
+    table.add_row("longest gap any client saw, ms", *(_format_ms(stats.gaps.max) for stats in columns))
+    table.add_row("median of the clients' longest gaps, ms", *(_format_ms(stats.gaps.p50) for stats in columns))
+    table.add_row("client scheduling delay, max, ms", *(_format_ms(stats.delays.max) for stats in columns))
+    table.add_row("client scheduling delay, p99, ms", *(_format_ms(stats.delays.p99) for stats in columns))
     table.add_row("seconds", f"{reference.seconds:.2f}", f"{disturbed.seconds:.2f}")
     speeds = [f"{run.tokens / run.seconds:.0f}" if run.seconds else "-" for run in (reference, disturbed)]
     table.add_row("tokens per second", *speeds)

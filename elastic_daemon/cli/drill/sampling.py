@@ -1,4 +1,4 @@
-"""How the streams of a drill are sampled: what makes one that goes on elsewhere depend on more than its tokens."""
+"""Sampling parameters for test streams, including those whose replay depends on more state than the tokens."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ FIRST_SEED = 1000
 
 @dataclass(frozen=True)
 class Sampling:
-    """`fields`: of the body of a request, what is not as in a greedy one.
+    """A sampling mode. `fields` are the request fields that differ from a greedy request.
 
-    `drawn`: tokens are drawn at random, from a seed. `ranked`: of two tokens that may come, the one with the higher
-    logprob does, so that a difference of logprobs says how near the other one was.
+    `is_random` means seeded random sampling. `follows_logprobs` means that the allowed token with the top logprob is
+    chosen, so that a logprob difference shows how close the runner-up was.
     """
 
     kind: str
@@ -28,27 +28,27 @@ GREEDY = Sampling("greedy")
 PENALISED = Sampling(
     "penalised",
     {"presence_penalty": 0.6, "frequency_penalty": 0.3, "repetition_penalty": 1.1},
-    follows_logprobs=False,  # logprobs are those before penalties
+    follows_logprobs=False,  # logprobs are reported before penalties
 )
 
 
 def seeded_sampling(number: int, temperature: float = 0.8, top_p: float = 0.95) -> Sampling:
-    """With a seed of its own for each number of a stream."""
+    """Return random sampling with a distinct seed for stream `number`."""
     fields = {"seed": FIRST_SEED + number, "temperature": temperature, "top_p": top_p}
     return Sampling("seeded", fields, is_random=True, follows_logprobs=False)
 
 
 def constrained_sampling(tokens: int) -> Sampling:
-    """To a regular expression that `tokens` tokens do not come to the end of.
+    """Return sampling constrained by a regular expression that `tokens` tokens cannot complete.
 
-    It asks for a mark at places that only counting finds: a grammar that has forgotten where it was shows.
+    It requires a separator after every 16 characters, which exposes a grammar that has lost its state.
     """
     return Sampling("constrained", {"structured_outputs": {"regex": f"([0-9 ]{{16}};){{{tokens // 4 + 1}}}"}})
 
 
 def _mixed_sampling(number: int, tokens: int) -> Sampling:
     kinds = (GREEDY, seeded_sampling(number), PENALISED, constrained_sampling(tokens))
-    # Ranks get streams in turn: with four of them, each would get streams of one kind.
+    # Streams are assigned to ranks round-robin. Without the offset, each of four ranks would see only one kind.
     return kinds[(number + number // len(kinds)) % len(kinds)]
 
 
@@ -57,9 +57,9 @@ SAMPLING_MODES: Mapping[str, Callable[[int, int], Sampling]] = {
     "seeded": lambda number, tokens: seeded_sampling(number),
     "mixed": _mixed_sampling,
 }
-"""What the stream of a number is sampled like, by the name that a user gives."""
+"""Maps a mode's name to a function of the stream's index and token count."""
 
 
 def make_samplings(mode: str, streams: int, tokens: int) -> list[Sampling]:
-    """One for each stream of `tokens` tokens."""
+    """Return one sampling per stream."""
     return [SAMPLING_MODES[mode](number, tokens) for number in range(streams)]

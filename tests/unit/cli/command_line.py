@@ -1,4 +1,4 @@
-"""Runs commands against a plane's real HTTP server."""
+"""Helpers that run commands against a real HTTP server with a fake control plane."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from tests.unit.api.fake_control_plane import OperatorPlane
 
 
 class Server:
-    """Serves a plane's control routes in a thread: on a runtime directory's socket, or guarded on a TCP port.
+    """Serves the control routes in a thread: on a runtime directory's socket, or with auth rules on a TCP port.
 
-    `tls`: what it is to prove itself with there. `clients`: the authority whose certificates its clients must have.
+    `tls` is the server's certificate. `clients` is the CA file for required client certificates.
     """
 
     def __init__(
@@ -36,8 +36,8 @@ class Server:
         tls: SignedCertificate | None = None,
         clients: Path | None = None,
     ) -> None:
-        app, guarded = make_control_app(plane), isinstance(where, AuthRules)
-        self._listener = socket.create_server(("127.0.0.1", 0)) if guarded else None
+        app, on_tcp = make_control_app(plane), isinstance(where, AuthRules)
+        self._listener = socket.create_server(("127.0.0.1", 0)) if on_tcp else None
         config = uvicorn.Config(
             AuthMiddleware(app, where) if isinstance(where, AuthRules) else app,
             uds=http_socket_path(where) if isinstance(where, Path) else None,
@@ -70,9 +70,9 @@ class Server:
     def record(self, name: str, **fields: Any) -> None:
         self.call(self._plane.events.record, name, fields)
 
-    def call(self, function: Callable[..., object], *arguments: object) -> None:
-        """Call it in the server's thread, soon."""
-        self._loop.call_soon_threadsafe(function, *arguments)
+    def call(self, function: Callable[..., object], *args: object) -> None:
+        """Schedule a call in the server's thread."""
+        self._loop.call_soon_threadsafe(function, *args)
 
     def stop(self) -> None:
         self._server.should_exit = True
@@ -93,8 +93,8 @@ def serving(
 
 
 def run(*command_line: str) -> int:
-    """The exit status of `elastic-daemon` with these arguments."""
-    with pytest.raises(SystemExit) as ended:
+    """Run `elastic-daemon` in this process and return its exit status."""
+    with pytest.raises(SystemExit) as exit_info:
         main(command_line)
-    assert isinstance(ended.value.code, int)
-    return ended.value.code
+    assert isinstance(exit_info.value.code, int)
+    return exit_info.value.code

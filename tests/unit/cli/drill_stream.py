@@ -1,4 +1,4 @@
-"""What a client of a drill saw, made up."""
+"""Factories for fake drill stream results."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from elastic_daemon.cli.drill.report import StreamResult
 
 
 def stream(prompt: str = "p", tokens: tuple[int, ...] = (5, 6, 7), **changes: Any) -> StreamResult:
-    """An undisturbed stream with one token a second."""
-    whole = StreamResult(
+    """Return a complete stream with one token per second."""
+    result = StreamResult(
         prompt=prompt,
         token_ids=tokens,
         text="".join(chr(97 + token) for token in tokens),
@@ -21,11 +21,11 @@ def stream(prompt: str = "p", tokens: tuple[int, ...] = (5, 6, 7), **changes: An
         ended=float(len(tokens)),
         arrivals=tuple(float(second) for second in range(1, len(tokens) + 1)),
     )
-    return dataclasses.replace(whole, **changes)
+    return dataclasses.replace(result, **changes)
 
 
 def stream_of(*token_ids: int, **fields: Any) -> StreamResult:
-    """One of these tokens, over within a second."""
+    """Return a complete stream of these tokens that lasts one second."""
     result = StreamResult(
         prompt="a",
         token_ids=token_ids,

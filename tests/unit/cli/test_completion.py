@@ -1,4 +1,4 @@
-"""Completion in real shells: those of bash, zsh and fish that are installed."""
+"""Tests shell completion in bash, zsh and fish."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ PARSERS = {"elastic-daemon": make_parser, "elastic-watchdog": watchdog_parser}
 COMPLETE_IN_BASH = """
 source "$1"; shift
 COMP_WORDS=("$@"); COMP_CWORD=$(($# - 1)); COMP_LINE="$*"; COMP_POINT=${#COMP_LINE}
-read -ra how <<< "$(complete -p "$1")"
-for at in "${!how[@]}"; do [[ ${how[at]} == -F ]] && function=${how[at + 1]}; done
+read -ra spec <<< "$(complete -p "$1")"
+for i in "${!spec[@]}"; do [[ ${spec[i]} == -F ]] && function=${spec[i + 1]}; done
 "$function" "$1" "${COMP_WORDS[COMP_CWORD]}" "${COMP_WORDS[COMP_CWORD - 1]}"
 printf '%s\\n' "${COMPREPLY[@]}"
 """
@@ -55,25 +55,27 @@ def bash(tmp_path: Path, words: list[str]) -> set[str]:
 def fish(tmp_path: Path, words: list[str]) -> set[str]:
     path = script(tmp_path, "fish", words[0])
     command = ["fish", "--no-config", "-c", f"source {path}; complete -C {' '.join(words)!r}"]
-    done = subprocess.run(command, capture_output=True, text=True, check=True)
-    return {line.split("\t")[0] for line in done.stdout.splitlines()}
+    result = subprocess.run(command, capture_output=True, text=True, check=True)
+    return {line.split("\t")[0] for line in result.stdout.splitlines()}
 
 
-@pytest.mark.parametrize(("words", "offered"), CASES, ids=lambda case: "_".join(case) if isinstance(case, list) else "")
+@pytest.mark.parametrize(
+    ("words", "expected"), CASES, ids=lambda case: "_".join(case) if isinstance(case, list) else ""
+)
 @pytest.mark.parametrize("shell", [bash, fish], ids=["bash", "fish"])
-def test_completion(shell: object, words: list[str], offered: set[str], tmp_path: Path) -> None:
+def test_completion(shell: object, words: list[str], expected: set[str], tmp_path: Path) -> None:
     name = shell.__name__  # type: ignore[attr-defined]
     if shell is not bash:
         require(name)
-    got = shell(tmp_path, words)  # type: ignore[operator]
-    assert offered <= got, got
+    actual = shell(tmp_path, words)  # type: ignore[operator]
+    assert expected <= actual, actual
     if shell is bash and not words[-1].startswith("--"):
-        assert offered == got
+        assert expected == actual
 
 
 @pytest.mark.parametrize("prog", PARSERS)
-def test_zsh_takes_the_script(prog: str, tmp_path: Path) -> None:
-    """It completes on a terminal only; so this is as far as a test goes: the script is read, its function is there."""
+def test_zsh_script_parses(prog: str, tmp_path: Path) -> None:
+    """zsh completes only on a terminal, so this checks just the syntax and the content."""
     require("zsh")
     path = script(tmp_path, "zsh", prog)
     subprocess.run(["zsh", "-f", "-n", str(path)], check=True)
@@ -84,11 +86,11 @@ def test_zsh_takes_the_script(prog: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("program", ["elastic_daemon.cli", "watchdog.cli"])
 @pytest.mark.parametrize("shell", SHELLS)
-def test_the_commands_print_the_scripts(program: str, shell: str) -> None:
-    done = subprocess.run(
+def test_completion_command_prints_the_script(program: str, shell: str) -> None:
+    result = subprocess.run(
         [sys.executable, "-m", program, "completion", shell], capture_output=True, text=True, check=True
     )
-    assert done.stdout == generate_completion(
+    assert result.stdout == generate_completion(
         PARSERS["elastic-daemon" if "daemon" in program else "elastic-watchdog"](), shell
     )
-    assert "--runtime-dir" in done.stdout or "runtime-dir" in done.stdout
+    assert "--runtime-dir" in result.stdout or "runtime-dir" in result.stdout

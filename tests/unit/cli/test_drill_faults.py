@@ -1,4 +1,4 @@
-"""Whom the drill kills, when, and what it reports of it."""
+"""Tests which processes the drill kills, when, and how it reports the kill."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ def test_victim_is_killed(start_process: Callable[[str], subprocess.Popen[bytes]
     with open_rank_processes(health, [3]) as (victim,):
         victim.kill()
         assert process.wait(10) == -9
-        victim.kill()  # gone already: no error
+        victim.kill()  # killing an exited process is not an error
 
 
 @pytest.mark.parametrize("title", ["elastic-daemon: rank 2", "elastic-daemon: rank 31", "something else"])
 def test_no_other_process_is_killed(title: str, start_process: Callable[[str], subprocess.Popen[bytes]]) -> None:
     process = start_process(title)
-    with pytest.raises(ConfigError, match="is not rank 3 on this machine"):
+    with pytest.raises(ConfigError, match=f"pid {process.pid} is not rank 3"):
         RankProcesses(3, [process.pid])
     assert process.poll() is None
 
@@ -57,13 +57,13 @@ def test_no_other_process_is_killed(title: str, start_process: Callable[[str], s
 def test_victim_without_process() -> None:
     with pytest.raises(ConfigError, match="no process"):
         RankProcesses(3, [])
-    gone = subprocess.Popen(["true"])
-    gone.wait()
-    with pytest.raises(ConfigError, match="rank 3: its process"):
-        RankProcesses(3, [gone.pid])
+    exited = subprocess.Popen(["true"])
+    exited.wait()
+    with pytest.raises(ConfigError, match=f"rank 3: .* {exited.pid}: "):
+        RankProcesses(3, [exited.pid])
 
 
-class Recorder(RankProcesses):
+class FakeRank(RankProcesses):
     def __init__(self, rank: int) -> None:
         self.rank, self.pids, self.kills = rank, (os.getpid(),), 0
 
@@ -71,8 +71,8 @@ class Recorder(RankProcesses):
         self.kills += 1
 
 
-def test_fault_strikes_once_at_its_share_of_the_tokens() -> None:
-    victim = Recorder(2)
+def test_kills_once_at_the_token_fraction() -> None:
+    victim = FakeRank(2)
     fault = FaultInjector([victim], KillTrigger(fraction=0.4), total_tokens=10)
     for tokens in (1, 2):
         fault.on_tokens(tokens)
@@ -84,8 +84,8 @@ def test_fault_strikes_once_at_its_share_of_the_tokens() -> None:
     assert fault.tokens_seen == 4
 
 
-async def test_fault_strikes_after_seconds() -> None:
-    victim = Recorder(2)
+async def test_kills_after_the_delay() -> None:
+    victim = FakeRank(2)
     fault = FaultInjector([victim], KillTrigger(seconds=0.01), total_tokens=10)
     fault.on_run_start()
     fault.on_tokens(9)
@@ -94,8 +94,8 @@ async def test_fault_strikes_after_seconds() -> None:
     assert victim.kills == 1
 
 
-async def test_fault_that_comes_too_late_strikes_nobody() -> None:
-    victim = Recorder(2)
+async def test_does_not_kill_after_the_run() -> None:
+    victim = FakeRank(2)
     fault = FaultInjector([victim], KillTrigger(seconds=0.05), total_tokens=10)
     fault.on_run_start()
     fault.on_run_end()
@@ -103,8 +103,8 @@ async def test_fault_that_comes_too_late_strikes_nobody() -> None:
     assert victim.kills == 0
 
 
-def test_report_of_the_fault() -> None:
-    fault = FaultInjector([Recorder(1), Recorder(2)], KillTrigger(), 10)
+def test_kill_report() -> None:
+    fault = FaultInjector([FakeRank(1), FakeRank(2)], KillTrigger(), 10)
     fault.killed_at, fault.wall_time, fault.tokens_seen = 2.0, 1000.0, 5
     streams = [stream(arrivals=(1.0, 1.5, 4.0)), stream(ended=1.0)]
     delays = [SchedulingDelay(1.0, 0.9), SchedulingDelay(3.0, 0.1)]
@@ -112,18 +112,18 @@ def test_report_of_the_fault() -> None:
         {"event": "rank_excluded", "rank": 1, "time": 1000.01},
         {"event": "rank_fault", "rank": 2, "time": 1000.02},
     ]
-    strike = fault.report(streams, delays, events)
-    assert strike is not None
-    assert (strike.ranks, strike.streams, strike.at_s, strike.detection_s) == ((1, 2), 1, 2.0, None)
-    assert (strike.gaps.max, strike.delays.max) == (2.5, 0.1)
-    strike = fault.report(streams, delays, [*events, {"event": "rank_excluded", "rank": 2, "time": 1000.25}])
-    assert strike is not None
-    assert strike.detection_s == pytest.approx(0.25)
+    report = fault.report(streams, delays, events)
+    assert report is not None
+    assert (report.ranks, report.streams, report.at_s, report.detection_s) == ((1, 2), 1, 2.0, None)
+    assert (report.gaps.max, report.delays.max) == (2.5, 0.1)
+    report = fault.report(streams, delays, [*events, {"event": "rank_excluded", "rank": 2, "time": 1000.25}])
+    assert report is not None
+    assert report.detection_s == pytest.approx(0.25)
 
 
 def test_detection_ends_with_the_first_exclusion_after_the_kill() -> None:
-    """A rank may be excluded again when it comes back."""
-    fault = FaultInjector([Recorder(1)], KillTrigger(), 10)
+    """A rank may be excluded again after it rejoins."""
+    fault = FaultInjector([FakeRank(1)], KillTrigger(), 10)
     fault.killed_at, fault.wall_time = 2.0, 1000.0
     events = [{"event": "rank_excluded", "rank": 1, "time": time} for time in (990.0, 1000.5, 1015.0)]
     assert fault.report([stream()], [], events).detection_s == 0.5

@@ -1,4 +1,4 @@
-"""How the streams of a drill are sampled: what is sent, and what is sent again."""
+"""Tests the sampling modes of drill streams, and the request fields that they produce."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from elastic_daemon.cli.drill.sampling import GREEDY, PENALISED, constrained_sam
 
 CHUNK = {"choices": [{"text": "a", "token_ids": [7], "finish_reason": "length"}]}
 USAGE = {"choices": [], "usage": {"completion_tokens": 1}}
-ANSWER = f"data: {json.dumps(CHUNK)}\n\ndata: {json.dumps(USAGE)}\n\ndata: [DONE]\n\n"
+RESPONSE = f"data: {json.dumps(CHUNK)}\n\ndata: {json.dumps(USAGE)}\n\ndata: [DONE]\n\n"
 
 
 @contextlib.asynccontextmanager
-async def listening(bodies: list[dict[str, Any]]) -> AsyncIterator[str]:
-    """The URL of a server that keeps the body of each request, and sends one token."""
+async def recording_server(bodies: list[dict[str, Any]]) -> AsyncIterator[str]:
+    """Yield the URL of a server that records each request body and responds with one token."""
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head = (await reader.readuntil(b"\r\n\r\n")).decode().lower()
-        found = re.search(r"content-length: (\d+)", head)
-        assert found is not None
-        bodies.append(json.loads(await reader.readexactly(int(found[1]))))
-        writer.write(f"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{ANSWER}".encode())
+        match = re.search(r"content-length: (\d+)", head)
+        assert match is not None
+        bodies.append(json.loads(await reader.readexactly(int(match[1]))))
+        writer.write(f"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{RESPONSE}".encode())
         await writer.drain()
         writer.close()
 
-    async with await asyncio.start_server(answer, "127.0.0.1", 0) as server:
+    async with await asyncio.start_server(handle, "127.0.0.1", 0) as server:
         yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
 
 
-def test_kinds_of_streams() -> None:
+def test_sampling_modes() -> None:
     assert make_samplings("greedy", 2, 60) == [GREEDY] * 2
     assert make_samplings("seeded", 3, 60) == [seeded_sampling(0), seeded_sampling(1), seeded_sampling(2)]
     assert make_samplings("mixed", 6, 60) == [
@@ -54,30 +54,30 @@ def test_each_of_four_ranks_gets_streams_of_several_kinds() -> None:
     assert all(len(set(mixed[rank::4])) == 4 for rank in range(4))
 
 
-def test_each_seed_is_of_one_stream() -> None:
+def test_seeds_are_distinct() -> None:
     seeds = [sampling.fields["seed"] for sampling in make_samplings("seeded", 8, 60)]
     assert len(set(seeds)) == 8
 
 
-def test_expression_is_longer_than_the_stream_and_has_marks_to_count_to() -> None:
+def test_regex_outlasts_the_stream_and_requires_separators() -> None:
     expression = constrained_sampling(60).fields["structured_outputs"]["regex"]
-    least = "0123456789012345;" * 16
-    assert re.fullmatch(expression, least) and len(least) > 4 * 60
-    assert not re.fullmatch(expression, least[1:] + "0")
+    shortest = "0123456789012345;" * 16
+    assert re.fullmatch(expression, shortest) and len(shortest) > 4 * 60
+    assert not re.fullmatch(expression, shortest[1:] + "0")
 
 
-def test_only_streams_that_draw_tokens_get_prompts_without_a_sure_answer() -> None:
+def test_only_random_streams_get_ambiguous_prompts() -> None:
     prompts = make_sampling_prompts(make_samplings("mixed", 8, 60))
-    sure = make_prompts(8)
-    assert [number for number in range(8) if prompts[number] != sure[number]] == [1, 4]
+    default_prompts = make_prompts(8)
+    assert [number for number in range(8) if prompts[number] != default_prompts[number]] == [1, 4]
     assert len(set(prompts)) == 8
     assert prompts == make_sampling_prompts(make_samplings("mixed", 8, 60))
 
 
-async def test_each_stream_is_sampled_in_its_own_way_and_again_so_by_a_load() -> None:
+async def test_load_generator_repeats_each_streams_sampling() -> None:
     bodies: list[dict[str, Any]] = []
     samplings = [GREEDY, seeded_sampling(5)]
-    async with listening(bodies) as url:
+    async with recording_server(bodies) as url:
         reference = await run_streams(url, ["p", "q"], 1, samplings=samplings)
         assert [stream.sampling for stream in reference] == samplings
         outcome = StreamCounts()
@@ -90,9 +90,9 @@ async def test_each_stream_is_sampled_in_its_own_way_and_again_so_by_a_load() ->
         assert {(body["temperature"], body.get("seed")) for body in sent} == {expected}
 
 
-async def test_streams_are_greedy_unless_told_otherwise() -> None:
+async def test_streams_are_greedy_by_default() -> None:
     bodies: list[dict[str, Any]] = []
-    async with listening(bodies) as url:
+    async with recording_server(bodies) as url:
         (stream,) = await run_streams(url, ["p"], 1)
     assert stream.sampling == GREEDY
     assert bodies[0]["temperature"] == 0 and "seed" not in bodies[0]

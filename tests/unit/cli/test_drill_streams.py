@@ -1,4 +1,4 @@
-"""What a stream of the drill sees of a server, real or not there."""
+"""Tests the drill's streaming client against a fake server."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ import pytest
 from rich.console import Console
 
 from elastic_daemon.cli.client import DaemonEndpoint, make_client_ssl_context
-from elastic_daemon.cli.drill.command import DrillOptions, _run_monitored
-from elastic_daemon.cli.drill.daemon import DaemonHandle, ProgressDisplay
+from elastic_daemon.cli.drill.command import DrillOptions, RunMonitor
+from elastic_daemon.cli.drill.daemon import DaemonHandle, KillTrigger, ProgressDisplay
 from elastic_daemon.cli.drill.load import run_streams
 from elastic_daemon.cli.drill.report import (
     StreamResult,
@@ -33,35 +33,40 @@ GOOD = [chunk(97), chunk(98, "length"), USAGE, "[DONE]"]
 
 
 @contextlib.asynccontextmanager
-async def answering(status: str, lines: list[str], tls: ssl.SSLContext | None = None) -> AsyncIterator[int]:
-    """The port of a server that sends these events to whoever asks, and hangs up."""
+async def fake_server(status: str, lines: list[str], tls: ssl.SSLContext | None = None) -> AsyncIterator[int]:
+    """Yield the port of a server that responds with these events and closes the connection."""
 
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         body = "".join(f"data: {line}\n\n" for line in lines)
         writer.write(f"HTTP/1.1 {status}\r\nConnection: close\r\n\r\n{body}".encode())
         await writer.drain()
         writer.close()
 
-    async with await asyncio.start_server(answer, "127.0.0.1", 0, ssl=tls) as server:
+    async with await asyncio.start_server(handle, "127.0.0.1", 0, ssl=tls) as server:
         yield server.sockets[0].getsockname()[1]
 
 
-async def answered(status: str, lines: list[str]) -> tuple[StreamResult, list[tuple[int, int]]]:
-    """One stream against such a server."""
+async def stream_from(status: str, lines: list[str]) -> tuple[StreamResult, list[tuple[int, int]]]:
+    """Run one stream against the fake server. Return its result and the `on_token` calls."""
     tokens: list[tuple[int, int]] = []
-    async with answering(status, lines) as port:
+    async with fake_server(status, lines) as port:
         url = f"http://127.0.0.1:{port}"
-        (seen,) = await run_streams(url, ["p"], 2, lambda number, count: tokens.append((number, count)))
-    return seen, tokens
+        (result,) = await run_streams(url, ["p"], 2, lambda number, count: tokens.append((number, count)))
+    return result, tokens
 
 
 async def test_stream_is_read() -> None:
-    seen, tokens = await answered("200 OK", GOOD)
-    assert seen.error is None
-    assert (seen.token_ids, seen.text, seen.finish_reason, seen.completion_tokens) == ((97, 98), "ab", "length", 2)
+    result, tokens = await stream_from("200 OK", GOOD)
+    assert result.error is None
+    assert (result.token_ids, result.text, result.finish_reason, result.completion_tokens) == (
+        (97, 98),
+        "ab",
+        "length",
+        2,
+    )
     assert tokens == [(0, 1), (0, 1)]
-    assert seen.started <= seen.arrivals[0] <= seen.arrivals[1] <= seen.ended
+    assert result.started <= result.arrivals[0] <= result.arrivals[1] <= result.ended
 
 
 @pytest.mark.parametrize(
@@ -73,27 +78,27 @@ async def test_stream_is_read() -> None:
         ("200 OK", ["{"], "not a completion stream"),
     ],
 )
-async def test_streams_that_fail_say_why(status: str, lines: list[str], error: str) -> None:
-    seen, _ = await answered(status, lines)
-    assert seen.error is not None
-    assert re.search(error, seen.error)
+async def test_failed_stream_has_its_error(status: str, lines: list[str], error: str) -> None:
+    result, _ = await stream_from(status, lines)
+    assert result.error is not None
+    assert re.search(error, result.error)
 
 
-async def test_streams_of_a_daemon_with_a_private_authority(tmp_path: Path) -> None:
-    made = write_ca_signed(tmp_path)
-    (server := ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)).load_cert_chain(made.cert, made.key)
+async def test_streams_with_private_ca(tmp_path: Path) -> None:
+    certificate = write_ca_signed(tmp_path)
+    (server := ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)).load_cert_chain(certificate.cert, certificate.key)
     console = Console(file=io.StringIO())
-    async with answering("200 OK", GOOD, server) as port:
-        for authority, error in ((made.authority, None), (None, "CERTIFICATE_VERIFY_FAILED")):
-            target = DaemonEndpoint(tmp_path, f"https://localhost:{port}", make_client_ssl_context({}, authority))
-            daemon = DaemonHandle(target, target.base_url)
-            options = DrillOptions(target, streams=1, tokens=2)
-            (seen,), _, _ = await _run_monitored(daemon, ProgressDisplay(console), "undisturbed", options, ["p"], None)
-            assert seen.error is None if error is None else error in str(seen.error)
+    async with fake_server("200 OK", GOOD, server) as port:
+        for authority, error in ((certificate.authority, None), (None, "CERTIFICATE_VERIFY_FAILED")):
+            endpoint = DaemonEndpoint(tmp_path, f"https://localhost:{port}", make_client_ssl_context({}, authority))
+            daemon = DaemonHandle(endpoint, endpoint.base_url)
+            options = DrillOptions(endpoint, streams=1, tokens=2, kill=(), at=KillTrigger(), ranks=None, seed=0)
+            (result,), _ = await RunMonitor(daemon, ProgressDisplay(console), "undisturbed", options, None).run(["p"])
+            assert result.error is None if error is None else error in str(result.error)
             await daemon.close()
 
 
 async def test_stream_without_server() -> None:
-    (seen,) = await run_streams("http://127.0.0.1:1", ["p"], 2)
-    assert seen.error is not None
-    assert seen.error.startswith("ConnectError")
+    (result,) = await run_streams("http://127.0.0.1:1", ["p"], 2)
+    assert result.error is not None
+    assert result.error.startswith("ConnectError")

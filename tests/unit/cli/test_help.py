@@ -1,4 +1,4 @@
-"""What `--help` says of both programs: every command has examples that parse, and exit statuses that it really has."""
+"""Tests the `--help` of both programs: every example parses, and every documented exit status occurs."""
 
 from __future__ import annotations
 
@@ -15,9 +15,8 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from elastic_daemon.cli import entrypoint as cli
-from elastic_daemon.cli import make_parser
-from elastic_daemon.cli.commands import status as operator_commands
+from elastic_daemon.cli import entrypoint, make_parser
+from elastic_daemon.cli.commands import status as status_command
 from elastic_daemon.cli.console import make_console
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.shutdown import EXIT_FRONTEND_FAILED, EXIT_START_FAILED, EXIT_STOPPED
@@ -33,7 +32,7 @@ EXAMPLE = re.compile(r"^(?:  |example: )((?:\w+=\S+ )*elastic-(?:daemon|watchdog
 
 
 def commands(parser: argparse.ArgumentParser) -> Iterator[argparse.ArgumentParser]:
-    """All commands that do something by themselves, also those below `simulate`."""
+    """Yield all subcommands, including those of `simulate`."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for child in action.choices.values():
@@ -51,22 +50,22 @@ def examples_of(parser: argparse.ArgumentParser) -> list[str]:
 
 
 def parse_command(line: str) -> argparse.Namespace:
-    """Parse a command line of ours as the program itself would; what is piped or redirected is left out."""
+    """Parse a command line as the program would, ignoring pipes and redirections."""
     words = shlex.split(line, comments=True)
     while "=" in words[0]:
         words.pop(0)
-    end = next((at for at, word in enumerate(words) if word in ("|", ">", ">>", "&")), len(words))
-    program, *given = words[:end]
+    end = next((index for index, word in enumerate(words) if word in ("|", ">", ">>", "&")), len(words))
+    program, *argv = words[:end]
     if Path(program).name == "elastic-watchdog":
-        return watchdog_parser().parse_args(given)
-    model = given.pop(1) if given[0] in cli.VLLM_FLAG_COMMANDS and len(given) > 1 and given[1][0] != "-" else None
-    arguments, rest = make_parser().parse_known_args(given)
-    assert not rest or given[0] in cli.VLLM_FLAG_COMMANDS, rest
-    assert not any(word.startswith("--") and word.partition("=")[0] not in VLLM for word in rest), rest
-    return argparse.Namespace(**{**vars(arguments), "model": model or vars(arguments).get("model")})
+        return watchdog_parser().parse_args(argv)
+    model = argv.pop(1) if argv[0] in entrypoint.VLLM_FLAG_COMMANDS and len(argv) > 1 and argv[1][0] != "-" else None
+    args, rest = make_parser().parse_known_args(argv)
+    assert not rest or argv[0] in entrypoint.VLLM_FLAG_COMMANDS, rest
+    assert not any(word.startswith("--") and word.partition("=")[0] not in VLLM_FLAGS for word in rest), rest
+    return argparse.Namespace(**{**vars(args), "model": model or vars(args).get("model")})
 
 
-VLLM = {
+VLLM_FLAGS = {
     "--max-model-len",
     "--enforce-eager",
     "--gpu-memory-utilization",
@@ -80,7 +79,7 @@ VLLM = {
     "--data-parallel-start-rank",
     "--headless",
 }
-"""Flags of vLLM that examples use."""
+"""The vLLM flags that examples use."""
 
 
 @pytest.mark.parametrize("parser", all_commands(), ids=lambda parser: parser.prog)
@@ -91,12 +90,12 @@ def test_every_command_has_examples_that_parse(parser: argparse.ArgumentParser) 
         parse_command(example)
 
 
-def documented(parser: argparse.ArgumentParser) -> set[int]:
+def documented_statuses(parser: argparse.ArgumentParser) -> set[int]:
     text = (parser.epilog or "").partition("exit status: ")[2]
     return {int(code) for code in re.findall(r"(?:^|[;,]\s|,? or )(\d)(?= |,)", text)}
 
 
-def test_without_a_command_the_first_steps_are_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_command_prints_first_steps(capsys: pytest.CaptureFixture[str]) -> None:
     assert run() == 2
     out, err = capsys.readouterr()
     assert not out
@@ -104,167 +103,173 @@ def test_without_a_command_the_first_steps_are_told(capsys: pytest.CaptureFixtur
         assert f"\n  elastic-daemon {command}  " in err
 
 
-def declared() -> list[tuple[str, int]]:
+def all_documented_statuses() -> list[tuple[str, int]]:
     parsers = [parser for parser in all_commands() if len(parser.prog.split()) == 2]
-    return [(parser.prog, code) for parser in parsers for code in sorted(documented(parser))]
+    return [(parser.prog, code) for parser in parsers for code in sorted(documented_statuses(parser))]
 
 
-def test_every_command_tells_its_exit_statuses() -> None:
-    assert {prog for prog, _ in declared()} == {p.prog for p in all_commands() if len(p.prog.split()) == 2}
+def test_every_command_documents_exit_statuses() -> None:
+    assert {prog for prog, _ in all_documented_statuses()} == {
+        p.prog for p in all_commands() if len(p.prog.split()) == 2
+    }
 
 
-def watch(*line: str) -> int:
-    with pytest.raises(SystemExit) as ended:
+def run_watchdog(*line: str) -> int:
+    with pytest.raises(SystemExit) as exit_info:
         watchdog_main(line)
-    return ended.value.code or 0  # type: ignore[return-value]
+    return exit_info.value.code or 0  # type: ignore[return-value]
 
 
-Here = tuple[Path, pytest.MonkeyPatch]
+Context = tuple[Path, pytest.MonkeyPatch]
 
 
-def _served(*line: str, status: Status = Status.OK) -> Callable[[Here], int]:
-    def do(here: Here) -> int:
-        with serving(Plane(status), here[0]):
-            return run(*line, "--runtime-dir", str(here[0]))
+def _with_daemon(*line: str, status: Status = Status.OK) -> Callable[[Context], int]:
+    def scenario(context: Context) -> int:
+        with serving(Plane(status), context[0]):
+            return run(*line, "--runtime-dir", str(context[0]))
 
-    return do
-
-
-def _alone(*line: str) -> Callable[[Here], int]:
-    return lambda here: run(*line, "--runtime-dir", str(here[0]))
+    return scenario
 
 
-def _supervisor(ends: int | Exception) -> Callable[[Here], int]:
-    def do(here: Here) -> int:
-        async def ended(*_: object) -> int:
-            if isinstance(ends, Exception):
-                raise ends
-            return ends
+def _without_daemon(*line: str) -> Callable[[Context], int]:
+    return lambda context: run(*line, "--runtime-dir", str(context[0]))
 
-        here[1].setattr(
+
+def _supervisor(outcome: int | Exception) -> Callable[[Context], int]:
+    def scenario(context: Context) -> int:
+        async def stub(*_: object) -> int:
+            if isinstance(outcome, Exception):
+                raise outcome
+            return outcome
+
+        context[1].setattr(
             "elastic_daemon.cli.commands.serve.run_master", lambda *_, **__: None
-        )  # it would fork this process
-        here[1].setattr("elastic_daemon.supervisor.process.run_supervisor", ended)
-        here[1].setattr("elastic_daemon.settings.environment.set_private_umask", lambda: None)  # it outlasts the test
-        return run("serve", "--runtime-dir", str(here[0]))
+        )  # the real one would fork this process
+        context[1].setattr("elastic_daemon.supervisor.process.run_supervisor", stub)
+        context[1].setattr(
+            "elastic_daemon.settings.environment.set_private_umask", lambda: None
+        )  # the umask would outlast the test
+        return run("serve", "--runtime-dir", str(context[0]))
 
-    return do
-
-
-def _ending(command: str, ends: int | Exception, *line: str) -> Callable[[Here], int]:
-    """`line`, where the function `command` ends like this."""
-
-    def do(here: Here) -> int:
-        def ended(_: argparse.Namespace) -> int:
-            if isinstance(ends, Exception):
-                raise ends
-            return ends
-
-        here[1].setattr(command, ended)
-        return run(*line, "--runtime-dir", str(here[0]))
-
-    return do
+    return scenario
 
 
-def _drill(ends: int | Exception) -> Callable[[Here], int]:
-    return _ending("elastic_daemon.cli.drill.command.run_drill_command", ends, "drill")
+def _with_stub(command: str, outcome: int | Exception, *line: str) -> Callable[[Context], int]:
+    """Return a scenario that runs `line` with the function `command` replaced by one that returns or raises."""
+
+    def scenario(context: Context) -> int:
+        def stub(_: argparse.Namespace) -> int:
+            if isinstance(outcome, Exception):
+                raise outcome
+            return outcome
+
+        context[1].setattr(command, stub)
+        return run(*line, "--runtime-dir", str(context[0]))
+
+    return scenario
 
 
-def _agent(ends: int | Exception) -> Callable[[Here], int]:
+def _drill(outcome: int | Exception) -> Callable[[Context], int]:
+    return _with_stub("elastic_daemon.cli.drill.command.run_drill_command", outcome, "drill")
+
+
+def _agent(outcome: int | Exception) -> Callable[[Context], int]:
     line = ("agent", "10.0.0.1:7700", "--hosts-key", "hosts.pem")
-    return _ending("elastic_daemon.cli.commands.agent.run_agent", ends, *line)
+    return _with_stub("elastic_daemon.cli.commands.agent.run_agent", outcome, *line)
 
 
 SIZES = ("--experts", "8", "--layers", "2", "--expert-bytes", "1e6", "--other-bytes", "1e6")
-ORDERS = ("scale 3", "drain 2", "exclude 2", "release 2")
+OPERATIONS = ("scale 3", "drain 2", "exclude 2", "release 2")
 STATUS = {
     "pid": 1, "mode": "act", "epoch": 1, "ranks": [], "gpus": [],
     "driver": {"version": "1", "trouble": "", "stuck": {}}, "daemon": {"reachable": True},
 }  # fmt: skip
 
 
-def _watchdog_status(age_s: float) -> Callable[[Here], int]:
-    def do(here: Here) -> int:
-        write_status(here[0], STATUS)
-        path = here[0] / "watchdog.json"
-        then = path.stat().st_mtime - age_s
-        os.utime(path, (then, then))
-        return watch("status", "--runtime-dir", str(here[0]))
+def _watchdog_status(age_s: float) -> Callable[[Context], int]:
+    def scenario(context: Context) -> int:
+        write_status(context[0], STATUS)
+        path = context[0] / "watchdog.json"
+        mtime = path.stat().st_mtime - age_s
+        os.utime(path, (mtime, mtime))
+        return run_watchdog("status", "--runtime-dir", str(context[0]))
 
-    return do
+    return scenario
 
 
-def _simulated(here: Here) -> int:
+def _simulated(context: Context) -> int:
     from watchdog.simulator import create
 
-    create(here[0], 1)
-    return watch("simulate", "--runtime-dir", str(here[0]), "list")
+    create(context[0], 1)
+    return run_watchdog("simulate", "--runtime-dir", str(context[0]), "list")
 
 
-WAYS: dict[tuple[str, int], Callable[[Here], int]] = {
+SCENARIOS: dict[tuple[str, int], Callable[[Context], int]] = {
     ("elastic-daemon serve", 0): _supervisor(EXIT_STOPPED),
-    ("elastic-daemon serve", 1): _supervisor(RuntimeError("of no kind of ours")),
-    ("elastic-daemon serve", 2): _alone("serve", "--port", "70000"),
+    ("elastic-daemon serve", 1): _supervisor(RuntimeError("unexpected")),
+    ("elastic-daemon serve", 2): _without_daemon("serve", "--port", "70000"),
     ("elastic-daemon serve", 3): _supervisor(StartError("port")),
     ("elastic-daemon serve", 4): _supervisor(EXIT_FRONTEND_FAILED),
-    ("elastic-daemon config", 0): _alone("config"),
-    ("elastic-daemon config", 2): _alone("config", "--port", "70000"),
-    ("elastic-daemon status", 0): _served("status"),
-    ("elastic-daemon status", 1): _served("status", status=Status.UNAVAILABLE),
-    ("elastic-daemon status", 2): _alone("status", "--watch", "never"),
-    ("elastic-daemon status", 3): _alone("status"),
-    ("elastic-daemon events", 0): _served("events"),
-    ("elastic-daemon events", 2): _alone("events", "--since"),
-    ("elastic-daemon events", 3): _alone("events"),
-    ("elastic-daemon automation", 0): _served("automation"),
-    ("elastic-daemon automation", 2): _alone("automation", "maybe"),
-    ("elastic-daemon automation", 3): _alone("automation"),
+    ("elastic-daemon config", 0): _without_daemon("config"),
+    ("elastic-daemon config", 2): _without_daemon("config", "--port", "70000"),
+    ("elastic-daemon status", 0): _with_daemon("status"),
+    ("elastic-daemon status", 1): _with_daemon("status", status=Status.UNAVAILABLE),
+    ("elastic-daemon status", 2): _without_daemon("status", "--watch", "never"),
+    ("elastic-daemon status", 3): _without_daemon("status"),
+    ("elastic-daemon events", 0): _with_daemon("events"),
+    ("elastic-daemon events", 2): _without_daemon("events", "--since"),
+    ("elastic-daemon events", 3): _without_daemon("events"),
+    ("elastic-daemon automation", 0): _with_daemon("automation"),
+    ("elastic-daemon automation", 2): _without_daemon("automation", "maybe"),
+    ("elastic-daemon automation", 3): _without_daemon("automation"),
     ("elastic-daemon drill", 0): _drill(0),
     ("elastic-daemon drill", 1): _drill(1),
-    ("elastic-daemon drill", 2): _alone("drill", "--streams", "0"),
-    ("elastic-daemon drill", 3): _drill(StartError("it does not start")),
+    ("elastic-daemon drill", 2): _without_daemon("drill", "--streams", "0"),
+    ("elastic-daemon drill", 3): _drill(StartError("startup failed")),
     ("elastic-daemon agent", 0): _agent(0),
     ("elastic-daemon agent", 1): _agent(1),
-    ("elastic-daemon agent", 2): _alone("agent", "10.0.0.1:7700", "--hosts-key", "no-such-file.pem"),
+    ("elastic-daemon agent", 2): _without_daemon("agent", "10.0.0.1:7700", "--hosts-key", "no-such-file.pem"),
     ("elastic-daemon agent", 3): _agent(StartError("the directory")),
     ("elastic-daemon plan", 0): lambda _: run("plan", *SIZES, "--data-parallel-size", "4", "--gpu-memory", "80"),
     ("elastic-daemon plan", 1): lambda _: run("plan", *SIZES, "--data-parallel-size", "4", "--gpu-memory", "0.001"),
     ("elastic-daemon plan", 2): lambda _: run("plan", "--data-parallel-size", "4", "--gpu-memory", "80"),
     ("elastic-daemon completion", 0): lambda _: run("completion", "bash"),
     ("elastic-daemon completion", 2): lambda _: run("completion", "cmd"),
-    ("elastic-watchdog run", 2): lambda here: watch("run", "--poll-interval", "0"),
-    ("elastic-watchdog run", 3): lambda here: watch("run", "--simulated", "--runtime-dir", str(here[0])),
+    ("elastic-watchdog run", 2): lambda context: run_watchdog("run", "--poll-interval", "0"),
+    ("elastic-watchdog run", 3): lambda context: run_watchdog("run", "--simulated", "--runtime-dir", str(context[0])),
     ("elastic-watchdog status", 0): _watchdog_status(0),
     ("elastic-watchdog status", 1): _watchdog_status(60),
-    ("elastic-watchdog status", 2): lambda _: watch("status", "--no-such-flag"),
-    ("elastic-watchdog status", 3): lambda here: watch("status", "--runtime-dir", str(here[0])),
+    ("elastic-watchdog status", 2): lambda _: run_watchdog("status", "--no-such-flag"),
+    ("elastic-watchdog status", 3): lambda context: run_watchdog("status", "--runtime-dir", str(context[0])),
     ("elastic-watchdog simulate", 0): _simulated,
-    ("elastic-watchdog simulate", 2): lambda here: watch("simulate", "--runtime-dir", str(here[0]), "list"),
-    ("elastic-watchdog completion", 0): lambda _: watch("completion", "bash"),
-    ("elastic-watchdog completion", 2): lambda _: watch("completion", "cmd"),
+    ("elastic-watchdog simulate", 2): lambda context: run_watchdog(
+        "simulate", "--runtime-dir", str(context[0]), "list"
+    ),
+    ("elastic-watchdog completion", 0): lambda _: run_watchdog("completion", "bash"),
+    ("elastic-watchdog completion", 2): lambda _: run_watchdog("completion", "cmd"),
 }
-ELSEWHERE = {
+TESTED_ELSEWHERE = {
     ("elastic-watchdog run", 0): "tests/contract/watchdog/test_process.py",
     **{(f"elastic-daemon {line.split()[0]}", code): "tests/unit/cli/test_operate_commands.py"
-       for line in (*ORDERS, "automation", "upgrade") for code in range(4)},
+       for line in (*OPERATIONS, "automation", "upgrade") for code in range(4)},
 }  # fmt: skip
-"""Those that need a process or a plane that takes orders, and the tests that have one."""
+"""Exit statuses that need a real process or a control plane, and the test files that cover them."""
 
 
-def test_exit_statuses_in_the_help_are_all_there_are() -> None:
-    assert set(declared()) == set(WAYS) | set(ELSEWHERE)
+def test_documented_exit_statuses_are_all_tested() -> None:
+    assert set(all_documented_statuses()) == set(SCENARIOS) | set(TESTED_ELSEWHERE)
 
 
-@pytest.mark.parametrize(("prog", "code"), list(WAYS), ids=str)
+@pytest.mark.parametrize(("prog", "code"), list(SCENARIOS), ids=str)
 def test_exit_status(prog: str, code: int, socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    if (prog, code) == ("elastic-daemon serve", 1):  # Python's own, with the traceback in the log
+    if (prog, code) == ("elastic-daemon serve", 1):  # an uncaught exception, with its traceback
         with pytest.raises(RuntimeError):
-            WAYS[prog, code]((socket_dir, monkeypatch))
+            SCENARIOS[prog, code]((socket_dir, monkeypatch))
         return
-    assert WAYS[prog, code]((socket_dir, monkeypatch)) == code
+    assert SCENARIOS[prog, code]((socket_dir, monkeypatch)) == code
 
 
-def test_the_daemon_s_own_statuses_are_those_of_the_help() -> None:
+def test_supervisor_exit_statuses_match_the_help() -> None:
     assert (EXIT_STOPPED, EXIT_START_FAILED, EXIT_FRONTEND_FAILED) == (0, 3, 4)
 
 
@@ -275,10 +280,10 @@ def rendered(console: Console) -> str:
 
 
 @pytest.mark.parametrize(
-    ("terminal", "no_color", "coloured"), [(True, "", True), (True, "1", False), (False, "", False)]
+    ("terminal", "no_color", "colored"), [(True, "", True), (True, "1", False), (False, "", False)]
 )
-def test_colours_only_on_a_terminal(
-    terminal: bool, no_color: str, coloured: bool, monkeypatch: pytest.MonkeyPatch
+def test_colors_only_on_a_terminal(
+    terminal: bool, no_color: str, colored: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Output(io.StringIO):
         def isatty(self) -> bool:
@@ -290,13 +295,13 @@ def test_colours_only_on_a_terminal(
         monkeypatch.setenv("NO_COLOR", no_color)
     monkeypatch.setenv("TERM", "xterm-256color")
     monkeypatch.setattr(sys, "stdout", Output())
-    assert ("\x1b[31m" in rendered(make_console())) is coloured
-    assert operator_commands.make_console is make_console
+    assert ("\x1b[31m" in rendered(make_console())) is colored
+    assert status_command.make_console is make_console
 
 
 @pytest.mark.parametrize("no_color", ["", "1"])
-def test_logs_honour_no_color(no_color: str) -> None:
-    """On a terminal, which a pseudo-terminal is."""
+def test_logs_honor_no_color(no_color: str) -> None:
+    """Log to a pseudo-terminal, since colors are only used on a terminal."""
     import pty
 
     code = (

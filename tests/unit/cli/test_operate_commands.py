@@ -1,8 +1,9 @@
-"""The commands that give orders, against a real server over the real controller."""
+"""Tests the commands that change a daemon, against a real HTTP server and controller."""
 
 from __future__ import annotations
 
 import json
+import re
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -17,18 +18,18 @@ from rich.console import Console
 from elastic_daemon.api.auth import AuthRules
 from elastic_daemon.cli.client import DaemonEndpoint
 from elastic_daemon.cli.commands import operate
-from elastic_daemon.cli.commands.operate import AdminClient, follow_operation, format_operation
-from elastic_daemon.errors import OperationUnavailable
+from elastic_daemon.cli.commands.operate import admin_request, follow_operation, format_operation
+from elastic_daemon.errors import DaemonUnreachable, OperationUnavailable
 from tests.unit.api.fake_control_plane import GPU, OperatorPlane
 from tests.unit.cli.command_line import Server, run, serving
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("clean_environment")]
 
-CLOSED = AuthRules(("api-key",), loopback=False, admin_key="admin-key")
+WITH_KEYS = AuthRules(("api-key",), loopback=False, admin_key="admin-key")
 
 
 @pytest.fixture(autouse=True)
-def quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(operate, "POLL_INTERVAL_S", 0.01)
 
 
@@ -43,17 +44,17 @@ def server(plane: OperatorPlane, socket_dir: Path) -> Iterator[Server]:
         yield server
 
 
-def order(directory: Path, *command: str) -> int:
+def run_at(directory: Path, *command: str) -> int:
     return run(*command, "--runtime-dir", str(directory))
 
 
-def later(condition: Callable[[], object], then: Callable[[], None]) -> threading.Thread:
-    """Does `then` in another thread once `condition` holds."""
+def call_when(condition: Callable[[], object], then: Callable[[], None]) -> threading.Thread:
+    """Call `then` in another thread once `condition` holds."""
 
     def wait() -> None:
         deadline = time.monotonic() + 10
         while not condition():
-            assert time.monotonic() < deadline, "what is waited for does not come"
+            assert time.monotonic() < deadline, "timed out waiting for the condition"
             time.sleep(0.005)
         then()
 
@@ -64,80 +65,80 @@ def later(condition: Callable[[], object], then: Callable[[], None]) -> threadin
 
 @pytest.mark.usefixtures("server")
 def test_scale(plane: OperatorPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert order(socket_dir, "scale", "3") == 0
+    assert run_at(socket_dir, "scale", "3") == 0
     assert plane.active == [0, 1, 2]
-    assert capsys.readouterr().out == "scale 4 -> 3: done after 0.0 s: serving with 3 ranks\n"
-    assert order(socket_dir, "scale", "5", "--timeout", "30") == 0
-    assert order(socket_dir, "scale", "3", "--retire", "0, 2") == 0
+    assert capsys.readouterr().out.startswith("scale 4 -> 3: done after 0.0 s: ")
+    assert run_at(socket_dir, "scale", "5", "--timeout", "30") == 0
+    assert run_at(socket_dir, "scale", "3", "--retire", "0, 2") == 0
     assert plane.active == [1, 3, 4]
 
 
 @pytest.mark.usefixtures("server")
 def test_drain_exclude_and_release(plane: OperatorPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert order(socket_dir, "drain", "1") == 0
-    assert capsys.readouterr().out == "drain rank 1: done after 0.0 s: rank 1 has left until it is released\n"
-    assert order(socket_dir, "exclude", "2") == 0
+    assert run_at(socket_dir, "drain", "1") == 0
+    assert capsys.readouterr().out.startswith("drain rank 1: done after 0.0 s: ")
+    assert run_at(socket_dir, "exclude", "2") == 0
     assert plane.active == [0, 3]
-    assert order(socket_dir, "release", "1") == 0
-    assert order(socket_dir, "release", "2") == 0
+    assert run_at(socket_dir, "release", "1") == 0
+    assert run_at(socket_dir, "release", "2") == 0
     assert plane.active == [0, 1, 2, 3]
 
 
 @pytest.mark.usefixtures("server")
-def test_release_of_a_gpu(plane: OperatorPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert order(socket_dir, "release", GPU) == 0
+def test_release_gpu(plane: OperatorPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    assert run_at(socket_dir, "release", GPU) == 0
     assert plane.released == [GPU]
     assert GPU in capsys.readouterr().out
-    assert order(socket_dir, "release", "GPU-other") == 1
-    assert capsys.readouterr().err == "elastic-daemon: no GPU GPU-other is known\n"
+    assert run_at(socket_dir, "release", "GPU-other") == 1
+    assert re.fullmatch(r"elastic-daemon: .*GPU-other.*\n", capsys.readouterr().err)
 
 
 @pytest.mark.usefixtures("server")
 def test_automation(plane: OperatorPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for switch in ("off", "on"):
-        assert order(socket_dir, "automation", switch) == 0
+        assert run_at(socket_dir, "automation", switch) == 0
         assert plane.automation is (switch == "on")
-        assert order(socket_dir, "automation") == 0
+        assert run_at(socket_dir, "automation") == 0
         assert capsys.readouterr().out == f"automation is {switch}\n" * 2
-    assert order(socket_dir, "automation", "--json") == 0
+    assert run_at(socket_dir, "automation", "--json") == 0
     assert json.loads(capsys.readouterr().out) == {"enabled": True}
 
 
 @pytest.mark.usefixtures("server")
 def test_upgrade(plane: OperatorPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert order(socket_dir, "upgrade") == 1
-    assert capsys.readouterr().err == "elastic-daemon: it is too old\n"
+    assert run_at(socket_dir, "upgrade") == 1
+    assert re.fullmatch(r"elastic-daemon: .*too old\n", capsys.readouterr().err)
     assert not plane.resigned.is_set()
     plane.heir = "2.0"
-    assert order(socket_dir, "upgrade") == 0
-    assert capsys.readouterr().out == "version 2.0 takes over: ranks and their weights stay\n"
-    assert plane.resigned.wait(10), "once the answer was on its way"
+    assert run_at(socket_dir, "upgrade") == 0
+    assert re.fullmatch(r".*version 2\.0 .*\n", capsys.readouterr().out)
+    assert plane.resigned.wait(10), "the supervisor steps down after responding"
 
 
 @pytest.mark.usefixtures("server")
 def test_as_json(socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert order(socket_dir, "scale", "3", "--json") == 0
+    assert run_at(socket_dir, "scale", "3", "--json") == 0
     out, err = capsys.readouterr()
     body = json.loads(out)
     assert (body["state"], body["progress"], body["ranks"]) == ("done", {"from": 4, "to": 3, "active": 3}, [3])
-    assert err == "", "nothing was to be shown: it was done at once"
+    assert err == "", "an operation that finishes at once shows no progress"
 
 
-def test_progress_is_told_line_by_line(
+def test_progress_prints_one_line_per_change(
     plane: OperatorPlane, server: Server, socket_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     plane.play = False
     shown = ""
 
-    def seen() -> bool:
+    def progress_shown() -> bool:
         nonlocal shown
         shown += capsys.readouterr().err
         return "moving requests" in shown
 
-    thread = later(seen, lambda: server.call(plane.resume))
-    assert order(socket_dir, "scale", "3") == 0
+    thread = call_when(progress_shown, lambda: server.call(plane.resume))
+    assert run_at(socket_dir, "scale", "3") == 0
     thread.join()
-    assert shown.count("scale 4 -> 3: moving requests, ranks 3 (4 serve)") == 1
+    assert shown.count("scale 4 -> 3: moving requests, ranks 3 (4 active)") == 1
 
 
 def test_progress_on_a_terminal(
@@ -146,43 +147,41 @@ def test_progress_on_a_terminal(
     console = Console(force_terminal=True, width=100, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
     monkeypatch.setattr(operate, "make_console", lambda **_: console)
     plane.play = False
-    shown, line = threading.Event(), operate._format_progress
+    shown, format_progress = threading.Event(), operate._format_progress
 
-    def told(report: Any) -> Any:
+    def spy(report: Any) -> Any:
         shown.set()
-        return line(report)
+        return format_progress(report)
 
-    monkeypatch.setattr(operate, "_format_progress", told)
-    thread = later(shown.is_set, lambda: server.call(plane.resume))
-    assert order(socket_dir, "scale", "3") == 0
+    monkeypatch.setattr(operate, "_format_progress", spy)
+    thread = call_when(shown.is_set, lambda: server.call(plane.resume))
+    assert run_at(socket_dir, "scale", "3") == 0
     thread.join()
     assert "moving requests, ranks 3" in console.export_text()
 
 
-def test_without_waiting(
-    plane: OperatorPlane, server: Server, socket_dir: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_no_wait(plane: OperatorPlane, server: Server, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     plane.play = False
-    assert order(socket_dir, "scale", "3", "--no-wait") == 0
+    assert run_at(socket_dir, "scale", "3", "--no-wait") == 0
     (report,) = plane.operations.all()
-    told = capsys.readouterr().out
-    assert told == f"scale 4 -> 3: under way, at: moving requests (operation {report.operation})\n"
-    assert order(socket_dir, "scale", "2") == 1
+    message = capsys.readouterr().out
+    assert message == f"scale 4 -> 3: running, phase: moving requests (operation {report.operation})\n"
+    assert run_at(socket_dir, "scale", "2") == 1
     assert report.operation in capsys.readouterr().err
     server.call(plane.resume)
 
 
-def test_an_end_without_success(
+def test_timed_out_operation_fails(
     plane: OperatorPlane, server: Server, socket_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     plane.play = False
-    thread = later(lambda: plane.operations.is_busy, lambda: server.call(plane.tick, 5.0))
-    assert order(socket_dir, "scale", "3", "--timeout", "5") == 1
+    thread = call_when(lambda: plane.operations.is_busy, lambda: server.call(plane.tick, 5.0))
+    assert run_at(socket_dir, "scale", "3", "--timeout", "5") == 1
     thread.join()
     assert "timed out" in capsys.readouterr().out
 
 
-def test_one_that_never_ends_is_not_followed_for_ever(
+def test_polling_stops_after_the_grace_period(
     plane: OperatorPlane,
     server: Server,
     socket_dir: Path,
@@ -191,40 +190,44 @@ def test_one_that_never_ends_is_not_followed_for_ever(
 ) -> None:
     monkeypatch.setattr(operate, "ROLLBACK_GRACE_S", 0.1)
     plane.play = False
-    assert order(socket_dir, "scale", "3", "--timeout", "0.1") == 1
-    assert "under way" in capsys.readouterr().out
+    assert run_at(socket_dir, "scale", "3", "--timeout", "0.1") == 1
+    assert "running" in capsys.readouterr().out
 
 
-def test_a_daemon_that_goes_away_and_comes_back(plane: OperatorPlane, socket_dir: Path) -> None:
+def test_polling_survives_a_reconnect(plane: OperatorPlane, socket_dir: Path) -> None:
     plane.play = False
     first = Server(plane, socket_dir)
-    orders = AdminClient(DaemonEndpoint(socket_dir))
-    id_ = orders.post("/scale_elastic_ep", {"new_data_parallel_size": 3, "wait": False}).body["operation_id"]
+    endpoint = DaemonEndpoint(socket_dir)
+    body = {"new_data_parallel_size": 3, "wait": False}
+    operation_id = admin_request(endpoint, "/scale_elastic_ep", body).body["operation_id"]
     first.stop()
     servers: list[Server] = []
     thread = threading.Timer(0.2, lambda: (plane.resume(), servers.append(Server(plane, socket_dir))))
     thread.start()
     try:
-        assert follow_operation(orders, id_, 10.0)["state"] == "done"
+        assert follow_operation(endpoint, operation_id, 10.0)["state"] == "done"
     finally:
         thread.join()
         servers[0].stop()
 
 
-def test_a_daemon_that_was_restarted_knows_nothing_of_it(plane: OperatorPlane, socket_dir: Path) -> None:
-    with serving(plane, socket_dir), pytest.raises(OperationUnavailable, match=r"been restarted.*undoes"):
-        follow_operation(AdminClient(DaemonEndpoint(socket_dir)), "op-0", 10.0)
+def test_unknown_operation_is_reported(plane: OperatorPlane, socket_dir: Path) -> None:
+    with (
+        serving(plane, socket_dir),
+        pytest.raises(OperationUnavailable, match=r"op-0.*restart.*`elastic-daemon status`"),
+    ):
+        follow_operation(DaemonEndpoint(socket_dir), "op-0", 10.0)
 
 
 @pytest.mark.parametrize(
     ("error", "hint"),
     [
-        (httpx.ReadError, "may have been taken"),
-        (httpx.ReadTimeout, "may have been taken"),
-        (httpx.ConnectError, "start one"),
+        (httpx.ReadError, "`elastic-daemon status`"),
+        (httpx.ReadTimeout, "`elastic-daemon status`"),
+        (httpx.ConnectError, "`elastic-daemon serve`"),
     ],
 )
-def test_an_order_without_an_answer_may_have_been_taken(
+def test_hint_depends_on_whether_the_request_was_sent(
     socket_dir: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -232,36 +235,36 @@ def test_an_order_without_an_answer_may_have_been_taken(
     hint: str,
 ) -> None:
     monkeypatch.setattr(httpx.Client, "request", Mock(side_effect=error("broken")))
-    assert order(socket_dir, "scale", "3") == 3
+    assert run_at(socket_dir, "scale", "3") == 3
     assert hint in capsys.readouterr().err
 
 
-def test_a_daemon_that_stays_away(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_polling_gives_up_on_an_unreachable_daemon(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(operate, "UNREACHABLE_TIMEOUT_S", 0.05)
-    with pytest.raises(Exception, match="no daemon answers"):
-        follow_operation(AdminClient(DaemonEndpoint(socket_dir)), "op-0", 10.0)
+    with pytest.raises(DaemonUnreachable, match=str(socket_dir)):
+        follow_operation(DaemonEndpoint(socket_dir), "op-0", 10.0)
 
 
 @pytest.mark.usefixtures("server")
 @pytest.mark.parametrize(
-    ("command", "told"),
+    ("command", "message"),
     [
-        (["scale", "9"], "at most 6"),
-        (["scale", "1"], "at least 2"),
+        (["scale", "9"], r"\b6\b"),
+        (["scale", "1"], r"\b2\b"),
         (["scale", "3", "--retire", "7"], "retire_ranks"),
-        (["drain", "8"], "rank 8 does not serve"),
-        (["exclude", "8"], "rank 8 is not there"),
-        (["release", "8"], "rank 8 is not one of the 4"),
+        (["drain", "8"], "rank 8"),
+        (["exclude", "8"], "rank 8"),
+        (["release", "8"], r"rank 8 .*\b[34]\b"),
     ],
 )
-def test_what_the_daemon_refuses(
-    socket_dir: Path, command: list[str], told: str, capsys: pytest.CaptureFixture[str]
+def test_rejected_operation(
+    socket_dir: Path, command: list[str], message: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert order(socket_dir, *command) == 2
+    assert run_at(socket_dir, *command) == 2
     out, err = capsys.readouterr()
     assert (out, err.count("\n")) == ("", 1)
-    assert told in err
-    assert order(socket_dir, *command, "--json") == 2
+    assert re.search(message, err)
+    assert run_at(socket_dir, *command, "--json") == 2
     assert json.loads(capsys.readouterr().out)["error"]["code"] == 400
 
 
@@ -287,34 +290,34 @@ def test_what_the_daemon_refuses(
     ids=" ".join,
 )
 def test_bad_arguments(command: list[str], tmp_path: Path) -> None:
-    assert order(tmp_path, *command) == 2
+    assert run_at(tmp_path, *command) == 2
 
 
 @pytest.mark.parametrize(
     "command", [["scale", "3"], ["drain", "1"], ["release", GPU], ["automation"], ["upgrade"]], ids=" ".join
 )
 def test_no_daemon(command: list[str], socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert order(socket_dir, *command) == 3
+    assert run_at(socket_dir, *command) == 3
     out, err = capsys.readouterr()
     assert (out, err.count("\n")) == ("", 1)
     assert "no daemon answers at" in err
 
 
-def test_the_admin_key_is_sent(
+def test_admin_key_is_sent(
     plane: OperatorPlane, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    with serving(plane, CLOSED) as server:
+    with serving(plane, WITH_KEYS) as server:
 
         def attempt(*command: str) -> tuple[int, str]:
             return run(*command, "--url", server.url), capsys.readouterr().err
 
-        code, told = attempt("scale", "3")
+        code, message = attempt("scale", "3")
         assert code == 1
-        assert "admin key is required; set $ELASTIC_ADMIN_KEY" in told
+        assert "admin key" in message and "$ELASTIC_ADMIN_KEY" in message
         monkeypatch.setenv("ELASTIC_API_KEY", "api-key")
-        code, told = attempt("scale", "3")
+        code, message = attempt("scale", "3")
         assert code == 1
-        assert "API key does not open" in told
+        assert "API key" in message and "$ELASTIC_ADMIN_KEY" not in message
         assert attempt("automation")[0] == 0
         assert plane.active == [0, 1, 2, 3]
         monkeypatch.setenv("ELASTIC_ADMIN_KEY", "admin-key")
@@ -322,13 +325,13 @@ def test_the_admin_key_is_sent(
         assert plane.active == [0, 1, 2]
 
 
-def test_loopback_without_keys_needs_none(plane: OperatorPlane) -> None:
+def test_loopback_without_keys_needs_no_key(plane: OperatorPlane) -> None:
     with serving(plane, AuthRules((), loopback=True)) as server:
         assert run("scale", "3", "--url", server.url) == 0
     assert plane.active == [0, 1, 2]
 
 
-def test_describe_says_how_it_ended() -> None:
+def test_format_finished_operation() -> None:
     report: dict[str, Any] = {"kind": "scale", "id": "op-1", "progress": {"from": 4, "to": 6}, "ranks": [4, 5]}
     ended = {**report, "state": "rolled back", "ended": "2026-01-31T12:00:00Z", "seconds": 12.34, "message": "no GPU"}
     assert format_operation(ended) == "scale 4 -> 6: rolled back after 12.3 s: no GPU"

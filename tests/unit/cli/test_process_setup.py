@@ -1,4 +1,4 @@
-"""What shells and containers leave a process with, and what `serve` makes of it."""
+"""Tests how `serve` normalizes the process state that it inherits from shells and containers."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from watchdog.system.runtime_dir import default_runtime_dir
 
 
 @pytest.fixture
-def stranger(clean_environment: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
-    """A user that no file knows, without a home."""
+def unknown_user(clean_environment: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
+    """Simulate a user without a passwd entry or home directory."""
 
-    def unknown(uid: int) -> None:
+    def getpwuid(uid: int) -> None:
         raise KeyError(uid)
 
-    clean_environment.setattr(pwd, "getpwuid", unknown)
+    clean_environment.setattr(pwd, "getpwuid", getpwuid)
     for name in ("HOME", "XDG_STATE_HOME", "STATE_DIRECTORY"):
         clean_environment.delenv(name, raising=False)
     with pytest.raises(RuntimeError):
@@ -41,34 +41,34 @@ def stranger(clean_environment: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
     return clean_environment
 
 
-def test_open_files_up_to_the_hard_limit() -> None:
+def test_file_limit_is_raised_to_the_hard_limit() -> None:
     script = (
         "import resource as r; from elastic_daemon.cli.process_setup import raise_file_limit; "
         "r.setrlimit(r.RLIMIT_NOFILE, (64, r.getrlimit(r.RLIMIT_NOFILE)[1])); raise_file_limit(); "
         "print(*r.getrlimit(r.RLIMIT_NOFILE))"
     )
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    assert done.stdout.split() == [str(hard)] * 2
+    assert result.stdout.split() == [str(hard)] * 2
 
 
-def test_without_a_home(stranger: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Both programs start, and keep their state in one place."""
+def test_state_dir_without_home(unknown_user: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """The daemon and the watchdog agree on one state directory."""
     assert make_parser().parse_args(["run"]).state_dir is None
-    alone = default_state_dir(tmp_path)
-    assert alone == tmp_path / "state" / "elastic-daemon"
+    state_dir = default_state_dir(tmp_path)
+    assert state_dir == tmp_path / "state" / "elastic-daemon"
     settings = Settings(device="cuda", runtime_dir=tmp_path)  # type: ignore[arg-type]
-    assert settings.effective_state_dir == alone
-    stranger.setenv("HOME", "x")
-    stranger.setenv("XDG_STATE_HOME", "x")  # so that both are as before in the end
+    assert settings.effective_state_dir == state_dir
+    unknown_user.setenv("HOME", "x")
+    unknown_user.setenv("XDG_STATE_HOME", "x")  # so that monkeypatch restores both
     for name in ("HOME", "XDG_STATE_HOME"):
-        stranger.delenv(name)
+        unknown_user.delenv(name)
     ensure_home(tmp_path)
     assert Path.home() == tmp_path / "scratch" / FALLBACK_HOME
-    assert settings.effective_state_dir == default_state_dir(tmp_path) == alone
+    assert settings.effective_state_dir == default_state_dir(tmp_path) == state_dir
 
 
-def test_a_home_that_cannot_be_written_to(clean_environment: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_unwritable_home(clean_environment: pytest.MonkeyPatch, tmp_path: Path) -> None:
     for name in ("XDG_STATE_HOME", "STATE_DIRECTORY"):
         clean_environment.delenv(name, raising=False)
     clean_environment.setenv("HOME", str(tmp_path / "home"))
@@ -77,7 +77,7 @@ def test_a_home_that_cannot_be_written_to(clean_environment: pytest.MonkeyPatch,
     assert default_state_dir(tmp_path) == tmp_path / "state" / "elastic-daemon"
     before = os.environ["HOME"]
     ensure_home(tmp_path)
-    assert os.environ["HOME"] == before, "models may be there"
+    assert os.environ["HOME"] == before, "the home directory may hold models"
 
 
 @pytest.fixture
@@ -88,7 +88,7 @@ def home(clean_environment, tmp_path):
     return tmp_path
 
 
-def test_compilers_get_a_home_that_they_can_write_to_and_all_else_stays(clean_environment, home):
+def test_fallback_home_preserves_other_locations(clean_environment, home):
     assert fallback_home_env(Path("/spare")) == {}
     clean_environment.setattr(os, "access", lambda *_: False)  # root may write anywhere
     assert fallback_home_env(Path("/spare")) == {
@@ -103,26 +103,26 @@ def test_compilers_get_a_home_that_they_can_write_to_and_all_else_stays(clean_en
     assert fallback_home_env(Path("/spare"))["HF_HOME"] == str(home / "models")
 
 
-def test_a_volume_for_caches_is_kept(clean_environment, home):
+def test_writable_cache_volume_is_kept(clean_environment, home):
     (cache := home / ".cache").mkdir()
     clean_environment.setattr(os, "access", lambda path, _: path == cache)
-    found = fallback_home_env(Path("/spare"))
-    assert (found["HOME"], found["XDG_CACHE_HOME"]) == ("/spare", str(cache)) and "HF_MODULES_CACHE" not in found
+    env = fallback_home_env(Path("/spare"))
+    assert (env["HOME"], env["XDG_CACHE_HOME"]) == ("/spare", str(cache)) and "HF_MODULES_CACHE" not in env
     clean_environment.setenv("XDG_CACHE_HOME", "/cache")
     assert "XDG_CACHE_HOME" not in fallback_home_env(Path("/spare"))
 
 
-def test_no_model_goes_to_the_runtime_directory_without_a_word(clean_environment, home):
+def test_warns_if_models_would_download_to_the_runtime_directory(clean_environment, home):
     with capture_logs() as logs:
         warn_if_no_home()
         clean_environment.setenv("HOME", str(home / "scratch" / FALLBACK_HOME))
         warn_if_no_home()
         clean_environment.setenv("HF_HOME", "/models")
         warn_if_no_home()
-    assert [line["event"] for line in logs] == ["no_home"]
+    assert [entry["event"] for entry in logs] == ["no_home"]
 
 
-def test_a_kernel_without_pidfd_is_refused_with_the_reason(monkeypatch):
+def test_kernel_without_pidfd_is_rejected(monkeypatch):
     require_pidfd()
     monkeypatch.setattr(linux, "_PIDFD_OPEN", 9999)
     with pytest.raises(StartError, match=r"not implemented.*Linux 5\.3"):
@@ -130,23 +130,23 @@ def test_a_kernel_without_pidfd_is_refused_with_the_reason(monkeypatch):
 
 
 def test_no_temporary_directory(clean_environment: pytest.MonkeyPatch) -> None:
-    """With --runtime-dir none is needed."""
+    """None is needed with --runtime-dir."""
 
-    def none() -> str:
+    def no_tempdir() -> str:
         raise FileNotFoundError
 
-    clean_environment.setattr("tempfile.gettempdir", none)
+    clean_environment.setattr("tempfile.gettempdir", no_tempdir)
     assert default_runtime_dir().parent == Path("/tmp")
 
 
-def test_signals_that_a_parent_has_ignored_or_blocked():
+def test_ignored_and_blocked_signals_are_reset():
     script = (
         "import signal as s, subprocess; from elastic_daemon.cli.process_setup import reset_signals; "
         "s.signal(s.SIGCHLD, s.SIG_IGN); s.pthread_sigmask(s.SIG_BLOCK, {s.SIGALRM, s.SIGTERM}); reset_signals(); "
-        "print(subprocess.call('false'), *(one.name for one in s.pthread_sigmask(s.SIG_BLOCK, ())))"
+        "print(subprocess.call('false'), *(sig.name for sig in s.pthread_sigmask(s.SIG_BLOCK, ())))"
     )
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
-    assert done.stdout.split() == ["1", "SIGTERM"]
+    result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
+    assert result.stdout.split() == ["1", "SIGTERM"]
 
 
 @pytest.mark.parametrize(
@@ -159,10 +159,10 @@ def test_signals_that_a_parent_has_ignored_or_blocked():
         (True, {"ELASTIC_HOST": "0.0.0.0"}, False),
     ],
 )
-def test_a_container_that_nobody_reaches_is_told_of_host(
+def test_container_with_default_host_warns(
     in_docker: bool, environ: dict[str, str], warns: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(process_setup, "CONTAINER_FILES", (tmp_path,) if in_docker else ())
     with capture_logs() as logs:
         warn_if_loopback_in_container(SettingsSources({}, environ).load().settings, environ)
-    assert [line["event"] for line in logs] == ["loopback_in_container"] * warns
+    assert [entry["event"] for entry in logs] == ["loopback_in_container"] * warns

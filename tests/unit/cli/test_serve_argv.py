@@ -1,4 +1,4 @@
-"""MODEL stands anywhere on the command line of `serve`, and flags are written in all ways that vLLM's parser takes."""
+"""Tests that `serve` finds MODEL at any position, with flags in every spelling that vLLM accepts."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from elastic_daemon.cli import make_parser
 from elastic_daemon.cli.commands.serve_argv import daemon_flags, parse_serve_argv
 from tests.unit.cli.command_line import run
 
-LINES = {
+COMMAND_LINES = {
     "M": [],
     "M --max-model-len 4096": ["--max-model-len", "4096"],
     "--max-model-len 4096 M": ["--max-model-len", "4096"],
@@ -42,45 +42,45 @@ LINES = {
     "--model M --seed 1": ["--seed", "1"],
     "--seed 1 --model=M": ["--seed", "1"],
 }
-"""Command line -> what is left for vLLM. M: MODEL."""
+"""Maps a command line, with M for MODEL, to the flags that remain for vLLM."""
 
 
-def taken(capsys: pytest.CaptureFixture[str], *words: str) -> dict[str, object]:
-    assert run("config", "--json", *words) == 0
-    return {name: shown["value"] for name, shown in json.loads(capsys.readouterr().out).items()}
+def effective_config(capsys: pytest.CaptureFixture[str], *args: str) -> dict[str, object]:
+    assert run("config", "--json", *args) == 0
+    return {name: entry["value"] for name, entry in json.loads(capsys.readouterr().out).items()}
 
 
 @pytest.mark.usefixtures("clean_environment")
 @pytest.mark.parametrize("model", ["org/model", "./model", "model"])
-@pytest.mark.parametrize("line", LINES)
-def test_model_stands_anywhere(
+@pytest.mark.parametrize("line", COMMAND_LINES)
+def test_model_at_any_position(
     line: str, model: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "model").mkdir()
     (tmp_path / "model" / "config.json").touch()
     monkeypatch.chdir(tmp_path)
-    found = taken(capsys, *line.replace("M", model).split())
-    assert (found["model"], found["engine_flags"]) == (model, LINES[line])
-    assert found["data_parallel_size"] == (8 if "-dp" in line or "--data" in line else 4)
+    config = effective_config(capsys, *line.replace("M", model).split())
+    assert (config["model"], config["engine_flags"]) == (model, COMMAND_LINES[line])
+    assert config["data_parallel_size"] == (8 if "-dp" in line or "--data" in line else 4)
 
 
 @pytest.mark.parametrize("names", [["a"], ["a", "b"], ["org/a"], ["org/a", "b"]])
-def test_names_are_no_models(
+def test_served_model_names_are_not_the_model(
     names: list[str], clean_environment: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    found = taken(capsys, "--served-model-name", *names)
-    assert (found["model"], found["engine_flags"]) == (None, ["--served-model-name", *names])
+    config = effective_config(capsys, "--served-model-name", *names)
+    assert (config["model"], config["engine_flags"]) == (None, ["--served-model-name", *names])
 
 
-def test_a_last_name_like_a_model_is_a_name_where_the_model_is_given_elsewhere(
+def test_last_served_name_is_the_model_only_if_none_is_given(
     clean_environment: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     flags = ["--served-model-name", "a", "org/a"]
-    assert taken(capsys, "org/b", *flags)["engine_flags"] == flags
-    assert taken(capsys, *flags)["model"] == "org/a"
+    assert effective_config(capsys, "org/b", *flags)["engine_flags"] == flags
+    assert effective_config(capsys, *flags)["model"] == "org/a"
     clean_environment.setenv("ELASTIC_MODEL", "org/b")
-    found = taken(capsys, *flags)
-    assert (found["model"], found["engine_flags"]) == ("org/b", flags)
+    config = effective_config(capsys, *flags)
+    assert (config["model"], config["engine_flags"]) == ("org/b", flags)
 
 
 @pytest.mark.parametrize("line", ["a b", "a --seed 1 b", "a --model b", "--model=a --trust-remote-code b", "-- a b"])
@@ -90,13 +90,13 @@ def test_two_models_are_refused(line: str, capsys: pytest.CaptureFixture[str]) -
 
 
 @pytest.mark.parametrize("line", ["M --api-key a b", "--api_key a b -- M", "--api-key=a M --api-key b"])
-def test_keys_follow_one_flag_or_one_each(line: str) -> None:
+def test_api_keys_after_one_flag_or_repeated_flags(line: str) -> None:
     parser = make_parser()
-    read = parse_serve_argv(line.split(), daemon_flags(parser, "serve"))
-    assert read.model == "M"
-    assert parser.parse_args(["serve", *read.flags]).api_key == ["a", "b"]
+    parsed = parse_serve_argv(line.split(), daemon_flags(parser, "serve"))
+    assert parsed.model == "M"
+    assert parser.parse_args(["serve", *parsed.flags]).api_key == ["a", "b"]
 
 
-def test_a_flag_without_its_value_is_told(capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_flag_value_is_reported(capsys: pytest.CaptureFixture[str]) -> None:
     assert run("config", "--port", "--seed", "1", "model") == 2
     assert "argument --port: expected one argument" in capsys.readouterr().err

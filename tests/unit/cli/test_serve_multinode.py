@@ -1,4 +1,4 @@
-"""A line of `vllm serve` for several hosts means the same here."""
+"""Tests that multi-node `vllm serve` command lines keep their meaning."""
 
 from __future__ import annotations
 
@@ -17,141 +17,150 @@ from elastic_daemon.master import systemd_shim
 from elastic_daemon.supervisor.reload import diff_settings
 from tests.unit.cli.command_line import run
 
-OTHERS = ("--max-model-len", "4096", "--trust-remote-code", "--seed", "-1")
+OTHER_FLAGS = ("--max-model-len", "4096", "--trust-remote-code", "--seed", "-1")
 
 
-def read(line: str, ranks: int | None = 16) -> MultiNodeArgs | None:
-    return parse_multinode_flags([*OTHERS[:2], *line.split(), *OTHERS[2:]], ranks)
+def parse(line: str, ranks: int | None = 16) -> MultiNodeArgs | None:
+    return parse_multinode_flags([*OTHER_FLAGS[:2], *line.split(), *OTHER_FLAGS[2:]], ranks)
 
 
 @pytest.mark.parametrize(
     "line",
     ["", "--data-parallel-size-local 16", "-dpl=16 --data-parallel-address 10.0.0.1 -dpp 13345", "-dpa 10.0.0.1"],
 )
-def test_with_all_ranks_here_nothing_changes(line: str) -> None:
-    assert read(line) is None
+def test_all_ranks_local_is_single_node(line: str) -> None:
+    assert parse(line) is None
 
 
 @pytest.mark.parametrize(
-    ("line", "found"),
+    ("line", "expected"),
     [
-        ("-dpl 8 -dpa 10.0.0.1 -dpp 13345", MultiNodeArgs("10.0.0.1:13345", 8, False, OTHERS)),
+        ("-dpl 8 -dpa 10.0.0.1 -dpp 13345", MultiNodeArgs("10.0.0.1:13345", 8, False, OTHER_FLAGS)),
         (
             "--data_parallel_size_local=8 --data_parallel_address=10.0.0.1 --data-parallel-start-rank 0",
-            MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, False, OTHERS),
+            MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, False, OTHER_FLAGS),
         ),
-        ("--headless -dpl 8 -dpr 8 -dpa localhost", MultiNodeArgs(f"127.0.0.1:{DEFAULT_RPC_PORT}", 8, True, OTHERS)),
+        (
+            "--headless -dpl 8 -dpr 8 -dpa localhost",
+            MultiNodeArgs(f"127.0.0.1:{DEFAULT_RPC_PORT}", 8, True, OTHER_FLAGS),
+        ),
         (
             "--headless --data-parallel_addr=10.0.0.1 --data-parallel-rpc 7",
-            MultiNodeArgs("10.0.0.1:7", None, True, OTHERS),
+            MultiNodeArgs("10.0.0.1:7", None, True, OTHER_FLAGS),
         ),
         (
             "-dph -dpl 8 -dpa 10.0.0.1 --no-data-parallel-hybrid-lb",
-            MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, False, OTHERS),
+            MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, False, OTHER_FLAGS),
         ),
-        ("--headless -dpa 10.0.0.1", MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", None, True, OTHERS)),
+        ("--headless -dpa 10.0.0.1", MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", None, True, OTHER_FLAGS)),
     ],
 )
-def test_first_and_further_hosts(line: str, found: MultiNodeArgs) -> None:
-    assert read(line) == found
+def test_head_and_worker_nodes(line: str, expected: MultiNodeArgs) -> None:
+    assert parse(line) == expected
 
 
 @pytest.mark.parametrize(
-    ("line", "found"),
+    ("line", "expected"),
     [
-        ("-dph -dpl 8 -dpa 10.0.0.1", MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, False, OTHERS, ExternalLb())),
+        (
+            "-dph -dpl 8 -dpa 10.0.0.1",
+            MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, False, OTHER_FLAGS, ExternalLb()),
+        ),
         (
             "-dph -dpl 8 -dpr 8 -dpa 10.0.0.1",
-            MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, True, OTHERS, ExternalLb()),
+            MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, True, OTHER_FLAGS, ExternalLb()),
         ),
-        ("-dpl 8 -dpr 8 -dpa 10.0.0.1", MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, True, OTHERS, ExternalLb())),
-        ("-dpe -dpn 0", MultiNodeArgs(f"127.0.0.1:{DEFAULT_RPC_PORT}", 1, False, OTHERS, ExternalLb(0))),
-        ("--data_parallel_rank=3 -dpp 7", MultiNodeArgs("127.0.0.1:7", 1, True, OTHERS, ExternalLb(3))),
+        (
+            "-dpl 8 -dpr 8 -dpa 10.0.0.1",
+            MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, True, OTHER_FLAGS, ExternalLb()),
+        ),
+        ("-dpe -dpn 0", MultiNodeArgs(f"127.0.0.1:{DEFAULT_RPC_PORT}", 1, False, OTHER_FLAGS, ExternalLb(0))),
+        ("--data_parallel_rank=3 -dpp 7", MultiNodeArgs("127.0.0.1:7", 1, True, OTHER_FLAGS, ExternalLb(3))),
         (
             "-dpm -dpl 8 -dpr 8 -dpa 10.0.0.1 --data-parallel-supervisor-port=8208",
-            MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, True, OTHERS, ExternalLb(None, 8, 8208)),
+            MultiNodeArgs(f"10.0.0.1:{DEFAULT_RPC_PORT}", 8, True, OTHER_FLAGS, ExternalLb(None, 8, 8208)),
         ),
-        ("-dpm -dpl 16", MultiNodeArgs(None, None, False, OTHERS, ExternalLb(None, 16, DEFAULT_SUPERVISOR_PORT))),
-        ("-dph -dpl 16", MultiNodeArgs(None, None, False, OTHERS)),
+        ("-dpm -dpl 16", MultiNodeArgs(None, None, False, OTHER_FLAGS, ExternalLb(None, 16, DEFAULT_SUPERVISOR_PORT))),
+        ("-dph -dpl 16", MultiNodeArgs(None, None, False, OTHER_FLAGS)),
     ],
 )
-def test_hosts_with_a_balancer_before_them(line: str, found: MultiNodeArgs) -> None:
-    assert read(line) == found
+def test_external_load_balancer_modes(line: str, expected: MultiNodeArgs) -> None:
+    assert parse(line) == expected
 
 
-def test_the_first_rank_alone_says_nothing_of_hosts() -> None:
-    assert read("-dpn 0") is None
+def test_rank_zero_alone_is_single_node() -> None:
+    assert parse("-dpn 0") is None
     assert parse_multinode_flags(["-dpn", "0"], 2, has_key=True) == MultiNodeArgs(
         f"127.0.0.1:{DEFAULT_RPC_PORT}", 1, False, (), ExternalLb(0)
     )
 
 
-def test_a_port_for_each_rank_and_one_for_probes() -> None:
+def test_multi_port_mode_ports() -> None:
     assert ExternalLb().more_ports(0) == ()
     assert ExternalLb(None, 3, 9256).more_ports(8000) == (8001, 8002, 9256)
-    with pytest.raises(ConfigError, match="ranks have the ports 8000 to 8002"):
+    with pytest.raises(ConfigError, match=r"--data-parallel-supervisor-port 8002.*8000 to 8002"):
         ExternalLb(None, 3, 8002).more_ports(8000)
     for port in (0, 65534):
-        with pytest.raises(ConfigError, match="3 ports in a row"):
+        with pytest.raises(ConfigError, match=f"3 consecutive ports.*--port {port}"):
             ExternalLb(None, 3, 9256).more_ports(port)
 
 
 @pytest.mark.parametrize(
-    ("line", "why"),
+    ("line", "pattern"),
     [
-        ("-dpl 8", "this host's address with --data-parallel-address"),
-        ("--headless", "the first host's address"),
-        ("-dpl 8 -dph -dpm", "one way to balance"),
-        ("-dpn 1 -dph -dpl 8", "one way to balance"),
-        ("-dpl 8 -dph --headless -dpa 10.0.0.1", "has no server"),
-        ("-dph", "Give --data-parallel-size-local"),
-        ("-dpm -dpl 1", "Give --data-parallel-size-local, 2 or more"),
-        ("-dpe", "Give --data-parallel-rank"),
-        ("-dpn 1 -dpl 2", "a server for each rank has one"),
-        ("-dpn 16", "expected 0 to 15"),
-        (f"-dpl 8 -dpa {'a' * 70}", "no name of a host"),
+        ("-dpl 8", "--data-parallel-size-local 8.*--data-parallel-address.*this node"),
+        ("--headless", "--headless.*--data-parallel-address.*head node"),
+        ("-dpl 8 -dph -dpm", "hybrid-lb.*multi-port-external-lb"),
+        ("-dpn 1 -dph -dpl 8", "hybrid-lb.*--data-parallel-external-lb"),
+        ("-dpl 8 -dph --headless -dpa 10.0.0.1", "hybrid-lb.*--headless"),
+        ("-dph", "hybrid-lb.*--data-parallel-size-local"),
+        ("-dpm -dpl 1", "multi-port-external-lb.*--data-parallel-size-local.* 2"),
+        ("-dpe", "external-lb.*--data-parallel-rank"),
+        ("-dpn 1 -dpl 2", "--data-parallel-size-local 2:.* 1"),
+        ("-dpn 16", "--data-parallel-rank 16:.*0 to 15"),
+        (f"-dpl 8 -dpa {'a' * 70}", "--data-parallel-address a+: "),
     ],
 )
-def test_what_cannot_be(line: str, why: str) -> None:
-    with pytest.raises(ConfigError, match=why):
-        read(line)
+def test_invalid_combinations_are_rejected(line: str, pattern: str) -> None:
+    with pytest.raises(ConfigError, match=pattern):
+        parse(line)
 
 
 @pytest.fixture
-def begun(clean_environment, tmp_path):
-    """What `serve` would go on with: the sources of a first host, or what a further one knows of hosts."""
-    found = []
+def serve(clean_environment, tmp_path):
+    """Run `serve` without starting anything. Return a head node's sources, or a worker node's role."""
+    calls = []
     clean_environment.chdir(tmp_path)
-    clean_environment.setattr(entrypoint, "run_serve", lambda sources, _: found.append(sources) or 0)
-    clean_environment.setattr(entrypoint, "run_worker_node", lambda hosts, _: found.append(hosts) or 0)
+    clean_environment.setattr(entrypoint, "run_serve", lambda sources, _: calls.append(sources) or 0)
+    clean_environment.setattr(entrypoint, "run_worker_node", lambda multinode, _: calls.append(multinode) or 0)
 
-    def begin(line, **environ):
+    def start(line, **environ):
         for name, value in environ.items():
             clean_environment.setenv(name, value)
         assert run("serve", "org/big", *line.split()) == 0
-        return found.pop()
+        return calls.pop()
 
-    return begin
-
-
-def test_the_number_of_all_ranks_may_be_the_default(begun):
-    assert begun("", ELASTIC_ENGINE_FLAGS="-dpl 4").load().settings.hosts_listen is None
+    return start
 
 
-def test_a_stored_first_rank_without_a_key_is_one_host(begun):
-    settings = begun("", ELASTIC_ENGINE_FLAGS="--data-parallel-rank 0 -dpa 10.0.0.1").load().settings
+def test_local_size_equal_to_default_size_is_single_node(serve):
+    assert serve("", ELASTIC_ENGINE_FLAGS="-dpl 4").load().settings.hosts_listen is None
+
+
+def test_configured_rank_zero_without_key_is_single_node(serve):
+    settings = serve("", ELASTIC_ENGINE_FLAGS="--data-parallel-rank 0 -dpa 10.0.0.1").load().settings
     assert (settings.hosts_listen, settings.host) == (None, "127.0.0.1")
 
 
-def test_the_command_line_wins_over_flags_for_hosts_from_elsewhere(begun):
-    own = "--hosts-key k --hosts-listen 10.0.0.2:7"
-    settings = begun(own, ELASTIC_ENGINE_FLAGS="-dpl 2 -dpa 10.0.0.1").load().settings
+def test_command_line_overrides_configured_multinode_flags(serve):
+    own_flags = "--hosts-key k --hosts-listen 10.0.0.2:7"
+    settings = serve(own_flags, ELASTIC_ENGINE_FLAGS="-dpl 2 -dpa 10.0.0.1").load().settings
     assert (settings.hosts_listen, settings.local_ranks) == ("10.0.0.2:7", 2)
-    assert begun(f"{own} -dpp 8").load().settings.hosts_listen == "10.0.0.1:8"
+    assert serve(f"{own_flags} -dpp 8").load().settings.hosts_listen == "10.0.0.1:8"
 
 
-def test_the_number_of_all_ranks_may_be_given_elsewhere(begun):
-    assert begun("-dpl 4", ELASTIC_DATA_PARALLEL_SIZE="4").load().settings.hosts_listen is None
+def test_data_parallel_size_from_environment(serve):
+    assert serve("-dpl 4", ELASTIC_DATA_PARALLEL_SIZE="4").load().settings.hosts_listen is None
 
 
 @pytest.mark.parametrize(
@@ -162,34 +171,34 @@ def test_the_number_of_all_ranks_may_be_given_elsewhere(begun):
         ("c.toml", "engine_flags = '-dpl 2 --seed=1 --data_parallel_addr=10.0.0.1 -dpp 1'"),
     ],
 )
-def test_flags_for_hosts_count_in_a_file(begun, tmp_path, name, text):
+def test_multinode_flags_in_config_file(serve, tmp_path, name, text):
     (tmp_path / name).write_text(text)
     line = f"--config {name} -dp 4 -dpp 7 --hosts-key k"
-    sources = begun(line)
-    first = sources.load().settings
-    assert (first.hosts_listen, first.local_ranks) == ("10.0.0.1:7", 2)
-    assert first.vllm_flags == ("--model", "org/big", "--seed=1")
-    assert begun(f"{line} --headless -O2") == MultiNodeArgs("10.0.0.1:7", 2, True, ("-O2",))
+    sources = serve(line)
+    settings = sources.load().settings
+    assert (settings.hosts_listen, settings.local_ranks) == ("10.0.0.1:7", 2)
+    assert settings.vllm_flags == ("--model", "org/big", "--seed=1")
+    assert serve(f"{line} --headless -O2") == MultiNodeArgs("10.0.0.1:7", 2, True, ("-O2",))
     (tmp_path / name).write_text(text.replace("10.0.0.1", "10.0.0.2"))
-    assert diff_settings(first, sources.load().settings).needs_restart, "a restart of the service would pass over it"
+    assert diff_settings(settings, sources.load().settings).needs_restart, "a service restart would miss the change"
 
 
-def test_a_bad_flag_for_hosts_is_told_with_its_line(clean_environment, tmp_path, capsys):
+def test_invalid_multinode_flag_reports_file_and_line(clean_environment, tmp_path, capsys):
     (file := tmp_path / "v.yaml").write_text("data-parallel-size-local: two")
     assert run("config", "--config", str(file)) == 2
     assert capsys.readouterr().err.endswith(f"'two' ({file}:1)\n")
 
 
-@pytest.mark.parametrize("more", ["", "-dph", "--headless", "-dph -dpr 2"])
-def test_settings_are_judged_with_what_flags_for_hosts_say(clean_environment, more):
-    assert run("config", *f"-dp 4 -dpl 2 -dpa 10.0.0.1 --hosts-key k --survive-hosts 1 {more}".split()) == 0
+@pytest.mark.parametrize("extra_flags", ["", "-dph", "--headless", "-dph -dpr 2"])
+def test_settings_are_validated_after_applying_multinode_flags(clean_environment, extra_flags):
+    assert run("config", *f"-dp 4 -dpl 2 -dpa 10.0.0.1 --hosts-key k --survive-hosts 1 {extra_flags}".split()) == 0
 
 
 @pytest.mark.parametrize("line", ["-dpl 2", "--port 70000", "--config none.toml"])
 @pytest.mark.parametrize(("command", "times"), [("serve", 1), ("config", 0)])
-def test_a_restart_with_a_bad_setting_lets_the_last_daemon_finish(clean_environment, command, times, line):
-    told = []
+def test_restart_with_invalid_setting_drains_the_previous_daemon(clean_environment, command, times, line):
+    stopped = []
     clean_environment.setattr(systemd_shim, "find_service_context", lambda _: "service")
-    clean_environment.setattr(systemd_shim, "stop_detached_daemon", lambda place, _: told.append(place))
+    clean_environment.setattr(systemd_shim, "stop_detached_daemon", lambda service, _: stopped.append(service))
     assert run(command, *line.split()) == 2
-    assert told == ["service"] * times
+    assert stopped == ["service"] * times

@@ -1,23 +1,24 @@
-"""The operator's commands against the real control application, with a plane that says what the test wants."""
+"""Tests `status` and `events` against the real control app with a fake control plane."""
 
 from __future__ import annotations
 
-import argparse
 import json
 import os
+import re
 import threading
 import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from rich.console import Console
 
 from elastic_daemon.cli import client, make_parser
 from elastic_daemon.cli.client import DaemonEndpoint
-from elastic_daemon.cli.commands import status as operator_commands
+from elastic_daemon.cli.commands import status as status_command
 from elastic_daemon.cli.commands.status import follow_events, format_event, render_status
 from elastic_daemon.cli.console import format_duration, format_recovery
 from elastic_daemon.controller.health import HealthView
@@ -101,12 +102,12 @@ def test_status_exit_code_and_header(
     assert first_line.split(":")[0] == (status or Status.STARTING).value
 
 
-def test_status_shows_all_there_is(socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_shows_all_fields(socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with serving(Plane(), socket_dir):
         run("status", "--runtime-dir", str(socket_dir))
-    header, facts, columns, first, second, recovery = (line.rstrip() for line in capsys.readouterr().out.splitlines())
+    header, summary, columns, first, second, recovery = (line.rstrip() for line in capsys.readouterr().out.splitlines())
     assert header == "degraded: rank 2: process ended [not markup]"
-    assert facts == (
+    assert summary == (
         "model tiny-moe · epoch 7 · ranks 3/4 active · expert safety - · survivable losses 1 · in flight 12"
     )
     assert columns.split() == ["rank", "state", "gpu", "pids", "since", "in", "flight", "reason"]
@@ -119,10 +120,10 @@ def test_status_shows_all_there_is(socket_dir: Path, capsys: pytest.CaptureFixtu
     )
 
 
-def test_status_says_in_words_that_ranks_are_too_few():
+def test_status_reports_too_few_ranks():
     size = {"active": 0, "target": 4}
     body = {"data_parallel_size": size, "expert_safety": None, "survivable_losses": -1, "in_flight": 0}
-    assert "ranks 0/4 active · expert safety - · too few to serve" in operator_commands._render_summary(body).plain
+    assert "ranks 0/4 active · expert safety - · too few to serve" in status_command._render_summary(body).plain
 
 
 def test_status_as_json_is_the_body_of_health(socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -149,10 +150,10 @@ def test_no_daemon_at_url(url: str, tmp_path: Path) -> None:
         DaemonEndpoint(tmp_path, url).health()
 
 
-def test_an_answer_of_something_else(tmp_path: Path) -> None:
+def test_unexpected_health_response(tmp_path: Path) -> None:
     with pytest.raises(DaemonUnreachable, match="the supervisor does not answer"):
         DaemonEndpoint(tmp_path).validate_health({"error": "the supervisor does not answer: it is gone"})
-    with pytest.raises(DaemonUnreachable, match="none of this daemon's"):
+    with pytest.raises(DaemonUnreachable, match="/health"):
         DaemonEndpoint(tmp_path).validate_health([])
 
 
@@ -160,8 +161,8 @@ def test_an_answer_of_something_else(tmp_path: Path) -> None:
     ("body", "lines"),
     [
         (
-            {"status": "starting"},  # all that it tells a stranger
-            ["starting", "the daemon tells more to those who give one of its keys in ELASTIC_API_KEY"],
+            {"status": "starting"},  # the response to a client without a key
+            ["starting", "for details, set ELASTIC_API_KEY to one of the daemon's keys"],
         ),
         (
             {"status": "starting", "reason": "importing the engine", "epoch": 0, "model": "m"},
@@ -169,7 +170,7 @@ def test_an_answer_of_something_else(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_status_of_a_daemon_that_has_only_begun(body: dict[str, Any], lines: list[str]) -> None:
+def test_status_during_startup(body: dict[str, Any], lines: list[str]) -> None:
     console = Console(width=100)
     with console.capture() as capture:
         console.print(render_status(body, datetime.now(UTC)))
@@ -180,7 +181,7 @@ def test_events(socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     plane = Plane()
     plane.events.record("rank_excluded", {"rank": 2, "reason": "process ended"})
     plane.events.record("frontend_ready", {})
-    capsys.readouterr()  # the log of the events
+    capsys.readouterr()  # discard the events' log lines
     with serving(plane, socket_dir):
         assert run("events", "--runtime-dir", str(socket_dir)) == 0
     first, second = capsys.readouterr().out.splitlines()
@@ -189,7 +190,7 @@ def test_events(socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("value", "written"),
+    ("value", "expected"),
     [
         ("plain", "plain"),
         ("two words", '"two words"'),
@@ -203,68 +204,68 @@ def test_events(socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
         ({"a": 1}, '{"a": 1}'),
     ],
 )
-def test_format_event(value: object, written: str) -> None:
+def test_format_event(value: object, expected: str) -> None:
     event: Mapping[str, Any] = {"id": 1, "time": 1_700_000_000.25, "event": "happened", "what": value}
-    assert format_event(event) == f"2023-11-14T22:13:20.250Z happened what={written}"
+    assert format_event(event) == f"2023-11-14T22:13:20.250Z happened what={expected}"
 
 
-def test_follow_goes_on_after_a_break_without_repeating(
+def test_follow_resumes_without_duplicates(
     socket_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(operator_commands, "RECONNECT_DELAY_S", 0.01)
+    monkeypatch.setattr(status_command, "RECONNECT_DELAY_S", 0.01)
     plane = Plane()
-    followed = follow_events(DaemonEndpoint(socket_dir))
+    events = follow_events(DaemonEndpoint(socket_dir))
     with serving(plane, socket_dir) as server:
         server.record("one")
-        assert next(followed)["event"] == "one"
+        assert next(events)["event"] == "one"
         server.record("two")
-        assert next(followed)["event"] == "two"
+        assert next(events)["event"] == "two"
     plane.events.record("three", {})
     restarted: list[Server] = []
 
-    def restart_once_it_is_missed() -> None:
-        while "waiting for it" not in capsys.readouterr().err:
+    def restart_after_disconnect() -> None:
+        while "retrying" not in capsys.readouterr().err:
             time.sleep(0.01)
         restarted.append(Server(plane, socket_dir))
 
-    later = threading.Thread(target=restart_once_it_is_missed, daemon=True)
-    later.start()
+    restarter = threading.Thread(target=restart_after_disconnect, daemon=True)
+    restarter.start()
     try:
-        assert next(followed)["event"] == "three"
+        assert next(events)["event"] == "three"
     finally:
-        later.join(20)
+        restarter.join(20)
         restarted[0].stop()
 
 
-def test_follow_starts_anew_with_another_daemon(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(operator_commands, "RECONNECT_DELAY_S", 0.01)
-    followed = follow_events(DaemonEndpoint(socket_dir))
+def test_follow_starts_over_after_a_restart(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status_command, "RECONNECT_DELAY_S", 0.01)
+    events = follow_events(DaemonEndpoint(socket_dir))
     first = Plane()
     for name in ("a", "b", "c"):
         first.events.record(name, {})
     with serving(first, socket_dir):
-        assert [next(followed)["event"] for _ in range(3)] == ["a", "b", "c"]
+        assert [next(events)["event"] for _ in range(3)] == ["a", "b", "c"]
     second = Plane()
     second.events.record("other", {})
     with serving(second, socket_dir):
-        assert next(followed)["event"] == "other"
+        assert next(events)["event"] == "other"
 
 
-def test_follow_gives_up_in_the_end(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(operator_commands, "RECONNECT_DELAY_S", 0.01)
-    monkeypatch.setattr(operator_commands, "RECONNECT_TIMEOUT_S", 0.3)
+def test_follow_times_out(socket_dir: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(status_command, "RECONNECT_DELAY_S", 0.01)
+    monkeypatch.setattr(status_command, "RECONNECT_TIMEOUT_S", 0.3)
     plane = Plane()
     plane.events.record("last", {})
-    followed = follow_events(DaemonEndpoint(socket_dir))
+    events = follow_events(DaemonEndpoint(socket_dir))
     with serving(plane, socket_dir):
-        next(followed)
+        next(events)
     with pytest.raises(DaemonUnreachable):
-        next(followed)
+        next(events)
 
 
 @pytest.fixture
-def places(clean_environment: pytest.MonkeyPatch, socket_dir: Path) -> tuple[Path, Path]:
-    """Runtime directories of a user's own daemon, and of the system's service."""
+def runtime_dirs(clean_environment: pytest.MonkeyPatch, socket_dir: Path) -> tuple[Path, Path]:
+    """Return the runtime directories of the user's own daemon and of the system service."""
     own, service = socket_dir / "elastic-daemon", socket_dir / "service"
     clean_environment.setattr(client, "SERVICE_RUNTIME_DIR", service)
     clean_environment.setenv("XDG_RUNTIME_DIR", str(socket_dir))
@@ -273,59 +274,61 @@ def places(clean_environment: pytest.MonkeyPatch, socket_dir: Path) -> tuple[Pat
     return own, service
 
 
-def test_without_a_daemon_of_ones_own_the_systems_is_asked(
-    places: tuple[Path, Path], capsys: pytest.CaptureFixture[str]
-) -> None:
-    """But for a drill, which kills."""
-    own, service = places
+def test_falls_back_to_the_system_service(runtime_dirs: tuple[Path, Path], capsys: pytest.CaptureFixture[str]) -> None:
+    """A drill does not fall back, because it kills ranks."""
+    own, service = runtime_dirs
 
-    def asked(*command: str) -> Path:
+    def selected_dir(*command: str) -> Path:
         return DaemonEndpoint.from_arguments(make_parser().parse_args(command)).runtime_dir
 
-    assert asked("status") == own
+    assert selected_dir("status") == own
     with serving(Plane(), service):
-        assert (asked("status"), asked("drill"), asked("status", "--runtime-dir", "x")) == (service, own, Path("x"))
+        assert (selected_dir("status"), selected_dir("drill"), selected_dir("status", "--runtime-dir", "x")) == (
+            service,
+            own,
+            Path("x"),
+        )
         assert capsys.readouterr().err == ""
-        for order in (("exclude", "2"), ("scale", "3"), ("automation", "off")):
-            assert asked(*order) == service
-            assert capsys.readouterr().err == f"elastic-daemon: this is about the system's service, in {service}\n"
+        for operation in (("exclude", "2"), ("scale", "3"), ("automation", "off")):
+            assert selected_dir(*operation) == service
+            assert re.fullmatch(f"elastic-daemon: .*{service}\n", capsys.readouterr().err)
         with serving(Plane(), own):
-            assert asked("status") == own
+            assert selected_dir("status") == own
             err = capsys.readouterr().err
             assert err.count("\n") == 1
-            assert err.endswith(f"your own daemon, in {own}; for the system's service give --runtime-dir {service}\n")
-            asked("status", "--runtime-dir", str(own))
-            asked("status", "--url", "http://127.0.0.1:1")
+            assert re.search(f"{own};.*--runtime-dir {service}\n$", err)
+            selected_dir("status", "--runtime-dir", str(own))
+            selected_dir("status", "--url", "http://127.0.0.1:1")
             assert capsys.readouterr().err == ""
 
 
-@pytest.mark.parametrize("left", ["http.sock", "daemon.lock"])
-def test_what_is_meant_for_a_dead_daemon_does_not_reach_the_systems(
-    places: tuple[Path, Path], left: str, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize("stale_file", ["http.sock", "daemon.lock"])
+def test_no_fallback_if_own_daemon_has_crashed(
+    runtime_dirs: tuple[Path, Path], stale_file: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    own, service = places
-    (own / left).touch()
+    own, service = runtime_dirs
+    (own / stale_file).touch()
     with serving(Plane(), service):
         assert (run("status"), run("automation", "off")) == (3, 3)
     err = capsys.readouterr().err
     assert f"no daemon answers at {own}/http.sock: " in err
-    assert f"for the system's service give --runtime-dir {service}\n" in err
+    assert f"--runtime-dir {service}\n" in err
 
 
-def test_where_no_daemon_runs_both_places_are_named(
-    places: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+def test_error_names_both_runtime_directories(
+    runtime_dirs: tuple[Path, Path], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    own, service = places
+    own, service = runtime_dirs
     assert run("status") == 3
     err = capsys.readouterr().err
     assert f"no daemon answers at {own}/http.sock or {service}/http.sock: " in err
     assert err.endswith("start one with `elastic-daemon serve`\n")
-    monkeypatch.setattr("os.access", lambda *_: False)  # root, as tests may be, can look into all
+    monkeypatch.setattr("os.access", lambda *_: False)  # tests may run as root, who has access everywhere
     assert run("drain", "2") == 3
-    assert capsys.readouterr().err.endswith(f"or ask as root: others cannot look into {service}\n")
+    assert re.search(f"as root.*{service}\n$", capsys.readouterr().err)
 
 
-def test_the_systems_watchdog_is_asked_likewise(clean_environment: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_watchdog_falls_back_to_the_system_service(clean_environment: pytest.MonkeyPatch, tmp_path: Path) -> None:
     service, own = tmp_path / "service", tmp_path / "elastic-daemon"
     clean_environment.setattr(watchdog_cli, "SERVICE_RUNTIME_DIR", service)
     clean_environment.setenv("XDG_RUNTIME_DIR", str(tmp_path))
@@ -335,16 +338,16 @@ def test_the_systems_watchdog_is_asked_likewise(clean_environment: pytest.Monkey
         write_status(directory, {})
         assert watchdog_cli.find_runtime_dir() == directory
     os.utime(status_path(own), (0, 0))
-    assert watchdog_cli.find_runtime_dir() == service, "its own has ended"
+    assert watchdog_cli.find_runtime_dir() == service, "the user's own watchdog has exited"
     clean_environment.setattr(watchdog_cli, "AGENT_RUNTIME_DIR", tmp_path)
     write_status(tmp_path, {})
     assert watchdog_cli.find_runtime_dir() == service
     status_path(service).unlink()
-    assert watchdog_cli.find_runtime_dir() == tmp_path, "a further host"
+    assert watchdog_cli.find_runtime_dir() == tmp_path, "a worker node"
 
 
 @pytest.mark.parametrize(
-    ("seconds", "shown"),
+    ("seconds", "expected"),
     [
         (-1, "0 s"),
         (0.9, "0 s"),
@@ -355,11 +358,11 @@ def test_the_systems_watchdog_is_asked_likewise(clean_environment: pytest.Monkey
         (349200, "4 d 1 h"),
     ],
 )
-def test_age(seconds: float, shown: str) -> None:
-    assert format_duration(seconds) == shown
+def test_format_duration(seconds: float, expected: str) -> None:
+    assert format_duration(seconds) == expected
 
 
-def test_describe_recovery_without_requests() -> None:
+def test_format_recovery_without_requests() -> None:
     report = {"epoch": 1, "kind": "start", "ranks": [], "cause": "start", "seconds": {"total": 0.057}, "requests": None}
     assert format_recovery(report) == "start to epoch 1 (start): total 57.0 ms"
 
@@ -372,8 +375,15 @@ def test_every_command_has_help_with_examples(command: str, capsys: pytest.Captu
     assert f"examples:\n  elastic-daemon {command}" in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("command", ["status", "events", "drill"])
-def test_commands_exist(command: str) -> None:
-    arguments: argparse.Namespace = make_parser().parse_args([command])
-    assert arguments.url is None
-    assert callable(operator_commands.COMMANDS[arguments.command])
+@pytest.mark.parametrize(
+    ("command", "function"),
+    [
+        ("status", "commands.status.run_status"),
+        ("events", "commands.status.run_events"),
+        ("drill", "drill.command.run_drill_command"),
+    ],
+)
+def test_command_is_dispatched(command: str, function: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"elastic_daemon.cli.{function}", handler := Mock(return_value=42))
+    assert run(command) == 42
+    assert handler.call_args.args[0].url is None

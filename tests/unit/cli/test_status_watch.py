@@ -1,4 +1,4 @@
-"""`status --watch`: plain text and JSON lines where nobody looks at a terminal."""
+"""Tests `status --watch` without a terminal, as plain text and as JSON lines."""
 
 from __future__ import annotations
 
@@ -16,66 +16,66 @@ from tests.unit.cli.test_status_commands import Plane
 pytestmark = pytest.mark.long
 
 
-class Naps:
-    """Stands in for `time.sleep`: the watcher's naps are counted, and the last one is broken by Ctrl-C."""
+class FakeSleep:
+    """Replaces `time.sleep`, records the intervals, and raises KeyboardInterrupt in the last one."""
 
-    def __init__(self, most: int) -> None:
-        self.left, self._sleep = most, time.sleep
+    def __init__(self, count: int) -> None:
+        self.remaining, self._sleep = count, time.sleep
         self.seconds: list[float] = []
 
     def __call__(self, seconds: float) -> None:
-        if seconds < 0.05:  # the server's
+        if seconds < 0.05:  # the test server's own polling
             self._sleep(seconds)
             return
         self.seconds.append(seconds)
-        self.left -= 1
-        if not self.left:
+        self.remaining -= 1
+        if not self.remaining:
             raise KeyboardInterrupt
 
 
-def watched(socket_dir: Path, monkeypatch: pytest.MonkeyPatch, naps: Naps, *more: str) -> int:
-    monkeypatch.setattr("elastic_daemon.cli.commands.status.time.sleep", naps)
-    return run("status", "--watch", *more, "--runtime-dir", str(socket_dir))
+def run_watch(socket_dir: Path, monkeypatch: pytest.MonkeyPatch, sleep: FakeSleep, *args: str) -> int:
+    monkeypatch.setattr("elastic_daemon.cli.commands.status.time.sleep", sleep)
+    return run("status", "--watch", *args, "--runtime-dir", str(socket_dir))
 
 
 def test_watch_repeats_until_interrupted(
     socket_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    naps = Naps(3)
+    sleep = FakeSleep(3)
     with serving(Plane(), socket_dir):
-        assert watched(socket_dir, monkeypatch, naps) == 130
+        assert run_watch(socket_dir, monkeypatch, sleep) == 130
     out = capsys.readouterr().out
     assert out.count("degraded: rank 2") == 3
     assert "\x1b" not in out
-    assert naps.seconds == [1.0] * 3
+    assert sleep.seconds == [1.0] * 3
 
 
-def test_watch_as_json_is_one_line_each(
+def test_watch_as_json_prints_one_line_per_update(
     socket_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    naps = Naps(2)
+    sleep = FakeSleep(2)
     with serving(Plane(), socket_dir):
-        watched(socket_dir, monkeypatch, naps, "0.5", "--json")
+        run_watch(socket_dir, monkeypatch, sleep, "0.5", "--json")
     assert [json.loads(line)["status"] for line in capsys.readouterr().out.splitlines()] == ["degraded"] * 2
-    assert naps.seconds == [0.5] * 2
+    assert sleep.seconds == [0.5] * 2
 
 
 def test_watch_outlives_the_daemon(
     socket_dir: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    asked = 0
+    calls = 0
     health = DaemonEndpoint.health
 
-    def once(target: DaemonEndpoint) -> dict[str, Any]:
-        nonlocal asked
-        asked += 1
-        return health(target if asked == 1 else DaemonEndpoint(socket_dir / "gone"))
+    def first_call_succeeds(endpoint: DaemonEndpoint) -> dict[str, Any]:
+        nonlocal calls
+        calls += 1
+        return health(endpoint if calls == 1 else DaemonEndpoint(socket_dir / "gone"))
 
-    monkeypatch.setattr(DaemonEndpoint, "health", once)
+    monkeypatch.setattr(DaemonEndpoint, "health", first_call_succeeds)
     with serving(Plane(), socket_dir):
-        watched(socket_dir, monkeypatch, Naps(2), "--json")
+        run_watch(socket_dir, monkeypatch, FakeSleep(2), "--json")
     assert [json.loads(line)["status"] for line in capsys.readouterr().out.splitlines()] == ["degraded", "unreachable"]
 
 
-def test_watch_of_no_daemon(socket_dir: Path) -> None:
+def test_watch_without_daemon(socket_dir: Path) -> None:
     assert run("status", "--watch", "--runtime-dir", str(socket_dir)) == 3
