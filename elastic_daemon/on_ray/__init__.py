@@ -1,1 +1,1 @@
-"""Agents on the nodes of a Ray cluster. Ray starts them and keeps books; nothing else of the daemon knows of it."""
+"""Starts worker node agents on a Ray cluster. Ray only launches them and reserves their resources."""

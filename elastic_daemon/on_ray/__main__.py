@@ -1,4 +1,4 @@
-"""The process beside a daemon that starts agents on nodes of a Ray cluster. The keeper starts it again if it ends."""
+"""The sidecar process that runs the agent pool. The master process restarts it if it exits."""
 
 from __future__ import annotations
 
@@ -19,19 +19,19 @@ from watchdog.system.linux import die_with_parent
 
 
 def main() -> NoReturn:
-    """`on_ray KEEPER FIRST KEY DEVICE RANKS HOSTS [WATCHDOG_FLAG ...]`."""
-    parent, first, key, device, ranks, hosts, *flags = sys.argv[1:]
-    die_with_parent(int(parent))
-    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # the order to reload may be sent to all processes
+    """Arguments: `MASTER_PID HEAD_ADDRESS KEY DEVICE RANKS_PER_NODE WORKER_NODES [WATCHDOG_FLAG ...]`."""
+    master_pid, head_address, key, device, ranks, nodes, *flags = sys.argv[1:]
+    die_with_parent(int(master_pid))
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a reload may signal all processes
     set_process_title("agents on Ray")
     configure_logging()
-    why = "it has ended on this node"
+    reason = "Ray has stopped on this node"
     try:
-        AgentPool(AgentPoolConfig(first, Path(key), Device(device), int(ranks), int(hosts), tuple(flags))).run()
+        AgentPool(AgentPoolConfig(head_address, Path(key), Device(device), int(ranks), int(nodes), tuple(flags))).run()
     except RayError as error:
-        why = str(error)
-    structlog.get_logger(__name__).warning("ray_lost", reason=why)
-    os._exit(1)  # Ray's library would say goodbye to a cluster that is not there
+        reason = str(error)
+    structlog.get_logger(__name__).warning("ray_lost", reason=reason)
+    os._exit(1)  # Ray's exit handlers would try to contact the dead cluster
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The actor that stands for an agent on a node of Ray: it books what the ranks use, and starts the agent."""
+"""The Ray actor that reserves a node's resources and launches its agent."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from elastic_daemon.settings.schema import Device
 POLL_INTERVAL_S: Final = 0.5
 
 IDLE_TIMEOUT_S: Final = 60.0
-"""An actor that nobody gives an agent gives back what it has booked."""
+"""An actor that gets no agent within this time exits and frees its resources."""
 
 LINGER_AFTER_FAILURE_S: Final = 10.0
-"""How long it stays after an agent that went wrong, to be asked why."""
+"""How long an actor outlives a failed agent, so that the pool can fetch the reason."""
 
 TAIL_BYTES: Final = 4096
 TAIL_LINES: Final = 3
@@ -32,7 +32,7 @@ TAIL_LINES: Final = 3
 
 @dataclass(frozen=True)
 class ActorLocation:
-    """Where the actor is. `request`: for the certificate of a new agent; None: one lives there from before."""
+    """An actor's node. `csr` is the certificate request for a new agent, or None if an agent is already running."""
 
     node: str
     address: str
@@ -41,19 +41,21 @@ class ActorLocation:
 
 @dataclass(frozen=True)
 class AgentExit:
-    """An agent has ended with this `status`. `said`: what was last in its log."""
+    """An agent's exit status and last log lines."""
 
     status: int | None
     log_tail: str
 
 
 class AgentActor:
+    """Detached actors outlive the pool that created them, so the remote method names must stay stable."""
+
     def __init__(self, head_address: str, device: Device, ranks: int, watchdog_flags: tuple[str, ...]) -> None:
-        """`first`: where the first host listens."""
         self._head_address = head_address
         self._device = device
         self._ranks = ranks
         self._watchdog_flags = watchdog_flags
+        self._address = str(ray.util.get_node_ip_address())
         self._agent_dir = AgentDir.for_head(head_address)
         self._process_id = ProcessId.from_pid(os.getpid())
         self._agent_dir.set_actor(self._process_id)
@@ -61,10 +63,12 @@ class AgentActor:
         threading.Thread(target=self._exit_when_idle, daemon=True).start()
 
     def settle(self) -> ActorLocation:
-        request = None if self._started else create_key_and_csr(self._agent_dir.key_path)
-        return ActorLocation(ray.get_runtime_context().get_node_id(), self._address, request)
+        """Report this actor's location, and create a key unless an agent is already running."""
+        csr = None if self._started else create_key_and_csr(self._agent_dir.key_path)
+        return ActorLocation(ray.get_runtime_context().get_node_id(), self._address, csr)
 
     def start(self, certificates: bytes) -> None:
+        """Complete the key file with the signed `certificates`, and launch the agent."""
         with self._agent_dir.key_path.open("ab") as key:
             key.write(certificates)
         agent = (
@@ -73,20 +77,16 @@ class AgentActor:
             *("--name", self._address, "--runtime-dir", str(self._agent_dir.runtime_dir)),
             f"--watchdog-flags={shlex.join(self._watchdog_flags)}",
         )
-        warden = (sys.executable, "-P", "-m", "elastic_daemon.on_ray.agent_monitor", str(self._agent_dir.path))
-        subprocess.run((*warden, *agent), check=True, start_new_session=True)
+        monitor = (sys.executable, "-P", "-m", "elastic_daemon.on_ray.agent_monitor", str(self._agent_dir.path))
+        subprocess.run((*monitor, *agent), check=True, start_new_session=True)
         self._started = True
 
     def look(self) -> AgentExit | None:
-        """None: the agent lives."""
+        """Return how the agent exited, or None while it runs."""
         return None if self._agent_dir.is_locked else AgentExit(self._agent_dir.exit_status, _read_log_tail())
 
-    @property
-    def _address(self) -> str:
-        return str(ray.util.get_node_ip_address())
-
     def _exit_when_idle(self) -> None:
-        """Whatever becomes of those who could tell this actor to."""
+        """Exit once there is no agent. The pool may be gone, so the actor cannot rely on being killed."""
         idle_until = time.monotonic() + IDLE_TIMEOUT_S
         while self._started or time.monotonic() < idle_until:
             if self._started and not self._agent_dir.is_locked:
@@ -100,7 +100,7 @@ class AgentActor:
 
 
 def _read_log_tail() -> str:
-    """The agent writes where Ray has its actor write."""
+    """Return the end of this actor's stderr, which the agent inherits."""
     try:
         with Path("/proc/self/fd/2").open("rb") as log:
             log.seek(max(0, log.seek(0, os.SEEK_END) - TAIL_BYTES))

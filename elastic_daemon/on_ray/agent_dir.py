@@ -1,4 +1,4 @@
-"""What is on a node of Ray for an agent: a private folder, by which actor, warden and agent find each other."""
+"""The private directory on a Ray node through which the actor, the agent monitor and the agent share state."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from watchdog.system.runtime_dir import temp_dir_path
 
 
 class ProcessId(NamedTuple):
-    """A process that is not mistaken for one that gets its pid later."""
+    """A process identity that is safe against pid reuse."""
 
     pid: int
     start_ticks: int
 
     @classmethod
     def from_pid(cls, pid: int) -> ProcessId:
-        """Raises OSError when there is none."""
+        """Identify a running process. Raises OSError if it does not exist."""
         return cls(pid, process_start_time(pid))
 
     @property
@@ -31,38 +31,32 @@ class ProcessId(NamedTuple):
 
 
 class AgentDir:
+    """Holds the agent's key and exit status, and the id of its current actor.
+
+    The agent monitor locks the directory itself for its lifetime, which also keeps systemd-tmpfiles from cleaning it.
+    """
+
     def __init__(self, path: Path) -> None:
-        """Raises FileNotFoundError."""
-        self.path = path
-        self._fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)  # it tells of the lock also when the folder is removed
+        self.path, self.key_path, self.runtime_dir = path, path / "hosts.pem", path / "run"
+        self._fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)  # the lock stays visible if the directory is removed
 
     @classmethod
     def for_head(cls, head_address: str) -> AgentDir:
-        """That of an agent of the daemon at this address. Raises PermissionError when somebody else has it."""
+        """Open or create the directory for a head node. Raises PermissionError if it is not private to this user."""
         path = _agent_dir_path(head_address)
         path.mkdir(mode=0o700, exist_ok=True)
-        found = path.lstat()
-        if found.st_uid != os.getuid() or found.st_mode & 0o077:
-            raise PermissionError(f"{path} is not a folder of this user alone: remove it")
+        stat = path.lstat()
+        if stat.st_uid != os.getuid() or stat.st_mode & 0o077:
+            raise PermissionError(f"{path} is not a private directory of this user: remove it")
         return cls(path)
 
-    @property
-    def key_path(self) -> Path:
-        return self.path / "hosts.pem"
-
-    @property
-    def runtime_dir(self) -> Path:
-        return self.path / "run"
-
-    # The warden has a lock for life: on the folder, since systemd-tmpfiles leaves those alone that have one.
-
     def try_lock(self) -> bool:
-        """False: a warden lives."""
+        """Take the agent monitor's lock. Return False if another monitor holds it."""
         return self._try_flock(fcntl.LOCK_EX)
 
     @property
     def is_locked(self) -> bool:
-        """Not for the warden to ask."""
+        """True while an agent monitor runs. The monitor must not use this, since it would release its own lock."""
         return not (self._try_flock(fcntl.LOCK_SH) and self._try_flock(fcntl.LOCK_UN))
 
     def _try_flock(self, operation: int) -> bool:
@@ -71,8 +65,6 @@ class AgentDir:
         except BlockingIOError:
             return False
         return True
-
-    # Which actor stands for the agent.
 
     def set_actor(self, actor: ProcessId) -> None:
         self._write_atomically("actor", " ".join(map(str, actor)))
@@ -83,13 +75,11 @@ class AgentDir:
             return ProcessId(*map(int, (self.path / "actor").read_text().split()))
         return None
 
-    # How the agent has ended.
-
     def clear_exit_status(self) -> None:
         (self.path / "status").unlink(missing_ok=True)
 
     def set_exit_status(self, status: int) -> None:
-        with contextlib.suppress(OSError):  # the disk is full, or somebody has removed the folder
+        with contextlib.suppress(OSError):  # the disk is full, or the directory was removed
             self._write_atomically("status", str(status))
 
     @property
@@ -102,13 +92,12 @@ class AgentDir:
         shutil.rmtree(self.path, ignore_errors=True)
 
     def _write_atomically(self, name: str, text: str) -> None:
-        """Whole or not at all, for whoever reads it."""
-        (draft := self.path / f".{name}").write_text(text)
-        draft.replace(self.path / name)
+        (temporary := self.path / f".{name}").write_text(text)
+        temporary.replace(self.path / name)
 
 
 def has_agent(head_address: str) -> bool:
-    """Whether one lives on this node, of the daemon at this address."""
+    """Return whether an agent of that head node runs on this node."""
     with contextlib.suppress(FileNotFoundError):
         return AgentDir(_agent_dir_path(head_address)).is_locked
     return False

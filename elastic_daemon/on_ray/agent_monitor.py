@@ -1,9 +1,8 @@
-"""The parent of an agent on a node of Ray. It tells whether the agent lives, and how it has ended.
+"""The parent process of an agent on a Ray node. It publishes the agent's liveness and exit status.
 
-The agent ends with the daemon, not with its actor: Ray ends actors with its head, and whenever a node is short of
-memory, while the ranks are sound. The next actor there takes over.
-
-Ray kills the children of an actor that ends, so this process is none: it leaves its parent at once.
+The agent must outlive its actor, which Ray kills when its head fails or a node runs low on memory, even though the
+ranks are healthy. The node's next actor adopts the agent. Ray also kills an actor's children, so this process forks
+and detaches immediately.
 """
 
 from __future__ import annotations
@@ -21,19 +20,18 @@ from elastic_daemon.on_ray.agent_dir import AgentDir
 from watchdog.system.linux import die_with_parent
 
 RAY_ENV_PREFIXES: Final = ("RAY_", "OMP_NUM_THREADS", "PYTHONBREAKPOINT")
-"""What the variables begin with that Ray sets for actors: some are secret, and one would change how ranks compute."""
+"""Prefixes of the variables that Ray sets for actors. Some are secret, and one would change how ranks compute."""
 
 
 def run_agent(command: Sequence[str]) -> int:
-    """Until the agent has ended. Returns its status."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(RAY_ENV_PREFIXES)}
-    environment["PYTHONSAFEPATH"] = "1"  # Ray's working directory may be anything, with modules of our names too
-    last_will = partial(die_with_parent, os.getpid())
-    return subprocess.call(command, env=environment, preexec_fn=last_will)  # there is one thread
+    """Run the agent and return its exit status."""
+    env = {name: value for name, value in os.environ.items() if not name.startswith(RAY_ENV_PREFIXES)}
+    env["PYTHONSAFEPATH"] = "1"  # modules in Ray's working directory could shadow ours
+    return subprocess.call(command, env=env, preexec_fn=partial(die_with_parent, os.getpid()))  # single-threaded
 
 
 def reset_priorities() -> None:
-    """Ray has actors run after all others, and the kernel kill them first: ranks would inherit that."""
+    """Undo the niceness and OOM score that Ray gives actors, which ranks would inherit."""
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("0")
     try:
@@ -46,19 +44,19 @@ def reset_priorities() -> None:
 
 
 def main() -> int:
-    """`warden FOLDER COMMAND...`. Status 1: there is a warden."""
-    lodging, command = AgentDir(Path(sys.argv[1])), sys.argv[2:]
-    if not lodging.try_lock():
+    """Arguments: `DIRECTORY COMMAND...`. Return 1 if another monitor is running."""
+    agent_dir, command = AgentDir(Path(sys.argv[1])), sys.argv[2:]
+    if not agent_dir.try_lock():
         return 1
     if os.fork():
-        os._exit(0)  # the lock stays with the other one
-    lodging.clear_exit_status()
+        os._exit(0)  # the child keeps the lock
+    agent_dir.clear_exit_status()
     reset_priorities()
     status = run_agent(command)
-    lodging.key_path.unlink(missing_ok=True)
-    lodging.set_exit_status(status)
-    if (actor := lodging.actor) is None or not actor.is_alive:
-        lodging.remove()
+    agent_dir.key_path.unlink(missing_ok=True)
+    agent_dir.set_exit_status(status)
+    if (actor := agent_dir.actor) is None or not actor.is_alive:
+        agent_dir.remove()
     return 0
 
 

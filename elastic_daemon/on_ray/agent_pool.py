@@ -1,7 +1,7 @@
-"""Keeps as many agents on nodes of a Ray cluster as the daemon has use for.
+"""Keeps the required number of agents running on a Ray cluster.
 
-It only starts them: agents belong to the daemon, and end with it. So nothing happens to them when this process ends;
-the next one finds their actors by name. An agent that has lost its actor gets another one.
+The pool only starts agents; they exit with the daemon. If this process exits they keep running, and the next pool
+finds their actors by name. An agent that has lost its actor gets a new one.
 """
 
 from __future__ import annotations
@@ -33,28 +33,23 @@ log = structlog.get_logger(__name__)
 NODE_ID_LABEL: Final = "ray.io/node-id"
 
 POLL_INTERVAL_S: Final = 0.5
-
 CONNECT_RETRY_INTERVAL_S: Final = 5.0
-"""Between two attempts to find a cluster."""
-
 CONNECT_TIMEOUT_S: Final = 3.0
 
 SCAN_INTERVAL_S: Final = 5.0
-"""Between two looks for nodes that may have an agent without an actor."""
+"""Interval between scans for nodes that have an agent but no actor."""
 
 NODE_BACKOFF_S: Final = 15.0
-"""A node on which an agent has ended gets the next one after this time, which doubles with each that goes wrong."""
+"""Delay before a node whose agent exited gets another one. It doubles with each failure."""
 
 MAX_NODE_BACKOFF_S: Final = 600.0
 
 SCHEDULING_TIMEOUT_S: Final = 20.0
-"""So long what is asked of Ray may take before it is told that it is missing."""
+"""How long Ray may take to schedule something before its resources are reported as unavailable."""
 
 
 @dataclass(frozen=True)
 class AgentPoolConfig:
-    """`first`: where the first host listens. `ranks`: that each host has. `hosts`: how many further ones are wanted."""
-
     head_address: str
     key_path: Path
     device: Device
@@ -64,7 +59,7 @@ class AgentPoolConfig:
 
     @property
     def resource(self) -> str:
-        """What a rank takes one of, as Ray calls it."""
+        """The Ray resource of which each rank reserves one unit."""
         return "GPU" if self.device is Device.CUDA else "CPU"
 
     @property
@@ -74,8 +69,11 @@ class AgentPoolConfig:
 
 @dataclass
 class _ActorState:
-    """`answer`: to the last question. `elsewhere`: the nodes that it may not come to, as far as that is known.
-    `node`: where it is, once it has said so. `pinned_node`: the node of an agent that it is to take over."""
+    """An actor and its outstanding call.
+
+    `excluded_nodes` are those that it was told to avoid. `node` is set once it has reported its location, and
+    `pinned_node` if it is meant to adopt the agent on that node.
+    """
 
     actor: Any
     pending_call: Any
@@ -94,7 +92,7 @@ class _ActorState:
 
 class AgentPool:
     def __init__(self, config: AgentPoolConfig) -> None:
-        """Raises ConfigError when the key of the hosts cannot sign others."""
+        """Raise ConfigError if the hosts key cannot sign certificates."""
         self._config = config
         self._authority = CertificateAuthority(config.key_path)
         self._actors: list[_ActorState] = []
@@ -107,27 +105,29 @@ class AgentPool:
         self._scan_due = True
 
     def run(self) -> None:
-        """As long as Ray lives on this node. Raises RayError."""
+        """Run until Ray stops on this node. Raises RayError."""
         self._connect()
         raylet = _connect_raylet()
         self._head_node_id = ray.get_runtime_context().get_node_id()
-        booked, asked_at = self._reserve_head_resources(), time.monotonic()
-        self._actors = [self._adopt_actor(name) for name in ray.util.list_named_actors()]
+        reservation, requested_at = self._reserve_head_resources(), time.monotonic()
+        for name in ray.util.list_named_actors():  # left by the previous pool
+            actor = ray.get_actor(name)
+            self._actors.append(_ActorState(actor, actor.settle.remote(), time.monotonic()))
         while not wait_readable(raylet, POLL_INTERVAL_S):
-            for member in tuple(self._actors):
-                if ray.wait([member.pending_call], timeout=0)[0]:
-                    self._on_actor_reply(member)
+            for state in tuple(self._actors):
+                if _is_ready(state.pending_call):
+                    self._on_actor_reply(state)
             self._scan_nodes()
             self._collect_scans()
             self._drop_unschedulable()
             self._scale_up()
-            if booked is not None and time.monotonic() - asked_at > SCHEDULING_TIMEOUT_S:
-                if not ray.wait([booked], timeout=0)[0]:
-                    log.warning("ray_books_nothing_here", reason=f"this node has not {self._config.requirement}")
-                booked = None
+            if reservation is not None and time.monotonic() - requested_at > SCHEDULING_TIMEOUT_S:
+                if not _is_ready(reservation):
+                    log.warning("ray_books_nothing_here", reason=f"this node does not have {self._config.requirement}")
+                reservation = None
 
     def _connect(self) -> None:
-        said = None
+        logged = None
         while True:
             try:
                 ray.init(
@@ -138,104 +138,83 @@ class AgentPool:
                 )
                 return log.info("ray_joined", address=ray.get_runtime_context().gcs_address)
             except (ConnectionError, RuntimeError, RayError) as error:
-                if str(error) != said:
-                    said = str(error)
-                    log.warning("ray_out_of_reach", reason=said)
+                if str(error) != logged:
+                    logged = str(error)
+                    log.warning("ray_out_of_reach", reason=logged)
             time.sleep(CONNECT_RETRY_INTERVAL_S)
 
     def _reserve_head_resources(self) -> Any:
-        """What the first host's own ranks use, for as long as this process lives. Returns what is there once it is."""
-        bundle, here = {self._config.resource: self._config.ranks_per_node}, {NODE_ID_LABEL: self._head_node_id}
-        return placement_group([bundle], bundle_label_selector=[here]).ready()
-
-    # Members.
-
-    def _adopt_actor(self, name: str) -> _ActorState:
-        """Of the process before this one."""
-        actor = ray.get_actor(name)
-        return _ActorState(actor, actor.settle.remote(), time.monotonic())
+        """Reserve the head node's own ranks for this process's lifetime. Return a ref to wait on."""
+        bundle, selector = {self._config.resource: self._config.ranks_per_node}, {NODE_ID_LABEL: self._head_node_id}
+        return placement_group([bundle], bundle_label_selector=[selector]).ready()
 
     def _scan_nodes(self) -> None:
-        """Book agents where they are: else Ray gives their GPUs to others, or gives up their nodes as idle."""
-        order, now = self._config, time.monotonic()
+        """Look for agents without an actor. Ray would give their GPUs to other jobs, or scale their nodes down."""
+        config, now = self._config, time.monotonic()
         if now < self._next_scan_at:
             return
         self._next_scan_at, self._scan_due = now + SCAN_INTERVAL_S, False
         self._scanned_nodes |= self._occupied_nodes
-        for row in ray.nodes():
-            node = row["NodeID"]
-            if (
-                row["Alive"]
-                and node not in self._scanned_nodes
-                and row["Resources"].get(order.resource, 0) >= order.ranks_per_node
-            ):
+        for info in ray.nodes():
+            node, has_capacity = info["NodeID"], info["Resources"].get(config.resource, 0) >= config.ranks_per_node
+            if info["Alive"] and has_capacity and node not in self._scanned_nodes:
                 self._scanned_nodes.add(node)
-                ask = ray.remote(num_cpus=0, max_calls=1, max_retries=0, scheduling_strategy=_pin_to_node(node))(
-                    has_agent
-                )
-                self._pending_scans[node] = ask.remote(order.head_address), now
+                remote = ray.remote(num_cpus=0, max_calls=1, max_retries=0, scheduling_strategy=_pin_to_node(node))
+                self._pending_scans[node] = remote(has_agent).remote(config.head_address), now
 
     def _collect_scans(self) -> None:
-        for node, (answer, _) in tuple(self._pending_scans.items()):
-            if ray.wait([answer], timeout=0)[0]:
-                del self._pending_scans[node]
-                self._on_scan_result(node, answer)
+        for node, (result_ref, _) in tuple(self._pending_scans.items()):
+            if not _is_ready(result_ref):
+                continue
+            del self._pending_scans[node]
+            try:
+                if ray.get(result_ref) and node not in self._occupied_nodes:
+                    self._actors.append(self._create_actor(pinned_node=node))
+            except (OutOfMemoryError, WorkerCrashedError):
+                self._scanned_nodes.discard(node)  # retry in the next scan; Ray's own retries would flood the log
+            except RayError:
+                pass  # the node is gone, or lacks this package
 
     def _drop_unschedulable(self) -> None:
-        now = time.monotonic()
-        for member in tuple(self._actors):
-            if (
-                member.pinned_node
-                and not member.node
-                and now - member.created_at > SCHEDULING_TIMEOUT_S
-                and not member.is_scheduled
-            ):
-                self._on_actor_lost(
-                    member, "ray_books_nothing_there", f"the node of an agent has not {self._config.requirement}"
-                )
-
-    def _on_scan_result(self, node: str, result_ref: Any) -> None:
-        try:
-            if ray.get(result_ref) and node not in self._occupied_nodes:
-                self._actors.append(self._create_actor(pinned_node=node))
-        except (OutOfMemoryError, WorkerCrashedError):
-            self._scanned_nodes.discard(node)  # Ray's own retries would fill the log with its reports
-        except RayError:
-            pass  # the node is gone, or has not this package
+        for state in tuple(self._actors):
+            overdue = time.monotonic() - state.created_at > SCHEDULING_TIMEOUT_S
+            if state.pinned_node and not state.node and overdue and not state.is_scheduled:
+                reason = f"an agent's node does not have {self._config.requirement}"
+                self._on_actor_lost(state, "ray_books_nothing_there", reason)
 
     @property
     def _occupied_nodes(self) -> set[str]:
-        return {self._head_node_id, *(node for member in self._actors if (node := member.node or member.pinned_node))}
+        return {self._head_node_id, *(node for state in self._actors if (node := state.node or state.pinned_node))}
 
     def _scale_up(self) -> None:
-        """Have Ray find a place for one more: for one at a time, since no two may come to the same node."""
+        """Request one more actor if needed. Only one is pending at a time, so that no two land on the same node."""
         now = time.monotonic()
-        if self._scan_due or any(now - asked_at < SCHEDULING_TIMEOUT_S for _, asked_at in self._pending_scans.values()):
-            return  # the one that is missing may be there
+        if self._scan_due or any(now - sent_at < SCHEDULING_TIMEOUT_S for _, sent_at in self._pending_scans.values()):
+            return  # a scan may still find the missing agent
         self._backoff_until = {node: until for node, until in self._backoff_until.items() if until > now}
-        taken = frozenset({*self._occupied_nodes, *self._backoff_until})
-        waiting = next((member for member in self._actors if not (member.node or member.pinned_node)), None)
-        if waiting is not None and waiting.excluded_nodes != taken and not waiting.is_scheduled:
-            self._kill_actor(waiting)  # it may come to a node by now that it was to avoid
+        excluded = frozenset({*self._occupied_nodes, *self._backoff_until})
+        waiting = next((state for state in self._actors if not (state.node or state.pinned_node)), None)
+        if waiting is not None and waiting.excluded_nodes != excluded and not waiting.is_scheduled:
+            self._kill_actor(waiting)  # its placement constraint is out of date
             waiting = None
         if waiting is None and len(self._actors) < self._config.worker_nodes:
-            self._actors.append(self._create_actor(taken))
+            self._actors.append(self._create_actor(excluded))
         elif waiting is not None and not waiting.wait_logged and now - waiting.created_at > SCHEDULING_TIMEOUT_S:
             waiting.wait_logged = True
-            log.info("ray_has_no_node", reason=f"no further node has {self._config.requirement}: waiting for one")
+            log.info("ray_has_no_node", reason=f"waiting for another node with {self._config.requirement}")
 
     def _create_actor(
         self, excluded_nodes: frozenset[str] = frozenset(), pinned_node: str | None = None
     ) -> _ActorState:
-        order = self._config
-        booked = {"num_cpus": 0, "num_gpus": 0, f"num_{order.resource.lower()}s": order.ranks_per_node}
-        holder = ray.remote(**booked)(AgentActor)
-        elsewhere = {NODE_ID_LABEL: f"!in({','.join(sorted(excluded_nodes))})"}
-        actor = holder.options(
+        config = self._config
+        resources = {"num_cpus": 0, "num_gpus": 0, f"num_{config.resource.lower()}s": config.ranks_per_node}
+        actor_class = ray.remote(**resources)(AgentActor)
+        selector = {NODE_ID_LABEL: f"!in({','.join(sorted(excluded_nodes))})"}
+        actor = actor_class.options(
             name=uuid.uuid4().hex,
-            lifetime="detached",  # or all agents would end with this process
-            **({"scheduling_strategy": _pin_to_node(pinned_node)} if pinned_node else {"label_selector": elsewhere}),
-        ).remote(order.head_address, order.device, order.ranks_per_node, order.watchdog_flags)
+            lifetime="detached",  # the actors must outlive this process
+            **({"scheduling_strategy": _pin_to_node(pinned_node)} if pinned_node else {"label_selector": selector}),
+        ).remote(config.head_address, config.device, config.ranks_per_node, config.watchdog_flags)
         return _ActorState(actor, actor.settle.remote(), time.monotonic(), excluded_nodes, pinned_node=pinned_node)
 
     def _kill_actor(self, state: _ActorState) -> None:
@@ -243,28 +222,28 @@ class AgentPool:
         ray.kill(state.actor)
 
     def _on_actor_reply(self, state: _ActorState) -> None:
-        """Its answer, with the next question."""
+        """Handle the result of an actor's pending call, and issue the next call."""
         try:
             match ray.get(state.pending_call):
                 case ActorLocation(node) if any(other.node == node for other in self._actors):
-                    return self._kill_actor(state)  # one was sent there while Ray chose that node for another
-                case ActorLocation(node, address, request):
+                    return self._kill_actor(state)  # a pinned and an unpinned actor raced for this node
+                case ActorLocation(node, address, csr):
                     state.node, state.address = node, address
-                    log.info("ray_agent", node=address, found=request is None)
-                    if request is not None:
-                        state.pending_call = state.actor.start.remote(self._authority.sign(request))
+                    log.info("ray_agent", node=address, found=csr is None)
+                    if csr is not None:
+                        state.pending_call = state.actor.start.remote(self._authority.sign(csr))
                         return
                 case AgentExit(0):
                     self._next_backoff_s.pop(state.node or "", None)
-                    return self._on_actor_lost(state, "ray_agent_ended", "it was asked to")
-                case AgentExit(status, said):
-                    return self._on_actor_lost(state, "ray_agent_ended", f"status {status}: {said}")
+                    return self._on_actor_lost(state, "ray_agent_ended", "stopped on request")
+                case AgentExit(status, log_tail):
+                    return self._on_actor_lost(state, "ray_agent_ended", f"status {status}: {log_tail}")
         except ActorUnavailableError:
-            pass  # for the moment
+            pass  # temporary
         except RayTaskError as error:
             return self._on_actor_lost(state, "ray_agent_not_started", f"{type(error.cause).__name__}: {error.cause}")
         except RayError as error:
-            return self._on_actor_lost(state, "ray_actor_gone", _summarize_error(error))  # the agent goes on
+            return self._on_actor_lost(state, "ray_actor_gone", _summarize_error(error))  # the agent keeps running
         state.pending_call = state.actor.look.remote()
 
     def _on_actor_lost(self, state: _ActorState, event: str, reason: str) -> None:
@@ -272,36 +251,40 @@ class AgentPool:
         if node := state.node or state.pinned_node:
             self._scanned_nodes.discard(node)
             self._scan_due = True
-            pause_s = self._next_backoff_s.get(node, NODE_BACKOFF_S)
-            self._backoff_until[node] = time.monotonic() + pause_s
-            self._next_backoff_s[node] = min(2 * pause_s, MAX_NODE_BACKOFF_S)
+            backoff_s = self._next_backoff_s.get(node, NODE_BACKOFF_S)
+            self._backoff_until[node] = time.monotonic() + backoff_s
+            self._next_backoff_s[node] = min(2 * backoff_s, MAX_NODE_BACKOFF_S)
         self._kill_actor(state)
 
 
+def _is_ready(ref: Any) -> bool:
+    return bool(ray.wait([ref], timeout=0)[0])
+
+
 def _pin_to_node(node: str) -> NodeAffinitySchedulingStrategy:
-    """What asks for a label would wait for ever if that node is gone."""
+    """Use node affinity, which fails if the node is gone. A label selector would wait forever."""
     return NodeAffinitySchedulingStrategy(node, soft=False)
 
 
 def _find_cluster() -> str:
-    """Its address, as `ray.init` finds it, which would try for minutes. Raises ConnectionError."""
+    """Return the cluster's address, or raise ConnectionError. `ray.init` would retry a dead address for minutes."""
     address: str = canonicalize_bootstrap_address_or_die("auto")
     host, _, port = address.rpartition(":")
     try:
         socket.create_connection((host.strip("[]"), int(port)), CONNECT_TIMEOUT_S).close()
     except OSError as error:
-        raise ConnectionError(f"the head of the Ray cluster does not answer at {address}: {error}") from error
+        raise ConnectionError(f"the Ray head at {address} is unreachable: {error}") from error
     return address
 
 
 def _connect_raylet() -> socket.socket:
-    """A connection that ends with Ray's process on this node. Ray's library would wait for another one to answer."""
+    """Return a connection that closes when the local raylet exits. Ray's client would just wait for a new raylet."""
     connection = socket.socket(socket.AF_UNIX)
     connection.connect(ray._private.worker.global_worker.node.raylet_socket_name)
     return connection
 
 
 def _summarize_error(error: RayError) -> str:
-    """Without the stacks: what has happened comes first, and the last cause last."""
+    """Return the first and last line of a Ray error: the failure and its root cause, without the stack traces."""
     lines = [line.strip() for line in re.sub(r"\x1b\[\d*m", "", str(error)).splitlines() if line.strip()]
     return lines[0] if len(lines) < 2 else f"{lines[0]} ({lines[-1]})"

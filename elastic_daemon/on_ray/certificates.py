@@ -1,7 +1,6 @@
-"""How an agent on a node of Ray gets a key that counts at the first host, while no secret goes through Ray.
+"""Issues certificates to agents on Ray nodes without sending a secret through Ray, which may store or log it.
 
-The node makes a key and asks for its certificate. The first host signs that with the key of the hosts. What both tell
-each other is no secret, and Ray may store or log it.
+The node generates its own key and a certificate request, and the head node signs the request with the hosts key.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ PEM = serialization.Encoding.PEM
 
 
 def create_key_and_csr(path: Path) -> bytes:
-    """A new key, for its owner only. Returns the request for a certificate."""
+    """Write a new private key to `path`, readable only by its owner, and return its certificate request."""
     key = ec.generate_private_key(ec.SECP256R1())
     secret = key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     path.unlink(missing_ok=True)
@@ -31,36 +30,36 @@ def create_key_and_csr(path: Path) -> bytes:
 
 
 class CertificateAuthority:
-    """The first host's key, as far as it signs those of others."""
+    """Signs agents' certificates with the head node's `--hosts-key`."""
 
     def __init__(self, path: Path) -> None:
-        """`path`: of --hosts-key. Raises ConfigError when it cannot sign."""
-        load_server_context(path)  # says what is wrong with the file itself
+        """Raise ConfigError if the key at `path` cannot sign certificates."""
+        load_server_context(path)  # reports an unreadable or malformed file
         content = path.read_bytes()
         try:
             self._key = serialization.load_pem_private_key(content, None)
             self._certificates = x509.load_pem_x509_certificates(content)
-            signs = self._certificates[0].extensions.get_extension_for_class(x509.BasicConstraints).value.ca
+            is_ca = self._certificates[0].extensions.get_extension_for_class(x509.BasicConstraints).value.ca
         except (ValueError, TypeError, x509.ExtensionNotFound):
-            signs = False
-        if not signs:
+            is_ca = False
+        if not is_ca:
             raise ConfigError(
-                f"--hosts-key {path}: with --agents ray its first certificate has to be one that may sign others, as "
-                f"this makes it: {KEYGEN_COMMAND}"
+                f"--hosts-key {path}: --agents ray requires its first certificate to be a CA. Create one with: "
+                f"{KEYGEN_COMMAND}"
             )
 
     def sign(self, csr: bytes) -> bytes:
-        """Its certificate, and those of the first host, by which the agent knows it."""
-        wanted, own = x509.load_pem_x509_csr(csr), self._certificates[0]
+        """Return the agent's certificate, followed by the head node's, with which the agent verifies the head node."""
+        request, issuer = x509.load_pem_x509_csr(csr), self._certificates[0]
         certificate = (
             x509.CertificateBuilder()
-            .subject_name(wanted.subject)
-            .issuer_name(own.subject)
-            .public_key(wanted.public_key())
+            .subject_name(request.subject)
+            .issuer_name(issuer.subject)
+            .public_key(request.public_key())
             .serial_number(x509.random_serial_number())
-            .not_valid_before(datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=1))  # clocks differ
-            .not_valid_after(own.not_valid_after_utc)
+            .not_valid_before(datetime.datetime.now(datetime.UTC) - datetime.timedelta(days=1))  # clock skew
+            .not_valid_after(issuer.not_valid_after_utc)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-            .sign(self._key, hashes.SHA256())  # type: ignore[arg-type]  # of whatever kind the operator has made
+            .sign(self._key, hashes.SHA256())  # type: ignore[arg-type]  # the operator chooses the key type
         )
-        return b"".join(each.public_bytes(PEM) for each in (certificate, *self._certificates))
+        return b"".join(cert.public_bytes(PEM) for cert in (certificate, *self._certificates))

@@ -1,4 +1,4 @@
-"""The name under which a version 0.1.0 Ray actor starts the agent monitor."""
+"""The module name under which a version 0.1.0 Ray actor starts the agent monitor."""
 
 import sys
 
