@@ -5,59 +5,37 @@ from __future__ import annotations
 import argparse
 import json
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 from watchdog.simulator import UNKNOWN_ERROR, GpuState, Simulator, SimulatorError, Throttle
 from watchdog.system.runtime_dir import default_runtime_dir
 
-Action = Callable[[Simulator, argparse.Namespace], object]
+Inject = Callable[[Simulator, str, argparse.Namespace], str | None]
+"""Applies a fault to one GPU. Returns the GPU's new UUID if it has one."""
 
 DESCRIPTION = """\
-Show or break the simulated GPUs of a daemon that runs with --device cpu. They are seen by the watchdog only, through
-a real libnvidia-ml.so.1. Faults last until the GPU is healed or replaced.
+List or break the simulated GPUs of a daemon that runs with --device cpu. Only the watchdog sees them, through a real
+libnvidia-ml.so.1. A fault lasts until the GPU is healed or replaced.
 """
 
 EPILOG = """\
 examples:
   elastic-watchdog simulate list
-  elastic-watchdog simulate xid --gpu 2 --code 79         the Xid event alone
-  elastic-watchdog simulate lose --gpu 2                  it falls off the bus
-  elastic-watchdog simulate hang --gpu GPU-1c5bf4a2-...   driver calls for it never return
+  elastic-watchdog simulate xid --gpu 2 --code 79         only the Xid event
+  elastic-watchdog simulate lose --gpu 2                  the GPU falls off the bus
+  elastic-watchdog simulate hang --gpu GPU-1c5bf4a2-...   its driver calls never return
   elastic-watchdog simulate flap --gpu 1 --period 4       lost for 2 s, back for 2 s, ...
-  elastic-watchdog simulate replace --gpu 2               another GPU, with a new UUID, in its place
+  elastic-watchdog simulate replace --gpu 2               swap in a GPU with a new UUID
   elastic-watchdog simulate heal --gpu all
-exit status: 0 done, 2 for bad arguments, a GPU that is not there or a daemon without simulated ones
+exit status: 0 done; 2 invalid arguments, unknown GPU, or no simulated GPUs
 """
-
-EXAMPLES = {
-    "list": "--json",
-    "lose": "--gpu 2 --event",
-    "reset-required": "--gpu 2",
-    "driver-error": "--gpu 2",
-    "xid": "--gpu 2 --code 79",
-    "ecc": "--gpu 2 --count 3 --corrected",
-    "remap-failure": "--gpu 2 --pending",
-    "recovery-action": "--gpu 2 --code 1",
-    "throttle": "--gpu 2 --reason thermal",
-    "temperature": "--gpu 2 --celsius 91",
-    "hang": "--gpu 1",
-    "latency": "--gpu 1 --ms 500",
-    "flap": "--gpu 1 --period 4",
-    "nvlink-down": "--gpu 2 --link 3",
-    "nvlink-errors": "--gpu 2 --link 3 --count 100",
-    "fabric": "--gpu 2",
-    "pcie-replays": "--gpu 2 --count 50",
-    "replace": "--gpu 2",
-    "heal": "--gpu all",
-}
 
 
 def add_simulate_parser(subparsers: argparse._SubParsersAction[argparse.ArgumentParser]) -> argparse.ArgumentParser:
-    """Add the command `simulate`; `run_simulate` takes what it parses."""
+    """Add the `simulate` command, whose arguments `run_simulate` takes."""
     parser = subparsers.add_parser(
         "simulate",
         help="inject faults into simulated GPUs",
@@ -67,157 +45,156 @@ def add_simulate_parser(subparsers: argparse._SubParsersAction[argparse.Argument
     )
     default = default_runtime_dir()
     parser.add_argument(
-        "--runtime-dir", type=Path, default=default, metavar="DIR", help=f"of the daemon (default: {default})"
+        "--runtime-dir", type=Path, default=default, metavar="DIR", help=f"runtime directory (default: {default})"
     )
     actions = parser.add_subparsers(metavar="ACTION", required=True)
-    listing = actions.add_parser("list", help="show the simulated GPUs and their faults")
-    listing.add_argument("--json", action="store_true", help="as JSON")
-    listing.set_defaults(act=list_gpus)
+    listing = actions.add_parser(
+        "list", help="show the simulated GPUs and their faults", epilog="example: elastic-watchdog simulate list --json"
+    )
+    listing.add_argument("--json", action="store_true", help="print JSON")
+    listing.set_defaults(inject=None)
     _add_fault_parsers(actions)
-    for name, action in actions.choices.items():
-        action.epilog = f"example: elastic-watchdog simulate {name} {EXAMPLES[name]}"
     return parser
 
 
 def _add_fault_parsers(actions: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    def fault(
-        name: str, text: str, act: Callable[[Simulator, str, argparse.Namespace], Any]
-    ) -> argparse.ArgumentParser:
-        parser = actions.add_parser(name, help=text, description=text[0].upper() + text[1:] + ".")
-        parser.add_argument("--gpu", required=True, metavar="INDEX_OR_UUID", help="as `list` shows it, or: all")
-        parser.set_defaults(act=for_each_gpu(act))
-        return parser
+    def fault(example: str, summary: str, inject: Inject) -> Callable[..., object]:
+        """Add the action that `example` starts with, and return its `add_argument`."""
+        parser = actions.add_parser(
+            example.partition(" ")[0],
+            help=summary,
+            description=f"{summary[0].upper()}{summary[1:]}.",
+            epilog=f"example: elastic-watchdog simulate {example}",
+        )
+        parser.add_argument("--gpu", required=True, metavar="INDEX_OR_UUID", help="as shown by `list`, or `all`")
+        parser.set_defaults(inject=inject)
+        return parser.add_argument
 
-    lose = fault(
-        "lose", "off the bus: every call answers GPU_IS_LOST", lambda s, g, a: s.lose(g, event=a.event, listed=a.listed)
+    add = fault(
+        "lose --gpu 2 --event",
+        "drop off the bus: calls return GPU_IS_LOST",
+        lambda sim, gpu, args: sim.lose(gpu, event=args.event, listed=args.listed),
     )
-    lose.add_argument("--event", action="store_true", help="the driver sends a GPU-unavailable event too")
-    lose.add_argument("--listed", action="store_true", help="the driver still counts it, and cannot open it")
+    add("--event", action="store_true", help="also send a GPU-unavailable event")
+    add("--listed", action="store_true", help="the driver still counts the GPU but cannot open it")
 
-    fault("reset-required", "calls answer RESET_REQUIRED until the GPU is healed", lambda s, g, a: s.reset_required(g))
+    fault("reset-required --gpu 2", "calls return RESET_REQUIRED", lambda sim, gpu, _: sim.reset_required(gpu))
 
-    error = fault("driver-error", "calls answer an unexpected error", lambda s, g, a: s.driver_error(g, a.code))
-    error.add_argument(
-        "--code", type=int, default=UNKNOWN_ERROR, metavar="N", help="of NVML (default: %(default)s, unknown error)"
+    add = fault(
+        "driver-error --gpu 2", "calls return an error", lambda sim, gpu, args: sim.driver_error(gpu, args.code)
     )
+    add("--code", type=int, default=UNKNOWN_ERROR, metavar="N", help="NVML error code (default: %(default)s, unknown)")
 
-    xid = fault("xid", "an Xid error, as an event", lambda s, g, a: s.xid(g, a.code))
-    xid.add_argument("--code", type=int, required=True, metavar="N", help="the Xid, for example 79")
+    add = fault("xid --gpu 2 --code 79", "send an Xid event", lambda sim, gpu, args: sim.xid(gpu, args.code))
+    add("--code", type=int, required=True, metavar="N", help="the Xid, for example 79")
 
-    ecc = fault("ecc", "memory errors, uncorrectable ones by default, and an event", inject_ecc_errors)
-    ecc.add_argument("--count", type=int, default=1, metavar="N", help="how many (default: 1)")
-    ecc.add_argument("--corrected", action="store_true", help="errors that ECC has corrected")
-
-    remap = fault("remap-failure", "a bad row of memory that cannot be remapped", inject_row_remap)
-    remap.add_argument("--pending", action="store_true", help="it will be remapped at the next reset")
-
-    action = fault(
-        "recovery-action",
-        "what the driver wants done (field 230), and an event",
-        lambda s, g, a: s.recovery_action(g, a.code),
+    add = fault(
+        "ecc --gpu 2 --count 3 --corrected",
+        "add ECC errors (uncorrectable by default) and send an event",
+        lambda sim, gpu, args: sim.ecc(gpu, args.count, corrected=args.corrected),
     )
-    action.add_argument(
-        "--code",
-        type=int,
-        required=True,
-        metavar="N",
-        help="0 none, 1 reset, 2 reboot, 3 drain P2P, 4 drain and reset, ...",
+    add("--count", type=int, default=1, metavar="N", help="number of errors (default: 1)")
+    add("--corrected", action="store_true", help="add corrected errors instead")
+
+    add = fault(
+        "remap-failure --gpu 2 --pending",
+        "fail to remap a bad memory row",
+        lambda sim, gpu, args: sim.remap_pending(gpu) if args.pending else sim.remap_failure(gpu),
     )
+    add("--pending", action="store_true", help="the row will be remapped at the next reset")
 
-    throttle = fault("throttle", "lowered clocks", lambda s, g, a: s.throttle(g, Throttle(a.reason)))
-    throttle.add_argument(
-        "--reason",
-        choices=[reason.value for reason in Throttle],
-        default=Throttle.THERMAL.value,
-        help="default: %(default)s",
+    add = fault(
+        "recovery-action --gpu 2 --code 1",
+        "set the driver's recovery action (field 230) and send an event",
+        lambda sim, gpu, args: sim.recovery_action(gpu, args.code),
     )
+    codes = "0 none, 1 reset, 2 reboot, 3 drain P2P, 4 drain and reset, ..."
+    add("--code", type=int, required=True, metavar="N", help=codes)
 
-    temperature = fault("temperature", "a temperature", lambda s, g, a: s.temperature(g, a.celsius))
-    temperature.add_argument("--celsius", type=int, required=True, metavar="N")
-
-    fault("hang", "driver calls for this GPU never return", lambda s, g, a: s.hang(g))
-
-    latency = fault(
-        "latency",
-        "every driver call for this GPU takes longer",
-        lambda s, g, a: s.latency(g, timedelta(milliseconds=a.milliseconds)),
+    add = fault(
+        "throttle --gpu 2 --reason thermal",
+        "throttle the clocks",
+        lambda sim, gpu, args: sim.throttle(gpu, Throttle(args.reason)),
     )
-    latency.add_argument("--milliseconds", "--ms", type=int, required=True, metavar="N", help="0 ends it")
+    add("--reason", choices=[reason.value for reason in Throttle], default="thermal", help="default: %(default)s")
 
-    flap = fault("flap", "lost and back, in turn", lambda s, g, a: s.flap(g, timedelta(seconds=a.period)))
-    flap.add_argument("--period", type=parse_seconds, default=2.0, metavar="SECONDS", help="of one turn (default: 2)")
+    add = fault(
+        "temperature --gpu 2 --celsius 91",
+        "set the temperature",
+        lambda sim, gpu, args: sim.temperature(gpu, args.celsius),
+    )
+    add("--celsius", type=int, required=True, metavar="N")
 
-    down = fault("nvlink-down", "an NVLink that is down", lambda s, g, a: s.nvlink_down(g, a.link))
-    errors = fault("nvlink-errors", "errors on an NVLink", lambda s, g, a: s.nvlink_errors(g, a.link, a.count))
-    for parser in (down, errors):
-        parser.add_argument("--link", type=int, default=0, metavar="N", help="which one (default: 0)")
-    errors.add_argument("--count", type=int, default=1, metavar="N", help="of each kind (default: 1)")
+    fault("hang --gpu 1", "calls never return", lambda sim, gpu, _: sim.hang(gpu))
 
-    fault("fabric", "an unhealthy route of the NVLink fabric", lambda s, g, a: s.fabric_unhealthy(g))
+    add = fault(
+        "latency --gpu 1 --ms 500",
+        "delay every call",
+        lambda sim, gpu, args: sim.latency(gpu, timedelta(milliseconds=args.milliseconds)),
+    )
+    add("--milliseconds", "--ms", type=int, required=True, metavar="N", help="0 removes the delay")
 
-    replays = fault("pcie-replays", "PCIe replays", lambda s, g, a: s.pcie_replays(g, a.count))
-    replays.add_argument("--count", type=int, default=1, metavar="N", help="how many more (default: 1)")
+    add = fault(
+        "flap --gpu 1 --period 4",
+        "alternate between lost and present",
+        lambda sim, gpu, args: sim.flap(gpu, timedelta(seconds=args.period)),
+    )
+    add("--period", type=parse_seconds, default=2.0, metavar="SECONDS", help="length of one cycle (default: 2)")
 
-    fault("replace", "another, healthy GPU with a new UUID in its place", lambda s, g, a: s.replace(g))
-    fault("heal", "all faults and counters cleared", lambda s, g, a: s.heal(g))
+    add = fault(
+        "nvlink-down --gpu 2 --link 3", "take an NVLink down", lambda sim, gpu, args: sim.nvlink_down(gpu, args.link)
+    )
+    add("--link", type=int, default=0, metavar="N", help="link index (default: 0)")
+
+    add = fault(
+        "nvlink-errors --gpu 2 --link 3 --count 100",
+        "add errors on an NVLink",
+        lambda sim, gpu, args: sim.nvlink_errors(gpu, args.link, args.count),
+    )
+    add("--link", type=int, default=0, metavar="N", help="link index (default: 0)")
+    add("--count", type=int, default=1, metavar="N", help="errors of each kind (default: 1)")
+
+    fault("fabric --gpu 2", "report an unhealthy NVLink fabric route", lambda sim, gpu, _: sim.fabric_unhealthy(gpu))
+
+    add = fault(
+        "pcie-replays --gpu 2 --count 50", "add PCIe replays", lambda sim, gpu, args: sim.pcie_replays(gpu, args.count)
+    )
+    add("--count", type=int, default=1, metavar="N", help="number of replays (default: 1)")
+
+    fault("replace --gpu 2", "swap in a healthy GPU with a new UUID", lambda sim, gpu, _: sim.replace(gpu))
+    fault("heal --gpu all", "clear all faults and counters", lambda sim, gpu, _: sim.heal(gpu))
 
 
-def run_simulate(arguments: argparse.Namespace, out: Callable[[str], object] = print) -> int:
-    """Do what the command line says; returns the exit status, 2 after one line of what is wrong."""
+def run_simulate(args: argparse.Namespace, out: Callable[[str], object] = print) -> int:
+    """Run the action, print the resulting GPU states, and return the exit status."""
     try:
-        with Simulator.open(arguments.runtime_dir) as simulator:
-            for line in arguments.act(simulator, arguments):
-                out(line)
+        with Simulator.open(args.runtime_dir) as simulator:
+            if args.inject is None and args.json:
+                out(json.dumps([asdict(gpu) for gpu in simulator.list()], indent=2))
+            else:
+                for gpu in simulator.list() if args.inject is None else _inject_fault(simulator, args):
+                    out(format_gpu(gpu))
     except SimulatorError as error:
         print(f"elastic-watchdog simulate: {error}", file=sys.stderr)
         return error.exit_code
     return 0
 
 
-def for_each_gpu(inject: Callable[[Simulator, str, argparse.Namespace], Any]) -> Action:
-    """Does `act` to the GPUs that were named, and gives each one's state after it."""
-
-    def do(simulator: Simulator, arguments: argparse.Namespace) -> list[str]:
-        gpus = simulator.list()
-        named = [str(gpu.index) for gpu in gpus] if arguments.gpu == "all" else [arguments.gpu]
-        lines = []
-        for name in named:
-            replacement = inject(simulator, name, arguments)
-            lines.append(format_gpu(find_gpu_state(simulator.list(), replacement or name)))
-        return lines
-
-    return do
-
-
-def find_gpu_state(gpus: Sequence[GpuState], name: str) -> GpuState:
-    """Of one that was found by this name: its index, its UUID or the beginning of it."""
-    return next(gpu for gpu in gpus if name == str(gpu.index) or gpu.uuid.startswith(name))
-
-
-def inject_ecc_errors(simulator: Simulator, gpu: str, arguments: argparse.Namespace) -> None:
-    simulator.ecc(gpu, arguments.count, corrected=arguments.corrected)
-
-
-def inject_row_remap(simulator: Simulator, gpu: str, arguments: argparse.Namespace) -> None:
-    (simulator.remap_pending if arguments.pending else simulator.remap_failure)(gpu)
-
-
-def list_gpus(simulator: Simulator, arguments: argparse.Namespace) -> list[str]:
-    gpus = simulator.list()
-    return (
-        [json.dumps([asdict(gpu) for gpu in gpus], indent=2)] if arguments.json else [format_gpu(gpu) for gpu in gpus]
-    )
+def _inject_fault(simulator: Simulator, args: argparse.Namespace) -> Iterator[GpuState]:
+    """Apply the fault to each selected GPU, and yield its new state."""
+    for selector in [str(gpu.index) for gpu in simulator.list()] if args.gpu == "all" else [args.gpu]:
+        name = args.inject(simulator, selector, args) or selector
+        yield next(gpu for gpu in simulator.list() if name == str(gpu.index) or gpu.uuid.startswith(name))
 
 
 def format_gpu(gpu: GpuState) -> str:
-    """One GPU as `list` prints it."""
     state = "lost" if gpu.lost else "faulty" if gpu.faults else "healthy"
     notes = [*(["spare"] if gpu.spare else []), *gpu.faults]
     return f"{gpu.index:>2}  {gpu.uuid}  {gpu.temperature_c:>3} C  {state:<7}  {', '.join(notes)}".rstrip()
 
 
 def parse_seconds(text: str) -> float:
-    """An argparse type. Raises ValueError for what is no duration of at most a day."""
+    """Parse a positive duration of at most a day for argparse. Raises ValueError."""
     value = float(text)
     if not 0 < value <= 86_400:
         raise ValueError

@@ -1,11 +1,11 @@
-"""A simulated NVIDIA driver: a real `libnvidia-ml.so.1`, which the unmodified `pynvml` loads, and its GPUs' state.
+"""A simulated NVIDIA driver: a real `libnvidia-ml.so.1` that unmodified `pynvml` loads, and the state of its GPUs.
 
     create(runtime_dir, gpus=4)                          # in the daemon: one simulated GPU per CPU rank
     Popen(command, env={**os.environ, **driver_environment(runtime_dir)})  # a child that calls NVML
-    Simulator.open(runtime_dir).xid("GPU-…", 79)         # anywhere: a fault, seen by every such child
+    Simulator.open(runtime_dir).xid("GPU-…", 79)         # in any process: a fault that all such children see
 
-Nothing here loads that library into the calling process: vLLM would take a process that can see it for a CUDA machine.
-What the driver answers to which fault is in `native/state.h`, with the layout of the state file.
+This package never loads that library into the calling process, because vLLM would then detect a CUDA platform.
+`native/state.h` defines the state file and the driver's response to each fault.
 """
 
 from watchdog.simulator.library import (

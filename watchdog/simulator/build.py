@@ -1,4 +1,4 @@
-"""`python -m watchdog.simulator.build`: compile the simulated driver, unless that has been done."""
+"""`python -m watchdog.simulator.build`: compiles the simulated driver if it is missing or out of date."""
 
 from __future__ import annotations
 

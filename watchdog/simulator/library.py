@@ -1,15 +1,7 @@
-"""The compiled libraries: where they are, and how they are made.
+"""Builds and locates the simulator's C libraries, and defines the simulator's errors.
 
-They lie in the environment that Python runs in, in a directory named after their sources: a library of other sources
-is never loaded, and checkouts that share an environment do not overwrite each other's.
-
-Errors of the simulated driver.
-
-SimulatorError               what cannot be simulated; one line that says what to do            (exit 2)
-+-- NotBuilt                 the library has not been compiled from the sources that are here
-+-- NoState                  no simulated GPUs in this runtime directory, or ones of another version
-+-- UnknownGpu               no GPU with this index or UUID
-+-- BuildError               no C compiler, or it failed
+The libraries live in the Python environment, in a directory named after a hash of their sources. A stale library is
+therefore never loaded, and checkouts that share an environment do not overwrite each other's.
 """
 
 from __future__ import annotations
@@ -27,25 +19,25 @@ from pathlib import Path
 
 
 class SimulatorError(Exception):
-    """Base of all errors of this package."""
+    """Base class of the simulator's errors."""
 
     exit_code = 2
 
 
 class NotBuilt(SimulatorError):
-    pass
+    """The libraries have not been compiled from the current sources."""
 
 
 class NoState(SimulatorError):
-    pass
+    """The runtime directory has no usable state file of this version."""
 
 
 class UnknownGpu(SimulatorError):
-    pass
+    """No simulated GPU has this index or UUID."""
 
 
 class BuildError(SimulatorError):
-    pass
+    """There is no C compiler, or the build failed."""
 
 
 SOURCE_DIR = Path(__file__).parent / "native"
@@ -65,32 +57,32 @@ COMPILE_TIMEOUT_S = 120.0
 
 @cache
 def build_dir() -> Path:
-    """The directory for what is built of the sources that are here, whether it exists or not."""
+    """Return the build directory for the current sources, which may not exist yet."""
     digest = hashlib.sha256(repr((COMPILER_FLAGS, sorted(LIBRARY_SOURCES.items()))).encode())
     for source in sorted(SOURCE_DIR.glob("*.[ch]")):
         digest.update(f"\0{source.name}\0".encode() + source.read_bytes())
     return Path(sys.prefix, "lib", "elastic-watchdog", f"simulator-{digest.hexdigest()[:12]}")
 
 
+def _is_built() -> bool:
+    return all((build_dir() / name).is_file() for name in LIBRARY_SOURCES)
+
+
 def library_dir() -> Path:
-    """Where the simulated `libnvidia-ml.so.1` lies. Raises NotBuilt."""
-    directory = build_dir()
-    if not all((directory / name).is_file() for name in LIBRARY_SOURCES):
+    """Return the directory of the simulated `libnvidia-ml.so.1`. Raises NotBuilt."""
+    if not _is_built():
         raise NotBuilt(
-            "the simulated NVIDIA driver is not built, or it was built from other sources: "
+            "the simulated NVIDIA driver is not built, or is out of date: "
             "run `make setup` (or `python -m watchdog.simulator.build`)"
         )
-    return directory
+    return build_dir()
 
 
 def build_libraries() -> bool:
-    """Compile what is missing; returns whether anything was. May run many times at once. Raises BuildError."""
-    directory = build_dir()
-    try:
-        library_dir()
+    """Compile the libraries if needed, and return whether it did. Safe to run concurrently. Raises BuildError."""
+    if _is_built():
         return False
-    except NotBuilt:
-        pass
+    directory = build_dir()
     try:
         directory.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(prefix=".build-", dir=directory) as scratch:
@@ -103,28 +95,27 @@ def build_libraries() -> bool:
 
 
 def compile_into(directory: Path, *flags: str) -> None:
-    """Compile both libraries, with further compiler flags. Raises BuildError with what the compiler said."""
+    """Compile both libraries with additional compiler `flags`. Raises BuildError with the compiler's output."""
     compiler = find_compiler()
     for name, sources in LIBRARY_SOURCES.items():
         command = [*compiler, *COMPILER_FLAGS, *flags, f"-Wl,-soname,{name}", "-o", str(directory / name)]
         command += [str(SOURCE_DIR / source) for source in sources]
         try:
-            done = subprocess.run(
+            result = subprocess.run(
                 command, capture_output=True, text=True, errors="replace", timeout=COMPILE_TIMEOUT_S, check=False
             )
         except (OSError, subprocess.TimeoutExpired) as error:
             raise BuildError(f"the C compiler {compiler[0]} failed on {name}: {error}") from error
-        if done.returncode:
-            raise BuildError(f"the C compiler {compiler[0]} failed on {name}:\n{done.stderr.strip()}")
+        if result.returncode:
+            raise BuildError(f"the C compiler {compiler[0]} failed on {name}:\n{result.stderr.strip()}")
 
 
 def find_compiler() -> list[str]:
-    """`$CC`, which may hold options, else the first of cc, gcc and clang. Raises BuildError."""
-    wanted = [shlex.split(os.environ.get("CC", "")), *([name] for name in COMPILERS)]
-    for command in wanted:
+    """Return `$CC`, which may include options, or else the first of cc, gcc and clang. Raises BuildError."""
+    for command in (shlex.split(os.environ.get("CC", "")), *([name] for name in COMPILERS)):
         if command and shutil.which(command[0]):
             return command
     raise BuildError(
         "no C compiler (cc, gcc or clang): install one (Debian and Ubuntu: apt-get install build-essential), "
-        "or name one with CC=/path/to/compiler"
+        "or set CC=/path/to/compiler"
     )

@@ -1,4 +1,4 @@
-"""One GPU's record: what it is when healthy, and what can be read off it."""
+"""The healthy values of a simulated GPU's record, and its conversion to the public `GpuState`."""
 
 from __future__ import annotations
 
@@ -16,22 +16,21 @@ MEMORY_BYTES = 80 << 30
 MEMORY_USED_BYTES = 1 << 30
 TEMPERATURE_C = 45
 POWER_MW = 120_000
-UTILIZATION_PERCENT = 0
 
 FABRIC_COMPLETED = 3
-FABRIC_HEALTHY_MASK = 0x1AA  # bandwidth, routes and access good, configuration right (NVML_GPU_FABRIC_HEALTH_MASK_*)
+FABRIC_HEALTHY_MASK = 0x1AA  # bandwidth, routes, access and configuration all good (NVML_GPU_FABRIC_HEALTH_MASK_*)
 FABRIC_ROUTE_UNHEALTHY_MASK = FABRIC_HEALTHY_MASK & ~0x30 | 0x10
 FABRIC_HEALTHY, FABRIC_UNHEALTHY = 1, 2  # NVML_GPU_FABRIC_HEALTH_SUMMARY_*
 
 
 class Throttle(StrEnum):
-    """Why clocks are lowered. Values of a hardware slowdown set its general bit too, as the driver does."""
+    """Clock throttle reasons. As in the real driver, a specific hardware slowdown also sets the general bit."""
 
     NONE = "none"
     THERMAL = "thermal"
     POWER_BRAKE = "power-brake"
     SW_THERMAL = "sw-thermal"
-    HW_SLOWDOWN = "hw-slowdown"  # the general bit alone: a reason that the driver does not give
+    HW_SLOWDOWN = "hw-slowdown"  # only the general bit, without a specific reason
     POWER_CAP = "power-cap"
 
 
@@ -48,13 +47,13 @@ CLOCK_REASONS = {
 
 @dataclass(frozen=True)
 class GpuState:
-    """One simulated GPU as `list` shows it. `faults` is empty for a healthy one."""
+    """A snapshot of one simulated GPU. `faults` is empty if it is healthy."""
 
     index: int
     uuid: str
     name: str
     spare: bool
-    lost: bool  # now; changes with time while it flaps
+    lost: bool  # at the time of the snapshot, which matters while the GPU flaps
     temperature_c: int
     recovery_action: int
     faults: tuple[str, ...]
@@ -65,8 +64,8 @@ def new_uuid() -> bytes:
 
 
 def reset_to_healthy(record: GpuRecord) -> None:
-    """Clear all faults and counters; identity, links and unsupported features stay."""
-    fresh = GpuRecord(
+    """Clear all faults and counters, but keep the identity, link count and unsupported features."""
+    healthy = GpuRecord(
         uuid=record.uuid,
         name=record.name or GPU_NAME,
         generation=record.generation,
@@ -76,7 +75,6 @@ def reset_to_healthy(record: GpuRecord) -> None:
         memory_used=MEMORY_USED_BYTES,
         temperature_c=TEMPERATURE_C,
         power_mw=POWER_MW,
-        utilization_percent=UTILIZATION_PERCENT,
         nvlinks=record.nvlinks,
         nvlinks_up=(1 << record.nvlinks) - 1,
         fabric_state=FABRIC_COMPLETED,
@@ -84,13 +82,13 @@ def reset_to_healthy(record: GpuRecord) -> None:
         fabric_health=FABRIC_HEALTHY_MASK,
         fabric_summary=FABRIC_HEALTHY,
     )
-    fresh.fabric_cluster[:] = range(16)
+    healthy.fabric_cluster[:] = range(16)
     for name, *_ in GpuRecord._fields_:
-        setattr(record, name, getattr(fresh, name))
+        setattr(record, name, getattr(healthy, name))
 
 
 def find_gpu_index(records: Sequence[GpuRecord], gpu: int | str) -> int:
-    """The index of a GPU named by index (also as text), UUID or the beginning of one. Raises UnknownGpu."""
+    """Return the index of the GPU with this index, UUID or UUID prefix. Raises UnknownGpu."""
     text = str(gpu)
     if text.isascii() and text.isdigit():
         if int(text) < len(records):
@@ -100,11 +98,11 @@ def find_gpu_index(records: Sequence[GpuRecord], gpu: int | str) -> int:
     try:
         return uuids.index(resolve_gpu_uuid(text, uuids))
     except LookupError as error:
-        raise UnknownGpu(f"{error}; or give an index from 0 to {len(records) - 1}") from None
+        raise UnknownGpu(f"{error}; or pass an index from 0 to {len(records) - 1}") from None
 
 
 def to_gpu_state(index: int, record: GpuRecord, now_ns: int) -> GpuState:
-    """What `list` shows of one GPU at `now_ns` of the monotonic clock."""
+    """Return a GPU's state at monotonic time `now_ns`."""
     return GpuState(
         index=index,
         uuid=record.uuid.decode(),
@@ -118,49 +116,34 @@ def to_gpu_state(index: int, record: GpuRecord, now_ns: int) -> GpuState:
 
 
 def is_lost(record: GpuRecord, now_ns: int) -> bool:
-    """The rule of `sim_lost` in native/state.c."""
+    """Mirror `sim_lost` in native/state.c."""
     if record.lost or not record.flap_period_ns:
         return bool(record.lost)
     return int((now_ns - record.flap_start_ns) // (record.flap_period_ns // 2)) % 2 == 0
 
 
 def list_faults(record: GpuRecord) -> list[str]:
-    """The faults in a record, one short text each."""
-    found = []
-    if record.lost:
-        found.append("lost, and still listed" if record.lost == LOST_LISTED else "lost")
-    if record.reset_required:
-        found.append("reset required")
-    if record.error:
-        found.append(f"error {record.error}")
-    if record.hang:
-        found.append("hangs")
-    if record.latency_ms:
-        found.append(f"latency {record.latency_ms} ms")
-    if record.flap_period_ns:
-        found.append(f"flaps every {record.flap_period_ns / 1e9:g} s")
-    if record.recovery_action:
-        found.append(f"recovery action {record.recovery_action}")
-    if record.ecc[1][0]:
-        found.append(f"{record.ecc[1][0]} uncorrectable ECC errors")
-    if record.ecc[0][0]:
-        found.append(f"{record.ecc[0][0]} corrected ECC errors")
-    if record.remap_failure:
-        found.append("row remapping failed")
-    if record.remap_pending:
-        found.append("row remapping pending")
-    found += [f"throttled: {reason}" for reason, bits in CLOCK_REASONS.items() if bits and record.clock_reasons == bits]
-    if record.temperature_c != TEMPERATURE_C:
-        found.append(f"temperature {record.temperature_c} C")
-    down = [link for link in range(record.nvlinks) if not record.nvlinks_up >> link & 1]
-    if down:
-        found.append("NVLink down: " + ", ".join(map(str, down)))
-    if any(any(link) for link in record.nvlink_errors):
-        found.append("NVLink errors")
-    if record.fabric_summary == FABRIC_UNHEALTHY:
-        found.append("fabric unhealthy")
-    if record.process:
-        found.append(f"in use by process {record.process}")
-    if record.pcie_replays:
-        found.append(f"{record.pcie_replays} PCIe replays")
-    return found
+    """Return a short description of each fault in a record."""
+    corrected, uncorrectable = record.ecc[0][0], record.ecc[1][0]
+    down = [str(link) for link in range(record.nvlinks) if not record.nvlinks_up >> link & 1]
+    faults = (
+        (record.lost, "lost, and still listed" if record.lost == LOST_LISTED else "lost"),
+        (record.reset_required, "reset required"),
+        (record.error, f"error {record.error}"),
+        (record.hang, "hangs"),
+        (record.latency_ms, f"latency {record.latency_ms} ms"),
+        (record.flap_period_ns, f"flaps every {record.flap_period_ns / 1e9:g} s"),
+        (record.recovery_action, f"recovery action {record.recovery_action}"),
+        (uncorrectable, f"{uncorrectable} uncorrectable ECC errors"),
+        (corrected, f"{corrected} corrected ECC errors"),
+        (record.remap_failure, "row remapping failed"),
+        (record.remap_pending, "row remapping pending"),
+        *((record.clock_reasons == bits, f"throttled: {reason}") for reason, bits in CLOCK_REASONS.items() if bits),
+        (record.temperature_c != TEMPERATURE_C, f"temperature {record.temperature_c} C"),
+        (down, f"NVLink down: {', '.join(down)}"),
+        (any(map(any, record.nvlink_errors)), "NVLink errors"),
+        (record.fabric_summary == FABRIC_UNHEALTHY, "fabric unhealthy"),
+        (record.process, f"in use by process {record.process}"),
+        (record.pcie_replays, f"{record.pcie_replays} PCIe replays"),
+    )
+    return [description for present, description in faults if present]

@@ -1,8 +1,7 @@
-"""The state file of the simulated GPUs, read and written through the compiled control library.
+"""Reads and writes the state file of the simulated GPUs through the compiled control library.
 
-That library does what Python cannot: ordered stores that other processes never see half of, and futex wake-ups.
-
-The state file as Python sees it. `native/state.h` is the definition; `control.py` compares the two at load.
+The library provides what Python cannot: ordered stores that other processes never see half done, and futex wake-ups.
+`native/state.h` defines the layout, and the structures here are checked against it when the library is loaded.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from ctypes import Structure, c_char, c_uint8, c_uint32, c_uint64
 from enum import IntFlag
 from functools import cache
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 from watchdog.policy.state import write_atomically
 from watchdog.simulator.library import CONTROL_LIBRARY, NoState, SimulatorError, library_dir
@@ -28,11 +27,10 @@ MAX_GPUS = 72
 LOST_LISTED = 2
 NVLINKS = 18
 NVLINK_COUNTERS = 5
-EVENT_SLOTS = 1024
 
 
 class Feature(IntFlag):
-    """What a GPU can lack; calls for it then answer NVML_ERROR_NOT_SUPPORTED."""
+    """Features that a GPU can lack. Calls for them then return NVML_ERROR_NOT_SUPPORTED."""
 
     ECC = 1 << 0
     REMAPPED_ROWS = 1 << 1
@@ -44,9 +42,9 @@ class Feature(IntFlag):
     TEMPERATURE = 1 << 7
     EVENTS = 1 << 8
     NEW_EVENTS = 1 << 9  # GPU unavailable, recovery action
-    NVLINK_SUMS = 1 << 10  # NVLink errors of all links in one value
-    NVLINK_ERRORS = 1 << 11  # NVLink errors but recoveries: Blackwell
-    NVSWITCH = 1 << 12  # without one, GPUs are bridged in pairs
+    NVLINK_SUMS = 1 << 10  # NVLink error counts summed over all links
+    NVLINK_ERRORS = 1 << 11  # NVLink error counts other than recoveries, which Blackwell lacks
+    NVSWITCH = 1 << 12  # without it, GPUs are bridged in pairs
 
 
 class EventType(IntFlag):
@@ -102,101 +100,94 @@ class GpuRecord(Structure):
 
 
 class EventRecord(Structure):
-    """What an injection asks for: `struct sim_event` without its sequence number."""
+    """An event to post. As in nvml.h, `data` is 0 for every type but Xid."""
 
     _fields_ = [("type", c_uint64), ("data", c_uint64)]
 
 
 HEADER = struct.Struct("<QII")
-"""magic, layout, size: how `struct sim_state` begins."""
+"""The first fields of `struct sim_state`: magic, layout and size."""
 
 MAGIC = int.from_bytes(b"NVMLSIM1", "little")
 
 LOCK_TIMEOUT_MS = 5000
-"""A change takes microseconds: one who holds the lock for this long is stopped."""
+"""A change takes microseconds, so a process that holds the lock this long is stopped."""
 
 
 @cache
 def load_control_library() -> ctypes.CDLL:
-    """The control library. Raises NotBuilt, and SimulatorError when its layout is another than layout.py's."""
-    loaded = ctypes.CDLL(str(library_dir() / CONTROL_LIBRARY), use_errno=True)
-    loaded.sim_open.restype = ctypes.c_void_p
-    loaded.sim_open.argtypes = [ctypes.c_char_p]
-    for name in ("sim_close", "sim_unlock", "sim_count", "sim_wake"):
-        getattr(loaded, name).argtypes = [ctypes.c_void_p]
-    loaded.sim_count.restype = ctypes.c_uint32
-    loaded.sim_lock.argtypes = [ctypes.c_void_p, ctypes.c_uint32]
-    loaded.sim_set_count.argtypes = [ctypes.c_void_p, ctypes.c_uint32]
-    for name in ("sim_get", "sim_get_locked", "sim_put"):
-        getattr(loaded, name).argtypes = [ctypes.c_void_p, ctypes.c_uint32, ctypes.POINTER(GpuRecord)]
-    loaded.sim_post.argtypes = [ctypes.c_void_p, ctypes.c_uint32, ctypes.c_uint64, ctypes.c_uint64]
-    for name in (
-        "sim_close",
-        "sim_unlock",
-        "sim_set_count",
-        "sim_get",
-        "sim_get_locked",
-        "sim_put",
-        "sim_post",
-        "sim_wake",
-    ):
-        getattr(loaded, name).restype = None
-    described = [
+    """Load the control library. Raises NotBuilt, or SimulatorError if its layout differs from this module's."""
+    library = ctypes.CDLL(str(library_dir() / CONTROL_LIBRARY), use_errno=True)
+    handle, record = ctypes.c_void_p, ctypes.POINTER(GpuRecord)
+    prototypes: tuple[tuple[Any, ...], ...] = (
+        (library.sim_open, handle, ctypes.c_char_p),
+        (library.sim_close, None, handle),
+        (library.sim_lock, ctypes.c_int, handle, c_uint32),
+        (library.sim_unlock, None, handle),
+        (library.sim_count, c_uint32, handle),
+        (library.sim_set_count, None, handle, c_uint32),
+        (library.sim_get, None, handle, c_uint32, record),
+        (library.sim_get_locked, None, handle, c_uint32, record),
+        (library.sim_put, None, handle, c_uint32, record),
+        (library.sim_post, None, handle, c_uint32, c_uint64, c_uint64),
+        (library.sim_wake, None, handle),
+    )
+    for function, restype, *argtypes in prototypes:
+        function.restype, function.argtypes = restype, argtypes
+    expected = [
         LAYOUT_VERSION,
         MAX_GPUS,
         NVLINKS,
         NVLINK_COUNTERS,
-        state_file_size(loaded),
+        state_file_size(library),
         ctypes.sizeof(GpuRecord),
         GpuRecord.flap_start_ns.offset,
         GpuRecord.temperature_c.offset,
         GpuRecord.nvlink_errors.offset,
         GpuRecord.fabric_cluster.offset,
     ]
-    if described != list((ctypes.c_uint32 * len(described)).in_dll(loaded, "sim_layout")):
-        raise SimulatorError("layout.py and native/state.h describe the simulated GPUs differently")
-    return loaded
+    if expected != list((c_uint32 * len(expected)).in_dll(library, "sim_layout")):
+        raise SimulatorError("state_file.py and native/state.h define different layouts for the simulated GPUs")
+    return library
 
 
 def state_file_size(library: ctypes.CDLL) -> int:
-    """Bytes of a state file."""
-    return int((ctypes.c_uint32 * 5).in_dll(library, "sim_layout")[4])
+    return int((c_uint32 * 5).in_dll(library, "sim_layout")[4])
 
 
 class StateFile:
-    """One open state file; its methods may be called from several threads and processes."""
+    """An open state file. It is safe to use from multiple threads and processes."""
 
     def __init__(self, handle: int) -> None:
         self._handle: int | None = handle
         self._library = load_control_library()
-        self._thread_lock = threading.Lock()  # the file's lock belongs to the process
+        self._thread_lock = threading.Lock()  # the file lock does not exclude this process's other threads
 
     @classmethod
     def open(cls, path: Path) -> Self:
-        """Raises NoState, NotBuilt."""
+        """Open an existing state file. Raises NoState or NotBuilt."""
         handle = load_control_library().sim_open(os.fsencode(path))
         if handle:
             return cls(handle)
         code = ctypes.get_errno()
         if code == errno.ENOENT:
             raise NoState(
-                f"no simulated GPUs in {path.parent}: start the daemon with --device cpu, or name its --runtime-dir"
+                f"no simulated GPUs in {path.parent}: start the daemon with --device cpu, or pass its --runtime-dir"
             )
         if code in (errno.EPROTO, errno.EINVAL):
-            raise NoState(f"{path} is of another version of the simulated driver: start the daemon again")
+            raise NoState(f"{path} is from another version of the simulated driver: restart the daemon")
         raise NoState(f"{path} cannot be used: {os.strerror(code)}")
 
     @classmethod
     def create(cls, path: Path) -> Self:
-        """Open it, made anew without GPUs if there is none of this version. Raises SimulatorError, NotBuilt."""
-        loaded = load_control_library()
+        """Open the state file, first creating an empty one if it is missing or incompatible. Raises SimulatorError."""
+        size = state_file_size(load_control_library())
         with contextlib.suppress(NoState):
             return cls.open(path)
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            # No holes: on a full file system, a store to one through the mapping would end its process with SIGBUS.
-            empty = HEADER.pack(MAGIC, LAYOUT_VERSION, state_file_size(loaded)).ljust(state_file_size(loaded), b"\0")
-            write_atomically(path, empty, durable=False)
+            # Not sparse: on a full file system, a store into a hole through the mapping would raise SIGBUS.
+            write_atomically(path, HEADER.pack(MAGIC, LAYOUT_VERSION, size).ljust(size, b"\0"), durable=False)
         except OSError as error:
             raise SimulatorError(f"the simulated GPUs cannot be written to {path}: {error.strerror}") from error
         return cls.open(path)
@@ -211,13 +202,10 @@ class StateFile:
         self.close()
 
     def read_all(self) -> list[GpuRecord]:
-        """A consistent copy of each GPU's record."""
+        """Return a consistent copy of each GPU's record."""
         with self._thread_lock:
             handle = self._require_handle()
-            return [
-                self._read_record(self._library.sim_get, handle, index)
-                for index in range(self._library.sim_count(handle))
-            ]
+            return self._read_records(self._library.sim_get, handle, self._library.sim_count(handle))
 
     def update(
         self,
@@ -225,13 +213,9 @@ class StateFile:
         change: Callable[[GpuRecord], None],
         events: Sequence[EventRecord] = (),
     ) -> None:
-        """Change the GPU that `choose` picks, post events of it, wake all waiters: as one step to other writers.
-
-        Nothing is changed if one of the functions raises.
-        """
+        """Atomically change the GPU that `choose` picks, post `events` and wake waiters, unless a callback raises."""
         with self._locked() as handle:
-            read = self._library.sim_get_locked
-            records = [self._read_record(read, handle, index) for index in range(self._library.sim_count(handle))]
+            records = self._read_records(self._library.sim_get_locked, handle, self._library.sim_count(handle))
             index = choose(records)
             change(records[index])
             self._library.sim_put(handle, index, records[index])
@@ -240,20 +224,20 @@ class StateFile:
             self._library.sim_wake(handle)
 
     def rewrite(self, count: int, change: Callable[[int, GpuRecord], None]) -> None:
-        """Make it `count` GPUs and change each one."""
+        """Set the number of GPUs to `count`, and change each one."""
         with self._locked() as handle:
-            for index in range(count):
-                record = self._read_record(self._library.sim_get_locked, handle, index)
+            for index, record in enumerate(self._read_records(self._library.sim_get_locked, handle, count)):
                 change(index, record)
                 self._library.sim_put(handle, index, record)
             self._library.sim_set_count(handle, count)
             self._library.sim_wake(handle)
 
     @staticmethod
-    def _read_record(get: Callable[[int, int, GpuRecord], None], handle: int, index: int) -> GpuRecord:
-        record = GpuRecord()
-        get(handle, index, record)
-        return record
+    def _read_records(read: Callable[[int, int, GpuRecord], None], handle: int, count: int) -> list[GpuRecord]:
+        records = [GpuRecord() for _ in range(count)]
+        for index, record in enumerate(records):
+            read(handle, index, record)
+        return records
 
     def _require_handle(self) -> int:
         if self._handle is None:
@@ -265,12 +249,9 @@ class StateFile:
         with self._thread_lock:
             handle = self._require_handle()
             if code := self._library.sim_lock(handle, LOCK_TIMEOUT_MS):
-                raise SimulatorError(
-                    f"the simulated GPUs are being changed by another process that does not finish "
-                    f"({LOCK_TIMEOUT_MS / 1000:g} s waited)"
-                    if code == errno.ETIMEDOUT
-                    else f"the simulated GPUs cannot be locked: {os.strerror(code)}"
-                )
+                timeout = f"another process has held the lock for {LOCK_TIMEOUT_MS / 1000:g} s"
+                reason = timeout if code == errno.ETIMEDOUT else os.strerror(code)
+                raise SimulatorError(f"the simulated GPUs cannot be locked: {reason}")
             try:
                 yield handle
             finally:

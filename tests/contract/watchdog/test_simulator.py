@@ -1,4 +1,4 @@
-"""The unmodified pynvml against the simulated driver: what it answers to each call, and with each fault."""
+"""Tests the simulated driver's response to each call and each fault, through unmodified pynvml."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ INVALID = pynvml.NVML_ERROR_INVALID_ARGUMENT
 FIELD = "[(v.nvmlReturn, v.value.ullVal) for v in n.nvmlDeviceGetFieldValues(gpu(1), {})]"
 
 
-# What a healthy GPU answers: (call on GPU 1, value).
+# (call on GPU 1, result of a healthy GPU)
 HEALTHY: list[tuple[str, Any]] = [
     ("n.nvmlSystemGetDriverVersion()", "580.0-simulated"),
     ("n.nvmlSystemGetNVMLVersion()", "13.580.0-simulated"),
@@ -76,17 +76,17 @@ HEALTHY: list[tuple[str, Any]] = [
 ]
 
 
-def test_a_healthy_gpu_answers_everything(child: NvmlChild) -> None:
+def test_healthy_gpu_responses(child: NvmlChild) -> None:
     child(FABRIC)
     assert [(call, child(call)) for call, _ in HEALTHY] == HEALTHY
 
 
-def test_a_gpu_has_the_memory_that_it_is_given(simulator: Simulator, child: NvmlChild) -> None:
+def test_resize_changes_total_memory(simulator: Simulator, child: NvmlChild) -> None:
     simulator.resize(1, 141 << 30)
     assert child("[n.nvmlDeviceGetMemoryInfo(gpu(i)).total >> 30 for i in (0, 1)]") == [80, 141]
 
 
-def test_arguments_that_nvml_refuses(child: NvmlChild) -> None:
+def test_invalid_arguments(child: NvmlChild) -> None:
     assert code_of(child, "gpu(4)") == INVALID
     assert code_of(child, "n.nvmlDeviceGetUUID(n.c_nvmlDevice_t())") == INVALID
     assert code_of(child, "n.nvmlDeviceGetHandleByUUID('GPU-none')") == pynvml.NVML_ERROR_NOT_FOUND
@@ -100,7 +100,7 @@ def test_arguments_that_nvml_refuses(child: NvmlChild) -> None:
     assert code_of(child, "n.nvmlShutdown()") == pynvml.NVML_ERROR_UNINITIALIZED
 
 
-# What one fault changes: (fault, call on GPU 1, value).
+# (fault, call on GPU 1, result with the fault)
 FAULTS: dict[str, tuple[Callable[[Simulator], object], str, Any]] = {
     "uncorrectable-total": (lambda s: s.ecc(1, 3), "n.nvmlDeviceGetTotalEccErrors(gpu(1), 1, 0)", 3),
     "uncorrectable-aggregate": (lambda s: s.ecc(1, 3), "n.nvmlDeviceGetTotalEccErrors(gpu(1), 1, 1)", 3),
@@ -152,7 +152,7 @@ FAULTS: dict[str, tuple[Callable[[Simulator], object], str, Any]] = {
     ),
     "process": (
         lambda s: s.occupy(1, 4711),
-        "[(one.pid, one.usedGpuMemory >> 20) for one in n.nvmlDeviceGetComputeRunningProcesses(gpu(1))]",
+        "[(p.pid, p.usedGpuMemory >> 20) for p in n.nvmlDeviceGetComputeRunningProcesses(gpu(1))]",
         [[4711, 512]],
     ),
     "fabric": (lambda s: s.fabric_unhealthy(1), "fabric(gpu(1), n.c_nvmlGpuFabricInfo_v3_t)", [3, 0, 1, 0x19A, 2]),
@@ -160,7 +160,7 @@ FAULTS: dict[str, tuple[Callable[[Simulator], object], str, Any]] = {
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_a_fault_shows_and_heals(shared: tuple[Simulator, NvmlChild], name: str) -> None:
+def test_fault_is_visible_until_healed(shared: tuple[Simulator, NvmlChild], name: str) -> None:
     simulator, child = shared
     fault, call, value = FAULTS[name]
     healthy = child(call)
@@ -175,12 +175,12 @@ def test_a_fault_shows_and_heals(shared: tuple[Simulator, NvmlChild], name: str)
     assert not simulator.list()[1].faults
 
 
-# Every call with a handle, on `h`.
+# Every call that takes a handle, applied to the handle `h`.
 CALLS = [call.replace("gpu(1)", "h") for call, _ in HEALTHY if "gpu(1)" in call]
 IDENTITY = ("UUID", "Name", "Index", "MinorNumber", "PciInfo", "Architecture", "ComputeCapability")
 
 
-def test_every_call_on_a_lost_gpu_says_so(shared: tuple[Simulator, NvmlChild]) -> None:
+def test_all_calls_on_a_lost_gpu_fail(shared: tuple[Simulator, NvmlChild]) -> None:
     simulator, child = shared
     child("h = gpu(1)")
     simulator.lose(1)
@@ -192,7 +192,7 @@ def test_every_call_on_a_lost_gpu_says_so(shared: tuple[Simulator, NvmlChild]) -
     child(CALLS[0])
 
 
-def test_a_lost_gpu_is_not_counted_after_a_new_start(simulator: Simulator, child: NvmlChild) -> None:
+def test_lost_gpu_is_not_counted_after_reinit(simulator: Simulator, child: NvmlChild) -> None:
     uuids = [gpu.uuid for gpu in simulator.list()]
     simulator.lose(uuids[1])
     child.restart_nvml()
@@ -204,7 +204,7 @@ def test_a_lost_gpu_is_not_counted_after_a_new_start(simulator: Simulator, child
     assert child("n.nvmlDeviceGetCount()") == 4
 
 
-def test_reset_required_leaves_identity_and_the_recovery_action(shared: tuple[Simulator, NvmlChild]) -> None:
+def test_reset_required_spares_identity_and_recovery_action(shared: tuple[Simulator, NvmlChild]) -> None:
     simulator, child = shared
     child("h = gpu(1)")
     simulator.reset_required(1)
@@ -220,7 +220,7 @@ def test_reset_required_leaves_identity_and_the_recovery_action(shared: tuple[Si
         simulator.heal(1)
 
 
-def test_an_unexpected_error_leaves_identity(shared: tuple[Simulator, NvmlChild]) -> None:
+def test_driver_error_spares_identity(shared: tuple[Simulator, NvmlChild]) -> None:
     simulator, child = shared
     child("h = gpu(1)")
     simulator.driver_error(1)
@@ -249,7 +249,7 @@ def test_an_unexpected_error_leaves_identity(shared: tuple[Simulator, NvmlChild]
         (Feature.NEW_EVENTS, ["listen(1, types=n.nvmlEventTypeGpuRecoveryAction)"], []),
     ],
 )
-def test_what_a_gpu_lacks_is_not_supported(
+def test_missing_feature_is_not_supported(
     shared: tuple[Simulator, NvmlChild], feature: Feature, calls: list[str], fields: list[object]
 ) -> None:
     simulator, child = shared

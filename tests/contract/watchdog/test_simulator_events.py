@@ -1,4 +1,4 @@
-"""Events of the simulated driver, in processes that wait for them with pynvml."""
+"""Tests the simulated driver's events, in child processes that wait for them with pynvml."""
 
 from __future__ import annotations
 
@@ -16,13 +16,15 @@ from watchdog.simulator import (
     Simulator,
     driver_environment,
 )
-from watchdog.simulator.state_file import EVENT_SLOTS
 
 pytestmark = [pytest.mark.contract, pytest.mark.usefixtures("driver_library")]
 
 LOST = pynvml.NVML_ERROR_GPU_IS_LOST
 INVALID = pynvml.NVML_ERROR_INVALID_ARGUMENT
 TIMEOUT = pynvml.NVML_ERROR_TIMEOUT
+
+EVENT_SLOTS = 1024
+"""SIM_EVENT_SLOTS in native/state.h."""
 
 EVENTS: dict[str, tuple[Callable[[Simulator], object], list[int]]] = {
     "xid": (lambda s: s.xid(2, 79), [2, pynvml.nvmlEventTypeXidCriticalError, 79]),
@@ -33,7 +35,7 @@ EVENTS: dict[str, tuple[Callable[[Simulator], object], list[int]]] = {
 
 
 @pytest.mark.parametrize("name", EVENTS)
-def test_an_event_arrives_once(shared: tuple[Simulator, NvmlChild], name: str) -> None:
+def test_event_arrives_once(shared: tuple[Simulator, NvmlChild], name: str) -> None:
     simulator, child = shared
     fault, event = EVENTS[name]
     child("e = listen(0, 1, 2, 3, types=0xff9f); other = listen(2, types=n.nvmlEventTypePState)")
@@ -45,17 +47,17 @@ def test_an_event_arrives_once(shared: tuple[Simulator, NvmlChild], name: str) -
     simulator.heal(2)
 
 
-def test_the_event_of_a_gpu_that_is_lost(simulator: Simulator, child: NvmlChild) -> None:
+def test_event_of_lost_gpu(simulator: Simulator, child: NvmlChild) -> None:
     child(LISTEN)
     child("h = gpu(2); e = listen(0, 2, types=n.nvmlEventTypeGpuUnavailableError)")
     simulator.lose(2, event=True)
     child("data = n.nvmlEventSetWait_v2(e, 1000)")
-    # Its UUID cannot be asked any more: the handle says which it is.
+    # The UUID can no longer be queried, so only the handle identifies the GPU.
     assert code_of(child, "n.nvmlDeviceGetUUID(data.device)") == LOST
     assert child("n.cast(data.device, n.c_void_p).value == n.cast(h, n.c_void_p).value")
 
 
-def test_each_set_gets_what_it_registered_for_since_then(simulator: Simulator, child: NvmlChild) -> None:
+def test_each_set_receives_events_since_its_registration(simulator: Simulator, child: NvmlChild) -> None:
     child(LISTEN)
     child("first = listen(0, 1)")
     simulator.xid(0, 31)
@@ -70,7 +72,7 @@ def test_each_set_gets_what_it_registered_for_since_then(simulator: Simulator, c
     assert code_of(child, "wait(first, 0)") == pynvml.NVML_ERROR_UNINITIALIZED
 
 
-def test_events_that_nobody_took_are_overwritten_oldest_first(simulator: Simulator, child: NvmlChild) -> None:
+def test_unread_events_are_overwritten_oldest_first(simulator: Simulator, child: NvmlChild) -> None:
     child(LISTEN)
     child("e = listen(0)")
     for code in range(1, EVENT_SLOTS + 101):
@@ -80,30 +82,32 @@ def test_events_that_nobody_took_are_overwritten_oldest_first(simulator: Simulat
 
 def test_two_processes_see_one_injection(simulator: Simulator, child: NvmlChild, tmp_path: Path) -> None:
     with NvmlChild(driver_environment(tmp_path)) as other, Simulator.open(tmp_path) as injector:
-        for one in (child, other):
-            one(LISTEN)
-            one("e = listen(3)")
-            one.send("wait(e)")
+        for listener in (child, other):
+            listener(LISTEN)
+            listener("e = listen(3)")
+            listener.send("wait(e)")
         injector.xid(simulator.list()[3].uuid, 62)
-        assert [one.answer(wait_s=2) for one in (child, other)] == [[3, pynvml.nvmlEventTypeXidCriticalError, 62]] * 2
-        assert [code_of(one, "wait(e, 0)") for one in (child, other)] == [TIMEOUT] * 2
+        assert [listener.answer(wait_s=2) for listener in (child, other)] == [
+            [3, pynvml.nvmlEventTypeXidCriticalError, 62]
+        ] * 2
+        assert [code_of(listener, "wait(e, 0)") for listener in (child, other)] == [TIMEOUT] * 2
 
 
-def test_an_event_wakes_a_blocked_wait_at_once(simulator: Simulator, child: NvmlChild) -> None:
+def test_event_wakes_a_blocked_wait_promptly(simulator: Simulator, child: NvmlChild) -> None:
     child(LISTEN)
     child("e = listen(0)")
-    late = []
+    latencies = []
     for _ in range(30):
         child.send("wait(e) and time.monotonic()")
-        time.sleep(0.01)  # it is asleep by then; if not, the trial is only easier
+        time.sleep(0.01)  # let the child block; if it has not yet, the trial is only easier
         injected = time.monotonic()
         simulator.xid(0, 79)
-        late.append(child.answer() - injected)
-    print(f"event latency: median {statistics.median(late) * 1e3:.2f} ms, max {max(late) * 1e3:.2f} ms")
-    assert statistics.median(late) <= 0.1, "ten times what it takes"
+        latencies.append(child.answer() - injected)
+    print(f"event latency: median {statistics.median(latencies) * 1e3:.2f} ms, max {max(latencies) * 1e3:.2f} ms")
+    assert statistics.median(latencies) <= 0.1, "ten times the typical latency"
 
 
-def test_a_wait_ends_at_its_time(child: NvmlChild) -> None:
+def test_wait_times_out(child: NvmlChild) -> None:
     child(LISTEN)
     child("e = listen(0); before = time.monotonic()")
     assert code_of(child, "wait(e, 100)") == TIMEOUT

@@ -1,4 +1,4 @@
-"""The state file of the simulated GPUs, shared by many processes; building the library."""
+"""Tests the simulator's state file under concurrent use, and the build of its libraries."""
 
 from __future__ import annotations
 
@@ -41,14 +41,14 @@ from watchdog.simulator.state_file import GpuRecord
 pytestmark = [pytest.mark.contract, pytest.mark.usefixtures("driver_library")]
 
 
-def test_the_state_has_all_its_room_from_the_start(tmp_path: Path) -> None:
-    """A store to a hole in it would end a process with SIGBUS once the file system is full."""
+def test_state_file_is_not_sparse(tmp_path: Path) -> None:
+    """On a full file system, a store into a hole would raise SIGBUS."""
     create(tmp_path, gpus=1).close()
     with state_path(tmp_path).open("rb") as state:
         assert state.seek(0, os.SEEK_HOLE) == state_path(tmp_path).stat().st_size
 
 
-def test_a_full_rack(tmp_path: Path) -> None:
+def test_maximum_gpu_count(tmp_path: Path) -> None:
     with create(tmp_path, gpus=64, spares=8) as simulator, NvmlChild(driver_environment(tmp_path)) as child:
         child(LISTEN)
         child("e = listen(*range(72))")
@@ -62,19 +62,19 @@ def test_a_full_rack(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("gpus", "spares"), [(0, 0), (73, 0), (70, 3), (-1, 4), (4, -1)])
-def test_numbers_of_gpus_that_do_not_fit(tmp_path: Path, gpus: int, spares: int) -> None:
+def test_invalid_gpu_counts(tmp_path: Path, gpus: int, spares: int) -> None:
     with pytest.raises(SimulatorError, match="1 to 72"):
         create(tmp_path, gpus, spares)
     assert not state_path(tmp_path).exists()
 
 
-def test_powering_up_again_keeps_the_uuids_and_clears_the_faults(simulator: Simulator, child: NvmlChild) -> None:
+def test_recreate_keeps_uuids_and_clears_faults(simulator: Simulator, child: NvmlChild) -> None:
     runtime_dir = Path(child("__import__('os').environ['ELASTIC_NVML_SIMULATOR']")).parent
     uuids = [gpu.uuid for gpu in simulator.list()]
     simulator.lose(1)
-    with create(runtime_dir, gpus=5, spares=1) as again:
-        assert [gpu.uuid for gpu in again.list()][:4] == uuids
-        assert not any(gpu.faults for gpu in again.list())
+    with create(runtime_dir, gpus=5, spares=1) as recreated:
+        assert [gpu.uuid for gpu in recreated.list()][:4] == uuids
+        assert not any(gpu.faults for gpu in recreated.list())
     assert child("n.nvmlDeviceGetUUID(gpu(1))") == uuids[1]
     child.restart_nvml()
     assert child("n.nvmlDeviceGetCount()") == 6
@@ -91,27 +91,29 @@ with Simulator.open(Path(sys.argv[1])) as simulator:
 """
 
 
-def test_injections_at_once_are_neither_lost_nor_torn(simulator: Simulator, child: NvmlChild, tmp_path: Path) -> None:
-    each, threads = 120, 2  # 960 events in all: the ring that they are read from holds 1024
+def test_concurrent_injections_are_neither_lost_nor_torn(
+    simulator: Simulator, child: NvmlChild, tmp_path: Path
+) -> None:
+    per_writer, threads = 120, 2  # 960 events in total, which fit the ring of 1024
     child(LISTEN)
-    child("e = listen(1); found = []; torn = 0")
-    processes = [subprocess.Popen([sys.executable, "-c", INJECT, str(tmp_path), str(each)]) for _ in range(2)]
+    child("e = listen(1); events = []; torn = 0")
+    processes = [subprocess.Popen([sys.executable, "-c", INJECT, str(tmp_path), str(per_writer)]) for _ in range(2)]
 
     def inject() -> None:
-        for _ in range(each):
+        for _ in range(per_writer):
             simulator.ecc(0)
             simulator.xid(1, 31)
 
     workers = [threading.Thread(target=inject) for _ in range(threads)]
     for worker in workers:
         worker.start()
-    total = each * (threads + len(processes))
-    # Both counters are in one record, which one call reads: they differ only in a torn one.
+    total = per_writer * (threads + len(processes))
+    # One call reads both counters from one record, so they differ only after a torn read.
     child(
         f"""
 end = time.monotonic() + 30
-while len(found) < {total} and time.monotonic() < end:
-    found += drain(e)
+while len(events) < {total} and time.monotonic() < end:
+    events += drain(e)
     values = [value.value.ullVal for value in n.nvmlDeviceGetFieldValues(gpu(0), [4, 6])]
     torn += values[0] != values[1]
 """,
@@ -120,14 +122,14 @@ while len(found) < {total} and time.monotonic() < end:
     for worker in workers:
         worker.join(10)
     assert [process.wait(10) for process in processes] == [0, 0]
-    assert child("[len(found), torn, n.nvmlDeviceGetTotalEccErrors(gpu(0), 1, 0)]") == [total, 0, total]
+    assert child("[len(events), torn, n.nvmlDeviceGetTotalEccErrors(gpu(0), 1, 0)]") == [total, 0, total]
 
 
 FIRST_SLOT = 32
 """offsetof(struct sim_state, slots), which begins with the sequence number."""
 
 
-def test_a_record_that_is_being_written_is_not_read(simulator: Simulator, child: NvmlChild, tmp_path: Path) -> None:
+def test_reader_waits_for_a_write_in_progress(simulator: Simulator, child: NvmlChild, tmp_path: Path) -> None:
     temperature = FIRST_SLOT + 8 + GpuRecord.temperature_c.offset
     child("h = gpu(0)")
     with state_path(tmp_path).open("r+b") as file, mmap.mmap(file.fileno(), 0) as state:
@@ -143,7 +145,7 @@ def test_a_record_that_is_being_written_is_not_read(simulator: Simulator, child:
         assert child.answer() == 60
 
 
-def test_a_writer_that_died_half_way_stops_nobody(simulator: Simulator, child: NvmlChild, tmp_path: Path) -> None:
+def test_dead_writer_blocks_neither_readers_nor_writers(simulator: Simulator, child: NvmlChild, tmp_path: Path) -> None:
     with state_path(tmp_path).open("r+b") as file, mmap.mmap(file.fileno(), 0) as state:
         (before,) = struct.unpack_from("<I", state, FIRST_SLOT)
         struct.pack_into("<I", state, FIRST_SLOT, before + 1)
@@ -154,7 +156,7 @@ def test_a_writer_that_died_half_way_stops_nobody(simulator: Simulator, child: N
     assert child("n.nvmlDeviceGetTemperature(gpu(0), 0)") == 60
 
 
-def test_a_writer_that_never_finishes_is_not_waited_for(
+def test_lock_times_out_on_a_stuck_writer(
     simulator: Simulator, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(state_file, "LOCK_TIMEOUT_MS", 50)
@@ -176,7 +178,7 @@ def test_a_writer_that_never_finishes_is_not_waited_for(
     ],
     ids=["none", "empty", "other", "layout", "size"],
 )
-def test_a_state_file_that_is_none(tmp_path: Path, content: bytes | None, code: int) -> None:
+def test_missing_or_invalid_state_file(tmp_path: Path, content: bytes | None, code: int) -> None:
     if content is not None:
         state_path(tmp_path).write_bytes(content)
     with NvmlChild(driver_environment(tmp_path), start=False) as child:
@@ -187,22 +189,22 @@ def test_a_state_file_that_is_none(tmp_path: Path, content: bytes | None, code: 
         assert len(simulator.list()) == 1
 
 
-def test_without_the_variable_there_is_no_driver(tmp_path: Path) -> None:
+def test_driver_is_not_loaded_without_the_variable(tmp_path: Path) -> None:
     environment = {"LD_LIBRARY_PATH": driver_environment(tmp_path)["LD_LIBRARY_PATH"], "ELASTIC_NVML_SIMULATOR": ""}
     with NvmlChild(environment, start=False) as child:
         assert code_of(child, "n.nvmlInit()") == pynvml.NVML_ERROR_DRIVER_NOT_LOADED
 
 
-def test_who_injects_does_not_load_the_driver(simulator: Simulator) -> None:
+def test_injector_does_not_load_the_driver(simulator: Simulator) -> None:
     simulator.list()
     maps = Path("/proc/self/maps").read_text(encoding="utf-8")
     assert library.CONTROL_LIBRARY in maps
     assert str(library_dir() / library.DRIVER_LIBRARY) not in maps
 
 
-def test_values_that_are_refused_change_nothing(simulator: Simulator) -> None:
+def test_rejected_values_change_nothing(simulator: Simulator) -> None:
     before = simulator.list()
-    refusals: tuple[Callable[[], object], ...] = (
+    invalid_calls: tuple[Callable[[], object], ...] = (
         lambda: simulator.xid(0, 0),
         lambda: simulator.ecc(0, -1),
         lambda: simulator.recovery_action(0, -1),
@@ -212,21 +214,21 @@ def test_values_that_are_refused_change_nothing(simulator: Simulator) -> None:
         lambda: simulator.flap(0, timedelta(0)),
         lambda: simulator.nvlink_down(0, NVLINKS),
     )
-    for refused in refusals:
+    for call in invalid_calls:
         with pytest.raises(SimulatorError):
-            refused()
+            call()
     for name in (4, "4", "GPU-", "-1", ""):
         with pytest.raises(UnknownGpu):
             simulator.lose(name)
     assert simulator.list() == before
 
 
-def test_the_sources_compile_without_a_warning(tmp_path: Path) -> None:
+def test_sources_compile_without_warnings(tmp_path: Path) -> None:
     library.compile_into(tmp_path, "-Werror", "-Wshadow", "-Wstrict-prototypes")
     assert sorted(path.name for path in tmp_path.iterdir()) == sorted(library.LIBRARY_SOURCES)
 
 
-def test_building(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_and_repeated_builds(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(library, "build_dir", lambda: tmp_path / "lib")
     with pytest.raises(NotBuilt, match="make setup"):
         library_dir()
@@ -236,16 +238,16 @@ def test_building(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for builder in builders:
         builder.join(60)
     assert sorted(path.name for path in (tmp_path / "lib").iterdir()) == sorted(library.LIBRARY_SOURCES)
-    made = (library_dir() / library.DRIVER_LIBRARY).stat()
+    stat_before = (library_dir() / library.DRIVER_LIBRARY).stat()
     assert build_libraries() is False
-    assert (library_dir() / library.DRIVER_LIBRARY).stat() == made
+    assert (library_dir() / library.DRIVER_LIBRARY).stat() == stat_before
 
 
-def test_a_build_without_a_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_or_failing_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(library, "build_dir", lambda: tmp_path / "lib")
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.delenv("CC", raising=False)
-    with pytest.raises(BuildError, match="install one"):
+    with pytest.raises(BuildError, match="CC="):
         build_libraries()
     broken = tmp_path / "cc"
     broken.write_text("#!/bin/sh\necho no such header >&2\nexit 1\n")
@@ -257,7 +259,7 @@ def test_a_build_without_a_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         library_dir()
 
 
-def test_a_library_directory_belongs_to_its_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_build_directory_depends_on_the_sources(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     sources = tmp_path / "native"
     shutil.copytree(library.SOURCE_DIR, sources)
     monkeypatch.setattr(library, "SOURCE_DIR", sources)

@@ -1,4 +1,4 @@
-"""Faults that show over time: calls that hang or are slow, GPUs that come and go."""
+"""Tests the simulated faults that depend on time: hanging and slow calls, and flapping or replaced GPUs."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ TIMEOUT = pynvml.NVML_ERROR_TIMEOUT
 
 
 @pytest.mark.parametrize("call", ["n.nvmlDeviceGetTemperature(h, 0)", "gpu(1)", "n.nvmlDeviceGetHandleByUUID(u)"])
-def test_a_hanging_gpu_never_answers_until_it_is_healed(simulator: Simulator, child: NvmlChild, call: str) -> None:
+def test_call_hangs_until_healed(simulator: Simulator, child: NvmlChild, call: str) -> None:
     child("h = gpu(1); u = n.nvmlDeviceGetUUID(h); before = time.process_time()")
     simulator.hang(1)
     child.send(f"{call} and None")
     with pytest.raises(TimeoutError):
         child.answer(RELEASE_S)
-    simulator.temperature(1, 50)  # a change that is no cure
+    simulator.temperature(1, 50)  # an unrelated change wakes the waiter, which must block again
     with pytest.raises(TimeoutError):
         child.answer(RELEASE_S)
     simulator.heal(1)
     child.answer()
-    assert child("time.process_time() - before") < RELEASE_S  # it slept
+    assert child("time.process_time() - before") < RELEASE_S  # no busy waiting
 
 
-def test_a_hang_leaves_other_gpus_and_events_alone(simulator: Simulator, child: NvmlChild) -> None:
+def test_hang_does_not_affect_other_gpus_or_events(simulator: Simulator, child: NvmlChild) -> None:
     child(LISTEN)
     child("e = listen(0, 1)")
     simulator.hang(1)
@@ -60,18 +60,18 @@ def test_replacing_a_hanging_gpu_ends_the_call(simulator: Simulator, child: Nvml
 def test_latency_delays_each_call(simulator: Simulator, child: NvmlChild) -> None:
     child("h = gpu(1)")
     simulator.latency(1, timedelta(milliseconds=150))
-    took = "(time.monotonic(), n.nvmlDeviceGetTemperature({}, 0), time.monotonic())"
-    start, _, end = child(took.format("h"))
+    timed_call = "(time.monotonic(), n.nvmlDeviceGetTemperature({}, 0), time.monotonic())"
+    start, _, end = child(timed_call.format("h"))
     assert end - start >= 0.15
-    quick = min((end - start for start, _, end in (child(took.format("gpu(0)")) for _ in range(5))))
-    assert quick < 0.15
+    fastest = min((end - start for start, _, end in (child(timed_call.format("gpu(0)")) for _ in range(5))))
+    assert fastest < 0.15
     simulator.latency(1, timedelta(hours=1))
     child.send("n.nvmlDeviceGetTemperature(h, 0)")
     simulator.latency(1, timedelta(0))
     assert child.answer() == 45
 
 
-def test_flapping_goes_by_the_clock(simulator: Simulator, child: NvmlChild) -> None:
+def test_flapping_follows_the_clock(simulator: Simulator, child: NvmlChild) -> None:
     child("h = gpu(1)")
     child("""
 def watch(seconds):
@@ -100,7 +100,7 @@ def watch(seconds):
     assert child("n.nvmlDeviceGetTemperature(h, 0)") == 45
 
 
-def test_a_replacement_has_a_new_uuid_and_no_faults(simulator: Simulator, child: NvmlChild) -> None:
+def test_replacement_has_new_uuid_and_no_faults(simulator: Simulator, child: NvmlChild) -> None:
     child(LISTEN)
     child("h = gpu(1); e = listen(1)")
     simulator.ecc(1)
@@ -109,6 +109,6 @@ def test_a_replacement_has_a_new_uuid_and_no_faults(simulator: Simulator, child:
     assert new != old and simulator.list()[1].uuid == new and not simulator.list()[1].faults
     assert code_of(child, "n.nvmlDeviceGetUUID(h)") == LOST
     simulator.xid(1, 79)
-    assert code_of(child, "wait(e, 0)") == TIMEOUT  # it was registered for the old one
+    assert code_of(child, "wait(e, 0)") == TIMEOUT  # the set was registered for the old GPU
     child.restart_nvml()
     assert child("[n.nvmlDeviceGetCount(), n.nvmlDeviceGetUUID(gpu(1))]") == [4, new]

@@ -1,9 +1,10 @@
-"""`elastic-watchdog simulate`: what each command does to the simulated GPUs, and what it says of bad input."""
+"""Tests each action of `elastic-watchdog simulate`, and its errors."""
 
 from __future__ import annotations
 
 import argparse
 import json
+import re
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -29,17 +30,17 @@ def simulator(tmp_path: Path) -> Iterator[Simulator]:
         yield simulator
 
 
-def parse(*words: str) -> argparse.Namespace:
+def parse(*args: str) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="elastic-watchdog")
     add_simulate_parser(parser.add_subparsers(required=True))
-    return parser.parse_args(["simulate", *words])
+    return parser.parse_args(["simulate", *args])
 
 
 @pytest.fixture
 def run(tmp_path: Path) -> Run:
-    def run(*words: str) -> tuple[int, list[str]]:
+    def run(*args: str) -> tuple[int, list[str]]:
         lines: list[object] = []
-        status = run_simulate(parse("--runtime-dir", str(tmp_path), *words), lines.append)
+        status = run_simulate(parse("--runtime-dir", str(tmp_path), *args), lines.append)
         return status, [str(line) for line in lines]
 
     return run
@@ -73,7 +74,7 @@ FAULTS = {
 
 
 @pytest.mark.parametrize("command", FAULTS)
-def test_a_fault_is_injected_shown_and_healed(simulator: Simulator, run: Run, command: str) -> None:
+def test_fault_is_injected_shown_and_healed(simulator: Simulator, run: Run, command: str) -> None:
     before = simulator.list()
     name, *options = command.split()
     status, printed = run(name, "--gpu", "1", *options)
@@ -86,7 +87,7 @@ def test_a_fault_is_injected_shown_and_healed(simulator: Simulator, run: Run, co
     assert simulator.list() == before
 
 
-def test_an_xid_leaves_the_gpu_as_it_is(simulator: Simulator, run: Run) -> None:
+def test_xid_does_not_change_the_gpu_state(simulator: Simulator, run: Run) -> None:
     before = simulator.list()
     assert run("xid", "--gpu", "1", "--code", "79") == (0, [format_gpu(before[1])])
     assert simulator.list() == before
@@ -109,7 +110,7 @@ def test_replace_shows_the_new_gpu(simulator: Simulator, run: Run) -> None:
     assert new.uuid != old and not new.faults
 
 
-def test_the_beginning_of_a_uuid_is_enough(simulator: Simulator, run: Run) -> None:
+def test_gpu_is_selected_by_uuid_prefix(simulator: Simulator, run: Run) -> None:
     last = simulator.list()[3].uuid
     assert run("hang", "--gpu", last[:12])[0] == 0
     assert [gpu.faults for gpu in simulator.list()] == [(), (), (), ("hangs",)]
@@ -123,7 +124,7 @@ def test_all_gpus_at_once(simulator: Simulator, run: Run) -> None:
     assert not any(gpu.faults for gpu in simulator.list())
 
 
-def test_the_list_as_json(simulator: Simulator, run: Run) -> None:
+def test_list_as_json(simulator: Simulator, run: Run) -> None:
     simulator.hang(3)
     _, (text,) = run("list", "--json")
     gpus = json.loads(text)
@@ -131,44 +132,44 @@ def test_the_list_as_json(simulator: Simulator, run: Run) -> None:
     assert gpus[3]["spare"] is True and gpus[3]["faults"] == ["hangs"]
 
 
-def test_a_line_of_the_list() -> None:
+def test_format_gpu() -> None:
     gpu = GpuState(7, "GPU-1", "name", True, False, 45, 1, ("recovery action 1", "hangs"))
     assert format_gpu(gpu) == " 7  GPU-1   45 C  faulty   spare, recovery action 1, hangs"
     assert format_gpu(GpuState(7, "GPU-1", "name", False, False, 45, 0, ())) == " 7  GPU-1   45 C  healthy"
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("args", "pattern"),
     [
         ("lose --gpu 4", "no simulated GPU 4: the indices are 0 to 3"),
-        ("lose --gpu GPU-x", "no GPU GPU-x is known; known are GPU-"),
-        ("xid --gpu 0 --code 0", "a positive number is needed"),
-        ("ecc --gpu 0 --count -3", "a positive number is needed"),
-        ("recovery-action --gpu 0 --code 999", "recovery action 999: from 0 to 255"),
-        ("latency --gpu 0 --ms -1", "a latency of -1 ms"),
+        ("lose --gpu GPU-x", "GPU-x.*GPU-"),
+        ("xid --gpu 0 --code 0", "Xid.* 1 to .* 0$"),
+        ("ecc --gpu 0 --count -3", "ECC.* 1 to .* -3$"),
+        ("recovery-action --gpu 0 --code 999", "recovery action.*0 to 255.*999"),
+        ("latency --gpu 0 --ms -1", "latency.* -1$"),
         ("flap --gpu 0 --period 0.001", "at least 2 ms"),
         ("nvlink-down --gpu 0 --link 18", "no NVLink 18: this simulated GPU has 18 links"),
     ],
 )
-def test_bad_values_are_one_line(
-    simulator: Simulator, run: Run, capsys: pytest.CaptureFixture[str], words: str, said: str
+def test_invalid_value_prints_one_line(
+    simulator: Simulator, run: Run, capsys: pytest.CaptureFixture[str], args: str, pattern: str
 ) -> None:
     before = simulator.list()
-    assert run(*words.split()) == (2, [])
+    assert run(*args.split()) == (2, [])
     (printed,) = capsys.readouterr().err.splitlines()
-    assert printed.startswith("elastic-watchdog simulate: ") and said in printed
+    assert printed.startswith("elastic-watchdog simulate: ") and re.search(pattern, printed)
     assert simulator.list() == before
 
 
-def test_where_nothing_is_simulated(run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_or_incompatible_state_file(run: Run, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run("list")[0] == 2
-    assert f"no simulated GPUs in {tmp_path}: start the daemon with --device cpu" in capsys.readouterr().err
+    assert re.search(f"{tmp_path}.*--device cpu", capsys.readouterr().err)
     state_path(tmp_path).write_bytes(b"NVMLSIM1" + bytes(100))
     assert run("list")[0] == 2
     assert "another version" in capsys.readouterr().err
 
 
-def test_without_a_built_library(
+def test_library_not_built(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     from watchdog.simulator import state_file
@@ -179,23 +180,25 @@ def test_without_a_built_library(
     assert "run `make setup`" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("words", ["", "lose", "xid --gpu 0", "break --gpu 0", "flap --gpu 0 --period -1"])
-def test_a_command_line_that_is_none(words: str) -> None:
-    with pytest.raises(SystemExit) as ended:
-        parse(*words.split())
-    assert ended.value.code == 2
+@pytest.mark.parametrize("args", ["", "lose", "xid --gpu 0", "break --gpu 0", "flap --gpu 0 --period -1"])
+def test_invalid_command_line(args: str) -> None:
+    with pytest.raises(SystemExit) as exit_info:
+        parse(*args.split())
+    assert exit_info.value.code == 2
 
 
-@pytest.mark.parametrize("words", [[], ["lose"], ["latency"]])
-def test_help(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    with pytest.raises(SystemExit) as ended:
-        parse(*words, "--help")
-    assert ended.value.code == 0
+@pytest.mark.parametrize("args", [[], ["lose"], ["latency"]])
+def test_help(args: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit) as exit_info:
+        parse(*args, "--help")
+    assert exit_info.value.code == 0
     assert "usage: elastic-watchdog simulate" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("variables", [{}, {"XDG_RUNTIME_DIR": "/x"}, {"RUNTIME_DIRECTORY": "/r:/s"}])
-def test_both_programs_meet_in_one_directory(clean_environment: pytest.MonkeyPatch, variables: dict[str, str]) -> None:
+def test_daemon_and_watchdog_share_the_default_runtime_dir(
+    clean_environment: pytest.MonkeyPatch, variables: dict[str, str]
+) -> None:
     for name, value in variables.items():
         clean_environment.setenv(name, value)
     assert default_runtime_dir() == Settings().runtime_dir == parse("list").runtime_dir

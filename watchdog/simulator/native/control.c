@@ -1,5 +1,5 @@
-/* The writing side, which Python loads (../control.py). Kept out of the driver library: who injects faults must not
- * have a library named libnvidia-ml.so.1 in its process. */
+/* The write side, loaded by ../state_file.py. It is separate from the driver library, because a process that injects
+ * faults must not load a library named libnvidia-ml.so.1. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <limits.h>
@@ -16,7 +16,7 @@
 
 #define EXPORT __attribute__((visibility("default")))
 
-/* What Python checks its own description against. */
+/* Python checks its own structure definitions against these values. */
 EXPORT const uint32_t sim_layout[] = {
     SIM_LAYOUT,
     SIM_MAX_GPUS,
@@ -30,7 +30,7 @@ EXPORT const uint32_t sim_layout[] = {
     offsetof(struct sim_gpu, fabric_cluster),
 };
 
-/* NULL with errno set on failure. */
+/* Returns NULL and sets errno on failure. */
 EXPORT struct sim_map *sim_open(const char *path)
 {
     struct sim_map *map = calloc(1, sizeof *map);
@@ -51,7 +51,7 @@ EXPORT void sim_close(struct sim_map *map)
     free(map);
 }
 
-/* 0, ETIMEDOUT when others held the lock for all of that time, or another errno. */
+/* Returns 0, ETIMEDOUT or another errno. */
 EXPORT int sim_lock(struct sim_map *map, uint32_t timeout_ms)
 {
     const struct timespec pause = {0, 500000};
@@ -96,7 +96,7 @@ EXPORT void sim_get_locked(const struct sim_map *map, uint32_t gpu, struct sim_g
 EXPORT void sim_put(struct sim_map *map, uint32_t gpu, const struct sim_gpu *record)
 {
     struct sim_slot *slot = &map->state->slots[gpu];
-    /* Odd already, if a writer died half-way. */
+    /* The number is already odd if a writer died halfway. */
     uint32_t writing = __atomic_load_n(&slot->sequence, __ATOMIC_RELAXED) | 1;
     __atomic_store_n(&slot->sequence, writing, __ATOMIC_RELAXED);
     __atomic_thread_fence(__ATOMIC_SEQ_CST);
@@ -119,7 +119,7 @@ EXPORT void sim_post(struct sim_map *map, uint32_t gpu, uint64_t type, uint64_t 
     __atomic_store_n(&state->events, number, __ATOMIC_RELEASE);
 }
 
-/* Ends a change: wakes who waits for an event, or for a GPU to be healed. */
+/* Completes a change by waking all callers that wait for an event or for a GPU to be healed. */
 EXPORT void sim_wake(struct sim_map *map)
 {
     __atomic_add_fetch(&map->state->changes, 1, __ATOMIC_SEQ_CST);

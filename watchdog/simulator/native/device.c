@@ -1,4 +1,4 @@
-/* Calls about one GPU. */
+/* The nvmlDevice* queries. */
 #include <stddef.h>
 #include <stdio.h>
 #include <string.h>
@@ -11,10 +11,10 @@
 #define NO_INSTANCE 0xffffffffu
 #define IDENTITY DRIVER_AFTER_RESET_REQUIRED
 
-/* Begins a call whose answer goes to `answer`; returns from it unless the GPU answers. */
-#define ENTER(device, needs, answer)                                      \
+/* Starts a call that writes to `output`. Returns from the caller on any error. */
+#define ENTER(device, needs, output)                                      \
     struct sim_gpu gpu;                                                   \
-    if (!(answer))                                                        \
+    if (!(output))                                                        \
         return NVML_ERROR_INVALID_ARGUMENT;                               \
     nvmlReturn_t entered = driver_enter((device), (uint32_t)(needs), &gpu); \
     if (entered != NVML_SUCCESS)                                          \
@@ -23,13 +23,13 @@
 NVML_EXPORT nvmlReturn_t nvmlDeviceGetUUID(nvmlDevice_t device, char *uuid, unsigned int length)
 {
     ENTER(device, IDENTITY, uuid);
-    return driver_give_text(gpu.uuid, uuid, length);
+    return driver_copy_string(gpu.uuid, uuid, length);
 }
 
 NVML_EXPORT nvmlReturn_t nvmlDeviceGetName(nvmlDevice_t device, char *name, unsigned int length)
 {
     ENTER(device, IDENTITY, name);
-    return driver_give_text(gpu.name, name, length);
+    return driver_copy_string(gpu.name, name, length);
 }
 
 NVML_EXPORT nvmlReturn_t nvmlDeviceGetIndex(nvmlDevice_t device, unsigned int *index)
@@ -192,7 +192,7 @@ NVML_EXPORT nvmlReturn_t nvmlDeviceGetSupportedClocksEventReasons(nvmlDevice_t d
     return NVML_SUCCESS;
 }
 
-/* The older names of the two. */
+/* The deprecated names of the two functions above. */
 NVML_EXPORT nvmlReturn_t nvmlDeviceGetCurrentClocksThrottleReasons(nvmlDevice_t device, unsigned long long *reasons)
 {
     return nvmlDeviceGetCurrentClocksEventReasons(device, reasons);
@@ -203,14 +203,14 @@ NVML_EXPORT nvmlReturn_t nvmlDeviceGetSupportedClocksThrottleReasons(nvmlDevice_
     return nvmlDeviceGetSupportedClocksEventReasons(device, reasons);
 }
 
-/* Ranks on a CPU hold no GPU memory, so they are not shown: only what was put there. */
+/* CPU ranks hold no GPU memory, so only an injected process is listed. */
 NVML_EXPORT nvmlReturn_t nvmlDeviceGetComputeRunningProcesses_v3(nvmlDevice_t device, unsigned int *count,
                                                                  nvmlProcessInfo_t *list)
 {
     ENTER(device, 0, count);
-    unsigned int room = *count;
+    unsigned int capacity = *count;
     *count = gpu.process != 0;
-    if (room < *count)
+    if (capacity < *count)
         return NVML_ERROR_INSUFFICIENT_SIZE;
     if (*count && !list)
         return NVML_ERROR_INVALID_ARGUMENT;
@@ -236,7 +236,7 @@ NVML_EXPORT nvmlReturn_t nvmlDeviceGetTotalEccErrors(nvmlDevice_t device, unsign
     return NVML_SUCCESS;
 }
 
-/* All simulated errors are the memory's. */
+/* All simulated ECC errors are in device memory. */
 NVML_EXPORT nvmlReturn_t nvmlDeviceGetMemoryErrorCounter(nvmlDevice_t device, unsigned int error, unsigned int counter,
                                                          unsigned int location, unsigned long long *count)
 {
@@ -312,7 +312,7 @@ NVML_EXPORT nvmlReturn_t nvmlDeviceGetNvLinkRemoteDeviceType(nvmlDevice_t device
     return NVML_SUCCESS;
 }
 
-/* The other end is a switch, on a bus of its own, or a GPU. */
+/* The remote end is the peer GPU, or a switch on its own bus. */
 NVML_EXPORT nvmlReturn_t nvmlDeviceGetNvLinkRemotePciInfo_v2(nvmlDevice_t device, unsigned int link, nvmlPciInfo_t *pci)
 {
     ENTER(device, SIM_NO_NVLINK, pci);

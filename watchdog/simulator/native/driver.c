@@ -1,4 +1,4 @@
-/* Starting and ending NVML, the table of handles, and how a call with a handle begins. */
+/* NVML initialization, the handle table, and the fault checks at the start of every device call. */
 #include "driver.h"
 
 #include <errno.h>
@@ -15,8 +15,8 @@
 
 static pthread_mutex_t start_lock = PTHREAD_MUTEX_INITIALIZER;
 static unsigned int users;
-static struct sim_map *mapped;  /* the latest, kept for the next start */
-static struct sim_map *current; /* NULL unless started */
+static struct sim_map *mapped;  /* the latest mapping, reused by the next nvmlInit */
+static struct sim_map *current; /* NULL unless initialized */
 static struct nvmlDevice_st devices[SIM_MAX_GPUS];
 static uint32_t device_count;
 
@@ -93,7 +93,7 @@ NVML_EXPORT nvmlReturn_t nvmlInitWithFlags(unsigned int flags)
     if (result == NVML_SUCCESS)
         users++;
     pthread_mutex_unlock(&start_lock);
-    (void)flags; /* NVML_INIT_FLAG_NO_GPUS makes no difference: there is a GPU here */
+    (void)flags; /* NVML_INIT_FLAG_NO_GPUS is irrelevant, since there is always a GPU */
     return result;
 }
 
@@ -114,7 +114,7 @@ NVML_EXPORT nvmlReturn_t nvmlShutdown(void)
     return result;
 }
 
-/* torch counts GPUs with it. This version opens all of them. */
+/* torch uses this version to count GPUs. Unlike v2, it opens all of them. */
 NVML_EXPORT nvmlReturn_t nvmlInit(void)
 {
     nvmlReturn_t result = nvmlInitWithFlags(0);
@@ -166,7 +166,7 @@ NVML_EXPORT const char *nvmlErrorString(nvmlReturn_t result)
     return "Unknown Error";
 }
 
-nvmlReturn_t driver_give_text(const char *text, char *buffer, unsigned int length)
+nvmlReturn_t driver_copy_string(const char *text, char *buffer, unsigned int length)
 {
     if (!driver_map())
         return NVML_ERROR_UNINITIALIZED;
@@ -180,12 +180,12 @@ nvmlReturn_t driver_give_text(const char *text, char *buffer, unsigned int lengt
 
 NVML_EXPORT nvmlReturn_t nvmlSystemGetDriverVersion(char *version, unsigned int length)
 {
-    return driver_give_text(DRIVER_VERSION, version, length);
+    return driver_copy_string(DRIVER_VERSION, version, length);
 }
 
 NVML_EXPORT nvmlReturn_t nvmlSystemGetNVMLVersion(char *version, unsigned int length)
 {
-    return driver_give_text(NVML_VERSION, version, length);
+    return driver_copy_string(NVML_VERSION, version, length);
 }
 
 NVML_EXPORT nvmlReturn_t nvmlSystemGetCudaDriverVersion_v2(int *version)
@@ -209,8 +209,8 @@ static bool is_handle(nvmlDevice_t device)
     return offset < sizeof devices && offset % sizeof devices[0] == 0;
 }
 
-/* The slow and the hanging call: back when the GPU's faults let the call go on. */
-static void sit_out(const struct sim_map *map, uint32_t slot, struct sim_gpu *gpu)
+/* Blocks for the GPU's latency, and while it hangs. */
+static void wait_until_responsive(const struct sim_map *map, uint32_t slot, struct sim_gpu *gpu)
 {
     uint64_t start = sim_now_ns();
     for (;;) {
@@ -230,7 +230,7 @@ nvmlReturn_t driver_enter(nvmlDevice_t device, uint32_t needs, struct sim_gpu *g
         return NVML_ERROR_UNINITIALIZED;
     if (!is_handle(device))
         return NVML_ERROR_INVALID_ARGUMENT;
-    sit_out(map, device->slot, gpu);
+    wait_until_responsive(map, device->slot, gpu);
     if (!device->present || device->generation != gpu->generation || sim_lost(gpu, sim_now_ns()))
         return NVML_ERROR_GPU_IS_LOST;
     if (gpu->reset_required && !(needs & DRIVER_AFTER_RESET_REQUIRED))
@@ -252,12 +252,12 @@ NVML_EXPORT nvmlReturn_t nvmlDeviceGetCount_v2(unsigned int *count)
     return NVML_SUCCESS;
 }
 
-static nvmlReturn_t give_handle(nvmlDevice_t found, nvmlDevice_t *device)
+static nvmlReturn_t open_handle(nvmlDevice_t entry, nvmlDevice_t *device)
 {
     struct sim_gpu gpu = {0};
-    nvmlReturn_t result = driver_enter(found, DRIVER_AFTER_RESET_REQUIRED, &gpu);
+    nvmlReturn_t result = driver_enter(entry, DRIVER_AFTER_RESET_REQUIRED, &gpu);
     if (result == NVML_SUCCESS)
-        *device = found;
+        *device = entry;
     return gpu.lost == SIM_LOST_LISTED ? NVML_ERROR_UNKNOWN : result;
 }
 
@@ -269,17 +269,17 @@ NVML_EXPORT nvmlReturn_t nvmlDeviceGetHandleByIndex_v2(unsigned int index, nvmlD
         return NVML_ERROR_INVALID_ARGUMENT;
     for (uint32_t slot = 0; slot < SIM_MAX_GPUS; slot++)
         if (devices[slot].present && devices[slot].index == index)
-            return give_handle(&devices[slot], device);
+            return open_handle(&devices[slot], device);
     return NVML_ERROR_INVALID_ARGUMENT;
 }
 
-/* NCCL asks with it. */
+/* NCCL uses this version. */
 NVML_EXPORT nvmlReturn_t nvmlDeviceGetHandleByIndex(unsigned int index, nvmlDevice_t *device)
 {
     return nvmlDeviceGetHandleByIndex_v2(index, device);
 }
 
-/* Initialises GPUs in turn until it has found the one, and so waits for any on the way, as NVML may. */
+/* Opens GPUs in order until one matches, and so blocks on any earlier one that hangs, as real NVML may. */
 NVML_EXPORT nvmlReturn_t nvmlDeviceGetHandleByUUID(const char *uuid, nvmlDevice_t *device)
 {
     if (!driver_map())
@@ -312,5 +312,5 @@ NVML_EXPORT nvmlReturn_t nvmlDeviceGetHandleByPciBusId_v2(const char *bus_id, nv
     uint32_t slot = bus - 1; /* as in nvmlDeviceGetPciInfo_v3 */
     if (domain || number || function || slot >= SIM_MAX_GPUS || !devices[slot].present)
         return NVML_ERROR_NOT_FOUND;
-    return give_handle(&devices[slot], device);
+    return open_handle(&devices[slot], device);
 }

@@ -1,4 +1,4 @@
-/* What the files of the driver library share. */
+/* Declarations shared by the source files of the driver library. */
 #ifndef ELASTIC_SIMULATOR_DRIVER_H
 #define ELASTIC_SIMULATOR_DRIVER_H
 
@@ -7,29 +7,28 @@
 #include "nvml.h"
 #include "state.h"
 
-/* A handle is the address of an entry of one table, with a place for every GPU, so that it stays what it was over
- * initialising NVML again. */
+/* A handle points into a static table with one entry per slot, so it stays valid when NVML is initialized again. */
 struct nvmlDevice_st {
     uint32_t slot;
-    uint32_t generation; /* of the GPU that was there at nvmlInit */
+    uint32_t generation; /* at nvmlInit */
     uint32_t index;
-    bool present; /* was there at nvmlInit */
+    bool present; /* at nvmlInit */
 };
 
-/* NULL unless NVML is initialised. A mapping is never undone: a call that hangs may be using it. */
+/* Returns NULL unless NVML is initialized. A mapping is never unmapped, because a hanging call may still use it. */
 struct sim_map *driver_map(void);
 
 nvmlDevice_t driver_device(uint32_t slot);
 
-enum { DRIVER_AFTER_RESET_REQUIRED = 1 << 31 }; /* answers also while a reset is required */
+enum { DRIVER_AFTER_RESET_REQUIRED = 1 << 31 }; /* the call succeeds even while a reset is required */
 
-/* Begins a call with a handle: waits as the GPU's faults say, and copies its record. `needs`: SIM_NO_* bits of features
- * without which the call answers NOT_SUPPORTED, and DRIVER_*. */
+/* Starts a call with a handle: applies the GPU's faults and copies its record. `needs` has the SIM_NO_* bits of the
+ * features that the call requires, and DRIVER_* flags. */
 nvmlReturn_t driver_enter(nvmlDevice_t device, uint32_t needs, struct sim_gpu *gpu);
 
-nvmlReturn_t driver_give_text(const char *text, char *buffer, unsigned int length);
+nvmlReturn_t driver_copy_string(const char *text, char *buffer, unsigned int length);
 
-/* Errors of one kind: on one link, or on all of them where `link` is none. */
+/* Returns one error counter of a link, or its sum over all links if `link` is out of range. */
 unsigned long long driver_nvlink_errors(const struct sim_gpu *gpu, unsigned int link, unsigned int counter);
 
 #endif

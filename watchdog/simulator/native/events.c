@@ -1,15 +1,15 @@
-/* Event sets: each has its own place in the ring of events, so that each gets every event it registered for once. */
+/* Event sets. Each has its own cursor in the event ring, so it receives every event that it registered for once. */
 #include <pthread.h>
 #include <stdlib.h>
 
 #include "driver.h"
 
 #define SET_MAGIC 0x45564e54u
-#define NO_INSTANCE 0xFFFFFFFFu /* the event is none of a MIG instance */
+#define NO_INSTANCE 0xFFFFFFFFu /* the event does not belong to a MIG instance */
 
 struct registration {
     uint64_t types;
-    uint64_t since; /* number of the latest event at that time */
+    uint64_t since; /* number of the latest event at registration */
     uint32_t generation;
 };
 
@@ -17,7 +17,7 @@ struct nvmlEventSet_st {
     uint32_t magic;
     struct sim_map *map;
     pthread_mutex_t lock;
-    uint64_t seen; /* number of the latest event that was looked at */
+    uint64_t seen; /* number of the last event examined */
     struct registration gpus[SIM_MAX_GPUS];
 };
 
@@ -31,7 +31,7 @@ static nvmlReturn_t check_set(nvmlEventSet_t set)
     struct sim_map *map = driver_map();
     if (!map)
         return NVML_ERROR_UNINITIALIZED;
-    /* A set of another state file, one that has been replaced since, is of no use any more. */
+    /* A set becomes invalid when its state file is replaced. */
     return set && set->magic == SET_MAGIC && set->map == map ? NVML_SUCCESS : NVML_ERROR_INVALID_ARGUMENT;
 }
 
@@ -87,7 +87,7 @@ NVML_EXPORT nvmlReturn_t nvmlDeviceRegisterEvents(nvmlDevice_t device, unsigned 
     return NVML_SUCCESS;
 }
 
-/* A consistent copy of event `number`, unless it has been overwritten. */
+/* Copies event `number` consistently. Returns false if it has been overwritten. */
 static bool read_event(const struct sim_map *map, uint64_t number, struct sim_event *copy)
 {
     const struct sim_event *event = &map->state->ring[number % SIM_EVENT_SLOTS];
@@ -103,7 +103,7 @@ static bool next_event(nvmlEventSet_t set, struct sim_event *event)
 {
     uint64_t latest = latest_event(set->map);
     if (latest > set->seen + SIM_EVENT_SLOTS)
-        set->seen = latest - SIM_EVENT_SLOTS; /* too late for the ones before */
+        set->seen = latest - SIM_EVENT_SLOTS; /* earlier events have been overwritten */
     while (set->seen < latest) {
         set->seen++;
         if (!read_event(set->map, set->seen, event) || event->gpu >= SIM_MAX_GPUS)

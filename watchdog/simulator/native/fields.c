@@ -10,19 +10,19 @@ unsigned long long driver_nvlink_errors(const struct sim_gpu *gpu, unsigned int 
     if (link < gpu->nvlinks)
         return gpu->nvlink_errors[link][counter];
     unsigned long long total = 0;
-    for (uint32_t one = 0; one < gpu->nvlinks; one++)
-        total += gpu->nvlink_errors[one][counter];
+    for (uint32_t i = 0; i < gpu->nvlinks; i++)
+        total += gpu->nvlink_errors[i][counter];
     return total;
 }
 
-static nvmlReturn_t small(nvmlFieldValue_t *field, unsigned int value)
+static nvmlReturn_t set_uint(nvmlFieldValue_t *field, unsigned int value)
 {
     field->valueType = NVML_VALUE_TYPE_UNSIGNED_INT;
     field->value.uiVal = value;
     return NVML_SUCCESS;
 }
 
-static nvmlReturn_t large(nvmlFieldValue_t *field, unsigned long long value)
+static nvmlReturn_t set_ull(nvmlFieldValue_t *field, unsigned long long value)
 {
     field->valueType = NVML_VALUE_TYPE_UNSIGNED_LONG_LONG;
     field->value.ullVal = value;
@@ -40,7 +40,7 @@ static nvmlReturn_t link_errors(const struct sim_gpu *gpu, nvmlFieldValue_t *fie
         return NVML_ERROR_INVALID_ARGUMENT;
     if (link != UINT32_MAX && link >= gpu->nvlinks)
         return NVML_ERROR_INVALID_ARGUMENT;
-    return large(field, driver_nvlink_errors(gpu, link, counter));
+    return set_ull(field, driver_nvlink_errors(gpu, link, counter));
 }
 
 static nvmlReturn_t link_state(nvmlDevice_t device, const struct sim_gpu *gpu, nvmlFieldValue_t *field)
@@ -51,12 +51,12 @@ static nvmlReturn_t link_state(nvmlDevice_t device, const struct sim_gpu *gpu, n
         struct sim_gpu peer;
         sim_read(driver_map(), SIM_PEER(device->slot), &peer);
         if (sim_lost(&peer, sim_now_ns()))
-            return small(field, 0);
+            return set_uint(field, 0);
     }
-    return small(field, gpu->nvlinks_up >> field->scopeId & 1);
+    return set_uint(field, gpu->nvlinks_up >> field->scopeId & 1);
 }
 
-/* The feature that a field belongs to, 0 for a field that is not simulated. */
+/* Returns the feature that a field belongs to, or 0 if the field is not simulated. */
 static uint64_t feature_of(unsigned int id)
 {
     switch (id) {
@@ -103,27 +103,27 @@ static nvmlReturn_t read_field(nvmlDevice_t device, const struct sim_gpu *gpu, n
     switch (field->fieldId) {
     case NVML_FI_DEV_ECC_CURRENT:
     case NVML_FI_DEV_ECC_PENDING:
-        return small(field, NVML_FEATURE_ENABLED);
+        return set_uint(field, NVML_FEATURE_ENABLED);
     case NVML_FI_DEV_ECC_SBE_VOL_TOTAL:
-        return large(field, gpu->ecc[0][0]);
+        return set_ull(field, gpu->ecc[0][0]);
     case NVML_FI_DEV_ECC_DBE_VOL_TOTAL:
-        return large(field, gpu->ecc[1][0]);
+        return set_ull(field, gpu->ecc[1][0]);
     case NVML_FI_DEV_ECC_SBE_AGG_TOTAL:
-        return large(field, gpu->ecc[0][1]);
+        return set_ull(field, gpu->ecc[0][1]);
     case NVML_FI_DEV_ECC_DBE_AGG_TOTAL:
-        return large(field, gpu->ecc[1][1]);
+        return set_ull(field, gpu->ecc[1][1]);
     case NVML_FI_DEV_NVLINK_CRC_FLIT_ERROR_COUNT_TOTAL:
-        return large(field, driver_nvlink_errors(gpu, UINT32_MAX, DL_CRC_FLIT));
+        return set_ull(field, driver_nvlink_errors(gpu, UINT32_MAX, DL_CRC_FLIT));
     case NVML_FI_DEV_NVLINK_CRC_DATA_ERROR_COUNT_TOTAL:
-        return large(field, driver_nvlink_errors(gpu, UINT32_MAX, DL_CRC_DATA));
+        return set_ull(field, driver_nvlink_errors(gpu, UINT32_MAX, DL_CRC_DATA));
     case NVML_FI_DEV_NVLINK_REPLAY_ERROR_COUNT_TOTAL:
-        return large(field, driver_nvlink_errors(gpu, UINT32_MAX, DL_REPLAY));
+        return set_ull(field, driver_nvlink_errors(gpu, UINT32_MAX, DL_REPLAY));
     case NVML_FI_DEV_NVLINK_RECOVERY_ERROR_COUNT_TOTAL:
-        return large(field, driver_nvlink_errors(gpu, UINT32_MAX, DL_RECOVERY));
+        return set_ull(field, driver_nvlink_errors(gpu, UINT32_MAX, DL_RECOVERY));
     case NVML_FI_DEV_NVLINK_ECC_DATA_ERROR_COUNT_TOTAL:
-        return large(field, driver_nvlink_errors(gpu, UINT32_MAX, DL_ECC_DATA));
+        return set_ull(field, driver_nvlink_errors(gpu, UINT32_MAX, DL_ECC_DATA));
     case NVML_FI_DEV_NVLINK_LINK_COUNT:
-        return small(field, gpu->nvlinks);
+        return set_uint(field, gpu->nvlinks);
     case NVML_FI_DEV_NVLINK_ERROR_DL_REPLAY:
         return link_errors(gpu, field, DL_REPLAY);
     case NVML_FI_DEV_NVLINK_ERROR_DL_RECOVERY:
@@ -134,17 +134,17 @@ static nvmlReturn_t read_field(nvmlDevice_t device, const struct sim_gpu *gpu, n
     case NVML_FI_DEV_NVLINK_GET_STATE:
         return link_state(device, gpu, field);
     case NVML_FI_DEV_PCIE_REPLAY_COUNTER:
-        return small(field, gpu->pcie_replays);
+        return set_uint(field, gpu->pcie_replays);
     case NVML_FI_DEV_REMAPPED_COR:
-        return small(field, gpu->remapped_corrected);
+        return set_uint(field, gpu->remapped_corrected);
     case NVML_FI_DEV_REMAPPED_UNC:
-        return small(field, gpu->remapped_uncorrected);
+        return set_uint(field, gpu->remapped_uncorrected);
     case NVML_FI_DEV_REMAPPED_PENDING:
-        return small(field, gpu->remap_pending);
+        return set_uint(field, gpu->remap_pending);
     case NVML_FI_DEV_REMAPPED_FAILURE:
-        return small(field, gpu->remap_failure);
+        return set_uint(field, gpu->remap_failure);
     default:
-        return small(field, gpu->recovery_action);
+        return set_uint(field, gpu->recovery_action);
     }
 }
 

@@ -30,7 +30,7 @@ typedef struct nvmlEventSet_st *nvmlEventSet_t;
 #define NVML_INIT_FLAG_NO_GPUS 1
 
 enum {
-    nvmlEventTypeAllSupported = 0xff9f, /* what an H100 with driver 580 answers */
+    nvmlEventTypeAllSupported = 0xff9f, /* as on an H100 with driver 580 */
     nvmlEventTypeNewer = 0x4000 | 0x8000,
 };
 
@@ -160,7 +160,7 @@ _Static_assert(sizeof(nvmlProcessInfo_t) == 24, "nvmlProcessInfo_t");
 _Static_assert(sizeof(nvmlGpuFabricInfo_v3_t) == 40, "nvmlGpuFabricInfo_v3_t");
 _Static_assert(sizeof(nvmlMemory_v2_t) == 40, "nvmlMemory_v2_t");
 
-/* A version field holds the size of the structure and the version's number. */
+/* A version field combines the structure's size and the version number. */
 #define NVML_STRUCT_VERSION(size, number) ((unsigned int)(size) | (unsigned int)(number) << 24)
 
 #endif

@@ -1,3 +1,4 @@
+/* Maps, reads and waits on the state file. Linked into both libraries. */
 #define _GNU_SOURCE
 #include "state.h"
 
@@ -15,7 +16,7 @@
 #include <unistd.h>
 
 #define NS_PER_S UINT64_C(1000000000)
-#define WRITER_PATIENCE_NS (NS_PER_S / 20)
+#define WRITER_TIMEOUT_NS (NS_PER_S / 20)
 
 uint64_t sim_now_ns(void)
 {
@@ -82,12 +83,12 @@ static bool try_read(const struct sim_slot *slot, struct sim_gpu *copy)
 void sim_read(const struct sim_map *map, uint32_t gpu, struct sim_gpu *copy)
 {
     const struct sim_slot *slot = &map->state->slots[gpu];
-    uint64_t patience = 0;
+    uint64_t deadline = 0;
     while (!try_read(slot, copy)) {
         uint64_t now = sim_now_ns();
-        if (!patience) {
-            patience = now + WRITER_PATIENCE_NS;
-        } else if (now > patience && flock(map->fd, LOCK_SH | LOCK_NB) == 0) {
+        if (!deadline) {
+            deadline = now + WRITER_TIMEOUT_NS;
+        } else if (now > deadline && flock(map->fd, LOCK_SH | LOCK_NB) == 0) {
             memcpy(copy, &slot->gpu, sizeof *copy);
             flock(map->fd, LOCK_UN);
             return;
@@ -119,10 +120,10 @@ void sim_wait(const struct sim_map *map, uint32_t seen, uint64_t deadline_ns)
         left.tv_nsec = (long)((deadline_ns - now) % NS_PER_S);
         timeout = &left;
     }
-    /* Not the private kind: the writer is another process. Whatever ends the wait, the caller looks again. */
+    /* Not a private futex, since the writer is another process. Callers recheck after any wake-up. */
     long result = syscall(SYS_futex, &map->state->changes, FUTEX_WAIT, seen, timeout, NULL, 0);
     if (result != 0 && errno != EAGAIN && errno != EINTR && errno != ETIMEDOUT) {
         const struct timespec pause = {0, 2000000};
-        nanosleep(&pause, NULL); /* a kernel without futexes on files: poll */
+        nanosleep(&pause, NULL); /* poll if the kernel has no futexes on files */
     }
 }

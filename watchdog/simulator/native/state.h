@@ -1,28 +1,27 @@
-/* The state of the simulated GPUs: one file, mapped by everyone who uses it.
+/* The state of the simulated GPUs: one file, which all its users map.
  *
- * Layout (version SIM_LAYOUT, little endian, natural alignment): struct sim_state below, nothing after it.
+ * The file is exactly one struct sim_state (version SIM_LAYOUT, little endian, natural alignment).
  *
- * Writers hold an exclusive flock on the file, which the kernel releases when one dies. Each GPU's record is guarded by
- * a sequence number, odd while the record is being written: readers copy, and copy again if it changed meanwhile, and
- * only one who waits long for an odd number to change takes the lock too (its writer has died half-way; the record is
- * then mended by the next write). Events go into a ring, oldest overwritten; an entry's number is 0 while it is written.
- * Every change ends with a new value of `changes`, a futex that all waiters sleep on.
+ * Writers hold an exclusive flock, which the kernel releases if they die. Each GPU's record has a seqlock: its sequence
+ * number is odd during a write, and readers retry if it changed while they copied. A reader takes the flock only if the
+ * number stays odd for long, because the writer died; the next write repairs the record. Events go into a ring that
+ * overwrites the oldest, and an entry's number is 0 while it is written. Every change ends by incrementing `changes`,
+ * the futex on which all waiters sleep.
  *
- * What the driver answers:
+ * The driver's response to each fault:
  *   lost, or flapping and in a lost half-period   NVML_ERROR_GPU_IS_LOST from every call with its handle; nvmlInit
- *                                                 leaves it out, so that indices close up
- *   lost, and that is SIM_LOST_LISTED             the same, but nvmlInit counts it: NVML_ERROR_UNKNOWN from every call
- *                                                 for its handle, and from a search for a UUID that comes past it
- *   generation other than at nvmlInit (replaced)  the same, until NVML is initialised again
- *   hang                                          every call with its handle, or for its handle, waits until it is
- *                                                 healed or replaced, and so does a search for a UUID that comes past
- *                                                 it; nvmlEventSetWait does not touch GPUs and goes on
- *   latency_ms                                    every such call sleeps first
- *   reset_required                                NVML_ERROR_RESET_REQUIRED, apart from identity (index, UUID, name,
- *                                                 PCI, minor number) and the recovery action (field 230)
- *   error                                         that nvmlReturn_t, apart from identity
+ *                                                 skips the GPU, so later indices shift down
+ *   lost == SIM_LOST_LISTED                       the same, but nvmlInit counts it; NVML_ERROR_UNKNOWN from its handle
+ *                                                 lookups, and from UUID searches that pass it
+ *   generation changed since nvmlInit (replaced)  NVML_ERROR_GPU_IS_LOST until NVML is initialized again
+ *   hang                                          calls with its handle, its handle lookups and UUID searches that pass
+ *                                                 it block until it is healed or replaced; nvmlEventSetWait does not
+ *   latency_ms                                    the same calls sleep first
+ *   reset_required                                NVML_ERROR_RESET_REQUIRED, except for the identity (index, UUID,
+ *                                                 name, PCI, minor number) and the recovery action (field 230)
+ *   error                                         that nvmlReturn_t, except for the identity
  *   unsupported                                   NVML_ERROR_NOT_SUPPORTED, per value in nvmlDeviceGetFieldValues
- * Where several hold, the order is: latency, hang, lost, reset required, error, not supported.
+ * Faults apply in this order: latency, hang, lost, reset required, error, not supported.
  */
 #ifndef ELASTIC_SIMULATOR_STATE_H
 #define ELASTIC_SIMULATOR_STATE_H
@@ -49,19 +48,19 @@ enum {
     SIM_NO_TEMPERATURE = 1 << 7,
     SIM_NO_EVENTS = 1 << 8,
     SIM_NO_NEW_EVENTS = 1 << 9, /* GPU unavailable, recovery action */
-    SIM_NO_NVLINK_SUMS = 1 << 10,   /* NVLink errors of all links in one value */
-    SIM_NO_NVLINK_ERRORS = 1 << 11, /* NVLink errors but recoveries: Blackwell */
-    SIM_NO_NVSWITCH = 1 << 12,      /* its NVLinks lead to another GPU: SIM_PEER */
+    SIM_NO_NVLINK_SUMS = 1 << 10,   /* NVLink error counts summed over all links */
+    SIM_NO_NVLINK_ERRORS = 1 << 11, /* NVLink error counts other than recoveries, which Blackwell lacks */
+    SIM_NO_NVSWITCH = 1 << 12,      /* the NVLinks lead to another GPU, SIM_PEER */
 };
 
-/* The other GPU of a pair that a bridge connects. The links are down while it is lost. */
+/* The other GPU of a bridged pair. The links are down while it is lost. */
 #define SIM_PEER(slot) ((slot) ^ 1u)
 
 struct sim_gpu {
-    char uuid[48]; /* both end with a zero byte */
+    char uuid[48]; /* this and `name` are NUL-terminated */
     char name[64];
-    uint32_t generation; /* how many GPUs this place has had */
-    uint32_t spare;      /* bound to no rank at first; for display */
+    uint32_t generation; /* incremented when the GPU in this slot is replaced */
+    uint32_t spare;      /* initially without a rank; for display only */
     uint32_t lost;
     uint32_t reset_required;
     uint32_t hang;
@@ -83,7 +82,7 @@ struct sim_gpu {
     uint32_t remap_failure;
     uint32_t pcie_replays;
     uint32_t nvlinks;
-    uint64_t nvlinks_up; /* one bit a link */
+    uint64_t nvlinks_up; /* one bit per link */
     uint64_t nvlink_errors[SIM_NVLINKS][SIM_NVLINK_COUNTERS];
     uint32_t fabric_state;  /* NVML_GPU_FABRIC_STATE_* */
     uint32_t fabric_status; /* nvmlReturn_t */
@@ -91,7 +90,7 @@ struct sim_gpu {
     uint32_t fabric_health;  /* NVML_GPU_FABRIC_HEALTH_MASK_* */
     uint32_t fabric_summary; /* NVML_GPU_FABRIC_HEALTH_SUMMARY_* */
     uint32_t error;          /* nvmlReturn_t, 0 for none */
-    uint32_t process;        /* pid of one that computes on it, 0: none */
+    uint32_t process;        /* pid of a compute process, 0 for none */
     uint8_t fabric_cluster[16];
 };
 
@@ -103,14 +102,14 @@ struct sim_slot {
 
 struct sim_event {
     uint64_t number; /* from 1; 0: being written, or never written */
-    uint32_t gpu;    /* place in `slots` */
+    uint32_t gpu;    /* index in `slots` */
     uint32_t generation;
     uint64_t type; /* one nvmlEventType* bit */
     uint64_t data;
 };
 
 struct sim_state {
-    uint64_t magic; /* written last when a file is made */
+    uint64_t magic; /* SIM_MAGIC */
     uint32_t layout;
     uint32_t size; /* sizeof(struct sim_state) */
     uint32_t gpus;
@@ -126,18 +125,19 @@ struct sim_map {
     int fd;
 };
 
-/* 0, or an errno: EPROTO for a file of another layout, EINVAL for one that is none of ours. */
+/* Returns 0 or an errno: EPROTO for another layout version, EINVAL if the file is not a state file. */
 int sim_attach(struct sim_map *map, const char *path, bool writable);
 void sim_detach(struct sim_map *map);
 
-/* A consistent copy of a GPU's record, for one who does not hold the lock. */
+/* Copies a GPU's record consistently. The caller must not hold the lock. */
 void sim_read(const struct sim_map *map, uint32_t gpu, struct sim_gpu *copy);
 
 bool sim_lost(const struct sim_gpu *gpu, uint64_t now_ns);
 uint64_t sim_now_ns(void);
 
-/* Sleeps until `changes` differs from `seen`, or `deadline_ns` of CLOCK_MONOTONIC (UINT64_MAX: for ever). */
 uint32_t sim_changes(const struct sim_map *map);
+
+/* Sleeps until `changes` differs from `seen`, or until `deadline_ns` of CLOCK_MONOTONIC (UINT64_MAX: forever). */
 void sim_wait(const struct sim_map *map, uint32_t seen, uint64_t deadline_ns);
 
 #endif
