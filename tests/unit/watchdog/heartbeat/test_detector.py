@@ -98,7 +98,7 @@ def test_hung_rank_is_detected_in_time(
 ) -> None:
     culprit = seed % ranks
     hang = Hang(culprit, at, where, stopped)
-    world = World(seed, ranks, work_s, hangs=(hang,), beats_in_wait=beats_in_wait, first=first, end_s=12.0)
+    world = World(seed, ranks, work_s, hangs=(hang,), beats_in_wait=beats_in_wait, first=first, end_s=16.0)
     begin = world.hung_at[culprit]
     within_s = 11.0 if where is Where.IDLE and not stopped else DETECTION_S  # no peer waits for an idle rank
     confirmed_after = None
