@@ -54,9 +54,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(f"{name:20} {1e3 * seconds:8.1f} ms{speed}")
     if result["experts"]:
         share, speedup = (times[name] / times[RECOVERY_LOAD] for name in (RAW_READ, MODEL_LOADER))
-        print(
-            f"{share:.0%} of the raw read speed (target {MIN_SPEED_RATIO:.0%}), {speedup:.1f} times the model's loader"
-        )
+        print(f"{share:.0%} of the raw read speed (target {MIN_SPEED_RATIO:.0%}), {speedup:.1f}x the model's loader")
     if HOST_COPY_LOAD in times:
         print(f"from host memory: {times[RAW_COPY_READ] / times[HOST_COPY_LOAD]:.0%} of the raw read speed")
     print(f"wrong slots: {result['wrong']}")

@@ -80,13 +80,9 @@ class ElasticityReport(Report):
         if len(footprints := list(self.footprints.values())) > 1:
             growth = footprints[-1].growth(footprints[0])
             targets += [at_most(f"growth in {name}", 0, growth[name]) for name in RESOURCE_NAMES]
-            targets.append(
-                at_most("memory growth of a long-lived process, MiB", MAX_GROWTH_MIB, growth["memory"] / 1024)
-            )
+            targets.append(at_most("RSS growth of a long-lived process, MiB", MAX_GROWTH_MIB, growth["memory"] / 1024))
         if self.before and self.after:
-            targets.append(
-                at_least("tokens/s after all changes / before", MIN_THROUGHPUT_AFTER, self.throughput_ratio()[0])
-            )
+            targets.append(at_least("tokens/s after / before", MIN_THROUGHPUT_AFTER, self.throughput_ratio()[0]))
         return targets
 
     def throughput_ratio(self) -> tuple[float, float]:
@@ -97,9 +93,7 @@ class ElasticityReport(Report):
         """
         ratios = [[changed / control for changed, control in pairs] for pairs in (self.before, self.after)]
         before, after = map(statistics.median, ratios)
-        errors = [
-            statistics.stdev(sample) / math.sqrt(len(sample)) if len(sample) > 1 else math.inf for sample in ratios
-        ]
+        errors = [statistics.stdev(row) / math.sqrt(len(row)) if len(row) > 1 else math.inf for row in ratios]
         return after / before, after / before * math.hypot(errors[0] / before, errors[1] / after)
 
     def tables(self) -> list[Table | str]:

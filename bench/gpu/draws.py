@@ -138,9 +138,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             rows += [(stream, *sample) for sample in enumerate(generate(model, prompt, sampling, args.tokens))]
             log_progress(f"{rounding}: stream {stream}")
         rows.sort(key=lambda row: row[2].distance)
-        table = make_table(
-            f"{rounding}: the closest of {len(rows)} samples", "position", "token", "runner-up", "distance"
-        )
+        table = make_table(f"{rounding}: closest of {len(rows)}", "position", "token", "runner-up", "distance")
         for stream, position, (token, runner_up, distance) in rows[:MAX_ROWS]:
             table.add_row(f"stream {stream}", str(position), str(token), str(runner_up), f"{distance:.1e}")
         Console().print(table)

@@ -36,8 +36,8 @@ VERIFY_TIMEOUT_S = 300.0
 
 GPU_ENVIRONMENT = {"NCCL_MULTI_RANK_GPU_ENABLE": "1", "VLLM_USE_FLASHINFER_SAMPLER": "0"}
 V2_RUNNER_ENV = "VLLM_USE_V2_MODEL_RUNNER"
-CONFIG_ERROR_PATTERN = re.compile(r"\bstatus 2\b")
-"""Matches the StartError of a daemon that exited because of its configuration."""
+CONFIG_ERROR_PATTERN = re.compile(r".*\bstatus 2\b")
+"""Matches the first line of the StartError for a daemon that exited because of its configuration."""
 
 
 class ConfigRejectedError(Exception):
@@ -185,7 +185,7 @@ async def start_session(
                 raise ElasticError(f"the group changed before any fault was injected: {causes[0]}")
             yield session
     except StartError as error:
-        if not CONFIG_ERROR_PATTERN.search(str(error)):
+        if not CONFIG_ERROR_PATTERN.match(str(error)):
             raise
         reasons = re.findall(r"^elastic-daemon: (.*)$", tail_log(log, 200), re.MULTILINE)
         raise ConfigRejectedError(reasons[-1] if reasons else tail_log(log, 5)) from error

@@ -96,9 +96,7 @@ class RecoveryReport(Report):
             failures.append(f"only {len(self._detections)} of {self.kills} kills were measured")
         ratio = Percentiles.from_values([result.gap_s / result.calm_gap_s for result in self.faults]).p50
         if ratio > MAX_GAP_RATIO:
-            failures.append(
-                f"the median longest wait is {ratio:.1f} times the baseline; the limit is {MAX_GAP_RATIO:g}"
-            )
+            failures.append(f"the median longest wait is {ratio:.1f} times the baseline (limit {MAX_GAP_RATIO:g})")
         return failures
 
     def speedup(self, kind: str) -> float | None:

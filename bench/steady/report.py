@@ -145,7 +145,7 @@ class SteadyReport(Report):
             if pairs := self.paired_with_stock("ours", load):
                 extra_ttft_s = median(ours.first_s - stock.first_s for ours, stock in pairs)
                 targets.append(
-                    at_least(f"{load}: tokens/s / stock", 0.99, median(self.throughput_ratios("ours", load)))
+                    at_least(f"{load}: throughput / stock", 0.99, median(self.throughput_ratios("ours", load)))
                 )
                 targets.append(at_most(f"{load}: TTFT - stock, s", 0.001, extra_ttft_s))
                 if itl_ratios := [ours.between_s / stock.between_s for ours, stock in pairs if stock.between_s]:
