@@ -23,7 +23,7 @@ from collections import deque
 from collections.abc import Callable
 
 from watchdog.system.linux import wait_writable
-from watchdog.system.logs import NO_READER_REASON, format_lines_lost
+from watchdog.system.logs import format_lines_lost
 
 MAX_BUFFER_BYTES = 4 << 20
 MAX_LINE_BYTES = 1 << 20  # longer lines are split
@@ -33,6 +33,7 @@ WRITE_RETRY_S = 1.0
 CLOSE_POLL_S = 0.05
 STALLED_READER_TIMEOUT_S = 1.0  # the final flush gives up if nothing is read for this long
 FLUSH_TIMEOUT_S = 10.0  # ... and in any case after this time
+NO_READER_REASON = "nobody reads the log"  # why lines were dropped if a write blocked instead of failing
 
 _CREDENTIALS = struct.Struct("iII")
 

@@ -95,7 +95,7 @@ class WatchdogSettings:
     table: SignalTable
     mode: Mode = Mode.ACT
     policy: VerdictPolicy = field(default_factory=VerdictPolicy)
-    probe: NvmlPolicy = field(default_factory=NvmlPolicy)
+    nvml_policy: NvmlPolicy = field(default_factory=NvmlPolicy)
     driver_environment: Mapping[str, str] = field(default_factory=dict)  # added for the NVML children only
 
 
@@ -109,7 +109,7 @@ class WatchdogService:
         self._tracker = HealthTracker(settings.table, settings.policy, settings.mode, self._state)
         self._heartbeats = HeartbeatMonitor()
         environment = {**os.environ, "PYTHONNOUSERSITE": "1", **settings.driver_environment}
-        self._nvml = NvmlMonitor(environment, self, settings.probe, set(self._state.gpus))
+        self._nvml = NvmlMonitor(environment, self, settings.nvml_policy, set(self._state.gpus))
         self._init_check = NvmlInitCheck(environment, time.monotonic())
         self._client = DaemonClient(settings.runtime_dir)
         self._started_at = time.time()

@@ -3,7 +3,7 @@
 The role `events` waits for driver events, `poll` reads all GPUs or one (`--only GPU`) at an interval, and `trial` only
 initializes NVML. The child exits with its parent, or at EOF on stdin. It writes JSON lines whose `t` is one of:
 
-    opened      {driver, count, gpus: [{index, uuid, name, slot, missing}], unreadable: {gpu: reading},
+    opened      {driver, gpus: [{index, uuid, name, slot, missing}], unreadable: {gpu: reading},
                  unregistered: {gpu: error}, absent: [gpu], skip: [gpu], expect: [gpu]}
                 sent after each initialization; `skip` and `expect` echo the commands that it reflects
     listening   {gpus: [uuid]}: the response to `listen`
@@ -100,14 +100,18 @@ class BaseChild:
     def send_gpu_list(self, registration_errors: Mapping[str, str] | None = None) -> None:
         driver = self.driver
         gpus = [
-            {"index": gpu.index, "uuid": gpu.uuid, "name": gpu.name, "slot": gpu.slot}
-            | {"missing": sorted(gpu.unsupported)}
+            {
+                "index": gpu.index,
+                "uuid": gpu.uuid,
+                "name": gpu.name,
+                "slot": gpu.slot,
+                "missing": sorted(gpu.unsupported),
+            }
             for gpu in driver.gpus
         ]
         send_message(
             "opened",
             driver=driver.version,
-            count=driver.count,
             gpus=gpus,
             unreadable={gpu: error.to_reading() for gpu, error in driver.unreadable.items()},
             unregistered=registration_errors or {},

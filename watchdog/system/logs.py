@@ -28,7 +28,6 @@ SYSLOG_PRIORITIES = {"debug": 7, "info": 6, "warning": 4, "error": 3, "critical"
 JOURNAL_SOCKET = "/run/systemd/journal/socket"
 JOURNAL_FIELD_PREFIX = "ELASTIC_"  # avoids collisions with the journal's own fields
 MAX_FIELD_NAME_LEN = 64  # the journal drops fields with longer names
-NO_READER_REASON = "nobody reads the log"  # why lines were dropped if a write blocked instead of failing
 
 _UNQUOTED_VALUE = re.compile(r"[\w./:@%+-]+", re.ASCII)
 _INVALID_NAME_CHARS = re.compile(r"[^A-Z0-9_]")

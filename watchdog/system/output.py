@@ -20,7 +20,6 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from watchdog.system.linux import wait_writable
-from watchdog.system.logs import NO_READER_REASON
 
 RELAY_SOCKETS_ENV = "ELASTIC_OUTPUT"
 """Lists the relayed sockets for child processes as `DEVICE:INODE`, plus `:terminal` if the relay writes to one."""
@@ -93,7 +92,7 @@ class LossyStream(io.RawIOBase):
             while remaining:
                 remaining = remaining[os.write(self._fd, remaining) :]
         except OSError as error:
-            self._drop_reason = NO_READER_REASON if isinstance(error, BlockingIOError) else str(error.strerror)
+            self._drop_reason = "nobody reads the log" if isinstance(error, BlockingIOError) else str(error.strerror)
             self._partial_line = self._partial_line or len(remaining) < len(data)
             return False
         self._partial_line = False

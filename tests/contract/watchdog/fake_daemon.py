@@ -197,11 +197,11 @@ class Watchdog:
         return [line for line in lines if line["event"] == name]
 
 
-def until(condition: Callable[[], T], what: str, timeout_s: float, explain: Callable[[], str] = str) -> T:
+def until(condition: Callable[[], T], description: str, timeout_s: float, explain: Callable[[], str] = str) -> T:
     """Wait until the condition is true, and return its value."""
     deadline = time.monotonic() + timeout_s
     while not (value := condition()):
-        assert time.monotonic() < deadline, f"{timeout_s:g} s without {what}\n{explain()}"
+        assert time.monotonic() < deadline, f"{timeout_s:g} s without {description}\n{explain()}"
         time.sleep(0.005)
     return value
 

@@ -71,13 +71,13 @@ async def supervised(mode: WatchdogMode, runtime_dir: Path) -> AsyncIterator[tup
             await asyncio.wait_for(task, TIMEOUT_S)
 
 
-async def until(condition: Callable[[], object], what: str) -> None:
+async def until(condition: Callable[[], object], description: str) -> None:
     try:
         async with asyncio.timeout(TIMEOUT_S):
             while not condition():
                 await asyncio.sleep(0.02)
     except TimeoutError:
-        pytest.fail(f"{TIMEOUT_S:g} s without {what}")
+        pytest.fail(f"{TIMEOUT_S:g} s without {description}")
 
 
 def start(command: list[str]) -> subprocess.Popen[bytes]:

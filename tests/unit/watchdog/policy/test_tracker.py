@@ -36,9 +36,6 @@ def make_tracker(directory: Path, policy: VerdictPolicy | None = None, mode: Mod
     return tracker
 
 
-docket = make_tracker
-
-
 def summarize(updates: list[VerdictUpdate]) -> list[tuple[object, Verdict, bool]]:
     return [(update.target, update.verdict, update.act) for update in updates]
 

@@ -183,7 +183,7 @@ def test_lines_are_json_outside_the_journal(program: str, journal: str | None, t
 
 
 @given(st.dictionaries(st.from_regex(r"[a-z_]+", fullmatch=True), st.text() | st.integers() | st.none() | st.floats()))
-def test_a_line_stays_one_line(fields: dict[str, Any]) -> None:
+def test_line_stays_one_line(fields: dict[str, Any]) -> None:
     line = format_journal_line("event", "info", fields)
     assert line.startswith("<6>event")
     assert len(line.splitlines()) == 1

@@ -23,8 +23,7 @@ from hypothesis import strategies as st
 from bench.lib.process_stats import children
 from tests.support import proc
 from tests.support.timing import SLACK_S
-from watchdog.log_relay import MAX_LINE_BYTES, LineAssembler, LogWriter
-from watchdog.system.logs import NO_READER_REASON
+from watchdog.log_relay import MAX_LINE_BYTES, NO_READER_REASON, LineAssembler, LogWriter
 
 pytestmark = pytest.mark.long
 
@@ -230,7 +229,7 @@ with open(sys.argv[1], "w") as file:
     assert (tmp_path / "file").read_text() == "True False"
 
 
-def test_a_terminal_gets_text(tmp_path: Path) -> None:
+def test_terminal_gets_text(tmp_path: Path) -> None:
     master_fd, child_end = pty.openpty()
     body = "log.info('hello'); print(sys.stdout.isatty(), sys.stderr.isatty())"
     with program(body, tmp_path / "worst", stdout=child_end, stderr=child_end) as process:

@@ -45,7 +45,7 @@ def test_without_a_service_manager_nothing_happens(tmp_path: Path) -> None:
     SystemdNotifier(NotifyConfig()).tick(lambda: pytest.fail("the status was built needlessly"), serving=True)
 
 
-def test_a_lack_of_descriptors_only_delays_ready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lack_of_descriptors_only_delays_ready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise OSError(errno.ENFILE, os.strerror(errno.ENFILE))
 

@@ -69,7 +69,7 @@ def test_signals(tmp_path: Path, encoding: str) -> None:
     assert table.rule("driver_slow").cls is SignalClass.IGNORE
 
 
-def test_a_code_page_is_not_guessed(tmp_path: Path) -> None:
+def test_code_page_is_not_guessed(tmp_path: Path) -> None:
     text = "port = 1\nmodel = 'größe'\n".encode("cp1252")
     with pytest.raises(TextFileError, match=r"UTF-8 \(byte 0xf6 in line 2\)"):
         decode_text(text)
