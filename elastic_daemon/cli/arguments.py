@@ -287,7 +287,7 @@ def _add_operation_commands(commands: Subparsers[argparse.ArgumentParser]) -> No
     for parser in (drain, exclude):
         parser.add_argument("rank", type=_parse_rank, metavar="RANK")
     release = _add_command(commands, "release", "return a rank or a quarantined GPU to service", RELEASE_EXAMPLES)
-    release.add_argument("target", type=_parse_rank_or_gpu, metavar="RANK|GPU", help="a rank number or GPU UUID")
+    release.add_argument("what", type=_parse_rank_or_gpu, metavar="RANK|GPU", help="a rank number or GPU UUID")
     for parser in (scale, drain, exclude, release):
         add = parser.add_argument
         timeout_help = "roll back after S seconds (default: 120, longer while ranks start)"
@@ -324,7 +324,7 @@ def _add_drill_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
 
 def _add_agent_command(commands: Subparsers[argparse.ArgumentParser]) -> None:
     add = _add_command(commands, "agent", "join a daemon as a worker node", AGENT_EXAMPLES).add_argument
-    add("head_address", metavar="ADDRESS:PORT", help="the head node's --hosts-listen")
+    add("first", metavar="ADDRESS:PORT", help="the head node's --hosts-listen")
     add("--hosts-key", type=Path, required=True, metavar="FILE", help="the same key file as on the head node")
     add(
         "--device",

@@ -53,7 +53,7 @@ def run_agent(args: argparse.Namespace) -> int:
     # Ignore other variables: they may configure a daemon on the same machine.
     environ = {name: os.environ[name] for name in EXPORTED_ENV_VARS if name in os.environ}
     settings = SettingsSources({name: getattr(args, name) for name in SHARED_SETTINGS}, environ).load().settings
-    return join_head_node(settings, args.head_address, args.ranks, args.name, args.ports, once=args.once)
+    return join_head_node(settings, args.first, args.ranks, args.name, args.ports, once=args.once)
 
 
 def join_head_node(

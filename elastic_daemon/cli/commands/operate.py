@@ -64,9 +64,9 @@ def run_drain_or_exclude(args: argparse.Namespace) -> int:
 
 
 def run_release(args: argparse.Namespace) -> int:
-    if isinstance(args.target, int):
-        return _run_operation(args, f"/ranks/{args.target}/release")
-    response = admin_request(DaemonEndpoint.from_arguments(args), f"/gpus/{args.target}/release", {})
+    if isinstance(args.what, int):
+        return _run_operation(args, f"/ranks/{args.what}/release")
+    response = admin_request(DaemonEndpoint.from_arguments(args), f"/gpus/{args.what}/release", {})
     return _print_response(response, args.json, lambda body: body["message"])
 
 
