@@ -341,7 +341,7 @@ def test_idle_stalls_just_before_a_beat_are_tolerated() -> None:
         assert detector.observe(now, pages) == []
 
 
-def test_a_stale_epoch_is_not_compared() -> None:
+def test_stale_epoch_is_not_compared() -> None:
     pages = [page(0, phase=Phase.IDLE), page(1, epoch=2, phase=Phase.DECODE, process=ProcessState.STOPPED)]
     assert observe(FailureDetector(), pages, 30.0, beating=frozenset({0})) == []
 

@@ -41,7 +41,7 @@ def set_word(path: Path, index: int, value: int) -> None:
         page.write(struct.pack("@Q", value))
 
 
-def test_a_step_is_read_back(writer: HeartbeatWriter) -> None:
+def test_step_is_read_back(writer: HeartbeatWriter) -> None:
     writer.begin_epoch(3)
     writer.start_step(41, Phase.DECODE)
     writer.enter(Collective.DISPATCH)
@@ -60,7 +60,7 @@ def test_a_step_is_read_back(writer: HeartbeatWriter) -> None:
     assert (page.async_error, page.torn, page.process) == (6, False, ProcessState.RUNNING)
 
 
-def test_a_new_epoch_counts_from_zero(writer: HeartbeatWriter) -> None:
+def test_new_epoch_counts_from_zero(writer: HeartbeatWriter) -> None:
     writer.begin_epoch(3)
     writer.enter(Collective.SYNC)  # failed: never completed
     writer.begin_epoch(4)
@@ -120,19 +120,19 @@ def test_device_times_accumulate_and_reset(
     assert (page.worked_ns, page.waited_ns, page.starved_ns, page.timed) == (0, 0, 0, 0)
 
 
-def test_the_page_is_private_and_named_by_incarnation(writer: HeartbeatWriter, tmp_path: Path) -> None:
+def test_page_is_private_and_named_by_incarnation(writer: HeartbeatWriter, tmp_path: Path) -> None:
     assert writer.path == page_path(tmp_path, 7) == tmp_path / "heartbeats" / "rank-7.page"
     assert writer.path.stat().st_mode & 0o777 == 0o600
     assert [path.name for path in writer.path.parent.iterdir()] == ["rank-7.page"]
 
 
-def test_a_page_outlives_its_writer(writer: HeartbeatWriter) -> None:
+def test_page_outlives_its_writer(writer: HeartbeatWriter) -> None:
     writer.close()
     with HeartbeatReader(writer.path) as reader:
         assert reader.read().phase is Phase.STOPPED
 
 
-def test_an_unfinished_update_is_torn_and_keeps_the_last_good_values(writer: HeartbeatWriter) -> None:
+def test_unfinished_update_is_torn_and_keeps_the_last_good_values(writer: HeartbeatWriter) -> None:
     writer.begin_epoch(3)
     with HeartbeatReader(writer.path) as reader:
         good = reader.read()

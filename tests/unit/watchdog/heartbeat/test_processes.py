@@ -73,7 +73,7 @@ def test_every_reading_of_a_busy_writer_is_consistent(start: Start, tmp_path: Pa
             last = page.sequence
 
 
-def test_a_kill_at_any_moment_leaves_a_readable_page(start: Start, tmp_path: Path) -> None:
+def test_kill_at_any_moment_leaves_a_readable_page(start: Start, tmp_path: Path) -> None:
     for rank in range(5):
         process = start(rank, "busy")
         with HeartbeatReader(page_path(tmp_path, 10 + rank)) as reader:
