@@ -32,7 +32,7 @@ from bench.lib.process_stats import cpu_times_by_title
 from elastic_daemon.api.listeners import bind_listener
 from elastic_daemon.cli.process_setup import raise_file_limit
 from elastic_daemon.multinode.client_proxy import ClientPorts
-from elastic_daemon.multinode.hub import HubProcess, NodeListener
+from elastic_daemon.multinode.head_hub import HubProcess, NodeListener
 from elastic_daemon.multinode.rank_proxy import HeadAddress, RankProxy, connect_to_head
 from elastic_daemon.multinode.tls import KEYGEN_COMMAND, load_client_context, load_server_context
 from elastic_daemon.process.runtime_dir import RuntimeDir

@@ -84,7 +84,7 @@ def measure(worker: Any, passes: int, directory: Path) -> dict[str, Any]:
     import torch
     from vllm.config import set_current_vllm_config
 
-    from elastic_daemon.checkpoint.expert_copies import HostCopies
+    from elastic_daemon.checkpoint.host_copy_files import HostCopies
     from elastic_daemon.rank.experts.direct_load import StagingReader
     from elastic_daemon.rank.experts.slots import SlotAssignment
 

@@ -17,10 +17,9 @@ from elastic_daemon.controller.capacity import CapacityManager
 from elastic_daemon.controller.collective_faults import CollectiveFaultHandler
 from elastic_daemon.controller.deadlines import PEER_TIMEOUTS, Deadline
 from elastic_daemon.controller.experts import ExpertTracker
-from elastic_daemon.controller.failover import Failover
 from elastic_daemon.controller.frontend import FrontendLifecycle, FrontendState
 from elastic_daemon.controller.gpu_pool import GpuPool
-from elastic_daemon.controller.health import PlacementView
+from elastic_daemon.controller.health_report import PlacementView
 from elastic_daemon.controller.membership import RankRecord, RankState, Status
 from elastic_daemon.controller.operations import OperationManager
 from elastic_daemon.controller.planned_changes import PlannedChanges
@@ -30,6 +29,7 @@ from elastic_daemon.controller.respread import RespreadManager
 from elastic_daemon.controller.shutdown import EXIT_BAD_CONFIG, EXIT_STOPPED, REASON_DRAIN_TIMEOUT, Shutdown
 from elastic_daemon.controller.state import STEPPING_PHASES, ControllerState, Phase
 from elastic_daemon.controller.status import StatusReporter
+from elastic_daemon.controller.supervisor_failover import Failover
 from elastic_daemon.controller.verdict_enforcement import VerdictEnforcer
 from elastic_daemon.controller.verdicts import SuspectTracker
 

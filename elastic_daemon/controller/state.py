@@ -51,17 +51,6 @@ NEXT_PHASES: Final[Mapping[Phase, frozenset[Phase]]] = {
 }
 
 
-def render_phase_diagram() -> str:
-    """Return the Mermaid diagram for docs/architecture.md. It omits terminal phases, which can follow any phase."""
-    arrows = [
-        f"    {source} --> {target}"
-        for source, targets in NEXT_PHASES.items()
-        for target in Phase
-        if target in targets - TERMINAL_PHASES
-    ]
-    return "\n".join(["stateDiagram-v2", f"    [*] --> {Phase.STARTING}", *arrows, f"    {Phase.STOPPING} --> [*]"])
-
-
 class ControllerState:
     """The state shared by all components, which call it `core`, and the actions that they have emitted."""
 

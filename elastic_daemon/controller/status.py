@@ -8,7 +8,7 @@ from elastic_daemon.controller.capacity import CapacityManager
 from elastic_daemon.controller.deadlines import Deadline
 from elastic_daemon.controller.experts import ExpertTracker
 from elastic_daemon.controller.frontend import FrontendLifecycle
-from elastic_daemon.controller.health import PlacementView
+from elastic_daemon.controller.health_report import PlacementView
 from elastic_daemon.controller.membership import SERVING_STATES, RankState, Status
 from elastic_daemon.controller.protocol import HealthSnapshot, MembershipSnapshot, Publish, RankHealth, RecoveryKind
 from elastic_daemon.controller.recovery import RecoveryCoordinator

@@ -8,7 +8,7 @@ from functools import partial
 
 import structlog
 
-from elastic_daemon.frontend.engine.client import ElasticClient
+from elastic_daemon.frontend.engine.failover_client import ElasticClient
 from elastic_daemon.frontend.openai_app import make_app, make_llm
 from elastic_daemon.settings.resolve import to_flag
 from elastic_daemon.vllm_compat.config.build import Deployment

@@ -34,8 +34,8 @@ from vllm.v1.engine.async_llm import AsyncLLM
 from vllm.v1.engine.core_client import EngineCoreClient
 
 from elastic_daemon import patches
+from elastic_daemon.api.no_source_reads import disable_source_lookup
 from elastic_daemon.api.routes.app import ControlPlane, make_control_app
-from elastic_daemon.api.routes.diskless import disable_source_lookup
 from elastic_daemon.api.routes.openapi import build_control_openapi, merge_openapi
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
 from elastic_daemon.frontend.load_metrics import CACHE_INFO_GAUGE

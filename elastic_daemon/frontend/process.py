@@ -23,7 +23,7 @@ from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.policy import ABORT_TIMEOUT_S
 from elastic_daemon.frontend.api_servers.pool import ApiServerPool
 from elastic_daemon.frontend.api_servers.zygote import ApiServerLauncher
-from elastic_daemon.frontend.engine.client import ElasticClient, MembershipResult
+from elastic_daemon.frontend.engine.failover_client import ElasticClient, MembershipResult
 from elastic_daemon.frontend.http_server import ApiServer, ApiServerLike, tune_runtime
 from elastic_daemon.frontend.requests.ledger import MAX_CRASHES, MAX_DEATHS
 from elastic_daemon.process.startup import enable_stack_dumps

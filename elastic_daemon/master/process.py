@@ -26,7 +26,7 @@ import structlog
 from elastic_daemon.master.packets import receive_packet, try_send
 from elastic_daemon.master.shim_link import ShimLink, ShimRequest
 from elastic_daemon.master.upgrade import HandoffState, Successor
-from elastic_daemon.multinode.hub import HubProcess, NodeListener
+from elastic_daemon.multinode.head_hub import HubProcess, NodeListener
 from elastic_daemon.process.exit_status import describe_wait_status
 from elastic_daemon.process.fence_word import FenceWord
 from elastic_daemon.process.launcher import ZygoteHandle, ZygoteProcess, become_subreaper, reap_orphans

@@ -18,7 +18,7 @@ from typing import Final, assert_never
 
 import structlog
 
-from elastic_daemon.checkpoint.resident import ResidentCheckpoint
+from elastic_daemon.checkpoint.page_cache import ResidentCheckpoint
 from elastic_daemon.checkpoint.watch import watch_checkpoint
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.controller.protocol import Identity

@@ -23,7 +23,7 @@ from tenacity import AsyncRetrying, RetryCallState, retry_if_exception_type, wai
 
 from elastic_daemon.multinode.relay import ConnectionActivity, StreamPair, accept_forever, relay, wait_readable
 from elastic_daemon.multinode.supervised_child import SupervisedChild, fork_child
-from elastic_daemon.process.hang_detector import HANG_TIMEOUT_S
+from elastic_daemon.process.event_loop_liveness import HANG_TIMEOUT_S
 from watchdog.system import linux
 
 log = structlog.get_logger(__name__)

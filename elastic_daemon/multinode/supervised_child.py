@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable
 
 import structlog
 
+from elastic_daemon.process.event_loop_liveness import HANG_POLL_INTERVAL_S, HangDetector
 from elastic_daemon.process.exit_status import describe_wait_status
-from elastic_daemon.process.hang_detector import HANG_POLL_INTERVAL_S, HangDetector
 from elastic_daemon.process.startup import set_process_title
 from watchdog.system.linux import die_with_parent
 

@@ -15,9 +15,9 @@ import structlog
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.controller.protocol import Identity
 from elastic_daemon.errors import ControlClosed
+from elastic_daemon.process.exit_detection import watch_lifeline
 from elastic_daemon.process.exit_status import read_exit_reason
 from elastic_daemon.process.launcher import ChildProcess, ZygoteClient
-from elastic_daemon.process.lifeline import watch_lifeline
 from elastic_daemon.process.startup import STACK_DUMP_DELAY_S
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.wire.zygote_messages import ChildInfo, ForkFrontend, ForkRank

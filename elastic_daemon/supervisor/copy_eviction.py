@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.health import PlacementView
+from elastic_daemon.controller.health_report import PlacementView
 from elastic_daemon.process.resources import (
     RESERVE_FRACTION,
     Capacity,

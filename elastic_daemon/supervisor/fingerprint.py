@@ -16,7 +16,7 @@ from pydantic import BaseModel
 
 from elastic_daemon.master.upgrade import HandoffState
 from elastic_daemon.process import shared_memory
-from elastic_daemon.supervisor.failover import SupervisorSnapshot
+from elastic_daemon.supervisor.takeover import SupervisorSnapshot
 from elastic_daemon.wire.frontend_messages import FromFrontend, ToFrontend
 from elastic_daemon.wire.master_messages import FromMaster, FromSupervisor
 from elastic_daemon.wire.node_messages import FromAgent, OpenConnection, ToAgent

@@ -11,8 +11,8 @@ import structlog
 
 from elastic_daemon.api.auth import make_auth_rules
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.process.event_loop_liveness import HangDetector
 from elastic_daemon.process.exit_status import may_be_caused_by_request
-from elastic_daemon.process.hang_detector import HangDetector
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics

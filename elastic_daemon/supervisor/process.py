@@ -21,12 +21,12 @@ from typing import Any, assert_never
 import structlog
 
 from elastic_daemon import __version__
+from elastic_daemon.api.group_reports import RecoveryHistory
 from elastic_daemon.api.listeners import local_url
+from elastic_daemon.api.operation_tracker import OperationTracker
 from elastic_daemon.api.routes.app import make_control_app
-from elastic_daemon.api.routes.group_status import RecoveryHistory
-from elastic_daemon.api.routes.operations import OperationTracker
 from elastic_daemon.api.ssl_refresh import watch_files
-from elastic_daemon.checkpoint.resident import keep_resident
+from elastic_daemon.checkpoint.page_cache import keep_resident
 from elastic_daemon.checkpoint.watch import watch_checkpoint
 from elastic_daemon.concurrency import BackgroundTasks, CoroutineFactory, run_in_daemon_thread, run_with_restart
 from elastic_daemon.controller import protocol as p
@@ -34,27 +34,20 @@ from elastic_daemon.controller.controller import Controller
 from elastic_daemon.controller.deadlines import StallDetector
 from elastic_daemon.controller.frontend import FrontendState
 from elastic_daemon.controller.gpu_pool import GpuPool, gpu_node
-from elastic_daemon.controller.health import HealthView, PlacementView
+from elastic_daemon.controller.health_report import HealthView, PlacementView
 from elastic_daemon.controller.policy import ABORT_TIMEOUT_S, MAX_BUSY_EXTENSION_S
 from elastic_daemon.controller.respread import plan_respread
 from elastic_daemon.errors import ConfigError, ControlClosed, ElasticError, StartError
 from elastic_daemon.master.process import EXIT_INTERNAL_ERROR, FORWARDED_SIGNALS, SupervisorResources
-from elastic_daemon.multinode.hub import write_store_address
+from elastic_daemon.multinode.head_hub import write_store_address
 from elastic_daemon.process.children import ChildProcesses
-from elastic_daemon.process.hang_detector import HANG_TIMEOUT_S
+from elastic_daemon.process.event_loop_liveness import HANG_TIMEOUT_S
 from elastic_daemon.process.launcher import ZygoteClient
 from elastic_daemon.process.runtime_dir import RuntimePaths
 from elastic_daemon.settings.schema import Device, Settings
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.settings.tls import TlsConfig
 from elastic_daemon.supervisor.copy_eviction import HostCopyEvictor
-from elastic_daemon.supervisor.failover import (
-    RECONNECT_TIMEOUT_S,
-    PendingEvents,
-    SupervisorSnapshot,
-    load_snapshot,
-    save_snapshot,
-)
 from elastic_daemon.supervisor.fingerprint import protocol_fingerprint
 from elastic_daemon.supervisor.frontend_link import FrontendLink, make_frontend_settings
 from elastic_daemon.supervisor.http_servers import HttpServers
@@ -72,6 +65,13 @@ from elastic_daemon.supervisor.start_policy import (
 )
 from elastic_daemon.supervisor.state_writer import StateWriter
 from elastic_daemon.supervisor.systemd import SERVING_STATUSES, SystemdReporter
+from elastic_daemon.supervisor.takeover import (
+    RECONNECT_TIMEOUT_S,
+    PendingEvents,
+    SupervisorSnapshot,
+    load_snapshot,
+    save_snapshot,
+)
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.logs import configure_logging
 from elastic_daemon.telemetry.metrics import Metrics, monitor_loop_lag

@@ -10,7 +10,7 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from elastic_daemon.controller.health import HealthView
+from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.protocol import RankEvent, RankRegrouped, RankRespread, RecoveryKind, RecoveryReport
 from elastic_daemon.placement import Source

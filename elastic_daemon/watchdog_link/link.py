@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from starlette.types import ASGIApp
 
 from elastic_daemon.concurrency import run_in_daemon_thread
-from elastic_daemon.controller.health import WatchdogView
+from elastic_daemon.controller.health_report import WatchdogView
 from elastic_daemon.controller.membership import SERVING_STATES
 from elastic_daemon.process.rank_files import remove_heartbeat_pages, try_unlink
 from elastic_daemon.process.state_files import BARRED_FILE_NAME, load_barred

@@ -14,7 +14,7 @@ from types import TracebackType
 
 from tests.e2e.cluster import Cluster
 from tests.support.heartbeat_pages import PageDirectory
-from watchdog.heartbeat.detector import FailureDetector, Finding, FindingKind
+from watchdog.heartbeat.hang_detector import FailureDetector, Finding, FindingKind
 from watchdog.heartbeat.layout import PageSnapshot, Phase, ProcessState
 
 PERIOD_S = 0.1

@@ -26,7 +26,7 @@ def deviations(report):
     first, second = report["stock"]
     pairs = list(zip((first, first, second, second), report["together"], strict=True))
     for outputs in [process_report["alone"] for process_report in report["survivors"]] + [
-        process_report["said"] for process_report in report["lone"]
+        process_report["outputs"] for process_report in report["lone"]
     ]:
         pairs += zip(report["stock"], outputs, strict=True)
     return [compare_outputs(*pair)[1] for pair in pairs]

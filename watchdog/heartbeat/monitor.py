@@ -8,7 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from watchdog.bindings import Binding, Bindings
-from watchdog.heartbeat.detector import COLLECTIVES_PER_ALLOWANCE, FailureDetector, Finding, FindingKind, FindingReason
+from watchdog.heartbeat.hang_detector import (
+    COLLECTIVES_PER_ALLOWANCE,
+    FailureDetector,
+    Finding,
+    FindingKind,
+    FindingReason,
+)
 from watchdog.heartbeat.layout import HeartbeatError, PageMissing, PageSnapshot, Phase, ProcessState, counter_diff
 from watchdog.heartbeat.progress import IntervalPolicy
 from watchdog.heartbeat.reader import HeartbeatReader

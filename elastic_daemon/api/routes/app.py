@@ -12,13 +12,13 @@ from starlette.types import Scope
 
 from elastic_daemon.api.dashboard.routes import add_dashboard_routes
 from elastic_daemon.api.error_responses import bad_request, error_response, not_found, unavailable
+from elastic_daemon.api.group_reports import PlacementCache, RecoveryHistory
+from elastic_daemon.api.no_source_reads import NoSourceLookupRoute
 from elastic_daemon.api.paths import is_control_path
-from elastic_daemon.api.routes.diskless import NoSourceLookupRoute
 from elastic_daemon.api.routes.event_stream import MAX_STREAMS, EventStream, EventStreams
-from elastic_daemon.api.routes.group_status import PlacementCache, RecoveryHistory
 from elastic_daemon.api.routes.operator import OperatorPlane, make_operator_router
 from elastic_daemon.api.routes.request_bodies import InvalidBody
-from elastic_daemon.controller.health import PlacementView
+from elastic_daemon.controller.health_report import PlacementView
 from elastic_daemon.errors import ControlClosed
 from elastic_daemon.telemetry.events import MAX_EVENTS, EventLog
 from elastic_daemon.telemetry.metrics import METRICS_CONTENT_TYPE, Metrics

@@ -11,11 +11,11 @@ from fastapi.responses import JSONResponse
 from starlette.background import BackgroundTask
 
 from elastic_daemon.api.error_responses import bad_request, error_response, not_found, unavailable
-from elastic_daemon.api.routes.diskless import NoSourceLookupRoute
-from elastic_daemon.api.routes.operations import OperationRequest, OperationTracker, new_operation_id
+from elastic_daemon.api.no_source_reads import NoSourceLookupRoute
+from elastic_daemon.api.operation_tracker import OperationRequest, OperationTracker, new_operation_id
 from elastic_daemon.api.routes.request_bodies import AutomationBody, OperationBody, ScaleBody, read_body, validate_scale
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.health import HealthView
+from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.errors import OperationUnavailable, StartError
 

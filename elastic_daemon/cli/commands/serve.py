@@ -12,7 +12,7 @@ from elastic_daemon.cli.process_setup import warn_if_loopback_in_container
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.master.process import Master, Sidecar, SupervisorResources
 from elastic_daemon.master.shim_link import ShimLink
-from elastic_daemon.multinode.hub import NodeListener
+from elastic_daemon.multinode.head_hub import NodeListener
 from elastic_daemon.multinode.network import find_interface
 from elastic_daemon.multinode.tls import load_server_context
 from elastic_daemon.process.runtime_dir import RuntimeDir

@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from elastic_daemon.api.error_responses import unavailable
 from elastic_daemon.api.paths import LIVENESS_TIMEOUT_S, PROBE_PATHS, SAFE_METHODS, is_control_path
 from elastic_daemon.api.routes.request_bodies import MAX_BODY_BYTES
-from elastic_daemon.controller.health import HEALTHY_STATUSES
+from elastic_daemon.controller.health_report import HEALTHY_STATUSES
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.telemetry.metrics import METRICS_CONTENT_TYPE
 from elastic_daemon.wire.frontend_messages import Membership

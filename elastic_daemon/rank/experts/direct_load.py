@@ -18,7 +18,7 @@ from itertools import chain, tee
 import structlog
 import torch
 
-from elastic_daemon.checkpoint.expert_copies import (
+from elastic_daemon.checkpoint.host_copy_files import (
     DIGEST_MISMATCH,
     HostCopies,
     expert_checksums,

@@ -20,7 +20,7 @@ from typing import Any
 import structlog
 import torch
 
-from elastic_daemon.checkpoint.expert_copies import HostCopies, Weights
+from elastic_daemon.checkpoint.host_copy_files import HostCopies, Weights
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.errors import ControlClosed
 from elastic_daemon.rank.experts.respread import gb_per_s

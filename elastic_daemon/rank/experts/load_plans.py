@@ -23,7 +23,7 @@ import structlog
 import torch
 from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 
-from elastic_daemon.checkpoint.expert_copies import WORD_BYTES, Weights, as_bytes
+from elastic_daemon.checkpoint.host_copy_files import WORD_BYTES, Weights, as_bytes
 from elastic_daemon.rank.experts.checkpoint import RawExpert, TensorRole
 from elastic_daemon.rank.experts.loader_hooks import observe_loader, redirect_expert_loads
 from elastic_daemon.rank.experts.slots import ExpertSlots, SlotAssignment

@@ -10,7 +10,7 @@ from functools import partial
 import structlog
 import torch
 
-from elastic_daemon.checkpoint.expert_copies import HostCopies, Weights
+from elastic_daemon.checkpoint.host_copy_files import HostCopies, Weights
 from elastic_daemon.controller.policy import CHECKPOINT_OUTAGE_TIMEOUT_S
 from elastic_daemon.errors import HostCopyUnusable
 from elastic_daemon.placement import SlotLoad, Source

@@ -22,7 +22,7 @@ from vllm.model_executor.layers.fused_moe.routed_experts import RoutedExperts
 from vllm.model_executor.layers.fused_moe.runner.moe_runner import MoERunner
 from vllm.utils.torch_utils import set_default_torch_dtype
 
-from elastic_daemon.checkpoint.expert_copies import Weights, as_bytes
+from elastic_daemon.checkpoint.host_copy_files import Weights, as_bytes
 from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.model_size.safetensors_io import Extent, read_ahead, read_into_cache, uncached_extents

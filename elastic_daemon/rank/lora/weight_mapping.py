@@ -17,7 +17,7 @@ from vllm.model_executor.layers.linear import LinearBase
 from vllm.model_executor.layers.vocab_parallel_embedding import VocabParallelEmbedding
 
 from elastic_daemon import patches
-from elastic_daemon.checkpoint.expert_copies import as_bytes
+from elastic_daemon.checkpoint.host_copy_files import as_bytes
 from elastic_daemon.errors import ConfigError
 
 QKV_SHARD_INDEX = {"q": 0, "k": 1, "v": 2}  # other packed layers use integer shard ids

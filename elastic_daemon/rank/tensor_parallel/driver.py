@@ -16,7 +16,7 @@ from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.v1.core.sched.output import GrammarOutput
 from vllm.v1.outputs import ModelRunnerOutput
 
-from elastic_daemon.checkpoint.expert_copies import HostCopies
+from elastic_daemon.checkpoint.host_copy_files import HostCopies
 from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.errors import ConfigError, PeerLost
 from elastic_daemon.placement import IntArray, Load, Placement, SlotLoad

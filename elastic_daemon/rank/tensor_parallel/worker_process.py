@@ -23,7 +23,7 @@ from vllm.config import VllmConfig
 from vllm.envs import enable_envs_cache
 from vllm.v1.outputs import ModelRunnerOutput
 
-from elastic_daemon.checkpoint.expert_copies import HostCopies
+from elastic_daemon.checkpoint.host_copy_files import HostCopies
 from elastic_daemon.controller.policy import MAX_BUSY_EXTENSION_S
 from elastic_daemon.controller.protocol import Identity
 from elastic_daemon.errors import ConfigError, ElasticError, PeerLost

@@ -26,7 +26,7 @@ from vllm.model_executor.models.interfaces import MixtureOfExperts
 from vllm.utils.torch_utils import set_random_seed
 from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
-from elastic_daemon.checkpoint.expert_copies import HostCopies
+from elastic_daemon.checkpoint.host_copy_files import HostCopies
 from elastic_daemon.controller.protocol import Layout
 from elastic_daemon.placement import IntArray, Load, Placement, SlotLoad, initial
 from elastic_daemon.rank.cuda_graphs.static_outputs import StaticMoEOutputs

@@ -20,7 +20,7 @@ from tests.e2e.cluster import Cluster, assert_correct_output, under_load
 from tests.support import proc
 from tests.support.heartbeat_pages import PageDirectory
 from tests.support.tools import require_space_for_expert_copies
-from watchdog.heartbeat.detector import FindingReason
+from watchdog.heartbeat.hang_detector import FindingReason
 from watchdog.heartbeat.layout import Phase
 from watchdog.simulator import Simulator
 

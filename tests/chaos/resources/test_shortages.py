@@ -21,7 +21,7 @@ from tests.e2e.cluster import BUNDLED_COPY_FLAGS, Cluster, assert_correct_output
 from tests.e2e.service_manager import wait_until
 from tests.support.cgroups import temporary_cgroup
 from tests.support.messages import numbers_in
-from watchdog.heartbeat.detector import FindingReason
+from watchdog.heartbeat.hang_detector import FindingReason
 from watchdog.policy.state import StateStore
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.ci]

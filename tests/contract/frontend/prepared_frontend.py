@@ -17,7 +17,7 @@ if __name__ == "__main__":
     from elastic_daemon.zygote import import_engine
 
     import_engine()
-    from elastic_daemon.frontend.engine.client import ElasticClient
+    from elastic_daemon.frontend.engine.failover_client import ElasticClient
     from elastic_daemon.frontend.http_server import ApiServer
     from elastic_daemon.frontend.middleware.control_proxy import ControlProxy
     from elastic_daemon.rank.engine.structured_output import preload_grammar_backends

@@ -47,7 +47,7 @@ from elastic_daemon.frontend.api_servers.messages import (
 )
 from elastic_daemon.frontend.api_servers.pool import CALL_TIMEOUT_S, ApiServerPool
 from elastic_daemon.frontend.api_servers.zygote import ApiServerLauncher, ApiServerSockets, create_socket_pairs
-from elastic_daemon.frontend.engine.client import ElasticClient
+from elastic_daemon.frontend.engine.failover_client import ElasticClient
 from elastic_daemon.frontend.engine.remote_client import ApiServerEngineClient
 from elastic_daemon.frontend.http_server import ApiServer
 from elastic_daemon.frontend.load_metrics import GroupLoad

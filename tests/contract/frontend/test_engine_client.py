@@ -32,7 +32,7 @@ from vllm.v1.metrics.stats import (
 )
 from vllm.v1.outputs import LogprobsTensors
 
-from elastic_daemon.frontend.engine.client import ElasticClient, MembershipResult
+from elastic_daemon.frontend.engine.failover_client import ElasticClient, MembershipResult
 from elastic_daemon.frontend.requests.ledger import MAX_DEATHS, MigrationSummary
 from elastic_daemon.frontend.requests.rebalance import MAX_MOVES_PER_PASS
 from elastic_daemon.vllm_compat.resume_request import RESUME_KEY

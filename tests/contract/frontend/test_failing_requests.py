@@ -25,7 +25,7 @@ from vllm.v1.engine.parallel_sampling import ParentRequest
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.frontend import openai_app
-from elastic_daemon.frontend.engine.client import ElasticClient
+from elastic_daemon.frontend.engine.failover_client import ElasticClient
 from elastic_daemon.frontend.http_server import ApiServer, exit_on_output_handler_failure
 from elastic_daemon.frontend.openai_app import fail_requests
 from elastic_daemon.frontend.process import Frontend

@@ -17,7 +17,7 @@ from elastic_daemon.placement import EMPTY, Placement, SlotLoad, Source
 from elastic_daemon.process.fence_word import FenceWord
 from elastic_daemon.rank.distributed.store_client import connect_store
 from tests.contract.models.family_ranks import Fork, checkpoint
-from tests.contract.rank.tensor_parallel.tp_ranks import RANKS, Process, generate, prompts, store_apart, tell
+from tests.contract.rank.tensor_parallel.tp_ranks import RANKS, Shard, generate, print_results, prompts, store_process
 
 TOKENS, TAKEN_OVER_AT = 14, 6
 LONG = 1900
@@ -40,7 +40,7 @@ def shuffled(process, column, shard, shards):
 
 def serve(model, scratch, place, rank, shard, shards):
     store = connect_store(place)
-    process = Process(model, scratch, store, rank, shard, shards, FLAGS)
+    process = Shard(model, scratch, store, rank, shard, shards, FLAGS)
     process.worker.prepare_expert_loads()
     process.await_others(RANKS * shards)
     whole = process.placement(tuple(range(RANKS)))
@@ -63,7 +63,7 @@ def answers(family, shards, scratch):
     model = str(scratch / family)
     Fork(checkpoint, model, scratch / "checkpoint.log").answer()
     FenceWord(scratch / "fence", writer=True)
-    with store_apart() as place:
+    with store_process() as place:
         forks = [
             Fork(
                 partial(serve, scratch=scratch, place=place, rank=rank, shard=shard, shards=shards),
@@ -78,4 +78,4 @@ def answers(family, shards, scratch):
 
 if __name__ == "__main__":
     os.environ["VLLM_BATCH_INVARIANT"] = "1"
-    tell(answers, *sys.argv[1:])
+    print_results(answers, *sys.argv[1:])

@@ -10,7 +10,7 @@ import sys
 
 from vllm.v1.engine.core import EngineCore
 
-from elastic_daemon.frontend.engine.client import ElasticClient
+from elastic_daemon.frontend.engine.failover_client import ElasticClient
 from elastic_daemon.frontend.openai_app import make_app, make_llm
 from elastic_daemon.patches.registry import check_targets, patches_on
 from elastic_daemon.rank.worker.base import get_driver_worker

@@ -15,7 +15,7 @@ from elastic_daemon.patches.batch_invariance import BLOCK_ROWS, blocked_bmm, blo
 from elastic_daemon.vllm_compat.config.batch_invariance import BATCH_INVARIANT_ENV, configure_batch_invariance
 from tests.contract.models.families import FAMILIES
 from tests.contract.patches.invariant_ranks import TAKEN_OVER_AT
-from tests.contract.rank.tensor_parallel.tp_ranks import told
+from tests.contract.rank.tensor_parallel.tp_ranks import run_for_results
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
 
@@ -34,7 +34,7 @@ COMPARED = ALL if "ALL_FAMILIES" in os.environ else ["qwen2_moe:1", "gpt_oss:1",
 def answers(tmp_path_factory):
     directory = str(tmp_path_factory.mktemp("invariant"))
     asked = [*COMPARED, *(f"{name}:1" for name in REFUSED)]
-    return told("tests.contract.patches.invariant_ranks", directory, *asked)
+    return run_for_results("tests.contract.patches.invariant_ranks", directory, *asked)
 
 
 @pytest.mark.parametrize("asked", COMPARED)

@@ -50,7 +50,7 @@ def test_a_model_without_weights_is_refused(tmp_path: Path) -> None:
 
 def test_other_loaders_and_hub_models_are_not_checked(tmp_path: Path) -> None:
     check(tmp_path, "runai_streamer")
-    check("somebody/a-model")
+    check("acme/model")
 
 
 @pytest.mark.parametrize("load_format", ["auto", "hf", "safetensors", "mistral"])

@@ -31,7 +31,7 @@ from elastic_daemon.errors import StartError
 from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticScheduler
 from elastic_daemon.vllm_compat.kv_transfer import connectors, nixl
 from elastic_daemon.vllm_compat.rank_plan import RankPlan, set_rank_plan
-from tests.contract.rank.engine.moving_blocks import World, held
+from tests.contract.rank.engine.moving_blocks import World, cache_entry
 from tests.contract.rank.engine.scheduler_parts import attention, cache
 from tests.contract.vllm_compat.fake_nixl import Network, Nixl, PeerGoneError
 
@@ -66,7 +66,7 @@ class PrefillServer:
         blocks = [block for block in range(BLOCKS) if block not in taken][: -(-len(prompt) // BLOCK)]
         self.kept[request_id] = blocks
         for at in range(len(prompt)):
-            self.memory[blocks[at // BLOCK], 0, at % BLOCK] = held(prompt[: at + 1])
+            self.memory[blocks[at // BLOCK], 0, at % BLOCK] = cache_entry(prompt[: at + 1])
         where = {"remote_engine_id": self.name, "remote_request_id": request_id, "remote_host": self.name}
         return {"do_remote_prefill": True, "remote_block_ids": [blocks], "remote_port": 1, "tp_size": 1, **where}
 
@@ -176,7 +176,7 @@ class ProducerWorld(ConnectedWorld):
     def extra(self, prompt: list[int]) -> dict[str, Any] | None:
         return {"kv_transfer_params": {"do_remote_decode": True}} if self.random.random() < 0.7 else None
 
-    def told(self, outputs: Mapping[int, EngineCoreOutputs]) -> None:
+    def on_outputs(self, outputs: Mapping[int, EngineCoreOutputs]) -> None:
         for output in (one for outputs_of_client in outputs.values() for one in outputs_of_client.outputs):
             if output.kv_transfer_params is not None:
                 self.lent.append(output.kv_transfer_params)
@@ -186,7 +186,7 @@ class ProducerWorld(ConnectedWorld):
             lent = self.lent.pop(self.random.randrange(len(self.lent)))
             name, (blocks,) = lent["remote_request_id"], lent["remote_block_ids"]
             for at in range(lent["remote_num_tokens"]):
-                assert self.cache[blocks[at // BLOCK], at % BLOCK] == held(self.truth[name][: at + 1])
+                assert self.cache[blocks[at // BLOCK], at % BLOCK] == cache_entry(self.truth[name][: at + 1])
             self.worker.connector_worker.nixl_wrapper.notifications.append(f"{name}:1".encode())
             self.read += 1
         return super().compute(*arguments, **options)

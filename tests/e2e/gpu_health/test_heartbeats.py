@@ -20,7 +20,7 @@ from tests.e2e.cluster import PROMPTS, Cluster, Stream, run_streams
 from tests.e2e.heartbeat_observer import HeartbeatObserver, stopped, stopped_in_step
 from tests.support.heartbeat_pages import PageDirectory
 from tests.support.timing import SLACK_S
-from watchdog.heartbeat.detector import FindingKind
+from watchdog.heartbeat.hang_detector import FindingKind
 from watchdog.heartbeat.layout import PageSnapshot, Phase, ProcessState
 from watchdog.heartbeat.reader import HeartbeatReader
 from watchdog.heartbeat.writer import page_path

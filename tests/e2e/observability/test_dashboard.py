@@ -58,7 +58,7 @@ ENLARGE_BUFFER = "performance.setResourceTimingBufferSize(5000)"  # the default 
 
 
 def click_action(window: Browser, rank: int, action: str) -> None:
-    selector = f"#tiles [data-key='{rank}'] button[data-deed={action}]"
+    selector = f"#tiles [data-key='{rank}'] button[data-action={action}]"
     window.wait(lambda: window.run("return !!document.querySelector(arguments[0])", selector), selector, 60)
     window.click(selector)
 
@@ -69,12 +69,12 @@ def is_open(window: Browser, dialog: str) -> bool:
 
 def confirm_and_wait(window: Browser, number: int, confirm: Callable[[], None] | None = None) -> None:
     """Confirm the open dialog, and wait until the page shows the operation on this rank or size as done."""
-    before = window.text("#order")
+    before = window.text("#operation")
     if confirm is None:
         window.click("#confirm-yes")
     else:
         confirm()
-    done = "#order[data-tone=good]"
+    done = "#operation[data-tone=good]"
     text = window.wait(lambda: (text := window.text(done)) != before and text, "the operation is done", 60)
     assert "done" in words_in(text) and number in numbers_in(text)
 
@@ -255,7 +255,7 @@ def _check_keyboard_use(window: Browser) -> None:
             const node = document.activeElement;
             const outline = getComputedStyle(node).outlineStyle;
             const label = node.getAttribute('aria-label');
-            const action = node.dataset.deed && `${node.dataset.deed} ${label.match(/\\d+/)}`;
+            const action = node.dataset.action && `${node.dataset.action} ${label.match(/\\d+/)}`;
             return [node.id || action || label || node.className || node.tagName, outline];
             """
         )

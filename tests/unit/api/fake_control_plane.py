@@ -6,11 +6,11 @@ import threading
 from collections import deque
 from typing import Any
 
-from elastic_daemon.api.routes.group_status import RecoveryHistory
-from elastic_daemon.api.routes.operations import OperationTracker
+from elastic_daemon.api.group_reports import RecoveryHistory
+from elastic_daemon.api.operation_tracker import OperationTracker
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.controller import Controller
-from elastic_daemon.controller.health import HealthView, PlacementView
+from elastic_daemon.controller.health_report import HealthView, PlacementView
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.policy import Policy
 from elastic_daemon.controller.respread import plan_respread
@@ -25,8 +25,8 @@ POLICY = Policy(target=4, experts=16, slots=8, max_ranks=6, join_delay_s=0.0)
 GPU = "GPU-00000000-0000-0000-0000-000000000001"
 
 
-class OperatorPlane:
-    """Ranks and the front end reply at once. While `play` is false, their replies are queued until `resume`."""
+class FakeControlPlane:
+    """Ranks and the front end reply at once. While `auto_reply` is false, their replies are queued until `resume`."""
 
     def __init__(self, policy: Policy = POLICY) -> None:
         self.events = EventLog()
@@ -35,11 +35,11 @@ class OperatorPlane:
         self.is_loop_alive = True
         self.min_ranks, self.max_ranks = 2, policy.max_ranks
         self.automation = True
-        self.heir: str | None = None
-        self.resigned = threading.Event()
+        self.successor_version: str | None = None
+        self.stepped_down = threading.Event()
         self.released: list[str] = []
         self.stored: list[int] = []
-        self.play = True
+        self.auto_reply = True
         self.operations = OperationTracker(self.dispatch)
         self._policy = policy
         self.now = 0.0
@@ -59,12 +59,12 @@ class OperatorPlane:
         return {}
 
     async def upgrade(self) -> str:
-        if self.heir is None:
+        if self.successor_version is None:
             raise StartError("it is too old")
-        return self.heir
+        return self.successor_version
 
     def step_down(self) -> None:
-        self.resigned.set()
+        self.stepped_down.set()
 
     def set_automation(self, enabled: bool) -> None:
         self.automation = enabled
@@ -78,7 +78,7 @@ class OperatorPlane:
     def dispatch(self, event: p.Event) -> None:
         if self.controller is not None:
             self._apply_actions(self.controller.handle(event, self.now))
-            if self.play:
+            if self.auto_reply:
                 self._settle()
 
     @property
@@ -87,7 +87,7 @@ class OperatorPlane:
         return [row.rank for row in self.controller.health_snapshot(self.now).ranks if row.state.value == "active"]
 
     def resume(self) -> None:
-        self.play = True
+        self.auto_reply = True
         self._settle()
 
     def execute(self, actions: tuple[p.Action, ...]) -> None:
@@ -129,9 +129,9 @@ class OperatorPlane:
                 case p.StoreTarget():
                     self.stored.append(action.target)
                 case _:
-                    self._replies.extend(self._answer(action))
+                    self._replies.extend(self._replies_to(action))
 
-    def _answer(self, action: p.Action) -> list[p.Event]:
+    def _replies_to(self, action: p.Action) -> list[p.Event]:
         assert self.controller is not None
         incarnations = {row.rank: row.incarnation for row in self.controller.health_snapshot(self.now).ranks}
         match action:

@@ -16,7 +16,7 @@ from elastic_daemon.api import dashboard
 from elastic_daemon.api.auth import AuthMiddleware, AuthRules
 from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.controller.membership import RankState, Status
-from tests.unit.api.fake_control_plane import OperatorPlane
+from tests.unit.api.fake_control_plane import FakeControlPlane
 
 STATIC = Path(dashboard.__file__).parent / "static"
 NAMES = sorted(path.name for path in STATIC.iterdir())
@@ -80,7 +80,7 @@ def page() -> Page:
 
 
 def client(rules: AuthRules | None = None) -> httpx.AsyncClient:
-    app = AuthMiddleware(make_control_app(OperatorPlane()), rules or AuthRules((), loopback=True))
+    app = AuthMiddleware(make_control_app(FakeControlPlane()), rules or AuthRules((), loopback=True))
     return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost")
 
 

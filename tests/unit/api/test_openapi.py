@@ -17,13 +17,13 @@ from elastic_daemon.api.paths import CONTROL_PATHS, CONTROL_TEMPLATES, is_mutati
 from elastic_daemon.api.routes.app import ControlPlane, make_control_app
 from elastic_daemon.api.routes.openapi import REQUEST_BODIES, build_control_openapi, merge_openapi
 from tests.support.fuzzing import fuzz
-from tests.unit.api.fake_control_plane import OperatorPlane
+from tests.unit.api.fake_control_plane import FakeControlPlane
 
 JSON = {"Content-Type": "application/json"}
 
 
 def document() -> dict[str, Any]:
-    return build_control_openapi(make_control_app(OperatorPlane()))
+    return build_control_openapi(make_control_app(FakeControlPlane()))
 
 
 def test_every_control_route_is_in_the_document() -> None:
@@ -80,7 +80,7 @@ def test_fuzzer_fails_on_dropped_connections_but_not_on_timeouts() -> None:
 @pytest.mark.slow
 @pytest.mark.ci
 def test_fuzzing_finds_no_500(guarded: bool) -> None:
-    plane = OperatorPlane()
+    plane = FakeControlPlane()
     app: Any = make_control_app(plane)
     rules = AuthRules(("key",), loopback=True, admin_key="admin")
     schema = schemathesis.openapi.from_dict(document())

@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
-from elastic_daemon.api.routes import operations
-from elastic_daemon.api.routes.operations import MAX_REPORTS, OperationTracker, new_operation_id
+from elastic_daemon.api import operation_tracker
+from elastic_daemon.api.operation_tracker import MAX_REPORTS, OperationTracker, new_operation_id
 from elastic_daemon.api.routes.operator import FAILURES
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.protocol import OperationKind, OperationReport, OperationState
@@ -74,13 +74,13 @@ async def test_late_first_report_is_awaited() -> None:
 
 
 async def test_unresponsive_controller_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(operations, "FIRST_REPORT_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(operation_tracker, "FIRST_REPORT_TIMEOUT_S", 0.02)
     with pytest.raises(OperationUnavailable, match=r"\b0\.02 s"):
         await FakeController().tracker.submit(SCALE, wait=True)
 
 
 async def test_wait_for_the_end_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(operations, "ROLLBACK_GRACE_S", 0.01)
+    monkeypatch.setattr(operation_tracker, "ROLLBACK_GRACE_S", 0.01)
     report = await FakeController(RUNNING).tracker.submit(dataclasses.replace(SCALE, timeout_s=0.02), wait=True)
     assert report is RUNNING
 

@@ -14,26 +14,26 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from elastic_daemon.api.routes import operations
+from elastic_daemon.api import operation_tracker
 from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.api.routes.request_bodies import MAX_BODY_BYTES
 from tests.support.messages import numbers_in
-from tests.unit.api.fake_control_plane import GPU, OperatorPlane
+from tests.unit.api.fake_control_plane import GPU, FakeControlPlane
 
 ACTIONS = ("drain", "exclude", "release")
 
 
 @pytest.fixture
-def plane() -> OperatorPlane:
-    return OperatorPlane()
+def plane() -> FakeControlPlane:
+    return FakeControlPlane()
 
 
-def make_client(plane: OperatorPlane) -> httpx.AsyncClient:
+def make_client(plane: FakeControlPlane) -> httpx.AsyncClient:
     return httpx.AsyncClient(transport=httpx.ASGITransport(make_control_app(plane)), base_url="http://daemon")
 
 
 @pytest.fixture
-async def client(plane: OperatorPlane) -> AsyncIterator[httpx.AsyncClient]:
+async def client(plane: FakeControlPlane) -> AsyncIterator[httpx.AsyncClient]:
     async with make_client(plane) as client:
         yield client
 
@@ -56,7 +56,7 @@ async def wait_until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0)
 
 
-async def test_scale_down_and_up(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_scale_down_and_up(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
     for size, ranks in ((3, [0, 1, 2]), (6, [0, 1, 2, 3, 4, 5]), (2, [0, 1])):
         response = await scale(client, size, drain_timeout=60)
         assert response.status_code == 200
@@ -67,19 +67,19 @@ async def test_scale_down_and_up(plane: OperatorPlane, client: httpx.AsyncClient
     assert plane.stored == [3, 6, 2]
 
 
-async def test_retire_ranks_selects_the_leaving_ranks(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_retire_ranks_selects_the_leaving_ranks(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
     assert (await scale(client, 2, retire_ranks=[0, 2])).status_code == 200
     assert plane.active == [1, 3]
 
 
-async def test_scale_to_the_current_size(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_scale_to_the_current_size(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
     response = await scale(client, 4)
     assert (response.status_code, response.json()["data_parallel_size"]) == (200, 4)
     assert plane.active == [0, 1, 2, 3]
 
 
-async def test_scale_without_waiting(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
-    plane.play = False
+async def test_scale_without_waiting(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
+    plane.auto_reply = False
     response = await scale(client, 3, wait=False)
     assert response.status_code == 200
     id_ = response.json()["operation_id"]
@@ -94,8 +94,8 @@ async def test_scale_without_waiting(plane: OperatorPlane, client: httpx.AsyncCl
     assert datetime.fromisoformat(done["ended"]) >= datetime.fromisoformat(done["started"])
 
 
-async def test_scale_waits_for_completion(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
-    plane.play = False
+async def test_scale_waits_for_completion(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
+    plane.auto_reply = False
     waiting = asyncio.create_task(scale(client, 3))
     await wait_until(lambda: plane.operations.is_busy)
     assert (await client.post("/is_scaling_elastic_ep")).json() == {"is_scaling_elastic_ep": True}
@@ -105,8 +105,8 @@ async def test_scale_waits_for_completion(plane: OperatorPlane, client: httpx.As
     assert (await client.post("/is_scaling_elastic_ep")).json() == {"is_scaling_elastic_ep": False}
 
 
-async def test_concurrent_operation_returns_409(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
-    plane.play = False
+async def test_concurrent_operation_returns_409(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
+    plane.auto_reply = False
     running = (await scale(client, 3, wait=False)).json()["operation_id"]
     busy = await scale(client, 2)
     assert busy.status_code == 409
@@ -116,8 +116,8 @@ async def test_concurrent_operation_returns_409(plane: OperatorPlane, client: ht
     assert (await scale(client, 2)).status_code == 200
 
 
-async def test_timeout_returns_408(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
-    plane.play = False
+async def test_timeout_returns_408(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
+    plane.auto_reply = False
     waiting = asyncio.create_task(scale(client, 3, drain_timeout=5))
     await wait_until(lambda: plane.operations.is_busy)
     plane.tick(5)
@@ -131,8 +131,8 @@ async def test_timeout_returns_408(plane: OperatorPlane, client: httpx.AsyncClie
     assert operation["error"] == operation["message"] == message(late)
 
 
-async def test_failed_operation_is_rolled_back(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
-    plane.play = False
+async def test_failed_operation_is_rolled_back(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
+    plane.auto_reply = False
     waiting = asyncio.create_task(scale(client, 2))
     await wait_until(lambda: plane.operations.is_busy)
     plane.lose(0)
@@ -190,7 +190,9 @@ async def test_failed_operation_is_rolled_back(plane: OperatorPlane, client: htt
         (b'{"new_data_parallel_size": 3, "\\u0000\\n": 1}', r"'\\x00\\n'.*drain_timeout"),
     ],
 )
-async def test_invalid_scale_bodies(plane: OperatorPlane, client: httpx.AsyncClient, body: bytes, pattern: str) -> None:
+async def test_invalid_scale_bodies(
+    plane: FakeControlPlane, client: httpx.AsyncClient, body: bytes, pattern: str
+) -> None:
     response = await client.post("/scale_elastic_ep", content=body)
     assert response.status_code == 400
     assert re.search(pattern, message(response))
@@ -215,7 +217,7 @@ PATHS = st.sampled_from(["/scale_elastic_ep", "/automation", *(f"/ranks/1/{actio
 
 @pytest.mark.long
 def test_no_body_causes_a_500() -> None:
-    app = make_control_app(OperatorPlane())
+    app = make_control_app(FakeControlPlane())
 
     async def post(path: str, body: bytes) -> httpx.Response:
         async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://daemon") as client:
@@ -236,7 +238,7 @@ def test_no_body_causes_a_500() -> None:
 
 @pytest.mark.parametrize("path", ["/scale_elastic_ep", *(f"/ranks/1/{action}" for action in ACTIONS)])
 async def test_operations_return_503_while_starting_or_stopping(
-    plane: OperatorPlane, client: httpx.AsyncClient, path: str
+    plane: FakeControlPlane, client: httpx.AsyncClient, path: str
 ) -> None:
     body = {"new_data_parallel_size": 3} if path == "/scale_elastic_ep" else {}
     plane.operations.close("test reason")
@@ -248,10 +250,10 @@ async def test_operations_return_503_while_starting_or_stopping(
 
 
 async def test_operation_that_never_ends_returns_500(
-    plane: OperatorPlane, client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
+    plane: FakeControlPlane, client: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(operations, "ROLLBACK_GRACE_S", 0.01)
-    plane.play = False
+    monkeypatch.setattr(operation_tracker, "ROLLBACK_GRACE_S", 0.01)
+    plane.auto_reply = False
     response = await scale(client, 3, drain_timeout=0.01)  # the controller's simulated clock does not advance
     assert response.status_code == 500
     assert plane.operations.get(response.json()["operation_id"]).phase in message(response)
@@ -275,7 +277,7 @@ async def test_unknown_operation_returns_404(client: httpx.AsyncClient) -> None:
 
 
 @pytest.mark.parametrize("action", ["drain", "exclude"])
-async def test_rank_is_removed_and_released(plane: OperatorPlane, client: httpx.AsyncClient, action: str) -> None:
+async def test_rank_is_removed_and_released(plane: FakeControlPlane, client: httpx.AsyncClient, action: str) -> None:
     gone = await client.post(f"/ranks/2/{action}")
     assert (gone.status_code, set(gone.json())) == (200, {"message", "operation_id", "data_parallel_size"})
     assert plane.active == [0, 1, 3]
@@ -288,7 +290,7 @@ async def test_rank_is_removed_and_released(plane: OperatorPlane, client: httpx.
 
 @pytest.mark.parametrize("action", ACTIONS)
 @pytest.mark.parametrize("rank", ["9", "999999", "-1", "x", "1.5", "0x1", "1234567", "²"])
-async def test_invalid_rank(plane: OperatorPlane, client: httpx.AsyncClient, rank: str, action: str) -> None:
+async def test_invalid_rank(plane: FakeControlPlane, client: httpx.AsyncClient, rank: str, action: str) -> None:
     response = await client.post(f"/ranks/{rank}/{action}")
     assert response.status_code == 400
     assert "rank" in message(response)
@@ -298,7 +300,7 @@ async def test_invalid_rank(plane: OperatorPlane, client: httpx.AsyncClient, ran
 @pytest.mark.parametrize("action", ACTIONS)
 @pytest.mark.parametrize("body", [b"[]", b"{", b'{"drain_timeout": 0}', b'{"force": true}'])
 async def test_invalid_rank_action_bodies(
-    plane: OperatorPlane, client: httpx.AsyncClient, action: str, body: bytes
+    plane: FakeControlPlane, client: httpx.AsyncClient, action: str, body: bytes
 ) -> None:
     response = await client.post(f"/ranks/1/{action}", content=body)
     assert response.status_code == 400
@@ -306,7 +308,9 @@ async def test_invalid_rank_action_bodies(
     assert plane.active == [0, 1, 2, 3]
 
 
-async def test_rank_needed_for_the_experts_cannot_be_removed(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_rank_needed_for_the_experts_cannot_be_removed(
+    plane: FakeControlPlane, client: httpx.AsyncClient
+) -> None:
     await scale(client, 2)
     for action in ("drain", "exclude"):
         response = await client.post(f"/ranks/0/{action}")
@@ -315,7 +319,7 @@ async def test_rank_needed_for_the_experts_cannot_be_removed(plane: OperatorPlan
     assert plane.active == [0, 1]
 
 
-async def test_release_gpu(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_release_gpu(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
     response = await client.post(f"/gpus/{GPU}/release")
     assert (response.status_code, response.json()["gpu"]) == (200, GPU)
     assert plane.released == [GPU]
@@ -323,7 +327,7 @@ async def test_release_gpu(plane: OperatorPlane, client: httpx.AsyncClient) -> N
     assert (unknown.status_code, message(unknown)) == (404, "no GPU GPU-2 is known")
 
 
-async def test_automation(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_automation(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
     assert plane.controller is not None
     for enabled in (False, True):
         response = await client.post("/automation", json={"enabled": enabled})
@@ -333,7 +337,7 @@ async def test_automation(plane: OperatorPlane, client: httpx.AsyncClient) -> No
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", b"true", b'{"enabled": 1}', b'{"enabled": "off"}', b'{"enabled": null}'])
-async def test_invalid_automation_bodies(plane: OperatorPlane, client: httpx.AsyncClient, body: bytes) -> None:
+async def test_invalid_automation_bodies(plane: FakeControlPlane, client: httpx.AsyncClient, body: bytes) -> None:
     response = await client.post("/automation", content=body)
     assert response.status_code == 400
     assert message(response)

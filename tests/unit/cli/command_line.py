@@ -20,7 +20,7 @@ from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.cli import main
 from elastic_daemon.process.runtime_dir import http_socket_path
 from tests.support.certificates import SignedCertificate
-from tests.unit.api.fake_control_plane import OperatorPlane
+from tests.unit.api.fake_control_plane import FakeControlPlane
 
 
 class Server:
@@ -31,7 +31,7 @@ class Server:
 
     def __init__(
         self,
-        plane: OperatorPlane,
+        plane: FakeControlPlane,
         where: Path | AuthRules,
         tls: SignedCertificate | None = None,
         clients: Path | None = None,
@@ -83,7 +83,7 @@ class Server:
 
 @contextlib.contextmanager
 def serving(
-    plane: OperatorPlane, where: Path | AuthRules, tls: SignedCertificate | None = None, clients: Path | None = None
+    plane: FakeControlPlane, where: Path | AuthRules, tls: SignedCertificate | None = None, clients: Path | None = None
 ) -> Iterator[Server]:
     server = Server(plane, where, tls, clients)
     try:

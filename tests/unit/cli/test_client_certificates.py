@@ -18,7 +18,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.sources import SettingsSources
 from elastic_daemon.settings.tls import TlsConfig
 from tests.support.certificates import SignedCertificate, write_ca_signed, write_self_signed
-from tests.unit.api.fake_control_plane import OperatorPlane
+from tests.unit.api.fake_control_plane import FakeControlPlane
 from tests.unit.cli.command_line import Server, run, serving
 from tests.unit.cli.test_drill_streams import GOOD, fake_server
 from tests.unit.cli.test_private_ca import COMMANDS
@@ -44,7 +44,7 @@ def operator(tmp_path: Path) -> SignedCertificate:
 @pytest.fixture
 def server(daemon: SignedCertificate, operator: SignedCertificate) -> Iterator[Server]:
     rules = AuthRules((), loopback=True)
-    with serving(OperatorPlane(), rules, daemon, clients=operator.authority) as server:
+    with serving(FakeControlPlane(), rules, daemon, clients=operator.authority) as server:
         yield server
 
 

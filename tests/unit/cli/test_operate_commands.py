@@ -20,7 +20,7 @@ from elastic_daemon.cli.client import DaemonEndpoint
 from elastic_daemon.cli.commands import operate
 from elastic_daemon.cli.commands.operate import admin_request, follow_operation, format_operation
 from elastic_daemon.errors import DaemonUnreachable, OperationUnavailable
-from tests.unit.api.fake_control_plane import GPU, OperatorPlane
+from tests.unit.api.fake_control_plane import GPU, FakeControlPlane
 from tests.unit.cli.command_line import Server, run, serving
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("clean_environment")]
@@ -34,12 +34,12 @@ def fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def plane() -> OperatorPlane:
-    return OperatorPlane()
+def plane() -> FakeControlPlane:
+    return FakeControlPlane()
 
 
 @pytest.fixture
-def server(plane: OperatorPlane, socket_dir: Path) -> Iterator[Server]:
+def server(plane: FakeControlPlane, socket_dir: Path) -> Iterator[Server]:
     with serving(plane, socket_dir) as server:
         yield server
 
@@ -64,7 +64,7 @@ def call_when(condition: Callable[[], object], then: Callable[[], None]) -> thre
 
 
 @pytest.mark.usefixtures("server")
-def test_scale(plane: OperatorPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_scale(plane: FakeControlPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_at(socket_dir, "scale", "3") == 0
     assert plane.active == [0, 1, 2]
     assert capsys.readouterr().out.startswith("scale 4 -> 3: done after 0.0 s: ")
@@ -74,7 +74,9 @@ def test_scale(plane: OperatorPlane, socket_dir: Path, capsys: pytest.CaptureFix
 
 
 @pytest.mark.usefixtures("server")
-def test_drain_exclude_and_release(plane: OperatorPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_drain_exclude_and_release(
+    plane: FakeControlPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run_at(socket_dir, "drain", "1") == 0
     assert capsys.readouterr().out.startswith("drain rank 1: done after 0.0 s: ")
     assert run_at(socket_dir, "exclude", "2") == 0
@@ -85,7 +87,7 @@ def test_drain_exclude_and_release(plane: OperatorPlane, socket_dir: Path, capsy
 
 
 @pytest.mark.usefixtures("server")
-def test_release_gpu(plane: OperatorPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_release_gpu(plane: FakeControlPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_at(socket_dir, "release", GPU) == 0
     assert plane.released == [GPU]
     assert GPU in capsys.readouterr().out
@@ -94,7 +96,7 @@ def test_release_gpu(plane: OperatorPlane, socket_dir: Path, capsys: pytest.Capt
 
 
 @pytest.mark.usefixtures("server")
-def test_automation(plane: OperatorPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_automation(plane: FakeControlPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for switch in ("off", "on"):
         assert run_at(socket_dir, "automation", switch) == 0
         assert plane.automation is (switch == "on")
@@ -105,14 +107,14 @@ def test_automation(plane: OperatorPlane, socket_dir: Path, capsys: pytest.Captu
 
 
 @pytest.mark.usefixtures("server")
-def test_upgrade(plane: OperatorPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_upgrade(plane: FakeControlPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run_at(socket_dir, "upgrade") == 1
     assert re.fullmatch(r"elastic-daemon: .*too old\n", capsys.readouterr().err)
-    assert not plane.resigned.is_set()
-    plane.heir = "2.0"
+    assert not plane.stepped_down.is_set()
+    plane.successor_version = "2.0"
     assert run_at(socket_dir, "upgrade") == 0
     assert re.fullmatch(r".*version 2\.0 .*\n", capsys.readouterr().out)
-    assert plane.resigned.wait(10), "the supervisor steps down after responding"
+    assert plane.stepped_down.wait(10), "the supervisor steps down after responding"
 
 
 @pytest.mark.usefixtures("server")
@@ -125,9 +127,9 @@ def test_as_json(socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_progress_prints_one_line_per_change(
-    plane: OperatorPlane, server: Server, socket_dir: Path, capsys: pytest.CaptureFixture[str]
+    plane: FakeControlPlane, server: Server, socket_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    plane.play = False
+    plane.auto_reply = False
     shown = ""
 
     def progress_shown() -> bool:
@@ -142,11 +144,11 @@ def test_progress_prints_one_line_per_change(
 
 
 def test_progress_on_a_terminal(
-    plane: OperatorPlane, server: Server, socket_dir: Path, monkeypatch: pytest.MonkeyPatch
+    plane: FakeControlPlane, server: Server, socket_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     console = Console(force_terminal=True, width=100, record=True, file=open("/dev/null", "w"))  # noqa: SIM115
     monkeypatch.setattr(operate, "make_console", lambda **_: console)
-    plane.play = False
+    plane.auto_reply = False
     shown, format_progress = threading.Event(), operate._format_progress
 
     def spy(report: Any) -> Any:
@@ -160,8 +162,8 @@ def test_progress_on_a_terminal(
     assert "moving requests, ranks 3" in console.export_text()
 
 
-def test_no_wait(plane: OperatorPlane, server: Server, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    plane.play = False
+def test_no_wait(plane: FakeControlPlane, server: Server, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    plane.auto_reply = False
     assert run_at(socket_dir, "scale", "3", "--no-wait") == 0
     (report,) = plane.operations.all()
     message = capsys.readouterr().out
@@ -172,9 +174,9 @@ def test_no_wait(plane: OperatorPlane, server: Server, socket_dir: Path, capsys:
 
 
 def test_timed_out_operation_fails(
-    plane: OperatorPlane, server: Server, socket_dir: Path, capsys: pytest.CaptureFixture[str]
+    plane: FakeControlPlane, server: Server, socket_dir: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    plane.play = False
+    plane.auto_reply = False
     thread = call_when(lambda: plane.operations.is_busy, lambda: server.call(plane.tick, 5.0))
     assert run_at(socket_dir, "scale", "3", "--timeout", "5") == 1
     thread.join()
@@ -182,20 +184,20 @@ def test_timed_out_operation_fails(
 
 
 def test_polling_stops_after_the_grace_period(
-    plane: OperatorPlane,
+    plane: FakeControlPlane,
     server: Server,
     socket_dir: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.setattr(operate, "ROLLBACK_GRACE_S", 0.1)
-    plane.play = False
+    plane.auto_reply = False
     assert run_at(socket_dir, "scale", "3", "--timeout", "0.1") == 1
     assert "running" in capsys.readouterr().out
 
 
-def test_polling_survives_a_reconnect(plane: OperatorPlane, socket_dir: Path) -> None:
-    plane.play = False
+def test_polling_survives_a_reconnect(plane: FakeControlPlane, socket_dir: Path) -> None:
+    plane.auto_reply = False
     first = Server(plane, socket_dir)
     endpoint = DaemonEndpoint(socket_dir)
     body = {"new_data_parallel_size": 3, "wait": False}
@@ -211,7 +213,7 @@ def test_polling_survives_a_reconnect(plane: OperatorPlane, socket_dir: Path) ->
         servers[0].stop()
 
 
-def test_unknown_operation_is_reported(plane: OperatorPlane, socket_dir: Path) -> None:
+def test_unknown_operation_is_reported(plane: FakeControlPlane, socket_dir: Path) -> None:
     with (
         serving(plane, socket_dir),
         pytest.raises(OperationUnavailable, match=r"op-0.*restart.*`elastic-daemon status`"),
@@ -304,7 +306,7 @@ def test_no_daemon(command: list[str], socket_dir: Path, capsys: pytest.CaptureF
 
 
 def test_admin_key_is_sent(
-    plane: OperatorPlane, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    plane: FakeControlPlane, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with serving(plane, WITH_KEYS) as server:
 
@@ -325,7 +327,7 @@ def test_admin_key_is_sent(
         assert plane.active == [0, 1, 2]
 
 
-def test_loopback_without_keys_needs_no_key(plane: OperatorPlane) -> None:
+def test_loopback_without_keys_needs_no_key(plane: FakeControlPlane) -> None:
     with serving(plane, AuthRules((), loopback=True)) as server:
         assert run("scale", "3", "--url", server.url) == 0
     assert plane.active == [0, 1, 2]

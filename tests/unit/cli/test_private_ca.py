@@ -15,7 +15,7 @@ from elastic_daemon.cli.drill.daemon import DaemonHandle
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.settings.sources import SettingsSources
 from tests.support.certificates import SignedCertificate, write_ca_signed
-from tests.unit.api.fake_control_plane import OperatorPlane
+from tests.unit.api.fake_control_plane import FakeControlPlane
 from tests.unit.cli.command_line import Server, run, serving
 
 pytestmark = [pytest.mark.long, pytest.mark.usefixtures("clean_environment")]
@@ -31,7 +31,7 @@ def certificate(tmp_path: Path) -> SignedCertificate:
 
 @pytest.fixture
 def server(certificate: SignedCertificate) -> Iterator[Server]:
-    with serving(OperatorPlane(), AuthRules((), loopback=True), certificate) as server:
+    with serving(FakeControlPlane(), AuthRules((), loopback=True), certificate) as server:
         yield server
 
 

@@ -21,11 +21,11 @@ from elastic_daemon.cli.client import DaemonEndpoint
 from elastic_daemon.cli.commands import status as status_command
 from elastic_daemon.cli.commands.status import follow_events, format_event, render_status
 from elastic_daemon.cli.console import format_duration, format_recovery
-from elastic_daemon.controller.health import HealthView
+from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.protocol import HealthSnapshot, RankHealth, RecoveryKind, RecoveryReport, RequestCounts
 from elastic_daemon.errors import DaemonUnreachable
-from tests.unit.api.fake_control_plane import OperatorPlane
+from tests.unit.api.fake_control_plane import FakeControlPlane
 from tests.unit.cli.command_line import Server, run, serving
 from watchdog import cli as watchdog_cli
 from watchdog.status import status_path, write_status
@@ -42,7 +42,7 @@ SHRINK = RecoveryReport(
 )
 
 
-class Plane(OperatorPlane):
+class Plane(FakeControlPlane):
     """A control plane with a fixed status."""
 
     def __init__(self, status: Status | None = Status.DEGRADED) -> None:

@@ -9,12 +9,12 @@ import pytest
 
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.controller import Controller
-from elastic_daemon.controller.failover import REASON_DIED_IN_FAILOVER
 from elastic_daemon.controller.frontend import FrontendState
 from elastic_daemon.controller.gpu_pool import GpuPool
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.shutdown import REASON_DRAIN_TIMEOUT
 from elastic_daemon.controller.state import Phase
+from elastic_daemon.controller.supervisor_failover import REASON_DIED_IN_FAILOVER
 from tests.unit.controller.driver import POLICY, Shell, events, killed, of, published
 
 A, B, C, D, SPARE = GPUS = ("GPU-a", "GPU-b", "GPU-c", "GPU-d", "GPU-spare")

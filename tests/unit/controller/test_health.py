@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from elastic_daemon.api.listeners import local_url
-from elastic_daemon.controller.health import HealthView, WatchdogView
+from elastic_daemon.controller.health_report import HealthView, WatchdogView
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.protocol import HealthSnapshot, RankHealth, RecoveryKind, RecoveryReport, RequestCounts
 

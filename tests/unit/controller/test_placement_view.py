@@ -9,13 +9,13 @@ import httpx
 import numpy as np
 import pytest
 
+from elastic_daemon.api.group_reports import MAX_RECOVERIES, RecoveryHistory
 from elastic_daemon.api.routes.app import make_control_app
-from elastic_daemon.api.routes.group_status import MAX_RECOVERIES, RecoveryHistory
-from elastic_daemon.controller.health import PlacementView
+from elastic_daemon.controller.health_report import PlacementView
 from elastic_daemon.controller.protocol import RecoveryKind, RecoveryReport, RequestCounts
 from elastic_daemon.placement import EMPTY, Placement, copies, expert_safety, initial
 from tests.support.messages import numbers_in
-from tests.unit.api.fake_control_plane import OperatorPlane
+from tests.unit.api.fake_control_plane import FakeControlPlane
 
 # Two layers of three experts. Rank 5 holds expert 0 of layer 0 twice, which is one copy.
 SMALL = Placement(
@@ -90,18 +90,18 @@ def test_is_same() -> None:
 
 
 @pytest.fixture
-def plane() -> OperatorPlane:
-    return OperatorPlane()
+def plane() -> FakeControlPlane:
+    return FakeControlPlane()
 
 
 @pytest.fixture
-async def client(plane: OperatorPlane) -> AsyncIterator[httpx.AsyncClient]:
+async def client(plane: FakeControlPlane) -> AsyncIterator[httpx.AsyncClient]:
     transport = httpx.ASGITransport(make_control_app(plane))
     async with httpx.AsyncClient(transport=transport, base_url="http://daemon") as client:
         yield client
 
 
-async def test_placement_follows_the_group(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_placement_follows_the_group(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
     before = (await client.get("/placement")).json()
     assert (before["ranks"], before["layers"], before["experts"]) == ([0, 1, 2, 3], 2, 16)
     body = (await client.get("/placement", params={"layer": 1})).json()
@@ -121,13 +121,13 @@ async def test_invalid_layer_is_rejected(client: httpx.AsyncClient) -> None:
     assert (await client.get("/placement", params={"layer": "x"})).status_code == 422
 
 
-async def test_before_the_first_group(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_before_the_first_group(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
     plane.controller = None
     response = await client.get("/placement")
     assert (response.status_code, response.headers["retry-after"]) == (503, "5")
 
 
-async def test_recoveries(plane: OperatorPlane, client: httpx.AsyncClient) -> None:
+async def test_recoveries(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
     seconds = {"detect": 0.01, "total": 0.05}
     report = RecoveryReport(3, RecoveryKind.SHRINK, (2,), "killed", seconds, RequestCounts(4, 2, 1, 0))
     plane.recoveries.record(report, 3, 1e9)

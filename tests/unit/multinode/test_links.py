@@ -26,7 +26,7 @@ from elastic_daemon.cli.commands import agent
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.multinode import client_proxy
 from elastic_daemon.multinode.client_proxy import ClientPorts
-from elastic_daemon.multinode.hub import Hub, local_client_address, write_store_address
+from elastic_daemon.multinode.head_hub import Hub, local_client_address, write_store_address
 from elastic_daemon.multinode.network import find_interface, get_source_address
 from elastic_daemon.multinode.rank_proxy import HANDSHAKE_TIMEOUT_MESSAGE, HeadAddress, RankProxy, connect_to_head
 from elastic_daemon.multinode.relay import IDLE_AFTER_S, StreamPair, enable_keepalive

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from elastic_daemon.process.children import ChildProcesses
-from elastic_daemon.process.lifeline import acquire_lifeline
+from elastic_daemon.process.exit_detection import acquire_lifeline
 
 pytestmark = pytest.mark.long
 

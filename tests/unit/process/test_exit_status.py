@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from elastic_daemon.controller import protocol as p
+from elastic_daemon.process.exit_detection import watch_lifeline
 from elastic_daemon.process.exit_status import describe_wait_status, read_exit_reason
-from elastic_daemon.process.lifeline import watch_lifeline
 from elastic_daemon.supervisor.rank_link import make_exit_event
 
 pytestmark = pytest.mark.long
@@ -55,7 +55,7 @@ def test_stopped_process_has_no_exit_reason(stop):
 def test_exit_reason_is_known_when_lifeline_is_released(tmp_path: Path) -> None:
     """At that point the process has not yet freed its memory."""
     hold = (
-        "import sys, pathlib, time; from elastic_daemon.process.lifeline import acquire_lifeline\n"
+        "import sys, pathlib, time; from elastic_daemon.process.exit_detection import acquire_lifeline\n"
         "acquire_lifeline(pathlib.Path(sys.argv[1])); memory = bytearray(400 << 20); print(flush=True); time.sleep(60)"
     )
     reasons: list[str | None] = []

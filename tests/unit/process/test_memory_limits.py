@@ -123,7 +123,7 @@ def test_expert_copies_respect_cgroup_limit(limited: Path) -> None:
 import errno, os, shutil, tempfile
 from pathlib import Path
 import torch
-from elastic_daemon.checkpoint.expert_copies import HostCopies
+from elastic_daemon.checkpoint.host_copy_files import HostCopies
 open({str(limited)!r}, "w").write(str(os.getpid()))
 directory = Path(tempfile.mkdtemp(dir="/dev/shm"))
 try:

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.long
 PROGRAM = """
 import os, pathlib, signal, socket, sys, types
 from elastic_daemon.errors import StartError
-from elastic_daemon.process.lifeline import acquire_lifeline
+from elastic_daemon.process.exit_detection import acquire_lifeline
 from elastic_daemon.wire.zygote_messages import ForkRank, Reap
 from elastic_daemon.zygote import Zygote
 from watchdog.heartbeat.writer import HeartbeatWriter

@@ -30,11 +30,11 @@ from bench.survivor import make_parser as survivor_parser
 from elastic_daemon.api.paths import CONTROL_PATHS
 from elastic_daemon.cli import make_parser
 from elastic_daemon.cli.commands.operate import OPERATION_COMMANDS
-from elastic_daemon.controller.health import HealthView
+from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.protocol import HealthSnapshot, RankHealth, RecoveryKind, RecoveryReport, RequestCounts
 from elastic_daemon.controller.recovery_record import RecoveryPhase
-from elastic_daemon.controller.state import render_phase_diagram
+from elastic_daemon.controller.state import NEXT_PHASES, TERMINAL_PHASES, Phase
 from elastic_daemon.placement import expert_safety, initial, slots_per_rank, survivable_losses
 from elastic_daemon.process.runtime_files import SOCKET_NAMES
 from elastic_daemon.settings.schema import Settings
@@ -283,6 +283,17 @@ def test_every_event_is_documented() -> None:
     rows = re.findall(r"^\| (`.+?`) \|", prose(EVENTS), re.MULTILINE)
     assert len(rows) > 15
     assert {name for row in rows for name in re.findall(r"`(\w+)`", row)} == events
+
+
+def render_phase_diagram() -> str:
+    """Return the Mermaid diagram for docs/architecture.md. It omits terminal phases, which can follow any phase."""
+    arrows = [
+        f"    {source} --> {target}"
+        for source, targets in NEXT_PHASES.items()
+        for target in Phase
+        if target in targets - TERMINAL_PHASES
+    ]
+    return "\n".join(["stateDiagram-v2", f"    [*] --> {Phase.STARTING}", *arrows, f"    {Phase.STOPPING} --> [*]"])
 
 
 def test_the_phase_diagram_matches_the_controller() -> None:

@@ -31,7 +31,7 @@ from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.sources import NON_SETTING_ENV_VARS
 from elastic_daemon.watchdog_link.routes import build_watchdog_app
 from tests.support.documents import ROOT
-from tests.unit.api.fake_control_plane import GPU, OperatorPlane
+from tests.unit.api.fake_control_plane import GPU, FakeControlPlane
 from tests.unit.project.test_units import environment, make
 from tests.unit.telemetry.test_event_levels import documented
 from tests.unit.telemetry.test_metrics import EXPORTED
@@ -133,18 +133,18 @@ def log_events() -> dict[str, set[str]]:
     return found
 
 
-class Plane(OperatorPlane):
+class Plane(FakeControlPlane):
     """Keeps events and recoveries, as the supervisor does."""
 
     async def call_ranks(self, method: str, chunk: int = 0) -> dict[int, Any]:
         return {0: [[0]]} if method == "column" else {0: None if chunk else []}
 
-    def _answer(self, action: p.Action) -> list[p.Event]:
+    def _replies_to(self, action: p.Action) -> list[p.Event]:
         if isinstance(action, p.RecordEvent):
             self.events.record(action.name, action.fields)
         elif isinstance(action, p.RecoveryDone):
             self.recoveries.record(action.report, len(self.active), 0.0)
-        return super()._answer(action)
+        return super()._replies_to(action)
 
 
 def test_commands_with_flags_and_exit_statuses(released):
@@ -164,7 +164,7 @@ def test_signals(released):
 
 
 def test_routes(released):
-    app = make_control_app(OperatorPlane())
+    app = make_control_app(FakeControlPlane())
     offered = routes(build_control_openapi(app))
     for route in (*app.routes, *build_watchdog_app(app, None).routes):  # the document has no HEAD, and no watchdog
         if isinstance(route, Route):

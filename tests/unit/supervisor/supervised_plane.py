@@ -9,10 +9,10 @@ from typing import Any
 import httpx
 
 from elastic_daemon.api.routes.app import make_control_app
-from elastic_daemon.controller.health import HealthView
+from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import RankState, Status
 from elastic_daemon.controller.protocol import HealthSnapshot, RankHealth
-from tests.unit.api.fake_control_plane import OperatorPlane
+from tests.unit.api.fake_control_plane import FakeControlPlane
 
 SNAPSHOT = HealthSnapshot(
     status=Status.OK,
@@ -31,7 +31,7 @@ SNAPSHOT = HealthSnapshot(
 )
 
 
-class Plane(OperatorPlane):
+class Plane(FakeControlPlane):
     def __init__(self) -> None:
         super().__init__()
         self.snapshot: HealthSnapshot | None = SNAPSHOT

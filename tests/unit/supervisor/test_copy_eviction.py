@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from elastic_daemon.controller import protocol as p
-from elastic_daemon.controller.health import PlacementView
+from elastic_daemon.controller.health_report import PlacementView
 from elastic_daemon.placement import Placement
 from elastic_daemon.process.resources import Capacity
 from elastic_daemon.process.runtime_dir import InheritedRuntimeDir

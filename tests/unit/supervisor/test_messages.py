@@ -15,7 +15,7 @@ import structlog
 from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.gpu_pool import GpuPool
-from elastic_daemon.controller.health import HealthView
+from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.master.process import EXIT_INTERNAL_ERROR
 from elastic_daemon.process.runtime_dir import RuntimeDir

@@ -18,7 +18,7 @@ from elastic_daemon.supervisor.reload import Reloader, diff_settings
 from elastic_daemon.supervisor.start_policy import update_policy
 from elastic_daemon.telemetry.events import EventLog
 from tests.support.messages import numbers_in
-from tests.unit.api.fake_control_plane import POLICY, OperatorPlane
+from tests.unit.api.fake_control_plane import POLICY, FakeControlPlane
 
 NON_DEFAULTS = {
     "port": 9000,
@@ -166,7 +166,7 @@ def test_group_readable_keys_of_another_owner_cause_no_warning(tmp_path: Path, m
 
 
 async def test_restore_can_be_enabled_by_a_reload() -> None:
-    plane = OperatorPlane(update_policy(POLICY, Settings(restore="off")))  # type: ignore[arg-type]
+    plane = FakeControlPlane(update_policy(POLICY, Settings(restore="off")))  # type: ignore[arg-type]
     plane.lose(2)
     plane.tick(60)
     assert plane.active == [0, 1, 3]

@@ -14,9 +14,9 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from elastic_daemon.api.group_reports import MAX_RECOVERIES
 from elastic_daemon.api.routes.app import make_control_app
-from elastic_daemon.api.routes.group_status import MAX_RECOVERIES
-from elastic_daemon.controller.health import HealthView, WatchdogView
+from elastic_daemon.controller.health_report import HealthView, WatchdogView
 from elastic_daemon.controller.membership import Status
 from elastic_daemon.controller.protocol import RecoveryKind, RecoveryReport, RequestCounts
 from elastic_daemon.supervisor.frontend_link import FrontendLink
@@ -24,7 +24,7 @@ from elastic_daemon.telemetry import exposition
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics, TokenGapTracker, monitor_loop_lag
 from elastic_daemon.wire.frontend_messages import FrontendStats
-from tests.unit.api.fake_control_plane import OperatorPlane
+from tests.unit.api.fake_control_plane import FakeControlPlane
 
 EXPORTED = {
     "elastic_client_gap_seconds": ("histogram", ()),
@@ -148,7 +148,7 @@ def test_removed_request_has_no_gap() -> None:
 
 async def test_totals_agree_with_the_metrics() -> None:
     """The totals also cover recoveries that `/recoveries` no longer lists."""
-    plane = OperatorPlane()
+    plane = FakeControlPlane()
     for epoch in range(2 * MAX_RECOVERIES):
         counts = RequestCounts(3, 2, 1, epoch % 2)
         report = RecoveryReport(epoch, RecoveryKind.SHRINK, (2,), "killed", {"total": 0.05}, counts)

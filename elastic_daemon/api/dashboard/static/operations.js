@@ -85,7 +85,7 @@ async function submit() {
 }
 
 async function showProgress(title, response) {
-  const line = byId("order");
+  const line = byId("operation");
   let report = null;
   line.dataset.tone = "quiet";
   setText(line, `${title}: ${response.message}`);

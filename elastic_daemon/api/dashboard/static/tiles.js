@@ -63,8 +63,8 @@ function createTile(rank, onAction) {
     el("div", { class: "actions" }),
   );
   tile.addEventListener("click", (event) => {
-    const button = event.target.closest("button[data-deed]");
-    if (button) onAction(button.dataset.deed, rank);
+    const button = event.target.closest("button[data-action]");
+    if (button) onAction(button.dataset.action, rank);
   });
   return tile;
 }
@@ -103,5 +103,5 @@ function describeExperts(placement, index) {
 
 function createButton(action, rank) {
   const label = ACTION_LABELS[action];
-  return el("button", { type: "button", "data-deed": action, "aria-haspopup": "dialog", "aria-label": `${label} rank ${rank}` }, `${label}…`);
+  return el("button", { type: "button", "data-action": action, "aria-haspopup": "dialog", "aria-label": `${label} rank ${rank}` }, `${label}…`);
 }

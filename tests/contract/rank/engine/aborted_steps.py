@@ -94,7 +94,7 @@ def tokens(engine: Any, *, disturbed: bool) -> list[list[int]]:
 def main(scratch: str, *flags: str) -> None:
     engine = make_engine(scratch, *flags)
     with torch.inference_mode():
-        print(json.dumps({"undisturbed": tokens(engine, disturbed=False), "void": tokens(engine, disturbed=True)}))
+        print(json.dumps({"undisturbed": tokens(engine, disturbed=False), "aborted": tokens(engine, disturbed=True)}))
 
 
 if __name__ == "__main__":

@@ -29,7 +29,7 @@ from vllm.sampling_params import (
 from vllm.v1.engine import EngineCoreOutputs, EngineCoreRequest
 from vllm.v1.engine.llm_engine import LLMEngine
 
-from elastic_daemon.frontend.engine.client import _build_attempt
+from elastic_daemon.frontend.engine.failover_client import _build_attempt
 from elastic_daemon.frontend.requests.ledger import Ledger
 from elastic_daemon.rank.worker.base import get_driver_worker
 from elastic_daemon.vllm_compat.config.build import build_deployment

@@ -34,15 +34,15 @@ MODEL = ROOT / "elastic_daemon" / "models" / "tiny_moe"
 HALF_DONE = 0x55  # what an aborted step leaves in the cache
 
 
-def held(tokens: list[int]) -> int:
+def cache_entry(tokens: list[int]) -> int:
     """Return the cache entry of the last of these tokens."""
     return zlib.crc32(bytes(tokens)) % 80
 
 
-def continued(prompt: list[int], more: int) -> list[int]:
+def continue_tokens(prompt: list[int], more: int) -> list[int]:
     tokens = list(prompt)
     for _ in range(more):
-        tokens.append(100 + held(tokens))
+        tokens.append(100 + cache_entry(tokens))
     return tokens
 
 
@@ -102,7 +102,7 @@ class World:
         params = SamplingParams(max_tokens=more, ignore_eos=True, extra_args=self.extra(prompt))
         arrived = time.time() - self.late_s
         request = Request(name, prompt, params, None, arrival_time=arrived, block_hasher=hasher)
-        self.truth[name], self.requests[name] = continued(prompt, more), request
+        self.truth[name], self.requests[name] = continue_tokens(prompt, more), request
         self.scheduler.add_request(request)
 
     def extra(self, prompt: list[int]) -> dict[str, Any] | None:
@@ -127,7 +127,7 @@ class World:
             for blocks, reach in zip(part.blocks, self.reach, strict=True):
                 for at in range(max(0, part.start - reach + 1), part.end):
                     slot = blocks[at // self.block], at % self.block
-                    expected = held(part.tokens[: at + 1])
+                    expected = cache_entry(part.tokens[: at + 1])
                     if at >= part.start:
                         self.cache[slot] = HALF_DONE if cut else expected
                     elif not cut:
@@ -151,9 +151,9 @@ class World:
             [part.tokens[part.end]] if part.samples and part.end < len(part.tokens) else [] for part in parts.values()
         ]
         output.kv_connector_output = moved
-        self.told(self.scheduler.update_from_output(step, output))
+        self.on_outputs(self.scheduler.update_from_output(step, output))
 
-    def told(self, outputs: Mapping[int, EngineCoreOutputs]) -> None:
+    def on_outputs(self, outputs: Mapping[int, EngineCoreOutputs]) -> None:
         """Receive the outputs that the front end would get."""
 
     def cut(self) -> None:

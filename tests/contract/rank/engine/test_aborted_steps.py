@@ -74,6 +74,6 @@ def test_requests_survive_nan_from_aborted_steps(method: str | None, tmp_path: P
     flags = drafting_flags(method, tmp_path / "model") if method else ()
     result = fork_server.run_for_json("tests.contract.rank.engine.aborted_steps", str(tmp_path), *flags, timeout_s=280)
     assert [len(tokens) for tokens in result["undisturbed"]] == [TOKENS] * len(PROMPTS)
-    assert result["void"] == result["undisturbed"]
+    assert result["aborted"] == result["undisturbed"]
     if method != "mtp":  # MTP uses another model than the bundled one
-        assert result["void"] == [answer.token_ids for answer in expected_streams(PROMPTS, TOKENS)]
+        assert result["aborted"] == [answer.token_ids for answer in expected_streams(PROMPTS, TOKENS)]

@@ -19,7 +19,7 @@ from elastic_daemon.rank.engine.scheduler import ElasticAsyncScheduler, ElasticS
 from elastic_daemon.rank.worker.base import ElasticWorker
 from elastic_daemon.vllm_compat.resume_request import make_resume_params, restore_output_tokens
 from elastic_daemon.vllm_compat.versions import V0_35, V0_36
-from tests.contract.rank.engine.moving_blocks import World, continued
+from tests.contract.rank.engine.moving_blocks import World, continue_tokens
 from tests.contract.rank.engine.scheduler_parts import attention, cache, page_bytes, recurrent, sliding
 from tests.contract.rank.installed import has
 
@@ -53,7 +53,7 @@ class RecurrentWorld(World):
     def ask(self, name):
         """Add requests in pairs from one conversation, for the same turn or the next. Some are resumed."""
         if len(self.requests) % 2 == 0:
-            self.conversation = continued([self.random.randrange(100) for _ in range(10)], 120)
+            self.conversation = continue_tokens([self.random.randrange(100) for _ in range(10)], 120)
             self.known = self.random.randrange(20, 90)
         delivered = self.known + self.random.randrange(4)
         prompt = self.random.choice((delivered, self.random.randrange(10, delivered)))
@@ -122,7 +122,7 @@ def test_partial_hit_waits_until_the_block_is_written(keys_evicted):
 
     The first copies or recomputes the prompt's last block, which the cache then offers to the second.
     """
-    world, truth = RecurrentWorld(ElasticScheduler, 0, False, unit=4), continued(list(range(38)), 20)
+    world, truth = RecurrentWorld(ElasticScheduler, 0, False, unit=4), continue_tokens(list(range(38)), 20)
 
     def finish():
         while world.scheduler.requests:
@@ -143,7 +143,7 @@ def test_partial_hit_waits_until_the_block_is_written(keys_evicted):
 
 def test_migrated_request_on_a_partial_hit_caches_no_wrong_state():
     """The hit ends at 20, the prompt just after 32, and the first step could reach 53."""
-    world, truth = RecurrentWorld(ElasticScheduler, 0, True, unit=4), continued(list(range(10)), 46)
+    world, truth = RecurrentWorld(ElasticScheduler, 0, True, unit=4), continue_tokens(list(range(10)), 46)
     for name, prompt, delivered in (("earlier", 22, 22), ("moved", 33, 53), ("later", 33, 33)):
         world.admit(name, truth[: delivered + 3], prompt, delivered)
         while world.scheduler.requests:
@@ -163,7 +163,7 @@ def test_hit_on_convolution_inputs_waits_until_they_are_written(window, together
     kv_config = cache(BLOCKS, attention(BLOCK), sliding(BLOCK, window))
     world.scheduler = ElasticScheduler(config, kv_config, StructuredOutputManager(config), BLOCK)
     for name in ("first", "second"):
-        world.admit(name, continued(list(range(38)), 5), 38, 38)
+        world.admit(name, continue_tokens(list(range(38)), 5), 38, 38)
     world.plan()
     assert ("second" in world.steps[0][1]) == together
     if not together:

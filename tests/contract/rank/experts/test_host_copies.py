@@ -17,8 +17,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elastic_daemon.checkpoint import expert_copies
-from elastic_daemon.checkpoint.expert_copies import (
+from elastic_daemon.checkpoint import host_copy_files
+from elastic_daemon.checkpoint.host_copy_files import (
     ALIGNMENT,
     MAGIC,
     VERSION,
@@ -47,15 +47,15 @@ def copies(tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.M
     """Host copies with each supported digest."""
     module, _, name = request.param.partition(".")
     digest = getattr(pytest.importorskip(module), name)
-    monkeypatch.setattr(expert_copies, "new_hasher", digest)
-    monkeypatch.setattr(expert_copies, "DIGEST_BYTES", len(digest().digest()))
+    monkeypatch.setattr(host_copy_files, "new_hasher", digest)
+    monkeypatch.setattr(host_copy_files, "DIGEST_BYTES", len(digest().digest()))
     return HostCopies(tmp_path, "model bfloat16", "rank-0")
 
 
 @pytest.fixture(params=["mapped", "into memory"])
 def out(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> torch.Tensor | None:
     """The buffer to read into, if any. Reads use several chunks, and the last is partial."""
-    monkeypatch.setattr(expert_copies, "CHUNK_BYTES", 64)
+    monkeypatch.setattr(host_copy_files, "CHUNK_BYTES", 64)
     return torch.zeros(1000, dtype=torch.uint8) if request.param == "into memory" else None
 
 
@@ -166,7 +166,7 @@ def test_bit_flip_in_any_byte_is_detected(copies: HostCopies, out: torch.Tensor 
     with copies.path(0, 0).open("r+b", buffering=0) as file:
         for offset, byte in enumerate(original):
             os.pwrite(file.fileno(), bytes([byte ^ 1]), offset)
-            digests_behind = (len(original) - size - 1 - offset) // expert_copies.DIGEST_BYTES
+            digests_behind = (len(original) - size - 1 - offset) // host_copy_files.DIGEST_BYTES
             if digests_behind != 0:
                 with pytest.raises(HostCopyUnusable):
                     copies.read(0, 0, random_weights(), out)
@@ -181,7 +181,7 @@ def test_copy_with_other_digest_algorithm_is_a_header_mismatch(
 ) -> None:
     """Such a copy is not corrupt: its writer had other packages installed."""
     copies.write(0, 0, random_weights())
-    monkeypatch.setattr(expert_copies, "new_hasher", hashlib.sha256)
+    monkeypatch.setattr(host_copy_files, "new_hasher", hashlib.sha256)
     with pytest.raises(HostCopyUnusable, match="header"):
         copies.read(0, 0, random_weights())
 
@@ -218,7 +218,7 @@ def test_file_format(copies: HostCopies) -> None:
     magic, version, length = struct.unpack_from("<8sII", content)
     assert (magic, version) == (MAGIC, VERSION)
     assert b'"layer": 5, "expert": 6' in content[IDENTITY_OFFSET : IDENTITY_OFFSET + length]
-    assert content[IDENTITY_OFFSET + length + 2 * expert_copies.DIGEST_BYTES :] == struct.pack("<4q", *range(4))
+    assert content[IDENTITY_OFFSET + length + 2 * host_copy_files.DIGEST_BYTES :] == struct.pack("<4q", *range(4))
 
 
 @pytest.mark.parametrize("short_of", ["memory", "file system"])

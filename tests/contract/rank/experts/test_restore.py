@@ -13,7 +13,7 @@ import pytest
 import torch
 from structlog.testing import capture_logs
 
-from elastic_daemon.checkpoint.expert_copies import HostCopies
+from elastic_daemon.checkpoint.host_copy_files import HostCopies
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.placement import EMPTY, SlotLoad, Source
 from elastic_daemon.rank.experts import host_copies, restore

@@ -28,12 +28,12 @@ from tests.contract.models.family_ranks import Fork, checkpoint
 from tests.contract.rank.tensor_parallel.tp_ranks import (
     BUNDLED,
     RANKS,
-    Process,
-    Said,
+    Outputs,
+    Shard,
     generate,
+    print_results,
     prompts,
-    store_apart,
-    tell,
+    store_process,
 )
 from tests.support.lora_adapters import PREFIX
 
@@ -82,7 +82,7 @@ def write_adapters(model: str, scratch: Path, rendezvous: Any, shards: int) -> d
         validate(config, loaded)
 
     initial_load.validate_adapters = record_and_validate
-    Process(model, scratch, connect_store(rendezvous), 0, 0, shards, LORA_FLAGS)
+    Shard(model, scratch, connect_store(rendezvous), 0, 0, shards, LORA_FLAGS)
     (layers,) = seen
     generator = torch.Generator().manual_seed(3)
     for adapter in ADAPTERS:
@@ -94,19 +94,19 @@ def write_adapters(model: str, scratch: Path, rendezvous: Any, shards: int) -> d
     return {"dense": sorted(layers.dense), "split": sorted(layers.custom_sharded)}
 
 
-def serve(model: str, scratch: Path, rendezvous: Any, rank: int, shard: int, shards: int) -> list[Said]:
-    process = Process(model, scratch, connect_store(rendezvous), rank, shard, shards, adapter_flags(model))
+def serve(model: str, scratch: Path, rendezvous: Any, rank: int, shard: int, shards: int) -> list[Outputs]:
+    process = Shard(model, scratch, connect_store(rendezvous), rank, shard, shards, adapter_flags(model))
     process.await_others(RANKS * shards)
     process.join(2, tuple(range(RANKS)))
     return [generate(process.core, prompts(rank), adapters=PROMPT_ADAPTERS)]
 
 
 def start_refused(model: str, scratch: Path, rendezvous: Any, shards: int) -> None:
-    Process(model, scratch, connect_store(rendezvous), 0, 0, shards, adapter_flags(model, [REJECTED_ADAPTER]))
+    Shard(model, scratch, connect_store(rendezvous), 0, 0, shards, adapter_flags(model, [REJECTED_ADAPTER]))
 
 
-def serve_alone(model: str, scratch: Path, rendezvous: Any) -> dict[str, list[Said]]:
-    process = Process(model, scratch, connect_store(rendezvous), 0, 0, 1, adapter_flags(model))
+def serve_alone(model: str, scratch: Path, rendezvous: Any) -> dict[str, list[Outputs]]:
+    process = Shard(model, scratch, connect_store(rendezvous), 0, 0, 1, adapter_flags(model))
     process.join(1, (0,))
     return {
         name: [generate(process.core, prompts(rank), adapters=adapters) for rank in range(RANKS)]
@@ -121,7 +121,7 @@ def run_family(family: str, shards: int, scratch: Path) -> dict[str, Any]:
     else:
         Fork(checkpoint, model, scratch / "checkpoint.log").answer()
     FenceWord(scratch / "fence", writer=True)
-    with store_apart() as rendezvous:
+    with store_process() as rendezvous:
         return _run_ranks(model, shards, {"scratch": scratch, "rendezvous": rendezvous})
 
 
@@ -145,7 +145,7 @@ def _run_ranks(model: str, shards: int, kwargs: dict[str, Any]) -> dict[str, Any
     return report
 
 
-main = partial(tell, run_family)
+main = partial(print_results, run_family)
 
 if __name__ == "__main__":
     main(*sys.argv[1:])

@@ -21,7 +21,7 @@ from elastic_daemon.rank.distributed.store_client import connect_store
 from elastic_daemon.vllm_compat.overrides import override_attrs
 from tests.contract.models.families import FAMILIES, write
 from tests.contract.models.family_ranks import Fork
-from tests.contract.rank.tensor_parallel.tp_ranks import Process, Said, generate, prompts, store_apart, tell
+from tests.contract.rank.tensor_parallel.tp_ranks import Outputs, Shard, generate, print_results, prompts, store_process
 from tests.support.lora_adapters import merge_adapter, write_adapter_for_layers
 
 VARIANTS = {"gemma4": {"attention_k_eq_v": True}}
@@ -103,11 +103,11 @@ def write_all(model: str) -> None:
     )
 
 
-def run_model(model: str, scratch: Path, rendezvous: Any, adapted: bool) -> Said:
+def run_model(model: str, scratch: Path, rendezvous: Any, adapted: bool) -> Outputs:
     flags = ("--enable-lora", "--lora-modules", f"{NAME}={scratch / NAME}") if adapted else ()
     if quirk := QUIRKS.get(Path(model).name):
         patch_init(*quirk)
-    process = Process(model, scratch, connect_store(rendezvous), 0, 0, 1, flags)
+    process = Shard(model, scratch, connect_store(rendezvous), 0, 0, 1, flags)
     if adapted:
         process.worker.verify_step()
     process.join(1 + adapted, (0,))
@@ -119,7 +119,7 @@ def run_family(family: str, _: int, scratch: Path) -> dict[str, Any]:
         FAMILIES[family] = FAMILIES["qwen3_moe"]
     Fork(write_all, str(scratch / family), scratch / "checkpoint.log").answer()
     FenceWord(scratch / "fence", writer=True)
-    with store_apart() as rendezvous:
+    with store_process() as rendezvous:
         forks = {
             name: Fork(
                 partial(run_model, scratch=scratch, rendezvous=rendezvous, adapted=name == "adapted"),
@@ -131,7 +131,7 @@ def run_family(family: str, _: int, scratch: Path) -> dict[str, Any]:
         return {name: fork.answer() for name, fork in forks.items()}
 
 
-main = partial(tell, run_family)
+main = partial(print_results, run_family)
 
 if __name__ == "__main__":
     main(*sys.argv[1:])

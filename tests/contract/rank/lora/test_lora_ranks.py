@@ -14,7 +14,7 @@ from elastic_daemon.rank.distributed.tp_groups import TPShard
 from elastic_daemon.rank.lora.token_mapping import SequenceParallelPunicaWrapper, shard_lora_mapping
 from tests.contract.models.families import FAMILIES
 from tests.contract.rank.tensor_parallel.test_tp_ranks import assert_same
-from tests.contract.rank.tensor_parallel.tp_ranks import BUNDLED, told
+from tests.contract.rank.tensor_parallel.tp_ranks import BUNDLED, run_for_results
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
 
@@ -36,7 +36,7 @@ COMPARED.append(f"{BUNDLED}:4")  # its KV heads are replicated across shards
 @pytest.fixture(scope="module")
 def reports(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     directory = str(tmp_path_factory.mktemp("adapted"))
-    return told("tests.contract.rank.lora.lora_ranks", directory, *COMPARED)
+    return run_for_results("tests.contract.rank.lora.lora_ranks", directory, *COMPARED)
 
 
 @pytest.mark.parametrize("case", COMPARED)

@@ -14,7 +14,7 @@ from elastic_daemon.errors import ConfigError
 from elastic_daemon.rank.lora import manager
 from elastic_daemon.rank.lora.manager import DenseLoRAModelManager, ElasticWorkerLoRAManager
 from tests.contract.rank.tensor_parallel.test_tp_ranks import assert_same
-from tests.contract.rank.tensor_parallel.tp_ranks import told
+from tests.contract.rank.tensor_parallel.tp_ranks import run_for_results
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
 
@@ -34,7 +34,7 @@ REJECTED = {
 
 @pytest.fixture(scope="module")
 def reports(tmp_path_factory):
-    return told(
+    return run_for_results(
         "tests.contract.rank.lora.merged_adapters", str(tmp_path_factory.mktemp("merged")), *COMPARED, *REJECTED
     )
 

@@ -23,7 +23,7 @@ from elastic_daemon.vllm_compat.config.tensor_parallel import (
 from elastic_daemon.vllm_compat.versions import V0_35
 from tests.contract.models.families import FAMILIES, write
 from tests.contract.models.multimodal_prompts import READERS
-from tests.contract.rank.tensor_parallel.tp_ranks import BUNDLED, RANKS, Said, dtype, told
+from tests.contract.rank.tensor_parallel.tp_ranks import BUNDLED, RANKS, Outputs, dtype, run_for_results
 from tests.support import fork_server
 
 pytestmark = [pytest.mark.contract, pytest.mark.timeout(900)]
@@ -45,10 +45,10 @@ def answers(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
     """The results of all families, from a single process."""
     directory = str(tmp_path_factory.mktemp("sharded"))
     requested = [f"{name}:{SHARDS}" for name in COMPARED]
-    return told("tests.contract.rank.tensor_parallel.tp_ranks", directory, *requested, REFUSED)
+    return run_for_results("tests.contract.rank.tensor_parallel.tp_ranks", directory, *requested, REFUSED)
 
 
-def assert_same(output: Said, expected: Said, within: float = 1e-4) -> None:
+def assert_same(output: Outputs, expected: Outputs, within: float = 1e-4) -> None:
     for tokens, expected_tokens in zip(output, expected, strict=True):
         assert [token for token, _ in tokens] == [token for token, _ in expected_tokens]
         assert [logprob for _, logprob in tokens] == pytest.approx(
@@ -88,7 +88,7 @@ def test_rank_without_peers_matches_without_sequence_parallelism(answers: dict[s
     result = answers[f"{family}:{SHARDS}"]
     assert [process.get("sequence_parallel", process) for process in result["lone"]] == [False] * SHARDS
     for process in result["lone"]:
-        for output, expected in zip(process["said"], result["stock"], strict=True):
+        for output, expected in zip(process["outputs"], result["stock"], strict=True):
             assert_same(output, expected, 1e-4 if dtype(family) == "float32" else ROUNDING)
 
 

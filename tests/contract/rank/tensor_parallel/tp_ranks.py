@@ -78,7 +78,7 @@ TIMEOUT_S = 100 if DEVICE == "cpu" else 300
 GPU_ARGS = {"gpu_memory_utilization": 0.01, "moe_backend": "triton", "max_num_batched_tokens": 128}
 GPU_FLAGS = ("--enforce-eager", "--no-enable-flashinfer-autotune")
 
-Said = list[list[list[float]]]
+Outputs = list[list[list[float]]]
 """For each prompt, its output as [token, logprob] pairs."""
 
 
@@ -95,7 +95,7 @@ def prompts(rank: int) -> list[list[int]]:
 
 def generate(
     core: EngineCore, asked: list[list[int]], tokens: int = TOKENS, adapters: Sequence[str | None] = (None,)
-) -> Said:
+) -> Outputs:
     """Generate greedily, cycling through `adapters`."""
     output: dict[str, list[list[float]]] = {}
     for number, prompt in enumerate(asked):
@@ -115,7 +115,7 @@ def generate(
 
 
 @contextlib.contextmanager
-def store_apart() -> Iterator[Rendezvous]:
+def store_process() -> Iterator[Rendezvous]:
     """Run the rendezvous store in its own process.
 
     Its thread resolves addresses, and a process that is forked during a lookup could never resolve one.
@@ -137,7 +137,7 @@ def store_apart() -> Iterator[Rendezvous]:
         os.waitpid(pid, 0)
 
 
-def stock(model: str) -> list[Said]:
+def stock(model: str) -> list[Outputs]:
     kwargs: dict[str, Any] = {"max_model_len": 256, "max_num_seqs": 8, "kv_cache_memory_bytes": 32 << 20}
     if DEVICE == "cpu":
         patch_stock_for_cpu()
@@ -149,7 +149,7 @@ def stock(model: str) -> list[Said]:
     return [generate(core, prompts(rank)) for rank in range(RANKS)]
 
 
-class Process:
+class Shard:
     """One shard of a rank."""
 
     def __init__(
@@ -210,7 +210,7 @@ class Process:
 
 def serve(model: str, scratch: Path, place: Any, rank: int, shard: int, shards: int) -> dict[str, Any]:
     torch._dynamo.config.disable = Path(model).name != BUNDLED  # it takes seconds
-    process = Process(model, scratch, connect_store(place), rank, shard, shards)
+    process = Shard(model, scratch, connect_store(place), rank, shard, shards)
     process.await_others(RANKS * shards)
     if DEVICE == "cpu":
         process.worker.verify_step()
@@ -238,17 +238,17 @@ def serve(model: str, scratch: Path, place: Any, rank: int, shard: int, shards: 
 
 def serve_alone(model: str, scratch: Path, place: Any, shard: int, shards: int) -> dict[str, Any]:
     torch._dynamo.config.disable = True
-    process = Process(model, scratch, connect_store(place), 0, shard, shards, ranks=1)
+    process = Shard(model, scratch, connect_store(place), 0, shard, shards, ranks=1)
     process.await_others((RANKS + 1) * shards)
     process.join(3, (0,))
     layers = process.worker.model_runner._moe_model.moe_layers
     return {
-        "said": [generate(process.core, prompts(rank)) for rank in range(RANKS)],
+        "outputs": [generate(process.core, prompts(rank)) for rank in range(RANKS)],
         "sequence_parallel": any(layer.moe_config.sp_size > 1 for layer in layers),
     }
 
 
-def answers(family: str, shards: int, scratch: Path) -> dict[str, Any]:
+def run_family(family: str, shards: int, scratch: Path) -> dict[str, Any]:
     """Return the results of stock vLLM and of all shards, or their errors."""
     model = str(scratch / family)
     if family == BUNDLED:
@@ -257,7 +257,7 @@ def answers(family: str, shards: int, scratch: Path) -> dict[str, Any]:
         Fork(checkpoint, model, scratch / "checkpoint.log").answer()
     fence = FenceWord(scratch / "fence", writer=True)
     expected = Fork(stock, model, scratch / "stock.log").answer()
-    with store_apart() as place:
+    with store_process() as place:
         return {"stock": expected, **_answers_of_ranks(model, shards, scratch, place, fence)}
 
 
@@ -290,7 +290,7 @@ def _answers_of_ranks(model: str, shards: int, scratch: Path, place: Rendezvous,
     return {"together": together, "survivors": survivors, "lone": [fork.answer() for fork in lone]}
 
 
-def tell(answers: Callable[[str, int, Path], dict[str, Any]], directory: str, *families: str) -> None:
+def print_results(answers: Callable[[str, int, Path], dict[str, Any]], directory: str, *families: str) -> None:
     """Print one line of results for each of `families`, given as FAMILY:SHARDS."""
     if DEVICE != "cpu":
         _avoid_cuda_init()
@@ -301,7 +301,7 @@ def tell(answers: Callable[[str, int, Path], dict[str, Any]], directory: str, *f
         print(json.dumps({"asked": family, **answers(name, int(shards), scratch)}), flush=True)
 
 
-def told(module: str, directory: str, *families: str) -> dict[str, Any]:
+def run_for_results(module: str, directory: str, *families: str) -> dict[str, Any]:
     """Run `module` in its own process, and return its results by family."""
     status, output = fork_server.run(module, directory, *families, timeout_s=800)
     assert status == 0, output[-3000:]
@@ -309,7 +309,7 @@ def told(module: str, directory: str, *families: str) -> dict[str, Any]:
     return {answer["asked"]: answer for answer in result}
 
 
-main = partial(tell, answers)
+main = partial(print_results, run_family)
 
 if __name__ == "__main__":
     main(*sys.argv[1:])

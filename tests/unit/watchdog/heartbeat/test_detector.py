@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.unit.watchdog.heartbeat.world import Hang, Where, World, watch
-from watchdog.heartbeat.detector import FailureDetector, Finding, FindingKind, FindingReason
+from watchdog.heartbeat.hang_detector import FailureDetector, Finding, FindingKind, FindingReason
 from watchdog.heartbeat.layout import WORD_MASK, Granularity, PageSnapshot, Phase, ProcessState
 from watchdog.heartbeat.straggler import StragglerDetector, StragglerPolicy
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from watchdog.heartbeat.detector import FailureDetector, FindingKind
+from watchdog.heartbeat.hang_detector import FailureDetector, FindingKind
 from watchdog.heartbeat.layout import Collective, Granularity, PageSnapshot, Phase
 
 STEPS = 4

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from watchdog.heartbeat.detector import FailureDetector, FindingKind
+from watchdog.heartbeat.hang_detector import FailureDetector, FindingKind
 from watchdog.heartbeat.layout import Collective, Granularity, PageSnapshot, Phase, ProcessState
 
 pytestmark = pytest.mark.long

@@ -11,7 +11,7 @@ import pytest
 
 from tests.unit.watchdog.heartbeat.test_learning import VICTIM, Group
 from watchdog.bindings import Binding, Bindings
-from watchdog.heartbeat.detector import FailureDetector, Finding, FindingKind
+from watchdog.heartbeat.hang_detector import FailureDetector, Finding, FindingKind
 from watchdog.heartbeat.layout import Granularity, Phase, ProcessState
 from watchdog.heartbeat.monitor import HeartbeatMonitor
 from watchdog.heartbeat.progress import IntervalPolicy

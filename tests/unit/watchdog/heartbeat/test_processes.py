@@ -16,7 +16,7 @@ import pytest
 
 from tests.support.documents import ROOT
 from tests.support.heartbeat_pages import PageDirectory
-from watchdog.heartbeat.detector import FailureDetector, Finding, FindingKind
+from watchdog.heartbeat.hang_detector import FailureDetector, Finding, FindingKind
 from watchdog.heartbeat.layout import Collective, PageSnapshot, Phase, ProcessState
 from watchdog.heartbeat.reader import HeartbeatReader
 from watchdog.heartbeat.writer import page_path

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.watchdog.heartbeat.world import Hang, Where, World
-from watchdog.heartbeat.detector import FailureDetector, FindingKind
+from watchdog.heartbeat.hang_detector import FailureDetector, FindingKind
 from watchdog.heartbeat.layout import Granularity, PageSnapshot, Phase, ProcessState
 
 STUCK, RUNNING = ProcessState.UNINTERRUPTIBLE, ProcessState.RUNNING

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from watchdog.bindings import Binding, Bindings
-from watchdog.heartbeat.detector import Finding, FindingKind, FindingReason
+from watchdog.heartbeat.hang_detector import Finding, FindingKind, FindingReason
 from watchdog.heartbeat.monitor import MIN_FENCE_DELAY_S, STANDSTILL_HISTORY_S, StandstillTimer, find_unresponsive_rank
 
 LIMIT_S, MAX_S, TICK_S = 2.0, 30.0, 0.25

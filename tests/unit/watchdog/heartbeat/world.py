@@ -9,7 +9,7 @@ from collections.abc import Iterator, Set
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from watchdog.heartbeat.detector import FailureDetector, Finding
+from watchdog.heartbeat.hang_detector import FailureDetector, Finding
 from watchdog.heartbeat.layout import WORD_MASK, Collective, PageSnapshot, Phase, ProcessState
 
 LATENCY_S = 0.0005

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from elastic_daemon.process.lifeline import watch_lifeline
+from elastic_daemon.process.exit_detection import watch_lifeline
 from watchdog.system import linux
 
 pytestmark = pytest.mark.long
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.long
 HOLDER = """
 import sys, threading, time
 from pathlib import Path
-from elastic_daemon.process.lifeline import acquire_lifeline
+from elastic_daemon.process.exit_detection import acquire_lifeline
 
 acquire_lifeline(Path(sys.argv[1]))
 memory = bytearray(int(sys.argv[2]) << 20)
@@ -105,7 +105,7 @@ def test_exit_before_watch_is_reported(tmp_path: Path, holder: Holder) -> None:
 WATCHER = """
 import sys, time
 from pathlib import Path
-from elastic_daemon.process.lifeline import watch_lifeline
+from elastic_daemon.process.exit_detection import watch_lifeline
 
 watch_lifeline(Path(sys.argv[1]), lambda: None)
 print("watching", flush=True)

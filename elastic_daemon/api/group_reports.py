@@ -8,7 +8,7 @@ from collections import deque
 from datetime import UTC, datetime
 from typing import Any
 
-from elastic_daemon.controller.health import PlacementView, recovery_to_json
+from elastic_daemon.controller.health_report import PlacementView, recovery_to_json
 from elastic_daemon.controller.protocol import RecoveryKind, RecoveryReport
 from elastic_daemon.telemetry.events import LineStore
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from elastic_daemon.process.hang_detector import HANG_TIMEOUT_S, HangDetector
+from elastic_daemon.process.event_loop_liveness import HANG_TIMEOUT_S, HangDetector
 
 
 def hang_times(checks, heartbeats=()):

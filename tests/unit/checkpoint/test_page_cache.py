@@ -10,8 +10,8 @@ import psutil
 import pytest
 from structlog.testing import capture_logs
 
-from elastic_daemon.checkpoint import resident
-from elastic_daemon.checkpoint.resident import ResidentCheckpoint, keep_resident, prefetch_checkpoint
+from elastic_daemon.checkpoint import page_cache
+from elastic_daemon.checkpoint.page_cache import ResidentCheckpoint, keep_resident, prefetch_checkpoint
 
 SIZE = 32 << 20
 
@@ -87,7 +87,7 @@ async def test_mount_that_drops_cache_on_open_is_not_read(weights, monkeypatch):
         os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         return file
 
-    monkeypatch.setattr(resident, "read_ahead", (read := []).extend)
+    monkeypatch.setattr(page_cache, "read_ahead", (read := []).extend)
     checkpoint = ResidentCheckpoint()
     with capture_logs() as logs, monkeypatch.context() as mount:
         mount.setattr(Path, "open", open_and_evict)
@@ -107,6 +107,6 @@ def test_only_the_weight_files_in_use_are_prefetched(tmp_path, monkeypatch, flag
     for filename in ("consolidated.safetensors", "model-1.safetensors"):
         (tmp_path / filename).write_bytes(b"weights")
     (tmp_path / "model.safetensors.index.json").write_text('{"weight_map": {"a": "model-1.safetensors"}}')
-    monkeypatch.setattr(resident, "read_ahead", (read := []).extend)
+    monkeypatch.setattr(page_cache, "read_ahead", (read := []).extend)
     prefetch_checkpoint(tmp_path, ("--model", str(tmp_path), "-tp", "2", *flags))
     assert [file.path for file in read] == [str(tmp_path / name)]

@@ -39,4 +39,4 @@ def test_requests_resume_after_aborted_steps_leave_nan(tmp_path: Path, runner: s
     assert process.returncode == 0, process.stderr[-4000:]
     report = json.loads(process.stdout.splitlines()[-1])
     assert [len(tokens) for tokens in report["undisturbed"]] == [TOKENS] * len(PROMPTS)
-    assert report["void"] == report["undisturbed"]
+    assert report["aborted"] == report["undisturbed"]

@@ -8,7 +8,7 @@ import pytest
 
 from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.watchdog_link.routes import build_watchdog_app
-from tests.unit.api.fake_control_plane import OperatorPlane
+from tests.unit.api.fake_control_plane import FakeControlPlane
 
 
 @pytest.mark.parametrize(
@@ -16,7 +16,7 @@ from tests.unit.api.fake_control_plane import OperatorPlane
     ["PUT /watchdog/verdicts/1", "GET /health", "GET /operations", "GET /placement", "GET /dashboard", "GET /other"],
 )
 async def test_first_call_does_not_access_files(route, monkeypatch):
-    app = build_watchdog_app(make_control_app(OperatorPlane()), None)
+    app = build_watchdog_app(make_control_app(FakeControlPlane()), None)
     monkeypatch.setattr("fastapi.routing._endpoint_context_cache", {}, raising=False)  # keyed by id(), which is reused
     async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://daemon") as client:
         await client.get("/livez")  # triggers httpx's lazy imports
