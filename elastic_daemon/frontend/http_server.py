@@ -26,9 +26,8 @@ from vllm.envs import enable_envs_cache
 from vllm.v1.engine.async_llm import AsyncLLM
 
 from elastic_daemon.api.auth import AuthMiddleware, AuthRules
-from elastic_daemon.api.cors import ErrorCorsMiddleware
+from elastic_daemon.api.edge import add_edge_middleware
 from elastic_daemon.api.limits import BoundedHttpProtocol, SizeLimitMiddleware, get_keep_alive_s
-from elastic_daemon.api.paths import PathAliasMiddleware
 from elastic_daemon.api.server import EmbeddedServer
 from elastic_daemon.api.ssl_refresh import reload_certificate_async
 from elastic_daemon.errors import ConfigError
@@ -39,14 +38,10 @@ from elastic_daemon.frontend.load_metrics import (
     set_cache_info,
     sort_serving_ranks_first,
 )
-from elastic_daemon.frontend.middleware.admission_gate import AdmissionGate, BatchAdmissionGate
 from elastic_daemon.frontend.middleware.control_proxy import ControlProxy, ServingStatus
-from elastic_daemon.frontend.middleware.hold_gate import HoldGate
+from elastic_daemon.frontend.middleware.gates import Gates
 from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics, get_request_recorder
-from elastic_daemon.frontend.middleware.json_body import JsonLimits, reuse_parsed_body
 from elastic_daemon.frontend.openai_app import fail_requests, make_app, make_llm, refresh_cache_info
-from elastic_daemon.frontend.requests.admission import AdmissionLimits
-from elastic_daemon.frontend.requests.availability import NotServedError
 from elastic_daemon.settings.tls import TlsConfig, TlsError
 from elastic_daemon.telemetry.exposition import RegistryRenderer, format_families
 from elastic_daemon.telemetry.logs import configure_logging
@@ -156,8 +151,7 @@ class ApiServer:
         self.exposition = RegistryRenderer(REGISTRY)
         self._llm: AsyncLLM
         self._auth: AuthMiddleware
-        self._admission_gate: AdmissionGate
-        self._batch_gate: BatchAdmissionGate
+        self._gates: Gates
         self._size_limits: SizeLimitMiddleware
         self._proxy: ControlProxy
         self._server: uvicorn.Server
@@ -166,14 +160,10 @@ class ApiServer:
         settings, tls, deployment = self._fork_request.settings, self._fork_request.tls, self._deployment
         self._llm = make_llm(deployment, self._client)
         exit_on_output_handler_failure(self._llm)
-        queue, limits = self._client.observer.queue, _admission_limits(settings)
         openai_app = await make_app_with_retry(deployment, self._llm)
-        reuse_parsed_body(openai_app)
         # The middleware, from the innermost to the outermost.
-        json_limits = JsonLimits.for_model_len(deployment.config.model_config.max_model_len)
-        self._batch_gate = BatchAdmissionGate(openai_app, queue, limits, json_limits)
-        app: ASGIApp = HoldGate(self._batch_gate, self._wait_until_serving, self._client.availability.is_serving)
-        app = self._admission_gate = AdmissionGate(app, queue, limits)
+        self._gates = Gates(openai_app, deployment, self._client, settings)
+        app: ASGIApp = self._gates
         if not deployment.args.disable_log_stats:
             app = OrcaLoadHeader(app, lambda: self._client.load)
         app = HttpMetrics(app, openai_app.routes, openai_app.root_path or "", get_request_recorder())
@@ -182,7 +172,7 @@ class ApiServer:
         await self._proxy.connect()
         self._auth = AuthMiddleware(self._proxy, _access_rules(settings))
         self._size_limits = SizeLimitMiddleware(self._auth, settings.max_body_bytes)
-        app = PathAliasMiddleware(ErrorCorsMiddleware(self._size_limits, vars(deployment.args)), openai_app.root_path)
+        app = add_edge_middleware(self._size_limits, vars(deployment.args))
         _configure_uvicorn_logging()
         self._server = EmbeddedServer(
             uvicorn.Config(
@@ -208,15 +198,7 @@ class ApiServer:
         return sort_serving_ranks_first(await self._fetch_metrics(), {*self._client.membership.ranks.values()})
 
     def _serving_status(self) -> ServingStatus:
-        return ServingStatus(self._client.membership, self._admission_gate.rejection_reason(), self.stopping)
-
-    async def _wait_until_serving(self) -> str | None:
-        try:
-            await self._client.availability.wait_until_serving()
-        except NotServedError as error:
-            self._client.observer.queue.num_rejected += 1  # it never reached the ledger, so it is not counted as lost
-            return str(error)
-        return None
+        return ServingStatus(self._client.membership, self._gates.rejection_reason(), self.stopping)
 
     def _add_tracing(self, app: ASGIApp, openai_app: FastAPI) -> ASGIApp:
         if self._deployment.config.observability_config.otlp_traces_endpoint is None:
@@ -297,12 +279,11 @@ class ApiServer:
 
     @property
     def admission_stats(self) -> AdmissionStats:
-        return AdmissionStats(self._client.observer.queue.num_rejected, self._admission_gate.rejection_reason())
+        return AdmissionStats(self._client.observer.queue.num_rejected, self._gates.rejection_reason())
 
     async def apply_settings(self, settings: FrontendSettings) -> None:
         self._auth.rules = _access_rules(settings)
-        self._client.availability.hold_timeout_s = settings.hold_timeout_s
-        self._admission_gate.limits = self._batch_gate.limits = _admission_limits(settings)
+        self._gates.apply_settings(settings)
         self._size_limits.max_body_bytes = settings.max_body_bytes
         configure_logging(settings.log_level)
         if self._fork_request.tls is not None:
@@ -328,10 +309,6 @@ def _configure_uvicorn_logging() -> None:
     for other in tuple(logging.root.manager.loggerDict.values()):
         if isinstance(other, logging.Logger):
             other.disabled = False
-
-
-def _admission_limits(settings: FrontendSettings) -> AdmissionLimits:
-    return AdmissionLimits(settings.max_waiting, settings.queue_timeout_s)
 
 
 def _access_rules(settings: FrontendSettings) -> AuthRules:

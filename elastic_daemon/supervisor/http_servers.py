@@ -15,14 +15,13 @@ import uvicorn.lifespan.off
 from starlette.types import ASGIApp
 
 from elastic_daemon.api.auth import AuthMiddleware, make_auth_rules
-from elastic_daemon.api.cors import ErrorCorsMiddleware, parse_cors_flags
+from elastic_daemon.api.edge import add_edge_middleware, parse_edge_flags
 from elastic_daemon.api.limits import BoundedHttpProtocol, SizeLimitMiddleware, get_keep_alive_s
 from elastic_daemon.api.listeners import BACKLOG, Listener, suppress_accept_tracebacks
 from elastic_daemon.api.paths import PathAliasMiddleware
 from elastic_daemon.api.server import EmbeddedServer
 from elastic_daemon.api.ssl_refresh import reload_certificate
 from elastic_daemon.concurrency import BackgroundTasks
-from elastic_daemon.settings.early_flags import peek_flag
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.settings.tls import TlsConfig, TlsError
 
@@ -52,10 +51,7 @@ class HttpServers:
         """Raise ConfigError for an invalid keep-alive environment variable."""
         self._auth = AuthMiddleware(app, make_auth_rules(settings))
         self._limits = SizeLimitMiddleware(self._auth, settings.max_body_size)
-        flags = settings.vllm_flags
-        self._public_app = PathAliasMiddleware(
-            ErrorCorsMiddleware(self._limits, parse_cors_flags(flags)), peek_flag(flags, "--root-path")
-        )
+        self._public_app = add_edge_middleware(self._limits, parse_edge_flags(settings.vllm_flags))
         self._keep_alive_s = get_keep_alive_s()
         self._tls = settings.tls
         self._internal_app = PathAliasMiddleware(internal)

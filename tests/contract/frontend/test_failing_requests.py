@@ -118,23 +118,13 @@ async def test_failing_all_counts_each_once(state: RequestState) -> None:
     assert await api.fail_requests(None, "too late") == 0, "no request is counted twice"
 
 
-@pytest.mark.parametrize(("serving", "hold"), [(True, True), (False, True), (False, False)])
-async def test_failed_hold_counts_as_rejected(state: RequestState, serving: bool, hold: bool) -> None:
-    api = ApiServer(cast(Deployment, None), cast(ForkFrontend, None), state.client)
-    api._admission_gate, state.client.availability.hold_timeout_s = Mock(), 0.0
-    ranks = {1: 0} if serving else {}
-    await state.client.apply_membership(Membership(1, serving, hold, "no ranks", ranks, dict.fromkeys(ranks, "")))
-    assert (await api._wait_until_serving() is None) == serving
-    assert api.admission_stats.rejected == (0 if serving else 1)
-
-
 class FakeFrontend(Frontend):
     """A front end without an HTTP server, which applies the memberships that a test gives it."""
 
     def __init__(self, state: RequestState, writer: asyncio.StreamWriter) -> None:
         super().__init__(cast(Deployment, None), cast(ForkFrontend, None))
         api = ApiServer(cast(Deployment, None), cast(ForkFrontend, None), state.client)
-        api._llm, api._admission_gate = state.llm, Mock(rejection_reason=lambda: None)
+        api._llm, api._gates = state.llm, Mock(rejection_reason=lambda: None)
         self._client, self._api, self._writer = state.client, api, writer
 
     async def apply_membership(self, epoch: int, incarnation: int, draining: list[int]) -> None:

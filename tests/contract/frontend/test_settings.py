@@ -37,12 +37,7 @@ class FakeFrontend(Frontend):
         super().__init__(cast(Deployment, None), cast(ForkFrontend, SimpleNamespace(control_socket=str(control))))
         client: Any = SimpleNamespace(availability=SimpleNamespace())
         api: Any = ApiServer(cast(Deployment, None), cast(ForkFrontend, SimpleNamespace(tls=None)), client)
-        api._auth, api._admission_gate, api._size_limits = (
-            SimpleNamespace(),
-            SimpleNamespace(),
-            SimpleNamespace(),
-        )
-        api._batch_gate = SimpleNamespace()
+        api._auth, api._gates, api._size_limits = SimpleNamespace(), Mock(), SimpleNamespace()
         api._proxy = ControlProxy(cast(ASGIApp, None), str(control), api.render_local_metrics, api._serving_status)
         api._server = uvicorn.Server(uvicorn.Config("no.app:app"))
         self.api = self._api = api
@@ -74,13 +69,8 @@ async def test_settings_apply_before_acknowledgement(monkeypatch: pytest.MonkeyP
     supervisor_writer.write(encode(make_frontend_settings(settings)))
     assert await asyncio.wait_for(supervisor_reader.readline(), 10) == encode(SettingsApplied())
     assert frontend.api._auth.rules == AuthRules(("one",), loopback=True)
-    assert frontend.api._client.availability.hold_timeout_s == 7.0
     assert frontend.api._client.ignore_rank_header
-    assert frontend.api._batch_gate.limits == frontend.api._admission_gate.limits
-    assert (frontend.api._admission_gate.limits.max_waiting, frontend.api._admission_gate.limits.queue_timeout_s) == (
-        3,
-        4.0,
-    )
+    frontend.api._gates.apply_settings.assert_called_once_with(make_frontend_settings(settings))
     assert (frontend.api._size_limits.max_body_bytes, levels) == (2048, ["debug"])
     received: asyncio.Queue[bytes] = asyncio.Queue()
 
@@ -126,7 +116,7 @@ def tls_server(monkeypatch, tmp_path):
     monkeypatch.setattr("elastic_daemon.frontend.http_server.configure_logging", Mock())
     cert, key = write_self_signed(tmp_path)
     api = ApiServer(None, SimpleNamespace(tls=(tls := TlsConfig(str(cert), str(key), str(cert)))), Mock())
-    api._auth = api._admission_gate = api._batch_gate = api._size_limits = Mock()
+    api._auth = api._gates = api._size_limits = Mock()
     api._server = uvicorn.Server(uvicorn.Config(lambda: None, log_config=None, **tls.uvicorn_options))
     api._server.config.load()
     return api

@@ -1,0 +1,65 @@
+"""The vLLM routes that the daemon serves, and what each one needs. The supervisor uses this too, without vLLM."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from starlette.routing import compile_path
+
+
+class ErrorFormat(Enum):
+    OPENAI = auto()
+    RESPONSES = auto()
+    """As `OPENAI`, except for the error event of a stream."""
+    ANTHROPIC = auto()
+
+
+@dataclass(frozen=True)
+class RoutePolicy:
+    method: str
+    needs_rank: bool = False
+    """The route starts generation. Only such requests are queued and held."""
+    can_stream: bool = False
+    error_format: ErrorFormat = ErrorFormat.OPENAI
+    enabled_by: str | None = None
+    """The vLLM argument without which the route is not mounted."""
+
+
+ROUTE_POLICIES: Final[Mapping[str, RoutePolicy]] = {
+    "/v1/completions": RoutePolicy("POST", needs_rank=True, can_stream=True),
+    "/v1/chat/completions": RoutePolicy("POST", needs_rank=True, can_stream=True),
+    "/v1/chat/completions/batch": RoutePolicy("POST", needs_rank=True),
+    "/v1/messages": RoutePolicy("POST", needs_rank=True, can_stream=True, error_format=ErrorFormat.ANTHROPIC),
+    "/v1/messages/count_tokens": RoutePolicy("POST", error_format=ErrorFormat.ANTHROPIC),
+    "/v1/responses": RoutePolicy("POST", needs_rank=True, can_stream=True, error_format=ErrorFormat.RESPONSES),
+    "/v1/responses/{response_id}": RoutePolicy("GET", can_stream=True, error_format=ErrorFormat.RESPONSES),
+    "/v1/responses/{response_id}/cancel": RoutePolicy("POST", error_format=ErrorFormat.RESPONSES),
+    "/v1/models": RoutePolicy("GET"),
+    "/tokenize": RoutePolicy("POST"),
+    "/detokenize": RoutePolicy("POST"),
+    "/version": RoutePolicy("GET"),
+    "/kv_event_sources": RoutePolicy("GET"),
+    "/tokenizer_info": RoutePolicy("GET", enabled_by="enable_tokenizer_info_endpoint"),
+    "/load": RoutePolicy("GET", enabled_by="enable_server_load_tracking"),
+}
+
+_PATTERNS = tuple((compile_path(template)[0], policy) for template, policy in ROUTE_POLICIES.items())
+
+
+def get_route_policy(method: str, path: str, root_path: str | None = None) -> RoutePolicy:
+    """Return the policy for a request. An unknown path or method needs nothing, and so gets its 404 or 405 at once.
+
+    This must match paths exactly as Starlette's router does, or a request could bypass the gates.
+    """
+    if root_path and path.startswith(f"{root_path}/"):
+        path = path.removeprefix(root_path)
+    unknown = RoutePolicy(method)
+    for pattern, policy in _PATTERNS:
+        if pattern.match(path):
+            if policy.method == method:
+                return policy
+            unknown = RoutePolicy(method, error_format=policy.error_format)
+    return unknown
