@@ -1,4 +1,4 @@
-"""Lookup of a GPU by its UUID or a unique prefix of it."""
+"""Lookup of a GPU by its UUID or a unique prefix of it, in upper or lower case."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ MIN_PREFIX_LEN = len("GPU-1")
 def resolve_gpu_uuid(name: str, known: Iterable[str]) -> str:
     """Return the UUID that `name` identifies, or raise LookupError with the candidates."""
     uuids = sorted(known)
-    if name in uuids:
-        return name
-    matches = [uuid for uuid in uuids if len(name) >= MIN_PREFIX_LEN and uuid.startswith(name)]
+    matches = [uuid for uuid in uuids if uuid.lower() == name.lower()] or [
+        uuid for uuid in uuids if len(name) >= MIN_PREFIX_LEN and uuid.lower().startswith(name.lower())
+    ]
     if len(matches) == 1:
         return matches[0]
     if matches:

@@ -10,6 +10,7 @@ from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
 
+from watchdog.gpu_names import resolve_gpu_uuid
 from watchdog.simulator import UNKNOWN_ERROR, GpuState, Simulator, SimulatorError, Throttle
 from watchdog.system.runtime_dir import default_runtime_dir
 
@@ -184,7 +185,8 @@ def _inject_fault(simulator: Simulator, args: argparse.Namespace) -> Iterator[Gp
     """Apply the fault to each selected GPU, and yield its new state."""
     for selector in [str(gpu.index) for gpu in simulator.list()] if args.gpu == "all" else [args.gpu]:
         name = args.inject(simulator, selector, args) or selector
-        yield next(gpu for gpu in simulator.list() if name == str(gpu.index) or gpu.uuid.startswith(name))
+        gpus = {gpu.uuid: gpu for gpu in simulator.list()}
+        yield list(gpus.values())[int(name)] if name.isdecimal() else gpus[resolve_gpu_uuid(name, gpus)]
 
 
 def format_gpu(gpu: GpuState) -> str:

@@ -396,7 +396,7 @@ def _parse_ranks(text: str) -> list[int]:
 
 
 def _parse_rank_or_gpu(text: str) -> int | str:
-    if re.fullmatch(r"(?:GPU|MIG)-[\w-]+", text):
+    if re.fullmatch(r"(?:GPU|MIG)-[\w-]+", text, re.IGNORECASE):
         return text
     if not text.isdecimal():
         raise argparse.ArgumentTypeError(f"expected a rank number or a GPU UUID (GPU-…), got {text!r}")

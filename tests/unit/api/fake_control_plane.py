@@ -19,10 +19,11 @@ from elastic_daemon.placement import initial
 from elastic_daemon.telemetry.events import EventLog
 from elastic_daemon.telemetry.metrics import Metrics
 from elastic_daemon.wire.rank_messages import to_expert_map
+from watchdog.gpu_names import resolve_gpu_uuid
 
 LAYERS = 2
 POLICY = Policy(target=4, experts=16, slots=8, max_ranks=6, join_delay_s=0.0)
-GPU = "GPU-00000000-0000-0000-0000-000000000001"
+GPU = "GPU-5d0a1f6c-0000-0000-0000-000000000001"
 
 
 class FakeControlPlane:
@@ -70,10 +71,9 @@ class FakeControlPlane:
         self.automation = enabled
         self.dispatch(p.AutomationSwitched(enabled))
 
-    def release_gpu(self, uuid: str) -> None:
-        if uuid != GPU:
-            raise LookupError(f"no GPU {uuid} is known")
-        self.released.append(uuid)
+    def release_gpu(self, uuid: str) -> str:
+        self.released.append(uuid := resolve_gpu_uuid(uuid, [GPU]))
+        return uuid
 
     def dispatch(self, event: p.Event) -> None:
         if self.controller is not None:

@@ -87,8 +87,9 @@ def test_drain_exclude_and_release(
 
 
 @pytest.mark.usefixtures("server")
-def test_release_gpu(plane: FakeControlPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert run_at(socket_dir, "release", GPU) == 0
+@pytest.mark.parametrize("name", [GPU, GPU[:12].upper(), GPU[:12].lower()])
+def test_release_gpu(plane: FakeControlPlane, socket_dir: Path, capsys: pytest.CaptureFixture[str], name: str) -> None:
+    assert run_at(socket_dir, "release", name) == 0
     assert plane.released == [GPU]
     assert GPU in capsys.readouterr().out
     assert run_at(socket_dir, "release", "GPU-other") == 1

@@ -110,9 +110,11 @@ def test_replace_shows_the_new_gpu(simulator: Simulator, run: Run) -> None:
     assert new.uuid != old and not new.faults
 
 
-def test_gpu_is_selected_by_uuid_prefix(simulator: Simulator, run: Run) -> None:
+@pytest.mark.parametrize("spell", [str, str.upper, str.lower])
+def test_gpu_is_selected_by_uuid_prefix(simulator: Simulator, run: Run, spell) -> None:
     last = simulator.list()[3].uuid
-    assert run("hang", "--gpu", last[:12])[0] == 0
+    status, [printed] = run("hang", "--gpu", spell(last[:-1]))
+    assert status == 0 and last in printed
     assert [gpu.faults for gpu in simulator.list()] == [(), (), (), ("hangs",)]
 
 

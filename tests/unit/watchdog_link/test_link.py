@@ -161,12 +161,13 @@ async def test_barred_gpu_is_loaded_and_can_be_released(tmp_path: Path, driver: 
     assert supervisor.dispatched == [p.GpuReleased("GPU-gone")]
 
 
-async def test_release_accepts_a_unique_uuid_prefix(tmp_path: Path, driver: Driver) -> None:
+@pytest.mark.parametrize("name", ["GPU-06d465fc", "GPU-06D465FC", "gpu-06d465fc", "GPU-06D465FC-47BA"])
+async def test_release_accepts_a_unique_uuid_prefix(tmp_path: Path, driver: Driver, name: str) -> None:
     supervisor = FakeSupervisor()
     link = make_link(tmp_path, supervisor, device="cuda", state_dir=tmp_path / "state")
     driver(listing("GPU-06d465fc-47ba", "GPU-06e00000-0000", "GPU-1c5bf4a2-0000"))
     await link.discover_gpus()
-    link.release_gpu("GPU-06d465fc")
+    link.release_gpu(name)
     assert supervisor.dispatched == [p.GpuReleased("GPU-06d465fc-47ba")]
     with pytest.raises(LookupError, match=r": GPU-06d465fc-47ba, GPU-06e00000-0000(?!, )"):
         link.release_gpu("GPU-06")
