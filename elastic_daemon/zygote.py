@@ -45,6 +45,7 @@ from elastic_daemon.vllm_compat.checkpoint.auxiliary_files import AuxiliaryFiles
 from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointIdentity
 from elastic_daemon.vllm_compat.devices import VISIBLE_DEVICES_ENV, choose_device, nccl_channel_env
 from elastic_daemon.vllm_compat.error_messages import summarize_error
+from elastic_daemon.vllm_compat.log_escaping import escape_log_records
 from elastic_daemon.vllm_compat.versions import check_version
 from elastic_daemon.wire.codec import Decoder, InvalidMessage, encode
 from elastic_daemon.wire.zygote_messages import (
@@ -497,6 +498,7 @@ def main() -> None:
     disable_core_dumps()
     pin_sources("elastic_daemon", "watchdog")  # forks import many modules lazily, possibly after an upgrade
     configure_logging()
+    escape_log_records()
     gc.disable()  # until configured: garbage collection takes a tenth of the import time
     import_error: ElasticError | None = None
     try:

@@ -41,6 +41,7 @@ from elastic_daemon.frontend.engine.base_client import BaseEngineClient
 from elastic_daemon.frontend.load_metrics import CACHE_INFO_GAUGE
 from elastic_daemon.frontend.request_errors import install_error_reporting
 from elastic_daemon.frontend.requests.availability import NotServedError
+from elastic_daemon.frontend.requests.budgeted_llm import BudgetedAsyncLLM
 from elastic_daemon.frontend.requests.validation import (
     install_request_checks,
     validate_runner_limits,
@@ -109,7 +110,7 @@ def make_llm(deployment: Deployment, client: BaseEngineClient) -> AsyncLLM:
         patches.applied("frontend.engine_client", EngineCoreClient, make_async_mp_client=make_client),
         multimodal.processor_only_mm_cache(),
     ):
-        llm = AsyncLLM(
+        llm = BudgetedAsyncLLM(
             vllm_config=deployment.config,
             executor_class=LocalExecutor,
             log_stats=not deployment.args.disable_log_stats,

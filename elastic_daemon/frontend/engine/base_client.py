@@ -19,6 +19,7 @@ from vllm.v1.engine.core_client import AsyncMPClient, BackgroundResources
 from elastic_daemon.frontend.load_metrics import GroupLoad
 from elastic_daemon.frontend.requests.admission import SharedRequestCounts
 from elastic_daemon.frontend.requests.availability import Availability
+from elastic_daemon.frontend.requests.cost import wait_for_time_slice
 from elastic_daemon.frontend.requests.observer import RequestObserver
 from elastic_daemon.wire.frontend_messages import Membership
 
@@ -90,6 +91,7 @@ class BaseEngineClient(AsyncMPClient):
 
     async def add_request_async(self, request: EngineCoreRequest) -> None:
         try:
+            await wait_for_time_slice()
             await self._add_request(request)
         except BaseException:
             self.on_add_failed(request.request_id)

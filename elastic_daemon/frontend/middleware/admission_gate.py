@@ -3,45 +3,13 @@
 from __future__ import annotations
 
 import time
-from typing import Any
 
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from elastic_daemon.api.error_responses import bad_request, too_large, unavailable
 from elastic_daemon.frontend.middleware.hold_gate import replay_messages
 from elastic_daemon.frontend.middleware.json_body import PARSED_BODY_KEY, JsonLimits, JsonScanner, parse_json
-from elastic_daemon.frontend.requests.admission import (
-    AdmissionLimits,
-    AdmissionQueue,
-    count_engine_requests,
-    count_prompts,
-)
-
-MAX_BAD_WORDS_CHARS = 1 << 20
-"""vLLM tokenizes bad words before it limits them, twice per prompt, while all clients wait."""
-
-MAX_PER_CHOICE_TOTAL = 1 << 25
-"""The limit on tokens and characters in `PER_CHOICE_PARAMS`, of which every choice sends its own copy to a rank."""
-
-PER_CHOICE_PARAMS = ("allowed_token_ids", "logit_bias", "stop_token_ids", "stop", "bad_words")
-
-
-def find_oversized_params(content: Any) -> str | None:
-    """Describe the parameters that are too large once repeated per prompt or choice, or return None."""
-    if not isinstance(content, dict):
-        return None
-    if _param_size(content.get("bad_words")) * count_prompts(content) > MAX_BAD_WORDS_CHARS:
-        return f"bad_words have more than {MAX_BAD_WORDS_CHARS} characters, counted once for each prompt"
-    sizes = {name: size for name in PER_CHOICE_PARAMS if (size := _param_size(content.get(name)))}
-    if sum(sizes.values()) * count_engine_requests(content) > MAX_PER_CHOICE_TOTAL:
-        return f"{' and '.join(sizes)}: more than {MAX_PER_CHOICE_TOTAL} tokens or characters, summed over all choices"
-    return None
-
-
-def _param_size(value: Any) -> int:
-    if isinstance(value, list):
-        return sum(len(item) if isinstance(item, str) else 1 for item in value)
-    return len(value) if isinstance(value, str | dict) else 0
+from elastic_daemon.frontend.requests.admission import AdmissionLimits, AdmissionQueue, count_engine_requests
 
 
 class AdmissionGate:
@@ -103,8 +71,6 @@ class BatchAdmissionGate:
         if count > (limit := self.limits.max_waiting):
             message = f"the prompts and choices add up to {count} requests, but at most {limit} can wait"
             return await bad_request(message)(scope, receive, send)
-        if (excess := find_oversized_params(content)) is not None:
-            return await bad_request(f"{excess}; shorten them, or split the request")(scope, receive, send)
         if (retry_s := self._queue.reserve_batch(count, self.limits, time.monotonic())) is not None:
             others = self._queue.total_waiting - 1
             message = f"{others} requests are already waiting, and this one adds {count}: retry in {retry_s} s"

@@ -7,6 +7,7 @@ from starlette.types import Receive, Scope, Send
 
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
 from elastic_daemon.frontend.middleware.admission_gate import AdmissionGate, BatchAdmissionGate
+from elastic_daemon.frontend.middleware.cost_gate import CostGate
 from elastic_daemon.frontend.middleware.hold_gate import HoldGate
 from elastic_daemon.frontend.middleware.json_body import JsonLimits, reuse_parsed_body
 from elastic_daemon.frontend.requests.admission import AdmissionLimits
@@ -25,7 +26,7 @@ class Gates:
         queue, limits = client.observer.queue, _admission_limits(settings)
         reuse_parsed_body(openai_app)
         json_limits = JsonLimits.for_model_len(deployment.config.model_config.max_model_len)
-        self._batch_gate = BatchAdmissionGate(openai_app, queue, limits, json_limits)
+        self._batch_gate = BatchAdmissionGate(CostGate(openai_app), queue, limits, json_limits)
         hold_gate = HoldGate(self._batch_gate, self._wait_until_serving, client.availability.is_serving)
         self._admission_gate = AdmissionGate(hold_gate, queue, limits)
 

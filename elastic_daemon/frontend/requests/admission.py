@@ -18,6 +18,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
 
+from pydantic import TypeAdapter
+
 SLOW_UPLOAD_S = 2.0
 """A request whose upload takes longer no longer counts as ahead of others. Until then it does, to limit bursts."""
 
@@ -29,6 +31,8 @@ MIN_RATE_SAMPLES = 16
 
 MAX_RETRY_AFTER_S = 600
 DEFAULT_RETRY_AFTER_S = 5
+
+_INTEGER = TypeAdapter(int)
 
 
 @dataclass(frozen=True)
@@ -125,8 +129,8 @@ def count_engine_requests(content: Any) -> int:
     if not isinstance(content, dict):
         return 1
     try:
-        choices = int(content.get("n") or 1)  # like vLLM, accept a numeric string
-    except (ValueError, TypeError, OverflowError):
+        choices = _INTEGER.validate_python(content.get("n") or 1)  # like vLLM, accept a string such as "8.0"
+    except ValueError:
         choices = 1
     return count_prompts(content) * max(1, choices)
 

@@ -61,26 +61,6 @@ async def wait_for_queue(queue: AdmissionQueue, number: int) -> None:
             await asyncio.sleep(0.005)
 
 
-@pytest.mark.parametrize(
-    ("name", "value", "accepted", "rejected"),
-    [
-        ("bad_words", ["a" * 600_000], {"n": 2}, {"prompt": ["a", "b"]}),
-        ("stop", "a" * 10_000, {"n": 2}, {"n": 4000}),
-        ("allowed_token_ids", [7] * 10_000, {"n": 2}, {"prompt": ["a", "b"], "n": 2000}),
-        ("logit_bias", dict.fromkeys(map(str, range(10_000)), 1), {"n": 2}, {"n": 4000}),
-    ],
-    ids=["bad_words", "stop", "allowed_token_ids", "logit_bias"],
-)
-async def test_params_count_per_prompt_and_choice(
-    name: str, value: Any, accepted: dict[str, Any], rejected: dict[str, Any]
-) -> None:
-    gate = BatchAdmissionGate(JSONResponse({}), AdmissionQueue(), AdmissionLimits(4096, 600.0))
-    async with httpx.AsyncClient(transport=httpx.ASGITransport(gate), base_url="http://daemon") as http:
-        assert (await http.post("/v1/completions", json={name: value} | accepted)).is_success
-        response = await http.post("/v1/completions", json={name: value} | rejected)
-    assert response.status_code == 400 and response.json()["error"]["message"].startswith(name)
-
-
 async def test_full_queue_rejects_with_retry_after() -> None:
     queue = AdmissionQueue()
     queue.dequeue_rate.set_serving(True, time.monotonic())
