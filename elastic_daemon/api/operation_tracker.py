@@ -32,6 +32,7 @@ class OperationTracker:
     def __init__(self, dispatch: Callable[[p.Event], None]) -> None:
         self._dispatch = dispatch
         self._reports: dict[str, p.OperationReport] = {}
+        self._last_accepted: p.OperationReport | None = None
         self._updated = asyncio.Event()
         self._close_reason: str | None = None
 
@@ -56,6 +57,8 @@ class OperationTracker:
         return ended or self._reports[request.operation]
 
     def update(self, report: p.OperationReport) -> None:
+        if report.operation in self._reports or report.state in (p.OperationState.RUNNING, p.OperationState.DONE):
+            self._last_accepted = report
         self._reports[report.operation] = report
         ended = [operation for operation, stored in self._reports.items() if stored.state.ended]
         for operation in ended[: max(0, len(self._reports) - MAX_REPORTS)]:  # never evict a running operation
@@ -72,6 +75,11 @@ class OperationTracker:
     @property
     def is_busy(self) -> bool:
         return any(not report.state.ended for report in self._reports.values())
+
+    @property
+    def current(self) -> p.OperationReport | None:
+        """The running operation, or else the one that ended last. Those that were rejected at once do not count."""
+        return next((report for report in self._reports.values() if not report.state.ended), self._last_accepted)
 
     def close(self, reason: str) -> None:
         """Reject new operations, and fail all pending waits."""

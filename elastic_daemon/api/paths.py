@@ -32,6 +32,13 @@ _PARAMETERIZED_PATH = re.compile(rf"/(?:(?:operations|dashboard)/{_SEGMENT}|(?:r
 
 SAFE_METHODS = frozenset({"GET", "HEAD", "OPTIONS"})
 
+PATH_ALIASES = {
+    "/": "/readyz",  # the default of load balancers
+    "/ready": "/readyz",  # vLLM's, for external load balancers with a port per rank
+    "/ping": "/health",  # SageMaker's, by GET or POST, which vLLM also answers
+    "/health_generate": "/health",  # vLLM's, which also passes while the queue is full
+}
+
 
 def is_control_path(path: str) -> bool:
     return path in CONTROL_PATHS or _PARAMETERIZED_PATH.fullmatch(path) is not None
@@ -52,14 +59,10 @@ def needs_admin(method: str, path: str) -> bool:
 
 def resolve_path_alias(method: str, path: str) -> str:
     """Return the canonical path for an alias of a read-only route, or for one with a trailing slash."""
-    if path == "/ping":  # SageMaker's health check, by GET or POST, which `vllm serve` also answers
-        return "/health"
-    if method not in SAFE_METHODS:
+    if method not in SAFE_METHODS and path != "/ping":
         return path
-    # Load balancers check `/` by default. `vllm serve` has `/ready` for external balancers with a port per rank.
-    if path in ("/", "/ready"):
-        return "/readyz"
-    return path[:-1] if path.endswith("/") and path[:-1] in READ_PATHS else path
+    bare = path.removesuffix("/") or path
+    return PATH_ALIASES.get(bare, bare if bare in READ_PATHS else path)
 
 
 class PathAliasMiddleware:

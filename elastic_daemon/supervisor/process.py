@@ -607,9 +607,11 @@ class Supervisor:
         else:
             self.step_down()
 
-    def release_gpu(self, uuid: str) -> None:
-        self._nodes.release_gpu(self._watchdog.release_gpu(uuid, self._nodes.gpus))
+    def release_gpu(self, uuid: str) -> str:
+        uuid = self._watchdog.release_gpu(uuid, self._nodes.gpus)
+        self._nodes.release_gpu(uuid)
         self._save_snapshot()  # the watchdog may not have received the release yet
+        return uuid
 
     def _execute(self, actions: tuple[p.Action, ...]) -> None:
         for action in actions:

@@ -17,6 +17,7 @@ from elastic_daemon.api.routes.request_bodies import AutomationBody, OperationBo
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.health_report import HealthView
 from elastic_daemon.controller.membership import Status
+from elastic_daemon.controller.state import TRANSITION_PHASES, Phase
 from elastic_daemon.errors import OperationUnavailable, StartError
 
 MAX_RANK_DIGITS = 6
@@ -40,8 +41,8 @@ class OperatorPlane(Protocol):
     def set_automation(self, enabled: bool) -> None: ...
     def step_down(self) -> None: ...
 
-    def release_gpu(self, uuid: str) -> None:
-        """Raise LookupError for an unknown GPU."""
+    def release_gpu(self, uuid: str) -> str:
+        """Return the GPU's full UUID. Raise LookupError for an unknown GPU."""
 
     async def upgrade(self) -> str:
         """Return the version of the successor, which takes over after `step_down`. Raise StartError."""
@@ -62,7 +63,9 @@ def make_operator_router(plane: OperatorPlane) -> APIRouter:
 
     @router.post("/is_scaling_elastic_ep")
     async def is_scaling_elastic_ep() -> JSONResponse:
-        return JSONResponse({"is_scaling_elastic_ep": plane.operations.is_busy})
+        """Report the running or last operation, with vLLM's fields."""
+        tracker = plane.operations
+        return JSONResponse({"is_scaling_elastic_ep": tracker.is_busy, **_scaling_status(tracker.current)})
 
     @router.get("/operations")
     async def operations() -> JSONResponse:
@@ -93,7 +96,7 @@ def make_operator_router(plane: OperatorPlane) -> APIRouter:
     async def release_gpu(uuid: str) -> JSONResponse:
         """Release a quarantined or barred GPU, and reset its failure history."""
         try:
-            plane.release_gpu(uuid)
+            uuid = plane.release_gpu(uuid)
         except LookupError as error:
             return not_found(str(error.args[0]))
         return JSONResponse({"message": f"{uuid} is released; the watchdog will assess it again", "gpu": uuid})
@@ -147,6 +150,26 @@ def _operation_error(code: int, type_: str, message: str, operation: str) -> JSO
 def _active_rank_count(plane: OperatorPlane) -> int:
     snapshot = plane.health().snapshot
     return snapshot.active if snapshot is not None else 0
+
+
+def _scaling_status(report: p.OperationReport | None) -> dict[str, Any]:
+    """Describe an operation as vLLM does. Its `epoch` identifies an operation, not a group."""
+    phase = _scaling_phase(report)
+    return {
+        "phase": phase,
+        "epoch": report.operation if report else None,
+        "error": report.message if report and phase == "failed" else None,
+        "requested_data_parallel_size": report.target if report else None,
+    }
+
+
+def _scaling_phase(report: p.OperationReport | None) -> str:
+    """Return the value of vLLM's `ExternalElasticEPScalePhase`."""
+    if report is None:
+        return "idle"
+    if report.state.ended:
+        return "completed" if report.state is p.OperationState.DONE else "failed"
+    return "committing" if report.phase in (*TRANSITION_PHASES, Phase.RESUMING) else "preparing"
 
 
 def operation_json(report: p.OperationReport, active: int) -> dict[str, Any]:

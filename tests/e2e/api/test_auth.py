@@ -79,7 +79,7 @@ def _assert_operations_need_the_admin_key(url: str) -> None:
     assert (too_many.status_code, too_many.json()["error"]["code"]) == (400, 400)
     message = too_many.json()["error"]["message"]
     assert "--max-ranks" in message and 2 in numbers_in(message)
-    assert httpx.post(f"{url}/is_scaling_elastic_ep", headers=USER).json() == {"is_scaling_elastic_ep": False}
+    assert httpx.post(f"{url}/is_scaling_elastic_ep", headers=USER).json()["is_scaling_elastic_ep"] is False
     assert httpx.get(f"{url}/operations/op-0", headers=USER).status_code == 404
     for detour in ("/operations/../scale_elastic_ep", "/operations/..%2Fscale_elastic_ep", "/health/../automation"):
         assert _post_raw_path(url, detour) in (404, 503), f"{detour} must not reach a control route"

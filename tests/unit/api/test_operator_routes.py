@@ -6,6 +6,7 @@ import asyncio
 import json
 import re
 from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
 from datetime import datetime
 from typing import Any
 
@@ -98,11 +99,44 @@ async def test_scale_waits_for_completion(plane: FakeControlPlane, client: httpx
     plane.auto_reply = False
     waiting = asyncio.create_task(scale(client, 3))
     await wait_until(lambda: plane.operations.is_busy)
-    assert (await client.post("/is_scaling_elastic_ep")).json() == {"is_scaling_elastic_ep": True}
+    assert (await client.post("/is_scaling_elastic_ep")).json()["is_scaling_elastic_ep"] is True
     assert not waiting.done()
     plane.resume()
     assert (await waiting).status_code == 200
-    assert (await client.post("/is_scaling_elastic_ep")).json() == {"is_scaling_elastic_ep": False}
+    assert (await client.post("/is_scaling_elastic_ep")).json()["is_scaling_elastic_ep"] is False
+
+
+async def scaling_status(client):
+    body = (await client.post("/is_scaling_elastic_ep")).json()
+    assert list(body) == ["is_scaling_elastic_ep", "phase", "epoch", "error", "requested_data_parallel_size"]
+    return tuple(body.values())
+
+
+async def test_scaling_status_follows_the_running_or_last_operation(plane, client):
+    assert await scaling_status(client) == (False, "idle", None, None, None)
+    plane.auto_reply = False
+    operation = (await scale(client, 3, wait=False)).json()["operation_id"]
+    assert (await scale(client, 2)).status_code == 409
+    assert await scaling_status(client) == (True, "preparing", operation, None, 3)
+    plane.resume()
+    assert (await client.post("/ranks/9/drain")).status_code == 400
+    assert await scaling_status(client) == (False, "completed", operation, None, 3), "rejections do not count"
+
+
+async def test_scaling_status_is_committing_while_the_group_changes(plane, client):
+    plane.auto_reply = False
+    operation = (await scale(client, 3, wait=False)).json()["operation_id"]
+    for phase in ("quiescing", "fencing", "regrouping", "resuming"):
+        plane.operations.update(replace(plane.operations.get(operation), phase=phase))
+        assert await scaling_status(client) == (True, "committing", operation, None, 3)
+
+
+async def test_scaling_status_has_the_error_of_a_failed_operation(plane, client):
+    plane.auto_reply = False
+    operation = (await scale(client, 3, wait=False, drain_timeout=5)).json()["operation_id"]
+    plane.tick(5)
+    error = (await client.get(f"/operations/{operation}")).json()["error"]
+    assert error and await scaling_status(client) == (False, "failed", operation, error, 3)
 
 
 async def test_concurrent_operation_returns_409(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
@@ -319,12 +353,13 @@ async def test_rank_needed_for_the_experts_cannot_be_removed(
     assert plane.active == [0, 1]
 
 
-async def test_release_gpu(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:
-    response = await client.post(f"/gpus/{GPU}/release")
+@pytest.mark.parametrize("name", [GPU, GPU.upper(), GPU[:12].upper(), GPU[:12].lower()])
+async def test_release_gpu(plane: FakeControlPlane, client: httpx.AsyncClient, name: str) -> None:
+    response = await client.post(f"/gpus/{name}/release")
     assert (response.status_code, response.json()["gpu"]) == (200, GPU)
     assert plane.released == [GPU]
     unknown = await client.post("/gpus/GPU-2/release")
-    assert (unknown.status_code, message(unknown)) == (404, "no GPU GPU-2 is known")
+    assert unknown.status_code == 404 and "GPU-2" in message(unknown)
 
 
 async def test_automation(plane: FakeControlPlane, client: httpx.AsyncClient) -> None:

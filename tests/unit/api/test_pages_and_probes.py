@@ -80,6 +80,10 @@ async def test_path_aliases() -> None:
             ("GET", "/livez//", "/livez//"),
             ("GET", "/operations/op-1/", "/operations/op-1/"),
             ("GET", "/ping", "/health"),
+            ("GET", "/health_generate?timeout_s=5", "/health"),
+            ("GET", "/health_generate/", "/health"),
+            ("POST", "/health_generate", "/health_generate"),
+            ("GET", "/ready/", "/readyz"),
             ("POST", "/", "/"),
             ("POST", "/scale_elastic_ep/", "/scale_elastic_ep/"),
         ):
@@ -116,6 +120,7 @@ async def test_probes_under_the_root_path_need_no_key(root: str) -> None:
 
 async def test_root_path_is_stripped_only_from_probes() -> None:
     async with client({}, keys=(), root="/llm") as http:
+        assert (await http.get("/llm/health_generate")).text == "GET /health"
         assert (await http.get("/llm/health")).text == (await http.post("/llm/ping")).text == "GET /health"
         for path in ("/llm/v1/models", "/llm/experts/verify", "/llm/", "/llm", "/llmhealth", "/llm/llm/health"):
             assert (await http.get(path)).text == f"GET {path}"
