@@ -15,8 +15,8 @@ spec:
     restartPolicy: None
     leaderTemplate:
       spec:
-        # --shutdown-timeout plus 20 seconds.
-        terminationGracePeriodSeconds: 50
+        # The preStop pause, plus --shutdown-timeout, plus 20 seconds.
+        terminationGracePeriodSeconds: 60
         enableServiceLinks: false
         automountServiceAccountToken: false
         securityContext: &user
@@ -77,6 +77,12 @@ spec:
               httpGet: {path: /readyz, port: http}
               periodSeconds: 5
               timeoutSeconds: 5
+            # Gateways and Services send requests to a terminating pod for a few more seconds, and the daemon refuses
+            # them from SIGTERM on.
+            lifecycle: &pause
+              preStop:
+                exec:
+                  command: ["sleep", "10"]
             # One CPU for each rank, and one for the rest.
             resources: &room
               requests: {cpu: "3", memory: 6Gi}
@@ -89,6 +95,7 @@ spec:
               - {name: key, mountPath: /etc/elastic-daemon, readOnly: true}
               - {name: shm, mountPath: /dev/shm}
               - {name: run, mountPath: /run/elastic}
+              - {name: tmp, mountPath: /tmp}
               # Compiled kernels and downloaded models. Use a PersistentVolumeClaim to keep them.
               - {name: home, mountPath: /var/cache/elastic}
               # The target size and barred GPUs. Use a PersistentVolumeClaim to keep them.
@@ -102,6 +109,8 @@ spec:
             emptyDir: &memory {medium: Memory, sizeLimit: 4Gi}
           - name: run
             emptyDir: *memory
+          - name: tmp
+            emptyDir: {}
           - name: home
             emptyDir: {}
           - name: state
@@ -109,7 +118,7 @@ spec:
     workerTemplate:
       spec:
         # As above: when all pods stop, these ranks serve until the daemon's requests have finished.
-        terminationGracePeriodSeconds: 50
+        terminationGracePeriodSeconds: 60
         enableServiceLinks: false
         automountServiceAccountToken: false
         securityContext: *user
@@ -128,12 +137,15 @@ spec:
             env:
               - *home
               - {name: XDG_STATE_HOME, value: /var/lib/elastic}
+            # The same pause, or these ranks would exit before the daemon begins to stop.
+            lifecycle: *pause
             resources: *room
             securityContext: *closed
             volumeMounts:
               - {name: key, mountPath: /etc/elastic-daemon, readOnly: true}
               - {name: shm, mountPath: /dev/shm}
               - {name: run, mountPath: /run/elastic}
+              - {name: tmp, mountPath: /tmp}
               - {name: home, mountPath: /var/cache/elastic}
               # The GPU quarantine. Use a PersistentVolumeClaim to keep it.
               - {name: state, mountPath: /var/lib/elastic}
@@ -144,6 +156,8 @@ spec:
             emptyDir: *memory
           - name: run
             emptyDir: *memory
+          - name: tmp
+            emptyDir: {}
           - name: home
             emptyDir: {}
           - name: state

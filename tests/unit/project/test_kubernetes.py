@@ -82,9 +82,20 @@ def test_head_and_worker_settings_agree(settings: Settings) -> None:
     assert TEMPLATE["restartPolicy"] == "None", "losing one pod must not restart the group"
 
 
-def test_grace_period_covers_the_shutdown(settings: Settings) -> None:
-    assert LEADER["terminationGracePeriodSeconds"] >= settings.shutdown_timeout + EXIT_TIMEOUT_S
-    assert WORKER["terminationGracePeriodSeconds"] >= settings.shutdown_timeout + ABORT_TIMEOUT_S + STOP_TIMEOUT_S
+def pre_stop_s(pod):
+    [container] = pod["containers"]
+    program, seconds = container["lifecycle"]["preStop"]["exec"]["command"]
+    assert program == "sleep"
+    return int(seconds)
+
+
+def test_workers_get_sigterm_no_earlier_than_the_daemon():
+    assert pre_stop_s(WORKER) >= pre_stop_s(LEADER) > 0
+
+
+def test_grace_period_covers_the_pause_and_the_shutdown(settings: Settings) -> None:
+    for pod, exit_s in ((LEADER, EXIT_TIMEOUT_S), (WORKER, ABORT_TIMEOUT_S + STOP_TIMEOUT_S)):
+        assert pod["terminationGracePeriodSeconds"] >= pre_stop_s(pod) + settings.shutdown_timeout + exit_s
 
 
 def test_probes_and_service_reach_the_daemon(settings: Settings) -> None:
@@ -107,12 +118,13 @@ def test_referenced_paths_are_mounted() -> None:
         assert paths and all(path.startswith(tuple(mounts.values())) for path in paths)
 
 
-def test_home_directory_is_on_a_volume() -> None:
+def test_home_and_temporary_directories_are_on_volumes() -> None:
     for pod in (LEADER, WORKER):
         [container] = pod["containers"]
         [home] = (one["value"] for one in container["env"] if one["name"] == "HOME")
-        [name] = (mount["name"] for mount in container["volumeMounts"] if mount["mountPath"] == home)
-        assert {"name": name, "emptyDir": {}} in pod["volumes"]
+        for path in (home, "/tmp"):
+            [name] = (mount["name"] for mount in container["volumeMounts"] if mount["mountPath"] == path)
+            assert {"name": name, "emptyDir": {}} in pod["volumes"]
 
 
 def test_service_reaches_the_daemon_while_it_is_not_ready() -> None:
