@@ -45,7 +45,8 @@ class FrontendStats:
 
     `in_flight` and `in_flight_by_rank` count current requests, and `refused` counts refusals since the front end
     started. `refusal_reason` is why a new request would be refused, or null. `token_gaps` are the pauses, in seconds,
-    that clients saw across a recovery, join or drain since the last report.
+    that clients saw across a recovery, join or drain since the last report. `accepting` is false at the end of a
+    drain, when the supervisor must accept connections on the public port instead.
     """
 
     wire_tag = "FrontendStats"
@@ -54,6 +55,7 @@ class FrontendStats:
     refused: int
     refusal_reason: str | None
     token_gaps: tuple[float, ...]
+    accepting: bool = True
 
 
 @dataclass(frozen=True)
@@ -135,7 +137,7 @@ class RankExitCause:
 
 @dataclass(frozen=True)
 class Drain:
-    """Stop accepting requests, and finish the running ones within `timeout_s`."""
+    """Refuse new generation, and finish the running requests and background responses within `timeout_s`."""
 
     wire_tag = "Drain"
     timeout_s: float

@@ -42,7 +42,8 @@ class ApiServerStatus:
     """A heartbeat, sent twice a second and answered by `GroupLoad`.
 
     `connections` are open now, of `connections_received` since startup. `held` requests wait for the group to serve.
-    `rejected` and `rejection_reason` are as in `AdmissionStats`.
+    `rejected` and `rejection_reason` are as in `AdmissionStats`. `drained` means that all generation has finished
+    after a `DrainApiServer`.
     """
 
     wire_tag = "ApiServerStatus"
@@ -51,6 +52,7 @@ class ApiServerStatus:
     held: int
     rejected: int
     rejection_reason: str | None
+    drained: bool = False
 
 
 @dataclass(frozen=True)
@@ -129,6 +131,14 @@ class SupervisorLost:
 
 
 @dataclass(frozen=True)
+class DrainApiServer:
+    """Refuse new generation with `reason`, and keep serving all other routes."""
+
+    wire_tag = "DrainApiServer"
+    reason: str
+
+
+@dataclass(frozen=True)
 class StopApiServer:
     """Stop accepting requests, and cut off those still running after `timeout_s`, unless it is None."""
 
@@ -148,6 +158,7 @@ ToApiServer = (
     | MetricsReply
     | GroupLoad
     | SupervisorLost
+    | DrainApiServer
     | StopApiServer
 )
 FROM_API_SERVER: Decoder[FromApiServer] = Decoder(FromApiServer)
