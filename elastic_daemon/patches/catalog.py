@@ -411,6 +411,10 @@ _PATCHES = (
     Patch("process.no_ray", "sys:modules",
           "vLLM imports Ray wherever it is installed. That takes a second, and no rank uses it.",
           test="contract/patches/test_zygote.py", remove_when="vLLM imports Ray only when it is used"),
+    Patch("process.hide_broken_packages", "sys:modules",
+          "transformers and vLLM import torchvision, torchaudio and torchcodec wherever they are installed, and fail "
+          "if pip selected builds that do not fit torch. Such a package counts as absent.",
+          test="unit/zygote/test_broken_packages.py", remove_when="both libraries tolerate a failing import"),
     Patch("process.report_compilation",
           ("triton.runtime.jit:JITFunction._do_compile",
            "cutlass.base_dsl.compiler:CompileCallable._compile",
