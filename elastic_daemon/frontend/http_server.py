@@ -31,6 +31,7 @@ from elastic_daemon.api.limits import BoundedHttpProtocol, SizeLimitMiddleware, 
 from elastic_daemon.api.server import EmbeddedServer
 from elastic_daemon.api.ssl_refresh import reload_certificate_async
 from elastic_daemon.errors import ConfigError
+from elastic_daemon.frontend.background_responses import BackgroundResponses
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
 from elastic_daemon.frontend.load_metrics import (
     OrcaLoadHeader,
@@ -39,6 +40,7 @@ from elastic_daemon.frontend.load_metrics import (
     sort_serving_ranks_first,
 )
 from elastic_daemon.frontend.middleware.control_proxy import ControlProxy, ServingStatus
+from elastic_daemon.frontend.middleware.drain_gate import DrainGate
 from elastic_daemon.frontend.middleware.gates import Gates
 from elastic_daemon.frontend.middleware.http_metrics import HttpMetrics, get_request_recorder
 from elastic_daemon.frontend.openai_app import fail_requests, make_app, make_llm, refresh_cache_info
@@ -59,6 +61,8 @@ takes 5 % of the time."""
 
 CERT_RELOAD_WAIT_S = 0.1
 """How long a reload waits for the certificate, delaying memberships and tokens. After that it loads asynchronously."""
+
+DRAIN_POLL_INTERVAL_S = 0.05
 
 
 def tune_runtime() -> None:
@@ -117,8 +121,14 @@ class ApiServerLike(Protocol):
     @property
     def stopping(self) -> bool: ...
 
+    def drain(self, reason: str) -> None:
+        """Refuse new generation with `reason`. All other routes are served until `stop`."""
+
+    async def wait_drained(self) -> None:
+        """Wait until `drain` was called and all generation has finished, including background responses."""
+
     def stop(self, timeout_s: float | None = None) -> None:
-        """Stop accepting requests, and cut off those still running after `timeout_s`."""
+        """Stop accepting connections and requests, and cut off those still running after `timeout_s`."""
 
     async def fail_requests(self, request_ids: Iterable[str] | None, reason: str) -> int:
         """Fail these requests, or all if None, with a 503. Return how many failed."""
@@ -148,10 +158,13 @@ class ApiServer:
         self._has_served = False
         self._cert_reload_tasks: set[asyncio.Task[None]] = set()
         self._cert_reload_lock = asyncio.Lock()
+        self._draining = asyncio.Event()
         self.exposition = RegistryRenderer(REGISTRY)
         self._llm: AsyncLLM
         self._auth: AuthMiddleware
         self._gates: Gates
+        self._drain_gate: DrainGate
+        self._background: BackgroundResponses
         self._size_limits: SizeLimitMiddleware
         self._proxy: ControlProxy
         self._server: uvicorn.Server
@@ -161,9 +174,12 @@ class ApiServer:
         self._llm = make_llm(deployment, self._client)
         exit_on_output_handler_failure(self._llm)
         openai_app = await make_app_with_retry(deployment, self._llm)
+        state = openai_app.state
+        self._background = state.openai_serving_responses = BackgroundResponses(state.openai_serving_responses)
         # The middleware, from the innermost to the outermost.
         self._gates = Gates(openai_app, deployment, self._client, settings)
-        app: ASGIApp = self._gates
+        self._drain_gate = DrainGate(self._gates, openai_app.root_path)
+        app: ASGIApp = self._drain_gate
         if not deployment.args.disable_log_stats:
             app = OrcaLoadHeader(app, lambda: self._client.load)
         app = HttpMetrics(app, openai_app.routes, openai_app.root_path or "", get_request_recorder())
@@ -198,7 +214,8 @@ class ApiServer:
         return sort_serving_ranks_first(await self._fetch_metrics(), {*self._client.membership.ranks.values()})
 
     def _serving_status(self) -> ServingStatus:
-        return ServingStatus(self._client.membership, self._gates.rejection_reason(), self.stopping)
+        stopping = self._draining.is_set() or self.stopping
+        return ServingStatus(self._client.membership, self.admission_stats.rejection_reason, stopping)
 
     def _add_tracing(self, app: ASGIApp, openai_app: FastAPI) -> ASGIApp:
         if self._deployment.config.observability_config.otlp_traces_endpoint is None:
@@ -258,6 +275,19 @@ class ApiServer:
     def stopping(self) -> bool:
         return self._server.should_exit
 
+    def drain(self, reason: str) -> None:
+        self._drain_gate.close_reason = reason
+        self._draining.set()
+
+    @property
+    def drained(self) -> bool:
+        return self._draining.is_set() and not self._drain_gate.num_running and self._background.is_idle
+
+    async def wait_drained(self) -> None:
+        await self._draining.wait()
+        while not self.drained:
+            await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
+
     def stop(self, timeout_s: float | None = None) -> None:
         if timeout_s is not None:
             self._server.config.timeout_graceful_shutdown = math.ceil(timeout_s)
@@ -279,7 +309,8 @@ class ApiServer:
 
     @property
     def admission_stats(self) -> AdmissionStats:
-        return AdmissionStats(self._client.observer.queue.num_rejected, self._gates.rejection_reason())
+        reason = self._drain_gate.close_reason or self._gates.rejection_reason()
+        return AdmissionStats(self._client.observer.queue.num_rejected, reason)
 
     async def apply_settings(self, settings: FrontendSettings) -> None:
         self._auth.rules = _access_rules(settings)

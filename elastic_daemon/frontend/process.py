@@ -19,6 +19,7 @@ import structlog
 import uvloop
 
 from elastic_daemon.api.listeners import Listener, suppress_accept_tracebacks
+from elastic_daemon.concurrency import BackgroundTasks
 from elastic_daemon.controller import protocol as p
 from elastic_daemon.controller.policy import ABORT_TIMEOUT_S
 from elastic_daemon.frontend.api_servers.pool import ApiServerPool
@@ -64,7 +65,7 @@ BUSY_REBALANCE_CPU_FRACTION = 0.5
 """The same limit while every pass moves the maximum number of requests."""
 
 DRAIN_FAIL_MARGIN_S = 1.0
-"""Unfinished requests are failed this long before a drain times out."""
+"""Unfinished requests are failed this long before a drain times out. Clients can poll for half of that time."""
 
 
 class Frontend:
@@ -79,7 +80,8 @@ class Frontend:
         self._launcher = launcher
         self._num_lost = 0  # requests failed since the group last served
         self._ready = False
-        self._drain_timer: asyncio.Future[None] | None = None
+        self._drain_deadline: float | None = None
+        self._drain_timers = BackgroundTasks(lambda _: None)
         self._client: ElasticClient
         self._api: ApiServerLike
         self._writer: asyncio.StreamWriter
@@ -104,12 +106,12 @@ class Frontend:
             self._api = ApiServer(self._deployment, request, client)
         await self._api.prepare()
         loop = asyncio.get_running_loop()
-        loop.add_signal_handler(signal.SIGTERM, self._api.stop)
+        loop.add_signal_handler(signal.SIGTERM, self._api.drain, "the front end is stopping")
         suppress_accept_tracebacks(loop)
         listeners = [Listener(fileno=os.dup(listen_fd)) for listen_fd in request.listen_fds]
         async with asyncio.TaskGroup() as tasks:
             loops = self._supervisor_loop(reader), self._stats_loop(), self._fail_unsent_loop(), self._rebalance_loop()
-            background = list(map(tasks.create_task, loops))
+            background = list(map(tasks.create_task, (*loops, self._stop_when_drained())))
             serving = tasks.create_task(self._api.serve(listeners))
             while not self._api.started and not serving.done():
                 await asyncio.sleep(0.01)
@@ -121,6 +123,7 @@ class Frontend:
             self._send(Drained())
             for task in background:
                 task.cancel()
+        await self._drain_timers.drain(0.0)
         await self._api.aclose()
         if client.observer.traces is not None:
             await asyncio.to_thread(client.observer.traces.flush)
@@ -175,14 +178,27 @@ class Frontend:
                     assert_never(message)
 
     def _start_drain(self, timeout_s: float) -> None:
-        if self._drain_timer is None:  # even if already stopping: a job-wide SIGTERM reaches this process too
-            delay_s = max(timeout_s - DRAIN_FAIL_MARGIN_S, timeout_s / 2)
-            self._drain_timer = asyncio.ensure_future(self._fail_remaining_after(delay_s))
-        self._api.stop(timeout_s + ABORT_TIMEOUT_S)
+        """Handle a `Drain`, which is repeated with each membership. The earliest timeout takes effect."""
+        self._drain_deadline = time.monotonic() + timeout_s
+        self._api.drain(self._client.membership.reason)
+        self._drain_timers.spawn(self._stop_within(timeout_s))
 
-    async def _fail_remaining_after(self, delay_s: float) -> None:
-        await asyncio.sleep(delay_s)
+    async def _stop_within(self, timeout_s: float) -> None:
+        margin_s = min(DRAIN_FAIL_MARGIN_S, timeout_s / 2)
+        await asyncio.sleep(timeout_s - margin_s)
         await self._fail_requests(None, "the daemon is stopping, and the drain timed out")
+        await asyncio.sleep(margin_s / 2)
+        self._stop_accepting()
+
+    async def _stop_when_drained(self) -> None:
+        await self._api.wait_drained()
+        self._stop_accepting()
+
+    def _stop_accepting(self) -> None:
+        """Leave the port to the supervisor, close idle connections, and finish sending the remaining responses."""
+        deadline = self._drain_deadline
+        self._api.stop(None if deadline is None else max(deadline - time.monotonic(), 0.0) + ABORT_TIMEOUT_S)
+        self._send_stats()
 
     def _report_lost(self, count: int, reason: str) -> None:
         if count:
@@ -260,6 +276,7 @@ class Frontend:
                 refused=admission.rejected,
                 refusal_reason=admission.rejection_reason,
                 token_gaps=tuple(round(gap, 4) for gap in self._client.observer.pop_token_gaps()),
+                accepting=not self._api.stopping,
             )
         )
 

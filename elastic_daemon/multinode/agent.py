@@ -190,7 +190,8 @@ class Agent:
         if self._stop_requested_at is None:
             self._stop_requested_at = now
             self._extend_stop_timeout()
-            self._clients.stop_listening()
+            if not self._accepts_clients:
+                self._clients.stop_listening()
             if self._daemon_id and (self._joined or self._ranks.rank_pids):
                 self._tasks.spawn(self._stop_after_drain(now + JOB_STOP_WINDOW_S))
             else:
@@ -327,6 +328,8 @@ class Agent:
             case m.ShutdownStarted(remaining_s):
                 self._drain_deadline = time.monotonic() + remaining_s
                 self._extend_stop_timeout()
+                if self._stop_requested_at is not None:
+                    self._tasks.spawn(self._open_client_ports())
             case m.Shutdown():
                 self._drain_deadline = 0.0
                 self._ranks.kill_all()
@@ -335,8 +338,13 @@ class Agent:
             case _:
                 assert_never(message)
 
+    @property
+    def _accepts_clients(self) -> bool:
+        """A stopping agent still does while the daemon drains, so that clients can poll and scrape through it."""
+        return self._stop_requested_at is None or time.monotonic() < self._drain_deadline
+
     async def _open_client_ports(self) -> None:
-        if self._stop_requested_at is None:
+        if self._accepts_clients:
             await self._clients.open()
 
     async def _join(self, join_config: m.JoinConfig) -> None:

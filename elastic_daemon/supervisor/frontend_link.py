@@ -47,6 +47,7 @@ class FrontendLink:
         self.in_flight_by_rank: dict[int, int] = {}
         self.refusal_reason: str | None = None  # why a new request would be refused, as last reported
         self.hang_detector = HangDetector()
+        self.on_not_accepting: Callable[[], None] = lambda: None  # called repeatedly once it has left the public port
         self._events = events
         self._metrics = metrics
         self._dispatch = dispatch
@@ -154,6 +155,8 @@ class FrontendLink:
             self._metrics.refused.inc(stats.refused - self._refused_total)
         self._refused_total = stats.refused
         self.refusal_reason = stats.refusal_reason
+        if not stats.accepting:
+            self.on_not_accepting()
         for gap in stats.token_gaps:
             self._metrics.client_gap.observe(gap)
 

@@ -224,6 +224,7 @@ class Supervisor:
             await control.start(self._runtime.control_socket)
             app = make_control_app(self)
             self._http = HttpServers(app, self._watchdog.wrap_app(app), self._listeners, self.settings, self._tasks)
+            self._frontend.on_not_accepting = self._open_public_port
             if predecessor is None:
                 self._http.open_internal(self._runtime.http_socket)
                 self._http.open_public()
@@ -628,8 +629,6 @@ class Supervisor:
                     self._tasks.spawn(self._plan_respread(action))
                 case p.Publish():
                     self._frontend.publish(action.membership)
-                    if action.membership.left_s is not None:  # a draining front end accepts no connections
-                        self._http.open_public()
                 case p.StartFrontend():
                     self._tasks.spawn(self._fork_frontend())
                 case p.KillFrontend():
@@ -709,6 +708,9 @@ class Supervisor:
 
     def _on_frontend_gone(self) -> None:
         self._frontend.on_exit()
+        self._open_public_port()
+
+    def _open_public_port(self) -> None:
         if not self._exit.done():
             self._http.open_public()
 

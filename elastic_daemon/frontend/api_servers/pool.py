@@ -29,6 +29,7 @@ from elastic_daemon.frontend.api_servers.messages import (
     AbortRequests,
     ApiServerReady,
     ApiServerStatus,
+    DrainApiServer,
     FailRequests,
     FailRequestsReply,
     FromApiServer,
@@ -46,7 +47,7 @@ from elastic_daemon.frontend.api_servers.messages import (
 )
 from elastic_daemon.frontend.api_servers.zygote import ApiServerLauncher
 from elastic_daemon.frontend.engine.failover_client import ElasticClient
-from elastic_daemon.frontend.http_server import AdmissionStats
+from elastic_daemon.frontend.http_server import DRAIN_POLL_INTERVAL_S, AdmissionStats
 from elastic_daemon.frontend.load_metrics import add_held_requests, set_cache_info, set_lora_info
 from elastic_daemon.frontend.requests.availability import NotServedError, describe_send_failure
 from elastic_daemon.process.event_loop_liveness import HANG_POLL_INTERVAL_S, HANG_TIMEOUT_S
@@ -97,6 +98,7 @@ class ApiServerPool:
         self._tasks = BackgroundTasks(lambda _: None)
         self._listeners: list[socket.socket] = []
         self._encoder, self._decoder = MsgpackEncoder(), MsgpackDecoder(EngineCoreRequest)
+        self._draining = asyncio.Event()
         self.started = self.stopping = False
 
     async def prepare(self) -> None:
@@ -369,6 +371,16 @@ class ApiServerPool:
     def _responsive_processes(self) -> list[ApiServerHandle]:
         """Skip hung API servers, which would delay every call, and the membership behind it, until they are killed."""
         return [process for process in self._processes if process.hang_detector.silent_s <= CALL_TIMEOUT_S]
+
+    def drain(self, reason: str) -> None:
+        self._draining.set()
+        self._broadcast(DrainApiServer(reason))
+
+    async def wait_drained(self) -> None:
+        """Idle API servers keep running meanwhile: they hold connections and metrics, and one gets the ranks' stats."""
+        await self._draining.wait()
+        while not all(process.status.drained for process in self._processes):
+            await asyncio.sleep(DRAIN_POLL_INTERVAL_S)
 
     def stop(self, timeout_s: float | None = None) -> None:
         self.stopping = True

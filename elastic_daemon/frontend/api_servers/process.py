@@ -17,6 +17,7 @@ from elastic_daemon.frontend.api_servers.messages import (
     TO_API_SERVER,
     ApiServerReady,
     ApiServerStatus,
+    DrainApiServer,
     FailRequests,
     FailRequestsReply,
     FromApiServer,
@@ -82,7 +83,8 @@ class ApiServerProcess:
             serving = tasks.create_task(api.serve(()))
             while not api.started and not serving.done():
                 await asyncio.sleep(0.01)
-            background = tasks.create_task(self._receive_loop(reader)), tasks.create_task(self._status_loop())
+            jobs = self._receive_loop(reader), self._status_loop(), self._report_drained()
+            background = list(map(tasks.create_task, jobs))
             self._sockets.connections.setblocking(False)
             loop.add_reader(self._sockets.connections.fileno(), self._receive_connections)
             tune_runtime()
@@ -148,6 +150,8 @@ class ApiServerProcess:
                 self._client.reported_load = message
             case SupervisorLost():
                 self._api.on_supervisor_lost()
+            case DrainApiServer(reason):
+                self._api.drain(reason)
             case StopApiServer(timeout_s):
                 self._receive_connections()
                 self._api.stop(timeout_s)
@@ -161,10 +165,16 @@ class ApiServerProcess:
         return await asyncio.to_thread(format_families, await future)  # thousands of lines would stall the streams
 
     def _send_status(self) -> None:
-        stats, held, connections = self._api.admission_stats, self._client.availability.num_held, self._api.connections
+        api, stats, held = self._api, self._api.admission_stats, self._client.availability.num_held
         self._send(
-            ApiServerStatus(connections, self._connections_received, held, stats.rejected, stats.rejection_reason)
+            ApiServerStatus(
+                api.connections, self._connections_received, held, stats.rejected, stats.rejection_reason, api.drained
+            )
         )
+
+    async def _report_drained(self) -> None:
+        await self._api.wait_drained()
+        self._send_status()
 
     async def _status_loop(self) -> None:
         while True:

@@ -16,17 +16,20 @@ from threading import Event
 import httpx
 import pytest
 
+from bench.lib.ports import find_free_ports
 from bench.lib.process_stats import descendants
 from elastic_daemon.controller.shutdown import REASON_DRAIN_TIMEOUT, REASON_NOT_SERVING
 from elastic_daemon.multinode.agent import JOB_STOP_WINDOW_S
 from tests.e2e.agent import Agent
 from tests.e2e.cluster import PROMPTS, TOKENS, Cluster, assert_same, expected_streams, run_streams
+from tests.e2e.metrics import metric_total
 from tests.support import proc
 from tests.support.certificates import make_hosts_key
 
 pytestmark = pytest.mark.chaos
 
 STREAMS = PROMPTS[:8]
+STORE_RESPONSES = {"VLLM_ENABLE_RESPONSES_API_STORE": "1"}
 
 
 def stop_reason(cluster: Cluster) -> str:
@@ -55,6 +58,68 @@ def test_running_requests_complete_before_the_daemon_exits(tmp_path: Path) -> No
         assert "requests_lost" not in cluster.log
 
 
+def start_job(http, tokens):
+    """Start a background response, and return its path."""
+    body = {"input": "count", "max_output_tokens": tokens, "ignore_eos": True, "background": True}
+    return f"/v1/responses/{http.post('/v1/responses', json=body).raise_for_status().json()['id']}"
+
+
+def assert_only_generation_is_refused(cluster, url):
+    """Check a draining daemon, with a new connection for each request."""
+    cluster.wait_for(lambda: httpx.post(f"{url}/v1/completions", json={}).status_code == 503)
+    assert httpx.post(f"{url}/v1/responses", json={"input": "count"}).status_code == 503
+    assert [httpx.get(f"{url}{path}").status_code for path in ("/readyz", "/health_generate")] == [503, 503]
+    assert [httpx.get(f"{url}{path}").status_code for path in ("/livez", "/v1/models")] == [200, 200]
+    assert httpx.post(f"{url}/tokenize", json={"prompt": "count"}).json()["count"] > 0
+    assert "\nvllm:num_requests_running{" in httpx.get(f"{url}/metrics").text
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.newer_vllm
+def test_background_responses_can_be_polled_and_finish_despite_a_rank_loss(tmp_path):
+    flags = ("--data-parallel-size", "2", "--shutdown-timeout", "600", "--enable-server-load-tracking")
+    with (
+        Cluster(tmp_path / "run", *flags, "--watchdog", "off", env=STORE_RESPONSES) as cluster,
+        httpx.Client(base_url=cluster.url, timeout=60) as http,
+        socket.create_connection(("127.0.0.1", http.base_url.port)),  # idle connections do not delay the exit
+    ):
+        survivor, victim = cluster.pid(0), cluster.pid(1)
+        os.kill(survivor, signal.SIGSTOP)  # no step can finish until it continues
+        job, cancelled = start_job(http, TOKENS), start_job(http, 1500)
+        cluster.process.terminate()
+        assert_only_generation_is_refused(cluster, cluster.url)
+        assert "server_load" in http.get("/load").json()
+        assert http.get(job).json()["status"] in ("queued", "in_progress")
+        assert http.post(f"{cancelled}/cancel").json()["status"] == "cancelled"
+        os.kill(victim, signal.SIGKILL)
+        os.kill(survivor, signal.SIGCONT)
+        # The result has not been fetched, so the daemon stays, with the last tokens in its metrics.
+        cluster.wait_for(lambda: metric_total(cluster.url, "vllm:request_success_total"))
+        assert cluster.wait_for(lambda: http.get(job).json()["usage"])["output_tokens"] == TOKENS
+        assert stop_reason(cluster) == "drained"
+        assert cluster.logged("rank_excluded") and not cluster.logged("requests_lost")
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_zero_timeout_fails_running_requests_at_once(tmp_path):
+    flags = ("--data-parallel-size", "2", "--shutdown-timeout", "0", "--watchdog", "off")
+    with (
+        Cluster(tmp_path / "run", *flags, env=STORE_RESPONSES) as cluster,
+        httpx.Client(base_url=cluster.url, timeout=60) as http,
+    ):
+        os.kill(cluster.pid(0), signal.SIGSTOP)
+        start_job(http, TOKENS)
+        with http.stream("POST", "/v1/completions", json={"prompt": "count", "stream": True}) as stream:
+            cluster.wait_for(lambda: cluster.health()["in_flight"] == 2)
+            cluster.process.terminate()
+            *_, error, _ = filter(None, stream.iter_lines())
+        assert_failed_by_stop(cluster, error)
+        assert sum(lost["count"] for lost in cluster.logged("requests_lost")) == 2
+        assert "Traceback" not in cluster.log
+
+
 def terminate_all(main: int) -> None:
     """Send SIGTERM to every process, as `systemctl kill` does and Slurm may. The main process gets it last."""
     for pid in reversed(descendants(main)):
@@ -70,7 +135,8 @@ def test_requests_complete_when_every_process_on_every_node_gets_sigterm(tmp_pat
         head = f"127.0.0.1:{free.getsockname()[1]}"
     arguments = ("--data-parallel-size", "2", "--tensor-parallel-size", "2", "--api-server-count", "2")
     arguments += ("--hosts-listen", head, "--hosts-key", str(key), "--local-ranks", "1", "--shutdown-timeout", "120")
-    agent = Agent(socket_dir, key, "b", head)
+    worker_port = find_free_ports(1)
+    agent = Agent(socket_dir, key, "b", head, None, "agent", head, "--name", "b", "--ports", str(worker_port))
     try:
         with Cluster(socket_dir / "run", *arguments) as cluster, socket.socket() as late:
             ranks = [pid for row in cluster.health()["ranks"] for pid in row["pids"]]
@@ -88,6 +154,9 @@ def test_requests_complete_when_every_process_on_every_node_gets_sigterm(tmp_pat
                 run_streams(cluster, STREAMS, TOKENS, stop, at_tokens=5 * len(STREAMS)), expected_streams(STREAMS)
             )
             assert proc.alive(ranks) == ranks
+            for url in (cluster.url, f"http://127.0.0.1:{worker_port}"):
+                assert_only_generation_is_refused(cluster, url)
+                assert metric_total(url, "vllm:request_success_total") == len(STREAMS)
             late.close()
             assert cluster.process.wait(30) == 0
             assert agent.process.wait(20) == 0

@@ -30,6 +30,7 @@ from elastic_daemon.frontend.api_servers.messages import (
     TO_API_SERVER,
     ApiServerReady,
     ApiServerStatus,
+    DrainApiServer,
     FailRequests,
     FailRequestsReply,
     GetAllMetrics,
@@ -54,6 +55,7 @@ from elastic_daemon.frontend.load_metrics import GroupLoad
 from elastic_daemon.frontend.process import Frontend
 from elastic_daemon.frontend.requests.admission import MIN_RATE_SAMPLES, MIN_RATE_WINDOW_S, SharedRequestCounts
 from elastic_daemon.frontend.requests.availability import describe_send_failure
+from elastic_daemon.multinode.relay import wait_readable
 from elastic_daemon.settings.schema import Settings
 from elastic_daemon.supervisor.frontend_link import make_frontend_settings
 from elastic_daemon.telemetry.exposition import SampleNameCache, format_families, parse_families
@@ -605,6 +607,25 @@ async def test_hung_server_is_killed(harness, monkeypatch):
             if child.returncode is None:
                 child.kill()
             await child.wait()
+
+
+@pytest.mark.parametrize("dies", [False, True])
+async def test_drain_keeps_all_servers_until_the_last_has_finished(harness, dies):
+    idle, busy = harness.processes
+    harness.api.drain("the cause")
+    drained = asyncio.create_task(harness.api.wait_drained())
+    for process, is_drained in ((idle, True), (busy, False)):
+        assert await process.expect(DrainApiServer) == DrainApiServer("the cause")
+        process.writer.write(encode_control(ApiServerStatus(0, 0, 0, 0, "the cause", is_drained)))
+        await process.expect(GroupLoad)
+    with socket.create_connection(("127.0.0.1", harness.port)):
+        await wait_readable(idle.connections)  # new connections are still passed on
+    assert not drained.done() and not harness.api.stopping
+    if dies:
+        busy.writer.close()
+    else:
+        busy.writer.write(encode_control(ApiServerStatus(0, 0, 0, 0, "the cause", True)))
+    await asyncio.wait_for(drained, TIMEOUT_S)
 
 
 async def test_stop_is_broadcast(harness: Harness) -> None:

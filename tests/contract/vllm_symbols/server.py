@@ -49,6 +49,10 @@ SERVER = (
     ReliedOn(f"{_RESPONSES}.responses_stream_generator", "overridden: ends with an error event"),
     ReliedOn(f"{_RESPONSES}.responses_background_stream_generator", "overridden: ends after that event"),
     ReliedOn(f"{_RESPONSES}.create_error_response", "called: the status and message of that event"),
+    ReliedOn(_RESPONSES, "read: a shutdown waits for these tasks", attributes=("background_tasks",)),
+    ReliedOn(f"{_RESPONSES}.create_responses", "wrapped: tracks a background response"),
+    ReliedOn(f"{_RESPONSES}.retrieve_responses", "wrapped: notes that its result was fetched"),
+    ReliedOn(f"{_RESPONSES}.cancel_responses", "wrapped: the same"),
     ReliedOn(f"{_RESPONSES}._run_background_request", "overridden: notes that it has failed"),
     ReliedOn(
         f"{_SERVE}.anthropic.serving.AnthropicServingMessages.message_stream_converter",

@@ -16,7 +16,7 @@ from elastic_daemon.settings import environment
 from elastic_daemon.settings.schema import FOREVER_S, Device
 from elastic_daemon.watchdog_link.gpus import VISIBLE_DEVICES_ENV
 from elastic_daemon.watchdog_link.handler import GpusBody
-from elastic_daemon.wire.node_messages import FenceEpoch, JoinConfig
+from elastic_daemon.wire.node_messages import FenceEpoch, JoinConfig, ShutdownStarted
 from tests.unit.watchdog_link.test_link import listing
 from watchdog.policy.state import STATE_FILE_NAME
 
@@ -175,6 +175,24 @@ def test_clients_are_refused_while_the_head_node_is_unresponsive(monkeypatch, tm
         node._check_link()
         counts.append((node._clients.stop_listening.call_count, node._clients.open.await_count))
     assert counts == [(0, 0), (1, 0), (1, 1), (1, 1)]
+
+
+@pytest.mark.parametrize("daemon_first", [True, False])
+async def test_stopping_agent_accepts_clients_only_while_the_daemon_drains(monkeypatch, tmp_path, daemon_first):
+    node, accepting = on_eight_gpus(None, monkeypatch, tmp_path), [True]
+    node._joined, node._daemon_id, node._stop_after_drain = True, "daemon", AsyncMock()
+    node._clients = Mock(
+        open=AsyncMock(side_effect=lambda: accepting.append(True)),
+        stop_listening=lambda: accepting.append(False),
+        drain_timeout_s=0.0,
+    )
+    if daemon_first:
+        await node._on_message(ShutdownStarted(3600.0))
+    node.stop()
+    if not daemon_first:
+        await node._on_message(ShutdownStarted(3600.0))
+    await node._tasks.drain(30.0)
+    assert accepting == ([True] if daemon_first else [True, False, True])
 
 
 def test_verdicts_are_resent_after_each_supervisors_first_fence(monkeypatch, tmp_path):

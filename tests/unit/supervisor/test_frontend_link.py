@@ -110,6 +110,17 @@ def test_refusal_reason_follows_the_current_front_end() -> None:
     assert link.refusal_reason is None
 
 
+def test_port_is_taken_over_only_when_the_current_front_end_has_left_it():
+    link, calls = RecordingLink(), []
+    link.on_not_accepting = lambda: calls.append("open")
+    old, peer = link.connect(), link.connect()
+    link.on_message(old, FrontendStats(0, {}, 0, None, (), accepting=False))
+    link.on_message(peer, FrontendStats(1, {}, 0, "stop requested", ()))
+    assert not calls
+    link.on_message(peer, FrontendStats(0, {}, 0, "stop requested", (), accepting=False))
+    assert calls == ["open"]
+
+
 @pytest.mark.parametrize("lost", [0, 3])
 def test_requests_lost_in_a_drain_are_counted_once(lost: int) -> None:
     link = RecordingLink()
