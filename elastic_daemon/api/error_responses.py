@@ -1,8 +1,24 @@
-"""The daemon's own error responses, in vLLM's format."""
+"""The daemon's own error responses. They are built in vLLM's format, and converted for routes that have another."""
 
 from __future__ import annotations
 
+import contextlib
+import json
+from typing import Any
+
 from starlette.responses import JSONResponse
+
+from elastic_daemon.api.route_policy import ErrorFormat
+
+ANTHROPIC_ERROR_TYPES = {
+    401: "authentication_error",
+    403: "permission_error",
+    404: "not_found_error",
+    413: "request_too_large",
+    429: "rate_limit_error",
+    503: "overloaded_error",
+}
+"""The types that vLLM uses since 0.35, by status."""
 
 
 def error_response(code: int, type_: str, message: str, /, **headers: str) -> JSONResponse:
@@ -23,3 +39,37 @@ def unavailable(message: str, retry_after_s: int = 5) -> JSONResponse:
 
 def too_large(message: str) -> JSONResponse:
     return error_response(413, "BadRequestError", message)
+
+
+def format_anthropic_error(status: int, body: bytes) -> bytes:
+    """Convert the body of an error response to Anthropic's format."""
+    type_ = ANTHROPIC_ERROR_TYPES.get(status, "api_error" if status >= 500 else "invalid_request_error")
+    return _encode({"type": "error", "error": {"type": type_, "message": _parse_error(status, body)["message"]}})
+
+
+def format_error_event(error_format: ErrorFormat, status: int, body: bytes) -> bytes:
+    """Convert an error response to the end of a stream that has had no event yet."""
+    if error_format is ErrorFormat.ANTHROPIC:
+        return b"event: error\ndata: %b\n\n" % format_anthropic_error(status, body)
+    error = _parse_error(status, body)
+    if error_format is ErrorFormat.OPENAI:
+        return b"data: %b\n\ndata: [DONE]\n\n" % _encode({"error": error})
+    code = "server_error" if status >= 500 else "invalid_request_error"
+    event = {"type": "error", "code": code, "message": error["message"], "param": error.get("param")}
+    return b"event: error\ndata: %b\n\n" % _encode({**event, "sequence_number": 0, "error": error})
+
+
+def _parse_error(status: int, body: bytes) -> dict[str, Any]:
+    """Return the `error` object of a body. Starlette's own errors, such as a 405, have none."""
+    message = body.decode(errors="replace")
+    with contextlib.suppress(ValueError):
+        match json.loads(body):
+            case {"error": {"message": str()} as error}:
+                return dict(error)
+            case {"detail": str(detail)}:
+                message = detail
+    return {"message": message, "type": "InternalServerError" if status >= 500 else "BadRequestError", "code": status}
+
+
+def _encode(content: Any) -> bytes:
+    return json.dumps(content, separators=(",", ":")).encode()

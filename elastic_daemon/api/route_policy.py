@@ -24,6 +24,9 @@ class RoutePolicy:
     """The route starts generation. Only such requests are queued and held."""
     can_stream: bool = False
     error_format: ErrorFormat = ErrorFormat.OPENAI
+    priority_header: bool = True
+    priority_field: bool = True
+    """Where vLLM reads a request's priority. The header wins over the body's field."""
     enabled_by: str | None = None
     """The vLLM argument without which the route is not mounted."""
 
@@ -31,8 +34,10 @@ class RoutePolicy:
 ROUTE_POLICIES: Final[Mapping[str, RoutePolicy]] = {
     "/v1/completions": RoutePolicy("POST", needs_rank=True, can_stream=True),
     "/v1/chat/completions": RoutePolicy("POST", needs_rank=True, can_stream=True),
-    "/v1/chat/completions/batch": RoutePolicy("POST", needs_rank=True),
-    "/v1/messages": RoutePolicy("POST", needs_rank=True, can_stream=True, error_format=ErrorFormat.ANTHROPIC),
+    "/v1/chat/completions/batch": RoutePolicy("POST", needs_rank=True, priority_header=False),
+    "/v1/messages": RoutePolicy(
+        "POST", needs_rank=True, can_stream=True, error_format=ErrorFormat.ANTHROPIC, priority_field=False
+    ),
     "/v1/messages/count_tokens": RoutePolicy("POST", error_format=ErrorFormat.ANTHROPIC),
     "/v1/responses": RoutePolicy("POST", needs_rank=True, can_stream=True, error_format=ErrorFormat.RESPONSES),
     "/v1/responses/{response_id}": RoutePolicy("GET", can_stream=True, error_format=ErrorFormat.RESPONSES),
@@ -44,7 +49,12 @@ ROUTE_POLICIES: Final[Mapping[str, RoutePolicy]] = {
     "/kv_event_sources": RoutePolicy("GET"),
     "/tokenizer_info": RoutePolicy("GET", enabled_by="enable_tokenizer_info_endpoint"),
     "/load": RoutePolicy("GET", enabled_by="enable_server_load_tracking"),
+    "/v1/completions/render": RoutePolicy("POST", enabled_by="enable_scale_out"),
+    "/v1/chat/completions/render": RoutePolicy("POST", enabled_by="enable_scale_out"),
+    "/v1/messages/render": RoutePolicy("POST", error_format=ErrorFormat.ANTHROPIC, enabled_by="enable_scale_out"),
+    "/v1/responses/render": RoutePolicy("POST", error_format=ErrorFormat.RESPONSES, enabled_by="enable_scale_out"),
 }
+"""tests/contract/frontend/test_vllm_routes.py lists why each of vLLM's other routes is not served."""
 
 _PATTERNS = tuple((compile_path(template)[0], policy) for template, policy in ROUTE_POLICIES.items())
 

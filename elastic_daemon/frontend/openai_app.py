@@ -24,10 +24,10 @@ from vllm.entrypoints.generate.api_router import register_generate_api_routers
 from vllm.entrypoints.launchers.api_server.app_state import init_app_state
 from vllm.entrypoints.launchers.utils.server_utils import lifespan
 from vllm.entrypoints.openai.models.api_router import attach_router as attach_models_router
+from vllm.entrypoints.scale_out.render.api_router import router as render_router
 from vllm.entrypoints.serve.exception_handling.register import init_exception_handler
 from vllm.entrypoints.serve.instrumentator.basic import router as load_router
 from vllm.entrypoints.serve.instrumentator.offline_docs import attach_router as attach_offline_docs
-from vllm.entrypoints.serve.middleware.x_request_id import XRequestIdMiddleware
 from vllm.entrypoints.serve.tokenize.api_router import attach_router as attach_tokenize_router
 from vllm.usage.usage_lib import UsageContext
 from vllm.v1.engine.async_llm import AsyncLLM
@@ -35,6 +35,7 @@ from vllm.v1.engine.core_client import EngineCoreClient
 
 from elastic_daemon import patches
 from elastic_daemon.api.no_source_reads import disable_source_lookup
+from elastic_daemon.api.route_policy import ROUTE_POLICIES
 from elastic_daemon.api.routes.app import ControlPlane, make_control_app
 from elastic_daemon.api.routes.openapi import build_control_openapi, merge_openapi
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
@@ -52,26 +53,6 @@ from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.vllm_compat.rank_plan import LocalExecutor
 
-SERVED_ROUTES = frozenset(
-    {
-        "/v1/models",
-        "/v1/completions",
-        "/v1/chat/completions",
-        "/v1/chat/completions/batch",
-        "/v1/messages",
-        "/v1/messages/count_tokens",
-        "/v1/responses",
-        "/v1/responses/{response_id}",
-        "/v1/responses/{response_id}/cancel",
-        "/tokenize",
-        "/detokenize",
-        "/version",
-        "/kv_event_sources",
-    }
-)
-"""The vLLM routes that are mounted. Its health, elastic EP, development and /invocations routes never are."""
-
-ROUTES_BY_FLAG = {"enable_tokenizer_info_endpoint": "/tokenizer_info", "enable_server_load_tracking": "/load"}
 DOCS_ROUTES = frozenset({"/openapi.json", "/docs", "/docs/oauth2-redirect"})
 OFFLINE_DOCS_PATH = "/static"
 SUPPORTED_TASKS = ("generate",)
@@ -161,7 +142,7 @@ def refresh_cache_info(llm: AsyncLLM) -> None:
 
 
 async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
-    """Build vLLM's application with `SERVED_ROUTES` and the enabled `ROUTES_BY_FLAG`."""
+    """Build vLLM's application with the routes of `ROUTE_POLICIES` that are enabled."""
     args = deployment.args
     app = _App(title="elastic-daemon", lifespan=lifespan, **_docs_options(args))
     app.state.args = args
@@ -171,8 +152,9 @@ async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
     register_generate_api_routers(app)
     attach_tokenize_router(app)
     app.include_router(load_router)
+    app.include_router(render_router)
     attach_offline_docs(app)
-    served = SERVED_ROUTES | {path for flag, path in ROUTES_BY_FLAG.items() if getattr(args, flag)}
+    served = {path for path, route in ROUTE_POLICIES.items() if not route.enabled_by or getattr(args, route.enabled_by)}
     app.router.routes[:] = [
         _build_schema_in_thread(app, route) for route in app.router.routes if _is_served(route, served)
     ]
@@ -185,8 +167,6 @@ async def make_app(deployment: Deployment, llm: AsyncLLM) -> FastAPI:
         allow_methods=args.allowed_methods,
         allow_headers=args.allowed_headers,
     )
-    if args.enable_request_id_headers:
-        app.add_middleware(XRequestIdMiddleware)
     if args.enable_log_requests:
         request_logging.enable_info_logging(request_logging.REQUEST_LOGGERS)
     await init_app_state(llm, app.state, args, SUPPORTED_TASKS)

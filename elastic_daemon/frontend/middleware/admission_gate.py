@@ -1,100 +1,203 @@
-"""ASGI middleware that rejects inference requests that would wait too long, or are too expensive to process."""
+"""ASGI middleware that admits, holds or rejects a request, according to what its route needs."""
 
 from __future__ import annotations
 
+import contextlib
 import time
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from typing import Any, TypeVar
 
-from starlette.types import ASGIApp, Receive, Scope, Send
+from pydantic import TypeAdapter, ValidationError
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.requests import ClientDisconnect
+from starlette.responses import Response
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from elastic_daemon.api.error_responses import bad_request, too_large, unavailable
-from elastic_daemon.frontend.middleware.hold_gate import replay_messages
+from elastic_daemon.api.route_policy import RoutePolicy, get_route_policy
+from elastic_daemon.frontend.middleware.hold_gate import ARRIVAL_TIME, HoldGate
 from elastic_daemon.frontend.middleware.json_body import PARSED_BODY_KEY, JsonLimits, JsonScanner, parse_json
-from elastic_daemon.frontend.requests.admission import AdmissionLimits, AdmissionQueue, count_engine_requests
+from elastic_daemon.frontend.middleware.keep_alive import KeepAliveSender
+from elastic_daemon.frontend.requests.admission import (
+    DEFAULT_RETRY_AFTER_S,
+    AdmissionLimits,
+    AdmissionQueue,
+    count_engine_requests,
+)
+
+T = TypeVar("T")
+
+PRIORITY_HEADER = "X-Vllm-Priority"
+DEFAULT_PRIORITY = 0
+
+_BOOL, _INT = TypeAdapter(bool), TypeAdapter(int)
+
+
+class RejectedError(Exception):
+    """Rejects the current request with `response`."""
+
+    def __init__(self, response: Response) -> None:
+        super().__init__(response.status_code)
+        self.response = response
+
+
+@dataclass(frozen=True)
+class GateOptions:
+    root_path: str | None = None
+    json_limits: JsonLimits = field(default_factory=JsonLimits)
+    use_priority: bool = False
+    keep_alive_s: float | None = None
+
+
+def read_priority(policy: RoutePolicy, headers: Headers, content: Any) -> int:
+    """Return the priority that vLLM will give to a request, limited to 64 bits."""
+    priority = _read_field(content, "priority", _INT, DEFAULT_PRIORITY) if policy.priority_field else DEFAULT_PRIORITY
+    if policy.priority_header:
+        with contextlib.suppress(KeyError, ValueError):
+            priority = int(headers[PRIORITY_HEADER])
+    return min(max(priority, -(1 << 63)), (1 << 63) - 1)
+
+
+def _read_field(content: Any, name: str, adapter: TypeAdapter[T], default: T) -> T:
+    """Convert a field as vLLM's request models do. They also report an invalid value."""
+    if isinstance(content, dict) and name in content:
+        with contextlib.suppress(ValidationError):
+            return adapter.validate_python(content[name])
+    return default
 
 
 class AdmissionGate:
-    """Rejects an inference request with a 503 up front if it would wait too long. `limits` may be replaced."""
+    """Queues and holds requests that start generation, and limits all bodies. `limits` may be replaced.
 
-    def __init__(self, app: ASGIApp, queue: AdmissionQueue, limits: AdmissionLimits) -> None:
-        self._app = app
-        self._queue = queue
-        self.limits = limits
-
-    def rejection_reason(self) -> str | None:
-        return self._queue.rejection_reason(self.limits, time.monotonic())
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http" or scope["method"] != "POST":
-            return await self._app(scope, receive, send)
-        if (retry_s := self._queue.check_admission(self.limits, time.monotonic())) is not None:
-            message = f"{self._queue.total_waiting} requests are already waiting: retry in {retry_s} s"
-            return await unavailable(message, retry_s)(scope, receive, send)
-        finish = self._queue.start_http_request(time.monotonic())
-        try:
-            await self._app(scope, receive, send)
-        finally:
-            finish()
-
-
-class BatchAdmissionGate:
-    """Rejects a request unless all its prompts and choices fit in the queue. `limits` may be replaced.
-
-    It reads the body, so it comes after the hold gate: held requests must not fill the memory. A body that exceeds
-    `json_limits` is rejected while it arrives, because parsing it would stall all other clients.
+    A request is rejected before its body is read if it would wait too long, unless the body may have a priority. It is
+    rejected afterwards unless all its prompts and choices fit in the queue. `fail_requests` fails the engine requests
+    of a displaced request.
     """
 
     def __init__(
-        self, app: ASGIApp, queue: AdmissionQueue, limits: AdmissionLimits, json_limits: JsonLimits | None = None
+        self,
+        app: ASGIApp,
+        queue: AdmissionQueue,
+        limits: AdmissionLimits,
+        hold_gate: HoldGate,
+        options: GateOptions,
+        fail_requests: Callable[[Collection[str]], object],
     ) -> None:
-        self._app = app
-        self._queue = queue
+        self._app, self._queue, self._hold_gate, self._options = app, queue, hold_gate, options
+        self._fail_requests = fail_requests
         self.limits = limits
-        self._json_limits = json_limits or JsonLimits()
+
+    def rejection_reason(self) -> str | None:
+        """Return why a request with the default priority would be rejected, or None."""
+        return self._queue.rejection_reason(self.limits, time.monotonic(), DEFAULT_PRIORITY)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] != "http" or scope["method"] != "POST":
+        if scope["type"] != "http":
             return await self._app(scope, receive, send)
+        ARRIVAL_TIME.set(time.monotonic())
+        policy = get_route_policy(scope["method"], scope["path"], self._options.root_path)
+        stream = None
+        if policy.can_stream and self._options.keep_alive_s is not None:
+            send = stream = KeepAliveSender(send, self._options.keep_alive_s, policy.error_format)
         try:
-            body = await _read_body(receive, self._json_limits.for_path(scope["path"]))
-        except _BodyTooComplexError as error:
-            message = f"the request body is too expensive to parse: {error}; split it into several requests"
-            return await too_large(message)(scope, receive, send)
-        if body is None:
-            return  # the client has disconnected
+            if policy.needs_rank:
+                await self._serve_generation(policy, scope, receive, send, stream)
+            elif scope["method"] == "POST":
+                body = await self._read_body(scope, receive)
+                scope = _with_parsed_body(scope, body)
+                self._count_requests(scope.get(PARSED_BODY_KEY))
+                await self._app(scope, _replay_body(body, receive), send)
+            else:
+                await self._app(scope, receive, send)
+        except RejectedError as error:
+            await error.response(scope, receive, send)
+        except ClientDisconnect:
+            pass
+        finally:
+            if stream is not None:
+                stream.close()
+
+    async def _serve_generation(
+        self, policy: RoutePolicy, scope: Scope, receive: Receive, send: Send, stream: KeepAliveSender | None
+    ) -> None:
+        queue, hold_gate, now = self._queue, self._hold_gate, time.monotonic()
+        if not self._options.use_priority and (retry_s := queue.check_admission(self.limits, now)) is not None:
+            message = f"{queue.total_waiting} requests are already waiting: retry in {retry_s} s"
+            raise RejectedError(unavailable(message, retry_s))
+        finish = queue.start_http_request(now, self._fail_requests, admitted=not self._options.use_priority)
         try:
-            content = parse_json(body)
-        except (ValueError, RecursionError):  # the route reports the error
-            content = None
-        else:
-            scope = {**scope, PARSED_BODY_KEY: content}
-        count = count_engine_requests(content)
-        if count > (limit := self.limits.max_waiting):
-            message = f"the prompts and choices add up to {count} requests, but at most {limit} can wait"
-            return await bad_request(message)(scope, receive, send)
-        if (retry_s := self._queue.reserve_batch(count, self.limits, time.monotonic())) is not None:
-            others = self._queue.total_waiting - 1
+            with hold_gate.limit_memory(receive, lambda: self._reserve(policy, scope)) as limited_receive:
+                body = await self._read_body(scope, limited_receive)
+                parsed_scope = _with_parsed_body(scope, body)
+                self._reserve(policy, parsed_scope)
+                if not hold_gate.is_serving():
+                    is_stream = _read_field(parsed_scope.get(PARSED_BODY_KEY), "stream", _BOOL, False)
+                    del parsed_scope  # a parsed body can take many times the memory of its bytes
+                    await hold_gate.hold(receive, stream if is_stream else None)
+                    parsed_scope = _with_parsed_body(scope, body)
+            send = _add_retry_after(send) if self._options.use_priority else send
+            await self._app(parsed_scope, _replay_body(body, receive), send)
+        finally:
+            finish()
+
+    def _reserve(self, policy: RoutePolicy, scope: Scope) -> None:
+        content = scope.get(PARSED_BODY_KEY)
+        count = self._count_requests(content)
+        priority = read_priority(policy, Headers(scope=scope), content) if self._options.use_priority else None
+        if (retry_s := self._queue.reserve_batch(count, self.limits, time.monotonic(), priority)) is not None:
+            others = self._queue.total_waiting - (priority is None)
             message = f"{others} requests are already waiting, and this one adds {count}: retry in {retry_s} s"
-            return await unavailable(message, retry_s)(scope, receive, send)
-        del content
-        await self._app(
-            scope, replay_messages([{"type": "http.request", "body": body, "more_body": False}], receive), send
-        )
+            raise RejectedError(unavailable(message, retry_s))
+
+    def _count_requests(self, content: Any) -> int:
+        if (count := count_engine_requests(content)) > (limit := self.limits.max_waiting):
+            message = f"the prompts and choices add up to {count} requests, but at most {limit} can wait"
+            raise RejectedError(bad_request(message))
+        return count
+
+    async def _read_body(self, scope: Scope, receive: Receive) -> bytes:
+        """Reject a body that exceeds the JSON limits while it arrives, because parsing it would stall all clients."""
+        # A render route parses the same request as the route that it extends. The router ignores a final newline.
+        limits = self._options.json_limits.for_path(scope["path"].removesuffix("\n").removesuffix("/render"))
+        scanner, chunks, more = JsonScanner(), [], True
+        while more:
+            message = await receive()
+            if message["type"] == "http.disconnect":
+                raise ClientDisconnect
+            chunks.append(chunk := bytes(message.get("body", b"")))
+            scanner.feed(chunk)
+            if (violation := scanner.find_violation(limits)) is not None:
+                reason = f"the request body is too expensive to parse: {violation}; split it into several requests"
+                raise RejectedError(too_large(reason))
+            more = message.get("more_body", False)
+        return b"".join(chunks)
 
 
-class _BodyTooComplexError(Exception):
-    """A request body exceeds the `JsonLimits`."""
+def _add_retry_after(send: Send) -> Send:
+    """Add the header to the 503 of a displaced request, which vLLM's error handler builds."""
+
+    def send_with_header(message: Message) -> Awaitable[None]:
+        if message.get("status") == HTTPStatus.SERVICE_UNAVAILABLE:
+            MutableHeaders(scope=message).setdefault("Retry-After", str(DEFAULT_RETRY_AFTER_S))
+        return send(message)
+
+    return send_with_header
 
 
-async def _read_body(receive: Receive, json_limits: JsonLimits) -> bytes | None:
-    """Return the whole body, or None if the client disconnects. Raise _BodyTooComplexError at the first violation."""
-    scanner, chunks, more = JsonScanner(), [], True
-    while more:
-        message = await receive()
-        if message["type"] == "http.disconnect":
-            return None
-        chunks.append(chunk := bytes(message.get("body", b"")))
-        scanner.feed(chunk)
-        if (violation := scanner.find_violation(json_limits)) is not None:
-            raise _BodyTooComplexError(violation)
-        more = message.get("more_body", False)
-    return b"".join(chunks)
+def _with_parsed_body(scope: Scope, body: bytes) -> Scope:
+    try:
+        return {**scope, PARSED_BODY_KEY: parse_json(body)}
+    except (ValueError, RecursionError):  # the route reports the error
+        return scope
+
+
+def _replay_body(body: bytes, receive: Receive) -> Receive:
+    """Return an ASGI `receive` that first returns `body`, which was already read."""
+    messages: list[Message] = [{"type": "http.request", "body": body, "more_body": False}]
+
+    async def replay() -> Message:
+        return messages.pop() if messages else await receive()
+
+    return replay

@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
+from argparse import Namespace
+
 from fastapi import FastAPI
 from starlette.types import Receive, Scope, Send
 
+from elastic_daemon.api.error_responses import unavailable
 from elastic_daemon.frontend.engine.base_client import BaseEngineClient
-from elastic_daemon.frontend.middleware.admission_gate import AdmissionGate, BatchAdmissionGate
+from elastic_daemon.frontend.middleware.admission_gate import AdmissionGate, GateOptions, RejectedError
 from elastic_daemon.frontend.middleware.cost_gate import CostGate
 from elastic_daemon.frontend.middleware.hold_gate import HoldGate
 from elastic_daemon.frontend.middleware.json_body import JsonLimits, reuse_parsed_body
-from elastic_daemon.frontend.requests.admission import AdmissionLimits
+from elastic_daemon.frontend.openai_app import fail_requests
+from elastic_daemon.frontend.requests.admission import DISPLACED_REASON, AdmissionLimits
 from elastic_daemon.frontend.requests.availability import NotServedError
 from elastic_daemon.vllm_compat.config.build import Deployment
 from elastic_daemon.wire.frontend_messages import FrontendSettings
+
+DISPLACEMENT_POLL_S = 0.05
+"""How often an API server checks whether an urgent request in another server displaces one of its own."""
 
 
 class Gates:
@@ -22,13 +31,26 @@ class Gates:
     def __init__(
         self, openai_app: FastAPI, deployment: Deployment, client: BaseEngineClient, settings: FrontendSettings
     ) -> None:
-        self._client = client
-        queue, limits = client.observer.queue, _admission_limits(settings)
+        self._client, self._queue = client, client.observer.queue
+        args, config = deployment.args, deployment.config
+        options = GateOptions(
+            root_path=args.root_path,
+            json_limits=JsonLimits.for_model_len(config.model_config.max_model_len),
+            use_priority=config.scheduler_config.policy == "priority",
+            keep_alive_s=args.sse_keep_alive_interval if 0 < args.sse_keep_alive_interval < math.inf else None,
+        )
+        openai_app.state.args = Namespace(**vars(args) | {"sse_keep_alive_interval": 0})  # the gate sends them
         reuse_parsed_body(openai_app)
-        json_limits = JsonLimits.for_model_len(deployment.config.model_config.max_model_len)
-        self._batch_gate = BatchAdmissionGate(CostGate(openai_app), queue, limits, json_limits)
-        hold_gate = HoldGate(self._batch_gate, self._wait_until_serving, client.availability.is_serving)
-        self._admission_gate = AdmissionGate(hold_gate, queue, limits)
+        self._admission_gate = AdmissionGate(
+            CostGate(openai_app),
+            self._queue,
+            _admission_limits(settings),
+            HoldGate(self._wait_until_serving, client.availability.is_serving),
+            options,
+            lambda request_ids: fail_requests(openai_app.state.engine_client, client, request_ids, DISPLACED_REASON),
+        )
+        if options.use_priority and client.shared_counts is not None:
+            self._poll_displacement()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         await self._admission_gate(scope, receive, send)
@@ -39,15 +61,19 @@ class Gates:
 
     def apply_settings(self, settings: FrontendSettings) -> None:
         self._client.availability.hold_timeout_s = settings.hold_timeout_s
-        self._admission_gate.limits = self._batch_gate.limits = _admission_limits(settings)
+        self._admission_gate.limits = _admission_limits(settings)
 
-    async def _wait_until_serving(self) -> str | None:
+    def _poll_displacement(self) -> None:
+        asyncio.get_running_loop().call_later(DISPLACEMENT_POLL_S, self._poll_displacement)
+        self._queue.displace_excess(self._admission_gate.limits.max_waiting)
+
+    async def _wait_until_serving(self) -> None:
+        self._queue.confirm()  # vLLM cannot validate the request before the hold ends
         try:
             await self._client.availability.wait_until_serving()
         except NotServedError as error:
-            self._client.observer.queue.num_rejected += 1  # it never reached the ledger, so it is not counted as lost
-            return str(error)
-        return None
+            self._queue.count_rejection()  # it never reached the ledger, so it is not counted as lost
+            raise RejectedError(unavailable(str(error))) from error
 
 
 def _admission_limits(settings: FrontendSettings) -> AdmissionLimits:

@@ -1,91 +1,76 @@
-"""ASGI middleware that holds inference requests while the group is not serving."""
+"""Holds requests that start generation while the group is not serving."""
 
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Awaitable, Callable
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator
 from contextvars import ContextVar
 
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from starlette.requests import ClientDisconnect
+from starlette.types import Message, Receive
 
-from elastic_daemon.api.error_responses import unavailable
+from elastic_daemon.frontend.middleware.keep_alive import KeepAliveSender
 
 MAX_HELD_BYTES = 64 << 20
 """The limit on buffered body bytes, for all held requests together."""
 
+SMALL_BODY_BYTES = 64 << 10
+"""This much of a body is read even beyond that limit, because uvicorn would buffer it anyway."""
+
 ARRIVAL_TIME: ContextVar[float] = ContextVar("ARRIVAL_TIME")
-"""The `time.monotonic` at which the current request reached the gate."""
-
-
-def replay_messages(messages: list[Message], receive: Receive) -> Receive:
-    """Return an ASGI `receive` that first consumes `messages`, which were already read."""
-    messages.reverse()
-
-    async def replay() -> Message:
-        return messages.pop() if messages else await receive()
-
-    return replay
+"""The `time.monotonic` at which the current request reached the gates."""
 
 
 class HoldGate:
-    """Holds a request before its response starts, so that it can still get a 503 and not just a stream error.
+    """Holds a request before its response starts, so that it can still get a 503 and not just a stream error."""
 
-    A request stops waiting when its client disconnects. ASGI reports that only after the body, so bodies are read
-    meanwhile, up to `MAX_HELD_BYTES`.
-    """
-
-    def __init__(
-        self,
-        app: ASGIApp,
-        wait_until_serving: Callable[[], Awaitable[str | None]],
-        is_serving: Callable[[], bool] = lambda: False,
-    ) -> None:
-        """`wait_until_serving` returns None, or why requests will not be served. `is_serving` is a fast pre-check."""
-        self._app = app
+    def __init__(self, wait_until_serving: Callable[[], Awaitable[None]], is_serving: Callable[[], bool]) -> None:
+        """`wait_until_serving` raises if the request will not be served."""
         self._wait_until_serving = wait_until_serving
-        self._is_serving = is_serving
+        self.is_serving = is_serving
         self._held_bytes = 0
 
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        ARRIVAL_TIME.set(time.monotonic())
-        if scope["type"] != "http" or scope["method"] != "POST" or self._is_serving():
-            return await self._app(scope, receive, send)
-        waiting = asyncio.ensure_future(self._wait_until_serving())
-        await asyncio.sleep(0)  # usually there is nothing to wait for
-        messages: list[Message] = []
+    @contextlib.contextmanager
+    def limit_memory(self, receive: Receive, before_pause: Callable[[], None]) -> Iterator[Receive]:
+        """Yield a `receive` that pauses until the group serves if the bodies in this context exceed the limit."""
+        size = 0
+
+        async def receive_within_limit() -> Message:
+            nonlocal size
+            if size >= SMALL_BODY_BYTES and self._held_bytes >= MAX_HELD_BYTES and not self.is_serving():
+                before_pause()
+                await self._wait_until_serving()
+            message = await receive()
+            chunk_size = len(message.get("body", b""))
+            size += chunk_size
+            self._held_bytes += chunk_size
+            return message
+
         try:
-            if not waiting.done() and await self._client_disconnects(waiting, receive, messages):
-                return
-            reason = await waiting
+            yield receive_within_limit
+        finally:
+            self._held_bytes -= size
+
+    async def hold(self, receive: Receive, stream: KeepAliveSender | None) -> None:
+        """Wait until the group serves, and start `stream` if that takes longer than its interval.
+
+        Raise ClientDisconnect. ASGI reports a disconnect only after the body, which must have been read.
+        """
+        waiting, disconnect = tasks = (
+            asyncio.ensure_future(self._wait_until_serving()),
+            asyncio.ensure_future(receive()),
+        )
+        try:
+            if stream is not None:
+                done, _ = await asyncio.wait(tasks, timeout=stream.interval_s, return_when=asyncio.FIRST_COMPLETED)
+                if not done:
+                    await stream.start_stream()
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            if waiting.done():
+                waiting.result()
+            if disconnect.done():
+                raise ClientDisconnect
         finally:
             waiting.cancel()
-            self._held_bytes -= sum(map(_body_size, messages))
-        if reason is not None:
-            return await unavailable(reason)(scope, receive, send)
-        await self._app(scope, replay_messages(messages, receive), send)
-
-    async def _client_disconnects(
-        self, waiting: asyncio.Future[str | None], receive: Receive, messages: list[Message]
-    ) -> bool:
-        """Return whether the client disconnects before `waiting` is done, and append what it sends to `messages`."""
-        while self._held_bytes < MAX_HELD_BYTES:
-            receiving = asyncio.ensure_future(receive())
-            try:
-                await asyncio.wait((waiting, receiving), return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                receiving.cancel()  # no effect if it is done
-            if receiving.cancelled() or not receiving.done():
-                return False
-            message = receiving.result()
-            if message["type"] == "http.disconnect":
-                return True
-            messages.append(message)
-            self._held_bytes += _body_size(message)
-            if waiting.done():
-                return False
-        return False
-
-
-def _body_size(message: Message) -> int:
-    return len(message.get("body", b""))
+            disconnect.cancel()

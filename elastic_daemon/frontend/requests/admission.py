@@ -4,21 +4,28 @@ A request leaves the queue with its first token. A new one is rejected if the qu
 exceeds the timeout. The estimate uses the dequeue rate, which is measured only while the group serves, so a recovery
 delays requests but rejects none unless the queue fills. It is also measured only while the queue is non-empty, because
 otherwise it reflects demand and not capacity.
+
+With priority scheduling, less urgent requests do not count against a new one. If the queue then exceeds its limit, the
+least urgent requests are displaced: they get a 503.
 """
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import math
 import mmap
-from bisect import bisect_left
+from array import array
+from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from pydantic import TypeAdapter
+
+from elastic_daemon.frontend.requests.priority import SharedPriorities, count_displaced, count_less_urgent
 
 SLOW_UPLOAD_S = 2.0
 """A request whose upload takes longer no longer counts as ahead of others. Until then it does, to limit bursts."""
@@ -31,6 +38,8 @@ MIN_RATE_SAMPLES = 16
 
 MAX_RETRY_AFTER_S = 600
 DEFAULT_RETRY_AFTER_S = 5
+
+DISPLACED_REASON = "the queue is full, and a request with a more urgent priority has displaced it"
 
 _INTEGER = TypeAdapter(int)
 
@@ -150,12 +159,30 @@ def _batch_size(prompt: Any) -> int:
 
 
 @dataclass(eq=False)
-class _HttpRequest:
-    unsubmitted: int = 1
+class HttpRequest:
+    """An HTTP request's state in the queue."""
+
+    fail_requests: Callable[[Collection[str]], object] | None = None
+    unsubmitted: int = 0
     """The number of its engine requests that the engine client has not received yet."""
+    submitted: set[str] = field(default_factory=set)
+    """Its submitted engine requests without a first token."""
+    priority: int | None = None
+    """None without priority scheduling."""
+    pending_limit: int | None = None
+    """The limit to which it cuts the queue once it is confirmed, so that an invalid request displaces nothing."""
+    has_tokens: bool = False
+    is_displaced: bool = False
+    holds: set[asyncio.Timeout] = field(default_factory=set)
+    """The timeouts of its waits for the group, which expire early if it is displaced."""
 
 
-_CURRENT_REQUEST: ContextVar[_HttpRequest | None] = ContextVar("http_request", default=None)
+_CURRENT_REQUEST: ContextVar[HttpRequest] = ContextVar("http_request")
+
+
+def get_current_request() -> HttpRequest:
+    """Return the current HTTP request, or a blank one in a process that gets requests from API servers."""
+    return _CURRENT_REQUEST.get(None) or HttpRequest()
 
 
 class SharedRequestCounts:
@@ -164,28 +191,35 @@ class SharedRequestCounts:
     def __init__(self, processes: int) -> None:
         self._waiting = memoryview(mmap.mmap(-1, processes * 8)).cast("q")
         self._unfinished = memoryview(mmap.mmap(-1, processes * 8)).cast("q")
-        self._index = 0
+        self._confirmed = memoryview(mmap.mmap(-1, processes * 8)).cast("q")
+        self.priorities = SharedPriorities(processes)
+        self.process_index = 0
 
     def set_process_index(self, process: int) -> None:
         """Select the counts that the setters write."""
-        self._index = process
+        self.process_index = process
 
-    def set_waiting(self, waiting: int) -> None:
-        self._waiting[self._index] = waiting
+    def set_waiting(self, waiting: int, unconfirmed: int = 0) -> None:
+        self._waiting[self.process_index] = waiting
+        self._confirmed[self.process_index] = waiting - unconfirmed
+
+    def total_confirmed(self) -> int:
+        return sum(self._confirmed)
 
     def set_unfinished(self, requests: int) -> None:
-        self._unfinished[self._index] = requests
+        self._unfinished[self.process_index] = requests
 
     def total_unfinished(self) -> int:
         return sum(self._unfinished)
 
     def reset(self, process: int) -> None:
         """Clear the counts of an API server that has exited."""
-        self._waiting[process] = self._unfinished[process] = 0
+        self._waiting[process] = self._unfinished[process] = self._confirmed[process] = 0
+        self.priorities.clear(process)
 
     @property
     def waiting_in_others(self) -> int:
-        return sum(self._waiting) - self._waiting[self._index]
+        return sum(self._waiting) - self._waiting[self.process_index]
 
 
 class AdmissionQueue:
@@ -196,9 +230,14 @@ class AdmissionQueue:
         self.num_rejected = 0
         self._shared_counts = shared_counts or SharedRequestCounts(1)
         self._unsubmitted = 0
-        self._uploading: dict[_HttpRequest, float] = {}
+        self._uploading: dict[HttpRequest, float] = {}
         """The start time of each unfinished upload. Uploads use capacity, but do not affect the dequeue rate."""
-        self._awaiting_first_token: set[str] = set()
+        self._awaiting_first_token: dict[str, HttpRequest] = {}
+        self._unconfirmed = 0
+        self._by_priority: list[HttpRequest] = []
+        """One entry per waiting engine request, in scheduling order. It is empty without priority scheduling."""
+        self._priorities = array("q")
+        """The priority of each of those entries."""
 
     @property
     def waiting(self) -> int:
@@ -221,84 +260,169 @@ class AdmissionQueue:
             self.num_rejected += 1
         return retry_s
 
-    def _retry_after(self, limits: AdmissionLimits, now: float) -> int | None:
-        ahead, rate = self._count_ahead(now), self.dequeue_rate.rate(now, limits.window_s)
-        return compute_retry_after(
-            ahead, rate, limits, serving=self.dequeue_rate.is_serving, other_waiting=self.total_waiting - ahead
-        )
+    def count_rejection(self) -> None:
+        """Count the current request as rejected, unless its displacement has done so."""
+        self.num_rejected += not get_current_request().is_displaced
 
-    def _count_ahead(self, now: float) -> int:
+    def _retry_after(
+        self,
+        limits: AdmissionLimits,
+        now: float,
+        priority: int | None = None,
+        incoming: int = 1,
+        *,
+        is_new: bool = True,
+    ) -> int | None:
+        """Decide on `incoming` more requests. Unless `is_new`, the wait has been checked, and only capacity counts."""
+        ahead, rate = self._count_ahead(now, priority), self.dequeue_rate.rate(now, limits.window_s)
+        others = self.total_waiting - ahead
+        if priority is not None:
+            # Batches that have tokens are not displaced, and can thus keep the queue at up to twice its limit.
+            less_urgent = sum(count_less_urgent(row, priority) for row in self._shared_counts.priorities.read())
+            others -= min(less_urgent, limits.max_waiting)
+        serving = is_new and self.dequeue_rate.is_serving
+        return compute_retry_after(ahead, rate, limits, serving=serving, incoming=incoming, other_waiting=others)
+
+    def _count_ahead(self, now: float, priority: int | None) -> int:
         """Count the requests that a new one would wait for."""
         slow = itertools.takewhile(lambda since: now - since > SLOW_UPLOAD_S, self._uploading.values())
-        return self.waiting - sum(1 for _ in slow)
+        less_urgent = 0 if priority is None else count_less_urgent(self._priorities, priority)
+        return self.waiting - sum(1 for _ in slow) - less_urgent
 
-    def rejection_reason(self, limits: AdmissionLimits, now: float) -> str | None:
+    def rejection_reason(self, limits: AdmissionLimits, now: float, priority: int | None = None) -> str | None:
         """Return why a new request would be rejected, or None, without counting a rejection."""
-        if self._retry_after(limits, now) is None:
+        if self._retry_after(limits, now, priority) is None:
             return None
         if self.total_waiting >= limits.max_waiting or not (rate := self.dequeue_rate.rate(now, limits.window_s)):
             return f"the queue is full with {self.total_waiting} waiting requests"
-        wait_s = self._count_ahead(now) / rate
+        wait_s = self._count_ahead(now, priority) / rate
         return f"a new request would wait {wait_s:.0f} s, and the queue timeout is {limits.queue_timeout_s:g} s"
 
-    def start_http_request(self, now: float) -> Callable[[], None]:
-        """Count an admitted HTTP request, and return a function that must be called when it finishes."""
-        self._unsubmitted += 1
-        self._shared_counts.set_waiting(self.waiting)
-        _CURRENT_REQUEST.set(request := _HttpRequest())
-        self._uploading[request] = now
+    def start_http_request(
+        self, now: float, fail_requests: Callable[[Collection[str]], object] | None = None, *, admitted: bool = True
+    ) -> Callable[[], None]:
+        """Make an HTTP request the current one, and return a function that must be called when it finishes.
+
+        If it is not `admitted` yet, it counts only from `reserve_batch` on. `fail_requests` fails its engine requests.
+        """
+        _CURRENT_REQUEST.set(request := HttpRequest(fail_requests))
+        if admitted:
+            self._uploading[request] = now
+            self._set_unsubmitted(request, 1)
+            self._publish()
 
         def finish() -> None:
             self._uploading.pop(request, None)
-            self._unsubmitted -= request.unsubmitted
-            request.unsubmitted = 0
+            self._set_unsubmitted(request, 0)
             self._on_shrink()
 
         return finish
 
-    def reserve_batch(self, requests: int, limits: AdmissionLimits, now: float) -> int | None:
-        """Reserve capacity for all engine requests of the current HTTP request, which was admitted as one.
+    def reserve_batch(
+        self, requests: int, limits: AdmissionLimits, now: float, priority: int | None = None
+    ) -> int | None:
+        """Reserve capacity for all engine requests of the current HTTP request.
 
         Call this once its body has arrived. The result is as in `check_admission`.
         """
-        if (current := _CURRENT_REQUEST.get()) is None:
+        current = get_current_request()
+        if current.is_displaced:  # it fails on submission
             return None
         self._uploading.pop(current, None)
         self.dequeue_rate.on_queue_nonempty(now)
-        if requests <= current.unsubmitted:
-            return None
-        others = self.waiting - current.unsubmitted
-        # The wait was checked on admission, so `serving=False` checks only the capacity.
-        rate, elsewhere = self.dequeue_rate.rate(now, limits.window_s), self._shared_counts.waiting_in_others
-        retry_s = compute_retry_after(others, rate, limits, serving=False, incoming=requests, other_waiting=elsewhere)
+        reserved = current.unsubmitted
+        self._set_unsubmitted(current, 0)
+        retry_s = (
+            self._retry_after(limits, now, priority, requests, is_new=not reserved) if requests > reserved else None
+        )
         if retry_s is None:
-            self._unsubmitted += requests - current.unsubmitted
-            current.unsubmitted = requests
-            self._shared_counts.set_waiting(self.waiting)
+            current.priority, current.pending_limit = priority, None if priority is None else limits.max_waiting
         else:
             self.num_rejected += 1
+        self._set_unsubmitted(current, requests if retry_s is None else reserved)
+        self._publish()
         return retry_s
+
+    def confirm(self) -> None:
+        """Let the current request displace others. Call this once it is known to be valid, or when it is held."""
+        current = get_current_request()
+        if (limit := current.pending_limit) is not None:
+            current.pending_limit = None
+            self._unconfirmed -= current.unsubmitted
+            self._publish()
+            self.displace_excess(limit)
+
+    def displace_excess(self, max_waiting: int) -> None:
+        """Displace this process's share of the least urgent requests beyond `max_waiting`, the newest first."""
+        counts = self._shared_counts
+        priorities = counts.priorities.read()  # before the total, so that a concurrent displacement is not repeated
+        if (excess := counts.total_confirmed() - max_waiting) <= 0:
+            return
+        kept = len(self._by_priority) - count_displaced(priorities, counts.process_index, excess)
+        for request in self._by_priority[kept:]:
+            if not request.has_tokens and not request.is_displaced:
+                self._displace(request)
+
+    def _displace(self, request: HttpRequest) -> None:
+        request.is_displaced = True
+        self.num_rejected += 1
+        self._set_unsubmitted(request, 0)
+        request.pending_limit = None
+        self.remove(request_ids := tuple(request.submitted))
+        for timeout in request.holds:
+            if not timeout.expired():
+                timeout.reschedule(0.0)
+        if request_ids and request.fail_requests is not None:
+            request.fail_requests(request_ids)
 
     def add(self, request_id: str) -> None:
         """Record that the engine client has received one of the current HTTP request's engine requests."""
-        self._awaiting_first_token.add(request_id)
-        current = _CURRENT_REQUEST.get()
-        if current is not None and current.unsubmitted:
-            self._uploading.pop(current, None)
-            current.unsubmitted -= 1
-            self._unsubmitted -= 1
+        current = self._awaiting_first_token[request_id] = get_current_request()
+        current.submitted.add(request_id)
+        self._resize_entries(current, 1)
+        self._uploading.pop(current, None)
+        self._set_unsubmitted(current, max(current.unsubmitted - 1, 0))
+        self._publish()
+        self.confirm()
 
     def on_first_token(self, request_id: str, now: float) -> None:
-        if request_id in self._awaiting_first_token:
-            self._awaiting_first_token.remove(request_id)
+        if (request := self._awaiting_first_token.get(request_id)) is not None:
+            request.has_tokens = True
             self.dequeue_rate.record_dequeue(now)
-            self._on_shrink()
+            self.remove((request_id,))
 
     def remove(self, request_ids: Iterable[str]) -> None:
-        self._awaiting_first_token.difference_update(request_ids)
+        for request_id in request_ids:
+            if (request := self._awaiting_first_token.pop(request_id, None)) is not None:
+                request.submitted.remove(request_id)
+                self._resize_entries(request, -1)
         self._on_shrink()
 
+    def _set_unsubmitted(self, request: HttpRequest, unsubmitted: int) -> None:
+        change, request.unsubmitted = unsubmitted - request.unsubmitted, unsubmitted
+        self._unsubmitted += change
+        if request.pending_limit is not None:
+            self._unconfirmed += change
+        self._resize_entries(request, change)
+
+    def _resize_entries(self, request: HttpRequest, change: int) -> None:
+        """Add or remove entries of `request` in the priority order."""
+        if request.priority is None or not change:
+            return
+        if change > 0:
+            end = bisect_right(self._priorities, request.priority)
+            self._by_priority[end:end] = [request] * change
+            self._priorities[end:end] = array("q", [request.priority] * change)
+        index = bisect_left(self._priorities, request.priority)
+        for _ in range(-change):
+            index = self._by_priority.index(request, index)
+            del self._by_priority[index], self._priorities[index]
+
+    def _publish(self) -> None:
+        self._shared_counts.set_waiting(self.waiting, self._unconfirmed)
+        self._shared_counts.priorities.write(self._shared_counts.process_index, self._priorities)
+
     def _on_shrink(self) -> None:
-        self._shared_counts.set_waiting(self.waiting)
+        self._publish()
         if self.waiting == len(self._uploading):
             self.dequeue_rate.on_queue_empty()

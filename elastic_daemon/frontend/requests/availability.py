@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from http import HTTPStatus
 
 from vllm.exceptions import GracefulHTTPError
 
+from elastic_daemon.frontend.requests.admission import DISPLACED_REASON, HttpRequest, get_current_request
 from elastic_daemon.wire.frontend_messages import Membership
 
 
@@ -52,17 +54,27 @@ class Availability:
         return self._serving
 
     async def wait_until_serving(self) -> None:
-        """Wait until the group serves. Raise NotServedError on timeout, or if the supervisor lifts the hold."""
-        if self.is_serving():
-            return
+        """Wait until the group serves.
+
+        Raise NotServedError on timeout, if the supervisor lifts the hold, or if the current request is displaced.
+        """
+        request = get_current_request()
+        if not self.is_serving() and not request.is_displaced:
+            await self._hold_request(request)
+        if request.is_displaced:
+            raise NotServedError(DISPLACED_REASON)
+        if not self.is_serving():
+            raise NotServedError(self._reason)
+
+    async def _hold_request(self, request: HttpRequest) -> None:
+        timeout = asyncio.timeout(self.hold_timeout_s)
         self.num_held += 1
+        request.holds.add(timeout)
         try:
-            async with asyncio.timeout(self.hold_timeout_s):
-                while not self._hold_released.is_set():  # it may be cleared again before this task wakes
-                    await self._hold_released.wait()
-            if not self._serving:
-                raise NotServedError(self._reason)
-        except TimeoutError as error:
-            raise NotServedError(self._reason) from error
+            with contextlib.suppress(TimeoutError):
+                async with timeout:
+                    while not self._hold_released.is_set():  # it may be cleared again before this task wakes
+                        await self._hold_released.wait()
         finally:
+            request.holds.remove(timeout)
             self.num_held -= 1

@@ -22,6 +22,7 @@ from vllm.entrypoints.serve.utils.request_logger import RequestLogger
 from vllm.v1.engine.exceptions import EngineGenerateError
 
 from elastic_daemon.api.auth import AuthRules
+from elastic_daemon.api.route_policy import ROUTE_POLICIES
 from elastic_daemon.frontend import openai_app
 from elastic_daemon.frontend.requests.availability import NotServedError
 from elastic_daemon.vllm_compat import request_logging
@@ -49,33 +50,30 @@ def paths(app: FastAPI) -> set[str]:
     return {route.path for route in app.routes if isinstance(route, Route | Mount)}
 
 
-ALL = openai_app.SERVED_ROUTES | openai_app.DOCS_ROUTES
+DEFAULT_ROUTES = {path for path, policy in ROUTE_POLICIES.items() if policy.enabled_by is None}
+RENDER_ROUTES = {f"/v1/{api}/render" for api in ("completions", "chat/completions", "messages", "responses")}
+ALL = DEFAULT_ROUTES | openai_app.DOCS_ROUTES
 
 
+@pytest.mark.newer_vllm
 async def test_only_listed_routes_are_mounted(app: FastAPI) -> None:
     assert all(isinstance(route, Route) for route in app.routes), "no mount, no WebSocket"
     assert paths(app) == ALL
 
 
+@pytest.mark.newer_vllm
 @pytest.mark.parametrize(
     ("flag", "routes"),
     [
         ("--enable-tokenizer-info-endpoint", ALL | {"/tokenizer_info"}),
         ("--enable-server-load-tracking", ALL | {"/load"}),
+        ("--enable-scale-out", ALL | RENDER_ROUTES),
         ("--enable-offline-docs", ALL | {"/static"}),
-        ("--disable-fastapi-docs", openai_app.SERVED_ROUTES),
+        ("--disable-fastapi-docs", DEFAULT_ROUTES),
     ],
 )
 async def test_flags_add_or_remove_routes(flag: str, routes: set[str]) -> None:
     assert paths(await make_app(flag)) == routes
-
-
-async def test_request_id_header_is_optional() -> None:
-    for flags, expected in (((), None), (("--enable-request-id-headers",), "abc")):
-        transport = httpx.ASGITransport(await make_app(*flags))
-        async with httpx.AsyncClient(transport=transport, base_url="http://x") as client:
-            response = await client.get("/docs", headers={"X-Request-Id": "abc"})
-        assert (response.status_code, response.headers.get("X-Request-Id")) == (200, expected)
 
 
 async def test_first_call_reads_no_source(app: FastAPI) -> None:

@@ -25,7 +25,7 @@ SERVER = (
     ReliedOn(f"{_SERVE}.serve.instrumentator.basic.router", "the route /load"),
     ReliedOn("vllm.v1.engine.core_client.MPClient.get_kv_event_sources", "overridden: labels by rank", ("self",)),
     ReliedOn(f"{_SERVE}.serve.instrumentator.offline_docs.attach_router", "the page /docs without internet", ("app",)),
-    ReliedOn(f"{_SERVE}.serve.middleware.x_request_id.XRequestIdMiddleware", "the header X-Request-Id"),
+    ReliedOn(f"{_SERVE}.scale_out.render.api_router.router", "the render routes"),
     *since_0_35(
         ReliedOn(f"{_SERVE}.launchers.cli_args.validate_parsed_serve_args", "vLLM's own flag validation", ("args",)),
         symbol=f"{_SERVE}.common.cli_args.validate_parsed_serve_args",

@@ -1,4 +1,4 @@
-"""The admission gates over HTTP, in front of a fake engine."""
+"""The admission gate over HTTP, in front of a fake engine."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import time
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import httpx
 import pytest
@@ -13,7 +14,8 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.types import Receive, Scope, Send
 
-from elastic_daemon.frontend.middleware.admission_gate import AdmissionGate, BatchAdmissionGate
+from elastic_daemon.frontend.middleware.admission_gate import AdmissionGate, GateOptions
+from elastic_daemon.frontend.middleware.hold_gate import HoldGate
 from elastic_daemon.frontend.middleware.json_body import parse_json
 from elastic_daemon.frontend.requests.admission import (
     MIN_RATE_SAMPLES,
@@ -55,6 +57,10 @@ class Engine:
         self._queue.remove([id_])
 
 
+def make_gate(app, queue, limits, hold_gate=None):
+    return AdmissionGate(app, queue, limits, hold_gate or HoldGate(AsyncMock(), lambda: True), GateOptions(), Mock())
+
+
 async def wait_for_queue(queue: AdmissionQueue, number: int) -> None:
     async with asyncio.timeout(10):
         while queue.waiting != number:
@@ -64,7 +70,7 @@ async def wait_for_queue(queue: AdmissionQueue, number: int) -> None:
 async def test_full_queue_rejects_with_retry_after() -> None:
     queue = AdmissionQueue()
     queue.dequeue_rate.set_serving(True, time.monotonic())
-    gate = AdmissionGate(engine := Engine(queue), queue, AdmissionLimits(max_waiting=1, queue_timeout_s=600.0))
+    gate = make_gate(engine := Engine(queue), queue, AdmissionLimits(max_waiting=1, queue_timeout_s=600.0))
     async with serving(gate) as (host, port), httpx.AsyncClient(base_url=f"http://{host}:{port}") as http:
         first = asyncio.create_task(http.post("/v1/completions", json={"prompt": "1"}))
         await wait_for_queue(queue, 1)
@@ -90,7 +96,7 @@ async def test_full_queue_rejects_with_retry_after() -> None:
 async def test_long_wait_rejects_with_retry_after() -> None:
     queue, limits = AdmissionQueue(), AdmissionLimits(max_waiting=4096, queue_timeout_s=60.0)
     queue.dequeue_rate.set_serving(True, time.monotonic())
-    gate = AdmissionGate(engine := Engine(queue), queue, limits)
+    gate = make_gate(engine := Engine(queue), queue, limits)
     async with serving(gate) as (host, port), httpx.AsyncClient(base_url=f"http://{host}:{port}") as http:
         waiting = [asyncio.create_task(http.post("/v1/completions", json={"prompt": "1"})) for _ in range(8)]
         await wait_for_queue(queue, 8)
@@ -148,7 +154,7 @@ async def test_batch_is_admitted_or_rejected_as_a_whole() -> None:
     """A single HTTP request must not exceed `max_waiting`."""
     queue, limits = AdmissionQueue(), AdmissionLimits(max_waiting=4, queue_timeout_s=600.0)
     queue.dequeue_rate.set_serving(True, time.monotonic())
-    gate = AdmissionGate(BatchAdmissionGate(engine := Engine(queue), queue, limits), queue, limits)
+    gate = make_gate(engine := Engine(queue), queue, limits)
     async with serving(gate) as (host, port), httpx.AsyncClient(base_url=f"http://{host}:{port}") as http:
         for path, body in (
             ("/v1/completions", {"prompt": ["a"] * 5}),
@@ -199,9 +205,7 @@ async def test_complex_body_is_rejected_while_uploading() -> None:
     queue.dequeue_rate.set_serving(True, time.monotonic())
     engine = Engine(queue)
     engine.go.set()
-    gate = AdmissionGate(
-        BatchAdmissionGate(engine, queue, AdmissionLimits(4096, 600.0)), queue, AdmissionLimits(4096, 600.0)
-    )
+    gate = make_gate(engine, queue, AdmissionLimits(4096, 600.0))
     huge_body = b'{"prompt": [' + b"7," * 20_000_000 + b"7]}"
     slowest = 0.0
 

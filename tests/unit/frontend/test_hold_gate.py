@@ -11,11 +11,13 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse
 from starlette.types import Receive, Scope, Send
 
+from elastic_daemon.api.error_responses import unavailable
 from elastic_daemon.frontend.middleware import hold_gate
-from elastic_daemon.frontend.middleware.admission_gate import AdmissionGate
+from elastic_daemon.frontend.middleware.admission_gate import RejectedError
 from elastic_daemon.frontend.middleware.hold_gate import HoldGate
 from elastic_daemon.frontend.requests.admission import AdmissionLimits, AdmissionQueue
 from tests.unit.api.http_server import serving
+from tests.unit.frontend.test_admission_gate import make_gate
 
 pytestmark = pytest.mark.long
 
@@ -26,13 +28,18 @@ class Hold:
     def __init__(self) -> None:
         self.released: asyncio.Future[str | None] = asyncio.get_running_loop().create_future()
         self.waiting = 0
+        self.gate = HoldGate(self.wait, lambda: self.released.done() and self.released.result() is None)
 
-    async def wait(self) -> str | None:
+    async def wait(self) -> None:
         self.waiting += 1
         try:
-            return await asyncio.shield(self.released)
+            if (reason := await asyncio.shield(self.released)) is not None:
+                raise RejectedError(unavailable(reason))
         finally:
             self.waiting -= 1
+
+    def make_app(self, queue=None, max_waiting=4096):
+        return make_gate(echo_size, queue or AdmissionQueue(), AdmissionLimits(max_waiting, 600.0), self.gate)
 
 
 async def echo_size(scope: Scope, receive: Receive, send: Send) -> None:
@@ -47,16 +54,16 @@ async def wait_for_held(hold: Hold, waiting: int) -> None:
 
 async def test_no_hold_while_serving() -> None:
     hold = Hold()
-    gate = HoldGate(echo_size, hold.wait, is_serving=lambda: True)
+    gate = make_gate(echo_size, AdmissionQueue(), AdmissionLimits(1, 600.0), HoldGate(hold.wait, lambda: True))
     async with serving(gate) as (host, port), httpx.AsyncClient() as http:
-        assert (await http.post(f"http://{host}:{port}/", content=b"xy")).json() == {"bytes": 2}
+        assert (await http.post(f"http://{host}:{port}/v1/completions", content=b"xy")).json() == {"bytes": 2}
     assert hold.waiting == 0
 
 
 async def test_held_requests_keep_their_bodies() -> None:
     hold = Hold()
-    async with serving(HoldGate(echo_size, hold.wait)) as (host, port), httpx.AsyncClient() as http:
-        url = f"http://{host}:{port}/"
+    async with serving(hold.make_app()) as (host, port), httpx.AsyncClient() as http:
+        url = f"http://{host}:{port}/v1/completions"
         sizes = (0, 10, 200_000, 3_000_000)
         held = [asyncio.create_task(http.post(url, content=b"x" * size)) for size in sizes]
         await wait_for_held(hold, len(sizes))
@@ -68,8 +75,8 @@ async def test_held_requests_keep_their_bodies() -> None:
 
 async def test_failed_hold_returns_503() -> None:
     hold = Hold()
-    async with serving(HoldGate(echo_size, hold.wait)) as (host, port), httpx.AsyncClient() as http:
-        held = asyncio.create_task(http.post(f"http://{host}:{port}/", content=b"x"))
+    async with serving(hold.make_app()) as (host, port), httpx.AsyncClient() as http:
+        held = asyncio.create_task(http.post(f"http://{host}:{port}/v1/completions", content=b"x"))
         await wait_for_held(hold, 1)
         hold.released.set_result("no rank is left")
         response = await held
@@ -81,9 +88,9 @@ async def test_disconnected_client_leaves_the_queue() -> None:
     """Disconnected clients must not keep others out of the queue."""
     hold, queue = Hold(), AdmissionQueue()
     queue.dequeue_rate.set_serving(False, time.monotonic())
-    gate = AdmissionGate(HoldGate(echo_size, hold.wait), queue, AdmissionLimits(max_waiting=3, queue_timeout_s=600.0))
+    gate = hold.make_app(queue, max_waiting=3)
     async with serving(gate) as (host, port), httpx.AsyncClient() as http:
-        url = f"http://{host}:{port}/"
+        url = f"http://{host}:{port}/v1/completions"
         impatient = [asyncio.create_task(http.post(url, content=b"x" * size)) for size in (0, 10, 1_000_000)]
         await wait_for_held(hold, 3)
         assert (await http.post(url, content=b"x")).status_code == 503
@@ -101,14 +108,15 @@ async def test_held_bodies_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     limit = 4 << 20
     monkeypatch.setattr(hold_gate, "MAX_HELD_BYTES", limit)
     hold = Hold()
-    gate = HoldGate(echo_size, hold.wait)
+    gate = hold.make_app()
     async with serving(gate) as (host, port), httpx.AsyncClient(timeout=60) as http:
-        held = [asyncio.create_task(http.post(f"http://{host}:{port}/", content=b"x" * limit)) for _ in range(3)]
-        async with asyncio.timeout(20):
-            while gate._held_bytes < limit:
-                await asyncio.sleep(0.005)
-        await asyncio.sleep(0.1)
-        assert gate._held_bytes < limit + 3 * (1 << 20), "at most one more chunk per request"
+        held = [
+            asyncio.create_task(http.post(f"http://{host}:{port}/v1/completions", content=b"x" * limit))
+            for _ in range(3)
+        ]
+        await wait_for_held(hold, 3)
+        assert hold.gate._held_bytes >= limit
+        assert hold.gate._held_bytes < limit + 3 * (1 << 20), "at most one more chunk per request"
         hold.released.set_result(None)
         assert [(await request).json()["bytes"] for request in held] == [limit] * 3
-        assert gate._held_bytes == 0
+        assert hold.gate._held_bytes == 0

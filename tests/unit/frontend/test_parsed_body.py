@@ -10,9 +10,9 @@ import httpx
 from fastapi import FastAPI, Request
 from pydantic import BaseModel
 
-from elastic_daemon.frontend.middleware.admission_gate import BatchAdmissionGate
 from elastic_daemon.frontend.middleware.json_body import reuse_parsed_body
 from elastic_daemon.frontend.requests.admission import AdmissionLimits, AdmissionQueue
+from tests.unit.frontend.test_admission_gate import make_gate
 
 
 class Completion(BaseModel):
@@ -29,7 +29,7 @@ async def test_body_is_parsed_once_and_still_validated() -> None:
     reuse_parsed_body(app)
     queue = AdmissionQueue()
     queue.dequeue_rate.set_serving(True, time.monotonic())
-    transport = httpx.ASGITransport(BatchAdmissionGate(app, queue, AdmissionLimits(16, 600.0)))
+    transport = httpx.ASGITransport(make_gate(app, queue, AdmissionLimits(16, 600.0)))
     async with httpx.AsyncClient(transport=transport, base_url="http://test") as http:
         body = json.dumps({"prompt": [1, 2, 3]})
         headers = {"Content-Type": "application/json"}

@@ -21,6 +21,7 @@ import httpx
 import pytest
 from starlette.routing import Route
 
+from elastic_daemon.api.route_policy import ROUTE_POLICIES
 from elastic_daemon.api.routes.app import make_control_app
 from elastic_daemon.api.routes.openapi import build_control_openapi
 from elastic_daemon.cli import main, make_parser
@@ -173,10 +174,8 @@ def test_routes(released):
 
 
 def test_routes_of_vllm(released):
-    """Its module imports vLLM. tests/contract/frontend/test_openai_app.py holds the application to this list."""
-    module = ast.parse((ROOT / "elastic_daemon" / "frontend" / "openai_app.py").read_text(encoding="utf-8"))
-    (listed,) = (it.value for it in module.body if isinstance(it, ast.Assign) and "SERVED_ROUTES =" in ast.unparse(it))
-    served = {node.value for node in ast.walk(listed) if isinstance(node, ast.Constant)}
+    """tests/contract/frontend/test_openai_app.py compares the application with this table."""
+    served = {path for path, policy in ROUTE_POLICIES.items() if policy.enabled_by is None}
     assert not set(released["routes of vLLM"].split()) - served
 
 
