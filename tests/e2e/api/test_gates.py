@@ -1,0 +1,113 @@
+"""A full queue and an outage, with priorities and two API servers. The tests share a daemon and run in order."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+from concurrent.futures import ThreadPoolExecutor
+
+import httpx
+import pytest
+
+from tests.e2e.cluster import Cluster
+
+pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.ci, pytest.mark.newer_vllm]
+
+OPTIONS = (
+    *("--data-parallel-size", "2", "--survive-losses", "0", "--watchdog", "off", "--api-server-count", "2"),
+    *("--max-waiting", "4", "--scheduling-policy", "priority", "--sse-keep-alive-interval", "1"),
+    *("--enable-request-id-headers", "--enable-scale-out"),
+)
+MESSAGES = {"model": "tiny-moe", "max_tokens": 4, "messages": [{"role": "user", "content": "add 1 + 2"}]}
+BODIES = {
+    "/v1/completions": {"prompt": "add 1 + 2 =", "max_tokens": 4},
+    "/v1/chat/completions": MESSAGES,
+    "/v1/messages": MESSAGES,
+    "/v1/responses": {"input": "add 1 + 2", "max_output_tokens": 4},
+}
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("gates") / "run", *OPTIONS) as running:
+        yield running
+
+
+def post(cluster, path, body, priority=0):
+    headers = {"X-Request-Id": "mine", "X-Vllm-Priority": str(priority)}
+    return httpx.post(cluster.url + path, json=body, headers=headers, timeout=120)
+
+
+@contextlib.contextmanager
+def waiting_streams(cluster, priority):
+    """Fill the queue with one stream per route, and yield the lines that follow each one's first comment."""
+    with contextlib.ExitStack() as stack:
+        http = stack.enter_context(httpx.Client(base_url=cluster.url, timeout=120))
+        streams, headers = {}, {"X-Vllm-Priority": str(priority)}
+        for path, body in BODIES.items():
+            response = stack.enter_context(http.stream("POST", path, json=body | {"stream": True}, headers=headers))
+            assert response.status_code == 200 and response.headers["x-request-id"]
+            streams[path] = response.iter_lines()
+            assert ": keep-alive" in streams[path]
+        yield streams
+
+
+@contextlib.contextmanager
+def paused_ranks(cluster):
+    pids = [cluster.pid(rank) for rank in range(2)]
+    for pid in pids:
+        os.kill(pid, signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
+
+
+def last_event(lines):
+    return json.loads([line for line in lines if line.startswith("data: {")][-1].removeprefix("data: "))
+
+
+def assert_only_generation_is_rejected(cluster, priority):
+    tokens = post(cluster, "/tokenize", {"prompt": "add 1 + 2 ="}).json()["tokens"]
+    rendered = {path: post(cluster, f"{path}/render", body) for path, body in BODIES.items()}
+    assert [response.status_code for response in rendered.values()] == [200] * 4
+    assert rendered["/v1/completions"].json()[0]["token_ids"] == tokens
+    assert post(cluster, "/v1/responses/resp_1/cancel", {}).status_code == 404
+    assert post(cluster, "/unknown", {}).status_code == 404
+    rejected = post(cluster, "/v1/messages", MESSAGES, priority)
+    assert (rejected.status_code, rejected.headers["x-request-id"], rejected.json()["type"]) == (503, "mine", "error")
+
+
+def test_urgent_requests_displace_queued_ones(cluster):
+    batch = {"prompt": ["add 1 + 2 ="] * 4, "max_tokens": 4}
+    with ThreadPoolExecutor() as clients:
+        with paused_ranks(cluster), waiting_streams(cluster, 10) as streams:
+            assert_only_generation_is_rejected(cluster, 10)
+            assert post(cluster, "/v1/completions", batch | {"model": "unknown"}, -1).status_code == 404
+            assert all(": keep-alive" in lines for lines in streams.values()), "an invalid request displaces nothing"
+            displacing = clients.submit(post, cluster, "/v1/completions", batch, 5)
+            assert all("error" in last_event(lines) for lines in streams.values())
+            urgent = clients.submit(post, cluster, "/v1/completions", batch, -1)
+            assert (displacing.result().status_code, displacing.result().headers["retry-after"]) == (503, "5")
+        assert len(urgent.result().json()["choices"]) == 4
+    cluster.wait_for(lambda: cluster.control("/totals").json()["requests"]["refused"] == 6)
+    assert cluster.control("/totals").json()["requests"]["lost"] == 0
+
+
+def test_supervisor_rejects_in_the_same_format(cluster):
+    with cluster.without_front_end():
+        rejected = post(cluster, "/v1/messages", MESSAGES)
+    assert (rejected.status_code, rejected.headers["x-request-id"], rejected.json()["type"]) == (503, "mine", "error")
+    cluster.wait_until_ok()
+
+
+def test_held_streams_get_comments_and_error_events(cluster):
+    cluster.kill(1)
+    cluster.wait_for(lambda: cluster.health()["status"] == "unavailable")
+    with waiting_streams(cluster, 0) as streams:
+        assert_only_generation_is_rejected(cluster, 0)
+        cluster.process.terminate()
+        assert all("error" in last_event(lines) for lines in streams.values())
