@@ -25,6 +25,19 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SystemdContain
 
 
 @pytest.mark.ci
+def test_device_nodes_are_created_from_inside_the_sandbox(machine: SystemdContainer) -> None:
+    """The container cannot load modules, so tests/unit/project/test_units.py checks the settings for that."""
+    modprobe = machine.path("/usr/local/bin/nvidia-modprobe")
+    modprobe.write_text(
+        "#!/bin/sh -e\nrm -f /dev/node\nmknod /dev/node c 1 3\nchown 1:1 /dev/node\nchmod 666 /dev/node\n"
+    )
+    modprobe.chmod(0o755)
+    machine.run("systemctl", "start", "elastic-gpu-nodes.service")
+    modprobe.unlink()
+    assert machine.run("stat", "--format=%A %u", "/dev/node").split() == ["crw-rw-rw-", "1"]
+
+
+@pytest.mark.ci
 def test_start_returns_once_requests_are_served(machine: SystemdContainer) -> None:
     machine.run("systemctl", "start", DAEMON)
     with machine.network():

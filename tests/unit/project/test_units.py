@@ -100,8 +100,8 @@ def test_systemd_analyze_accepts_the_units(installed: Path) -> None:
     assert (run.returncode, run.stderr) == (0, "")
 
 
-@service
-def test_exposure_is_low(name: str, installed: Path) -> None:
+@pytest.mark.parametrize(("name", "limit"), [*((name, MAX_EXPOSURE) for name in SERVICES), (GPU_NODES, 5.0)])
+def test_exposure_is_low(name: str, limit: float, installed: Path) -> None:
     require("systemd-analyze")
     run = subprocess.run(
         ["systemd-analyze", "security", "--offline=true", "--no-pager", str(path_of(installed, name))],
@@ -112,7 +112,7 @@ def test_exposure_is_low(name: str, installed: Path) -> None:
     )
     found = re.search(rf"Overall exposure level for {re.escape(name)}: ([\d.]+)", run.stdout)
     assert found is not None, run.stdout
-    assert float(found[1]) <= MAX_EXPOSURE, run.stdout
+    assert float(found[1]) <= limit, run.stdout
 
 
 @service
@@ -234,7 +234,12 @@ def test_watchdog_and_device_nodes_start_before_the_ranks(installed: Path) -> No
 def test_device_nodes_are_created_without_a_device_policy(installed: Path) -> None:
     """They must exist before the services start, whose device policies cover only existing devices."""
     text = path_of(installed, GPU_NODES).read_text()
-    assert not re.findall("^(Device|PrivateDevices|Capability|ProtectKernel|User)", text, re.MULTILINE)
+    blocking = "Device|Private(Devices|Users)|Protect(Clock|KernelModules|KernelTunables)|ProcSubset|(Dynamic)?User"
+    assert not re.findall(f"^({blocking})", text, re.MULTILINE)
+    assert {"CAP_SYS_MODULE", "CAP_MKNOD"} <= set(
+        *map(str.split, setting(installed, GPU_NODES, "CapabilityBoundingSet"))
+    )
+    assert setting(installed, GPU_NODES, "SystemCallFilter") == ["@system-service @module"]
     assert set(*map(str.split, setting(installed, GPU_NODES, "Before"))) == set(SERVICES)
     for name in SERVICES:
         assert setting(installed, name, "DevicePolicy") == ["closed"]
