@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import errno
+import os
+import traceback
 from collections.abc import Iterator
+from contextlib import contextmanager
+from importlib.util import find_spec
 from typing import Final
 
 NETWORK_DOWN_ERRNOS: Final = frozenset({errno.EADDRNOTAVAIL, errno.EHOSTUNREACH, errno.ENETDOWN, errno.ENETUNREACH})
@@ -75,13 +79,56 @@ class ControlClosed(ElasticError):
 
 def missing_engine_error(error: ImportError) -> ConfigError:
     return ConfigError(
-        f"vLLM or torch cannot be imported ({error}). Install them with "
-        "pip install 'elastic-ep-daemon[cpu]', or [cuda] for NVIDIA GPUs"
+        f"vLLM or torch cannot be imported ({error}). Install the daemon with its extra [cpu], or [cuda] for NVIDIA "
+        "GPUs: see docs/compatibility.md#software"
     )
 
 
-def watchdog_conflict_error(error: ImportError) -> StartError:
-    return StartError(
-        f"the daemon's `watchdog` package is shadowed by the file-watching library of the same name ({error}). "
-        "Install the daemon in a virtual environment of its own"
-    )
+def describe_exception(error: BaseException) -> str:
+    """Return the type and the first line of the message."""
+    return ": ".join((type(error).__name__, *str(error).strip().splitlines()[:1]))
+
+
+def find_broken_package(error: BaseException) -> str | None:
+    """Return the package whose import raised `error`, or None if `error` does not come from an import."""
+    frames = (frame for frame, _ in traceback.walk_tb(error.__traceback__))
+    modules = [frame.f_globals.get("__name__", "") for frame in frames if frame.f_code.co_name == "<module>"]
+    # An extension module that fails to load reports its name without its package.
+    if isinstance(error, ImportError) and error.name and not str(error.path).endswith(".so"):
+        modules.append(error.name)
+    return modules[-1].partition(".")[0] if modules else None
+
+
+@contextmanager
+def explain_import_errors() -> Iterator[None]:
+    """Turn a failed import into an error of one line that names the package. Other exceptions pass unchanged.
+
+    A missing module is a ConfigError. Other failures may be temporary, so they are a StartError.
+    """
+    try:
+        yield
+    except ElasticError:
+        raise
+    except Exception as error:
+        cause: BaseException = error
+        while cause.__cause__ is not None and find_broken_package(cause.__cause__):
+            cause = cause.__cause__  # transformers wraps the error of a broken dependency in one of its own
+        if (package := find_broken_package(cause)) is None:
+            raise
+        if isinstance(cause, ModuleNotFoundError) and package in ("torch", "vllm"):
+            raise missing_engine_error(cause) from error
+        raise (ConfigError if isinstance(error, ImportError) else StartError)(
+            f"the package {package} cannot be imported ({describe_exception(cause)}). Reinstall it in a version and "
+            "build that fit the other packages: see docs/compatibility.md#software"
+        ) from error
+
+
+def require_own_watchdog() -> None:
+    """Raise StartError if the name `watchdog` refers to another package, usually the file-watching library."""
+    spec = find_spec("watchdog")
+    directories = (spec and spec.submodule_search_locations) or ()
+    if spec is not None and not any(os.path.isdir(os.path.join(path, "heartbeat")) for path in directories):
+        raise StartError(
+            f"the daemon's `watchdog` package is shadowed by another one of the same name ({spec.origin}). "
+            "Install the daemon in a virtual environment of its own, and check PYTHONPATH"
+        )

@@ -22,8 +22,10 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, NoReturn, assert_never
 
+import structlog
+
 from elastic_daemon import patches
-from elastic_daemon.errors import ConfigError, ElasticError, StartError, missing_engine_error
+from elastic_daemon.errors import ConfigError, ElasticError, StartError, explain_import_errors
 from elastic_daemon.multinode.network import warn_if_fabrics_unused, warn_if_nvls_enabled
 from elastic_daemon.process.exit_status import Reaper
 from elastic_daemon.process.installed_code import (
@@ -46,6 +48,7 @@ from elastic_daemon.vllm_compat.checkpoint.identity import CheckpointIdentity
 from elastic_daemon.vllm_compat.devices import VISIBLE_DEVICES_ENV, choose_device, nccl_channel_env
 from elastic_daemon.vllm_compat.error_messages import summarize_error
 from elastic_daemon.vllm_compat.log_escaping import escape_log_records
+from elastic_daemon.vllm_compat.optional_packages import hide_broken_packages
 from elastic_daemon.vllm_compat.versions import check_version
 from elastic_daemon.wire.codec import Decoder, InvalidMessage, encode
 from elastic_daemon.wire.zygote_messages import (
@@ -69,6 +72,8 @@ from elastic_daemon.wire.zygote_messages import (
     ZygoteError,
 )
 from watchdog.system.linux import die_with_parent
+
+log = structlog.get_logger(__name__)
 
 
 class Zygote:
@@ -122,7 +127,7 @@ class Zygote:
         match request:
             case Configure():
                 os.environ.update(hf_token_env(request.arguments))
-                with original_umask():
+                with original_umask(), explain_import_errors():
                     return self._configure(request)
             case CheckAccess(path):
                 return AccessResult(os.access(path, os.R_OK | os.W_OK | os.X_OK))
@@ -458,33 +463,34 @@ def explain_env_errors() -> Iterator[None]:
         raise ConfigError(f"{' or '.join(names)}: vLLM cannot read its value ({summarize_error(error)})") from error
 
 
+@explain_import_errors()
 @explain_env_errors()
 def import_engine() -> None:
-    """Import the modules of ranks and the front end. Raise ConfigError if vLLM is missing, broken or unsupported."""
+    """Import the modules of ranks and the front end. Raise ElasticError if vLLM is missing, broken or unsupported."""
     if patches.claim("process.no_ray"):
         sys.modules.setdefault("ray", None)  # type: ignore[arg-type]
     check_version()  # first, because the imports below fail obscurely with another vLLM version
     # torch warns about missing Triton at every start. It is not needed on CPU, and on GPUs vLLM reports it better.
     logging.getLogger("torch._library.triton").setLevel(logging.ERROR)
-    try:
-        if has_cuda():
-            from elastic_daemon.patches import nvml
+    if hidden := hide_broken_packages():
+        hint = "only multimodal models need them: see docs/features/multimodal.md"
+        log.info("optional_packages_unusable", errors=hidden, hint=hint)
+    if has_cuda():
+        from elastic_daemon.patches import nvml
 
-            nvml.install()
-            devices.initial_pci_addresses()
-        with breakable_cudagraph_imports():
-            import elastic_daemon.frontend.api_servers.process
-            import elastic_daemon.frontend.openai_app
-            import elastic_daemon.frontend.process
-            import elastic_daemon.rank.engine.core
-            import elastic_daemon.rank.process
-            import elastic_daemon.rank.tensor_parallel.worker_process
-            import elastic_daemon.vllm_compat.config.build
-            import elastic_daemon.vllm_compat.config.rank
+        nvml.install()
+        devices.initial_pci_addresses()
+    with breakable_cudagraph_imports():
+        import elastic_daemon.frontend.api_servers.process
+        import elastic_daemon.frontend.openai_app
+        import elastic_daemon.frontend.process
+        import elastic_daemon.rank.engine.core
+        import elastic_daemon.rank.process
+        import elastic_daemon.rank.tensor_parallel.worker_process
+        import elastic_daemon.vllm_compat.config.build
+        import elastic_daemon.vllm_compat.config.rank
 
-            elastic_daemon.frontend.openai_app.preload_frontend_modules()
-    except ImportError as error:
-        raise missing_engine_error(error) from error
+        elastic_daemon.frontend.openai_app.preload_frontend_modules()
 
 
 def main() -> None:

@@ -21,7 +21,7 @@ STAMP="$VENV/.setup-stamp"
 LOG="$ROOT/.setup.log"
 LOCK="$ROOT/.setup.lock"
 REQUIREMENTS=(requirements/cpu.txt requirements/dev.txt)
-KEY_FILES=("${REQUIREMENTS[@]}" pyproject.toml scripts/setup.sh scripts/venv_tool.py
+KEY_FILES=("${REQUIREMENTS[@]}" pyproject.toml elastic_daemon_hooks.pth scripts/setup.sh scripts/venv_tool.py
   watchdog/simulator/library.py watchdog/simulator/native/*.[ch])
 
 MIN_MEMORY_BYTES=6000000000
@@ -286,7 +286,10 @@ install_requirements() {
   pip_install --only-binary :all: "${args[@]}"
 }
 
-install_project() { pip_install --no-build-isolation -e .; }
+# An editable install omits package data, and with it the .pth file.
+install_project() {
+  pip_install --no-build-isolation -e . && cp elastic_daemon_hooks.pth "$VENV/lib/python$PY_SERIES/site-packages/"
+}
 
 # The simulated NVIDIA driver, whose GPUs the ranks use with `--device cpu`.
 build_simulator() { "$VPY" -I -m watchdog.simulator.build; }

@@ -1,17 +1,56 @@
-"""The `elastic-daemon` command line."""
+"""The `elastic-daemon` command line.
 
+This module imports little, so that signals and a broken installation are handled before the slow imports begin.
+"""
+
+from __future__ import annotations
+
+import os
 import sys
+from typing import TYPE_CHECKING
 
-from elastic_daemon.errors import watchdog_conflict_error
+from elastic_daemon.errors import ElasticError, explain_import_errors, require_own_watchdog
 
-try:
-    from elastic_daemon.cli.arguments import make_parser
-    from elastic_daemon.cli.entrypoint import main
-except ImportError as error:
-    if (error.name or "").partition(".")[0] != "watchdog":
-        raise
-    conflict = watchdog_conflict_error(error)
-    print(f"elastic-daemon: {conflict}", file=sys.stderr)
-    sys.exit(conflict.exit_code)
+if TYPE_CHECKING:
+    import argparse
+    from collections.abc import Sequence
+
+    from elastic_daemon.cli.entrypoint import Bootstrap
 
 __all__ = ["main", "make_parser"]
+
+SERVICE_COMMANDS = ("serve", "agent")
+
+
+def main(argv: Sequence[str] | None = None, begin: Bootstrap | None = None) -> None:
+    """Run a command and exit with its status. With `begin`, `serve` calls that instead of starting a master process."""
+    try:
+        require_own_watchdog()
+        with explain_import_errors():
+            if argv is None:  # otherwise the process belongs to the caller
+                _set_up_process()
+            from elastic_daemon.cli import entrypoint
+    except ElasticError as error:
+        print(f"elastic-daemon: {error}", file=sys.stderr)
+        sys.exit(error.exit_code)
+    except KeyboardInterrupt:
+        sys.exit(130)
+    entrypoint.main(argv, begin)
+
+
+def make_parser() -> argparse.ArgumentParser:
+    from elastic_daemon.cli import arguments
+
+    return arguments.make_parser()
+
+
+def _set_up_process() -> None:
+    from watchdog.system.import_path import prevent_shadowing_in_children
+    from watchdog.system.stop_signals import defer_stop_signal, exit_on_stop_signal
+
+    command = next((word for word in sys.argv[1:] if word != "--"), None)
+    if command == "serve" and "INVOCATION_ID" in os.environ and "RUNTIME_DIRECTORY" in os.environ:
+        defer_stop_signal()  # under systemd, the daemon of a live restart may be running, and must stop gracefully
+    if command in SERVICE_COMMANDS:
+        exit_on_stop_signal()
+    prevent_shadowing_in_children("elastic_daemon", "watchdog")

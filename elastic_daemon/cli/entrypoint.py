@@ -22,7 +22,7 @@ from elastic_daemon.cli.commands.serve_argv import daemon_flags, find_help_query
 from elastic_daemon.cli.commands.serve_multinode import MultiNodeArgs, multinode_flags, parse_multinode_flags
 from elastic_daemon.cli.process_setup import export_log_settings, prepare_process
 from elastic_daemon.concurrency import exit_process
-from elastic_daemon.errors import ConfigError, ElasticError
+from elastic_daemon.errors import ConfigError, ElasticError, explain_import_errors
 from elastic_daemon.process.startup import reserve_title_space
 from elastic_daemon.settings.early_flags import partition_flags
 from elastic_daemon.settings.reference import config_entries, to_json, to_toml
@@ -57,14 +57,15 @@ def main(argv: Sequence[str] | None = None, begin: Bootstrap | None = None) -> N
     if argv[:1] == ["--"]:  # only some Python versions accept it in argparse
         del argv[0]
     try:
-        if not argv:
-            sys.stderr.write(MISSING_COMMAND_HELP)
-            code = 2
-        elif argv[0] in VLLM_FLAG_COMMANDS:
-            code = _run_serve_or_config(parser, argv, begin)
-        else:
-            code = _run_command(parser, parser.parse_args(argv))
-            sys.stdout.flush()
+        with explain_import_errors():
+            if not argv:
+                sys.stderr.write(MISSING_COMMAND_HELP)
+                code = 2
+            elif argv[0] in VLLM_FLAG_COMMANDS:
+                code = _run_serve_or_config(parser, argv, begin)
+            else:
+                code = _run_command(parser, parser.parse_args(argv))
+                sys.stdout.flush()
     except ElasticError as error:
         print(f"elastic-daemon: {error}", file=sys.stderr)
         code = error.exit_code

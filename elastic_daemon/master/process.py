@@ -50,10 +50,10 @@ from elastic_daemon.wire.master_messages import (
 from watchdog.system import linux, output
 from watchdog.system.linux import die_with_parent, wait_readable
 from watchdog.system.sd_notify import NotifyConfig, NotifySocket
+from watchdog.system.stop_signals import STOP_SIGNALS, take_deferred_stop_signal
 
 log = structlog.get_logger(__name__)
 
-STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 FORWARDED_SIGNALS: Final = (*STOP_SIGNALS, signal.SIGHUP)
 POLL_INTERVAL_S: Final = 0.5
 SIDECAR_RESTART_INTERVAL_S: Final = 5.0
@@ -172,9 +172,12 @@ class Master:
 
     def run(self) -> SupervisorResources | int:
         """Run supervisors until the daemon exits, and return its status. In each fork, return the resources instead."""
+        signal.set_wakeup_fd(self._signal_writer.fileno(), warn_on_full_buffer=False)
         for number in FORWARDED_SIGNALS:
             signal.signal(number, lambda *_: None)
-        signal.set_wakeup_fd(self._signal_writer.fileno(), warn_on_full_buffer=False)
+        if take_deferred_stop_signal() is not None:
+            log.info("stopped", code=0, reason="stopped while starting")
+            return self._shut_down(0)
         gc.collect()
         gc.freeze()  # or each new supervisor would scan all modules for garbage in the middle of a failover
         if self._hub is not None:

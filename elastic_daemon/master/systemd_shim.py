@@ -39,6 +39,7 @@ from elastic_daemon.wire.shim_messages import (
 )
 from watchdog.system import linux
 from watchdog.system.sd_notify import NotifyConfig, NotifySocket
+from watchdog.system.stop_signals import take_deferred_stop_signal
 
 log = structlog.get_logger(__name__)
 
@@ -98,8 +99,10 @@ class _Shim:
         self._signal_writer.setblocking(False)
 
     def run(self) -> ShimLink | int:
-        original_handlers = {number: signal.signal(number, lambda *_: None) for number in FORWARDED_SIGNALS}
         signal.set_wakeup_fd(self._signal_writer.fileno(), warn_on_full_buffer=False)
+        original_handlers = {number: signal.signal(number, lambda *_: None) for number in FORWARDED_SIGNALS}
+        if (deferred := take_deferred_stop_signal()) is not None:
+            signal.raise_signal(deferred)
         if (connection := _connect_to_master(self._directory)) is not None:
             with connection:
                 master_pid = get_peer_credentials(connection).pid
@@ -112,6 +115,7 @@ class _Shim:
                 self.stop_master(connection, master_pid)
         self._unit.kill_leftovers(CLEANUP_TIMEOUT_S)
         shim_end, master_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)  # until the fork has its own handlers
         master_pid = os.fork()
         if master_pid == 0:
             for sock in (shim_end, self._signal_reader, self._signal_writer):
@@ -119,8 +123,10 @@ class _Shim:
             signal.set_wakeup_fd(-1)
             for number, handler in original_handlers.items():
                 signal.signal(number, handler)
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
             set_process_title("keeper")
             return ShimLink(master_end, self._supervision, self._unit, self._directory, self._launch_env)
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         master_end.close()
         with shim_end:
             result = self._relay(shim_end, master_pid)

@@ -34,7 +34,7 @@ def remove_rank_files(request: ForkRank, pids: Sequence[int]) -> None:
 def remove_heartbeat_pages(runtime_dir: Path) -> None:
     """Remove all heartbeat pages while no rank is running, because the next daemon reuses incarnation numbers."""
     directory = runtime_dir / DIRECTORY_NAME
-    for page in directory.glob("rank-*.page"):
+    for page in directory.glob("rank-*.*"):  # includes the temporary files of killed writers
         try_unlink(page)
     with contextlib.suppress(OSError):
         directory.rmdir()

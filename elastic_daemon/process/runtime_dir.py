@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import tempfile
 import time
 from collections.abc import Collection
 from pathlib import Path
@@ -16,7 +17,13 @@ from typing import Final
 
 from elastic_daemon.errors import StartError
 from elastic_daemon.process.fence_word import FenceWord
-from elastic_daemon.process.runtime_files import SOCKET_NAMES, SUBDIR_PATTERNS, LockedDirectory, is_listening
+from elastic_daemon.process.runtime_files import (
+    FALLBACK_TEMP_DIR,
+    SOCKET_NAMES,
+    SUBDIR_PATTERNS,
+    LockedDirectory,
+    is_listening,
+)
 from watchdog.system.runtime_dir import temp_dir_path
 
 MAX_SOCKET_PATH_BYTES = 107
@@ -123,18 +130,30 @@ class RuntimeDir(RuntimePaths):
         self._stable_fd: int | None = os.dup(self._directory.fd)
         self.extra_pinned: Collection[str] = ()
         """Further names to keep open, in addition to `PINNED_FILES`."""
+        self._subdirs = list(SUBDIR_PATTERNS)
         self._pinned_fds: dict[str, int] = {}
         self._previously_missing: set[str] = set()
         self._next_check_at = 0.0
         os.register_at_fork(after_in_child=self._unpin_all)  # or deleted files would use space while a fork lives
 
     def initialize(self) -> FenceWord:
-        """Remove a killed daemon's leftovers and create the fence word. Raise StartError."""
+        """Remove a killed daemon's leftovers, create the fence word and ensure a temp directory. Raise StartError."""
         self._directory.initialize()
         try:
+            self._ensure_temp_dir()
             return FenceWord(self.fence_word, writer=True)
         except OSError as error:
             raise StartError(f"runtime directory {self.path} cannot be used: {error.strerror}") from error
+
+    def _ensure_temp_dir(self) -> None:
+        """Set TMPDIR if no temporary directory is writable: torch cannot even be imported without one."""
+        try:
+            tempfile.gettempdir()
+        except FileNotFoundError:
+            name = f"scratch/{FALLBACK_TEMP_DIR}"
+            self._subdirs.append(name)
+            (self.path / name).mkdir(mode=0o700, exist_ok=True)
+            os.environ["TMPDIR"] = str(self.path.absolute() / name)
 
     def use_plain_path(self) -> None:
         if self._stable_fd is not None:
@@ -215,7 +234,7 @@ class RuntimeDir(RuntimePaths):
         Sockets disappear briefly when the front end restarts, so a file must be missing in two consecutive checks,
         unless `immediately` is set.
         """
-        for subdir in SUBDIR_PATTERNS:
+        for subdir in self._subdirs:
             with contextlib.suppress(FileExistsError):
                 os.mkdir(subdir, 0o700, dir_fd=self._directory.fd)
         missing: set[str] = set()

@@ -7,6 +7,7 @@ and location identify it as a daemon's, and startup fails if a foreign file has 
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import os
 import re
@@ -26,6 +27,9 @@ SOCKET_NAMES: Final = ("control.sock", "http.sock", "input.sock", "output.sock")
 
 FALLBACK_HOME: Final = "elastic-daemon-home"
 """A home in `scratch` for users without a writable one. It is removed recursively, hence the distinctive name."""
+
+FALLBACK_TEMP_DIR: Final = "elastic-daemon-tmp"
+"""Likewise, a temporary directory for systems without a writable one."""
 
 SUBDIR_PATTERNS: Final[Mapping[str, re.Pattern[str]]] = {
     "scratch": re.compile(r"fence|store|torch-\d+|lifeline-\d+(-\d+)?"),
@@ -217,7 +221,8 @@ def _clear_subdir(dir_fd: int, subdir: str) -> None:
         return
     try:
         if subdir == "scratch":
-            shutil.rmtree(FALLBACK_HOME, ignore_errors=True, dir_fd=fd)  # does not follow symlinks
+            for name in (FALLBACK_HOME, FALLBACK_TEMP_DIR):
+                shutil.rmtree(name, ignore_errors=True, dir_fd=fd)  # does not follow symlinks
         for name in filter(SUBDIR_PATTERNS[subdir].fullmatch, os.listdir(fd)):
             with contextlib.suppress(FileNotFoundError, IsADirectoryError):
                 os.unlink(name, dir_fd=fd)
@@ -227,4 +232,5 @@ def _clear_subdir(dir_fd: int, subdir: str) -> None:
 
 def _unusable_error(path: Path, error: OSError) -> StartError:
     name = f"{error.filename}: " if isinstance(error.filename, str) and error.filename != str(path) else ""
-    return StartError(f"runtime directory {path} cannot be used: {name}{error.strerror}")
+    hint = f": {RUNTIME_DIR_HINT}" if error.errno == errno.EROFS else ""
+    return StartError(f"runtime directory {path} cannot be used: {name}{error.strerror}{hint}")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 
-from elastic_daemon.errors import missing_engine_error
+from elastic_daemon.errors import explain_import_errors
 from elastic_daemon.multinode.network import listen_on_loopback
 from elastic_daemon.wire.rank_messages import Rendezvous
 
@@ -13,11 +13,9 @@ class RendezvousStore:
     """A torch TCPStore on a loopback socket. Left to itself, torch would listen on all interfaces."""
 
     def __init__(self) -> None:
-        """Raise ConfigError if torch is not installed."""
-        try:
+        """Raise ElasticError if torch is missing or broken."""
+        with explain_import_errors():
             from torch.distributed import TCPStore  # imported late, because it takes a second
-        except ImportError as error:
-            raise missing_engine_error(error) from error
 
         listener = listen_on_loopback()
         host, port, *_ = listener.getsockname()

@@ -20,6 +20,7 @@ from elastic_daemon import patches
 from elastic_daemon.errors import ConfigError
 from elastic_daemon.vllm_compat.by_version import VLLM
 from elastic_daemon.vllm_compat.flag_warnings import warn_replaced
+from elastic_daemon.vllm_compat.optional_packages import hidden_packages
 
 IMPORT_ERROR_MARKERS = ("failed to be inspected", "torchvision")
 """Fragments of the errors that vLLM and transformers raise when they cannot import a model's code."""
@@ -57,9 +58,10 @@ def get_placeholder_token_ids(config: PretrainedConfig) -> frozenset[int]:
 
 
 def torchvision_hint(message: str) -> str:
-    """Return a suffix for a model import error that a missing torchvision may have caused."""
+    """Return a suffix for a model import error that a missing or broken torchvision may have caused."""
     if any(part in message for part in IMPORT_ERROR_MARKERS) and find_spec("torchvision") is None:
-        return "; multimodal models need the torchvision package: see docs/features/multimodal.md"
+        broken = f", which cannot be imported ({error})" if (error := hidden_packages.get("torchvision")) else ""
+        return f"; multimodal models need the torchvision package{broken}: see docs/features/multimodal.md"
     return ""
 
 

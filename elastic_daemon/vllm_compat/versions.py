@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from elastic_daemon.errors import ConfigError, missing_engine_error
+from elastic_daemon.errors import ConfigError, explain_import_errors
 from elastic_daemon.vllm_compat.flag_warnings import require_experimental
 
 V0_32 = "0.32.0"
@@ -30,9 +30,10 @@ def check_version(device: str | None = None) -> None:
     supported = SUPPORTED_VERSIONS[device] if device else sorted(set().union(*SUPPORTED_VERSIONS.values()))
     requirement = f"vLLM {' or '.join(supported)} is needed"
     try:
-        from vllm import __version__ as installed
-    except ImportError as error:
-        raise ConfigError(f"{requirement}: {missing_engine_error(error)}") from error
+        with explain_import_errors():
+            from vllm import __version__ as installed
+    except ConfigError as error:
+        raise ConfigError(f"{requirement}: {error}") from error
     if base_version(installed) not in supported:
         condition = f" with --device {device}" if device else ""
         raise ConfigError(f"{requirement}{condition}, but this environment has {installed}")

@@ -169,7 +169,7 @@ class GpuAllowList:
 def create_simulated_gpus(runtime_dir: Path, processes: int, per_gpu: int, spares: int) -> tuple[str, ...]:
     """Create simulated GPUs for the rank processes plus `spares`, and return their UUIDs. May raise StartError."""
     try:
-        build_libraries()
+        build_libraries(runtime_dir)
         with create(runtime_dir, -(-processes // per_gpu), spares) as simulator:
             return tuple(gpu.uuid for gpu in simulator.list())
     except SimulatorError as error:

@@ -152,6 +152,7 @@ BENCH_SMOKE_ARGS = {
 RUN_BY_OTHER_TESTS = (
     (r"systemd-analyze security", "tests/unit/project/test_units.py", '"systemd-analyze", "security"'),
     (r"systemd-analyze verify", "tests/unit/project/test_units.py", '"systemd-analyze", "verify"'),
+    (r"pip install '\S+\[cpu\]", "tests/e2e/cli/test_installation.py", '"install", f"{wheel}[cpu]"'),
     (r"openssl req ", "tests/unit/multinode/test_links.py", "subprocess.run(KEYGEN_COMMAND"),
     (
         r"\.venv/bin/python scripts/vllm_symbols\.py",

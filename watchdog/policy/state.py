@@ -22,6 +22,7 @@ from watchdog.policy.evidence import EMPTY_TOPOLOGY, TOPOLOGY_SIGNALS, Topology
 from watchdog.policy.verdict import GpuHistory, Verdict, VerdictPolicy, should_quarantine
 from watchdog.system.logs import log
 from watchdog.system.runtime_dir import can_create_dir
+from watchdog.system.temp_files import remove_stale_temp_files, temp_path
 
 STATE_VERSION = 1
 STATE_FILE_NAME = "watchdog-state.json"
@@ -227,9 +228,15 @@ class StateStore:
         self.dirty = True
 
 
+_cleaned_paths: set[Path] = set()
+
+
 def write_atomically(path: Path, contents: bytes, *, durable: bool = True) -> None:
     """Replace a file atomically, with mode 0600. With `durable`, the result also survives a system crash."""
-    temporary = path.with_name(f".{path.name}.{os.uname().nodename}.{os.getpid()}")
+    if path not in _cleaned_paths:
+        _cleaned_paths.add(path)
+        remove_stale_temp_files(path)
+    temporary = temp_path(path)
     fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     try:
         with open(fd, "wb") as file:

@@ -1,7 +1,8 @@
 """Builds and locates the simulator's C libraries, and defines the simulator's errors.
 
 The libraries live in the Python environment, in a directory named after a hash of their sources. A stale library is
-therefore never loaded, and checkouts that share an environment do not overwrite each other's.
+therefore never loaded, and checkouts that share an environment do not overwrite each other's. If the
+environment is read-only, they are built in the runtime directory instead.
 """
 
 from __future__ import annotations
@@ -16,6 +17,9 @@ import tempfile
 from collections.abc import Mapping
 from functools import cache
 from pathlib import Path
+
+from watchdog.system.runtime_dir import can_create_dir
+from watchdog.system.temp_files import remove_stale_temp_files, temp_path
 
 
 class SimulatorError(Exception):
@@ -64,28 +68,34 @@ def build_dir() -> Path:
     return Path(sys.prefix, "lib", "elastic-watchdog", f"simulator-{digest.hexdigest()[:12]}")
 
 
-def _is_built() -> bool:
-    return all((build_dir() / name).is_file() for name in LIBRARY_SOURCES)
+def _candidate_dirs(runtime_dir: Path | None) -> list[Path]:
+    return [build_dir()] if runtime_dir is None else [build_dir(), runtime_dir.absolute() / build_dir().name]
 
 
-def library_dir() -> Path:
+def _find_built(runtime_dir: Path | None) -> Path | None:
+    candidates = _candidate_dirs(runtime_dir)
+    return next((path for path in candidates if all(os.path.isfile(path / name) for name in LIBRARY_SOURCES)), None)
+
+
+def library_dir(runtime_dir: Path | None = None) -> Path:
     """Return the directory of the simulated `libnvidia-ml.so.1`. Raises NotBuilt."""
-    if not _is_built():
+    if (directory := _find_built(runtime_dir)) is None:
         raise NotBuilt(
             "the simulated NVIDIA driver is not built, or is out of date: "
             "run `make setup` (or `python -m watchdog.simulator.build`)"
         )
-    return build_dir()
+    return directory
 
 
-def build_libraries() -> bool:
+def build_libraries(runtime_dir: Path | None = None) -> bool:
     """Compile the libraries if needed, and return whether it did. Safe to run concurrently. Raises BuildError."""
-    if _is_built():
+    if _find_built(runtime_dir) is not None:
         return False
-    directory = build_dir()
+    directory = next(filter(can_create_dir, _candidate_dirs(runtime_dir)), build_dir())
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(prefix=".build-", dir=directory) as scratch:
+        remove_stale_temp_files(directory / "build")
+        with tempfile.TemporaryDirectory(prefix=f"{temp_path(directory / 'build').name}-", dir=directory) as scratch:
             compile_into(Path(scratch))
             for name in LIBRARY_SOURCES:
                 (Path(scratch) / name).rename(directory / name)

@@ -74,7 +74,7 @@ def driver_environment(runtime_dir: Path) -> dict[str, str]:
     Never set them for a process that imports vLLM.
     """
     inherited = os.environ.get("LD_LIBRARY_PATH")
-    search_path = str(library_dir()) + (f":{inherited}" if inherited else "")
+    search_path = str(library_dir(runtime_dir)) + (f":{inherited}" if inherited else "")
     return {"LD_LIBRARY_PATH": search_path, STATE_PATH_ENV: str(state_path(runtime_dir).absolute())}
 
 

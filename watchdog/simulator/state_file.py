@@ -115,9 +115,12 @@ LOCK_TIMEOUT_MS = 5000
 
 
 @cache
-def load_control_library() -> ctypes.CDLL:
-    """Load the control library. Raises NotBuilt, or SimulatorError if its layout differs from this module's."""
-    library = ctypes.CDLL(str(library_dir() / CONTROL_LIBRARY), use_errno=True)
+def load_control_library(runtime_dir: Path) -> ctypes.CDLL:
+    """Load the control library. Raises NotBuilt, or SimulatorError if it is unusable or has another layout."""
+    try:
+        library = ctypes.CDLL(str(library_dir(runtime_dir) / CONTROL_LIBRARY), use_errno=True)
+    except OSError as error:
+        raise SimulatorError(f"{error}; its file system must not be mounted with noexec") from error
     handle, record = ctypes.c_void_p, ctypes.POINTER(GpuRecord)
     prototypes: tuple[tuple[Any, ...], ...] = (
         (library.sim_open, handle, ctypes.c_char_p),
@@ -158,17 +161,17 @@ def state_file_size(library: ctypes.CDLL) -> int:
 class StateFile:
     """An open state file. It is safe to use from multiple threads and processes."""
 
-    def __init__(self, handle: int) -> None:
+    def __init__(self, library: ctypes.CDLL, handle: int) -> None:
         self._handle: int | None = handle
-        self._library = load_control_library()
+        self._library = library
         self._thread_lock = threading.Lock()  # the file lock does not exclude this process's other threads
 
     @classmethod
     def open(cls, path: Path) -> Self:
         """Open an existing state file. Raises NoState or NotBuilt."""
-        handle = load_control_library().sim_open(os.fsencode(path))
-        if handle:
-            return cls(handle)
+        library = load_control_library(path.parent)
+        if handle := library.sim_open(os.fsencode(path)):
+            return cls(library, handle)
         code = ctypes.get_errno()
         if code == errno.ENOENT:
             raise NoState(
@@ -181,7 +184,7 @@ class StateFile:
     @classmethod
     def create(cls, path: Path) -> Self:
         """Open the state file, first creating an empty one if it is missing or incompatible. Raises SimulatorError."""
-        size = state_file_size(load_control_library())
+        size = state_file_size(load_control_library(path.parent))
         with contextlib.suppress(NoState):
             return cls.open(path)
         try:

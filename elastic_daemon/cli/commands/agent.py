@@ -10,7 +10,6 @@ import re
 import signal
 import socket
 import ssl
-import sys
 import time
 from functools import partial
 from typing import Final
@@ -38,6 +37,7 @@ from elastic_daemon.supervisor.reload import HANGUP_WINDOW_S, TerminalMonitor
 from elastic_daemon.telemetry.logs import configure_logging
 from watchdog.system.linux import has_controlling_terminal
 from watchdog.system.sd_notify import NotifyConfig, SystemdNotifier
+from watchdog.system.stop_signals import STOP_SIGNALS, defer_stop_signal, take_deferred_stop_signal
 
 log = structlog.get_logger(__name__)
 
@@ -84,6 +84,7 @@ def join_head_node(
     config = AgentConfig(name, __version__, settings.device, ranks, interface, once, settings.watchdog_flags)
     drain_timeout_s = settings.shutdown_timeout if listeners else 0.0
     clients = ClientPorts(listeners, partial(connect_to_head, head, context, "clients"), drain_timeout_s)
+    defer_stop_signal()
     with contextlib.closing(RuntimeDir(settings.runtime_dir)) as runtime:
         return asyncio.run(_run_agent_loop(config, runtime, head, context, notifier, clients))
 
@@ -98,8 +99,10 @@ async def _run_agent_loop(
 ) -> int:
     agent = Agent(config, runtime, lambda on_break: RankProxy(head, context, on_break), notifier, clients)
     loop = asyncio.get_running_loop()
-    for signum in (signal.SIGTERM, signal.SIGINT):
+    for signum in STOP_SIGNALS:
         loop.add_signal_handler(signum, agent.stop)
+    if take_deferred_stop_signal() is not None:
+        loop.call_soon(agent.stop)
     terminal = TerminalMonitor(
         has_controlling_terminal, sighup_ignored=signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     )
@@ -135,7 +138,6 @@ def _wait_for_local_address(head: HeadAddress, notifier: SystemdNotifier) -> str
     In Kubernetes the name resolves only once the head pod exists. InfiniBand or a bond may come up after the network
     counts as online.
     """
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))  # pid 1 in a container ignores signals without a handler
     if not has_controlling_terminal():  # then SIGHUP can only be a reload request
         signal.signal(signal.SIGHUP, lambda *_: None)
     logged = ""

@@ -18,6 +18,7 @@ from elastic_daemon.multinode.tls import load_server_context
 from elastic_daemon.process.runtime_dir import RuntimeDir
 from elastic_daemon.settings.model_location import check_model_location
 from elastic_daemon.settings.schema import Settings
+from watchdog.system.stop_signals import defer_stop_signal
 
 
 def _bind_agent_listener(settings: Settings) -> NodeListener | None:
@@ -58,6 +59,7 @@ def run_master(
     """
     if settings.model is not None:
         check_model_location(settings.model)  # vLLM checks this too, but is slow to import
+    defer_stop_signal()
     runtime = RuntimeDir(settings.runtime_dir)
     try:
         sidecar = _make_ray_sidecar(settings)
@@ -68,6 +70,6 @@ def run_master(
         raise
     warn_if_loopback_in_container(settings, environ)
     # This takes 1.5 s. Here it overlaps with the zygote's start, and every forked supervisor inherits it.
-    with contextlib.suppress(ImportError):  # the supervisor reports it
+    with contextlib.suppress(Exception):  # the supervisor reports it
         import torch.distributed  # noqa: F401
     return master.run()

@@ -40,6 +40,7 @@ from elastic_daemon.vllm_compat.checkpoint.completeness import (
     check_checkpoint_complete,
     find_weights,
 )
+from elastic_daemon.vllm_compat.checkpoint.partial_files import PARTIAL_FILES, remove_abandoned_files
 from elastic_daemon.vllm_compat.error_messages import summarize_error
 from elastic_daemon.vllm_compat.overrides import override_attrs
 from elastic_daemon.vllm_compat.run_in_fork import run_in_fork
@@ -85,6 +86,7 @@ def download_with_retry(
             raise StartError(summarize_error(error)) from error
 
     def attempt() -> T:
+        remove_abandoned_files(source.repo_dir)  # first, because the download may need their space
         try:
             monitor = _DownloadMonitor(source, stall_timeout_s, on_progress)
             return run_in_fork(fetch_or_summarize, "downloads the model", monitor.poll)
@@ -93,7 +95,10 @@ def download_with_retry(
             raise StartError(f"{source.repository} could not be downloaded to {source.repo_dir}: {error}") from error
 
     stop, wait = stop_after_attempt(DOWNLOAD_ATTEMPTS), wait_fixed(DOWNLOAD_RETRY_DELAY_S)
-    return Retrying(stop=stop, wait=wait, retry=retry_if_exception_type(StartError), reraise=True)(attempt)
+    try:
+        return Retrying(stop=stop, wait=wait, retry=retry_if_exception_type(StartError), reraise=True)(attempt)
+    finally:
+        remove_abandoned_files(source.repo_dir)
 
 
 class _DownloadMonitor:
@@ -130,7 +135,7 @@ class _DownloadMonitor:
         return sum(_file_sizes(self._snapshot_dir.glob("*.safetensors")).values()) + sum(growing)
 
     def _partial_files(self) -> dict[Path, int]:
-        return _file_sizes(self._source.repo_dir.glob("blobs/*.incomplete"))
+        return _file_sizes(self._source.repo_dir.glob(PARTIAL_FILES))
 
     def _total_bytes(self) -> int:
         try:

@@ -12,7 +12,7 @@ import pytest
 
 from elastic_daemon.errors import StartError
 from elastic_daemon.vllm_compat import run_in_fork
-from elastic_daemon.vllm_compat.checkpoint import download
+from elastic_daemon.vllm_compat.checkpoint import download, partial_files
 from elastic_daemon.vllm_compat.checkpoint.download import HubSource, download_with_retry
 from elastic_daemon.vllm_compat.checkpoint.identity import set_revision
 from elastic_daemon.wire.zygote_messages import DownloadProgress
@@ -24,6 +24,7 @@ CHUNK = 8192
 def source(tmp_path, monkeypatch):
     monkeypatch.setattr(run_in_fork, "POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(download, "DOWNLOAD_RETRY_DELAY_S", 0.0)
+    monkeypatch.setattr(partial_files, "GROWTH_CHECK_S", 0.0)
     hub_source = HubSource("acme/model", "c0ffee", str(tmp_path))
     (hub_source.repo_dir / "blobs").mkdir(parents=True)
     (hub_source.repo_dir / "snapshots" / "c0ffee").mkdir(parents=True)
@@ -46,6 +47,7 @@ def test_slow_download_outlasts_the_timeout_and_reports_progress(source):
     (snapshot / "model.safetensors.index.json").write_text(json.dumps({"metadata": {"total_size": 41 * CHUNK}}))
     (snapshot / "first.safetensors").write_bytes(os.urandom(CHUNK))
     (source.repo_dir / "blobs" / "left-over.incomplete").write_bytes(os.urandom(100 * CHUNK))
+    (source.repo_dir.parent / ".locks").touch()  # keeps that file from being removed
 
     def slowly():
         with (source.repo_dir / "blobs" / "second.incomplete").open("wb", buffering=0) as file:
@@ -83,6 +85,19 @@ def test_error_and_crash_are_retried(source):
         return "there"
 
     assert download_with_retry(source, succeed_third_time, 60, pytest.fail) == "there"
+
+
+def test_killed_attempts_leave_no_partial_file(source):
+    def killed():
+        assert not list(source.repo_dir.glob("blobs/*")), "the space is free before the next attempt"
+        (source.repo_dir / "blobs" / f"etag.{attempt(source)}.incomplete").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    (source.repo_dir / "blobs" / "etag.earlier.incomplete").touch()
+    with pytest.raises(StartError):
+        download_with_retry(source, killed, 60, pytest.fail)
+    assert len(attempts_of(source)) == download.DOWNLOAD_ATTEMPTS
+    assert not list(source.repo_dir.glob("blobs/*"))
 
 
 def test_persistent_error_is_reported_in_one_line(source):

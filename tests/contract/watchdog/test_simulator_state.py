@@ -269,3 +269,14 @@ def test_build_directory_depends_on_the_sources(tmp_path: Path, monkeypatch: pyt
     (sources / "state.h").write_text((sources / "state.h").read_text() + "\n")
     assert path() != same
     assert re.fullmatch(r"simulator-[0-9a-f]{12}", path().name)
+
+
+def test_read_only_environment_builds_in_the_runtime_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "lib").touch()  # root could write to a read-only directory
+    monkeypatch.setattr(library, "build_dir", lambda: tmp_path / "lib" / "simulator-0")
+    with pytest.raises(BuildError):
+        build_libraries()
+    assert build_libraries(tmp_path / "run")
+    assert library_dir(tmp_path / "run") == tmp_path / "run" / "simulator-0"
+    with create(tmp_path / "run", gpus=2) as simulator:
+        assert len(simulator.list()) == 2

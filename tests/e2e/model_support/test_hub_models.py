@@ -166,3 +166,19 @@ def test_node_that_joins_later_downloads_the_commit_of_the_head_node(tmp_path, m
         if agent is not None:
             agent.process.kill()
             agent.process.wait()
+
+
+def test_interrupted_download_leaves_no_partial_file(tmp_path, mirror):
+    mirror.pause_s = 60.0
+    interrupted = from_hub(tmp_path, mirror)
+    try:
+        interrupted.wait_for(
+            lambda: any(path.endswith("2-of-2.safetensors") for path in mirror.requests), START_TIMEOUT_S
+        )
+        interrupted.wait_for(lambda: list(tmp_path.rglob("*.incomplete")))
+    finally:
+        interrupted.stop()
+    assert interrupted.process.returncode == 0 and list(tmp_path.rglob("*.incomplete"))
+    mirror.pause_s = 0.0
+    with from_hub(tmp_path, mirror):
+        assert not list(tmp_path.rglob("*.incomplete"))

@@ -12,6 +12,7 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -358,3 +359,17 @@ def test_symlinked_socket_stays_pinned_without_free_inodes(socket_dir: Path, mon
     directory.release_stale_sockets()
     assert (path / "control.sock").is_socket()
     directory.close()
+
+
+def test_temp_dir_falls_back_to_the_runtime_directory(socket_dir, monkeypatch):
+    monkeypatch.setenv("TMPDIR", "/read-only")
+    monkeypatch.setattr("tempfile.gettempdir", Mock(side_effect=FileNotFoundError))
+    runtime = RuntimeDir(socket_dir / "run")
+    runtime.initialize()
+    temp_dir = Path(os.environ["TMPDIR"])
+    assert temp_dir.is_dir() and temp_dir.is_relative_to(runtime.path)
+    shutil.rmtree(runtime.path)
+    runtime.check()
+    (temp_dir / "file of a killed rank").touch()
+    runtime.close()
+    assert not runtime.path.exists()

@@ -92,7 +92,7 @@ VLLM_FLAGS = {
 }
 OTHER_TOOLS_FLAGS = {
     *("--create", "--durations", "--hypothesis-profile", "--from-file", "--local-dir", "--no-deps"),
-    *("--extra", "--no-annotate", "--python-version"),
+    *("--extra", "--extra-index-url", "--no-annotate", "--python-version"),
 }
 """Flags of systemd-tmpfiles, pytest, kubectl, hf, pip and uv."""
 
