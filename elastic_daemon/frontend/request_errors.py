@@ -1,4 +1,4 @@
-"""Reports failed requests on the Responses and Messages routes, where vLLM does not expect a failure."""
+"""Reports failed requests: to clients on routes where vLLM expects no failure, and to the log if the server failed."""
 
 from __future__ import annotations
 
@@ -10,16 +10,25 @@ from http import HTTPStatus
 from typing import Any
 
 import structlog
+from jinja2 import TemplateError
 from openai.types.responses import ResponseErrorEvent
 from starlette.datastructures import State
 from vllm.entrypoints.anthropic.serving import AnthropicServingMessages
 from vllm.entrypoints.openai.responses.serving import OpenAIServingResponses
-from vllm.exceptions import GracefulHTTPError
+from vllm.entrypoints.serve.exception_handling.error_response import create_error_response
+from vllm.exceptions import GracefulHTTPError, VLLMClientError
 
 from elastic_daemon import patches
 from elastic_daemon.frontend.requests.availability import NotServedError
 
 log = structlog.get_logger(__name__)
+
+INPUT_LOGGERS = ("vllm.entrypoints.anthropic.api_router", "vllm.renderers.")
+"""These log errors from processing the input, where vLLM also raises plain ValueErrors for a client's mistakes. Once a
+stream has started, such an error is a bug."""
+
+ERROR_STACK_LOGGER = "vllm.entrypoints.serve.exception_handling."
+"""Logs only with `--log-error-stack`, which requests the tracebacks of client errors too."""
 
 
 class _ErrorReportingResponses(OpenAIServingResponses):
@@ -86,14 +95,26 @@ async def _raise_on_error_chunk(chunks: AsyncIterator[str]) -> AsyncIterator[str
 
 
 def _should_log(record: logging.LogRecord) -> bool:
-    """Drop the tracebacks of `NotServedError`: an event counts these requests, and thousands may fail at once."""
-    error = None if record.exc_info is None else record.exc_info[1]
-    return not str(error).startswith(NotServedError.MESSAGE_PREFIX)  # vLLM rewraps the message in its own errors
+    """Drop the tracebacks of errors that are not the server's fault. The client gets their message."""
+    error = record.exc_info[1] if record.exc_info else None
+    if error is None or record.name.startswith(ERROR_STACK_LOGGER):
+        return True
+    # vLLM rewraps this message in its own errors. An event counts these requests, and thousands may fail at once.
+    if str(error).startswith(NotServedError.MESSAGE_PREFIX):
+        return False
+    if isinstance(error, asyncio.CancelledError):
+        return record.name != OpenAIServingResponses.__module__  # a client cancelled its background response
+    if isinstance(error, GracefulHTTPError):
+        return error.http_status == HTTPStatus.INTERNAL_SERVER_ERROR
+    if record.name.startswith(INPUT_LOGGERS) and isinstance(error, Exception):
+        return create_error_response(error).error.code == HTTPStatus.INTERNAL_SERVER_ERROR
+    return not isinstance(error, VLLMClientError | TemplateError)
 
 
 def install_error_reporting(state: State) -> None:
     """Patch the route handlers in the `state` of vLLM's application."""
     patches.apply("frontend.responses_errors", state.openai_serving_responses, __class__=_ErrorReportingResponses)
     patches.apply("frontend.messages_errors", state.anthropic_serving_messages, __class__=_ErrorReportingMessages)
-    for handler in logging.getLogger("vllm").handlers:
-        handler.addFilter(_should_log)
+    # On the loggers, because a user's logging configuration can put the handlers anywhere.
+    for name in ("uvicorn.error", *(name for name in logging.root.manager.loggerDict if name.startswith("vllm."))):
+        logging.getLogger(name).addFilter(_should_log)

@@ -22,7 +22,7 @@ MAX_BAD_WORDS_CHARS = 1 << 16
 MAX_BODY_COPY_BYTES = 128 << 20
 MAX_PROMPT_COPY_BYTES = 256 << 20
 FREE_CHOICES = 8
-"""Up to this many choices are exempt from `MAX_PROMPT_COPY_BYTES`, so that the longest prompt can still have several."""
+"""Up to this many choices are exempt from `MAX_PROMPT_COPY_BYTES`, so that any prompt can have several."""
 
 INTEGER_BYTES, VALUE_BYTES = 16, 64
 """The estimated size of a JSON integer, and of any other value or key without its characters."""
