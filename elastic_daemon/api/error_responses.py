@@ -21,8 +21,12 @@ ANTHROPIC_ERROR_TYPES = {
 """The types that vLLM uses since 0.35, by status."""
 
 
+def error_body(code: int, type_: str, message: str) -> dict[str, Any]:
+    return {"error": {"message": message, "type": type_, "param": None, "code": code}}
+
+
 def error_response(code: int, type_: str, message: str, /, **headers: str) -> JSONResponse:
-    return JSONResponse({"error": {"message": message, "type": type_, "code": code}}, code, headers)
+    return JSONResponse(error_body(code, type_, message), code, headers)
 
 
 def bad_request(message: str) -> JSONResponse:

@@ -29,7 +29,12 @@ ERROR_SCHEMA = {
         "error": {
             "type": "object",
             "required": ["message", "type", "code"],
-            "properties": {"message": {"type": "string"}, "type": {"type": "string"}, "code": {"type": "integer"}},
+            "properties": {
+                "message": {"type": "string"},
+                "type": {"type": "string"},
+                "param": {"type": ["string", "null"]},
+                "code": {"type": "integer"},
+            },
         },
         "operation_id": {"type": "string"},
     },

@@ -10,7 +10,7 @@ from fastapi import APIRouter, Request
 from fastapi.responses import JSONResponse
 from starlette.background import BackgroundTask
 
-from elastic_daemon.api.error_responses import bad_request, error_response, not_found, unavailable
+from elastic_daemon.api.error_responses import bad_request, error_body, error_response, not_found, unavailable
 from elastic_daemon.api.no_source_reads import NoSourceLookupRoute
 from elastic_daemon.api.operation_tracker import OperationRequest, OperationTracker, new_operation_id
 from elastic_daemon.api.routes.request_bodies import AutomationBody, OperationBody, ScaleBody, read_body, validate_scale
@@ -144,7 +144,7 @@ async def _submit(plane: OperatorPlane, request: OperationRequest, wait: bool) -
 
 
 def _operation_error(code: int, type_: str, message: str, operation: str) -> JSONResponse:
-    return JSONResponse({"error": {"message": message, "type": type_, "code": code}, "operation_id": operation}, code)
+    return JSONResponse({**error_body(code, type_, message), "operation_id": operation}, code)
 
 
 def _active_rank_count(plane: OperatorPlane) -> int:

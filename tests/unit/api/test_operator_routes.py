@@ -46,7 +46,7 @@ async def scale(client: httpx.AsyncClient, size: int, **fields: Any) -> httpx.Re
 def message(response: httpx.Response) -> str:
     error = response.json()["error"]
     assert error["code"] == response.status_code
-    assert set(error) == {"message", "type", "code"}
+    assert set(error) == {"message", "type", "param", "code"}
     text: str = error["message"]
     return text
 
